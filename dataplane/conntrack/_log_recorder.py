@@ -55,6 +55,7 @@ class Recorder:
             self.missed(RECONFIGURED)
         self._blocks, self._inner, self._addresses = config.blocks, PrefixSet(config.blocks), log.addresses
         self._probes = PrefixSet(log.probes)
+        self._edges = PrefixSet(log.edges)
         active = {prefix.partition("/")[0] for prefix in config.active}
         self._served = tuple(address for address in log.addresses if address in active)
         self._set_holders({inner.partition("/")[0]: holder for inner, holder in log.holders.items()})
@@ -107,7 +108,8 @@ class Recorder:
             (self.ended if kind == wire.DELETE else self.seen)((flow,))
 
     def _is_translation(self, flow: Connection) -> bool:
-        return flow.answered != flow.source and flow.source in self._inner and flow.source not in self._probes
+        is_translated = flow.answered != flow.source and flow.source in self._inner
+        return is_translated and flow.source not in self._probes and flow.target not in self._edges
 
     def missed(self, fault: str) -> None:
         """Note that events were lost. The log counts as incomplete until a new full scan has ended."""

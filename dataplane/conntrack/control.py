@@ -38,6 +38,8 @@ class TranslationLogConfig:
     """The tenants by inner address, as in `GatewayEgress.holders`."""
     probes: tuple[str, ...] = ()
     """The inner addresses of path probes, which are not logged."""
+    edges: tuple[str, ...] = ()
+    """The edges' tunnel addresses. Spot checks ping them from tenants' addresses, and are not logged either."""
 
     @property
     def storage(self) -> tuple[str, int, int]:

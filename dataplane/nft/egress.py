@@ -58,7 +58,7 @@ class GatewayEgressRules:
     `fabric` is its fabric interface, `tunnels` its tunnels, `segments` the prefix of all SIDs, and `closed` the
     destinations that tenants must not reach. `sources` lists the inner addresses in use, and None admits all. Those in
     `probes` may only ping the first address of a pair in `ends`, the edge's and the gateway's on the tunnel. Those in
-    `direct_probes` too, and they are translated to the second.
+    `direct_probes` too, and they are translated to the second. Spot checks ping it from the tenants' addresses.
     """
 
     fabric: str
@@ -109,13 +109,13 @@ class GatewayEgressRules:
 
     def _probe_filter(self) -> Iterator[list[Json]]:
         """Yield rules that let probes reach the edge at the other end of the tunnel, and nothing else."""
+        from_fabric = is_(meta("iifname"), self.fabric)
         for version in (4, 6):
             if probes := _from(version, (*self.probes, *self.direct_probes)):
-                probes = [is_(meta("iifname"), self.fabric), *probes]
-                ping = is_({"payload": {"protocol": _ICMP[version], "field": "type"}}, "echo-request")
-                edges = (edge for edge, _ in self.ends if _version(edge) == version)
-                yield from ([*probes, is_(_address("daddr", version), edge), ping, {"accept": None}] for edge in edges)
-                yield [*probes, _DROP]
+                for edge in (edge for edge, _ in self.ends if _version(edge) == version):
+                    ping = is_(_address("daddr", version), edge), _icmp(version, "echo-request")
+                    yield [from_fabric, *ping, {"accept": None}]
+                yield [from_fabric, *probes, _DROP]
 
     def _direct_translations(self) -> Iterator[list[Json]]:
         for edge, own in self.ends:
@@ -162,7 +162,8 @@ class ComputeEgressRules:
     `device` is the interface of the tenants' default routes. `zones` maps tenant interfaces to conntrack zones, and
     `inner` maps zones to their inner addresses. The host's DNAT rules still apply to the destinations in `private`,
     such as a metadata service. `ports` maps zones to the number of TCP source ports that they may use. `probes`
-    maps the source addresses of path probes, whose interface has PROBE_ZONE, to their inner addresses.
+    maps the source addresses of path probes, whose interface has PROBE_ZONE, to their inner addresses. `edges` are
+    their destinations.
     """
 
     device: str
@@ -172,6 +173,7 @@ class ComputeEgressRules:
     private: tuple[str, ...] = ()
     ports: Mapping[int, int] = field(default_factory=dict)
     probes: Mapping[str, str] = field(default_factory=dict)
+    edges: tuple[str, ...] = ()
 
     def ruleset(self) -> str:
         zoned = {"ct": {"key": "zone", "dir": "original"}}
@@ -197,6 +199,7 @@ class ComputeEgressRules:
             leaks.append([*leaves, *_from(version, inner, "!="), _COUNT, _DROP])
         # NAT skips these, so they could pass `egress_last` with another tenant's inner address as their source.
         unknown = [is_(meta("oifname"), self.device), ct_state("invalid", "untracked"), _COUNT, _DROP]
+        first = [*forged, untracked(self.segments), *self._spot_check_drops()]
         return ruleset_of(
             [
                 chain("egress_first", "filter", "prerouting", _RAW),
@@ -207,14 +210,28 @@ class ComputeEgressRules:
                 chain("egress_last", "filter", "postrouting", _LAST),
             ],
             [
-                *rules("egress_first", [*forged, untracked(self.segments), *([setting] if setting else [])]),
+                *rules("egress_first", [*first, *([setting] if setting else [])]),
                 *rules("egress_no_dnat", self._no_dnat()),
                 *rules("egress_output", [untracked(self.segments)]),
-                *rules("egress_tracked", [unknown]),
+                *rules("egress_tracked", [unknown, *self._edge_ping_drops(zoned)]),
                 *rules("egress_translate", translations),
                 *rules("egress_last", leaks),
             ],
         )
+
+    def _spot_check_drops(self) -> Iterator[list[Json]]:
+        """Yield rules that keep the replies to spot checks out of the tenants' networks."""
+        for version in (4, 6):
+            inner = [address for given in self.inner.values() for address in given if _version(address) == version]
+            if inner and (from_edge := _from(version, self.edges)):
+                yield [*from_edge, is_(_address("daddr", version), _any(inner)), _icmp(version, "echo-reply"), _DROP]
+
+    def _edge_ping_drops(self, zoned: Json) -> Iterator[list[Json]]:
+        """Yield rules that drop a tenant's own pings to an edge, which a gateway cannot tell from spot checks."""
+        for version in (4, 6):
+            if edges := [edge for edge in self.edges if _version(edge) == version]:
+                ping = is_(_address("daddr", version), _any(edges)), _icmp(version, "echo-request")
+                yield [is_(meta("oifname"), self.device), *ping, is_(zoned, PROBE_ZONE, "!="), _COUNT, _DROP]
 
     def _no_dnat(self) -> Iterator[list[Json]]:
         for version in (4, 6) if self.zones else ():
@@ -235,6 +252,10 @@ class ComputeEgressRules:
 
 def _no_dnat(version: int) -> Json:
     return {"dnat": {"family": _IP[version], "addr": _address("daddr", version)}}
+
+
+def _icmp(version: int, type_: str) -> Json:
+    return is_({"payload": {"protocol": _ICMP[version], "field": "type"}}, type_)
 
 
 def _from(version: int, addresses: Sequence[str], operator: str = "==") -> list[Json]:

@@ -119,7 +119,18 @@ class PolicyView:
         probed = route is not None and route.probe is not None and any(x.name == owner for x in route.probe.gateways)
         if not probed or self.attachments.reports[node].paths is None:
             return True, ""
-        return paths.has_passed(node, policy.gateway), paths.failure(node, policy.gateway, owner)
+        failure = paths.failure(node, policy.gateway, owner) or self._spot_check_failure(policy, node, owner)
+        return paths.has_passed(node, policy.gateway), failure
+
+    def _spot_check_failure(self, policy: EgressPolicySpec, node: str, owner: str) -> str:
+        unanswered = self.attachments.reports[node].unanswered
+        own = (prefix.partition("/")[0] for prefix in self.inner(policy, node)) if unanswered else ()
+        if not (lost := [address for address in own if address in unanswered]):
+            return ""
+        return (
+            f"probes from {' and '.join(lost)} on {node} get no reply, unlike the node's own: check {owner}'s "
+            f"firewall and routes, and the fabric's path to {policy.places[node].sid}"
+        )
 
     def is_published(self, policy: EgressPolicySpec, node: str) -> bool:
         """Return whether the egress route stored in etcd for `node` equals the one that the policy now needs there."""

@@ -9,6 +9,8 @@ NO_EGRESS = "no-egress"
 
 DEFAULT_CONNECTION_LIMIT = 8192
 """Connections of one tenant on one compute node: an eighth of a public address's ports."""
+MAX_UNANSWERED = 512
+"""The most failed spot checks that one compute node reports."""
 
 
 @dataclass(frozen=True, slots=True)

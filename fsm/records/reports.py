@@ -295,6 +295,8 @@ class EgressReport:
     """Why its probes do not count."""
     over_limit: tuple[str, ...] = ()
     """On a gateway, the policies that exceed a connection limit which is not enforced."""
+    unanswered: tuple[str, ...] = ()
+    """On a compute node, the tenants' inner addresses that get no replies although its path probes' addresses do."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,9 +11,11 @@ import structlog
 from birdctl import names
 from birdctl.commands import Bird
 from dataplane.conntrack.identity import TlsIdentity
+from dataplane.host.traffic import traffic
 from dataplane.nft import silence
 from dataplane.nft._limits import ConnectionLimits
 from dataplane.nft.counters import PrefixCounters, gateway_counts
+from dataplane.probe._encapsulated import EncapsulatedPings
 from dataplane.probe._tenant import StandInTenant
 from dataplane.probe.bpf_hooks import has_ingress_program
 from dataplane.probe.kube_proxy import KubeProxy
@@ -30,6 +32,7 @@ from orchestrator.agents.node._egress_firewall import TenantFirewall
 from orchestrator.agents.node._egress_limits import TenantLimits
 from orchestrator.agents.node._egress_probes import PathProbes
 from orchestrator.agents.node._egress_removal import RemovedEgress
+from orchestrator.agents.node._egress_spot_checks import SpotChecks
 from orchestrator.agents.node.cluster import ClusterChecks
 from orchestrator.agents.node.conntrack_sync import ConntrackSyncController, translation_log_config
 from orchestrator.agents.node.controller import GatewayPoolController
@@ -178,7 +181,11 @@ def _extra_controllers(
         )
         probes = PathProbes(runtime, config.egress, egress.probe_targets, egress.report, StandInTenant())
         tenants, helpers = (egress,), (probes, TenantLimits(runtime, egress.routes, ConnectionLimits(DEVICE)))
-        helpers += (TenantFirewall(runtime, config.egress, egress.routed_networks),)
+        networks = egress.routed_networks
+        helpers += (
+            TenantFirewall(runtime, config.egress, networks),
+            SpotChecks(runtime, networks, egress.probe_targets, egress.report, EncapsulatedPings(), traffic),
+        )
 
     def tenant_prefixes() -> tuple[str, ...]:
         return tuple(block for controller in tenants for block in controller.tenant_prefixes())
@@ -195,7 +202,9 @@ def _extra_controllers(
         lambda: pools.lan_address,
         on_link_only=bool(config.allowed_targets),
         translation_log=lambda: translation_log_config(
-            config, [spec for controller in tenants for spec in controller.persisted.state.gateways.values()]
+            config,
+            [spec for controller in tenants for spec in controller.persisted.state.gateways.values()],
+            pools.state.base.tunnels,
         ),
     )
     drill = Drill(runtime, pools.devices, silence.block, silence.unblock)

@@ -145,6 +145,12 @@ def test_only_translations_of_tenants_are_recorded(gateway):
     assert gzip.decompress(files.log_files(gateway.folder)[0].path.read_bytes()).count(b'["flow"') == 1
 
 
+def test_spot_checks_are_not_recorded(gateway):
+    gateway.recorder.configure(gateway.config, replace(gateway.log, edges=("10.255.0.1",)))
+    to_edge = connection(port=1)._replace(target=ip_address("10.255.0.1").packed)
+    assert gateway.recorder.passed([to_edge, connection()]) == [connection()]
+
+
 def test_translation_ends_without_an_event_if_replaced_or_not_scanned(gateway):
     gateway.recorder.seen([connection(), connection(port=1), connection(port=2)])
     gateway.run(5)

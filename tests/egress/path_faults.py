@@ -1,5 +1,6 @@
 """Scenarios for the guest kernel: a fault that stops a tenant is repaired or named, and no tenant starves another."""
 
+import re
 import socket
 import time
 from contextlib import suppress
@@ -81,6 +82,33 @@ def a_rule_against_one_tenant_or_against_the_way_out_is_named(site):
         site.figures[host] = round(wait_named(site, *words), 1)
         repair()
         site.wait_healthy()
+    assert observe.pool(site.lab)["epoch"] == epoch
+
+
+def a_fault_beyond_the_node_that_stops_one_tenant_is_named(site):
+    epoch, owner = observe.pool(site.lab)["epoch"], site.owner()
+    ipv4, ipv6 = site.policies()[ONE]["inner"]["node-1"]
+    sid = re.search(r"\[ (\S+) \]", site.lab.run_on(owner, "ip", "route", "show", ipv4))[1]
+    ban = f"set banned {{ type ipv4_addr; elements = {{ {ipv4} }}; }}\n{drop('ct state new ip saddr @banned')}"
+
+    def blackhole():
+        rule = "from", ipv6, "priority", "1", "blackhole"
+        site.lab.run_on(owner, "ip", "-6", "rule", "add", *rule)
+        return lambda: site.lab.run_on(owner, "ip", "-6", "rule", "delete", *rule)
+
+    for name, inject, words in (
+        ("ban", lambda: site.nft(owner, ban), (f"from {ipv4} on", owner)),
+        ("blackhole", blackhole, (f"from {ipv6} on", owner)),
+        ("router", lambda: site.nft(tenants.ROUTER_NAME, drop(f"ip6 daddr {sid}")), (f"fabric's path to {sid}",)),
+    ):
+        repair = inject()
+        try:
+            assert not site.online(ONE) and site.online(TWO)
+            site.figures[name] = round(wait_named(site, ONE, "RouteFailed", *words), 1)
+            assert site.policies()[TWO]["state"] == "ActiveHealthy"
+        finally:
+            repair()
+        site.wait_healthy(TARGET_S)
     assert observe.pool(site.lab)["epoch"] == epoch
 
 
@@ -181,6 +209,7 @@ SCENARIOS = (
     a_broken_standby_is_named_and_gets_no_planned_move,
     a_fault_of_the_fabric_or_of_all_gateways_moves_nothing,
     a_rule_against_one_tenant_or_against_the_way_out_is_named,
+    a_fault_beyond_the_node_that_stops_one_tenant_is_named,
     an_egress_sid_without_a_route_is_named,
     reverse_path_filters_are_lifted_or_named,
     the_limit_counts_open_connections_through_other_changes,

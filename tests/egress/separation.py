@@ -1,14 +1,16 @@
 """Scenarios for the guest kernel: no translation outlives its rule, and tenants reach only what clients do."""
 
+import re
 import socket
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import yaml
 from bgplb_lab import addresses, configs, observe
 from bgplb_lab.egress import tenants
 from bgplb_lab.faults import catalog as faults
 
+from dataplane.probe.icmp import EchoSocket
 from tests.egress.tenant_site import (
     FOUR,
     GATEWAYS,
@@ -179,6 +181,31 @@ def a_tenant_reaches_its_gateway_only_from_the_public_address(site):
     assert list(sources.values()) == [PUBLIC[1]], sources
 
 
+def tenants_neither_see_nor_imitate_spot_checks(site):
+    """The tenant's network includes its own inner addresses here, so its routes would deliver the replies."""
+    inner, owner = inner_of(site, ONE), site.owner()
+    for address in inner:
+        for host, entry in (
+            (ONE, f"addr {{}} {address} dev eth0"),
+            ("node-1", f"route {{}} {address} dev tenant1 vrf vrf1"),
+        ):
+            site.lab.ip_batch(host, [entry.format("add")])
+            site.cleanup.callback(site.lab.ip_batch, host, [entry.format("del")])
+    counters = "icmp type echo-reply counter; icmpv6 type echo-reply counter"
+    site.nft(ONE, f"chain seen {{ type filter hook prerouting priority 0; {counters}; }}")
+    site.lab.run_on(owner, "conntrack", "-F")
+    time.sleep(5)
+    for address, server in zip(inner, SERVERS, strict=True):
+        checks = [line for line in site.entries(owner, f"src={address} ") if line.startswith("icmp")]
+        assert checks and not any("UNREPLIED" in line for line in checks), checks
+        with site.inside(ONE), closing(EchoSocket(None, server)) as pings:
+            for destination in (re.search(r"dst=(\S+)", checks[0])[1], server):
+                assert pings.send(destination, 1) == 0
+    time.sleep(0.5)
+    counts = re.findall(r"packets (\d+)", site.lab.run_on(ONE, "nft", "list table inet foreign"))
+    assert counts == ["1", "1"], "only the server may answer"
+
+
 def churn(site, rounds=50):
     """The tenants of node-2 take turns with one policy, while servers keep sending on all earlier streams."""
     holder, servers, listeners, last_holders, reused = THREE, [], [], {}, 0
@@ -220,6 +247,7 @@ SCENARIOS = (
     tenants_reach_a_mapped_port_of_the_edge,
     a_gateways_own_public_address_is_not_delivered_locally,
     a_tenant_reaches_its_gateway_only_from_the_public_address,
+    tenants_neither_see_nor_imitate_spot_checks,
     flows_that_began_without_the_rules_recover,
     a_busy_socket_follows_a_reassignment,
     a_busy_socket_follows_a_new_public_address,

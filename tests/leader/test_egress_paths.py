@@ -19,8 +19,10 @@ from fsm.records import (
     TenantSlot,
 )
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS, PathResult
+from orchestrator.leader import _egress_desired
 from orchestrator.leader.transactions import chunks
 from orchestrator.leader.writes import Batch
+from orchestrator.site.backup.archive import MAX_VALUE_BYTES
 from orchestrator.status.egress import egress_notes
 from orchestrator.store.egress import policy_view
 from orchestrator.store.schema.records import encode
@@ -36,7 +38,7 @@ class ProbingSite(Site):
     def __init__(self):
         super().__init__()
         self.lost, self.frozen, self.flushing, self.limited, self.results = set(), set(), False, 0, {}
-        self.restarting = set()
+        self.restarting, self.unanswered = set(), {}
         for name in GATEWAYS:
             self.declare(name, EGRESS_CHECKS)
 
@@ -66,6 +68,7 @@ class ProbingSite(Site):
                 for n, x in enumerate((WEB, MAIL), 1)
             )
             report = EgressReport(attachments, locator=f"2001:db8:c{number}::/48", flushing=self.flushing)
+            report = replace(report, unanswered=self.unanswered.get(node, ()))
             self.put(KEYS.observed("node", node, "egress", "node"), replace(report, paths=self._paths(node)))
 
     def _token(self, policy, node):
@@ -261,11 +264,49 @@ async def test_a_small_inner_prefix_is_left_to_the_tenants():
     assert any("is not probed" in note for note in egress_notes(site.replica.cache))
 
 
-@pytest.mark.parametrize("attachments", [100, 1000, 3000])
+@pytest.mark.parametrize("attachments", [100, 1000, 3000, 6000, 11_000])
 def test_the_desired_state_of_many_gateways_is_split_to_fit_etcd_s_request_limit(attachments):
     inner = [x for n in range(attachments) for x in (f"100.64.{n // 250}.{n % 250}/32", f"fd00:0:0:1::{n:x}/128")]
     holders = dict.fromkeys(inner, "a-tenant-namespace/a-policy-name vpc-12345678/attachment-1 compute-node-01")
     snat = GatewayEgress("2001:db8::/48", (), (), dict.fromkeys(inner, "2001:db8:50c1:3e9::"), holders=holders)
+    snat = _egress_desired._fitted(snat)
     batches = [Batch((Write(DesiredKey("node", f"gw-{n}", "egress", "one"), snat),)) for n in range(100)]
 
     assert max(map(len, chunks(batches))) * len(encode(snat)) < 1.5 * 2**20
+    assert len(encode(snat)) < MAX_VALUE_BYTES - 1000, "a backup must take it too"
+    assert list(snat.tenants) == inner
+    assert (snat.holders == holders) == (attachments <= 3000)
+
+
+async def test_a_full_record_loses_names_but_no_tenant_and_status_says_so(monkeypatch):
+    site = await probing()
+    assert not any("too many" in note for note in egress_notes(site.replica.cache))
+    limit = len(encode(site.snat())) + 100
+    monkeypatch.setattr(_egress_desired, "MAX_RECORD_BYTES", limit)
+    await site.settle(WEB, MAIL)
+    snat = site.snat()
+    assert len(encode(snat)) <= limit and snat.holders
+    assert {x for each in (WEB, MAIL) for node in NODES for x in site.route(each, node).inner} <= snat.tenants.keys()
+    assert any(f"{ONE.name} has too many attachments" in note for note in egress_notes(site.replica.cache))
+
+
+async def test_a_failed_spot_check_fails_only_its_policy_and_moves_nothing():
+    site = await probing()
+    await site.settle(WEB, MAIL)
+    before, route = site.machine(ONE.pool), site.route(WEB, "node-2")
+    address = route.inner[0].partition("/")[0]
+
+    site.unanswered = {"node-1": (address,)}
+    await site.settle(WEB, MAIL)
+    assert site.status(WEB)[0] == "ActiveHealthy", "a node speaks only for its own addresses"
+
+    site.unanswered = {"node-2": (address,)}
+    await site.settle(WEB, MAIL)
+    state, message = site.status(WEB)
+    assert (state, site.status(MAIL)[0]) == ("RouteFailed", "ActiveHealthy")
+    assert all(word in message for word in (address, "node-2", before.owner, "2001:db8:c1:1::"))
+    assert (site.machine(ONE.pool).epoch, site.route(WEB, "node-2")) == (before.epoch, route)
+
+    site.unanswered = {}
+    await site.settle(WEB, MAIL)
+    assert site.status(WEB)[0] == "ActiveHealthy"

@@ -13,7 +13,7 @@ from dataplane.probe.responder import ProbeNamespace
 from fsm.health.conntrack_sync import sync_peers
 from fsm.keys import DesiredKey
 from fsm.overlap import PrefixIndex
-from fsm.records import GatewayEgress, NodePool, Precondition, SyncPeer, SyncReport, TunnelConfig
+from fsm.records import GatewayEgress, NodePool, Precondition, SyncPeer, SyncReport, Tunnel, TunnelConfig
 from fsm.records.return_routes import direct_forwards
 from fsm.records.sync import MAX_IPVS_POOLS
 from fsm.types import Feature, SyncState
@@ -38,7 +38,9 @@ _HEALTH_CHECK_SOURCES = tuple(ProbeNamespace().with_ipv6().inside_address(versio
 """The source addresses of health checks. They are the same on every gateway, so their flows must not be synced."""
 
 
-def translation_log_config(config: NodeAgentConfig, gateways: Collection[GatewayEgress]) -> TranslationLogConfig | None:
+def translation_log_config(
+    config: NodeAgentConfig, gateways: Collection[GatewayEgress], tunnels: Collection[Tunnel] = ()
+) -> TranslationLogConfig | None:
     """Return the settings of the translation log for these NetworkGateways, or None if the log is off."""
     if config.egress is None or not config.egress.log_size_mb:
         return None
@@ -49,6 +51,7 @@ def translation_log_config(config: NodeAgentConfig, gateways: Collection[Gateway
         tuple(sorted(str(ip_address(each.partition("/")[0])) for spec in gateways for each in spec.addresses)),
         {inner: holder for spec in gateways for inner, holder in spec.holders.items()},
         tuple(inner for spec in gateways for inner in (*spec.probes, *spec.direct_probes)),
+        tuple(edge for tunnel in tunnels for edge in (tunnel.edge_ipv4, tunnel.edge_ipv6) if edge),
     )
 
 

@@ -23,6 +23,7 @@ from orchestrator.agents.node._egress_firewall import TenantFirewall
 from orchestrator.agents.node._egress_flows import Ledger
 from orchestrator.agents.node._egress_limits import TenantLimits, over_limit
 from orchestrator.agents.node._egress_probes import PathProbes
+from orchestrator.agents.node._egress_spot_checks import SpotChecks
 from orchestrator.agents.node.egress_state import EgressState, ProbeTarget, Uplink
 from orchestrator.agents.persistence import PersistedState
 from orchestrator.agents.problems import FABRIC_MTU, PORTS, REJECTED, NoRetry
@@ -367,7 +368,8 @@ class TenantEgress(Controller):
             if not self._targets:
                 return report
             results = {key: each for key, each in results.items() if key in passed}
-        return replace(report, paths=tuple(results.values()))
+        checks = self.runtime.controller_of(SpotChecks)
+        return replace(report, paths=tuple(results.values()), unanswered=checks.unanswered() if checks else ())
 
     async def close(self) -> None:
         """Stop probing and flush the state file. Routes stay in place."""

@@ -239,14 +239,16 @@ def _compute_node_state(config: Egress, state: EgressState) -> KernelState:
                 encap = f"seg6 {srv6.sid(spec.locator, function)}"
                 routes.add(Route(prefix, table, DEVICE, encap=encap))
     zones = {tenant.interface: tenant.table for tenant in config.tenants}
-    if probes := {target.source: target.inner for target in probe_targets(config, state)}:
+    targets = probe_targets(config, state)
+    edges = tuple(edge for target in targets for edge in target.destinations)
+    if probes := {target.source: target.inner for target in targets}:
         zones[stand_in.NAMESPACE.host_device] = PROBE_ZONE
     return KernelState(
         links=frozenset({Link(DEVICE, "dummy", config.mtu, "bgplb:egress")}),
         routes=frozenset(routes),
         rules=frozenset({Rule("ipv6", FABRIC_RULE, TABLE_MAIN, to=config.segments)}),
         sysctls={"net.vrf.strict_mode": "1"},
-        nft=ComputeEgressRules(DEVICE, config.segments, zones, inner, PRIVATE_RANGES, ports, probes).ruleset(),
+        nft=ComputeEgressRules(DEVICE, config.segments, zones, inner, PRIVATE_RANGES, ports, probes, edges).ruleset(),
     )
 
 

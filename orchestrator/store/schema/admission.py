@@ -33,7 +33,7 @@ from fsm.records import (
     Request,
     SyncReport,
 )
-from fsm.records._egress import PathResult
+from fsm.records._egress import MAX_UNANSWERED, PathResult
 from fsm.records.checks import CheckBasis
 from fsm.records.cluster import MAX_PODS, ClusterReport
 from fsm.records.host import MAX_WARNINGS, HostWarning
@@ -378,6 +378,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "paths": tuple_of(nested(PathResult), 512),
         "unchecked": text,
         "over_limit": first_texts(64),
+        "unanswered": first_texts(MAX_UNANSWERED),
     },
     PathResult: {"network_gateway": name, "gateway": name, "family": one_of(Feature), "result": one_of(Probe)},
     Attachment: {"vpc": name, "name": name, "sid": segment, "route": name, "error": text, "limited": number},

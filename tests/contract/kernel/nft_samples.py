@@ -68,7 +68,8 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     fabric, inner = ("fab0", TUNNELS, SEGMENTS, (egress.SnatMapping(prefixes[0], public),)), tuple(hosts)
     yield egress.GatewayEgressRules(*fabric, prefixes, inner, inner, inner, ((pool, session),)).ruleset()
     zones, ports = ({"a": 1, "b": 2}, {1: hosts[:1], 2: hosts[1:]}), {1: 100, 2: 100}
-    yield egress.ComputeEgressRules("fab0", SEGMENTS, *zones, PRIVATE_RANGES, ports, {pool: session}).ruleset()
+    probes = {pool: session}, (public, pool)
+    yield egress.ComputeEgressRules("fab0", SEGMENTS, *zones, PRIVATE_RANGES, ports, *probes).ruleset()
 
 
 async def write_each(namespace: str) -> AsyncIterator[str]:

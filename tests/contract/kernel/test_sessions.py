@@ -28,12 +28,15 @@ RULES: dict[str, SessionRules | GatewayEgressRules | ComputeEgressRules] = {
         SEGMENTS,
         (SnatMapping("100.64.0.0/18", "192.0.2.200"), SnatMapping("fd64:0:0:1::/64", "2001:db8:2:ff::1")),
         ("10.0.0.0/8", "fc00::/7"),
+        probes=("100.64.63.254", "fd64:0:0:1::ffff"),
+        ends=(("10.255.0.1", "10.255.0.2"), ("fd55::1", "fd55::2")),
     ),
     "a compute node": ComputeEgressRules(
         "bgplb-egress",
         SEGMENTS,
         {"tenant1": 1001, "tenant2": 1002},
         {1001: ("100.64.0.1", "fd64:0:0:1::1"), 1002: ("100.64.0.2",)},
+        edges=("10.255.0.1", "10.255.0.3", "10.255.0.1", "fd55::1"),
     ),
     "a compute node without tenants": ComputeEgressRules("bgplb-egress", SEGMENTS, {}, {}),
 }
