@@ -55,7 +55,8 @@ def encode(verb: Verb, route: Route, index: int, sequence: int) -> bytes:
     body += attribute(_RTA_DST, address)
     if route.nexthop:  # the kernel refuses an interface beside it, even in a deletion
         body, index = body + number(_RTA_NH_ID, route.nexthop), 0
-    body += _route_attributes(route.table, index, route.via, route.source, route.metric, route.mtu_lock, route.encap)
+    encap = None if verb == "del" else route.encap  # a newer version may have left one that this cannot encode
+    body += _route_attributes(route.table, index, route.via, route.source, route.metric, route.mtu_lock, encap)
     return wire.message(kind, flags, body, sequence)
 
 

@@ -4,6 +4,8 @@ import struct
 
 import pytest
 
+from dataplane.model import Route
+from dataplane.rtnetlink import route_writer
 from dataplane.rtnetlink.srv6 import RTA_ENCAP, RTA_ENCAP_TYPE, decode, encode
 
 
@@ -38,3 +40,8 @@ def test_srv6_encoding_matches_the_kernel_headers() -> None:
     assert tunnel.hex(" ", 4) == "03000000 00020400 00000000 20010db8 00c10001 00000000 00000000"
     actions = {text: dict(encode(f"seg6local {text}")[1])[1][0] for text in ("End.DX6", "End.DX4", "End.DT46 7")}
     assert actions == {"End.DX6": 5, "End.DX4": 6, "End.DT46 7": 16}
+
+
+def test_a_route_with_an_unknown_encapsulation_can_be_deleted() -> None:
+    unknown, plain = (Route("2001:db8:c1:1::/128", 254, "eth1", encap=each) for each in ("other", None))
+    assert route_writer.encode("del", unknown, 2, 1) == route_writer.encode("del", plain, 2, 1)

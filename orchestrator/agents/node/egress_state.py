@@ -204,8 +204,10 @@ def _gateway_state(config: Egress, state: EgressState, uplink: Uplink) -> Kernel
             if version not in addresses:
                 continue
             action, next_hop = _DECAPSULATION[version]
-            for sid in map(srv6.sid, (spec.locator, config.locator), functions[version]):
-                routes.add(Route(f"{sid}/128", TABLE_MAIN, config.interface, encap=f"seg6local {action} {next_hop}"))
+            served, probed = map(srv6.sid, (spec.locator, config.locator), functions[version])
+            routes.add(Route(f"{served}/128", TABLE_MAIN, config.interface, encap=f"seg6local {action} {next_hop}"))
+            # After a rollback, an older agent can replace a route that has a next hop, but cannot delete it.
+            routes.add(Route(f"{probed}/128", TABLE_MAIN, config.interface, encap=f"seg6local {action}"))
             routes.add(Route(next_hop, TABLE_MAIN, kind="blackhole"))
             rules.add(Rule(canonical(block)[1], SOURCE_RULE, uplink.table, source=block))
             exits.append(SnatMapping(block, addresses[version]))
