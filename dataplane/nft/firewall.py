@@ -5,7 +5,7 @@ are followed, so a class counts as blocked only if no rule could accept any pack
 """
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 
@@ -20,6 +20,8 @@ _PROTOCOLS |= {"4": "ipencap", "41": "ipv6"}
 _IPSET = re.compile(r'(?<!! )match-set \S+ src|xt match "?set')
 _FEW_PORTS = 4096
 _PER_CLIENT = re.compile(r"saddr|sport|limit|recent|ct count|quota|match \"?(set|geoip)|tcp option|ttl|hoplimit")
+_IFNAMSIZ = 16
+_SetLookup = Callable[[Chain, str, bytes], bool | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +53,8 @@ class Packets:
     """Whether the route to the source leads through `iif` only with the packet's mark."""
     untracked: bool = False
     """Whether the packets are known to be exempt from conntrack."""
+    in_sets: bool = False
+    """Whether to look up their interface names and single addresses in named sets. Otherwise such a match is None."""
 
     def replies(self) -> "Packets":
         """Return the packet class of the reply direction, with interfaces, addresses and ports swapped."""
@@ -86,9 +90,13 @@ class Outcome:
 
 
 class Firewall:
-    """A host's filter chains other than bgplb's own, parsed from `nft list ruleset` for static evaluation."""
+    """A host's filter chains other than bgplb's own, parsed from `nft list ruleset` for static evaluation.
 
-    def __init__(self, listing: str = "") -> None:
+    `contains` tells whether a named set in a chain's table has a key.
+    """
+
+    def __init__(self, listing: str = "", contains: _SetLookup | None = None) -> None:
+        self._contains = contains
         self.chains = base_chains(listing)
         self._untracked = bool(re.search(r'notrack|NOTRACK|target "?CT', listing))
         self._listing = listing
@@ -132,7 +140,7 @@ class Firewall:
 
         A packet passes only if every base chain accepts it.
         """
-        evaluator = _Evaluator(packets, self._untracked)
+        evaluator = _Evaluator(packets, self._untracked, self._contains if packets.in_sets else None)
         families = ("inet", "ip" if packets.version == 4 else "ip6")
         for base in (c for hook in hooks for c in self.chains if c.hook == hook and c.family in families):
             if not evaluator.passes(base):
@@ -142,7 +150,8 @@ class Firewall:
 
 
 class _Evaluator:
-    def __init__(self, packets: Packets, untracked: bool) -> None:
+    def __init__(self, packets: Packets, untracked: bool, contains: _SetLookup | None = None) -> None:
+        self._contains = contains
         self._given, self._packets, self.outcome = packets, packets, Outcome()
         self._states = ("established" if packets.reply else "new", *(["untracked"] if untracked else []))
         if packets.untracked:
@@ -167,7 +176,7 @@ class _Evaluator:
             return self._verdict_cache[base, chain]
         verdicts = self._verdict_cache[base, chain] = set()
         for rule in chain.rules:
-            matched = self.applies(rule)
+            matched = self.applies(rule, chain)
             if matched is False:
                 continue
             if rule.verdict == "drop":
@@ -189,17 +198,28 @@ class _Evaluator:
         verdicts.add("return")
         return verdicts
 
-    def applies(self, rule: FilterRule) -> bool | None:
+    def applies(self, rule: FilterRule, chain: Chain | None = None) -> bool | None:
         """Return True if the rule matches all of the evaluated packets, False if none, otherwise None."""
         if self._packets.ordinary and self._singles_out(rule):
             return False
         certain = not rule.opaque
         for match in rule.matches:
-            result = None if match.values[0].startswith("@") else self._matches(match)
+            result = self._in_set(match, chain) if match.values[0].startswith("@") else self._matches(match)
             if result is match.negated:
                 return False
             certain = certain and result is not None
         return certain or None
+
+    def _in_set(self, match: Match, chain: Chain | None) -> bool | None:
+        if self._contains is None or chain is None:
+            return None
+        name, keys = match.key.split()[-1], []
+        if name in ("iifname", "oifname"):
+            keys = [device.encode().ljust(_IFNAMSIZ, b"\0") for device in getattr(self._packets, name[:3])]
+        elif name in ("saddr", "daddr") and (addresses := getattr(self._packets, name)):
+            version, first, last = addresses
+            keys = [first.to_bytes(4 if version == 4 else 16)] if first == last else []
+        return _unanimous(self._contains(chain, match.values[0][1:], key) for key in keys)
 
     def _singles_out(self, rule: FilterRule) -> bool:
         """Whether the rule applies only to listed values of a field that is unknown."""
@@ -309,6 +329,6 @@ def _matches_name(device: str, pattern: str) -> bool:
     return device.startswith(pattern[:-1]) if pattern.endswith("*") else device == pattern
 
 
-def _unanimous(results: Iterable[bool]) -> bool | None:
+def _unanimous(results: Iterable[bool | None]) -> bool | None:
     found = set(results)
     return found.pop() if len(found) == 1 else None

@@ -23,7 +23,7 @@ from dataplane.probe.lan import LanProbe
 from dataplane.probe.pods import PodProbe
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.wireguard.keys import read_private_key
-from fsm.records import AgentRecord
+from fsm.records import AgentRecord, GatewayEgress
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator.agents.controller import Controller
@@ -190,6 +190,9 @@ def _extra_controllers(
     def tenant_prefixes() -> tuple[str, ...]:
         return tuple(block for controller in tenants for block in controller.tenant_prefixes())
 
+    def network_gateways() -> list[GatewayEgress]:
+        return [spec for controller in tenants for spec in controller.persisted.state.gateways.values()]
+
     conntrack_sync = ConntrackSyncController(
         runtime,
         config.lan,
@@ -201,11 +204,7 @@ def _extra_controllers(
         lambda: pools.state,
         lambda: pools.lan_address,
         on_link_only=bool(config.allowed_targets),
-        translation_log=lambda: translation_log_config(
-            config,
-            [spec for controller in tenants for spec in controller.persisted.state.gateways.values()],
-            pools.state.base.tunnels,
-        ),
+        translation_log=lambda: translation_log_config(config, network_gateways(), pools.state.base.tunnels),
     )
     drill = Drill(runtime, pools.devices, silence.block, silence.unblock)
     ports = PortForwards(config, pools)
@@ -221,6 +220,7 @@ def _extra_controllers(
             frozenset(pools.own_addresses()),
             pools.lan_address,
             pools.silent_lan(),
+            {block: spec.addresses for spec in network_gateways() for block in spec.inner},
         ),
         lambda state: layout.gateway_layout(config, *state),
     )

@@ -1,11 +1,15 @@
-"""Firewall rules that cut tenants off where no probe passes: on a compute node, and beyond an edge's tunnel."""
+"""Firewall rules that cut tenants off although the probes pass: on a compute node, a gateway and an edge."""
+
+from dataclasses import replace
 
 import pytest
 
 from dataplane.nft.firewall import Firewall, Packets
 from fsm.records import EgressRoute
 from orchestrator.agents.node._egress_firewall import blocked_tenants
-from orchestrator.agents.path.filters import edge_faults
+from orchestrator.agents.node._egress_probes import without_probes
+from orchestrator.agents.node.egress_state import EgressState
+from orchestrator.agents.path.filters import edge_faults, gateway_faults
 from orchestrator.agents.path.layout import Layout
 from tests.agents.test_egress import FABRIC, LAN, ORDER
 
@@ -51,3 +55,34 @@ def test_an_edge_that_forwards_only_inbound_connections_blocks_only_its_egress_p
     layout = Layout("bgplb-", {"bgplb-g0": 0}, prefixes, egress=("192.0.2.200/32",))
     rules, clients = firewall(REPLIES, 'oifname "bgplb-*" accept', rule), Packets(4, iif=("eth0",), not_via="bgplb-")
     assert [each.prefixes for each in edge_faults(rules, layout, clients, certain=True)] == [layout.egress] * blocked
+
+
+PING = "icmp type echo-request accept"
+
+
+@pytest.mark.parametrize(
+    ("rules", "blocked"),
+    [
+        (firewall(REPLIES, PING, 'iifname "bgplb-*" accept'), True),
+        (firewall(REPLIES, PING, 'oifname "bgplb-*" accept'), False),
+        (firewall(PING, "ip saddr 10.200.0.7 tcp dport 443 accept"), False),
+        (firewall(PING, "ip saddr @tenants accept"), False),
+        (firewall(PING, "meta mark 0x1 accept"), False),
+        (firewall("ip daddr 10.0.0.0/8 meta l4proto != icmp drop", hook="prerouting", policy="accept"), False),
+        pytest.param(firewall(REPLIES), False, id="the probes see that"),
+    ],
+)
+def test_a_gateway_finds_a_firewall_that_passes_only_the_tenants_pings(rules, blocked):
+    inner = dict.fromkeys(("10.200.0.0/24", "fd64::/64"), ORDER.addresses)
+    layout = Layout("bgplb-", {"bgplb-e0": 1}, dict.fromkeys(ORDER.addresses, ""), fabric="eth1", inner=inner)
+    subjects = [each.subject for each in gateway_faults(rules, layout, 4, forwards=False)]
+    assert [each for each in subjects if each in inner] == ["10.200.0.0/24"] * blocked
+
+
+def test_a_blocked_prefix_loses_its_probes_and_nothing_else():
+    kept, lost = ("10.200.0.1/32", "fd64::ff/128"), ("10.200.0.253/32", "10.200.0.254/32")
+    spec = replace(ORDER, inner=(*ORDER.inner, "fd64::/64"), tenants=dict.fromkeys(kept + lost, "2001:db8::"))
+    spec = replace(spec, probes=(lost[0], kept[1]), direct_probes=lost[1:])
+    other = replace(spec, inner=("10.201.0.0/24",))
+    gateways = without_probes(EgressState({"one": spec, "other": other}), ORDER.inner).gateways
+    assert (tuple(gateways["one"].tenants), gateways["other"]) == (kept, other)

@@ -10,13 +10,17 @@ from bgplb_lab import observe
 from bgplb_lab.egress import demo, tenants
 from bgplb_lab.errors import LabError
 
-from tests.egress.tenant_site import GATEWAYS, ONE, SERVERS, THREE, TWO, exchange, play, wait
+from tests.egress.tenant_site import GATEWAYS, ONE, PUBLIC, SERVERS, THREE, TWO, exchange, play, wait
 
 TARGET_S = 15
 
 
 def drop(match, hook="forward"):
     return f"chain firewall {{ type filter hook {hook} priority 0; {match} drop; }}"
+
+
+def ban(match, kind, element):
+    return f"set banned {{ type {kind}; elements = {{ {element} }}; }}\n{drop(f'{match} @banned')}"
 
 
 def wait_named(site, *words):
@@ -40,6 +44,23 @@ def a_broken_owner_loses_the_pool(site):
         assert site.owner() != owner
         wait_named(site, owner, "does not forward tenants' IPv4")
         repair()
+
+
+def a_gateway_that_forwards_only_pings_is_broken(site):
+    rule = drop('iifname "fab0" meta l4proto { tcp, udp }')
+    owner, epoch = site.owner(), observe.pool(site.lab)["epoch"]
+    repairs = [site.nft(host, rule) for host in (site.standby(), owner)]
+    site.figures["named"] = round(wait_named(site, owner, "connections are dropped by the firewall"), 1)
+    site.wait_state(ONE, "RouteFailed", TARGET_S)
+    for repair in repairs:
+        repair()
+    site.wait_healthy()
+    stays_put(site, epoch)
+
+    site.nft(owner, rule)
+    assert not site.online(ONE)
+    site.figures["flows again"] = round(wait(lambda: site.online(ONE), TARGET_S), 1)
+    assert site.owner() != owner
 
 
 def a_broken_standby_is_named_and_gets_no_planned_move(site):
@@ -76,38 +97,46 @@ def a_rule_against_one_tenant_or_against_the_way_out_is_named(site):
     for host, rule, words in (
         ("node-1", drop('iifname "vrf1"'), (ONE, "node-1", "dropped by the firewall")),
         ("edge-1", drop('iifname "bgplb-*" ct state new'), ("edge-1", "tenants' IPv4 connections")),
+        ("node-1", ban("iifname", "ifname", "vrf1"), (ONE, "node-1", "@banned")),
+        ("edge-1", ban("ip saddr", "ipv4_addr", PUBLIC[0]), ("edge-1", "@banned")),
     ):
         repair = site.nft(host, rule)
         assert not site.online(ONE) and site.online(TWO) == (host == "node-1")
-        site.figures[host] = round(wait_named(site, *words), 1)
+        site.figures.setdefault(host, []).append(round(wait_named(site, *words), 1))
         repair()
         site.wait_healthy()
     assert observe.pool(site.lab)["epoch"] == epoch
+
+
+def a_nodes_routing_that_stops_one_tenant_is_named(site):
+    for inject, *what in (
+        (site.ip, "rule add iif vrf1 pref 1 blackhole"),
+        (site.ip, "-6 route add blackhole default table 1001 metric 1"),
+        (site.sysctl, "net.ipv4.conf.vrf1.forwarding", 0),
+        (site.sysctl, "net.ipv4.conf.tenant1.forwarding", 0),
+    ):
+        with site.cleanup:
+            inject("node-1", *what)
+            assert not site.online(ONE) and site.online(TWO)
+            site.figures[what[0]] = round(wait_named(site, ONE, "node-1", "must use table 1001"), 1)
+            assert site.policies()[TWO]["state"] == "ActiveHealthy"
+        site.wait_healthy(TARGET_S)
 
 
 def a_fault_beyond_the_node_that_stops_one_tenant_is_named(site):
     epoch, owner = observe.pool(site.lab)["epoch"], site.owner()
     ipv4, ipv6 = site.policies()[ONE]["inner"]["node-1"]
     sid = re.search(r"\[ (\S+) \]", site.lab.run_on(owner, "ip", "route", "show", ipv4))[1]
-    ban = f"set banned {{ type ipv4_addr; elements = {{ {ipv4} }}; }}\n{drop('ct state new ip saddr @banned')}"
-
-    def blackhole():
-        rule = "from", ipv6, "priority", "1", "blackhole"
-        site.lab.run_on(owner, "ip", "-6", "rule", "add", *rule)
-        return lambda: site.lab.run_on(owner, "ip", "-6", "rule", "delete", *rule)
-
     for name, inject, words in (
-        ("ban", lambda: site.nft(owner, ban), (f"from {ipv4} on", owner)),
-        ("blackhole", blackhole, (f"from {ipv6} on", owner)),
+        ("ban", lambda: site.nft(owner, ban("ct state new ip saddr", "ipv4_addr", ipv4)), (f"from {ipv4} on", owner)),
+        ("blackhole", lambda: site.ip(owner, f"-6 rule add from {ipv6} pref 1 blackhole"), (f"from {ipv6} on", owner)),
         ("router", lambda: site.nft(tenants.ROUTER_NAME, drop(f"ip6 daddr {sid}")), (f"fabric's path to {sid}",)),
     ):
-        repair = inject()
-        try:
+        with site.cleanup:
+            inject()
             assert not site.online(ONE) and site.online(TWO)
             site.figures[name] = round(wait_named(site, ONE, "RouteFailed", *words), 1)
             assert site.policies()[TWO]["state"] == "ActiveHealthy"
-        finally:
-            repair()
         site.wait_healthy(TARGET_S)
     assert observe.pool(site.lab)["epoch"] == epoch
 
@@ -205,10 +234,12 @@ def the_limit_counts_open_connections_through_other_changes(site):
 
 SCENARIOS = (
     a_broken_node_is_named_and_moves_nothing,
+    a_gateway_that_forwards_only_pings_is_broken,
     a_broken_owner_loses_the_pool,
     a_broken_standby_is_named_and_gets_no_planned_move,
     a_fault_of_the_fabric_or_of_all_gateways_moves_nothing,
     a_rule_against_one_tenant_or_against_the_way_out_is_named,
+    a_nodes_routing_that_stops_one_tenant_is_named,
     a_fault_beyond_the_node_that_stops_one_tenant_is_named,
     an_egress_sid_without_a_route_is_named,
     reverse_path_filters_are_lifted_or_named,

@@ -185,12 +185,8 @@ def tenants_neither_see_nor_imitate_spot_checks(site):
     """The tenant's network includes its own inner addresses here, so its routes would deliver the replies."""
     inner, owner = inner_of(site, ONE), site.owner()
     for address in inner:
-        for host, entry in (
-            (ONE, f"addr {{}} {address} dev eth0"),
-            ("node-1", f"route {{}} {address} dev tenant1 vrf vrf1"),
-        ):
-            site.lab.ip_batch(host, [entry.format("add")])
-            site.cleanup.callback(site.lab.ip_batch, host, [entry.format("del")])
+        site.ip(ONE, f"address add {address} dev eth0")
+        site.ip("node-1", f"route add {address} dev tenant1 vrf vrf1")
     counters = "icmp type echo-reply counter; icmpv6 type echo-reply counter"
     site.nft(ONE, f"chain seen {{ type filter hook prerouting priority 0; {counters}; }}")
     site.lab.run_on(owner, "conntrack", "-F")

@@ -126,6 +126,11 @@ class Site:
         self.cleanup.callback(remove)
         return remove
 
+    def ip(self, host, command):
+        """Add an address, route or rule until the scenario ends."""
+        self.lab.run_on(host, "ip", *command.split())
+        self.cleanup.callback(self.lab.run_on, host, "ip", *command.replace(" add ", " delete ").split())
+
     def sysctl(self, host, name, value=None):
         """Return a sysctl, and set it until the scenario ends."""
         path = Path("/proc/sys", *name.split("."))

@@ -1,55 +1,68 @@
-"""Finds the tenants that a compute node's firewall singles out, which the probes of a stand-in cannot notice."""
+"""Finds the tenants that a compute node's firewall or routing singles out, which no probe can notice."""
 
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
+from dataplane.nft._set_members import SetMembers
 from dataplane.nft.firewall import Firewall, Packets
 from dataplane.nft.handshakes import Handshakes
 from fsm.overlap import span
 from fsm.records import EgressRoute
 from orchestrator.agents.controller import Controller
+from orchestrator.agents.node._egress_lookups import misrouted_tenants
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.config.egress import Egress, TenantNetwork
 
 INTERVAL_S, LISTING_S_PER_BYTE = 1.5, 10e-6
 """The pause between two rounds, which is longer after a large listing."""
+LOOKUP_S_PER_TENANT = 0.02
+"""The same for the route lookups, so that their share of the CPU does not grow with the tenants."""
 PROBLEM = "firewall check"
 Tenants = Mapping[TenantNetwork, EgressRoute]
 
 
 class TenantFirewall(Controller):
-    """Evaluates the host's rules for `tenants` whenever either changes."""
+    """Evaluates the host's rules for `tenants` whenever either changes, and looks up their routes in every round."""
 
     def __init__(self, runtime: AgentRuntime, config: Egress, tenants: Callable[[], Tenants]) -> None:
         self._runtime, self._config, self._tenants = runtime, config, tenants
         self._nft, self._inputs = Handshakes(), (b"", dict[TenantNetwork, EgressRoute]())
-        self._found: dict[int, str] = {}
+        self._sets = SetMembers()
+        self._dropped: dict[int, str] = {}
         self.blocked: dict[int, str] = {}
         """What drops a tenant's packets, by VRF table. It must have lasted two rounds, unlike a firewall's reload."""
 
     async def run(self) -> None:
+        found: dict[int, str] = {}
         while True:
-            before, pause_s = self._found, 0.0
+            before, found = found, {}
+            tenants = dict(self._tenants())
+            pause_s = len(tenants) * LOOKUP_S_PER_TENANT
             with self._runtime.problems.capture(PROBLEM):
-                pause_s = await self._evaluate()
-            if (blocked := {table: text for table, text in self._found.items() if table in before}) != self.blocked:
+                pause_s += await self._evaluate(tenants)
+                found = await asyncio.to_thread(misrouted_tenants, tenants) if tenants else {}
+            found |= self._dropped
+            if (blocked := {table: text for table, text in found.items() if table in before}) != self.blocked:
                 self.blocked = blocked
                 self._runtime.wake.set()
             await self._runtime.clock.sleep(max(INTERVAL_S, pause_s))
 
-    async def _evaluate(self) -> float:
-        """Update the findings, and return how long to pause after a large listing."""
-        tenants = dict(self._tenants())
-        if (inputs := (self._nft.generation() if tenants else b"", tenants)) == self._inputs:
+    async def _evaluate(self, tenants: dict[TenantNetwork, EgressRoute]) -> float:
+        """Update what the firewall drops, and return how long to pause after a large listing."""
+        inputs = self._nft.generation() if tenants else b"", tenants
+        if inputs == self._inputs and (not tenants or not await asyncio.to_thread(self._sets.has_changed)):
             return 0.0
         listing = await self._nft.listing() if tenants else ""
-        self._found = await asyncio.to_thread(lambda: dict(blocked_tenants(Firewall(listing), self._config, tenants)))
+        self._sets.forget()
+        firewall = await asyncio.to_thread(Firewall, listing, self._sets.contains)
+        self._dropped = await asyncio.to_thread(lambda: dict(blocked_tenants(firewall, self._config, tenants)))
         self._inputs = inputs
         return len(listing) * LISTING_S_PER_BYTE
 
     async def close(self) -> None:
         self._nft.close()
+        self._sets.close()
 
 
 def blocked_tenants(firewall: Firewall, config: Egress, tenants: Tenants) -> Iterator[tuple[int, str]]:
@@ -59,9 +72,10 @@ def blocked_tenants(firewall: Firewall, config: Egress, tenants: Tenants) -> Ite
             # A tenant's own packets skip the forward hook, where the encapsulated ones come from its VRF.
             protocol = "ipv6" if version == 6 else "ipencap"
             outer = Packets(6, protocol, (network.vrf,), (config.interface,), daddr=span(route.locator), untracked=True)
+            outer = replace(outer, in_sets=True)
             drops = []
             for each in ("tcp", "udp"):
-                inner = Packets(version, each, iif=(network.interface,))
+                inner = Packets(version, each, iif=(network.interface,), in_sets=True)
                 replies = replace(inner.replies(), iif=(network.vrf,))
                 steps = (inner, "prerouting"), (outer, "forward"), (replies, "forward")
                 drops.append(next(filter(None, (firewall.evaluate(*step).blocked for step in steps)), None))

@@ -4,8 +4,8 @@ Each target has a source address of its own, by which a policy rule selects the 
 depends on the number of gateways, and not on the tenants.
 """
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
 
 from dataplane.model import FABRIC_RULE, TABLE_MAIN, KernelState, Route, Rule, canonical
 from dataplane.probe._tenant import HOST_STATE, TABLE, VRF, StandInTenant
@@ -13,7 +13,7 @@ from fsm.policy import srv6
 from fsm.records._egress import PathResult
 from fsm.types import Probe
 from orchestrator.agents.controller import Controller, DesiredState
-from orchestrator.agents.node.egress_state import DEFAULT_PREFIXES, DEVICE, LAST_RESORT_METRIC, ProbeTarget
+from orchestrator.agents.node.egress_state import DEFAULT_PREFIXES, DEVICE, LAST_RESORT_METRIC, EgressState, ProbeTarget
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.config.egress import Egress
 
@@ -113,6 +113,19 @@ class PathProbes(Controller):
 
     async def close(self) -> None:
         self._tenant.close()
+
+
+def without_probes(state: EgressState, blocked: Collection[str]) -> EgressState:
+    """Return a gateway's state without the probes' addresses in the inner prefixes that are `blocked`.
+
+    A gateway whose firewall passes pings but no connections must fail the probes, or it would keep the pool.
+    """
+    gateways = dict(state.gateways)
+    for name, spec in state.gateways.items():
+        if families := {canonical(block)[1] for block in spec.inner if block in blocked}:
+            probes = {each for each in (*spec.probes, *spec.direct_probes) if canonical(each)[1] in families}
+            gateways[name] = replace(spec, tenants={x: sid for x, sid in spec.tenants.items() if x not in probes})
+    return replace(state, gateways=gateways)
 
 
 def _desired_state(config: Egress, targets: Sequence[ProbeTarget]) -> DesiredState:

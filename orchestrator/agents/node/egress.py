@@ -22,9 +22,10 @@ from orchestrator.agents.node import egress_state as project
 from orchestrator.agents.node._egress_firewall import TenantFirewall
 from orchestrator.agents.node._egress_flows import Ledger
 from orchestrator.agents.node._egress_limits import TenantLimits, over_limit
-from orchestrator.agents.node._egress_probes import PathProbes
+from orchestrator.agents.node._egress_probes import PathProbes, without_probes
 from orchestrator.agents.node._egress_spot_checks import SpotChecks
 from orchestrator.agents.node.egress_state import EgressState, ProbeTarget, Uplink
+from orchestrator.agents.path.controller import PathController
 from orchestrator.agents.persistence import PersistedState
 from orchestrator.agents.problems import FABRIC_MTU, PORTS, REJECTED, NoRetry
 from orchestrator.agents.runtime import AgentRuntime
@@ -195,6 +196,8 @@ class TenantEgress(Controller):
     def desired_state(self) -> DesiredState:
         """Return the desired kernel state for egress, omitting routes into broken VRFs to protect other tenants."""
         state, uplink = self._admitted, self._uplink()
+        if (path := self.runtime.controller_of(PathController)) and (faults := path.faults()):
+            state = without_probes(state, {fault.subject for fault in faults if fault.kind == "dropped"})
         inputs = state, self.persisted.state.tables, uplink, self._config, self._broken_vrfs, self._unfiltered_vrfs
         if inputs != self._inputs:
             self._inputs = inputs

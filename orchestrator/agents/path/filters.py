@@ -89,6 +89,7 @@ def _blocked_egress(
     for prefix in (each for each in layout.egress if span(each)[0] == clients.version and each not in explained):
         if tunnel := layout.prefixes[prefix]:
             outbound = replace(clients.replies(), iif=(tunnel,), saddr=span(prefix), reply=False, dnat=False)
+            outbound = replace(outbound, in_sets=True)
             if found := _round_trip(firewall, outbound, ("prerouting", "forward", "postrouting"))[0]:
                 yield drop_fault(
                     layout, f"tenants' IPv{clients.version} connections", found[1], [prefix], certain=certain
@@ -170,6 +171,26 @@ def _blocked_forwards(firewall: Firewall, layout: Layout, requests: Packets) -> 
             yield fault
 
 
+def _blocked_tenants(firewall: Firewall, layout: Layout, version: int) -> Iterator[PathFault]:
+    """Yield a fault for each inner prefix whose pings pass a gateway's firewall, and none of its connections.
+
+    The path probes cannot see that. The fault's subject is the prefix.
+    """
+
+    def drop_of(block: str, protocol: str) -> Drop | None:
+        packets = Packets(version, protocol, (layout.fabric,), tuple(layout.tunnels), span(block), in_sets=True)
+        replies = replace(packets.replies(), daddr=None)  # they are encapsulated before the forward hook
+        outbound = firewall.evaluate(packets, "prerouting", "forward")
+        return outbound.blocked or firewall.evaluate(replies, "prerouting").blocked
+
+    for block, public in layout.inner.items():
+        if span(block)[0] == version and (prefixes := [each for each in public if span(each)[0] == version]):
+            tcp, udp, ping = (drop_of(block, each) for each in ("tcp", "udp", "icmp" if version == 4 else "ipv6-icmp"))
+            if tcp and udp and not ping:
+                fault = drop_fault(layout, f"tenants' IPv{version} connections", tcp, prefixes, certain=False)
+                yield replace(fault, subject=block)
+
+
 def _blocked(
     firewall: Firewall, requests: Packets, prefixes: list[str], hooks: Sequence[str], reply_hooks: Sequence[str]
 ) -> Iterator[tuple[str, Drop, list[str]]]:
@@ -221,6 +242,7 @@ def gateway_faults(firewall: Firewall, layout: Layout, version: int, *, forwards
     for what, drop, blocked in _blocked(firewall, requests, prefixes, ("prerouting",), ()):
         yield drop_fault(layout, f"IPv{version} {what}", drop, blocked, certain=True)
     yield from _blocked_forwards(firewall, layout, requests)
+    yield from _blocked_tenants(firewall, layout, version)
     responder = span(RESPONDER.inside_address(version))
     probes = replace(requests, oif=(RESPONDER.host_device,), daddr=responder, dnat=True)
     ping, _ = _round_trip(firewall, probes, protocols=("icmp" if version == 4 else "ipv6-icmp",))

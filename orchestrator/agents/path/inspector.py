@@ -9,6 +9,7 @@ from itertools import islice
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import Link
 from dataplane.nft import handshakes, silence
+from dataplane.nft._set_members import SetMembers
 from dataplane.nft.advice import allow_forwarding, allow_in_legacy
 from dataplane.nft.firewall import Firewall, Outcome, Packets
 from dataplane.rtnetlink.lookup import RouteLookup
@@ -51,6 +52,7 @@ class Inspector:
         self._sysctls, self._families = Sysctls(namespace), dict[int, _FamilyState]()
         self._table, self._listing, self._generation, self._list_at_s = "", "", b"", 0.0
         self._firewall, self._mtu = Firewall(), 0
+        self._sets = SetMembers(namespace)
         self._closed: tuple[object, tuple[PathFault, ...]] = None, ()
         self._previous_faults: set[tuple[str, str]] = set()
         self._nat_inputs: object = None
@@ -104,6 +106,7 @@ class Inspector:
     async def close(self) -> None:
         self._nft.close()
         self._lookup.close()
+        self._sets.close()
 
     async def _refresh(self, layout: Layout) -> None:
         """Install the nftables table that counts TCP handshakes if needed, and reread the firewall if it changed."""
@@ -117,14 +120,15 @@ class Inspector:
         if (table, layout.mtu) != (self._table, self._mtu):  # drops under another MTU no longer count
             await self._nft.apply(table)
             self._table, self._mtu = table, layout.mtu
-        generation = self._nft.generation()
+        generation, listing = self._nft.generation(), self._listing
         if layout.tunnels and generation != self._generation and self._clock.now() >= self._list_at_s:
             listing = await self._nft.listing()
             if "goto forward_syn" not in listing:  # flushed by a firewall's reload
                 await self._nft.apply(table)
             self._generation, self._list_at_s = generation, self._clock.now() + len(listing) * LISTING_S_PER_BYTE
-            if listing != self._listing:
-                self._listing, self._firewall = listing, await asyncio.to_thread(Firewall, listing)
+        if listing != self._listing or self._sets.has_changed():
+            self._sets.forget()
+            self._listing, self._firewall = listing, await asyncio.to_thread(Firewall, listing, self._sets.contains)
 
     async def _routing(self, family: _FamilyState, host_routes: Routes) -> list[PathFault]:
         if not self._edge:

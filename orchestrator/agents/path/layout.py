@@ -57,6 +57,10 @@ class Layout:
     """By prefix, the mark and tunnel of each shard on an edge, except shard 0."""
     egress: tuple[str, ...] = ()
     """On an edge, the prefixes from which tenants open connections."""
+    fabric: str = ""
+    """On a gateway, the interface on which tenants' packets arrive."""
+    inner: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """On a gateway, the prefixes of those packets' sources, each with the addresses of its pool."""
 
     def owners(self, prefix: str) -> set[str]:
         """Return the tunnels into which an edge sends the clients of a prefix."""
@@ -128,6 +132,7 @@ def gateway_layout(
     own: frozenset[str] = frozenset(),
     lan_address: str = "",
     silent_lan: tuple[str, ...] = (),
+    inner: Mapping[str, tuple[str, ...]] | None = None,
 ) -> Layout:
     """Return the tunnels, pool prefixes and listening ports that the forwarding checks examine on a gateway.
 
@@ -155,4 +160,6 @@ def gateway_layout(
         own_addresses=own,
         silent_lan=silent_lan,
         mtu=state.base.route_mtu,
+        fabric=config.egress.interface if config.egress else "",
+        inner=inner or {},
     )
