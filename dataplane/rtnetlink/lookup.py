@@ -5,11 +5,19 @@ import socket
 import struct
 from contextlib import suppress
 from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv6Address
 
 from dataplane.errors import KernelRefused, suppress_errno
 from dataplane.rtnetlink.proxies import read_proxies
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from dataplane.rtnetlink.wire import ACK, CREATE, IFINFOMSG, REPLACE, RTM_GETLINK, RTM_GETROUTE, RTMSG, attributes
+
+CLIENTS = {
+    4: ("198.51.100.77", *(str(IPv4Address(block << 24 | 0x10101)) for block in (12, 73, 126))),
+    6: ("2001:db8:c11e::77", *(str(IPv6Address(block << 112 | 1)) for block in (0x2003, 0x2601))),
+}
+"""Stand-ins for clients in lookups; nothing is sent to them. A full BGP table has no route to a documentation range,
+so the others lie in large allocations."""
 
 _NUMBER, _NDMSG = struct.Struct("=I"), struct.Struct("=BxxxiHBB")
 _RTA_DST, _RTA_SRC, _RTA_IIF, _RTA_OIF, _RTA_GATEWAY, _RTA_TABLE, _RTA_MARK = 1, 2, 3, 4, 5, 15, 16

@@ -224,6 +224,8 @@ def _extra_controllers(
         ),
         lambda state: layout.gateway_layout(config, *state),
     )
+    for controller in tenants:
+        controller.path_faults = path_controller.faults
     session_addresses = SessionAddresses(runtime, config, pools, sync.heartbeat)
     routed = OutboundSources(config, pools), GatewayPods(config, pools), ReturnRoutes(config, pools, session_addresses)
     return (*tenants, *helpers, conntrack_sync, drill, ports, *filters, path_controller, session_addresses, *routed)

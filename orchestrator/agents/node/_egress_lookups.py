@@ -5,9 +5,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from ipaddress import ip_interface
 
-from dataplane.rtnetlink.lookup import RouteLookup
+from dataplane.rtnetlink.lookup import CLIENTS, RouteLookup
 from fsm.records import EgressRoute
-from orchestrator.agents.path.routes import CLIENTS
 from orchestrator.config.egress import TenantNetwork
 
 

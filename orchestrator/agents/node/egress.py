@@ -1,7 +1,7 @@
 """The egress controller: SRv6 encapsulation on a compute node, decapsulation and SNAT on a gateway."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import astuple, replace
 
@@ -14,7 +14,7 @@ from dataplane.model import KernelState
 from dataplane.probe._tenant import TABLE as PROBE_TABLE
 from dataplane.probe.lan import LanProbe
 from fsm.keys import DesiredKey
-from fsm.records import Attachment, EgressReport, EgressRoute, GatewayEgress, Precondition, TunnelConfig
+from fsm.records import Attachment, EgressReport, EgressRoute, GatewayEgress, PathFault, Precondition, TunnelConfig
 from fsm.types import Feature, Probe
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node import egress_routes, preconditions
@@ -25,7 +25,6 @@ from orchestrator.agents.node._egress_limits import TenantLimits, over_limit
 from orchestrator.agents.node._egress_probes import PathProbes, without_probes
 from orchestrator.agents.node._egress_spot_checks import SpotChecks
 from orchestrator.agents.node.egress_state import EgressState, ProbeTarget, Uplink
-from orchestrator.agents.path.controller import PathController
 from orchestrator.agents.persistence import PersistedState
 from orchestrator.agents.problems import FABRIC_MTU, PORTS, REJECTED, NoRetry
 from orchestrator.agents.runtime import AgentRuntime
@@ -88,6 +87,8 @@ class TenantEgress(Controller):
         self._unfiltered_vrfs: set[str] = set()
         self.networks = list(config.tenants)
         """The current attachments; updated in place."""
+        self.path_faults: Callable[[], Sequence[PathFault]] = tuple
+        """Returns the findings of this host's forwarding checks."""
         self._gateways, self._tenants = dict(state.gateways), dict(state.tenants)
         self._probe, self._full_size_probe, self._sync_status = probe, full_size_probe, sync_status
         self._read_session, self._session_up = read_session, False
@@ -196,7 +197,7 @@ class TenantEgress(Controller):
     def desired_state(self) -> DesiredState:
         """Return the desired kernel state for egress, omitting routes into broken VRFs to protect other tenants."""
         state, uplink = self._admitted, self._uplink()
-        if (path := self.runtime.controller_of(PathController)) and (faults := path.faults()):
+        if faults := self.path_faults():
             state = without_probes(state, {fault.subject for fault in faults if fault.kind == "dropped"})
         inputs = state, self.persisted.state.tables, uplink, self._config, self._broken_vrfs, self._unfiltered_vrfs
         if inputs != self._inputs:

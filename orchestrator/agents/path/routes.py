@@ -7,7 +7,7 @@ from itertools import islice
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import TABLE_MAIN, Link, Rule
 from dataplane.nft.forwarding import TRANSLATING_MARK
-from dataplane.rtnetlink.lookup import Hop, RouteLookup
+from dataplane.rtnetlink.lookup import CLIENTS, Hop, RouteLookup
 from fsm.overlap import intersects, span
 from fsm.records import PathFault
 from fsm.text import name_list
@@ -16,12 +16,6 @@ from orchestrator.agents.edge.state import SHARD_RULE
 from orchestrator.agents.node.state import MARK_RULE
 from orchestrator.agents.path.layout import DEFAULT_PREFIX, MAX_PREFIXES, RESPONDER, Layout
 
-CLIENTS = {
-    4: ("198.51.100.77", *(str(IPv4Address(block << 24 | 0x10101)) for block in (12, 73, 126))),
-    6: ("2001:db8:c11e::77", *(str(IPv6Address(block << 112 | 1)) for block in (0x2003, 0x2601))),
-}
-"""Stand-ins for clients in lookups; nothing is sent to them. A full BGP table has no route to a documentation range,
-so the others lie in large allocations."""
 PREFIXES_PER_ROUND = 32
 """Prefixes of a family whose route is looked up in one round; the rest follow in the next rounds."""
 
