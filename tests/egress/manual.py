@@ -249,13 +249,35 @@ def answer_abuse_report(site: Site) -> None:
     assert "icmp" not in found, "probes and spot checks are no tenant's connections"
 
 
+def tcp_states(site: Site, gateway: str) -> list[str]:
+    """Return the states of the tenant's connections in a gateway's conntrack table."""
+    command = [
+        "nsenter",
+        f"--target={site.hosts[gateway].pid}",
+        "--net",
+        "conntrack",
+        "-L",
+        "-ptcp",
+        "--dport=443",
+        "-f",
+    ]
+    listing = "".join(subprocess.check_output([*command, family], text=True) for family in ("ipv4", "ipv6"))
+    states = sorted(line.split()[3] for line in listing.splitlines())
+    print(f"{gateway} has {states}", flush=True)
+    return states
+
+
 def fail_over(site: Site) -> None:
     assert site.call("kept") == PUBLIC
     site.enter(SERVER, "bgplb status --wait 60")
-    site.power_off(first := site.owner())
+    first = site.owner()
+    (standby,) = set(GATEWAYS) - {first}
+    # On virtual time those commands take less than the 5 ms for which conntrack sync collects a batch.
+    site.wait(lambda: tcp_states(site, standby) == tcp_states(site, first), "the replicas on the standby")
+    site.power_off(first)
     assert site.call("kept") == PUBLIC, "established connections must survive"
     assert site.call() == PUBLIC
-    assert {first, site.owner()} == set(GATEWAYS)
+    assert site.owner() == standby
 
 
 def reboot_compute_node(site: Site) -> None:
