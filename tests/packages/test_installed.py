@@ -73,7 +73,7 @@ def test_installing_the_debian_packages_starts_and_enables_no_bgplb_unit(
 ) -> None:
     machine.type("apt-get install ./*.deb", "/root/older")
     units = machine.run("systemctl", "list-unit-files", "--no-legend", "bgplb*").split("\n")[:-1]
-    assert len(units) == 11
+    assert len(units) == 12
     assert {line.split()[1] for line in units} == {"disabled", "static"}
     assert machine.run("systemctl", "list-units", "--all", "--no-legend", "bgplb*") == ""
     machine.run("systemd-analyze", "verify", "--man=no", *(line.split()[0] for line in units))

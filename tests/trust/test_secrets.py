@@ -35,6 +35,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "dns show": ("--config {orchestrator}", "-o json --config {orchestrator}"),
     "doctor": ("", "-o json", "--all --bundle {bundle}"),
     "egress forget": ("node-1 {why} {cli}",),
+    "egress lookup": ("192.0.2.200 40312 --at 2026-03-01T14:05:09Z",),
     "egress reassign": ("team/web --to egress-1 {why} {cli}",),
     "egress status": ("{cli}", "-o json {cli}"),
     "etcd bootstrap-auth": ("--edge edge-3 {cli}", "--edge edge-3 {root}"),
@@ -330,11 +331,17 @@ def inject_faults(deployment: Deployment) -> None:
 
 
 def clean_up(deployment: Deployment) -> None:
-    """Run the cleanup commands, including calls that are rejected."""
+    """Run the agents' commands that change their host, including calls that are rejected."""
+
+    def run(what: str, role: str, verb: str) -> None:
+        code = deployment.run(what, role, "--config", str(deployment.files[role]), verb)
+        assert code != WRONG_USAGE, deployment.outputs[what]
+
+    run("isolation", "node-agent", "isolate")
     for role in AGENTS:
-        deployment.run(f"cleanup beside a running {role}", role, "cleanup", "--config", str(deployment.files[role]))
+        run(f"cleanup beside a running {role}", role, "cleanup")
         deployment.daemons[role].terminate(20.0)
-        deployment.run(f"cleanup of the {role}", role, "cleanup", "--config", str(deployment.files[role]))
+        run(f"cleanup of the {role}", role, "cleanup")
 
 
 def provoke_secret_errors(deployment: Deployment) -> None:
@@ -404,7 +411,7 @@ def test_daemons_leak_no_secret_at_work_or_on_errors(deployment: Deployment) -> 
 
 def test_secret_leak_tests_cover_every_command() -> None:
     """Add a new command to COMMANDS. `tests/lab/test_lab_secrets.py` covers the lab's commands."""
-    cleanups = (f"{role} cleanup" for role in AGENTS)
+    cleanups = ("node-agent isolate", *(f"{role} cleanup" for role in AGENTS))
     assert {*COMMANDS, *ENROLMENT, *IN_PODS, *FIREWALL, *HOST_SETUP, *SERVERS, *DAEMONS, *cleanups} == NON_LAB_COMMANDS
 
 
