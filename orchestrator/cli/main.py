@@ -47,7 +47,7 @@ COMMANDS = {
     "verify": "orchestrator.cli.verify.command:app",
     "version": "orchestrator.cli.show.version:version",
 }
-"""Built-in commands in help order, as "module:attribute"."""
+"""Built-in commands in the order of the reference, as "module:attribute"."""
 
 PLUGIN_GROUP = "bgplb.cli"
 """Entry point group for extra commands. Each entry maps a command name to a typer application."""
@@ -93,28 +93,34 @@ SHORT_HELP = {
 }
 """One-line help for each command, duplicated here so that `bgplb --help` does not have to import them."""
 
-HELP = """Keep every public address pool on exactly one live gateway, and move it when that gateway fails.
+_GROUPS = {
+    "Get started": ("init", "join", "expose", "verify", "container", "lab"),
+    "Watch and diagnose": ("status", "page", "doctor", "history", "notify", "fsm", "egress", "version"),
+    "Maintain a site": ("pool", "gateway", "backup", "restore", "store", "renew", "firewall", "reset"),
+    "Grow a site": ("token", "server", "dns", "cluster"),
+    "Set up from your own files": ("site", "manifests", "config", "pki", "etcd"),
+    "Run a daemon": ("orchestrator", "edge-agent", "node-agent"),
+}
+"""The headings of `bgplb --help` with their commands. Other packages' commands follow under "Plug-ins"."""
 
-Three commands run daemons: `orchestrator` decides, `edge-agent` runs on the edge router, `node-agent` on each gateway.
-Most other commands display state or send a request to the leader.
+HELP = """Keep every public address pool on exactly one live gateway, and move it when that gateway fails.
 
 \b
 First steps:
-  bgplb init                           set up a server, and print the command that joins a gateway
-  bgplb site apply site.yaml           set up all hosts from one site file
-  bgplb config example cli             print an example configuration
-  bgplb manifests check DIR            check a folder of manifests
-  bgplb status                         show health and the owner of each pool
-  bgplb doctor                         find out what is wrong with this host
-  bgplb history explain                explain the last failover
-  bgplb pool drain POOL --reason WHY   move a pool without packet loss
+  server# bgplb init --open-firewall       # prints the join command
+  gw-a#   bgplb join SERVER --token TOKEN --open-firewall
+  gw-b#   bgplb join SERVER --token TOKEN --open-firewall
+  server# bgplb expose 443/tcp --to 192.168.1.20:443
+  server# bgplb verify failover
+
+These publish a service behind two gateways on the server's address, and test its failover.
+'bgplb COMMAND --help' explains a command.
 
 \b
 Exit codes:
-  0 success            3 bad input     6 refused in the current state
-  1 a check failed    4 not found     7 timed out
-  2 usage error       5 store or daemon unreachable
-                                      8 a prerequisite is missing (not root, package, kernel feature)
+  0 success          3 bad input                     6 refused in this state
+  1 a check failed   4 not found                     7 timed out
+  2 usage error      5 store or daemon unreachable   8 missing prerequisite
 """
 
 
@@ -257,11 +263,14 @@ class RootGroup(TyperGroup):
         return [*COMMANDS, *sorted(_plugins().keys() - COMMANDS.keys())]
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Write the command list of --help. Only plug-ins missing from SHORT_HELP are imported."""
+        """List the installed commands by task. Only plug-ins missing from SHORT_HELP are imported."""
         names = self.list_commands(ctx)
-        rows = [(name, SHORT_HELP.get(name) or self.get_command(ctx, name).get_short_help_str(60)) for name in names]
-        with formatter.section("Commands"):
-            formatter.write_dl(rows)
+        texts = {name: SHORT_HELP.get(name) or self.get_command(ctx, name).get_short_help_str(60) for name in names}
+        width = max(map(len, names))
+        for heading, members in {**_GROUPS, "Plug-ins": names}.items():
+            if rows := [(name.ljust(width), texts.pop(name)) for name in members if name in texts]:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
 
     def _plugin(self, name: str) -> Any:
         target = _plugins().get(name)

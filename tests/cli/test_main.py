@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from importlib.metadata import entry_points
@@ -14,6 +15,7 @@ from orchestrator.cli import main
 from tests.cli.conftest import Run
 from tests.cli.fakes import FakeSite
 from tests.cli.test_sources import with_local_orchestrator
+from tests.docs.pages import read_page
 
 
 def python(code: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -94,6 +96,29 @@ def test_help_shows_first_steps_exit_codes_and_examples(bgplb: Run) -> None:
     assert bgplb("nonsense").exit_code == 2
 
 
+def test_first_steps_are_the_readmes_five_commands(bgplb: Run) -> None:
+    steps = bgplb("--help").stdout.partition("First steps:\n")[2].partition("\n\n")[0]
+    assert steps.split() == read_page("README.md").section("Install").blocks("console")[1].split()
+
+
+def help_groups(bgplb: Run) -> dict[str, list[str]]:
+    """The commands under each heading of --help."""
+    sections = re.findall(r"^(\w.*):\n((?:  .*\n)+)", bgplb("--help").stdout, re.MULTILINE)
+    return {heading: re.findall(r"^  (\w\S*)", rows, re.MULTILINE) for heading, rows in sections}
+
+
+def test_each_of_our_commands_is_in_one_group(bgplb: Run) -> None:
+    groups = help_groups(bgplb)
+    assert "Plug-ins" not in groups
+    assert sorted(name for names in groups.values() for name in names) == sorted([*main.COMMANDS, "lab"])
+
+
+def test_help_omits_a_plugin_that_is_not_installed(bgplb: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "lab" in help_groups(bgplb)["Get started"]
+    monkeypatch.setattr(main, "_plugins", dict)
+    assert "lab" not in help_groups(bgplb)["Get started"]
+
+
 def plugin(monkeypatch: pytest.MonkeyPatch, folder: Path, value: str) -> None:
     """Install a package with one plug-in."""
     package = folder / "extra-1.0.dist-info"
@@ -106,7 +131,7 @@ def plugin(monkeypatch: pytest.MonkeyPatch, folder: Path, value: str) -> None:
 
 def test_plugin_entry_point_adds_a_subcommand(bgplb: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     plugin(monkeypatch, tmp_path, "orchestrator.cli.operate.gateway:app")
-    assert "extra" in bgplb("--help").stdout
+    assert help_groups(bgplb)["Plug-ins"] == ["extra"]
     assert "undrain" in bgplb("extra", "--help").stdout
     assert [point.value for point in entry_points(group=main.PLUGIN_GROUP, name="extra")] == [
         "orchestrator.cli.operate.gateway:app"
