@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 
 from fsm.records.host import HostWarning
-from fsm.text import limit_problems
+from fsm.text import limit_problems, name_list
 from orchestrator.status.document import RawStatus, ReasonCode, WarningStatus
 
 
@@ -14,10 +14,11 @@ def add_host_warnings(status: RawStatus, reported: Iterable[tuple[str, Iterable[
     """
     unique = list(dict.fromkeys((host, warning) for host, warnings in reported for warning in warnings))
     problems = dict.fromkeys(status.get("problems", ()), str(ReasonCode.PROBLEM))
-    problems |= dict.fromkeys(_texts(unique, urgent=True), str(ReasonCode.HOST_WARNING))
+    urgent = [f"{host}: {warning.detail}; {warning.fix}" for host, warning in unique if warning.urgent]
+    problems |= dict.fromkeys(limit_problems(urgent), str(ReasonCode.HOST_WARNING))
     if problems:
         status["problems"], status["problem_codes"] = list(problems), list(problems.values())
-    if notes := _texts(unique, urgent=False):
+    if notes := _notes(unique):
         status["notes"] = [*status.get("notes", ()), *notes]
     if unique:
         status["warnings"] = [
@@ -27,5 +28,10 @@ def add_host_warnings(status: RawStatus, reported: Iterable[tuple[str, Iterable[
     return status
 
 
-def _texts(warnings: Iterable[tuple[str, HostWarning]], *, urgent: bool) -> list[str]:
-    return limit_problems([f"{host}: {w.detail}; {w.fix}" for host, w in warnings if w.urgent == urgent])
+def _notes(warnings: Iterable[tuple[str, HostWarning]]) -> list[str]:
+    """Return one note for each distinct warning that is not urgent, naming all hosts that report it."""
+    hosts: dict[HostWarning, list[str]] = {}
+    for host, warning in warnings:
+        if not warning.urgent:
+            hosts.setdefault(warning, []).append(host)
+    return limit_problems([f"{name_list(names)}: {each.detail}; {each.fix}" for each, names in hosts.items()])

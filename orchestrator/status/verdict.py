@@ -162,6 +162,8 @@ def _summary(status: RawStatus, level: Level) -> tuple[Level, str]:
     names = set(map(pool_name, (*(pool["name"] for pool in pools), *unreadable)))
     served = names.difference(map(pool_name, (*lost, *unseen, *unconfirmed, *unreadable)))
     text = f"{len(served)} of {len(names)} pools served"
+    if not served and (unknown := names.difference(map(pool_name, lost))):  # "0 served" would claim an outage
+        text = f"{len(unknown)} of {len(names)} pools unconfirmed"
     if unreadable:
         level, text = Level.UNKNOWN, f"{text}, this version can't read {name_list(unreadable)}"
     if unconfirmed:

@@ -124,6 +124,8 @@ def test_status_lists_a_hosts_warning_once_with_its_fix():
     assert (found["problems"], found["notes"]) == (["other", "a: full; delete"], ["b: off; enable"])
     assert [each["host"] for each in found["warnings"]] == ["a", "b"]
     assert add_host_warnings({}, [("a", ())]) == {}
+    shared = add_host_warnings({}, [("b", [early]), ("a", [early]), ("a", [early])])
+    assert (shared["notes"], len(shared["warnings"])) == (["a, b: off; enable"], 2)
 
 
 def test_disk_and_conntrack_usage_are_read_from_the_host(tmp_path):

@@ -79,7 +79,7 @@ def test_status_without_etcd_on_an_edge_comes_from_its_agent(bgplb: Run, cli_sit
 def test_an_edge_does_not_count_a_pool_as_served_without_a_passing_tcp_probe() -> None:
     blocked = GatewayObservation("up", "passing", settled=True)
     found = verdict({**edge(blocked, blocked), "problems": []})
-    assert found["word"] == "UNKNOWN" and "; 0 of 1 pools served" in found["text"]
+    assert found["word"] == "UNKNOWN" and "; 1 of 1 pools unconfirmed" in found["text"]
 
 
 def test_status_without_etcd_on_a_gateway_comes_from_its_agent(bgplb: Run, cli_site: FakeSite) -> None:

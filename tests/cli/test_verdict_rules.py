@@ -77,7 +77,7 @@ MAIL = pool(name="mail")
         (
             site(pool(observed=False)),
             "UNKNOWN",
-            "no agent reports on web; 0 of 1 pools served, neither an edge nor the owner reports on web.",
+            "no agent reports on web; 1 of 1 pools unconfirmed, neither an edge nor the owner reports on web.",
         ),
         (
             site(unreadable_pools=["x"]),
@@ -113,7 +113,7 @@ MAIL = pool(name="mail")
         (
             site(edges=BLOCKED_PROBE),
             "UNKNOWN",
-            "the TCP probe (port 443) does not pass through gw-a; 0 of 1 pools served, "
+            "the TCP probe (port 443) does not pass through gw-a; 1 of 1 pools unconfirmed, "
             "cannot confirm that clients can connect to web.",
         ),
         (

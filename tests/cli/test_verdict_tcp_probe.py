@@ -24,7 +24,7 @@ def test_a_pool_is_not_counted_as_served_when_the_tcp_probe_fails_everywhere(
     own = "the TCP probe (port 443) does not pass through gw-a"
     cause = "new connections from edge-1 are blocked on the way to all gateways" if result == "failing" else own
     summary, *rest = lines(bgplb)
-    assert summary == f"UNKNOWN: {cause}; 0 of 1 pools served, cannot confirm that clients can connect to {POOL}."
+    assert summary == f"UNKNOWN: {cause}; 1 of 1 pools unconfirmed, cannot confirm that clients can connect to {POOL}."
     assert f"{POOL}: {own}, and no healthCheck is known to pass" in [line.lstrip(" -") for line in rest]
 
 
@@ -57,4 +57,4 @@ def test_pool_counts_as_served_by_the_tcp_probe_of_its_own_gateway_and_ip_family
 ) -> None:
     change_spec(cli_site, addresses=("192.0.2.0/26",))
     set_observations(cli_site, gw_a=owner, gw_b=standby)
-    assert f"{served} of 1 pools served" in verdict(status(cli_site))["text"]
+    assert f"1 of 1 pools {'served' if served else 'unconfirmed'}" in verdict(status(cli_site))["text"]

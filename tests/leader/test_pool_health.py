@@ -130,7 +130,7 @@ async def test_unreachable_edge_is_an_outage_once_the_pool_owner_also_reports_it
     assert "EdgeDown" in conditions(world)
     world.power_cut("gw-a")
     word, text = status_verdict(world)
-    assert word == "UNKNOWN" and "0 of 1 pools served" in text
+    assert word == "UNKNOWN" and "1 of 1 pools unconfirmed" in text
 
 
 @pytest.mark.parametrize(("host", "certain", "served"), [("gw-a", True, 1), ("gw-a", False, 2), ("gw-b", True, 2)])
