@@ -1,6 +1,6 @@
 """The commands, flags, JSON keys, fields, chart values, metrics and routes of all releases still exist.
 
-surface.txt is what surface.py prints for the releases. After a release: `python -m tests.compat.test_surface`.
+surface.txt is what surface.py prints for the releases. To add one: `python -m tests.compat.test_surface VERSION`.
 """
 
 import asyncio
@@ -10,10 +10,11 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from orchestrator.daemon.clock import BootClock
 from orchestrator.store.etcd.client import EtcdStore
-from tests.compat.releases import RELEASES, REPOSITORY, install
+from tests.compat.releases import REPOSITORY, install
 from tests.compat.stored import SITES
 from tests.contract.store.cluster import free_ports, need_etcd, running
 
@@ -45,9 +46,9 @@ def test_public_interface_loses_no_released_item_and_gains_no_required_field():
 
 
 if __name__ == "__main__":
-    items = set()
-    for release in RELEASES:
-        with tempfile.TemporaryDirectory() as folder:
-            install(release, Path(folder))
-            items |= surface_of(f"{folder}/bin/python", f"{folder}/source", [s for s in SITES if s.startswith(release)])
+    release, items = sys.argv[1], set(RELEASED.read_text().splitlines())
+    readable = [site for site in SITES if Version(site.partition("-")[0]) <= Version(release)]
+    with tempfile.TemporaryDirectory() as folder:
+        install(release, Path(folder))
+        items |= surface_of(f"{folder}/bin/python", f"{folder}/source", readable)
     RELEASED.write_text("".join(f"{item}\n" for item in sorted(items)))

@@ -28,7 +28,7 @@ def print_line(text: str) -> None:
 
 
 def disable_rp_filter(lab: Lab) -> None:
-    """Do what the operator of a release up to 0.4.0 had to do for tenants' IPv4 on Debian 13."""
+    """Do what the operator of a release up to 0.5.0 had to do for tenants' IPv4 on Debian 13."""
     for each in tenants.ALL_TENANTS:
         lab.run_on(each.node, "sysctl", "-w", f"net.ipv4.conf.vrf{each.number}.rp_filter=0")
 
