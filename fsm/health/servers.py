@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Set
 from enum import StrEnum
 from math import inf
 
+from fsm._hold_down import HoldDown
 from fsm.records.reports import EdgeReport, EdgeView
 from fsm.types import Probe
 
@@ -64,18 +65,18 @@ class Damper:
     """Delays a server's return. A gap in the evidence restarts the wait: the observer may itself have been away."""
 
     def __init__(self) -> None:
-        self._reached_since_s: dict[str, float] = {}
+        self._reached = HoldDown[str]()
         self._updated_s = -inf
 
     def update(self, reached: Mapping[str, bool | None], now_s: float) -> dict[str, ServerState]:
         """Return each server's state, given the results of `is_reached`."""
-        before = self._reached_since_s if now_s - self._updated_s < LOST_AFTER_S else {}
+        if now_s - self._updated_s >= LOST_AFTER_S:
+            self._reached.clear()
         self._updated_s = now_s
-        self._reached_since_s = {server: before.get(server, now_s) for server in reached if reached[server]}
+        self._reached.track(filter(reached.get, reached), now_s)
         states = {server: ServerState.UNKNOWN if reached[server] is None else ServerState.DOWN for server in reached}
-        for server, since_s in self._reached_since_s.items():
-            states[server] = ServerState.UP if now_s - since_s >= RETURN_AFTER_S else ServerState.SETTLING
-        return states
+        states |= dict.fromkeys(self._reached, ServerState.SETTLING)
+        return states | dict.fromkeys(self._reached.lasted(RETURN_AFTER_S, now_s), ServerState.UP)
 
 
 def next_listed(listed: Set[str], states: Mapping[str, ServerState]) -> set[str]:

@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec.json import Decoder
 
+from fsm._hold_down import HoldDown
 from fsm.keys import Key, MachineKey, ObservedKey, SpecKey
 from fsm.ports import Clock
 from orchestrator.kube.api.client import Api
@@ -43,7 +44,7 @@ class EgressController:
         self._cache, self._vpc_label, self._changed, self._enqueue = cache, vpc_label, changed, enqueue
         self._enqueue_now = enqueue_now or enqueue
         self._clock, self._old_crd_until_s = clock, float("-inf")
-        self._waiting_since_s: dict[str, float] = {}
+        self._waiting = HoldDown[str]()
         self._namespaces = Informer(api, NAMESPACES, Decoder(Node).decode, clock, self._namespace_changed)
         self._informers = {
             each: Informer(api, each, Decoder(Object).decode, clock, partial(self._object_changed, each))
@@ -114,11 +115,9 @@ class EgressController:
             return False
         pool, published = self._cache.pools.get(gateway.pool), self._informers[NETWORK_GATEWAYS].get(gateway.name)
         serving = published.status.get("servingGatewayNode") if published else None
-        if not pool or not published or (pool.state in STEADY_STATES and serving == pool.owner):
-            self._waiting_since_s.pop(gateway.name, None)
-            return False
-        now = self._clock.now()
-        return now - self._waiting_since_s.setdefault(gateway.name, now) < POLICIES_WAIT_S
+        moving = bool(pool and published and (pool.state not in STEADY_STATES or serving != pool.owner))
+        overdue = self._waiting.observe(gateway.name, moving, self._clock.now(), POLICIES_WAIT_S)
+        return moving and not overdue
 
     def on_key_changed(self, key: Key) -> None:
         """Queue the objects whose status depends on a changed etcd key."""

@@ -7,20 +7,21 @@ from fsm.keys import MachineId
 from fsm.pool.affinity import Affinity, BackendId, affinity_of, backend_of, pools_by_backend
 from fsm.records import PoolRecord, PoolSpec
 from fsm.types import STABLE
+from orchestrator.leader._pool_timers import PoolTimers
 from orchestrator.store.cache import StoreCache
 
 
 class AffinityTracker:
     """Computes a backend's affinity at most once per reconcile pass, however many pools it has."""
 
-    def __init__(self, cache: StoreCache) -> None:
+    def __init__(self, cache: StoreCache, timers: PoolTimers | None = None) -> None:
         self._cache = cache
         self._specs: Mapping[str, PoolSpec] = {}
         self._pools: dict[BackendId, list[PoolSpec]] = {}
         self._affinities: dict[BackendId, Affinity] = {}
         self._current: set[BackendId] = set()
         self._affected: set[MachineId] = set()
-        self._ready_since: dict[str, tuple[str, float]] = {}
+        self._timers = timers or PoolTimers(cache)
 
     def begin_pass(self) -> set[MachineId]:
         """Return the pools whose affinity changed in the last pass."""
@@ -33,7 +34,6 @@ class AffinityTracker:
         if (specs := self._cache.specs_of("pool")) is not self._specs:
             self._specs, self._pools, self._current = specs, pools_by_backend(specs.values()), set()
             self._affinities = {key: each for key, each in self._affinities.items() if key in self._pools}
-            self._ready_since = {name: each for name, each in self._ready_since.items() if name in specs}
         if backend not in self._current:
             self._current.add(backend)
             before, affinity = self._affinities.get(backend), affinity_of(self._pools[backend], self._cache.pools)
@@ -47,9 +47,7 @@ class AffinityTracker:
     ) -> float:
         """Return for how long the pool could have returned to the gateway of the others, without a break."""
         target = gateways.get(affinity.gateway or "")
-        name, since_s = self._ready_since.pop(record.name, ("", now))
         if target is None or not target.ready or target.name == record.owner or record.state not in STABLE:
+            self._timers.stop(record.name, "affinity")
             return 0.0
-        since_s = since_s if name == target.name else now
-        self._ready_since[record.name] = target.name, since_s
-        return now - since_s
+        return now - self._timers.track(record.name, "affinity", [target.name], now)[target.name]

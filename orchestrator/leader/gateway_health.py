@@ -6,6 +6,7 @@ Pools that need the same address families and features share one tracker.
 from collections.abc import Mapping
 from dataclasses import replace
 
+from fsm._hold_down import HoldDown
 from fsm.health.features import Requirements, filter_snapshot
 from fsm.health.gateway import DOWN, GatewayView, HealthSnapshot, assess_gateway, mark_flapping
 from fsm.records import EdgeGatewaySpec
@@ -29,17 +30,17 @@ class HealthTracker:
     def __init__(self, required: Requirements) -> None:
         self._required = required
         self.views: dict[str, GatewayView] = {}
-        self.ready_since_s: dict[str, float] = {}
-        self.reachable_since_s: dict[str, float] = {}
+        self.ready_since_s = HoldDown[str]()
+        self.reachable_since_s = HoldDown[str]()
         self.flapping: set[str] = set()
         """Gateways that could take pools, but whose readiness changes too often."""
         self._evaluated: tuple[tuple[object, ...], dict[str, GatewayView]] = (), {}
         """The inputs of the last evaluation, without heartbeat ages, and its result."""
         self._summaries: dict[str, GatewayView] = {}
         self._reachable: set[str] = set()
-        self._partial_since_s: dict[str, float] = {}
-        self._failing_since_s: dict[str, float] = {}
-        self._flap_since_s: dict[str, float] = {}
+        self._partial = HoldDown[str]()
+        self._failing = HoldDown[str]()
+        self._flap = HoldDown[str]()
         self._shared_faults = SharedFaults()
         self._rate_limit = RateLimiter()
         self._usable: set[str] = set()
@@ -60,15 +61,10 @@ class HealthTracker:
         evaluated = self._shared_faults.apply(evaluated, snapshot, interval_s, now - age_s)
         views = {n: self._damp_flapping(self._hold_down(v, now, has_standby), now) for n, v in evaluated.items()}
         summaries = {n: self._summaries[n] if v is self.views.get(n) else _summary(v) for n, v in views.items()}
-        for view in views.values():
-            if view.ready:
-                self.ready_since_s.setdefault(view.name, now)
-            else:
-                self.ready_since_s.pop(view.name, None)
-            if view.reachable:
-                self.reachable_since_s.setdefault(view.name, now)
-            elif view.health in DOWN:
-                self.reachable_since_s.pop(view.name, None)
+        for name, view in views.items():
+            self.ready_since_s.observe(name, view.ready, now)
+            if view.reachable or view.health in DOWN:
+                self.reachable_since_s.observe(name, view.reachable, now)
         reachable = {name for name, view in views.items() if view.reachable}
         changed = summaries != self._summaries, reachable != self._reachable
         self.views, self._summaries, self._reachable = views, summaries, reachable
@@ -97,10 +93,8 @@ class HealthTracker:
     def skip(self, seconds: float) -> None:
         """Stop all timers for `seconds` in which the leader stood still, or its view of etcd did."""
         self._shared_faults.skip(seconds)
-        timers = self._partial_since_s, self._failing_since_s, self._flap_since_s
-        for since_s in (*timers, self.ready_since_s, self.reachable_since_s):
-            for name in since_s:
-                since_s[name] += seconds
+        for timer in (self._partial, self._failing, self._flap, self.ready_since_s, self.reachable_since_s):
+            timer.skip(seconds)
 
     def _damp_flapping(self, view: GatewayView, now: float) -> GatewayView:
         """Return a gateway's health, marked unusable while the readiness that the gateway reports is flapping.
@@ -126,25 +120,17 @@ class HealthTracker:
         only while there is a ready standby: after a shared outage, paths, sessions and heartbeats return one by one.
         """
         partly_down, fails, flaps = bool(view.down_at), bool(view.failing_at), view.health is Health.FLAP
-        if not _has_lasted(self._partial_since_s, view.name, partly_down, now, PARTIAL_AFTER_MS) and partly_down:
+        if not self._partial.observe(view.name, partly_down, now, PARTIAL_AFTER_MS / 1000) and partly_down:
             view = replace(view, down_at=())
-        move_due = _has_lasted(self._failing_since_s, view.name, fails and has_standby, now, PARTIAL_MOVE_AFTER_MS)
+        move_due = self._failing.observe(view.name, fails and has_standby, now, PARTIAL_MOVE_AFTER_MS / 1000)
         if fails and not move_due:
             view = replace(view, failing_at=())
-        if not _has_lasted(self._flap_since_s, view.name, flaps and has_standby, now, FLAP_MOVE_AFTER_MS) and flaps:
+        if not self._flap.observe(view.name, flaps and has_standby, now, FLAP_MOVE_AFTER_MS / 1000) and flaps:
             view = replace(view, health=Health.NONE)
         if view.suspect_s and has_standby:
             standby_s = now - min(self.ready_since_s.values(), default=now)
             view = replace(view, suspect_s=min(view.suspect_s, standby_s))
         return view
-
-
-def _has_lasted(since_s: dict[str, float], name: str, holds: bool, now: float, after_ms: int) -> bool:
-    """Whether `holds` has been continuously true for `after_ms`. Start times are kept in `since_s` under `name`."""
-    if not holds:
-        since_s.pop(name, None)
-        return False
-    return now - since_s.setdefault(name, now) >= after_ms / 1000
 
 
 def _summary(view: GatewayView) -> GatewayView:

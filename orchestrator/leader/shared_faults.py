@@ -7,6 +7,7 @@ but a move would only reset connections. The edge compares the results of its ow
 from collections.abc import Mapping
 from dataclasses import replace
 
+from fsm._hold_down import HoldDown
 from fsm.health.gateway import DOWN, GatewayView, HealthSnapshot
 from fsm.types import SHARED_FAULT_GRACE_MS, Health, Impairment, NotReady
 
@@ -27,7 +28,7 @@ class SharedFaults:
     """Remembers when each gateway's faults were first reported, and which other gateways had them too."""
 
     def __init__(self) -> None:
-        self._began_s: dict[_Fault, float] = {}
+        self._began_s = HoldDown[_Fault]()
         self._shared_s: dict[_Fault, dict[str, float]] = {}
         """When each other gateway last had the same fault."""
         self._interrupted: set[str] = set()
@@ -52,7 +53,7 @@ class SharedFaults:
         self._snapshot_s = now
         self._interrupted = (views.keys() - heard_s) | (self._interrupted & resumed)
         faults = {name: _fault_codes(view, snapshot) for name, view in views.items()}
-        self._began_s = {(name, code): self._began_s.get((name, code), now) for name in views for code in faults[name]}
+        self._began_s.track(((name, code) for name in views for code in faults[name]), now)
         self._shared_s = {
             (name, code): self._shared_s.get((name, code), {})
             | {other: now for other in views if code in faults[other]}

@@ -13,6 +13,7 @@ from fsm.pool.table import MOVING
 from fsm.pool.view import PoolView
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord
 from fsm.types import Heartbeat, PoolState
+from orchestrator.leader._pool_timers import PoolTimers
 from orchestrator.leader.affinity import AffinityTracker
 from orchestrator.leader.backlog import Backlog, Priority
 from orchestrator.leader.deadlines import Deadlines
@@ -45,20 +46,23 @@ class ViewBuilder:
         self.backlog = Backlog()
         """The pools that `next_batch` was given and has not returned yet."""
         self._deadlines = Deadlines(cache.timed, cache.pools)
-        self._affinities = AffinityTracker(cache)
-        self._shards = ShardTracker(cache)
+        self._timers = PoolTimers(cache)
+        self._affinities = AffinityTracker(cache, self._timers)
+        self._shards = ShardTracker(cache, self._timers)
         self._refreshed_s = 0.0
         self._synced_s = 0.0
         """When the store cache was last known to be current, as of the last pass."""
 
     def reset(self) -> None:
         """Reset the record of how long each gateway has been ready and reachable, when this replica becomes leader."""
-        self._affinities = AffinityTracker(self._cache)
-        self._shards = ShardTracker(self._cache)
-        for trackers in self._trackers.values():
-            for tracker in trackers.values():
-                tracker.ready_since_s.clear()
-                tracker.reachable_since_s.clear()
+        self._affinities = AffinityTracker(self._cache, self._timers)
+        self._timers.running.clear()
+        for tracker in self._all_trackers():
+            tracker.ready_since_s.clear()
+            tracker.reachable_since_s.clear()
+
+    def _all_trackers(self) -> Iterator[HealthTracker]:
+        return (tracker for each in self._trackers.values() for tracker in each.values())
 
     def refresh_health(self, now: float) -> WorkItems:
         """Re-evaluate all gateways; returns the pools affected by changes since the last call.
@@ -71,6 +75,11 @@ class ViewBuilder:
         snapshot = self._cache.health_snapshot(self._synced_s)
         elapsed_s, self._refreshed_s = now - self._refreshed_s, now
         unobserved_s = elapsed_s if now - self._synced_s > STALL_S else elapsed_s - STALL_S
+        if unobserved_s > 0:
+            for tracker in self._all_trackers():
+                tracker.skip(unobserved_s)
+            for timer in self._timers.running.values():
+                timer.skip(unobserved_s)
         affected: WorkItems = {*self._affinities.begin_pass()}
         before, self.flapping = self.flapping, set()
         self._trackers = {name: self._trackers.get(name, {}) for name in self._cache.groups()}
@@ -78,8 +87,6 @@ class ViewBuilder:
             edges = tuple(snapshot.edges[e.name].heartbeat for e in group.edges)
             changed, self._edges[group.name] = edges != self._edges.get(group.name), edges
             for tracker in self._trackers[group.name].values():
-                if unobserved_s > 0:
-                    tracker.skip(unobserved_s)
                 health_changed, reachability_changed = tracker.update(group, snapshot, now, now - self._synced_s)
                 changed |= health_changed
                 self.flapping |= tracker.flapping
@@ -91,8 +98,7 @@ class ViewBuilder:
 
     def gateways_are_well(self) -> bool:
         """Return whether the last pass found every gateway ready for all its pools, apart from drains."""
-        trackers = (tracker for each in self._trackers.values() for tracker in each.values())
-        views = (view for tracker in trackers for view in tracker.views.values())
+        views = (view for tracker in self._all_trackers() for view in tracker.views.values())
         return all((view.ready or view.only_drained) and not view.catching_up for view in views)
 
     def _tracker_for(self, group: EdgeGatewaySpec, required: Requirements, now: float) -> HealthTracker:

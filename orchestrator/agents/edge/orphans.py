@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 from fsm import fence
+from fsm._hold_down import HoldDown
 from fsm.ports import Clock
 from fsm.records import EdgePool
 from fsm.shards import shard_index
@@ -76,7 +77,7 @@ class OrphanDetector:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._since_s: float | None = None
+        self._suspected = HoldDown[None]()
 
     def find(
         self, state: EdgeState, is_listed: Callable[[str], bool]
@@ -98,12 +99,7 @@ class OrphanDetector:
             and in_use.isdisjoint(accepted[pool].command.prefixes)
         }
         state = replace(state, doubtful=frozenset(suspects)) if suspects != state.doubtful else state
-        if not suspects:
-            self._since_s = None
-            return state, {}
-        now = self._clock.now()
-        self._since_s = now if self._since_s is None else self._since_s
-        if now - self._since_s < ORPHAN_GRACE_S:
+        if not self._suspected.observe(None, bool(suspects), self._clock.now(), ORPHAN_GRACE_S):
             return state, {}
         deletions = {
             pool: replace(accepted[pool].command, owner=None, planned=False, plan=(), deleted=True) for pool in suspects

@@ -33,6 +33,7 @@ from dataplane.nft.rules import joined
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
 from dataplane.rtnetlink.proxies import Proxy, ensure_proxies
 from dataplane.wireguard.resolver import Resolver, host_name
+from fsm._hold_down import HoldDown
 from fsm.fence import spread_pools
 from fsm.health.causes import tunnel_conflict
 from fsm.overlap import intersects, span
@@ -96,7 +97,7 @@ class PortMappings(Controller):
         self._config, self._controller, self._runtime = config, controller, controller.runtime
         self._lookup = RouteLookup()
         self._host = _HostNetwork()
-        self._bound_since_s: dict[Listener, float] = {}
+        self._bound = HoldDown[Listener]()
         self._reset_guard = ResetGuard(PortReservations())
         self._digests: dict[str, str] = {}
         self._egress: frozenset[str] = frozenset()
@@ -160,7 +161,10 @@ class PortMappings(Controller):
         stated = [mapping for _, pool in sorted(pools.items()) for mapping in pool.port_mappings]
         host = self._host = await self._read_host({mapping.protocol for mapping in stated})
         timed = host.listening if any(map(may_be_clients, stated)) else ()
-        self._bound_since_s = {each: self._bound_since_s.get(each, self._runtime.clock.now()) for each in timed}
+        if timed:
+            self._bound.track(timed, self._runtime.clock.now())
+        else:
+            self._bound.clear()
         self._digests, self._faults, self._active = _digests(pools), [], []
         for mapping in sorted(stated, key=lambda each: not each.address):  # one address takes precedence over all
             self._active.extend(self._usable(mapping))
@@ -275,8 +279,7 @@ class PortMappings(Controller):
         """Return the `taken` ports without those that a client may have borrowed."""
         if not taken or not may_be_clients(mapping):
             return taken
-        limit_s = self._runtime.clock.now() - LISTENER_AFTER_S
-        return ports_in_use(mapping, (each for each, since_s in self._bound_since_s.items() if since_s <= limit_s))
+        return ports_in_use(mapping, self._bound.lasted(LISTENER_AFTER_S, self._runtime.clock.now()))
 
     def _fault(self, mapping: PortMapping, kind: str, reason: str, fix: str) -> None:
         target = str(ip_network(mapping.to))

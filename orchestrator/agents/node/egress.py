@@ -13,6 +13,7 @@ from dataplane.errors import DataplaneError
 from dataplane.model import KernelState
 from dataplane.probe._tenant import TABLE as PROBE_TABLE
 from dataplane.probe.lan import LanProbe
+from fsm._hold_down import HoldDown
 from fsm.keys import DesiredKey
 from fsm.records import Attachment, EgressReport, EgressRoute, GatewayEgress, PathFault, Precondition, TunnelConfig
 from fsm.types import Feature, Probe
@@ -100,7 +101,7 @@ class TenantEgress(Controller):
         self._attachments: tuple[Attachment, ...] = tuple(replace(a, route="") for a in project.attachments(config))
         self._error = ""
         self._verified_s = float("-inf")
-        self._orphaned_s: dict[tuple[str, str], float] = {}
+        self._orphaned = HoldDown[tuple[str, str]]()
 
     def on_update(self, key: DesiredKey, change: Change) -> None:
         if change.value is None:
@@ -180,14 +181,14 @@ class TenantEgress(Controller):
         """
         runtime, session, now = self.runtime, self.runtime.store_session, self.runtime.clock.now()
         if session is None or session.refusal or not session.mirror.ready.is_set():
-            self._orphaned_s = {}
+            self._orphaned.clear()
             return
         if not self._synced and self.persisted.state.tables and self._uplink() is None and self._config.address is None:
             runtime.on_desired(())  # a compute node without policies gets no update, but must still clean up
         keys = [*(("egress", name) for name in self._gateways), *(("tenant", name) for name in self._tenants)]
         unlisted = (key for key in keys if session.mirror.get(runtime.keys.desired("node", runtime.name, *key)) is None)
-        self._orphaned_s = {key: self._orphaned_s.get(key, now) for key in unlisted if self._synced}
-        expired = [key for key, since_s in self._orphaned_s.items() if now - since_s >= ORPHAN_AFTER_S]
+        self._orphaned.track(unlisted if self._synced else (), now)
+        expired = self._orphaned.lasted(ORPHAN_AFTER_S, now)
         for type_, name in expired:
             runtime.log("removing egress state that etcd no longer lists", object=f"{type_}/{name}")
             (self._gateways if type_ == "egress" else self._tenants).pop(name)

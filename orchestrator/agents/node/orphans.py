@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Mapping
 
+from fsm._hold_down import HoldDown
 from fsm.ports import Clock
 from fsm.records import NodePool
 from orchestrator.agents.groups import ORPHAN_GRACE_S
@@ -12,7 +13,7 @@ class OrphanDetector:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._since_s: dict[str, float] = {}
+        self._orphaned = HoldDown[str]()
 
     def find(
         self, pools: Mapping[str, NodePool], is_listed: Callable[[str], bool], live_prefixes: Collection[str]
@@ -25,10 +26,10 @@ class OrphanDetector:
         """
         now = self._clock.now()
         orphans = [name for name in pools if not is_listed(name)]
-        self._since_s = {name: self._since_s.get(name, now) for name in orphans}
+        self._orphaned.track(orphans, now)
         if not orphans:
             return set()
         covered = {prefix for name, pool in pools.items() if name not in orphans for prefix in pool.prefixes}
         uncovered = set(live_prefixes) - covered
-        expired = (name for name, since_s in self._since_s.items() if now - since_s >= ORPHAN_GRACE_S)
+        expired = self._orphaned.lasted(ORPHAN_GRACE_S, now)
         return {name for name in expired if uncovered.isdisjoint(pools[name].prefixes)}

@@ -5,6 +5,8 @@ Each edge has its own public address, so a change breaks every outbound connecti
 
 from collections.abc import Collection
 
+from fsm._hold_down import HoldDown
+
 LEAVE_AFTER_S, RETURN_AFTER_S = 5.0, 30.0
 """The second also lets a returning edge learn where the pools have moved."""
 
@@ -14,17 +16,17 @@ class AvoidedEdges:
 
     def __init__(self) -> None:
         self.names: frozenset[str] = frozenset()
-        self._changed_s: dict[str, float] = {}
+        self._changing = HoldDown[str]()
 
     def update(self, edges: Collection[str], silent: frozenset[str], now: float) -> bool:
         """Record which of the `edges` are `silent`, and return whether `names` has changed."""
         before = self.names
         changing = () if silent.issuperset(edges) else before ^ silent
-        self._changed_s = {edge: self._changed_s.get(edge, now) for edge in changing}
-        for edge, since_s in tuple(self._changed_s.items()):
-            if now - since_s >= (LEAVE_AFTER_S if edge in silent else RETURN_AFTER_S):
+        self._changing.track(changing, now)
+        for edge in changing:
+            if edge in self._changing.lasted(LEAVE_AFTER_S if edge in silent else RETURN_AFTER_S, now):
                 self.names ^= {edge}
-                del self._changed_s[edge]
+                del self._changing[edge]
         if self.names.issuperset(edges):
             self.names &= silent
         return self.names != before

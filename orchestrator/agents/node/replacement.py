@@ -9,6 +9,7 @@ from dataplane.model import KernelState
 from dataplane.nft.replacement import masquerading
 from dataplane.probe.kube_proxy import KubeProxy
 from dataplane.probe.responder import ProbeNamespace
+from fsm._hold_down import HoldDown
 from fsm.health.platform_settings import CALICO_TUNNELS, CILIUM_TUNNELS
 from fsm.health.replacement import INTERFACES, NAMES
 from fsm.records import PathFault, Precondition, TunnelConfig
@@ -48,7 +49,7 @@ class ProxyReplacement(Controller):
         self._kube_proxy, self._has_program = kube_proxy, has_program
         self._pods: tuple[PodTarget, ...] | None = None
         self._report: ReplacementReport | None = None
-        self._bare_since_s: dict[str, float] = {}
+        self._bare = HoldDown[str]()
         """Since when each tunnel without a program has been seen so."""
         self._faults: tuple[PathFault, ...] = ()
         self.translating = ""
@@ -94,8 +95,7 @@ class ProxyReplacement(Controller):
         report = (
             ReplacementReport(plugin, attached) if replaces else ReplacementReport("", None if has_proxy else False)
         )
-        now_s = self._runtime.clock.now()
-        self._bare_since_s = {x: self._bare_since_s.get(x, now_s) for x, found in programs.items() if found is False}
+        self._bare.track((device for device, found in programs.items() if found is False), self._runtime.clock.now())
         if plugin and report != self._report:
             self._runtime.log("kube-proxy replacement checked", plugin=str(report.plugin), attached=attached)
         if translating != self.translating:
@@ -106,8 +106,8 @@ class ProxyReplacement(Controller):
         return {name for name, pool in self._pools.state.pools.items() if not (pool.forwards or pool.locator)}
 
     def _unattached(self, report: ReplacementReport) -> Iterator[PathFault]:
-        total, now_s = report.attached is False, self._runtime.clock.now()
-        bare = [device for device, since_s in self._bare_since_s.items() if total or now_s - since_s >= ATTACH_GRACE_S]
+        total = report.attached is False
+        bare = self._bare.lasted(0.0 if total else ATTACH_GRACE_S, self._runtime.clock.now())
         pools, affected = self._pools.state.pools, self._service_pools()
         if not bare or (pools and not affected):
             return

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 import msgspec
 
+from fsm._hold_down import HoldDown
 from fsm.records import EdgeGatewaySpec
 from fsm.records.cluster import MAX_HOST_BACKENDS, Backend, PodTarget, is_pod_address
 from orchestrator.intent.loader import Intent
@@ -79,7 +80,7 @@ class NodeLifecycle:
     node: Callable[[str], ClusterNode | None]
     endpoints: Callable[[], Sequence[Endpoint] | None] = lambda: None
     """Returns the ready endpoints of the Services that use pools, sorted; None while they are unknown."""
-    _since_s: dict[str, float] = field(default_factory=dict)
+    _since_s: HoldDown[str] = field(default_factory=HoldDown)
     _overdue: frozenset[str] = frozenset()
     _pods: dict[str, tuple[PodTarget, ...]] = field(default_factory=dict)
     _sample_due_s: float = float("-inf")
@@ -118,9 +119,9 @@ class NodeLifecycle:
             nodes = self._nodes(group)
             if not all(node.not_ready for node in nodes.values()):
                 suspects += (name for name, node in nodes.items() if node.not_ready)
-        self._since_s = {name: self._since_s.get(name, now_s) for name in suspects}
+        self._since_s.track(suspects, now_s)
         before = self._overdue
-        self._overdue = frozenset(name for name in suspects if now_s - self._since_s[name] >= NOT_READY_S)
+        self._overdue = frozenset(self._since_s.lasted(NOT_READY_S, now_s))
         return bool(self._overdue - before)
 
     def apply(self, intent: Intent, stored: Mapping[str, EdgeGatewaySpec]) -> Intent:
