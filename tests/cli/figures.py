@@ -1,4 +1,4 @@
-"""Processor time that commands take from start to end: `.venv/bin/python -m tests.cli.figures` (docs/benchmarks.md).
+"""Processor time that commands take from start to end: `.venv/bin/python -m tests.cli.figures`.
 
 Runs alternate with an empty Python program, and are also shown as multiples of its time, which cancels out load.
 `status` asks the socket of an orchestrator, whose store is the one of the tests of commands.

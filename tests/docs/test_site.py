@@ -67,6 +67,7 @@ def test_docs_indexes_list_every_page_exactly_once() -> None:
     assert sorted(found) == sorted([*(page.name for page in pages()), "deploy/lab/README.md"])
 
 
-def test_readme_lists_the_pages_in_the_order_of_the_index() -> None:
+def test_readme_links_to_each_group_of_the_index_and_to_no_single_page() -> None:
     index, *table = read_page("README.md").section("Documentation").links()
-    assert table == [name for name in listed(index) if not name.endswith("README.md") or name.startswith("docs/")]
+    groups = re.findall(r"^## (.+)", read_page(index).text, re.MULTILINE)
+    assert table == [f"{index}#{group.lower().replace(' ', '-')}" for group in groups]
