@@ -76,8 +76,8 @@ class Page:
             raise AssertionError(f"not true: {script}\n{await self.run('document.body.innerText')}") from None
 
     async def screenshot(self, width: int, height: int) -> bytes:
-        """A PNG screenshot at that window size."""
-        size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
+        """A PNG screenshot at that window size. A narrow one is laid out as on a phone."""
+        size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
         await self.call("Emulation.setDeviceMetricsOverride", **size)
         return b64decode((await self.call("Page.captureScreenshot"))["data"])
 

@@ -7,6 +7,7 @@ from itertools import islice
 
 from fsm.keys import DesiredKey
 from fsm.records import AgentRecord, EdgePool, EdgeReport, GatewayObservation, NodePool, NodeReport
+from fsm.records.return_routes import gateway_digest
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import MAX_TXN_OPS, Change, Delete, Indeterminate, Op, Put, Store, Unavailable
 from orchestrator.store.schema.keys import Keys
@@ -116,7 +117,10 @@ class FakeAgents:
         reports: dict[str, object] = {KEYS.observed("edge", EDGE, "pool", pool): result}
         for name, gateway in self._gateways.items():
             if gateway.powered:
-                reports[KEYS.observed("node", name, "pool", pool)] = gateway.pool_report(pool)
+                own = gateway.pool_report(pool)
+                if own is not None and (forwards := gateway.commands[pool].forwards):
+                    own = replace(own, forwarded=gateway_digest(forwards, (), outbound=False))
+                reports[KEYS.observed("node", name, "pool", pool)] = own
         for key, report in reports.items():
             data = None if report is None else encode(report)
             if self._published.get(key) != data:

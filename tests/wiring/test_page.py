@@ -1,6 +1,6 @@
 """The live page in a real browser: it follows a real orchestrator, runs no injected script, and shows when it is stale.
 
-`BGPLB_PAGE_PNG=docs/page.png` draws the picture of docs/monitoring.md.
+`BGPLB_PAGE_PNG=docs/page.png` draws the picture of the README and docs/monitoring.md.
 """
 
 import asyncio
@@ -18,9 +18,11 @@ import yaml
 
 from fsm.records import HealthCheck, Request
 from fsm.records.forwarding import Forward, PortMapping
+from fsm.records.host import HostWarning
 from fsm.records.telemetry import FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.status import view
+from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.page import HistoryCache, encode_status
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.schema.records import encode
@@ -47,7 +49,7 @@ INJECT_MARKUP = f"""(() => {{
 MANY = """(() => {
   const real = last, web = real.pools.find((pool) => pool.name === "web");
   const more = Array.from({length: 20}, (_, n) => ({...web, name: `more-${n}`, traffic: null}));
-  show({...real, pools: [web, ...more]});
+  show({...real, pools: [web, ...more], exposures: []});
   const found = [byId("busiest").parentNode.hidden, byId("pools").innerText.includes("≥ 8.32 Mbit/s")];
   show(real);
   return found;
@@ -101,6 +103,9 @@ class Deployment:
         for number, name in enumerate(("web", "mail", "voice")):
             pool = {"aggregate": "192.0.2.0/24", "addresses": [f"192.0.2.{16 * number}/28"], "gatewayRef": "group"}
             specs[name] = ("EIPPool", pool)
+        for name, address, port in (("web", "192.0.2.10", 443), ("mail", "192.0.2.25", 25)):
+            specs[name][1]["healthCheck"] = {"address": address, "port": port}
+            specs[name][1]["forwards"] = [{"address": address, "protocol": "TCP", "port": port, "to": "192.168.1.20"}]
         objects = [
             {"apiVersion": API, "kind": kind, "metadata": {"name": name}, "spec": spec}
             for name, (kind, spec) in specs.items()
@@ -137,6 +142,15 @@ def flows(inbound_pps: int, outbound_pps: int, drops_pps: float = 0) -> PoolTraf
     return PoolTraffic(inbound, FlowStats(10**9, 10**6, 0, 9600 * outbound_pps, outbound_pps, 0))
 
 
+async def assert_fits_a_phone(page: Page, picture: Path) -> None:
+    """The services come first and begin on the first screen, and nothing is cut off or scrolls sideways."""
+    picture.write_bytes(await page.screenshot(360, 640))
+    assert await page.run("document.querySelector('section:not([hidden]) > :last-child').id") == "exposures"
+    assert await page.run("byId('exposures').rows[1].getBoundingClientRect().bottom") <= 640
+    assert await page.run("document.documentElement.scrollWidth") <= 360
+    assert await page.run(BROKEN_WORDS) == []
+
+
 async def shows_telemetry(deployment: Deployment, page: Page) -> None:
     """Addresses, traffic and tunnels are shown, what is not reported is unknown, and a phone needs no scrolling."""
 
@@ -167,13 +181,12 @@ async def shows_telemetry(deployment: Deployment, page: Page) -> None:
     assert await row("tunnels", "edge-1 to gw-a") == "edge-1 to gw-a Active Down unknown unknown unknown 48 s ago"
     assert await row("tunnels", "edge-1 to gw-b") == "edge-1 to gw-b Established Up 12.4 ms 0.6 ms 0.0 % 21 s ago"
     assert await page.run(MANY) == [False, True]
-    await page.screenshot(360, 800)
-    assert await page.run("document.documentElement.scrollWidth") <= 360
+    await assert_fits_a_phone(page, deployment.folder / "phone.png")
     await page.screenshot(1280, 800)
     assert await page.run(BROKEN_WORDS) == []
     if PICTURE:
         await asyncio.sleep(3)
-        (REPOSITORY / PICTURE).write_bytes(await page.screenshot(1280, 800))
+        (REPOSITORY / PICTURE).write_bytes(await page.screenshot(1280, 788))
 
 
 async def shows_a_dead_service(page: Page, folder: Path) -> None:
@@ -201,13 +214,35 @@ async def shows_a_dead_service(page: Page, folder: Path) -> None:
     text = " ".join((await page.run("document.body.innerText")).split())
     assert "203.0.113.1:443/tcp 192.168.100.120:8443 not served <b>cloud (expose-tcp-443)" in text
     assert "ServiceDown" in await page.run("byId('pools').innerText") and "ActiveHealthy" not in text
-    assert "Note: a remark" in text and "expose-tcp-443 service down" in text
+    assert "NOTES a remark" in text and "expose-tcp-443 service down" in text
     assert f"expose-tcp-443 {pools[0]['percent']:g} % ~32 s" in text and "(ongoing)" in text
     assert await page.run(BROKEN_WORDS) == []
     await page.run(f"showList('reasons', [{{text: 'the cause', consequences: [{HOSTILE!r}]}}])")
     assert (await page.run("byId('reasons').innerText")).split() == ["the", "cause", "1", "consequence"]
     await page.run("document.querySelector('#reasons summary').click()")
     assert HOSTILE in await page.run("byId('reasons').innerText")
+
+
+async def shows_services_despite_many_warnings(page: Page, folder: Path) -> None:
+    """Five servers have the same warnings, and nobody reports on the pool."""
+    status = (await Site().settle(WEB)).status()
+    forward = Forward("2001:db8:1234:5678::10", "tcp", 443, 443, "fd00:1234:5678:9abc::20", 8443)
+    status["pools"][0] |= {"observed": False, "forwards": [asdict(forward)]}
+    warnings = [
+        HostWarning("conntrack", "the conntrack table is filling up", "raise nf_conntrack_max"),
+        HostWarning("disk", "the disk of /var/lib/bgplb is nearly full", "free up space", urgent=True),
+    ]
+    add_host_warnings(status, [(f"server-{number}", warnings) for number in range(5)])
+    await page.run(f"show({gzip.decompress(encode_status(status, [], 'orch-1', wall_ms())).decode()})")
+    await page.run("receivedAt = Infinity")
+    await assert_fits_a_phone(page, folder / "warnings.png")
+    text = await page.run("document.body.innerText")
+    assert "1 of 1 pools unconfirmed" in text and "served" not in text
+    assert "unconfirmed" in await page.run("byId('exposures').innerText")
+    assert (text.count("is filling up"), text.count("is nearly full")) == (1, 1)
+    await page.run("document.querySelector('.more summary').click()")
+    await page.run("showList('reasons', [...last.verdict.incidents, 'a new one'])")
+    assert (await page.run("byId('reasons').innerText")).count("is nearly full") == 5
 
 
 async def shows_shards(page: Page, folder: Path) -> None:
@@ -252,5 +287,6 @@ async def test_status_page_updates_escapes_markup_and_shows_staleness(etcd: Etcd
             assert "; 3 of 3 pools served" in shown
             await shows_a_dead_service(page, tmp_path)
             await shows_shards(page, tmp_path)
+            await shows_services_despite_many_warnings(page, tmp_path)
     finally:
         await store.close()
