@@ -14,9 +14,10 @@ from pathlib import Path
 
 from birdctl import names
 from birdctl.commands import Address, Network
+from fsm._numbers import RouteTable
 
 BGP_PORT = 1179
-SIGNAL_TABLE = 10177
+SIGNAL_TABLE = RouteTable.SIGNAL
 """The kernel table to which the edge's BIRD exports routes. No ip rule uses it; it exists for its netlink events."""
 
 _HEADER = "# Written by bgplb; changes made here are lost. The operator's own parts belong in the included files.\n"

@@ -10,22 +10,17 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_interface, ip_network
 from typing import Literal
 
+from fsm._numbers import RulePriority
+
 ROUTE_PROTOCOL = 77
 """Route and rule protocol number that marks what is ours (rtnetlink ``rtm_protocol``, 0..255)."""
 
-LAST_RULES = (32764, 32765)
-"""Priorities of our rules that are evaluated after all foreign rules, just before the main table."""
-
-FABRIC_RULE = 977
-"""Priority of the rule for packets into the fabric: before 1000, where a VRF would keep them (ip-vrf(8))."""
-
-OUTBOUND_RULES = (10100, 10101, 10102, 10103)
-"""Priorities of the rules for outbound sources, which follow those of the return path."""
-
-POD_RULES = (10104, 10105, 10106, 10107, 10108)
-"""Priorities of the rules for a gateway's own outbound pods. 10110 to 10114 belong to the outbound agent."""
-
-RULE_PRIORITIES = frozenset({FABRIC_RULE, *range(10077, 10100), *OUTBOUND_RULES, *POD_RULES, *LAST_RULES})
+LAST_RULES = RulePriority.LAST
+FABRIC_RULE = RulePriority.FABRIC
+OUTBOUND_RULES = tuple(RulePriority.OUTBOUND)
+POD_RULES = tuple(RulePriority.GATEWAY_PODS)
+_RETURN_RULES = range(RulePriority.BY_MARK, RulePriority.SOURCE_INDEX.stop)
+RULE_PRIORITIES = frozenset({FABRIC_RULE, *_RETURN_RULES, *OUTBOUND_RULES, *POD_RULES, *LAST_RULES})
 """The only rule priorities that we use; a rule is ours when its priority is in here *and* its protocol is 77."""
 
 UNMATCHABLE_PORT = 65535

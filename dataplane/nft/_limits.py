@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 from dataplane.errors import KernelRefused
 from dataplane.nft import program
+from fsm._numbers import NftTable, Priority
 
-TABLE = "inet bgplb_limits"
+TABLE = f"inet {NftTable.LIMITS}"
 _BACK_OFF = "100ms"
-_BEFORE_SRCNAT = 90
 _HOOK, _RULES_PER_TENANT = "tenants", 2
 _FEW = 0.1
 """The part of a limit that may go uncounted."""
@@ -87,7 +87,7 @@ class ConnectionLimits:
             f"add table {TABLE}",
             f"add set {TABLE} full {{ typeof ct zone; flags dynamic, timeout; size 65535; }}",
             f"add map {TABLE} chains {{ typeof ct zone : verdict; }}",
-            f"add chain {TABLE} {_HOOK} {{ type filter hook postrouting priority {_BEFORE_SRCNAT}; }}",
+            f"add chain {TABLE} {_HOOK} {{ type filter hook postrouting priority {Priority.BEFORE_SNAT}; }}",
             f"add rule {TABLE} {_HOOK} {first_packet} ct original zone vmap @chains",
         ]
 

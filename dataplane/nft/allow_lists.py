@@ -11,12 +11,9 @@ from collections.abc import Iterator, Sequence
 
 from dataplane.nft.matches import address, arrives_at, ct_state, from_tunnel, not_hairpin, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, prefix_of, regular_chains, rules
+from fsm._numbers import Priority
 from fsm.records.forwarding import PortMapping, merged
 from fsm.records.outbound import SourceNat
-
-_BEFORE_MAPPINGS = -110
-"""After conntrack and before any DNAT. Unlike a NAT chain, a filter chain also sees invalid and untracked packets."""
-_FILTER = 0
 
 
 def allow_list_rules(
@@ -40,8 +37,8 @@ def allow_list_rules(
         elif each.address:  # it takes precedence over a restricted mapping of all addresses
             inbound.append([*arrives_at(each), {"accept": None}])
     chains = [
-        chain("allow_lists", "filter", "prerouting", _BEFORE_MAPPINGS),
-        chain("allow_lists_out", "filter", "forward", _FILTER),
+        chain("allow_lists", "filter", "prerouting", Priority.ALLOW_LISTS),
+        chain("allow_lists_out", "filter", "forward", Priority.FILTER),
     ]
     listed = [*rules("allow_lists", inbound), *rules("allow_lists_out", outbound)]
     for sources, each in {each.sources: each for each in restricted}.items():

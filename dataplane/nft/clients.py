@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.rtnetlink.wire import DUMP, attributes
+from fsm._numbers import Priority
 
 LIFETIME_S, MAX_PORTS = 300, 4096
 _SETS = ("requested", "answered", "sent_data")
@@ -53,7 +54,7 @@ def declarations(prefix: str) -> list[str]:
     return [
         *sets,
         *("chain client_requests {", *requests, "}"),
-        "chain client_replies { type filter hook postrouting priority 2000000000;",  # after the NAT and all filters
+        f"chain client_replies {{ type filter hook postrouting priority {Priority.COUNT_LAST};",
         *(f'oifname != "{prefix}e*" accept', plain, *replies, "}"),
     ]
 

@@ -20,8 +20,9 @@ from dataplane.errors import KernelError, KernelRefused
 from dataplane.nft import program
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.rtnetlink.wire import DUMP, attributes
+from fsm._numbers import NftTable, Priority
 
-TABLE = "bgplb_traffic"
+TABLE = NftTable.TRAFFIC
 REMOVAL = program.removal(f"inet {TABLE}")
 
 IN_SEEN, IN_PASSED, OUT_SEEN, OUT_PASSED = "in_seen", "in_passed", "out_seen", "out_passed"
@@ -37,7 +38,6 @@ _KEY_AT = 12
 """An element starts with three attribute headers: its own, the key's and the key's value's."""
 _COUNTER = b"counter\0"
 _BYTES_AND_PACKETS = [1, 2]
-_LAST = 2_000_000_000
 
 
 class CountersDamaged(KernelError):
@@ -89,13 +89,14 @@ class CountPoint:
 def edge_counts(interface_prefix: str) -> tuple[CountPoint, ...]:
     """Return where an edge counts. It sees packets after the DNAT of port mappings, and needs no conntrack."""
     tunnels = f"{interface_prefix}g*"
+    arrival = f"prerouting priority {Priority.AFTER_DNAT}"
     return (
-        CountPoint(IN_SEEN, "prerouting priority -90", "", "{ip} daddr", done=f'iifname != "{tunnels}" accept'),
-        CountPoint(IN_SEEN, "output priority -90", "", "{ip} daddr"),
-        CountPoint(IN_PASSED, f"postrouting priority {_LAST}", tunnels, "{ip} daddr"),
-        CountPoint(OUT_SEEN, "prerouting priority -90", tunnels, "{ip} saddr"),
-        CountPoint(OUT_PASSED, f"forward priority {_LAST}", tunnels, "{ip} saddr"),
-        CountPoint(OUT_PASSED, "input priority 90", tunnels, "{ip} saddr"),
+        CountPoint(IN_SEEN, arrival, "", "{ip} daddr", done=f'iifname != "{tunnels}" accept'),
+        CountPoint(IN_SEEN, f"output priority {Priority.AFTER_DNAT}", "", "{ip} daddr"),
+        CountPoint(IN_PASSED, f"postrouting priority {Priority.COUNT_LAST}", tunnels, "{ip} daddr"),
+        CountPoint(OUT_SEEN, arrival, tunnels, "{ip} saddr"),
+        CountPoint(OUT_PASSED, f"forward priority {Priority.COUNT_LAST}", tunnels, "{ip} saddr"),
+        CountPoint(OUT_PASSED, f"input priority {Priority.BEFORE_SNAT}", tunnels, "{ip} saddr"),
     )
 
 
@@ -103,15 +104,15 @@ def gateway_counts(interface_prefix: str) -> tuple[CountPoint, ...]:
     """Return where a gateway counts. Outbound packets get the pool's address last, so they have no `OUT_SEEN`."""
     # Only tunnels: the gateway's own health checks arrive on another interface with this prefix.
     tunnels = f"{interface_prefix}e*"
-    # IPVS takes its packets from the input hook at priority 98 or 99.
-    exits = f"forward priority {_LAST}", "input priority 90"
+    arrival = f"prerouting priority {Priority.COUNT_TRACKED}"
+    exits = f"forward priority {Priority.COUNT_LAST}", f"input priority {Priority.BEFORE_SNAT}"
     return (
-        CountPoint(IN_SEEN, "prerouting priority -190", tunnels, "{ip} daddr", done="ct direction original accept"),
+        CountPoint(IN_SEEN, arrival, tunnels, "{ip} daddr", done="ct direction original accept"),
         # Replies to tenants are encapsulated in SRv6 before the forward hook, so all replies pass on arrival.
-        CountPoint(IN_PASSED, "prerouting priority -190", tunnels, "{ip} daddr", "ct direction reply"),
+        CountPoint(IN_PASSED, arrival, tunnels, "{ip} daddr", "ct direction reply"),
         *(CountPoint(IN_PASSED, hook, tunnels, "ct original {ip} daddr", "ct direction original") for hook in exits),
         *(CountPoint(IN_PASSED, hook, tunnels, "{ip} daddr", "ct state invalid,untracked") for hook in exits),
-        CountPoint(OUT_PASSED, f"postrouting priority {_LAST}", tunnels, "{ip} saddr"),
+        CountPoint(OUT_PASSED, f"postrouting priority {Priority.COUNT_LAST}", tunnels, "{ip} saddr"),
     )
 
 

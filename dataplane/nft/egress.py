@@ -17,14 +17,11 @@ from typing import Any
 
 from dataplane.nft.matches import ct_state, one_of, span
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
+from fsm._numbers import Dnat, Priority, Snat, Zone
 
 PORTS = (1024, 65535)
 """The SNAT port range. All gateways use the whole range, because conntrack sync gives them the same connections."""
-PROBE_ZONE = 254
-"""The conntrack zone of path probes. A tenant's is the number of its routing table, and this one is the main table."""
-_RAW, _FIRST_DNAT, _FILTER, _LAST = -300, -199, 0, 300
-_SRCNAT = 98
-"""Only a flow's first source NAT counts, and another program's masquerading would choose its own address."""
+PROBE_ZONE = Zone.PROBES
 _WITH_PORTS = {4: ["icmp", "tcp", "udp"], 6: ["tcp", "udp", "ipv6-icmp"]}
 _ICMP = {4: "icmp", 6: "icmpv6"}
 _IP = {4: "ip", 6: "ip6"}
@@ -76,12 +73,12 @@ class GatewayEgressRules:
         translations = [rule for tunnel in self.tunnels for rule in self._translations(tunnel)]
         return ruleset_of(
             [
-                chain("egress_first", "filter", "prerouting", _RAW),
-                chain("egress_no_dnat", "nat", "prerouting", _FIRST_DNAT),
-                chain("egress_input", "filter", "input", _FILTER),
-                chain("egress_pass", "filter", "forward", _FILTER),
-                chain("egress_translate", "nat", "postrouting", _SRCNAT),
-                chain("egress_last", "filter", "postrouting", _LAST),
+                chain("egress_first", "filter", "prerouting", Priority.ZONES),
+                chain("egress_no_dnat", "nat", "prerouting", Dnat.TENANTS),
+                chain("egress_input", "filter", "input", Priority.FILTER),
+                chain("egress_pass", "filter", "forward", Priority.FILTER),
+                chain("egress_translate", "nat", "postrouting", Snat.TENANTS),
+                chain("egress_last", "filter", "postrouting", Priority.GUARDS),
             ],
             [
                 *rules("egress_first", [untracked(self.segments), *self._inbound_drops(), *self._unassigned_drops()]),
@@ -202,12 +199,12 @@ class ComputeEgressRules:
         first = [*forged, untracked(self.segments), *self._spot_check_drops()]
         return ruleset_of(
             [
-                chain("egress_first", "filter", "prerouting", _RAW),
-                chain("egress_no_dnat", "nat", "prerouting", _FIRST_DNAT),
-                chain("egress_output", "filter", "output", _RAW),
-                chain("egress_tracked", "filter", "postrouting", _FILTER),
-                chain("egress_translate", "nat", "postrouting", _SRCNAT),
-                chain("egress_last", "filter", "postrouting", _LAST),
+                chain("egress_first", "filter", "prerouting", Priority.ZONES),
+                chain("egress_no_dnat", "nat", "prerouting", Dnat.TENANTS),
+                chain("egress_output", "filter", "output", Priority.ZONES),
+                chain("egress_tracked", "filter", "postrouting", Priority.FILTER),
+                chain("egress_translate", "nat", "postrouting", Snat.TENANTS),
+                chain("egress_last", "filter", "postrouting", Priority.GUARDS),
             ],
             [
                 *rules("egress_first", [*first, *([setting] if setting else [])]),

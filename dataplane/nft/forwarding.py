@@ -6,19 +6,12 @@ from dataplane.nft.allow_lists import allow_list_rules
 from dataplane.nft.matches import address, arrives_at, family, not_hairpin, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
 from dataplane.nft.source_nat import source_nat_rules
+from fsm._numbers import Dnat, Mark, Priority, Snat
 from fsm.records.forwarding import Forward, PortMapping, PortRule
 from fsm.records.outbound import SourceNat
 
-_BEFORE_DSTNAT = -101
-"""Only a connection's first DNAT counts, and that of another program must not divert an exposed port unnoticed."""
-_AFTER_DSTNAT = 100
-"""After the DNAT of container engines, kube-proxy and firewalls."""
-_SRCNAT = 100
-"""After the source NAT to a pool's session address, which therefore takes precedence."""
-_LAST = 300
 _ORIGINAL_PORT: Json = {"ct": {"key": "proto-dst", "dir": "original"}}
-TRANSLATING_MARK = 0x10
-"""The packet mark bit that tells an edge's policy rules that its source NAT is in place. Common CNIs leave it alone."""
+TRANSLATING_MARK = Mark.LEAK_GUARD
 
 
 def mapping_rules(
@@ -44,7 +37,7 @@ def mapping_rules(
         hooks = {"mappings": "prerouting", "mappings_output": "output"}
         hairpin = (*source_nat, *(SourceNat(prefix, prefix.partition("/")[0]) for prefix in sorted(egress)))
         filters, filter_rules = allow_list_rules(mappings, hairpin, interface_prefix)
-        chains += [*(chain(name, "nat", hook, _BEFORE_DSTNAT) for name, hook in hooks.items()), *filters]
+        chains += [*(chain(name, "nat", hook, Dnat.FORWARDS) for name, hook in hooks.items()), *filters]
         listed += rules("mappings", [*not_hairpin(hairpin, interface_prefix), *dnat_rules])
         listed += [*rules("mappings_output", dnat_rules), *filter_rules]
     return ruleset_of(chains, listed) if chains else None
@@ -60,7 +53,8 @@ def marking_rules(prefixes: Sequence[str]) -> str:
     for version in (4, 6):
         if same := [prefix_of(each) for each in prefixes if (":" in each) == (version == 6)]:
             listed += [[is_(address(version, side), one_of(same)), mark] for side in ("saddr", "daddr")]
-    return ruleset_of([chain("source_nat_mark", "filter", "prerouting", _LAST)], rules("source_nat_mark", listed))
+    base = chain("source_nat_mark", "filter", "prerouting", Priority.GUARDS)
+    return ruleset_of([base], rules("source_nat_mark", listed))
 
 
 def forward_rules(
@@ -91,9 +85,9 @@ def forward_rules(
     ]
     return ruleset_of(
         [
-            chain("forwards", "nat", "prerouting", _BEFORE_DSTNAT),
-            *([chain("forwards_local", "nat", "prerouting", _AFTER_DSTNAT)] if last else []),
-            chain("forwards_out", "nat", "postrouting", _SRCNAT),
+            chain("forwards", "nat", "prerouting", Dnat.FORWARDS),
+            *([chain("forwards_local", "nat", "prerouting", Dnat.LOCAL_FORWARDS)] if last else []),
+            chain("forwards_out", "nat", "postrouting", Snat.FORWARDS),
         ],
         [*rules("forwards", first), *rules("forwards_local", last), *rules("forwards_out", masqueraded)],
     )

@@ -18,14 +18,14 @@ from dataplane.host.namespace import in_namespace
 from dataplane.nft import clients, program, too_big
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.rtnetlink.wire import DUMP, attributes
+from fsm._numbers import NftTable, Priority
 
-TABLE = "bgplb_path"
+TABLE = NftTable.PATH
 REMOVAL = program.removal(f"inet {TABLE}")
 COUNTERS = ("requests_in", "known_in", "requests_out", "replies_in", "replies_out")
 """Each exists per IP version, as `replies_in6`. `known_in`: requests for a service that replied in the last hour."""
 
 _KNOWN_S = 3600
-_LAST = 2_000_000_000
 _SYN, _SYN_ACK = (f"tcp flags & (fin|syn|rst|ack) == {flags}" for flags in ("syn", "syn|ack"))
 _GETGEN, _GETOBJ, _INET = 10 << 8 | 16, 10 << 8 | 19, b"\x01\0\0\0"
 _GEN_ID, _OBJ_TABLE, _OBJ_NAME, _OBJ_DATA, _COUNTER_PACKETS = 1, 1, 2, 4, 2
@@ -39,11 +39,11 @@ def edge_table(prefix: str, *, tracked: bool = False) -> str:
     inward, outward = f'oifname "{prefix}*"', f'iifname "{prefix}*"'
     replies = _count(f"{_SYN_ACK} {outward} fib daddr type != local", "replies_in")
     requests = [f"{_SYN} {inward} update @links {{ iifname }}", *_requests(inward, outward)]
-    errors = [*too_big.declarations(edge=True), _hook("output", -190, others=too_big.OUTPUT_RULES)]
+    errors = [*too_big.declarations(edge=True), _hook("output", Priority.COUNT_TRACKED, others=too_big.OUTPUT_RULES)]
     return _table(
-        _hook("prerouting", -350, replies),
-        _hook("forward", -500, requests),
-        _hook("forward", _LAST, _leaving(inward, outward), name="forwarded"),
+        _hook("prerouting", Priority.COUNT_ARRIVED, replies),
+        _hook("forward", Priority.COUNT_FIRST, requests),
+        _hook("forward", Priority.COUNT_LAST, _leaving(inward, outward), name="forwarded"),
         *(errors if tracked else ()),
     )
 
@@ -61,10 +61,10 @@ def gateway_table(prefix: str, probe_device: str, mask: int, marks: Iterable[int
     return _table(
         *clients.declarations(prefix),
         *too_big.declarations(edge=False),
-        _hook("prerouting", -190, [request, probes[0], *replies], [f"meta l4proto udp {request}"]),
-        _hook("output", -190, replies, too_big.OUTPUT_RULES),
-        _hook("forward", -500, [*probes, *_requests(inward, outward)]),
-        _hook("postrouting", -500, [*probes, *_leaving(inward, outward), bypass]),
+        _hook("prerouting", Priority.COUNT_TRACKED, [request, probes[0], *replies], [f"meta l4proto udp {request}"]),
+        _hook("output", Priority.COUNT_TRACKED, replies, too_big.OUTPUT_RULES),
+        _hook("forward", Priority.COUNT_FIRST, [*probes, *_requests(inward, outward)]),
+        _hook("postrouting", Priority.COUNT_FIRST, [*probes, *_leaving(inward, outward), bypass]),
     )
 
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from dataplane.nft.rules import TABLE
+from fsm._numbers import NFT_TABLES
 
-OWN_TABLES = (TABLE, f"{TABLE}_silence", f"{TABLE}_path", f"{TABLE}_traffic")
+OWN_TABLES = NFT_TABLES
 _TOKEN = re.compile(r'"[^"]*"|\{[^{}]*\}|\S+')
 _NO_EFFECT = re.compile(
     r'\bcomment ".*"|/\*.*?\*/|\bxt match "?comment"?|(?<!\S)counter(?: name "[^"]*"| packets \d+ bytes \d+)?(?!\S)'

@@ -13,10 +13,10 @@ from ipaddress import ip_network
 from dataplane.nft.matches import one_of
 from dataplane.nft.pod_outbound import NOT_ROUTED
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
+from fsm._numbers import Priority, Snat
 from fsm.overlap import aggregate
 from fsm.records.outbound import INTERNAL_NETWORKS, SourceNat
 
-_FILTER, _BEFORE_SRCNAT, _LAST = 0, 96, 300
 _ACCEPT: Json = {"accept": None}
 _DROP: list[Json] = [{"counter": None}, {"drop": None}]
 _REDIRECT = {"ip": ("icmp", "redirect"), "ip6": ("icmpv6", "nd-redirect")}
@@ -46,10 +46,10 @@ def outbound_rules(pools: Sequence[OutboundPool], tunnels: Sequence[str], mask: 
     guard = [*([match, _ACCEPT] for match in into_tunnel), other_reply, *(x for pool in pools for x in _guard(pool))]
     return ruleset_of(
         [
-            chain("outbound_guard", "filter", "forward", _FILTER),
-            chain("outbound_redirects", "filter", "output", _FILTER),
-            chain("outbound", "nat", "postrouting", _BEFORE_SRCNAT),
-            chain("outbound_last", "filter", "postrouting", _LAST),
+            chain("outbound_guard", "filter", "forward", Priority.FILTER),
+            chain("outbound_redirects", "filter", "output", Priority.FILTER),
+            chain("outbound", "nat", "postrouting", Snat.OUTBOUND),
+            chain("outbound_last", "filter", "postrouting", Priority.GUARDS),
         ],
         [
             *rules("outbound_guard", guard),

@@ -11,14 +11,13 @@ from dataclasses import dataclass
 
 from dataplane.nft.matches import ct_state, one_of
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
+from fsm._numbers import Priority, Snat, Zone
 from fsm.overlap import aggregate
 from fsm.records.outbound import INTERNAL_NETWORKS
 
-POD_ZONE = 10078
-"""The conntrack zone of a standby's pods. It covers only the original direction, so that replies need no rule."""
+POD_ZONE = Zone.PODS
 NOT_ROUTED = ("224.0.0.0/3", "fe80::/10", "ff00::/8")
 """Multicast, broadcast and link-local destinations. With br_netfilter, a pod bridge passes them to these hooks."""
-_RAW, _AFTER_DSTNAT, _BEFORE_SRCNAT, _LAST = -300, -90, 97, 300
 _ACCEPT: Json = {"accept": None}
 _DROP: list[Json] = [{"counter": None}, {"drop": None}]
 _ORIGINAL = is_({"ct": {"key": "direction"}}, "original")
@@ -54,10 +53,10 @@ def pod_rules(groups: Sequence[PodGroup], mask: int, pool_prefixes: Sequence[str
     clashes = [_clash(group) for group in groups] if pool_prefixes is not None else []
     return ruleset_of(
         [
-            chain("pods_zone", "filter", "prerouting", _RAW),
-            chain("pods_mark", "filter", "prerouting", _AFTER_DSTNAT),
-            chain("pods_nat", "nat", "postrouting", _BEFORE_SRCNAT),
-            chain("pods_guard", "filter", "postrouting", _LAST),
+            chain("pods_zone", "filter", "prerouting", Priority.ZONES),
+            chain("pods_mark", "filter", "prerouting", Priority.AFTER_DNAT),
+            chain("pods_nat", "nat", "postrouting", Snat.KEEP_SOURCE),
+            chain("pods_guard", "filter", "postrouting", Priority.GUARDS),
         ],
         [
             *rules("pods_zone", zones),

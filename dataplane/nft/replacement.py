@@ -7,11 +7,10 @@ from collections.abc import Iterable, Sequence
 
 from dataplane.nft.matches import address, one_of, port
 from dataplane.nft.rules import Json, chain, is_, meta, rules, ruleset_of
+from fsm._numbers import Snat
 from fsm.records.cluster import Backend
 from fsm.records.replacement import Replacement
 
-_AFTER_SRCNAT = 105
-"""Only a connection's first source NAT counts, so any other one takes precedence."""
 _SEEN, _NOT_A_SERVICE, _UNKNOWN_FLOW = 0x0100_0000, 0x0010_0000, 0x0400_0000
 """Calico's packet marks SEEN, SKIP_FIB and FALLTHROUGH (felix/bpf-gpl/bpf.h)."""
 _CILIUM_POD_DEVICES = ("cilium_host", "lxc*")
@@ -57,7 +56,9 @@ def masquerading(plugin: str, tunnels: Sequence[str], probe_device: str) -> str:
         sources += ([is_(meta("iifname"), one_of(sorted(tunnels))), *each] for each in translated_requests(plugin))
     by_netfilter: list[Json] = [is_({"ct": {"key": "status"}}, "dnat", "in"), {"accept": None}]
     bodies = [by_netfilter, *([*source, {"masquerade": None}] for source in sources)]
-    return ruleset_of([chain("replacement", "nat", "postrouting", _AFTER_SRCNAT)], rules("replacement", bodies))
+    return ruleset_of(
+        [chain("replacement", "nat", "postrouting", Snat.PROXY_REPLACEMENT)], rules("replacement", bodies)
+    )
 
 
 def _route(result: str) -> Json:

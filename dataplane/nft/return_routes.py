@@ -9,11 +9,10 @@ from ipaddress import ip_address
 
 from dataplane.nft.matches import address, family, span
 from dataplane.nft.rules import Json, chain, is_, meta, rules, ruleset_of
+from fsm._numbers import Dnat, Snat
 from fsm.records.forwarding import Forward
 from fsm.records.return_routes import ReturnRoute
 
-_DSTNAT, _BEFORE_CHECKS = -100, 97
-"""Only a connection's first source NAT counts, so ours precedes that of health checks, session addresses and CNIs."""
 _ALIASES = {4: ip_address("169.254.128.1"), 6: ip_address("fd62:6770:6c62:1::1")}
 
 
@@ -36,9 +35,9 @@ def return_route_rules(direct: Sequence[Forward], checked: Sequence[ReturnRoute]
     unchanged = [[*_connections(each), _nat("snat", each.version, address(each.version, "saddr"))] for each in direct]
     return ruleset_of(
         [
-            chain("route_checks", "nat", "prerouting", _DSTNAT),
-            chain("clients", "nat", "postrouting", _BEFORE_CHECKS),
-            chain("clients_input", "nat", "input", _BEFORE_CHECKS),
+            chain("route_checks", "nat", "prerouting", Dnat.FORWARDS),
+            chain("clients", "nat", "postrouting", Snat.KEEP_SOURCE),
+            chain("clients_input", "nat", "input", Snat.KEEP_SOURCE),
         ],
         [
             *rules("route_checks", to_host),

@@ -19,11 +19,13 @@ from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 from typing import Any
 
-TABLE = "bgplb"
+from fsm._numbers import Dnat, NftTable, Priority
+
+TABLE = NftTable.MAIN
 FAMILY = "inet"
 
 _TCP_IP_HEADERS = {"ipv4": 40, "ipv6": 60}
-MANGLE, _DSTNAT = -150, -100
+MANGLE = Priority.MANGLE
 _ALL_BITS = 0xFFFFFFFF
 _PROTOCOL_NUMBERS = {"icmp": 1, "tcp": 6, "udp": 17, "icmpv6": 58, "ipv6-icmp": 58, "sctp": 132}
 
@@ -63,9 +65,9 @@ class GatewayRules:
         prerouting = [rule for tunnel in self.tunnels for rule in self._mark_rules(tunnel)]
         return _render(
             [
-                chain("prerouting", "filter", "prerouting", MANGLE),
-                chain("probe", "nat", "prerouting", _DSTNAT),
-                chain("output", "route", "output", MANGLE),
+                chain("prerouting", "filter", "prerouting", Priority.MARKS),
+                chain("probe", "nat", "prerouting", Dnat.FORWARDS),
+                chain("output", "route", "output", Priority.MARKS),
                 chain("postrouting", "filter", "postrouting", MANGLE),
                 *regular_chains("clamp_in", "clamp_out"),
                 *rules("prerouting", [*prerouting, _if_syn("clamp_in")]),

@@ -7,8 +7,7 @@ gateway's own address instead, so that standbys get replies too. Checks of other
 from collections.abc import Iterable
 
 from dataplane.nft.rules import Json, chain, is_, meta, parts_of, rules, ruleset_of
-
-_BEFORE_SESSIONS = 98
+from fsm._numbers import Snat
 
 
 def with_checks(ruleset: str | None, iif: str, addresses: Iterable[str]) -> str | None:
@@ -20,5 +19,5 @@ def with_checks(ruleset: str | None, iif: str, addresses: Iterable[str]) -> str 
     if not bodies:
         return ruleset
     chains, present = parts_of(ruleset) if ruleset else ({}, [])
-    own = chain("checks", "nat", "postrouting", _BEFORE_SESSIONS)
+    own = chain("checks", "nat", "postrouting", Snat.CHECKS)
     return ruleset_of([*chains.values(), own], [*present, *rules("checks", bodies)])

@@ -9,15 +9,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
+from fsm._numbers import Priority, Snat, Zone
 
-TRANSIT_ZONE = 10077
-"""The conntrack zone of packets between the owner's session address and a backend on this gateway.
-
-In the default zone their entry would need the same reply tuple as the replica of the owner's entry.
-"""
-_RAW = -300
-_BEFORE_SRCNAT = 99
-"""Ahead of kube-proxy's masquerading: only the first source NAT of a connection counts."""
+TRANSIT_ZONE = Zone.TRANSIT
 _ACCEPT: Json = {"accept": None}
 
 
@@ -63,10 +57,10 @@ class SessionRules:
         from_lan = [is_(meta("iifname"), self.lan), _ACCEPT]
         return ruleset_of(
             [
-                chain("sessions", "nat", "postrouting", _BEFORE_SRCNAT),
-                chain("sessions_input", "nat", "input", _BEFORE_SRCNAT),
-                chain("transit", "filter", "prerouting", _RAW),
-                chain("transit_output", "filter", "output", _RAW),
+                chain("sessions", "nat", "postrouting", Snat.SESSIONS),
+                chain("sessions_input", "nat", "input", Snat.SESSIONS),
+                chain("transit", "filter", "prerouting", Priority.ZONES),
+                chain("transit_output", "filter", "output", Priority.ZONES),
             ],
             [
                 *rules("sessions", [*unchanged, *skipped, *self._forwarded()]),

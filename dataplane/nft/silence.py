@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 
 from dataplane.nft import inventory, program
+from fsm._numbers import NftTable, Priority
 
-TABLE = "bgplb_silence"
-"""A separate table, which exists only during a drill."""
+TABLE = NftTable.DRILL
 _DELETE_TABLE = program.removal(f"inet {TABLE}")
 
 
@@ -15,8 +15,8 @@ def ruleset(devices: Sequence[str], duration_ms: int) -> str:
     return (
         f"{_DELETE_TABLE}table inet {TABLE} {{\n"
         f"  set silent {{ typeof iifname; flags timeout; elements = {{ {elements} }}; }}\n"
-        "  chain in { type filter hook prerouting priority raw; iifname @silent drop; }\n"
-        "  chain out { type filter hook postrouting priority raw; oifname @silent drop; }\n"
+        f"  chain in {{ type filter hook prerouting priority {Priority.DRILL}; iifname @silent drop; }}\n"
+        f"  chain out {{ type filter hook postrouting priority {Priority.DRILL}; oifname @silent drop; }}\n"
         "}\n"
     )
 

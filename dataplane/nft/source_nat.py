@@ -6,12 +6,10 @@ from itertools import pairwise
 
 from dataplane.nft.matches import address, family, from_tunnel, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules
+from fsm._numbers import Priority, Snat
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 
-_BEFORE_SRCNAT = 99
-"""Only a connection's first source NAT counts, and another program's masquerading would choose its own address."""
-_AFTER_SRCNAT = 200
 _FIRST_UNPRIVILEGED = 1024
 
 
@@ -40,8 +38,8 @@ def source_nat_rules(
             untranslated.append(is_(source, each.to, "!="))
         guards.append([*untranslated, {"drop": None}])
     chains = [
-        chain("source_nat", "nat", "postrouting", _BEFORE_SRCNAT),
-        chain("source_nat_guard", "filter", "postrouting", _AFTER_SRCNAT),
+        chain("source_nat", "nat", "postrouting", Snat.EDGE),
+        chain("source_nat_guard", "filter", "postrouting", Priority.AFTER_SNAT),
     ]
     return chains, [*rules("source_nat", translations), *rules("source_nat_guard", guards)]
 

@@ -10,10 +10,10 @@ removing the last shard moves only that shard's clients.
 from collections.abc import Iterator, Mapping, Sequence
 
 from dataplane.nft.matches import address, one_of, port
-from dataplane.nft.rules import MANGLE, Json, chain, is_, meta, prefix_of, regular_chains, rules, ruleset_of
+from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, regular_chains, rules, ruleset_of
+from fsm._numbers import Priority
 from fsm.overlap import aggregate
 
-_BEFORE_RPFILTER, _AFTER_DNAT = -310, 290
 _ERRORS = {4: ("icmp", [3, 11, 12]), 6: ("icmpv6", [1, 2, 3, 4])}
 _QUOTED_DESTINATION = {4: {"offset": 192, "len": 32}, 6: {"offset": 256, "len": 128}}
 """Where an ICMP error has the destination of the packet that caused it, in bits."""
@@ -32,10 +32,10 @@ def spread_rules(spread: Mapping[str, int], mask: int, tunnels: Sequence[str]) -
     for prefix, count in spread.items():
         groups.setdefault((6 if ":" in prefix else 4, count), []).append(prefix)
     hooks = {
-        "spread_replies": ("filter", "prerouting", _BEFORE_RPFILTER),
-        "spread_replies_again": ("filter", "prerouting", MANGLE + 1),
-        "spread": ("filter", "prerouting", _AFTER_DNAT),
-        "spread_output": ("route", "output", MANGLE),
+        "spread_replies": ("filter", "prerouting", Priority.SHARD_REPLIES),
+        "spread_replies_again": ("filter", "prerouting", Priority.MARKS),
+        "spread": ("filter", "prerouting", Priority.SHARD_REQUESTS),
+        "spread_output": ("route", "output", Priority.MARKS),
     }
     chains = {"spread_resets": list(_foreign_resets(tunnels))}
     for (version, count), prefixes in sorted(groups.items()):

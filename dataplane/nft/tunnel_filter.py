@@ -15,6 +15,7 @@ from ipaddress import IPv4Address, IPv6Address
 
 from dataplane.nft.matches import family, one_of
 from dataplane.nft.rules import MANGLE, Json, chain, is_, meta, regular_chains, rules, ruleset_of
+from fsm._numbers import Priority
 from fsm.overlap import span
 from fsm.records.outbound import INTERNAL_NETWORKS
 from fsm.targets import Target
@@ -27,7 +28,6 @@ NOT_INTERNET = (
 """Destinations to which an edge lets a gateway send only replies."""
 FIRST_CLIENT_PORT = 1024
 """Without conntrack, a UDP datagram counts as a reply if it goes to this port or a higher one."""
-_BEFORE_DNAT, _FILTER = -140, 0
 _ACCEPT: Json = {"accept": None}
 _REFUSE: list[Json] = [{"counter": None}, {"drop": None}]
 _ICMP_ERRORS = {
@@ -57,7 +57,7 @@ def gateway_filter(ends: TunnelEnds, destinations: Collection[str], translated: 
     admitted = [[match, _ACCEPT] for match in _addresses("daddr", destinations)]
     admitted += ([*matches, _ACCEPT] for matches in translated)
     return ruleset_of(
-        [chain("prerouting", "filter", "prerouting", MANGLE), *regular_chains("tunnel_in", "tunnel_ends")],
+        [chain("prerouting", "filter", "prerouting", Priority.MARKS), *regular_chains("tunnel_in", "tunnel_ends")],
         [
             *rules("prerouting", [[_state("invalid", "new", "untracked"), _from(ends.devices), _goto()]]),
             *rules("tunnel_in", [*admitted, *_to_ends(ends, "tunnel_ends"), _REFUSE]),
@@ -91,7 +91,7 @@ def edge_filter(ends: TunnelEnds, peers: Collection[str], pools: Collection[str]
     own = [[is_(_field("tcp", "dport"), ends.bgp_port), _ACCEPT], *_common_end(ends)]
     return ruleset_of(
         [
-            chain("tunnel_filter", "filter", "prerouting", _BEFORE_DNAT),
+            chain("tunnel_filter", "filter", "prerouting", Priority.TUNNEL_FILTER),
             chain("forward", "filter", "forward", MANGLE),
             *regular_chains("tunnel_sort", "tunnel_in", "tunnel_ends", "tunnel_out"),
         ],
@@ -125,8 +125,8 @@ def target_filter(ends: TunnelEnds, responder_device: str, targets: Sequence[Tar
     own = [[last[0], *rule] for rule in _to_ends(ends, "targets_ends")]
     return ruleset_of(
         [
-            chain("targets_forward", "filter", "forward", _FILTER),
-            chain("targets_input", "filter", "input", _FILTER),
+            chain("targets_forward", "filter", "forward", Priority.FILTER),
+            chain("targets_input", "filter", "input", Priority.FILTER),
             *regular_chains("targets", "targets_ends"),
         ],
         [

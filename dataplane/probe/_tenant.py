@@ -10,12 +10,12 @@ from dataplane.model import Address, KernelState, Link
 from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
+from fsm._numbers import RouteTable
 
-TABLE = 100_770_000
-"""The VRF's routing table, which is beyond the tenants'. The tables of the probes' targets follow it."""
+TABLE = RouteTable.PROBES.start
 VRF = Link("vrf-bgplb", "vrf", 65_535, "bgplb:path probes", vrf_table=TABLE)
 """Neither interface matches `bgplb-*`, or firewall rules for the tunnels would pass probes but no tenant."""
-MAX_SOURCES = 250
+MAX_SOURCES = len(RouteTable.PROBES) - 1
 _ROUTERS = {4: "169.254.78.1/24", 6: "fd62:6770:6c62:1::1/120"}
 NAMESPACE = ProbeNamespace("bgplb-tenant", "probe-bgplb", outside=tuple(_ROUTERS.values()), inside=())
 HOST_STATE = KernelState(

@@ -18,6 +18,7 @@ from ipaddress import ip_address, ip_interface
 
 from dataplane.model import ADDRESS_HOLDER, KernelState, Link, Route, Rule, canonical
 from dataplane.nft.pod_outbound import PodGroup, pod_marks
+from fsm._numbers import RouteTable
 from fsm.records.outbound import INTERNAL_NETWORKS
 
 _BYPASSING = {"cilium_host": "Cilium", "bpfin.cali": "Calico's eBPF data plane"}
@@ -75,7 +76,7 @@ def routing(
 def tables_in_use(rules: Iterable[Rule], numbers: Numbers) -> set[int]:
     """Return the agent's own routing tables that these rules select."""
     ours = (rule.table for rule in rules if rule.priority in numbers.priorities)
-    return {table for table in ours if numbers.sink <= table < numbers.sink + 800}
+    return {table for table in ours if numbers.sink <= table < numbers.sink + len(RouteTable.GATEWAY_PODS)}
 
 
 def strict_devices(devices: Iterable[str], read: Callable[[Iterable[str]], Mapping[str, str]]) -> list[str]:

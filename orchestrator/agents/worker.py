@@ -15,12 +15,12 @@ from dataplane.model import ROUTE_PROTOCOL, KernelState
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.table import Nft
 from dataplane.rtnetlink.netlink import Netlink
+from fsm._numbers import Mark, NftTable, RouteTable, RulePriority
 from orchestrator.agents import pod_routes
 
-TABLE = "bgplb_pods"
-NUMBERS = pod_routes.Numbers(tuple(range(10110, 10115)), 21200)
-MASK = 0x70
-"""Mark bits that Calico, Cilium and kube-proxy leave alone."""
+TABLE = NftTable.WORKER_PODS
+NUMBERS = pod_routes.Numbers(tuple(RulePriority.WORKER_PODS), RouteTable.WORKER_PODS.start)
+MASK = Mark.CNI_SAFE_MASK
 
 
 class WorkerPods:

@@ -8,6 +8,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 
+from fsm._numbers import Mark, RouteTable, table_overlap
 from fsm.pool.desired import MAX_EDGES
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
 
@@ -245,7 +246,7 @@ class Marks(Section):
     """Settings for the firewall marks that route replies back through the edge that the request came from."""
 
     mask: int = setting(
-        0xFF00_0000,
+        Mark.DEFAULT_MASK,
         "Bits of the packet mark that bgplb may use: on a gateway one value per edge, on an edge one per shard. "
         "Other bits are left alone. If this "
         "is not set, a gateway that finds Calico or Cilium uses 0x70 instead",
@@ -287,14 +288,14 @@ class Tables(Section):
 
     main: int = ranged(254, "On an edge: table for the routes that steer pools to gateways", 1, TOP)
     signal: int = setting(
-        10177,
+        RouteTable.SIGNAL,
         "On an edge: table that bgplb's BIRD writes to; no rule may read it",
         allowed="1 to 4294967295, and not a table of the kernel's own",
         ge=1,
         le=TOP,
     )
     first: int = setting(
-        10077,
+        RouteTable.FIRST,
         f"On a gateway: first of {MAX_EDGES + 1} consecutive tables: one return path per edge, and one more. "
         "An edge uses them for shards",
         allowed="1 to 4294967231, and not a table of the kernel's own",
@@ -319,11 +320,9 @@ class Tables(Section):
                 errors.append((field, f"another table than {number}, the kernel's own '{RESERVED_TABLES[number]}'"))
         if self.signal == self.main:
             errors.append(("signal", f"another table than main, {self.main}"))
-        for field, number in (("main", self.main), ("signal", self.signal), ("kernel", 254)):
-            if number in self.gateway_tables:
-                text = "the kernel's main table" if field == "kernel" else field
-                errors.append(("first", f"a number with {MAX_EDGES + 1} free tables from there on: {text} is {number}"))
-                break
+        others = {"main": [self.main], "signal": [self.signal], "the kernel's main table": [254]}
+        if overlap := table_overlap(self.gateway_tables, others):
+            errors.append(("first", f"a number with {MAX_EDGES + 1} free tables from there on: {overlap}"))
         raise_if_invalid(errors)
         return self
 

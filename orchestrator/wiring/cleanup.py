@@ -10,13 +10,12 @@ from dataplane.diff import diff
 from dataplane.host.sysctl import forwarding_at_boot
 from dataplane.kernel import LinuxKernel
 from dataplane.model import TABLE_MAIN, KernelState
-from dataplane.nft.counters import PrefixCounters
-from dataplane.nft.handshakes import REMOVAL, Handshakes
-from dataplane.nft.silence import unblock
+from dataplane.nft import program
 from dataplane.nft.table import Nft
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.proxies import ensure_proxies
+from fsm._numbers import NFT_TABLES, NftTable
 from orchestrator.agents.node import egress_state
 from orchestrator.agents.node._egress_removal import remove_egress
 from orchestrator.agents.node.egress_state import EgressState
@@ -79,9 +78,8 @@ async def _clean(
         if egress is not None:
             await remove_egress(egress, kernel.netlink)
         ensure_proxies(set())
-        await unblock()
-        await Handshakes().apply(REMOVAL)
-        await PrefixCounters(()).remove()
+        for table in (f"inet {name}" for name in NFT_TABLES if name != NftTable.WORKER_PODS):
+            await program.load(table, program.removal(table))
         routes_others = any(link.kind in _ROUTED_KINDS for link in (await kernel.netlink.read(())).links)
         if kept := kernel.sysctls.keep_forwarding((4, 6) if routes_others else forwarding_at_boot()):
             log.info("IP forwarding stays on, for this host's bridges, VPNs or sysctl settings", sysctls=kept)

@@ -18,9 +18,10 @@ from itertools import islice
 
 from dataplane.host.sockets import PortReservations, connected_ports, ephemeral_ports
 from dataplane.model import UNMATCHABLE_PORT, Rule, canonical
+from fsm._numbers import RulePriority
 from fsm.records.forwarding import PortMapping
 
-_ENTER, _SKIP, _LIST, _END = 10077, 10078, 10079, 10099
+_ENTER, _SKIP, _LIST, _END = RulePriority.RESET_GUARD
 MAX_RULES = 1024
 """The kernel scans them for each connection that the edge opens or accepts."""
 MAX_RESERVED_PORTS = 128

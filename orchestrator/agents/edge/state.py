@@ -10,6 +10,7 @@ from birdctl.render import Bfd, BgpSession, EdgeConfig, edge_text
 from dataplane.host.sysctl import IPV6_FORWARDING
 from dataplane.model import Address, KernelState, Link, Route
 from dataplane.nft.rules import EdgeRules
+from fsm._numbers import RulePriority
 from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import EdgePool, Tunnel, TunnelConfig
 from orchestrator.agents.controller import BirdFragment
@@ -19,8 +20,7 @@ MAX_SIGNALLED_PREFIXES = 100
 """The most pool prefixes in the signal table. BIRD deletes a failed session's routes one by one and in hash order, so
 thousands would delay the probe route, and take the CPU from the failover."""
 
-SHARD_RULE = 10099
-"""At the end of the reset guard, whose jumps would skip an earlier rule in a reverse path lookup."""
+SHARD_RULE = RulePriority.SHARDS
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,12 +8,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from dataplane.model import Link
+from fsm._numbers import Mark
 from fsm.records import PathFault, TunnelConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Marks
 
-CNI_SAFE_MARKS = Marks(mask=0x70)
-"""Bits that Calico, Cilium and kube-proxy leave alone. They have room for seven edges."""
+CNI_SAFE_MARKS = Marks(mask=Mark.CNI_SAFE_MASK)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from dataplane.conntrack.pods import copy_to_pod_zone
 from dataplane.model import POD_RULES, KernelState
 from dataplane.nft.pod_outbound import PodGroup, pod_marks, pod_rules
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
+from fsm._numbers import RouteTable
 from fsm.records import PathFault
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator.agents import pod_routes
@@ -20,7 +21,7 @@ from orchestrator.agents.node.marks import with_mask
 from orchestrator.agents.node.state import mark_usage, prefixes
 from orchestrator.config.node_agent import NodeAgentConfig
 
-GATEWAY_NUMBERS = pod_routes.Numbers(POD_RULES, 20200)
+GATEWAY_NUMBERS = pod_routes.Numbers(POD_RULES, RouteTable.GATEWAY_PODS.start)
 POLL_S = 0.05
 """How often a gateway with such pods looks whether it has gained or lost their session address."""
 

@@ -14,11 +14,10 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 from zlib import crc32
 
 from dataplane.model import Family, Rule
+from fsm._numbers import RulePriority
 
-SOURCE_RULE = 10078
-"""The priority of the rules of a family that needs no index."""
-_INDEX, _SKIP, _END = 10079, 10080, 10099
-_BUCKETS = range(_SKIP + 1, _END)
+SOURCE_RULE = RulePriority.BY_SOURCE
+_INDEX, _SKIP, *_BUCKETS, _END = RulePriority.SOURCE_INDEX
 MAX_UNINDEXED, _GROUPS = 32, 16
 _WIDE = {4: 16, 6: 32}
 """A group with a shorter prefix is likely to cover unrelated hosts, so it is split first."""

@@ -12,6 +12,7 @@ from dataplane.model import ADDRESS_HOLDER, LAST_RULES, TABLE_MAIN, Address, Ker
 from dataplane.nft import rules as nft_rules
 from dataplane.nft.foreign import MarkUsage
 from dataplane.probe.responder import ProbeNamespace
+from fsm._numbers import RulePriority
 from fsm.overlap import aggregate
 from fsm.records import HealthCheck, NodePool, Tunnel, TunnelConfig
 from fsm.records.forwarding import Forward
@@ -21,8 +22,7 @@ from orchestrator.agents.node.source_rules import hairpin_rules, source_rules
 from orchestrator.config.egress import Egress
 from orchestrator.config.node_agent import NodeAgentConfig
 
-MARK_RULE = 10077
-"""Priority of the return path rules by connection mark, which identifies the edge. Those by source address follow."""
+MARK_RULE = RulePriority.BY_MARK
 
 
 NODE_STATE = "node.json"

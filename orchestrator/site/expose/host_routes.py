@@ -8,15 +8,15 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from ipaddress import ip_address
 
+from fsm._numbers import Mark, RouteTable, RulePriority
 from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
 from fsm.records.outbound import INTERNAL_NETWORKS
 from fsm.records.return_routes import ReturnRoute, next_hop, return_routes
 
-_LOCAL_REPLIES, _REPLIES, _LOCAL, _LISTED, _OTHER_SOURCES, _UNBOUND, _END = range(20076, 20083)
-_AFTER_MAIN = 32770
-"""Rule priorities. Each kind has its own, or the kernel would take a rule for a duplicate of a narrower one."""
-_FIRST_TABLE, _MAX_RULE_PORT = 77_000_000, 65534
+_LOCAL_REPLIES, _REPLIES, _LOCAL, _LISTED, _OTHER_SOURCES, _UNBOUND, _END = RulePriority.ROUTED_HOST
+_AFTER_MAIN = RulePriority.ROUTED_HOST_FALLBACK
+_MAX_RULE_PORT = 65534
 _NOT_ROUTED = (*INTERNAL_NETWORKS, "224.0.0.0/3", "fe80::/10", "ff00::/8")
 
 
@@ -67,13 +67,12 @@ def _routes_of(host: str, pool: PoolSpec) -> list[ReturnRoute]:
 
 
 def _table_number(route: ReturnRoute) -> int:
-    return _FIRST_TABLE + int(ip_address(route.next_hop)) % 65536
+    return RouteTable.ROUTED_HOST[int(ip_address(route.next_hop)) % len(RouteTable.ROUTED_HOST)]
 
 
 def _mark(route: ReturnRoute) -> str:
-    """Return a mark without the bits 8 to 23, which kube-proxy, Podman and Tailscale use."""
     high, low = ip_address(route.next_hop).packed[-2:]
-    return hex((high ^ 0x4D) << 24 | low)
+    return hex(Mark.ROUTED_HOST ^ (high << 24 | low))
 
 
 def _table(route: ReturnRoute, excluded: Iterable[str], mtu: int) -> Iterator[str]:

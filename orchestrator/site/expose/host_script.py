@@ -7,6 +7,7 @@ rules with a reload of its firewall. Running a newer script removes what is no l
 import re
 from ipaddress import ip_address
 
+from fsm._numbers import ROUTED_HOST_NFT_PREFIX, Priority
 from orchestrator.site.expose.host_routes import HostRoutes
 
 _HEAD = """\
@@ -39,8 +40,8 @@ flush table {table}
 table {table} {{
   chain replies {{
 {marks}  }}
-  chain own {{ type route hook output priority -140; jump replies; }}
-  chain containers {{ type filter hook prerouting priority -140; jump replies; }}
+  chain own {{ type route hook output priority {priority}; jump replies; }}
+  chain containers {{ type filter hook prerouting priority {priority}; jump replies; }}
 }}
 END
 nft -f $marks
@@ -93,7 +94,8 @@ def script(needed: HostRoutes) -> str:
         host=needed.host,
         hop=next(iter(needed.next_hops), ""),
         name=name,
-        table=f"{'ip6' if version == 6 else 'ip'} {re.sub('[-.]', '_', name)}",
+        table=f"{'ip6' if version == 6 else 'ip'} {ROUTED_HOST_NFT_PREFIX}{re.sub('[:.]', '_', needed.host)}",
+        priority=Priority.ROUTED_HOST,
         batch=f"ip -{version} -force -batch",
         commands="".join(f"{line}\n" for line in needed.commands),
         marks="".join(f"    {line}\n" for line in needed.marks),

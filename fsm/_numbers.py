@@ -1,0 +1,214 @@
+"""The numbers and names that bgplb takes in the kernel, where all features and other programs share them.
+
+Each class lists one kind, in the kernel's order. `make docs` turns the docstrings into docs/reference/kernel.md. The
+module is in `fsm` because both `dataplane` and `birdctl` need it.
+
+Kernel objects outlive an agent, so a changed number must also work across an upgrade and a rollback.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import NamedTuple
+
+from fsm.shards import MAX_SPREAD
+
+
+class Mark:
+    """Bits of the packet mark and the connection mark. Agents preserve all other bits."""
+
+    DEFAULT_MASK = 0xFF00_0000
+    """The default of `marks.mask`. A gateway gives the value J + 1 to the connections from edge J and to their replies,
+    and the two highest values to outbound pods. An edge gives the value N to the packets of shard N."""
+    CNI_SAFE_MASK = 0x70
+    """Bits that Calico, Cilium and kube-proxy leave alone. A gateway beside those plugins uses them by default, and a
+    worker marks its outbound pods with them."""
+    LEAK_GUARD = 0x10
+    """Tells an edge's policy rules that its nftables table is in place. If the edge has shards and its mask contains
+    this bit, it takes the mask's highest bit instead, provided that four bits remain."""
+    SPARE_LEAK_GUARDS = (0x8, 0x80)
+    """Otherwise the edge takes the first of these that is outside its mask."""
+    ROUTED_HOST = 0x4D00_0000
+    """A routed host replaces the whole mark of its replies. The session address varies the first and last byte, and the
+    bits between them, which kube-proxy, Podman and Tailscale use, are 0."""
+
+
+class Zone:
+    """Conntrack zones. A tenant's zone is the number of its routing table."""
+
+    PROBES = 254
+    """A compute node's path probes. No tenant has this zone, because it is the number of the main table."""
+    TRANSIT = 10077
+    """Packets between the owner's session address and a backend on a standby. In the default zone, their entry would
+    need the same reply tuple as the replica of the owner's entry."""
+    PODS = 10078
+    """A standby's outbound pods. It covers only the original direction, so that replies need no rule."""
+
+
+class Priority:
+    """Priorities of nftables chains of the types `filter` and `route`. The lowest on a hook runs first.
+
+    Among equal priorities, the order depends on which table was written last. A chain that sets a mark or a zone
+    therefore avoids the standard priorities. A chain that only drops packets or lowers the MSS works in either order.
+    """
+
+    COUNT_FIRST = -500
+    """Counts handshakes as they enter the forward and postrouting hooks."""
+    COUNT_ARRIVED = -350
+    """Counts the replies that reach an edge, before any firewall."""
+    SHARD_REPLIES = -310
+    """Marks replies with their shard, before a reverse path filter at `raw`."""
+    ZONES = -301
+    """Selects conntrack zones. The first zone that a packet gets counts, so this precedes `raw`."""
+    DRILL = -300
+    """Silences the tunnels during a failover drill."""
+    COUNT_TRACKED = -190
+    """Counts packets after conntrack, which runs at -200, and before any DNAT."""
+    MANGLE = -150
+    """Clamps the MSS, and filters what an edge forwards from its tunnels."""
+    MARKS = -149
+    """Sets the marks of edges and shards after `mangle`, where Tailscale and wg-quick overwrite the whole mark. A
+    gateway's tunnel filter shares the chain."""
+    TUNNEL_FILTER = -140
+    """Filters an edge's tunnels before any DNAT."""
+    ROUTED_HOST = -140
+    """Marks a routed host's replies. Its script updates the chains in place, which rules out another priority."""
+    ALLOW_LISTS = -110
+    """Checks clients before any DNAT. Unlike a NAT chain, it also sees invalid and untracked packets."""
+    AFTER_DNAT = -90
+    """Marks outbound pods and counts an edge's traffic, both by the translated destination."""
+    FILTER = 0
+    """Drops packets by their route or their final destination."""
+    BEFORE_SNAT = 90
+    """Limits the tenants' connections. It also counts local deliveries, before IPVS takes them at 98 or 99."""
+    AFTER_SNAT = 200
+    """Drops what would leave an edge untranslated."""
+    SHARD_REQUESTS = 290
+    """Marks requests with their shard, after the DNAT to the pool's address."""
+    GUARDS = 300
+    """Sets the leak guard's mark on an edge. Other hosts drop what would leave untranslated or by the wrong route."""
+    COUNT_LAST = 2_000_000_000
+    """Counts what has passed the NAT and all filters."""
+
+
+class Dnat:
+    """Priorities of DNAT chains. Only a connection's first DNAT counts, and other programs use `dstnat`, -100.
+
+    They order only the NAT chains. Among the other chains, the kernel runs all DNAT at -100 and all source NAT at 100.
+    """
+
+    TENANTS = -199
+    """Gives a tenant's flow a DNAT that changes nothing, so that the host's own rules never see it."""
+    FORWARDS = -101
+    """Translates exposed ports, probes and route checks, which another program must not divert unnoticed."""
+    LOCAL_FORWARDS = 100
+    """Translates a forward to the gateway itself, unless a container engine, kube-proxy or a firewall has done so."""
+
+
+class Snat:
+    """Priorities of source NAT chains. Only a connection's first one counts, and other programs use `srcnat`, 100."""
+
+    OUTBOUND = 95
+    """Gives outbound hosts and pods their pool's address as they enter a tunnel."""
+    KEEP_SOURCE = 96
+    """Exempts from masquerading the clients that a backend must see, and pods on their way to the pool's owner."""
+    CHECKS = 97
+    """Masquerades health checks instead of giving them the session address, so that standbys get replies too."""
+    TENANTS = 97
+    """Translates tenants to their inner address on a compute node, and to the public one on a gateway."""
+    SESSIONS = 98
+    """Translates clients to their pool's session address."""
+    FORWARDS = 99
+    """Masquerades the remaining clients of forwards, to the ports that the reset guard covers."""
+    EDGE = 99
+    """Gives outbound connections an edge's public address."""
+    PROXY_REPLACEMENT = 105
+    """Masquerades what an eBPF kube-proxy replacement has translated, unless another chain has done so."""
+
+
+class RulePriority:
+    """Priorities of policy rules. Keep your own rules out of 10077 to 10114, because traffic may skip that range."""
+
+    FABRIC = 977
+    """SRv6 packets leave their VRF, and path probes select their tables, before the rule for VRFs at 1000."""
+    BY_MARK = 10077
+    """A gateway's return path by mark, and its reset guard. With egress, packets from a tunnel skip to 10099."""
+    BY_SOURCE = 10078
+    """A gateway's return path by source address."""
+    SOURCE_INDEX = range(10079, 10100)
+    """The same rules behind an index of `goto` rules, with more than 32 aggregated prefixes of one IP version."""
+    RESET_GUARD = (10077, 10078, 10079, 10099)
+    """An edge's reset guard."""
+    SHARDS = RESET_GUARD[-1]
+    """A shard's mark selects its table. In a reverse path lookup, the reset guard would skip an earlier rule."""
+    OUTBOUND = range(10100, 10104)
+    """A gateway's outbound hosts. They follow the return path, so that a reply goes to its own edge."""
+    GATEWAY_PODS = range(10104, 10109)
+    """A gateway's own outbound pods."""
+    WORKER_PODS = range(10110, 10115)
+    """A worker's outbound pods. Their agent may share the node with a gateway's."""
+    ROUTED_HOST = range(20076, 20083)
+    """A routed host. Each kind of rule has its own, or the kernel would take one for a duplicate of a narrower one."""
+    LAST = (32764, 32765)
+    """An edge's leak guard and a gateway's loop guard, after other programs' rules and just before the main table."""
+    ROUTED_HOST_FALLBACK = 32770
+    """Gives a routed host's replies a route if the main table has none."""
+
+
+class RouteTable:
+    """Routing tables. Keep the settings under `tables` and the tenants' tables out of the fixed ranges."""
+
+    FIRST = 10077
+    """The default of `tables.first`, the first of 65 tables. A gateway has one for each edge, and the last for its loop
+    guard. An edge has the first for its leak guard, and `tables.first` + N for each shard N above 0."""
+    SIGNAL = 10177
+    """The default of `tables.signal`, in which an edge's BIRD signals changes."""
+    GATEWAY_PODS = range(20200, 21000)
+    """A gateway's outbound pods: one table that discards packets, then one for each session address."""
+    WORKER_PODS = range(21200, 22000)
+    """The same on a worker."""
+    ROUTED_HOST = range(77_000_000, 77_065_536)
+    """A routed host has one for each session address."""
+    PROBES = range(100_770_000, 100_770_251)
+    """A compute node's path probes: the table of their VRF, then one for each path."""
+
+
+class NftTable:
+    """The agents' nftables tables, in the family `inet`. A routed host has the table `bgplb_routes_ADDRESS`."""
+
+    MAIN = "bgplb"
+    """Marks, NAT and filters. The agent replaces it as a whole, in one transaction."""
+    DRILL = "bgplb_silence"
+    """Exists only during a failover drill."""
+    PATH = "bgplb_path"
+    """The counters of the forwarding checks."""
+    TRAFFIC = "bgplb_traffic"
+    """The counters of each pool's traffic."""
+    WORKER_PODS = "bgplb_pods"
+    """A worker's outbound pods. It belongs to the outbound agent, so `cleanup` leaves it alone."""
+    LIMITS = "bgplb_limits"
+    """The tenants' connection limits on a compute node."""
+
+
+NFT_TABLES: tuple[str, ...] = tuple(table for name, table in vars(NftTable).items() if name.isupper())
+ROUTED_HOST_NFT_PREFIX = "bgplb_routes_"
+
+
+class EdgeMarks(NamedTuple):
+    """The mark bits for the shard's index, and the leak guard's bit. They never overlap."""
+
+    shards: int
+    guard: int
+
+
+def edge_marks(mask: int) -> EdgeMarks:
+    """Divide an edge's bits without costing it a shard. `mask` is `marks.mask`, or 0 if the edge has no shards."""
+    if not mask & Mark.LEAK_GUARD:
+        return EdgeMarks(mask, Mark.LEAK_GUARD)
+    if 2 ** mask.bit_count() > MAX_SPREAD:
+        highest = 1 << (mask.bit_length() - 1)
+        return EdgeMarks(mask & ~highest, highest)
+    return EdgeMarks(mask, next(bit for bit in Mark.SPARE_LEAK_GUARDS if not bit & mask))
+
+
+def table_overlap(tables: Collection[int], others: Mapping[str, Iterable[int]]) -> str:
+    """Name the first of `others` that is among `tables`, as in "signal is 10177". Returns "" if there is none."""
+    return next((f"{name} is {table}" for name, taken in others.items() for table in taken if table in tables), "")
