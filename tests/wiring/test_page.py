@@ -142,9 +142,9 @@ def flows(inbound_pps: int, outbound_pps: int, drops_pps: float = 0) -> PoolTraf
     return PoolTraffic(inbound, FlowStats(10**9, 10**6, 0, 9600 * outbound_pps, outbound_pps, 0))
 
 
-async def assert_fits_a_phone(page: Page, picture: Path) -> None:
+async def assert_fits_a_phone(page: Page, folder: Path, name: str) -> None:
     """The services come first and begin on the first screen, and nothing is cut off or scrolls sideways."""
-    picture.write_bytes(await page.screenshot(360, 640))
+    (folder / name).write_bytes(await page.screenshot(360, 640))
     assert await page.run("document.querySelector('section:not([hidden]) > :last-child').id") == "exposures"
     assert await page.run("byId('exposures').rows[1].getBoundingClientRect().bottom") <= 640
     assert await page.run("document.documentElement.scrollWidth") <= 360
@@ -181,7 +181,7 @@ async def shows_telemetry(deployment: Deployment, page: Page) -> None:
     assert await row("tunnels", "edge-1 to gw-a") == "edge-1 to gw-a Active Down unknown unknown unknown 48 s ago"
     assert await row("tunnels", "edge-1 to gw-b") == "edge-1 to gw-b Established Up 12.4 ms 0.6 ms 0.0 % 21 s ago"
     assert await page.run(MANY) == [False, True]
-    await assert_fits_a_phone(page, deployment.folder / "phone.png")
+    await assert_fits_a_phone(page, deployment.folder, "phone.png")
     await page.screenshot(1280, 800)
     assert await page.run(BROKEN_WORDS) == []
     if PICTURE:
@@ -235,7 +235,7 @@ async def shows_services_despite_many_warnings(page: Page, folder: Path) -> None
     add_host_warnings(status, [(f"server-{number}", warnings) for number in range(5)])
     await page.run(f"show({gzip.decompress(encode_status(status, [], 'orch-1', wall_ms())).decode()})")
     await page.run("receivedAt = Infinity")
-    await assert_fits_a_phone(page, folder / "warnings.png")
+    await assert_fits_a_phone(page, folder, "warnings.png")
     text = await page.run("document.body.innerText")
     assert "1 of 1 pools unconfirmed" in text and "served" not in text
     assert "unconfirmed" in await page.run("byId('exposures').innerText")
