@@ -179,7 +179,8 @@ def _extra_controllers(
         egress = TenantEgress(
             runtime, config.egress, pools.uplink, fabric, full_size, read_session, sync.status, state, save_state
         )
-        probes = PathProbes(runtime, config.egress, egress.probe_targets, egress.report, StandInTenant())
+        taken = config.tables.gateway_tables
+        probes = PathProbes(runtime, config.egress, egress.probe_targets, egress.report, StandInTenant(), taken)
         tenants, helpers = (egress,), (probes, TenantLimits(runtime, egress.routes, ConnectionLimits(DEVICE)))
         networks = egress.routed_networks
         helpers += (

@@ -7,8 +7,10 @@ depends on the number of gateways, and not on the tenants.
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 
+from dataplane.errors import DataplaneError
 from dataplane.model import FABRIC_RULE, TABLE_MAIN, KernelState, Route, Rule, canonical
 from dataplane.probe._tenant import HOST_STATE, TABLE, VRF, StandInTenant
+from fsm._numbers import RouteTable, table_overlap
 from fsm.policy import srv6
 from fsm.records._egress import PathResult
 from fsm.types import Probe
@@ -57,9 +59,11 @@ class PathProbes(Controller):
         targets: Callable[[], Sequence[ProbeTarget]],
         on_change: Callable[[], None],
         tenant: StandInTenant,
+        return_tables: Collection[int] = (),
     ) -> None:
         self._runtime, self._config, self._wanted, self._on_change = runtime, config, targets, on_change
         self._tenant, self._may_exist = tenant, True
+        self._overlap = table_overlap(RouteTable.PROBES, {"one from tables.first": return_tables})
         self._prepared: Sequence[ProbeTarget] = ()
         self._installed: Sequence[ProbeTarget] = ()
         self._desired = DesiredState()
@@ -69,6 +73,8 @@ class PathProbes(Controller):
         """Create the stand-in. If that fails, the tenants' routes are reconciled without it."""
         targets, netlink = self._wanted(), self._runtime.kernel.netlink
         with self._runtime.problems.capture(PROBLEM):
+            if targets and self._overlap:
+                raise DataplaneError(f"they need the routing tables from {TABLE}, but {self._overlap}: renumber it")
             if targets:
                 self._may_exist = True
                 await self._tenant.ensure(netlink, [target.source for target in targets])

@@ -11,14 +11,14 @@ from dataplane.conntrack.pods import copy_to_pod_zone
 from dataplane.model import POD_RULES, KernelState
 from dataplane.nft.pod_outbound import PodGroup, pod_marks, pod_rules
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
-from fsm._numbers import RouteTable
+from fsm._numbers import RouteTable, table_overlap
 from fsm.records import PathFault
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator.agents import pod_routes
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.marks import with_mask
-from orchestrator.agents.node.state import mark_usage, prefixes
+from orchestrator.agents.node.state import mark_usage, prefixes, tables
 from orchestrator.config.node_agent import NodeAgentConfig
 
 GATEWAY_NUMBERS = pod_routes.Numbers(POD_RULES, RouteTable.GATEWAY_PODS.start)
@@ -61,11 +61,17 @@ class GatewayPods(Controller):
         self._groups = [replace(group, held=self._holds(group.next_hop)) for group in self._local()] if pods else []
         mask = with_mask(self._config, state.mask).marks.mask
         kernel = pod_routes.routing(self._groups, host, GATEWAY_NUMBERS, mask, uplink.table if uplink else 0)
+        tenants = [each.table for each in self._config.egress.tenants] if self._config.egress else []
+        others = {"one from tables.first": tables(self._config, state.base), "a tenant's": tenants}
+        if overlap := table_overlap({route.table for route in kernel.routes}, others):
+            # The rules without a table keep the pods off the home line.
+            kernel = KernelState(rules=frozenset(rule for rule in kernel.rules if not rule.table))
         self._tables |= {route.table for route in kernel.routes}
         nft = pod_rules(self._groups, mask, prefixes(state.pools)) if self._groups else None
         self._desired = DesiredState(replace(kernel, nft=nft), frozenset(self._tables))
         remote = [each.source for each in pods if each.node != self._config.name]
-        found = self._obstacles(host, remote, mask)
+        clash = f"outbound pods need the routing tables from {GATEWAY_NUMBERS.sink}, but {overlap}", "renumber it"
+        found = [clash] if overlap else self._obstacles(host, remote, mask)
         self._faults = tuple(PathFault(OUTBOUND_PODS, detail, certain=False, fix=fix) for detail, fix in found)[:1]
         if self._groups:
             self._changed.set()
