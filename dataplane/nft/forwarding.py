@@ -43,12 +43,12 @@ def mapping_rules(
     return ruleset_of(chains, listed) if chains else None
 
 
-def marking_rules(prefixes: Sequence[str]) -> str:
-    """Render an edge's rules that set TRANSLATING_MARK for `prefixes`, which must not overlap.
+def marking_rules(prefixes: Sequence[str], bit: int = TRANSLATING_MARK) -> str:
+    """Render an edge's rules that set the leak guard's mark `bit` for `prefixes`, which must not overlap.
 
     Packets to them get it too, for a firewall that checks their reverse path in its forward chain.
     """
-    mark = _assign(meta("mark"), {"|": [meta("mark"), TRANSLATING_MARK]})
+    mark = _assign(meta("mark"), {"|": [meta("mark"), bit]})
     listed: list[list[Json]] = []
     for version in (4, 6):
         if same := [prefix_of(each) for each in prefixes if (":" in each) == (version == 6)]:

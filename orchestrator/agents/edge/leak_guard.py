@@ -21,16 +21,19 @@ from fsm.overlap import aggregate
 _PASS, _DIVERT = LAST_RULES
 
 
-def leak_guard(prefixes: Collection[str], tunnels: Sequence[str], sink: int) -> KernelState:
+def leak_guard(
+    prefixes: Collection[str], tunnels: Sequence[str], sink: int, bit: int = TRANSLATING_MARK
+) -> KernelState:
     """Return the marking rules, policy rules and routes for the pool `prefixes`. `sink` is a free routing table."""
     if not prefixes or not tunnels:
         return KernelState()
     rules, routes, merged = set[Rule](), set[Route](), aggregate(prefixes)
     for prefix, family in map(canonical, merged):
-        rules.add(Rule(family, _PASS, TABLE_MAIN, fwmark=TRANSLATING_MARK, fwmask=TRANSLATING_MARK))
+        # The default bit always passes: after a rollback, the agent writes a table with it before it adds any rule.
+        rules |= {Rule(family, _PASS, TABLE_MAIN, fwmark=each, fwmask=each) for each in (bit, TRANSLATING_MARK)}
         rules |= {Rule(family, _DIVERT, sink, source=prefix, iif=tunnel) for tunnel in tunnels}
         routes.add(Route("0.0.0.0/0" if family == "ipv4" else "::/0", sink, min(tunnels)))
-    return KernelState(routes=frozenset(routes), rules=frozenset(rules), nft=marking_rules(merged))
+    return KernelState(routes=frozenset(routes), rules=frozenset(rules), nft=marking_rules(merged, bit))
 
 
 def is_diverting(rule: Rule) -> bool:

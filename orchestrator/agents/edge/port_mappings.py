@@ -15,7 +15,7 @@ from itertools import pairwise
 from dataplane.conntrack.edge_flows import FlowPolicy
 from dataplane.conntrack.stale import delete_outdated, delete_untranslated
 from dataplane.conntrack.unanswered import delete_mistranslated
-from dataplane.diff import DeleteRule
+from dataplane.diff import AddRule, DeleteRule
 from dataplane.errors import DataplaneError
 from dataplane.host.networks import foreign_networks, overlapping
 from dataplane.host.sockets import (
@@ -190,13 +190,16 @@ class PortMappings(Controller):
 
     async def _install(self, kernel: KernelState, guard: KernelState) -> None:
         """Make both the desired state, and apply the table. A diverting rule without its mark would cut a pool off."""
-        present = set(filter(is_diverting, self._lookup.read_rules()))
+        actual = set(self._lookup.read_rules())
+        present = set(filter(is_diverting, actual))
         tables = self._desired.tables | {route.table for route in guard.routes}
         kernel = replace(kernel, routes=kernel.routes | guard.routes, nft=joined(kernel.nft, guard.nft))
         safe = {rule for rule in guard.rules if rule in present or not is_diverting(rule)}
         self._desired = DesiredState(replace(kernel, rules=kernel.rules | safe), tables)
         if obsolete := present - guard.rules:
             await self._runtime.kernel.netlink.apply([DeleteRule(rule) for rule in obsolete])
+        if present and (passing := safe - actual):  # the table is about to set another bit
+            await self._runtime.kernel.netlink.apply([AddRule(rule) for rule in passing])
         await self._runtime.reconciler.ensure_rules()
         self._desired = DesiredState(replace(kernel, rules=kernel.rules | guard.rules), tables)
 
@@ -206,7 +209,8 @@ class PortMappings(Controller):
         self._guards_ipv4 = any(":" not in prefix for prefix in guarded) and self._can_guard_ipv4()
         has_ipv6 = any(":" in address for address in self._host.tunnel_addresses)
         prefixes = [prefix for prefix in guarded if (has_ipv6 if ":" in prefix else self._guards_ipv4)]
-        return leak_guard(prefixes, tunnels, self._config.tables.first)
+        bit = edge_state._guard_mark(self._config, self._controller.state)
+        return leak_guard(prefixes, tunnels, self._config.tables.first, bit)
 
     def _can_guard_ipv4(self) -> bool:
         """Return whether no interface has strict `rp_filter`. On an uplink without an address, loose acts as strict."""

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 
 from dataplane.model import KernelState, Route, Rule, canonical
 from dataplane.nft.spread import spread_rules
+from fsm._numbers import edge_marks
 from fsm.fence import spread_pools
 from fsm.records import Tunnel
 from orchestrator.agents.controller import Controller, DesiredState
@@ -44,7 +45,7 @@ def spread_state(config: EdgeAgentConfig, spread: Mapping[str, int], tunnels: Se
     An IPv6 prefix also gets a route of last resort into every tunnel. Without one, a Service probe that is bound to the
     tunnel could not be sent.
     """
-    mask, shift = config.marks.mask, config.marks.shift
+    mask, shift = edge_marks(config.marks.mask).shards, config.marks.shift
     rules = frozenset(
         Rule(canonical(prefix)[1], SHARD_RULE, config.tables.of_shard(shard), fwmark=shard << shift, fwmask=mask)
         for prefix, count in spread.items()

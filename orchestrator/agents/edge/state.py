@@ -10,8 +10,8 @@ from birdctl.render import Bfd, BgpSession, EdgeConfig, edge_text
 from dataplane.host.sysctl import IPV6_FORWARDING
 from dataplane.model import Address, KernelState, Link, Route
 from dataplane.nft.rules import EdgeRules
-from fsm._numbers import RulePriority
-from fsm.fence import AcceptedCommand, FenceState
+from fsm._numbers import RulePriority, edge_marks
+from fsm.fence import AcceptedCommand, FenceState, spread_pools
 from fsm.records import EdgePool, Tunnel, TunnelConfig
 from orchestrator.agents.controller import BirdFragment
 from orchestrator.config.edge_agent import EdgeAgentConfig
@@ -115,6 +115,11 @@ def by_prefix(pools: Mapping[str, AcceptedCommand]) -> dict[str, list[str]]:
         for prefix in accepted.command.prefixes:
             index.setdefault(prefix, []).append(pool)
     return index
+
+
+def _guard_mark(config: EdgeAgentConfig, state: EdgeState) -> int:
+    """Return the leak guard's mark bit. An edge without shards makes no use of its mask."""
+    return edge_marks(config.marks.mask if spread_pools(state.fence) else 0).guard
 
 
 def steering_route(config: EdgeAgentConfig, prefix: str, tunnel: Tunnel, mtu: int, shard: int = 0) -> Route:

@@ -1,12 +1,13 @@
 """The input of the path checks: a host's tunnels, pool prefixes and ports, derived from its agent's state. Pure."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from dataplane.conntrack.control import GROUP as SYNC_GROUP
 from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.probe.responder import ProbeNamespace
+from fsm._numbers import Mark
 from fsm.health.conntrack_sync import sync_peers
 from fsm.overlap import PrefixIndex, span
 from fsm.records import PathFault
@@ -61,6 +62,8 @@ class Layout:
     """On a gateway, the interface on which tenants' packets arrive."""
     inner: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """On a gateway, the prefixes of those packets' sources, each with the addresses of its pool."""
+    guard_mark: int = Mark.LEAK_GUARD
+    """On an edge, the mark bit of the packets from and to a prefix that the leak guard covers."""
 
     def owners(self, prefix: str) -> set[str]:
         """Return the tunnels into which an edge sends the clients of a prefix."""
@@ -110,7 +113,8 @@ def edge_layout(config: EdgeAgentConfig, state: edge_state.EdgeState) -> Layout:
     mappings = tuple(mapping for pool in pools for mapping in pool.port_mappings)
     prefix, shards = config.wireguard.interface_prefix, _shards(config, state, devices)
     egress, mtu = tuple(each for pool in pools if pool.egress for each in pool.prefixes), state.base.route_mtu
-    return Layout(prefix, tunnels, prefixes, tuple(ports), mappings=mappings, mtu=mtu, shards=shards, egress=egress)
+    layout = Layout(prefix, tunnels, prefixes, tuple(ports), mappings=mappings, mtu=mtu, shards=shards, egress=egress)
+    return replace(layout, guard_mark=edge_state._guard_mark(config, state))
 
 
 def _shards(

@@ -1,12 +1,12 @@
 """Faults in a host's routing, found by asking the kernel where a client's packets would go."""
 
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
 from itertools import islice
 
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import TABLE_MAIN, Link, Rule
-from dataplane.nft.forwarding import TRANSLATING_MARK
 from dataplane.rtnetlink.lookup import CLIENTS, Hop, RouteLookup
 from fsm.overlap import intersects, span
 from fsm.records import PathFault
@@ -36,6 +36,14 @@ class Routes:
         """Return the ip rules of this IP version that bgplb did not install, by priority and without priority 0."""
         found = (r for r in self.lookup.read_rules() if r.family == f"ipv{self.version}" and r.priority and not r.ours)
         return sorted(found, key=lambda rule: rule.priority)
+
+    @cached_property
+    def _guarded(self) -> set[tuple[int, int, int]]:
+        return {span(rule.source) for rule in self.lookup.read_rules() if is_diverting(rule) and rule.source}
+
+    def _mark(self, address: str) -> int:
+        """Return the mark that an edge gives to the packets of a pool address, apart from their shard's."""
+        return self.layout.guard_mark if any(intersects(span(address), each) for each in self._guarded) else 0
 
     def describe(self, hop: Hop | None) -> str:
         """Describe a route lookup result for a fault message, as in "leave by eth0 (table 100, ip rule 50)"."""
@@ -123,8 +131,7 @@ class EdgeRoutes:
         if prefix is None:
             return
         source, tunnel = _sample(prefix), routes.indexes[layout.prefixes[prefix]]
-        guarded = (x.source for x in routes.lookup.read_rules() if is_diverting(x) and x.source)
-        mark = TRANSLATING_MARK if any(intersects(span(source), span(each)) for each in guarded) else 0
+        mark = routes._mark(source)
         found = {routes.lookup.route(source, client, tunnel, mark): client for client in CLIENTS[routes.version]}
         hops = {h: c for h, c in found.items() if h and not h.local and routes.device(h) not in layout.tunnels}
         self.uplinks = tuple(sorted({routes.device(hop) for hop in hops}))
@@ -158,7 +165,7 @@ class EdgeRoutes:
         self._cursor = start + PREFIXES_PER_ROUND
         candidates = (*list(self._misrouted)[:MAX_PREFIXES], *family[start : self._cursor])
         due = [prefix for prefix in candidates if layout.prefixes.get(prefix)]
-        hops = {prefix: routes.lookup.route(client, _sample(prefix), uplink) for prefix in due}
+        hops = {p: routes.lookup.route(client, _sample(p), uplink, routes._mark(_sample(p))) for p in due}
         self._misrouted = {p: h for p, h in hops.items() if not (h and (h.local or routes.device(h) in layout.tunnels))}
         for prefix, hop in list(self._misrouted.items())[:1]:
             detail = f"requests to {prefix} {routes.describe(hop)} instead of entering a tunnel"
@@ -199,7 +206,7 @@ def _hidden_shards(routes: Routes, client: str, uplink: int) -> Iterator[PathFau
     spread = (prefix for prefix in layout.families[routes.version] if prefix in layout.shards)
     for prefix in islice(spread, PREFIXES_PER_ROUND if earlier else 0):
         for mark, tunnel in layout.shards[prefix].items():
-            hop = routes.lookup.route(client, _sample(prefix), uplink, mark)
+            hop = routes.lookup.route(client, _sample(prefix), uplink, mark | routes._mark(_sample(prefix)))
             rule = next((each for each in earlier if hop and each.table == hop.table), None)
             if hop and rule and not hop.local and (device := routes.device(hop)) != tunnel:
                 detail = f"a shard's requests to {prefix} {routes.describe(hop)} instead of entering {tunnel}"
