@@ -34,8 +34,11 @@ Activities = dict[tuple[str, str], dict[int, Activity]]
 """By the (address, protocol) and the port that clients connect to."""
 
 
-def declarations(prefix: str) -> list[str]:
-    """Render the sets and chains, for tunnels whose names start with `prefix`. See also `request_rule`."""
+def declarations(prefix: str, last_rule: str = "") -> list[str]:
+    """Render the sets and chains, for tunnels whose names start with `prefix`. See also `request_rule`.
+
+    `last_rule` sees every packet that leaves the host.
+    """
     options = f"size {MAX_PORTS}; flags dynamic,timeout; timeout {LIFETIME_S}s;"
     sets, requests, replies = [], [], []
     for v, (ip, _) in _FAMILIES.items():
@@ -55,7 +58,7 @@ def declarations(prefix: str) -> list[str]:
         *sets,
         *("chain client_requests {", *requests, "}"),
         f"chain client_replies {{ type filter hook postrouting priority {Priority.COUNT_LAST};",
-        *(f'oifname != "{prefix}e*" accept', plain, *replies, "}"),
+        *(last_rule, f'oifname != "{prefix}e*" accept', plain, *replies, "}"),
     ]
 
 

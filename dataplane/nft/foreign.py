@@ -40,6 +40,10 @@ class ForeignRule:
         return self.effect != _CONNMARK
 
     @property
+    def description(self) -> str:
+        return f"rule {self.handle} of chain {self.chain} in nft table {self.family} {self.table} {self.effect}"
+
+    @property
     def removal(self) -> str:
         """The nft command that deletes the rule."""
         return f"nft delete rule {self.family} {self.table} {self.chain} handle {self.handle}"
@@ -136,17 +140,17 @@ def _matches_mark(matches: list[Json], mark: int, mask: int) -> bool:
     return True
 
 
-def _copied_bits(value: object) -> int:
-    """Return the mask of connection mark bits that propagate into an nft expression."""
-    if value == _CT_MARK:
+def _copied_bits(value: object, mark: Json = _CT_MARK) -> int:
+    """Return the mask of the bits of `mark` that propagate into an nft expression."""
+    if value == mark:
         return _ALL_BITS
     if isinstance(value, dict):
         for operator in ("&", "|", "^"):
             if operator in value:
                 operands = value[operator]  # nft 1.1 lists a chain of one operator as one list
                 masks = [each for each in operands if operator == "&" and isinstance(each, int)]
-                return reduce(and_, masks, reduce(or_, map(_copied_bits, operands)))
-        return _ALL_BITS if json.dumps(_CT_MARK) in json.dumps(value) else 0
+                return reduce(and_, masks, reduce(or_, (_copied_bits(each, mark) for each in operands)))
+        return _ALL_BITS if json.dumps(mark) in json.dumps(value) else 0
     return 0
 
 

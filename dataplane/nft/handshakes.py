@@ -58,8 +58,12 @@ def gateway_table(prefix: str, probe_device: str, mask: int, marks: Iterable[int
     reply = f"{_SYN_ACK} ct direction reply ct mark & {mask} == {{ {', '.join(map(str, marks))} }}"
     bypass = f'{reply} oifname != "{prefix}*" update @links {{ oifname }}'
     request, replies = clients.request_rule(prefix), _count(reply, "replies_in")
+    # The replies to a request that has lost its connection mark cannot be recognised, so the request is counted.
+    unmarked = f'iifname "{prefix}e*" ct direction original ct mark & {mask} == 0'
     return _table(
-        *clients.declarations(prefix),
+        *(f"counter unmarked{version} {{ }}" for version in (4, 6)),
+        *("chain unmarked {", *_count(unmarked, "unmarked"), "}"),
+        *clients.declarations(prefix, f"{_SYN} jump unmarked"),
         *too_big.declarations(edge=False),
         _hook("prerouting", Priority.COUNT_TRACKED, [request, probes[0], *replies], [f"meta l4proto udp {request}"]),
         _hook("output", Priority.COUNT_TRACKED, replies, too_big.OUTPUT_RULES),

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 from dataplane.errors import DataplaneError
 from dataplane.model import ALIAS_PREFIX
 from dataplane.nft import inventory, program
+from dataplane.nft._erasers import find_erasers
 from dataplane.nft.firewall import Firewall
 from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.handshakes import Handshakes
@@ -83,6 +84,12 @@ async def check_unreadable_rules(config: AgentConfig, namespace: str | None = No
             for rule in (rule for rule in rules if not rule.certain):
                 text = f"rule {rule.handle} of chain {rule.chain} in table {rule.family} {rule.table} {rule.effect}"
                 findings.append(warn("marks", text, fix))
+            listing = await program.list_ruleset(namespace, as_json=True)
+            for rule in sorted(
+                {x.rule for version in (4, 6) for x in find_erasers(listing, mask, version) if x.proven}
+            ):
+                text = f"{rule.description}, so forwarded replies miss their tunnel"
+                findings.append(warn("marks", text, f"make it keep the bits {mask:#x}, or: {rule.removal}"))
     return findings
 
 

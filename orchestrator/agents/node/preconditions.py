@@ -102,11 +102,7 @@ def foreign_marks(ours: MarkUsage, rules: Iterable[Rule], nft_rules: Iterable[Fo
         for rule in sorted(rules, key=lambda rule: (rule.family, rule.priority))
         if not rule.ours and _matches_our_mark(rule, ours)
     ]
-    problems += [
-        f"rule {r.handle} of chain {r.chain} in nft table {r.family} {r.table} {r.effect}: {r.removal}"
-        for r in nft_rules
-        if r.certain
-    ]
+    problems += [f"{r.description}: {r.removal}" for r in nft_rules if r.certain]
     detail = "; ".join(problems) + f"; or change marks.mask (now {ours.mask:#x}) to other bits"
     return Precondition("foreign-marks", not problems, detail if problems else "")
 

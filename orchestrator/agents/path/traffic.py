@@ -38,17 +38,20 @@ class Traffic:
 
     def __init__(self, version: int) -> None:
         self._version = version
-        self._before = dict.fromkeys(COUNTERS, 0)
+        self._before = dict.fromkeys((*COUNTERS, "unmarked"), 0)
         self.recent = dict(self._before)
         """The increase in the last round."""
         self.requests, self.replies = Loss(), Loss()
+        self.unmarked = Loss()
+        """The requests that have left a gateway without their connection mark, since a reply last entered a tunnel."""
         self.reached = False
         """Whether a request has ever entered the forward hook."""
 
     def record(self, counters: Mapping[str, int]) -> None:
-        now = {name: counters.get(f"{name}{self._version}", 0) for name in COUNTERS}
-        new = self.recent = {name: max(now[name] - self._before[name], 0) for name in COUNTERS}
+        now = {name: counters.get(f"{name}{self._version}", 0) for name in self._before}
+        new = self.recent = {name: max(now[name] - self._before[name], 0) for name in self._before}
         self._before, self.reached = now, self.reached or bool(new["requests_in"])
         scan = new["known_in"] * 2 < new["requests_in"]  # clients ask for services, a scanner mostly for other ports
         self.requests.record(0 if scan else new["known_in"], new["requests_out"])
         self.replies.record(new["replies_in"], new["replies_out"])
+        self.unmarked.record(new["unmarked"], new["replies_out"])
