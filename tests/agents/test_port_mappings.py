@@ -1,5 +1,6 @@
 """Which ports and addresses an edge takes for its port mappings, given its own addresses, routers and listeners."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
@@ -14,12 +15,14 @@ from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import EdgePool, EdgeSpec, NodePool
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
+from orchestrator.agents.controller import DesiredState
 from orchestrator.agents.edge.leak_guard import is_diverting
 from orchestrator.agents.edge.port_mappings import PortMappings, _HostNetwork
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.validation import check_pool
 from tests.agents.edge_world import EdgeWorld
 from tests.agents.fakes import EDGES, make_tunnel_config
+from tests.agents.flow_table import flow, flow_table
 
 OWN, SECOND, EXTRA, ROUTER, POOL = "198.51.100.2", "198.51.100.3", "198.51.100.9", "198.51.100.1", "10.79.0.1"
 OWN6, POOL6 = "2001:db8::2", "fd00::1"
@@ -43,6 +46,7 @@ async def prepared(tmp_path):
     steering = SimpleNamespace(runtime=AsyncMock(), reporter=SimpleNamespace(), tunnels=SimpleNamespace(links={}))
     controller = PortMappings(EdgeWorld(tmp_path).config, steering)
     controller._lookup.read_rules, steering.runtime.kernel.sysctls.read = tuple, lambda names: {}
+    steering.runtime.problems.capture, steering.desired_state = nullcontext, DesiredState
 
     async def prepare(command, sshd="0.0.0.0", more=(), edges=()):
         subnets = dict.fromkeys((f"{OWN}/24", f"{SECOND}/24", *more), 2)
@@ -208,3 +212,13 @@ def test_agent_rejects_an_invalid_allow_list_or_outbound_setting(invalid, error)
 async def test_an_edge_does_not_claim_the_address_of_another_server(prepared, endpoint, claimed):
     edge = await prepared(pool(mapping(EXTRA, 443)), edges=(EdgeSpec("edge-2", endpoint, 64512),))
     assert (edge._proxied, edge.faults()) == (claimed, [])
+
+
+async def test_narrowing_an_allow_list_ends_the_open_flows_that_it_no_longer_admits(prepared, monkeypatch):
+    monkeypatch.setattr("orchestrator.agents.edge.port_mappings.ensure_proxies", lambda wanted: set())
+    flows = [flow(f"{client}:5000", f"{OWN}:443", dnat=f"{POOL}:443") for client in ("192.0.2.1", "192.0.2.9", EXTRA)]
+    table = flow_table(monkeypatch, *flows)
+    for sources, left in (((), flows), (("192.0.2.0/24",), flows[:2]), (("192.0.2.1/32",), flows[:1])):
+        edge = await prepared(pool(replace(mapping("", 443), sources=sources)))
+        await edge.after_apply()
+        assert table == set(left)

@@ -6,15 +6,17 @@ import os
 from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from hashlib import sha256
 
 import pytest
 
 from orchestrator.site.join.protocol import Denied, Token
-from orchestrator.site.join.records import Cluster, Login, Member, Records
+from orchestrator.site.join.records import Cluster, Login, Member, Records, TokenRecord
 from orchestrator.site.join.registry import Registry
 
 NOW, TTL = datetime(2030, 1, 1, tzinfo=UTC), timedelta(hours=1)
 TOKEN = Token("a" * 8, "b" * 32, "c" * 64)
+ROLES = {"gateway": {}, "compute": {"compute": True}, "cluster": {"cluster": True}, "server": {"server": True}}
 
 
 def issued(**limits):
@@ -33,11 +35,19 @@ def test_join_token_expires_after_its_ttl():
         use(issued(), at=NOW + TTL)
 
 
-@pytest.mark.parametrize("cluster", [False, True])
-def test_join_token_is_valid_for_either_gateways_or_a_kubernetes_cluster_but_not_both(cluster):
-    assert use(issued(cluster=cluster), cluster=cluster)
-    with pytest.raises(Denied, match="is for"):
-        use(issued(cluster=cluster), cluster=not cluster)
+@pytest.mark.parametrize("role", ROLES)
+def test_a_token_admits_only_its_own_role(role):
+    records = issued(**ROLES[role])
+    assert use(records, **ROLES[role]).role == role
+    for other in ROLES.keys() - {role}:
+        with pytest.raises(Denied, match=r"is (not )?for"):
+            use(records, **ROLES[other])
+
+
+@pytest.mark.parametrize("role", ["server", "compute"])
+def test_a_stored_token_keeps_its_role(role):
+    stored = TokenRecord(f"{role}:{sha256(TOKEN.secret.encode()).hexdigest()}", NOW + TTL)
+    assert use(Records({TOKEN.id: stored}), **ROLES[role]).role == role
 
 
 def test_a_token_admits_only_its_number_of_gateways():

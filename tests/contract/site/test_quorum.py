@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.site.servers.quorum import Seat, Step, next_step
+from orchestrator.site.servers.quorum import Seat, Step, next_step, voter_count
 
 VOTERS = {1: 1, 2: 1, 3: 3, 4: 3, 5: 5, 6: 5, 7: 7}
 NEW = Seat("new", "none", "waiting")
@@ -66,3 +66,27 @@ def test_a_voter_that_lost_its_data_is_replaced():
     seats = [*site(3)[:2], Seat("empty", "voter", "waiting")]
     assert next_step(seats) == Step("remove", "empty")
     assert settle(seats)["empty"] == "voter"
+
+
+@pytest.mark.parametrize("dead", "123")
+def test_of_an_even_number_of_voters_the_dead_one_goes_or_else_the_newest(dead):
+    seats = site(5)[:4]
+    assert next_step(seats) == Step("remove", "3")
+    assert next_step([replace(x, state="down") if x.name == dead else x for x in seats]) == Step("remove", dead)
+
+
+def test_a_leaving_leader_hands_over_to_a_live_voter():
+    leader, *voters = site(5)
+    seats = [replace(leader, leaving=True), *(replace(each, state="down") for each in voters[:2]), *voters[2:]]
+    assert next_step(seats) == Step("lead", "3")
+
+
+def test_a_dead_learner_makes_room_only_for_a_server_that_can_be_added():
+    dead = Seat("dead", "learner", "down")
+    assert next_step([*site(3), dead]) is None
+    assert next_step([*site(3), dead, NEW]) == Step("remove", "dead")
+    assert next_step([*site(3)[:2], Seat("dead", "voter", "down"), NEW]) is None
+
+
+def test_the_number_of_voters_is_odd():
+    assert {size: voter_count(size) for size in VOTERS} == VOTERS

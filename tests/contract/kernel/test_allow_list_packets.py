@@ -1,0 +1,76 @@
+"""The verdict of an edge's allow-lists on single packets. Whole flows are in test_edge_translation.py."""
+
+from dataclasses import replace
+from ipaddress import ip_network
+from types import SimpleNamespace
+
+import pytest
+
+from dataplane.nft.allow_lists import allow_list_rules
+from dataplane.nft.rules import ruleset_of
+from fsm.records.forwarding import PortMapping
+from fsm.records.outbound import SourceNat
+from tests.contract.kernel.router import ACK, FIN, SYN, Router, packet, tcp, udp
+
+pytestmark = pytest.mark.root
+ADDRESSES = {
+    "public": ("192.0.2.1", "2001:db8::1"),
+    "second": ("192.0.2.2", "2001:db8::2"),
+    "pool": ("10.79.0.1", "fd79::1"),
+    "other_pool": ("10.79.0.2", "fd79::2"),
+    "peer": ("10.77.0.2", "fd77::2"),
+    "friend": ("198.51.100.9", "2001:db8:a::9"),
+    "stranger": ("203.0.113.9", "2001:db8:b::9"),
+}
+
+
+@pytest.fixture(params=[4, 6])
+def at(request):
+    return SimpleNamespace(version=request.param, **{name: x[request.param == 6] for name, x in ADDRESSES.items()})
+
+
+@pytest.fixture
+def edge(at):
+    with Router(at.version, {"t0": [at.pool, at.other_pool], "wan": ["default"]}, [at.public, at.second]) as router:
+        yield router
+
+
+def restricted(at, protocol, client):
+    return PortMapping("", protocol, 22, 23, at.pool, (str(ip_network(client)),))
+
+
+def ruleset(*mappings, source_nat=()):
+    return ruleset_of(*allow_list_rules(mappings, source_nat, "t"))
+
+
+def test_each_restricted_port_admits_its_own_list_at_the_public_and_the_pool_address(edge, at):
+    ssh = restricted(at, "tcp", at.friend)
+    opened = replace(ssh, address=at.second, to=at.other_pool, sources=())
+    assert allow_list_rules([opened], (), "t") == ([], [])
+    edge.load(ruleset(opened, ssh, restricted(at, "udp", at.stranger)))
+    for target in (at.public, at.pool):
+        for protocol, listed, other in ((tcp, at.friend, at.stranger), (udp, at.stranger, at.friend)):
+            assert edge.send("wan", listed, target, protocol(22))
+            assert [port for port in range(21, 25) if edge.send("wan", other, target, protocol(port))] == [21, 24]
+        assert not edge.send("wan", at.stranger, target, tcp(22, SYN | FIN)), "an invalid packet"
+    assert edge.send("wan", at.stranger, at.second, tcp(22))
+    assert edge.send("t0", at.peer, at.public, tcp(22))
+
+
+def test_a_restricted_port_sends_to_a_stranger_only_within_a_connection_that_it_opened(edge, at):
+    edge.load(ruleset(restricted(at, "tcp", at.friend), restricted(at, "udp", at.friend)))
+    for segment in (tcp(5000, ACK, source_port=22), udp(5000, source_port=22)):
+        assert edge.send("t0", at.pool, at.friend, segment)
+        assert not edge.send("t0", at.pool, at.stranger, segment)
+    assert edge.send("t0", at.pool, at.stranger, udp(5000, source_port=24))
+    assert edge.send("t0", at.pool, at.stranger, syn := tcp(80, source_port=22))
+    assert edge.send("wan", at.stranger, at.pool, edge.icmp("unreachable", packet(at.pool, at.stranger, syn)))
+    assert edge.send("wan", at.stranger, at.pool, tcp(22, source_port=80))
+
+
+def test_an_outbound_host_is_judged_by_its_public_address(edge, at):
+    for public in (at.second, at.public, ""):
+        rules = [SourceNat(str(ip_network(each)), public) for each in ADDRESSES["other_pool"]]
+        edge.load(ruleset(restricted(at, "tcp", at.second), source_nat=rules))
+        assert bool(edge.send("t0", at.other_pool, at.public, tcp(22))) == (public == at.second)
+        assert not edge.send("wan", at.other_pool, at.public, tcp(22))

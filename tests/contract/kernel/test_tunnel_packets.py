@@ -1,0 +1,147 @@
+"""The tunnel filters' verdict on single packets, including those that no socket would send."""
+
+from ipaddress import ip_address
+from types import SimpleNamespace
+
+import pytest
+
+from dataplane.nft.matches import port
+from dataplane.nft.rules import is_, normalise, parts_of
+from dataplane.nft.tunnel_filter import TunnelEnds, edge_filter, gateway_filter, target_filter
+from fsm.targets import Target
+from tests.contract.kernel.router import ACK, FIN, SYN, Router, packet, tcp, udp
+
+pytestmark = pytest.mark.root
+BGP, BFD = 1179, 784
+"""BFD has a low port here, because an edge passes all datagrams to high ones."""
+ADDRESSES = {
+    "end": ("192.0.2.1", "2001:db8:77::1"),
+    "peer": ("10.77.0.2", "fd77::2"),
+    "other_peer": ("10.77.0.4", "fd77::4"),
+    "responder": ("10.78.0.2", "fd78::2"),
+    "own": ("192.168.1.1", "fd01::1"),
+    "server": ("192.168.1.20", "fd01::20"),
+    "printer": ("192.168.1.30", "fd01::30"),
+    "pool": ("10.79.0.0", "fd79::"),
+    "client": ("198.51.100.9", "2001:db8:b::9"),
+}
+
+
+@pytest.fixture(params=[4, 6])
+def at(request):
+    return SimpleNamespace(version=request.param, **{name: x[request.param == 6] for name, x in ADDRESSES.items()})
+
+
+@pytest.fixture
+def host(at):
+    routes = {"t0": [at.peer], "t1": [at.other_peer], "checks": [at.responder], "lan": ["default"]}
+    with Router(at.version, routes, [at.end, at.own]) as router:
+        yield router
+
+
+@pytest.fixture
+def ends(at):
+    return TunnelEnds(["t0", "t1"], [at.end], BGP, [BFD])
+
+
+def check_gateway_end(host, at):
+    for segment in (udp(BFD), host.icmp("echo-request"), tcp(40000, ACK, source_port=BGP)):
+        assert host.send("t0", at.peer, at.end, segment)
+        assert not host.send("t0", at.peer, at.own, segment)
+    for segment in (udp(53), tcp(22), tcp(22, ACK), tcp(22, source_port=BGP)):
+        assert not host.send("t0", at.peer, at.end, segment)
+
+
+def test_a_gateway_admits_pools_translated_requests_replies_and_tunnel_traffic(host, at, ends):
+    host.load(gateway_filter(ends, [at.pool], [[is_(port("tcp", "dport"), 8080)]]))
+    for tunnel in ends.devices:
+        assert host.send(tunnel, at.client, at.pool, tcp(22))
+        assert not host.send(tunnel, at.client, at.server, tcp(22))
+    assert host.send("t0", at.client, at.server, tcp(8080))
+    assert host.send("lan", at.server, at.peer, udp(53, source_port=5000))
+    assert host.send("t0", at.peer, at.server, udp(5000, source_port=53))
+    check_gateway_end(host, at)
+
+
+def test_a_gateway_filters_invalid_and_untracked_packets_too(host, at, ends):
+    host.load(gateway_filter(ends, [at.pool]))
+    host.add_foreign_rule("filter hook prerouting priority raw", "udp dport 53 notrack")
+    for segment in (tcp(22, SYN | FIN), tcp(22, SYN | ACK), udp(53)):
+        assert host.send("t0", at.client, at.pool, segment)
+        assert not host.send("t0", at.client, at.server, segment)
+        assert not host.send("t0", at.client, at.own, segment)
+
+
+def test_joined_prefixes_admit_no_neighbour_and_are_listed_as_they_were_written(host, at, ends):
+    first = ip_address(at.pool)
+    singles = [1, 2, 4, 8, 9, 12, 13, 14, 17]
+    block = f"{first + 16}/{first.max_prefixlen - 2}"
+    ruleset = gateway_filter(ends, [block, *(str(first + n) for n in singles), "203.0.113.1", "2001:db8:f::1"])
+    host.load(ruleset)
+    assert {n for n in range(22) if host.send("t0", at.client, str(first + n), udp(53))} == {*singles, *range(16, 20)}
+    listed = normalise(host.run("nft", "-j", "list table inet bgplb"))
+    assert all(each in parts_of(listed)[1] for each in parts_of(ruleset)[1] if each["rule"]["chain"] == "tunnel_in")
+
+
+def test_an_edge_passes_only_apparent_replies_to_its_private_networks(host, at, ends):
+    host.load(edge_filter(ends, [at.peer], [at.pool], [at.printer]))
+    for reply in (tcp(22, ACK), tcp(22, SYN | ACK), udp(1024), udp(40000), host.icmp("echo-reply")):
+        assert host.send("t0", at.pool, at.server, reply)
+    for request in (tcp(22), tcp(BGP), udp(1023), udp(BFD), host.icmp("echo-request")):
+        assert not host.send("t0", at.pool, at.server, request)
+        assert host.send("t0", at.pool, at.client, request)
+        assert host.send("t0", at.pool, at.printer, request)
+        assert host.send("lan", at.client, at.own, request)
+    assert not host.send("t0", at.pool, at.server, udp(53), fragment=0)
+    assert host.send("t0", at.pool, at.server, udp(53), fragment=1)
+    assert host.send("t0", at.client, at.pool, tcp(22))
+    assert not host.send("t0", at.pool, at.end, tcp(22))
+
+
+def test_an_edge_keeps_a_gateways_own_packets_in_the_tunnels(host, at, ends):
+    host.load(edge_filter(ends, [at.peer], [at.pool], [at.printer]))
+    for segment in (tcp(BGP), udp(BFD), host.icmp("echo-request")):
+        assert host.send("t0", at.peer, at.end, segment)
+    for segment in (tcp(22), tcp(22, ACK), udp(40000), host.icmp("echo-reply")):
+        assert not host.send("t0", at.peer, at.client, segment)
+        assert host.send("t0", at.peer, at.printer, segment)
+    assert host.send("t0", at.peer, at.client, host.icmp("unreachable"))
+    assert host.send("t0", at.peer, at.other_peer, udp(40000))
+
+
+def test_requests_reach_only_the_ports_and_protocols_of_allowed_targets(host, at, ends):
+    texts = f"[{at.server}]:80-82/tcp", f"[{at.server}]:53", f"[{at.printer}]/udp", at.pool, "gateway:443/tcp"
+    host.load(target_filter(ends, "checks", [Target.parse(each) for each in texts]))
+    ports = [0, 1, 53, 79, 80, 81, 82, 83, 443, 65535]
+
+    def reached(device, target, protocol):
+        return [each for each in ports if host.send(device, at.client, target, protocol(each))]
+
+    for device in ("t0", "checks"):
+        assert [reached(device, at.server, each) for each in (tcp, udp)] == [[53, 80, 81, 82], [53]]
+        assert [reached(device, at.printer, each) for each in (tcp, udp)] == [[], ports[1:]]
+        assert [reached(device, at.own, each) for each in (tcp, udp)] == [[443], []]
+        assert host.send(device, at.client, at.pool, host.icmp("echo-request"))
+    assert reached("lan", at.own, tcp) == ports
+    for target in (at.server, at.own):
+        assert host.send("checks", at.responder, target, host.icmp("echo-request"))
+        assert not host.send("t0", at.peer, target, host.icmp("echo-request"))
+    assert not host.send("checks", at.responder, at.client, host.icmp("echo-request"))
+
+
+def test_replies_and_tunnel_traffic_need_no_allowed_target(host, at, ends):
+    host.load(target_filter(ends, "checks", []))
+    check_gateway_end(host, at)
+    assert host.send("t0", at.peer, at.responder, tcp(80))
+    request = udp(53, source_port=5000)
+    reply = udp(5000, source_port=53)
+    assert host.send("lan", at.server, at.peer, request)
+    assert host.send("t0", at.peer, at.server, reply)
+    for quoted, source, target in ((request, at.server, at.peer), (reply, at.peer, at.server)):
+        assert host.send("t0", at.client, source, host.icmp("unreachable", packet(source, target, quoted)))
+    assert not host.send("t0", at.peer, at.server, host.icmp("unreachable", packet(at.server, at.peer, udp(54))))
+    assert host.send("lan", at.server, at.peer, tcp(999, source_port=22))
+    assert not host.send("t0", at.peer, at.server, tcp(22, source_port=999)), "a SYN never counts as a reply"
+    if at.version == 6:
+        assert host.send("checks", at.responder, at.own, host.icmp("solicitation"))
+        assert not host.send("t0", at.peer, at.own, host.icmp("solicitation"))

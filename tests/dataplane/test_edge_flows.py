@@ -1,0 +1,69 @@
+"""Which open flows an edge ends when its allow-lists or its source NAT change."""
+
+from dataclasses import replace
+
+import pytest
+
+from dataplane.conntrack.edge_flows import FlowPolicy
+from dataplane.conntrack.wire import UDP
+from fsm.records.forwarding import PortMapping
+from fsm.records.outbound import SourceNat
+from tests.agents.flow_table import flow, flow_table
+
+EDGE, SECOND, FRIEND, STRANGER = "192.0.2.1", "192.0.2.2", "198.51.100.9", "203.0.113.9"
+POOL, OTHER_POOL = "10.79.0.1", "10.79.0.2"
+SSH = PortMapping("", "tcp", 22, 22, POOL, (f"{FRIEND}/32", f"{SECOND}/32"))
+LISTS = FlowPolicy([SSH, replace(SSH, protocol="udp", port=53, end_port=53)], own={EDGE, SECOND})
+NAT = FlowPolicy(source_nat=[SourceNat(f"{POOL}/32", EDGE), SourceNat(f"{OTHER_POOL}/32", SECOND)], own=LISTS.own)
+BOTH = replace(LISTS, source_nat=NAT.source_nat)
+NO_ADDRESS = FlowPolicy(source_nat=[SourceNat(f"{POOL}/32", "")])
+OUTBOUND = f"{POOL}:5000", f"{STRANGER}:80"
+TO_SSH = {"target": f"{EDGE}:22", "dnat": f"{POOL}:22"}
+
+ENDED = {
+    "a stranger": (LISTS, flow(f"{STRANGER}:5000", **TO_SSH)),
+    "a stranger at the pool address": (LISTS, flow(f"{STRANGER}:5000", f"{POOL}:22")),
+    "a datagram to a stranger": (LISTS, flow(f"{POOL}:53", f"{STRANGER}:5000", protocol=UDP)),
+    "the service's segment to a stranger": (BOTH, flow(f"{POOL}:22", f"{STRANGER}:5000", snat=f"{EDGE}:22")),
+    "an unlisted outbound host": (BOTH, flow(f"{POOL}:5000", **TO_SSH, snat=f"{EDGE}:5000")),
+    "no source NAT": (NAT, flow(*OUTBOUND)),
+    "another public address": (NAT, flow(*OUTBOUND, snat=f"{SECOND}:5000")),
+    "no source NAT and no public address": (NO_ADDRESS, flow(*OUTBOUND)),
+}
+KEPT = {
+    "a friend": (LISTS, flow(f"{FRIEND}:5000", **TO_SSH)),
+    "a friend at the pool address": (LISTS, flow(f"{FRIEND}:5000", f"{POOL}:22")),
+    "the edge itself": (LISTS, flow(f"{EDGE}:5000", **TO_SSH)),
+    "another program's DNAT": (LISTS, flow(f"{STRANGER}:5000", f"{EDGE}:80", dnat="172.17.0.2:80")),
+    "another program's source NAT": (BOTH, flow("172.17.0.2:5000", f"{STRANGER}:80", snat=f"{EDGE}:5000")),
+    "another protocol": (LISTS, flow(f"{STRANGER}:5000", f"{POOL}:53")),
+    "another pool": (LISTS, flow(f"{STRANGER}:5000", f"{OTHER_POOL}:22")),
+    "a datagram to a friend": (LISTS, flow(f"{POOL}:53", f"{FRIEND}:5000", protocol=UDP)),
+    "a datagram to the edge": (LISTS, flow(f"{POOL}:53", f"{EDGE}:5000", protocol=UDP)),
+    "a datagram from another port": (LISTS, flow(*OUTBOUND, protocol=UDP)),
+    "a host's own connection": (BOTH, flow(f"{POOL}:22", f"{STRANGER}:80", snat=f"{EDGE}:5000")),
+    "a listed outbound host": (BOTH, flow(f"{OTHER_POOL}:5000", **TO_SSH, snat=f"{SECOND}:5000")),
+    "an outbound host at the edge": (NAT, flow(f"{POOL}:5000", f"{EDGE}:80")),
+    "a public address that is gone for now": (NO_ADDRESS, flow(*OUTBOUND, snat=f"{EDGE}:5000")),
+}
+
+
+@pytest.mark.parametrize("case", ENDED | KEPT)
+def test_new_rules_end_only_the_flows_that_they_would_not_have_created(monkeypatch, case):
+    policy, entry = (ENDED | KEPT)[case]
+    table = flow_table(monkeypatch, entry)
+    policy.enforce(FlowPolicy())
+    assert (entry in table) == (case in KEPT)
+
+
+def test_removing_source_nat_ends_the_flows_that_had_it(monkeypatch):
+    table = flow_table(monkeypatch, flow(*OUTBOUND), flow(*OUTBOUND, snat=f"{EDGE}:5000"))
+    FlowPolicy().enforce(NAT)
+    assert table == {flow(*OUTBOUND)}
+
+
+def test_unchanged_rules_examine_only_untranslated_flows(monkeypatch):
+    translated = {ENDED["a stranger"][1], ENDED["another public address"][1]}
+    table = flow_table(monkeypatch, *translated, flow(*OUTBOUND))
+    BOTH.enforce(BOTH)
+    assert table == translated
