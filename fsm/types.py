@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import lru_cache
 
+from fsm._problems import CONDITIONS, Level
+
 
 class PoolState(StrEnum):
     """The states of a pool. `fsm.pool.table.STATES` gives each one's meaning and deadline."""
@@ -223,9 +225,7 @@ SERVICE_UNREACHABLE, NO_ANSWER = "ServiceUnreachable", "NoAnswer"
 """The condition that an edge's Service probe fails, and its reason if that of no other edge passes."""
 FRAGMENTS_DROPPED = "FragmentsDropped"
 """The condition that the owner's CNI plugin cannot translate fragments."""
-INFORMATIONAL_CONDITIONS = frozenset(
-    {MANUAL, SINGLE_GATEWAY, SERVICE_ABSENT, SERVICE_UNPROVEN, CHECK_BACKED_OFF, FRAGMENTS_DROPPED}
-)
+INFORMATIONAL_CONDITIONS = frozenset(code for code, problem in CONDITIONS.items() if problem.severity is Level.OK)
 """Conditions that describe how a pool was set up. They are not faults."""
 SERVICE_DOWN, NO_ENDPOINTS = "ServiceDown", "NoLocalEndpoints"
 """Conditions: the pool's health check fails; the owner has no endpoint for any of the pool's Services."""
@@ -234,7 +234,7 @@ ANSWERS_ONLY_CLIENTS = "AnswersOnlyClients"
 """A reason of ServiceDegraded: clients have overruled the check."""
 NOT_MAPPED = "PortsNotMapped"
 """A reason of PathBlocked: an edge does not confirm the pool's port mappings or proxy entries."""
-UNSERVED_CONDITIONS = frozenset({EDGE_DOWN, PATH_BLOCKED, FAMILY_DOWN, SERVICE_DOWN, NO_ENDPOINTS})
+UNSERVED_CONDITIONS = frozenset(code for code, problem in CONDITIONS.items() if problem.blocks)
 """Conditions that mean an outage, whatever the pool's state."""
 SERVER_DOWN, RESTORED, NOT_OBSERVED = "ServerDown", "Restored", "NotObserved"
 

@@ -9,8 +9,7 @@ MAX_WARNINGS = 12
 class HostWarning:
     """Something on a host that will cause an outage unless an operator acts. Its text is constant while it lasts.
 
-    `kind` is certificate, renewal, conntrack, disk, etcd-quota, nat-conflict, shared-files, dns or notifications.
-    An `urgent` warning makes the status DEGRADED.
+    `kind` is a key of `fsm._problems.WARNINGS`. An `urgent` warning makes the status DEGRADED.
     """
 
     kind: str

@@ -101,11 +101,12 @@ class GatewayObservation:
 class PathFault:
     """A fault in a host's packet forwarding.
 
-    It is shown in status output but never moves a pool, because outside traffic could trigger the fault.
+    The leader moves no pool because of one, since outside traffic could trigger it. An agent may act on its own: an
+    egress gateway whose rules drop tenants' connections fails their probes (`without_probes`), and so loses the pool.
     """
 
     kind: str
-    """A short, stable identifier, such as `dropped` or `misrouted`."""
+    """A key of `fsm._problems.FAULTS`, such as `dropped` or `misrouted`."""
     detail: str
     """What happens to the packets, with the chain, rule or interface that causes it."""
     prefixes: tuple[str, ...] = ()

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from fsm._problems import CONDITIONS, REASONS
 from fsm.records import PoolSpec
 from orchestrator.client.environment import Environment
 from orchestrator.client.history import fetch_dump
@@ -11,6 +12,8 @@ from orchestrator.site.expose.progress import Outcome, await_outcomes
 
 Json = dict[str, Any]
 Entry = Mapping[str, Any]
+CONDITION_FIXES = {code: problem.fix for code, problem in CONDITIONS.items() if problem.fix}
+CONDITION_FIXES |= {code: REASONS[code].fix for code in ("GatewayDrained", "PoolHeld")}
 
 
 def await_outcome(env: Environment, config: Path | None, spec: PoolSpec, wait_s: float) -> Outcome:

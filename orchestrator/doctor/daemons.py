@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from birdctl.client import BirdClient
 from birdctl.commands import Bird
 from birdctl.errors import BirdError
+from fsm._problems import PRECONDITIONS
 from orchestrator.config.sections import AgentConfig, DaemonConfig
 from orchestrator.daemon.admin_client import AdminError, CommandRefused, query_admin
 from orchestrator.daemon.clock import wall_ms
@@ -19,26 +20,8 @@ from orchestrator.status.shards import by_shard
 from orchestrator.status.shared_faults import shared_reasons
 from orchestrator.status.verdict import problem_reasons
 
-FIXES = {
-    "tunnel-known": "check that an EdgeGateway selects this gateway, and that 'bgplb status' on the edge lists it",
-    "marks": "give marks.mask more bits, on edge and gateways alike",
-    "forwarding": "find what turns it off (grep -r forward /etc/sysctl.d); the agent turns it on again",
-    "ipv6": "set net.ipv6.conf.all.disable_ipv6=0 and net.ipv6.conf.default.disable_ipv6=0, also in /etc/sysctl.d",
-    "tunnels": f"{log_of('bgplb-node-agent')} shows why; the agent retries automatically",
-    "egress": "use a kernel with SRv6 and VRF (CONFIG_IPV6_SEG6_LWTUNNEL, CONFIG_NET_VRF), such as Debian's",
-    "fabric-mtu": "set that MTU on every interface in the path, or lower egress.mtu on nodes and gateways alike",
-    "connections": "if this persists, check that the gateways reach each other on TCP port 3780",
-    "answer-routes": "find what removes them (another routing daemon?); the agent restores them",
-    "answer-rules": "find what removes them (another routing daemon?); the agent restores them",
-    "nft": "find what flushes the rules (a firewall's restart?); the agent restores them",
-    "foreign-marks": "run the command shown above; bgplb leaves foreign rules alone",
-    "ipvs-answers": "sysctl net.ipv4.vs.snat_reroute=1, also in /etc/sysctl.d",
-    "lan-reverse-path": "set the value shown above, also in /etc/sysctl.d",
-    "store-loss": "change one of the two settings",
-    "lan-address": "correct lan.address in node-agent.yaml, or the interface",
-    "bird": f"{start_advice('bgplb-bird')}; {log_of('bgplb-bird')} shows why",
-    "kernel": f"{log_of('bgplb-node-agent')} shows more",
-}
+_LOGS = {"log": log_of("bgplb-node-agent"), "bird_log": log_of("bgplb-bird")}
+FIXES = {name: x.fix.format(**_LOGS, restart_bird=start_advice("bgplb-bird")) for name, x in PRECONDITIONS.items()}
 """Suggested fix for each gateway precondition."""
 
 

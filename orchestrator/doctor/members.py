@@ -4,6 +4,9 @@ from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 
+from fsm._problems import LAYER_FIXES as LAYER_FIXES
+from fsm._problems import PROBE_FIX as PROBE_FIX
+from fsm._problems import default_fix
 from fsm.text import name_list
 from orchestrator.doctor.files import EXPIRY_WARNING_DAYS
 from orchestrator.doctor.finding import Finding, Severity, fail, ok, warn
@@ -14,35 +17,12 @@ from orchestrator.status.verdict import incidents, pool_notes
 from orchestrator.store.session.election import ROLE
 
 UNITS = {ROLE: "bgplb-orchestrator", "edge": "bgplb-edge-agent", "node": "bgplb-node-agent"}
-PROBE_FIX = "that gateway must forward ICMP and TCP 443 from its tunnels to bgplb-p0: see docs/firewall.md"
 RENEW_FIX = "run 'bgplb renew' on a host that joined by token; otherwise 'bgplb pki renew', and copy the files there"
 _WITHOUT_WARNINGS = ("0.1.", "0.2.", "0.3.")
 """Later versions judge their own certificates, knowing their lifetime, and report a warning."""
 MIN_MTU = 1280
 WIREGUARD_OVERHEAD = {4: 60, 6: 80}
 """Bytes that a tunnel adds to a packet, by the IP version of the path."""
-CONDITION_FIXES = {
-    "ServiceDown": "start the service, or correct the target; it must accept connections from the gateways",
-    "ServiceDegraded": "repair the service there; if you removed it on purpose: bgplb pool accept POOL --reason TEXT",
-    "NoStandby": "repair or undrain the other gateway; to do without it, see docs/health.md#without-a-standby",
-    "FewStandbys": "repair or undrain the gateways named above, add another, or lower 'standbys' in the EdgeGateway",
-    "NoLocalEndpoints": "start a pod of the Service on a gateway",
-    "OrderAwaited": "bgplb pool move POOL --to GATEWAY --reason TEXT",
-    "OwnerUnfit": "repair the owner, or let the pool fail over: bgplb pool release POOL --reason TEXT",
-    "DrainPending": "remove that obstacle, or: bgplb gateway undrain GATEWAY --reason TEXT",
-    ReasonCode.GATEWAY_DRAINED: "bgplb gateway undrain GATEWAY --reason TEXT",
-    "Damped": "'bgplb history' shows why it moved",
-    ReasonCode.POOL_HELD: "bgplb pool release POOL --reason TEXT",
-}
-LAYER_FIXES = {
-    Layer.CONFIGURATION: "correct what the message names; on a host that it names, 'bgplb doctor' says more",
-    Layer.ETCD: "on that host: systemctl status etcd",
-    Layer.ORCHESTRATOR: f"on each orchestrator's host: systemctl status {UNITS[ROLE]}",
-    Layer.PROBE: PROBE_FIX,
-    Layer.POOL: "'bgplb status -o wide' and 'bgplb history' show the details",
-    Layer.EGRESS: "'bgplb egress status' shows the details",
-    Layer.CONSEQUENCE: "'bgplb status -o wide' shows the state of each gateway",
-}
 
 
 def check_all_hosts(status: Status, now_ms: int) -> Iterator[Finding]:
@@ -84,21 +64,7 @@ def _finding(incident: Incident) -> Finding:
 
 
 def _fix(reason: Reason) -> str:
-    if reason.fix:
-        return reason.fix
-    if reason.code == ReasonCode.GATEWAY_SHUT_DOWN:
-        return (
-            f"start {reason.host}, or its container or {UNITS['node']} on it; "
-            f"if it is gone for good: bgplb gateway remove {reason.host}"
-        )
-    if reason.code in CONDITION_FIXES:
-        return CONDITION_FIXES[reason.code]
-    if reason.layer is Layer.DEAD_GATEWAY:
-        return (
-            f"check the power and uplink of {reason.host}, then run 'bgplb doctor' there; "
-            f"if it is gone for good: bgplb gateway remove {reason.host}"
-        )
-    return LAYER_FIXES.get(reason.layer) or f"run 'bgplb doctor' on {reason.host}"
+    return reason.fix or default_fix(reason.layer, reason.host)
 
 
 def _mtu_fix(mtu: int | None) -> str:

@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from fsm.health.service import SERVICE_DEGRADED
+from fsm._problems import NOT_READY, UNLISTED, condition_problem
 from fsm.shards import machine_name, pool_name
-from fsm.types import Health, NotReady, PoolState
+from fsm.types import Health, PoolState
 from orchestrator.status.document import Status
 from orchestrator.status.labels import labels_of, whole_pools
 from orchestrator.status.shards import by_shard
@@ -206,7 +206,7 @@ def _is_recovering(observation: Observation, reported: Snapshot) -> bool:
         return False
     return all(
         gateway["judgement"] in (Health.HEALTHY, Health.FLAP)
-        and set(gateway["not_ready_codes"]) <= {NotReady.SESSION_DOWN, NotReady.PROBES_SETTLING}
+        and all(NOT_READY.get(code, UNLISTED).transient for code in gateway["not_ready_codes"])
         for gateway in observation.status["gateways"]
         if gateway["name"] in names
     )
@@ -219,4 +219,5 @@ def _settle_s(observation: Observation, reported: Snapshot) -> float:
     if current.verdict != Level.DEGRADED or set(current.failed_gateways) - set(reported.failed_gateways):
         return SETTLE_S
     conditions = (condition["type"] for pool in observation.status["pools"] for condition in pool["conditions"])
-    return SLOW_SETTLE_S if current.severity < reported.severity or SERVICE_DEGRADED in conditions else SETTLE_S
+    transient = any(condition_problem(kind).transient for kind in conditions)
+    return SLOW_SETTLE_S if current.severity < reported.severity or transient else SETTLE_S

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from fsm._problems import REASONS
 from fsm.shards import machine_name, pool_name
 from fsm.text import name_list, printable
 from orchestrator.daemon.clock import iso
@@ -18,7 +19,7 @@ from orchestrator.status.units import count, duration
 from orchestrator.status.verdict import REFUSED, Level
 
 MAX_REASONS, MAX_MOVES_SHOWN, MAX_TITLE = 8, 5, 150
-STORE_DOWN_CAUSE = "etcd does not answer"
+STORE_DOWN_CAUSE = REASONS["StoreStale"].text
 STORE_DOWN_MESSAGE = f"{STORE_DOWN_CAUSE}; traffic may still flow, and the edges can fail over by their armed plans"
 FLAPPING_MESSAGE = "The status keeps changing. A recovery or another move is reported only after it has lasted {}."
 _TYPES = {str(Level.OK): "success", str(Level.OUTAGE): "failure"}

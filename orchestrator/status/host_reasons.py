@@ -3,11 +3,13 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
+from fsm._problems import FAULTS, REASONS, UNLISTED
 from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, Shutdown
 from fsm.overlap import intersects, span
 from fsm.types import EDGE_DOWN, PATH_BLOCKED, SERVICE_ABSENT, UNSERVED_CONDITIONS, Health, NotReady, PoolState
+from orchestrator.status._reasons import SITE, Scope, gateway_scope, reason_for
 from orchestrator.status.document import FaultStatus, GatewayStatus, HostStatus, PoolStatus, RawStatus, ReasonCode
-from orchestrator.status.incidents import Effect, Layer, Part, Reason
+from orchestrator.status.incidents import Layer, Part, Reason
 from orchestrator.status.shards import by_shard
 from orchestrator.status.shared_faults import is_shut_down, shared_reasons
 
@@ -16,16 +18,6 @@ DOWN = frozenset({Health.DEAD, Health.UNFIT})
 
 _PORT_FAULTS = ("dropped", "no-route")
 """The kinds of `PathFault` that can concern a single forwarded port."""
-_GATEWAY_PARTS = {
-    "closed": Part.SESSION,
-    "dropped": Part.FORWARDING,
-    "misrouted": Part.FORWARDING,
-    "kube-proxy": Part.FORWARDING,
-    "cni-unattached": Part.FORWARDING,
-    "pods": Part.FORWARDING,
-    "lan-route": Part.LAN,
-}
-"""What each kind of `PathFault` breaks on a gateway."""
 
 
 def host_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> list[Reason]:
@@ -97,33 +89,31 @@ def _gateway_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[
     """Yield a reason for each gateway that has a problem, or that is out of service while a pool needs it."""
     in_doubt = _in_doubt(status)
     for gateway in (each for each in status["gateways"] if not each["ready"]):
-        name, outages = gateway["name"], _outages([pool for pool in lost if _explains_outage(pool, gateway)])
+        outages = [pool["name"] for pool in lost if _explains_outage(pool, gateway)]
         if not (outages or gateway_problem(gateway)):
             continue
-        code, state, details = _state(gateway, in_doubt)
-        breaks = [*outages, (Part.READINESS, name), (Part.STANDBYS, gateway["group"])]
-        if gateway["judgement"] in DOWN or gateway.get("agent") != "fresh" or gateway.get("shutdown"):
-            breaks.append((Part.CHECKS, name))
-        layer = Layer.DEAD_GATEWAY if gateway["judgement"] == Health.DEAD else Layer.GATEWAY
-        brief = f"gateway {name} is {state}"
-        follows = [] if is_shut_down(gateway) else [_explanations(gateway)]
-        yield Reason(layer, code, f"{brief}: {details}", brief, name, bool(outages), breaks, follows)
+        code, state, detail = _state(gateway, in_doubt)
+        problem = REASONS[code]._replace(layer=Layer.DEAD_GATEWAY) if gateway["judgement"] == Health.DEAD else None
+        scope = {**_failed_parts(gateway), Part.SERVICE: outages}
+        yield reason_for(
+            code, scope, problem=problem, decisive=bool(outages), host=gateway["name"], state=state, detail=detail
+        )
 
 
-def _explanations(gateway: GatewayStatus) -> list[Effect]:
+def _failed_parts(gateway: GatewayStatus) -> Scope:
+    """Return the parts that an unready gateway's symptoms point to."""
     name, codes = gateway["name"], gateway.get("not_ready_codes", ())
     applies = {
+        (Part.READINESS, name): True,
+        (Part.STANDBYS, gateway["group"]): True,
+        (Part.CHECKS, name): gateway["judgement"] in DOWN or gateway.get("agent") != "fresh" or gateway.get("shutdown"),
         (Part.LINE, name): NotReady.PRECONDITIONS not in codes,
         (Part.EDGE_AGENT, gateway["group"]): NotReady.NO_EDGE in codes and NotReady.PRECONDITIONS not in codes,
         (Part.SESSION, name): NotReady.SESSION_DOWN in codes and gateway.get("agent") == "fresh",
         (Part.FORWARDING, name): gateway["judgement"] in (Health.UNFIT, Health.IMPAIRED),
         (Part.LAN, name): NotReady.LAN_LOST in codes,
     }
-    return [effect for effect, value in applies.items() if value]
-
-
-def _outages(pools: Sequence[PoolStatus]) -> list[Effect]:
-    return [(Part.SERVICE, pool["name"]) for pool in pools]
+    return {part: [whose] for (part, whose), value in applies.items() if value}
 
 
 def _explains_outage(pool: PoolStatus, gateway: GatewayStatus) -> bool:
@@ -160,19 +150,28 @@ def _is_absent(pool: PoolStatus, gateway: str) -> bool:
 def _path_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield a reason for each forwarding fault of an edge or gateway, and each gateway probe that has not passed."""
     unused, unserved = unused_ports(status), {pool["name"] for pool in lost}
+    generic = REASONS[ReasonCode.PATH_FAULT]
     for role, hosts in (("edge", status["edges"]), ("gateway", status["gateways"])):
         for host in hosts:
-            name, layer = host["name"], Layer.EDGE if role == "edge" else Layer.GATEWAY_PATH
+            name, layer = host["name"], Layer.EDGE if role == "edge" else generic.layer
             for fault in (each for each in host.get("faults", ()) if (name, each) not in unused):
                 pools = _affected(status, host, fault)
                 behind = (x for x in pools if x["name"] in unserved and (role == "edge" or x["owner"] == name))
-                outages = _outages([pool for pool in behind if _cuts_off(fault, pool)])
-                own = _edge_effects(status, host, fault) if role == "edge" else _gateway_effects(name, fault, pools)
-                text, fix = f"{role} {name}: {fault['detail']}", fault.get("fix") or "see docs/firewall.md"
-                yield Reason(layer, ReasonCode.PATH_FAULT, text, "", name, bool(outages), [*outages, *own], fix=fix)
+                outages = [pool["name"] for pool in behind if _cuts_off(fault, pool)]
+                scope = _edge_fault_scope(status, host, fault) if role == "edge" else _fault_scope(name, fault, pools)
+                breaks = generic.breaks + FAULTS.get(fault["kind"], UNLISTED).breaks
+                yield reason_for(
+                    ReasonCode.PATH_FAULT,
+                    {**scope, Part.SERVICE: outages},
+                    problem=generic._replace(layer=layer, breaks=breaks),
+                    decisive=bool(outages),
+                    role=role,
+                    host=name,
+                    detail=fault["detail"],
+                    fix=fault.get("fix", ""),
+                )
             for text in host.get("unproven", []):
-                follows = [[(Part.FORWARDING, name), (Part.LAN, name)]]
-                yield Reason(Layer.PROBE, ReasonCode.PATH_UNPROVEN, f"{role} {name}: {text}", "", name, follows=follows)
+                yield reason_for(ReasonCode.PATH_UNPROVEN, gateway_scope(name), role=role, host=name, detail=text)
 
 
 def _cuts_off(fault: FaultStatus, pool: PoolStatus) -> bool:
@@ -180,45 +179,39 @@ def _cuts_off(fault: FaultStatus, pool: PoolStatus) -> bool:
     return no_tunnel or (fault["certain"] and has_condition(pool, PATH_BLOCKED))
 
 
-def _edge_effects(status: RawStatus, edge: HostStatus, fault: FaultStatus) -> Iterator[Effect]:
-    if fault["kind"] == "closed" or (fault["kind"] == "uplink" and not fault.get("mapping")):
-        yield Part.ALL_TUNNELS, edge["name"]
-    if fault["kind"] == "closed":
-        yield from ((Part.SESSION, each["name"]) for each in status["gateways"] if each["group"] == edge["group"])
+def _edge_fault_scope(status: RawStatus, edge: HostStatus, fault: FaultStatus) -> Scope:
+    gateways = [each["name"] for each in status["gateways"] if each["group"] == edge["group"]]
+    return {} if fault.get("mapping") else {Part.ALL_TUNNELS: [edge["name"]], Part.SESSION: gateways}
 
 
-def _gateway_effects(name: str, fault: FaultStatus, pools: Sequence[PoolStatus]) -> Iterator[Effect]:
-    if part := _GATEWAY_PARTS.get(fault["kind"]):
-        yield part, name
-    stops_clients = fault["kind"] in (*_PORT_FAULTS, "lan-route") or (fault["certain"] and part is not Part.SESSION)
-    for pool in pools if stops_clients else ():
-        if name != pool["owner"]:
-            yield Part.STANDBY, pool["name"]
-        if name in (pool.get("service_lost_on") or [pool["owner"] or ""]):
-            yield Part.CHECK, pool["name"]
+def _fault_scope(gateway: str, fault: FaultStatus, pools: Sequence[PoolStatus]) -> Scope:
+    """Return the scope of a gateway's fault, which includes `pools` if it stops their clients."""
+    breaks = FAULTS.get(fault["kind"], UNLISTED).breaks
+    stopped = pools if Part.CHECK in breaks or (fault["certain"] and Part.SESSION not in breaks) else ()
+    return {
+        **gateway_scope(gateway),
+        Part.STANDBY: [x["name"] for x in stopped if gateway != x["owner"]],
+        Part.CHECK: [x["name"] for x in stopped if gateway in (x.get("service_lost_on") or [x["owner"] or ""])],
+    }
 
 
 def _daemon_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield edge problems, a missing leader, and edges and orchestrators that have stopped reporting."""
-    refused = [[(Part.HEARTBEATS, None)]]
     for edge in status["edges"]:
-        name, agent = edge["name"], (Part.EDGE_AGENT, edge["group"])
-        if silent := edge["agent"] != "fresh":
-            outages = _outages([x for x in lost if x["group"] == edge["group"] and has_condition(x, EDGE_DOWN)])
-            text = f"edge {name}: its agent is {edge['agent']}"
-            text = f"server {name} is down: no gateway hears it" if edge.get("dead") else text
+        name = edge["name"]
+        scope: Scope = {Part.ALL_TUNNELS: [name]} if edge.get("bird") != "up" else {}
+        if edge["agent"] != "fresh":
+            outages = [x["name"] for x in lost if x["group"] == edge["group"] and has_condition(x, EDGE_DOWN)]
+            scope = {**SITE, **scope, Part.EDGE_AGENT: [edge["group"]], Part.SERVICE: outages}
             code = ReasonCode.EDGE_NOT_REPORTING
-            yield Reason(Layer.EDGE, code, text, "", name, bool(outages), [agent, *outages], follows=refused)
-        breaks = [(Part.ALL_TUNNELS, name)] if edge.get("bird") != "up" else []
-        for problem in edge["problems"]:
-            text, follows = f"edge {name}: {problem}", [[agent]] if silent else []
-            yield Reason(Layer.EDGE, ReasonCode.EDGE_PROBLEM, text, host=name, breaks=breaks, follows=follows)
-    leader = [(Part.LEADER, None)] if status["leader"] is None and "machine" not in status else []
+            problem = REASONS["EdgeNotReporting/dead" if edge.get("dead") else code]
+            yield reason_for(code, scope, problem=problem, decisive=bool(outages), host=name, state=edge["agent"])
+        for text in edge["problems"]:
+            yield reason_for(ReasonCode.EDGE_PROBLEM, scope, host=name, detail=text)
+    leader: Scope = {Part.LEADER: [None]} if status["leader"] is None and "machine" not in status else {}
     for name in (each["name"] for each in status.get("orchestrators", []) if each["agent"] != "fresh"):
-        text = f"orchestrator {name} is not reporting"
-        dead = [[(Part.EDGE_AGENT, x["group"])] for x in status["edges"] if x["name"] == name and x.get("dead")]
-        code = ReasonCode.ORCHESTRATOR_NOT_REPORTING
-        yield Reason(Layer.ORCHESTRATOR, code, text, breaks=leader, follows=dead or refused)
+        dead = [edge["group"] for edge in status["edges"] if edge["name"] == name and edge.get("dead")]
+        scope = {Part.EDGE_AGENT: dead} if dead else {Part.HEARTBEATS: [None]}
+        yield reason_for(ReasonCode.ORCHESTRATOR_NOT_REPORTING, {**scope, **leader}, name=name)
     if leader:
-        text = "no leader: edges can fail over only by their armed plans"
-        yield Reason(Layer.ORCHESTRATOR, ReasonCode.NO_LEADER, text, "no leader", breaks=leader, follows=[leader])
+        yield reason_for(ReasonCode.NO_LEADER, leader)

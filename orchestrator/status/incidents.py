@@ -4,45 +4,10 @@ Each reason states what it breaks and what would explain it, so no rule here kno
 """
 
 from collections.abc import Collection, Iterable
-from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
-
-class Layer(IntEnum):
-    """What a reason is about. A fault tends to cause faults in later layers, so reasons are listed in this order."""
-
-    CONFIGURATION = auto()
-    EDGE = auto()
-    SHARED = auto()
-    DEAD_GATEWAY = auto()
-    GATEWAY_PATH = auto()
-    GATEWAY = auto()
-    ETCD = auto()
-    ORCHESTRATOR = auto()
-    PROBE = auto()
-    POOL = auto()
-    EGRESS = auto()
-    CONSEQUENCE = auto()
-
-
-class Part(Enum):
-    """Something that a fault can break. The comments say whose."""
-
-    LEADER = auto()  # the site's, like the following
-    HEARTBEATS = auto()
-    EDGE_AGENT = auto()  # a group's
-    STANDBYS = auto()  # a group's
-    ALL_TUNNELS = auto()  # an edge's
-    LINE = auto()  # a gateway's, like the following
-    SESSION = auto()
-    FORWARDING = auto()
-    LAN = auto()
-    READINESS = auto()
-    CHECKS = auto()
-    STANDBY = auto()  # a pool's, like the following
-    CHECK = auto()
-    SERVICE = auto()
-
+from fsm._problems import Layer as Layer
+from fsm._problems import Part as Part
 
 Effect = tuple[Part, str | None]
 

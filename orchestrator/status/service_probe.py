@@ -2,15 +2,14 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from fsm._problems import CONDITIONS, REASONS
 from fsm.shards import pool_name
 from fsm.text import name_list
 from fsm.types import SERVICE_UNREACHABLE
+from orchestrator.status._reasons import gateway_scope, reason_for
 from orchestrator.status.document import PoolStatus, ReasonCode
-from orchestrator.status.incidents import Layer, Part, Reason
+from orchestrator.status.incidents import Reason
 from orchestrator.status.labels import full_names, short_names
-
-_GATEWAY_PARTS = (Part.FORWARDING, Part.LINE, Part.LAN, Part.READINESS)
-_FIX = "run 'bgplb doctor --kubeconfig FILE', and check the Service's port and NetworkPolicies: docs/cni.md"
 
 
 def is_unproven(pool: PoolStatus) -> bool:
@@ -31,18 +30,13 @@ def service_probe_reasons(
         owners = tuple(sorted({str(each["owner"]) for each, _ in shards}))
         grouped.setdefault((owners, pending, everywhere), {}).update((each["name"], text) for each, text in shards)
     for (owners, pending, everywhere), messages in sorted(grouped.items(), key=lambda item: item[0][1]):
-        names, owner = short_names(messages, labels), name_list(owners)
-        follows = [[(part, each) for part in _GATEWAY_PARTS] for each in owners]
-        if pending:
-            text = f"no Service of {names} has answered through {owner} yet"
-            yield Reason(Layer.PROBE, ReasonCode.PATH_UNPROVEN, text, decisive=decisive, follows=follows)
-            continue
-        yield Reason(
-            Layer.PROBE,
-            SERVICE_UNREACHABLE,
-            f"{full_names(messages, labels)}: {SERVICE_UNREACHABLE}: {min(messages.values())}",
-            f"no Service of {names} answers through {owner}" if everywhere else "",
+        problem = REASONS["PathUnproven/service"] if pending else CONDITIONS[SERVICE_UNREACHABLE]
+        yield reason_for(
+            ReasonCode.PATH_UNPROVEN if pending else SERVICE_UNREACHABLE,
+            *map(gateway_scope, owners),
+            problem=problem if everywhere else problem._replace(brief=""),
             decisive=decisive and everywhere,
-            follows=follows,
-            fix=_FIX,
+            detail=f"{full_names(messages, labels)}: {SERVICE_UNREACHABLE}: {min(messages.values())}",
+            pool=short_names(messages, labels),
+            gateway=name_list(owners),
         )

@@ -6,8 +6,9 @@ from typing import NamedTuple
 from fsm.health.causes import ALL_UNREACHABLE, Shutdown
 from fsm.text import name_list
 from fsm.types import Health, Heartbeat, Probe, Session
+from orchestrator.status._reasons import reason_for
 from orchestrator.status.document import EdgeStatus, GatewayStatus, ObservationStatus, RawStatus, ReasonCode
-from orchestrator.status.incidents import Layer, Part, Reason
+from orchestrator.status.incidents import Part, Reason
 
 
 class _Symptom(NamedTuple):
@@ -93,15 +94,9 @@ def shared_reasons(status: RawStatus) -> Iterator[Reason]:
             edges.setdefault(found, []).append(edge["name"])
     for (symptom, gateways), names in edges.items():
         subject = names[0] if len(names) == 1 else f"each of {name_list(names)}"
-        yield Reason(
-            Layer.SHARED,
-            ReasonCode.SHARED_FAULT,
-            symptom.text.format(subject),
-            host=names[0],
-            breaks=[(Part.LINE, name) for name in gateways],
-            follows=[[(Part.ALL_TUNNELS, name)] for name in names],
-            fix=symptom.fix.format(subject),
-        )
+        scopes = ({Part.ALL_TUNNELS: (name,), Part.LINE: gateways} for name in names)
+        text, fix = symptom.text.format(subject), symptom.fix.format(subject)
+        yield reason_for(ReasonCode.SHARED_FAULT, *scopes, host=names[0], detail=text, fix=fix)
 
 
 def _shared_symptom(edge: EdgeStatus, gateways: list[GatewayStatus]) -> tuple[_Symptom, tuple[str, ...]] | None:

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from fsm.text import name_list
 from orchestrator.status.document import EdgeStatus, PoolStatus, RawStatus, Survival
 from orchestrator.status.shards import by_shard
-from orchestrator.store.known_members import member_name
 
 _FROZEN = "nothing can be changed, and a pool leaves only a dead gateway"
 
@@ -76,6 +75,8 @@ def reaches_a_gateway(edge: EdgeStatus) -> bool:
 
 def _needed_for_changes(status: RawStatus, servers: set[str], up: set[str]) -> set[str] | None:
     """Return the hosts without which there is no quorum or no leader; None if etcd's members are unknown."""
+    from orchestrator.store.known_members import member_name  # slows the start, and only several servers need it
+
     if "etcd" not in status or not (voters := set(status["etcd"].get("voters", ()))):
         return None
     orchestrators = (each["name"] for each in status.get("orchestrators", ()))

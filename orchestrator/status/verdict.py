@@ -4,54 +4,27 @@ The input is the JSON of `orchestrator.status.view.status`, so the result is the
 """
 
 from collections.abc import Iterator, Sequence
-from enum import StrEnum
 from itertools import zip_longest
 
-from fsm.health.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, Availability, availability
+from fsm._problems import OWNER, REASONS, condition_problem
+from fsm._problems import Level as Level
+from fsm.health.served import UNSERVED, Availability, availability
 from fsm.shards import pool_name
 from fsm.text import name_list
-from fsm.types import (
-    ANSWERS_ONLY_CLIENTS,
-    EDGE_DOWN,
-    FAMILY_DOWN,
-    INFORMATIONAL_CONDITIONS,
-    MANUAL,
-    NOT_MAPPED,
-    PATH_BLOCKED,
-    SERVICE_DOWN,
-    SERVICE_UNREACHABLE,
-    SINGLE_GATEWAY,
-    UNSERVED_CONDITIONS,
-    PoolState,
-    Probe,
-    family_of,
-)
+from fsm.types import MANUAL, NOT_MAPPED, PATH_BLOCKED, SERVICE_UNREACHABLE, SINGLE_GATEWAY, PoolState, Probe, family_of
+from orchestrator.status._reasons import SITE, Scope, gateway_scope, reason_for
 from orchestrator.status.document import EgressStatus, GatewayStatus, PoolStatus, RawStatus, ReasonCode, Status, Verdict
 from orchestrator.status.host_reasons import DOWN as DOWN
 from orchestrator.status.host_reasons import HEALTHY_SIGNALS as HEALTHY_SIGNALS
 from orchestrator.status.host_reasons import failing_signals as failing_signals
 from orchestrator.status.host_reasons import gateway_problem as gateway_problem
 from orchestrator.status.host_reasons import has_blocking_fault, has_condition, host_reasons, unused_ports
-from orchestrator.status.incidents import Effect, Incident, Layer, Part, Reason, fold
+from orchestrator.status.incidents import Incident, Layer, Part, Reason, fold
 from orchestrator.status.labels import full_names, labels_of, short_names
 from orchestrator.status.service_probe import is_unproven, service_probe_reasons
 from orchestrator.status.shards import by_shard, spread_notes
 from orchestrator.status.survival import survival
 from orchestrator.status.units import count, duration
-
-
-class Level(StrEnum):
-    """Verdict severity, from best to worst."""
-
-    OK = "OK"
-    """Everything works as it was set up, which may be without a standby."""
-    DEGRADED = "DEGRADED"
-    """Every pool is served, but something is impaired: the next failure may cause a long outage."""
-    UNKNOWN = "UNKNOWN"
-    """The data is stale, or there is no evidence that a pool is served."""
-    OUTAGE = "OUTAGE"
-    """At least one pool is not served."""
-
 
 UNCHECKED = "unchecked"
 """A pool's `health_check` in the status JSON if its gateway forwards to a service whose check is turned off."""
@@ -60,30 +33,12 @@ UNPROVEN = "unproven"
 STALE_CACHE_MS = 5000
 """Age beyond which a cached copy of the store is stale."""
 
-NO_DATA = "etcd has not been read since startup"
-REFUSED = "etcd refuses the orchestrator"
+_NO_STANDBY = "NoStandby"
+_UNREAD, _REFUSED = REASONS["StoreStale/unread"], REASONS["StoreStale/refused"]
+NO_DATA, REFUSED = _UNREAD.text, _REFUSED.brief
 NO_EVIDENCE = "and no healthCheck is known to pass"
 MAX_CAUSE_LENGTH = 100
 """The most characters of the summary line that its cause may take."""
-
-_OWNER_FAULTS = (OWNER_UNFIT, OWNER_DOWN)
-_CONSEQUENCES = frozenset(
-    {"NoStandby", "FewStandbys", "Makeshift", "Damped", "EdgeUnreachable", "Suspect", "Impaired", *_OWNER_FAULTS}
-)
-"""Pool conditions that follow from a fault which has a reason of its own."""
-_ABOUT_OWNER = frozenset(
-    {"Suspect", "Impaired", "Makeshift", "PartialPath", "EdgesSplit", "AdvertisementPending", "OrderAwaited"}
-).union(_OWNER_FAULTS, [FAMILY_DOWN])
-"""Pool conditions that restate a fault of the owner."""
-_BRIEF = {
-    "DrainPending": "{} cannot leave its drained gateway",
-    SERVICE_DOWN: "the service of {} is down",
-    "ServiceDegraded": "the health check of {} does not pass on every gateway",
-    "NoStandby": "there is no standby for {}",
-    "UnsupportedByCni": "{} asks for something that the CNI plugin prevents",
-    "FlowsUnprotected": "a move of {} would break its connections",
-    ReasonCode.POOL_HELD: "{} is held",
-}
 
 
 def with_verdict(status: RawStatus) -> Status:
@@ -193,7 +148,7 @@ def pool_notes(status: RawStatus) -> list[str]:
         for condition in pool["conditions"]:
             if condition["type"] == SINGLE_GATEWAY:
                 notes.append(condition["message"])
-            elif condition["type"] in INFORMATIONAL_CONDITIONS - {MANUAL}:
+            elif condition_problem(condition["type"]).severity is Level.OK and condition["type"] != MANUAL:
                 names.setdefault(condition["message"], []).append(pool["name"])
         if pool.get("health_check") == UNCHECKED:
             names.setdefault("the service is not checked", []).append(pool["name"])
@@ -225,36 +180,32 @@ def incidents(status: RawStatus) -> list[Incident]:
     """Return each cause with its consequences, the most serious first. There is one unless the verdict is OK."""
     reasons = problem_reasons(status)
     if status["store"]["age_ms"] < 0:
-        return fold(reasons or [Reason(Layer.ETCD, ReasonCode.STORE_STALE, NO_DATA)])
+        return fold(reasons or [reason_for(ReasonCode.STORE_STALE, problem=_UNREAD)])
     reasons = [reason for reason in reasons if reason.text != status["store"].get("refusal")]
     unserved = set() if on_gateway(status) else set(unserved_pools(status))
     lost = [pool for pool in _pools(status) if pool["name"] in unserved]
     if (unrenewed := status.get("unrenewed")) and not _is_stale(status) and "refusal" not in status["store"]:
-        brief = "waiting for new heartbeats after a start or stall"
-        text = f"{brief}: {name_list(unrenewed)}"
-        reasons.append(Reason(Layer.CONFIGURATION, ReasonCode.NOT_RENEWED, text, brief, decisive=not reasons))
+        reasons.append(reason_for(ReasonCode.NOT_RENEWED, decisive=not reasons, detail=name_list(unrenewed)))
     if is_live(status):  # otherwise every heartbeat looks overdue
         reasons += host_reasons(status, lost)
     reasons += [*_store_reasons(status), *_pool_reasons(status)]
     reasons += list(_unexplained_outages(status, lost, reasons))
     reasons += _doubts(status, decisive=not lost)
     if "tenants" in status:
-        reasons += [Reason(Layer.EGRESS, ReasonCode.EGRESS_UNCONFIRMED, x) for x in _egress_reasons(status["tenants"])]
+        reasons += [reason_for(ReasonCode.EGRESS_UNCONFIRMED, detail=x) for x in _egress_reasons(status["tenants"])]
     return fold(reasons)
 
 
 def _store_reasons(status: RawStatus) -> Iterator[Reason]:
     silent = status["etcd"]["silent"] if "etcd" in status else []
     for member in silent:
-        text = f"etcd {member} does not answer"
-        yield Reason(Layer.ETCD, ReasonCode.ETCD_MEMBER_DOWN, text, decisive=_is_stale(status))
+        yield reason_for(ReasonCode.ETCD_MEMBER_DOWN, decisive=_is_stale(status), member=member)
     if (refusal := status["store"].get("refusal")) and not silent:
-        text, breaks = f"{REFUSED}: {refusal}", [(Part.LEADER, None), (Part.HEARTBEATS, None)]
-        yield Reason(Layer.CONFIGURATION, ReasonCode.STORE_STALE, text, REFUSED, decisive=True, breaks=breaks)
+        yield reason_for(ReasonCode.STORE_STALE, SITE, problem=_REFUSED, decisive=True, detail=refusal)
     elif _is_stale(status) and not silent:
-        yield Reason(Layer.ETCD, ReasonCode.STORE_STALE, "etcd does not answer", decisive=True)
+        yield reason_for(ReasonCode.STORE_STALE, decisive=True)
     if (unreadable := status.get("unreadable_pools")) and not status.get("problems"):
-        yield Reason(Layer.CONFIGURATION, ReasonCode.PROBLEM, f"the record of {name_list(unreadable)} is unreadable")
+        yield reason_for(ReasonCode.PROBLEM, detail=f"the record of {name_list(unreadable)} is unreadable")
 
 
 def _doubts(status: RawStatus, *, decisive: bool) -> Iterator[Reason]:
@@ -264,14 +215,17 @@ def _doubts(status: RawStatus, *, decisive: bool) -> Iterator[Reason]:
     yield from service_probe_reasons(served, labels, decisive=decisive)
     if unconfirmed := _failing_tcp_probe(status, served):
         owners = sorted(set(unconfirmed.values()))
-        brief = f"the TCP probe (port 443) does not pass through {name_list(owners)}"
-        text = f"{full_names(unconfirmed, labels)}: {brief}, {NO_EVIDENCE}"
-        follows = [[(part, owner) for part in (Part.FORWARDING, Part.LINE, Part.READINESS)] for owner in owners]
-        yield Reason(Layer.PROBE, ReasonCode.TCP_PROBE_FAILING, text, brief, decisive=decisive, follows=follows)
+        yield reason_for(
+            ReasonCode.TCP_PROBE_FAILING,
+            *map(gateway_scope, owners),
+            decisive=decisive,
+            pool=full_names(unconfirmed, labels),
+            gateway=name_list(owners),
+            detail=NO_EVIDENCE,
+        )
     if is_live(status) and (unseen := [pool for pool in _pools(status) if not pool.get("observed", True)]):
-        text = f"no agent reports on {full_names((pool['name'] for pool in unseen), labels)}"
-        edges = [[(Part.EDGE_AGENT, pool["group"])] for pool in unseen]
-        yield Reason(Layer.PROBE, ReasonCode.POOL_UNOBSERVED, text, decisive=decisive, follows=edges)
+        names = full_names((pool["name"] for pool in unseen), labels)
+        yield reason_for(ReasonCode.POOL_UNOBSERVED, *map(_pool_scope, unseen), decisive=decisive, pool=names)
 
 
 def displayed_states(status: RawStatus) -> dict[str, str]:
@@ -378,35 +332,39 @@ def _pool_reasons(status: RawStatus) -> Iterator[Reason]:
     grouped: dict[tuple[str, str], list[PoolStatus]] = {}
     common = _common_messages(status)
     unready = any(map(gateway_problem, status["gateways"]))
-    omitted = {*INFORMATIONAL_CONDITIONS, PATH_BLOCKED, SERVICE_UNREACHABLE} | ({"NoStandby"} if unready else set())
+    omitted = {PATH_BLOCKED, SERVICE_UNREACHABLE} | ({_NO_STANDBY} if unready else set())
     for pool in _pools(status):
         for condition in pool["conditions"]:
-            if condition["type"] not in omitted or condition["reason"] == NOT_MAPPED:
-                message = common.get((pool_name(pool["name"]), condition["type"]), condition["message"])
-                grouped.setdefault((condition["type"], message or condition["reason"]), []).append(pool)
+            kind = condition["type"]
+            is_listed = kind not in omitted or (kind, condition["reason"]) == (PATH_BLOCKED, NOT_MAPPED)
+            if is_listed and condition_problem(kind).severity is not Level.OK:
+                message = common.get((pool_name(pool["name"]), kind), condition["message"])
+                grouped.setdefault((kind, message or condition["reason"]), []).append(pool)
         if pool["state"] == PoolState.HELD:
             grouped.setdefault((ReasonCode.POOL_HELD, pool["cause"]), []).append(pool)
-    labels, briefs = labels_of(status), dict(_BRIEF)
-    if drained := [gateway["name"] for gateway in status["gateways"] if gateway["drained"]]:
-        briefs["NoStandby"] = f"gateway {name_list(drained)} is drained"
-    elif leaving := [gateway["name"] for gateway in status["gateways"] if gateway["leaving"]]:
-        briefs["NoStandby"] = f"gateway {name_list(leaving)} is shutting down"
+    labels = labels_of(status)
     for (kind, message), pools in grouped.items():
         names = [pool["name"] for pool in pools]
-        decisive = kind in UNSERVED_CONDITIONS or kind in (*_OWNER_FAULTS, "OrderAwaited")
-        overruled = {"type": kind, "reason": ANSWERS_ONLY_CLIENTS, "message": message} in pools[0]["conditions"]
-        brief = "{} answers clients, but not its health check" if overruled else briefs.get(kind, "")
-        parts = [Part.SERVICE] * decisive + [Part.STANDBY] * (kind in (SERVICE_DOWN, "ServiceDegraded"))
-        yield Reason(
-            Layer.CONSEQUENCE if kind in _CONSEQUENCES else Layer.POOL,
+        case = next((x["reason"] for x in pools[0]["conditions"] if (x["type"], x["message"]) == (kind, message)), "")
+        held = kind == ReasonCode.POOL_HELD
+        problem = REASONS[kind] if held else condition_problem(kind, case)
+        yield reason_for(
             kind,
-            f"{full_names(names, labels)}: {'held' if kind == ReasonCode.POOL_HELD else kind}: {message}",
-            brief.replace("{}", short_names(names, labels)),
-            decisive=decisive,
-            breaks=[(part, name) for part in parts for name in names],
-            follows=[_explanations(kind, pool, status["gateways"]) for pool in pools],
-            fix="let the service admit the gateways' checks, or change the check: docs/health.md" if overruled else "",
+            *(_pool_scope(pool, status["gateways"], kind) for pool in pools),
+            problem=problem,
+            decisive=problem.severity is Level.OUTAGE,
+            detail=f"{full_names(names, labels)}: {'held' if held else kind}: {message}",
+            pool=short_names(names, labels),
+            brief=_out_of_service(status["gateways"]) if kind == _NO_STANDBY else "",
         )
+
+
+def _out_of_service(gateways: Sequence[GatewayStatus]) -> str:
+    """Name the gateways that were taken out of service on purpose, if there are any."""
+    if drained := [gateway["name"] for gateway in gateways if gateway["drained"]]:
+        return f"gateway {name_list(drained)} is drained"
+    leaving = [gateway["name"] for gateway in gateways if gateway["leaving"]]
+    return f"gateway {name_list(leaving)} is shutting down" if leaving else ""
 
 
 def _common_messages(status: RawStatus) -> dict[tuple[str, str], str]:
@@ -415,29 +373,24 @@ def _common_messages(status: RawStatus) -> dict[tuple[str, str], str]:
         (pool["name"], each["type"]): each["message"]
         for pool in status["pools"]
         for each in (pool["conditions"] if "shards" in pool else ())
-        if each["type"] not in _ABOUT_OWNER and all(has_condition(x, each["type"]) for x in by_shard([pool]))
+        if condition_problem(each["type"]).causes != OWNER
+        if all(has_condition(x, each["type"]) for x in by_shard([pool]))
     }
 
 
-def _explanations(kind: str, pool: PoolStatus, gateways: Sequence[GatewayStatus]) -> list[Effect]:
-    """Return the effects of which any one would explain a condition of the pool."""
-    name, group, owner = pool["name"], pool["group"], pool["owner"]
-    members = [gateway["name"] for gateway in gateways if gateway["group"] == group]
-    if kind in ("NoStandby", "FewStandbys"):
-        return [(Part.STANDBY, name), (Part.STANDBYS, group)]
-    if kind in (EDGE_DOWN, "EdgeUnreachable", "HoldPending", "ManualPending"):
-        return [(Part.EDGE_AGENT, group)]
-    if kind in _ABOUT_OWNER:
-        return [(Part.READINESS, owner), (Part.LINE, owner)]
-    if kind == SERVICE_DOWN:
-        return [(Part.CHECK, name), (Part.SERVICE, name)]
+def _pool_scope(pool: PoolStatus, gateways: Sequence[GatewayStatus] = (), kind: str = "") -> Scope:
+    """Return the parts that a pool depends on. For a failing check, only the gateways on which it fails count."""
+    members: Sequence[str | None] = [gateway["name"] for gateway in gateways if gateway["group"] == pool["group"]]
     if kind == "ServiceDegraded":
         on_owner = pool.get("health_check") in (Probe.UNKNOWN, Probe.DOUBTFUL)
-        suspects = [owner] if on_owner else pool.get("service_lost_on") or members
-        return [(Part.CHECK, name), *((Part.CHECKS, host) for host in suspects)]
-    if kind == "FlowsUnprotected":
-        return [(part, host) for part in (Part.CHECKS, Part.SESSION) for host in members]
-    return []
+        members = [pool["owner"]] if on_owner else pool.get("service_lost_on") or members
+    return {
+        **SITE,
+        **dict.fromkeys(OWNER, (pool["owner"],)),
+        **dict.fromkeys((Part.CHECKS, Part.SESSION), members),
+        **dict.fromkeys((Part.EDGE_AGENT, Part.STANDBYS), (pool["group"],)),
+        **dict.fromkeys((Part.STANDBY, Part.CHECK, Part.SERVICE), (pool["name"],)),
+    }
 
 
 def _unexplained_outages(status: RawStatus, lost: Sequence[PoolStatus], known: Sequence[Reason]) -> Iterator[Reason]:
@@ -449,8 +402,7 @@ def _unexplained_outages(status: RawStatus, lost: Sequence[PoolStatus], known: S
         grouped.setdefault(f"{answer.reason}: {answer.message}", []).append(pool)
     for message, pools in grouped.items():
         text = f"{full_names((pool['name'] for pool in pools), labels_of(status))}: {message}"
-        follows = [[(Part.LEADER, None), (Part.EDGE_AGENT, pool["group"])] for pool in pools]
-        yield Reason(Layer.POOL, ReasonCode.POOL_UNSERVED, text, decisive=True, follows=follows)
+        yield reason_for(ReasonCode.POOL_UNSERVED, *map(_pool_scope, pools), decisive=True, detail=text)
 
 
 def _egress_reasons(tenants: EgressStatus) -> list[str]:

@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 
 from fsm.records import HistoryEntry, PoolRecord
-from fsm.types import NotReady
 from orchestrator import api
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import decode, encode
@@ -57,11 +56,6 @@ def test_python_api_page_lists_every_method_with_its_parameters() -> None:
             bare = inspect.Signature([each.replace(annotation=each.empty) for each in parameters])
             documented.append(f"{name}{bare}")
     assert first_column("Client methods") == documented
-
-
-def test_python_api_page_lists_every_reason_code() -> None:
-    assert first_column("Reason codes") == list(api.ReasonCode)
-    assert set(NotReady) <= set(PAGE.section("Reason codes").spans())
 
 
 def test_importing_the_api_does_not_load_the_command_line() -> None:

@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import pwd
-import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -12,7 +11,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from fsm.records.reports import TUNNEL_KNOWN
+from fsm._problems import PRECONDITIONS
 from orchestrator.cli.output import print_finding
 from orchestrator.client.environment import open_etcd
 from orchestrator.config.edge_agent import EdgeAgentConfig
@@ -182,12 +181,8 @@ async def test_doctor_suggests_restarting_a_daemon_of_another_version(edge: Edge
 
 
 def test_doctor_has_a_fix_for_every_precondition() -> None:
-    """The preconditions are read from the source code, so that a new one cannot be missed."""
-    folder = Path(daemons.__file__).parents[1] / "agents"
-    text = "".join(path.read_text() for path in folder.rglob("*.py"))
-    named = set(re.findall(r'(?:Precondition|matches_desired)\(\s*"([a-z0-9-]+)"', text)) | {TUNNEL_KNOWN}
-    assert len(named) > 10
-    assert named == set(daemons.FIXES)
+    assert daemons.FIXES.keys() == PRECONDITIONS.keys() and all(daemons.FIXES.values())
+    assert daemons.FIXES["bird"] == "systemctl restart bgplb-bird; journalctl -u bgplb-bird shows why"
 
 
 def test_doctor_prints_findings_and_counts_failures(cli_site: FakeSite, bgplb: Run) -> None:

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fsm._problems import REASONS, Level
 from fsm.types import INFORMATIONAL_CONDITIONS, UNSERVED_CONDITIONS, Health, Heartbeat, PoolState, Probe, Session
 from orchestrator.doctor.members import check_all_hosts
 from orchestrator.doctor.network import path_faults
@@ -11,6 +12,7 @@ from orchestrator.status.host_reasons import gateway_problems
 from orchestrator.status.verdict import verdict, with_verdict
 from tests.cli.test_verdict_rules import DEAD_B, ON_EDGE, ON_GATEWAY, STRANDED, V4, V6, edge, fault, gateway, pool, site
 
+LEVELS = list(Level)
 NAMES = ("gw-a", "gw-b")
 UP = {"session": "up", "probe": "passing", "settled": True, "full_size": "passing", "new_connections": "passing"}
 SILENT = UP | {"session": "down", "probe": "failing", "settled": False}
@@ -61,6 +63,9 @@ def assert_has_cause(edits):
     assert [text for x in found["incidents"] for text in (x["text"], *x["consequences"])] == found["reasons"]
     fixes = [each.cure for each in check_all_hosts(status, 0) if each.word == "FAIL"]
     assert len(fixes) == len(found["incidents"]) and all(fixes)
+    for code in REASONS.keys() & found["reason_codes"] if status.get("machine") != ON_GATEWAY else ():
+        declared = {problem.severity for key, problem in REASONS.items() if key.partition("/")[0] == code}
+        assert declared.intersection(LEVELS[: LEVELS.index(found["word"]) + 1]), edits
 
 
 def test_every_single_change_that_ends_ok_has_a_cause_and_a_fix():

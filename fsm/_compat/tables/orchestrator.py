@@ -418,6 +418,7 @@ NAMES: dict[str, dict[str, str]] = {
         "ROOMY_SOCKET": "MIN_RCVBUF_BYTES",
     },
     "orchestrator.doctor.members": {
+        "CONDITION_FIXES": "orchestrator._compat.status:CONDITION_FIXES",
         "Json": "orchestrator._compat.status:Json",
         "RENEW": "RENEW_FIX",
         "UNPROVEN": "PROBE_FIX",

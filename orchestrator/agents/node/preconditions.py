@@ -1,4 +1,4 @@
-"""Readiness checks that a gateway runs on its own host. `orchestrator.doctor.daemons` has the fix for each."""
+"""Readiness checks that a gateway runs on its own host. `fsm._problems` has the fix for each."""
 
 from collections.abc import Iterable, Mapping
 
