@@ -40,6 +40,8 @@ DRAIN_S = 3.0
 EARLY_PING_SHARE, MAX_EARLY_PING_S = 0.1, 30.0
 """Pings are early by this share of their interval, because a monitor with the same interval may allow no delay."""
 MUTE_ENDED_MESSAGE = "Notifications were muted until now."
+_MAX_FAILED_CHECKS = 3
+"""After this many, a URL gets its messages unchecked."""
 _LEVELS = {str(Level.OK): "info", str(Level.OUTAGE): "error"}
 
 
@@ -78,6 +80,8 @@ class _Progress:
     recipients: list[_Schedule] = field(default_factory=list)
     defect: str = ""
     ping: Delivery = field(default_factory=Delivery)
+    counted: bool = False
+    """Whether the transport has counted the recipients. Otherwise they share one schedule and one job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +172,11 @@ class Notifier:
 
     def _reload(self) -> None:
         self._file.reload()
-        self._receivers = {receiver: self._receivers.get(receiver) or _Progress() for receiver in self._file.value}
+        self._receivers = {each: self._receivers.get(each) or self._new_progress(each) for each in self._file.value}
+
+    def _new_progress(self, receiver: Receiver) -> _Progress:
+        skips_check = receiver.heartbeat_s is None and _ignores_recipients(self._transport)
+        return _Progress(recipients=[_Schedule()] if skips_check else [])
 
     def message_receivers(self) -> list[Receiver]:
         """Return the receivers that are not heartbeats."""
@@ -244,7 +252,7 @@ class Notifier:
         for receiver, progress in self._receivers.items():
             own, interval_s = progress.own, receiver.heartbeat_s
             if progress.recipients:
-                yield from self._due_messages(receiver, progress.recipients) if is_reporter else ()
+                yield from self._due_messages(receiver, progress) if is_reporter else ()
             elif own.busy or now_s < own.due_s:
                 continue
             elif interval_s is None:
@@ -253,15 +261,16 @@ class Notifier:
                 own.due_s = now_s + interval_s - min(interval_s * EARLY_PING_SHARE, MAX_EARLY_PING_S)
                 yield _Attempt(Job("ping", receiver.name, receiver.url), receiver, own)
 
-    def _due_messages(self, receiver: Receiver, schedules: Sequence[_Schedule]) -> Iterator[_Attempt]:
-        for index, schedule in enumerate(schedules):
-            waiting = self._state.value.pending_for(Recipient(receiver.name, index, len(schedules)))
+    def _due_messages(self, receiver: Receiver, progress: _Progress) -> Iterator[_Attempt]:
+        for index, schedule in enumerate(progress.recipients):
+            waiting = self._state.value.pending_for(Recipient(receiver.name, index, len(progress.recipients)))
             if schedule.busy or not waiting:
                 continue
             if waiting[-1].id != schedule.event_id:
                 schedule.event_id, schedule.due_s, schedule.failures = waiting[-1].id, 0.0, 0
             if self._clock.now() >= schedule.due_s:
-                job = Job("send", receiver.name, receiver.url, combined_message(waiting), index)
+                recipient = index if progress.counted else None
+                job = Job("send", receiver.name, receiver.url, combined_message(waiting), recipient)
                 yield _Attempt(job, receiver, schedule, tuple(event.id for event in waiting))
 
     async def _deliver(self, attempts: Sequence[_Attempt]) -> None:
@@ -275,6 +284,8 @@ class Notifier:
         finally:
             for attempt in pending.values():
                 attempt.schedule.busy = False
+                if attempt.job.action == "check":  # a transport that cannot check may still be able to send
+                    self._record(attempt, Result(attempt.job.receiver))
 
     def _record(self, attempt: _Attempt, result: Result) -> None:
         job, schedule, error = attempt.job, attempt.schedule, result.error
@@ -287,6 +298,9 @@ class Notifier:
         schedule.failures = schedule.failures + 1 if retry else 0
         if job.action == "check":
             progress.defect, progress.recipients = error, [_Schedule() for _ in range(result.recipients)]
+            progress.counted = bool(result.recipients)
+            if not progress.counted and (not retry or schedule.failures >= _MAX_FAILED_CHECKS):
+                progress.recipients = [_Schedule()]
         elif job.action == "ping":
             progress.ping = replace(progress.ping, error=error) if error else Delivery(self._wall_ms())
         elif progress.recipients:
@@ -295,6 +309,10 @@ class Notifier:
                 finished = finished[:-1] or finished
             recipient = Recipient(job.receiver, job.recipient or 0, len(progress.recipients))
             self._state.update(self._state.value.after_delivery(recipient, finished, error, self._wall_ms()))
+            if not (progress.counted or error):
+                progress.defect = ""
+                if result.recipients:  # the transport can count them after all, so check again
+                    progress.recipients = []
 
     def _log_result(self, attempt: _Attempt, result: Result) -> None:
         job, failed_before = attempt.job, attempt.schedule.failures
@@ -364,6 +382,15 @@ class Notifier:
         state = self._state.value
         if self._is_reporter() and state.deliveries.get(name, Delivery()).error:
             self._state.update(replace(state, deliveries={**state.deliveries, name: Delivery(self._wall_ms())}))
+
+
+def _ignores_recipients(transport: Transport) -> bool:
+    """Whether a transport builds its own results and never mentions recipients, like those written for 0.4.0.
+
+    The notifier of that release asked for no checks, so such a transport may send one out as an empty message.
+    """
+    code = getattr(transport, "__code__", None)
+    return code is not None and "Result" in code.co_names and "recipient" not in repr((code.co_names, code.co_consts))
 
 
 def build_test_jobs(chosen: Sequence[Receiver], event: events.Event) -> list[Job]:
