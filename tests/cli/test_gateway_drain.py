@@ -6,6 +6,8 @@ from dataclasses import replace
 import pytest
 
 from fsm.records import Condition, EdgePoolReport, GatewayDrain, PoolRecord
+from orchestrator.cli.operate.drain_progress import await_drained
+from orchestrator.client.errors import BgplbError
 from orchestrator.store.port import Delete, Put
 from orchestrator.store.schema.records import decode
 from tests.cli.conftest import Run
@@ -82,23 +84,29 @@ def test_unfinished_gateway_drain_exits_7_with_the_reason(
 STUCK = (Condition("DrainPending", "NoHandover", "no other gateway can take it"),)
 
 
-def test_gateway_drain_that_cannot_finish_fails_at_once(
+def test_gateway_drain_that_cannot_finish_waits_a_minute_by_default(
     bgplb: Run, cli_site: FakeSite, later: Callable[..., None]
 ) -> None:
     change(cli_site, conditions=STUCK)
     began = cli_site.clock.now()
     result = bgplb(*DRAIN)
-    assert result.exit_code == 7 and cli_site.clock.now() - began < 1
-    assert "because no other gateway can take it" in result.stderr and "undrain gw-a" in result.stderr
+    assert result.exit_code == 7 and 60 <= cli_site.clock.now() - began < 61
+    assert "because no other gateway can take it" in result.stderr
 
 
-def test_gateway_drain_with_a_timeout_names_the_obstacle_and_waits_for_its_end(
+def test_a_program_can_ask_to_fail_at_once(cli_site: FakeSite, later: Callable[..., None]) -> None:
+    change(cli_site, conditions=STUCK)
+    with pytest.raises(BgplbError, match="cannot hand over"):
+        await_drained(cli_site.environment, None, "gw-a", None)
+
+
+def test_gateway_drain_names_the_obstacle_at_once_and_waits_for_its_end(
     bgplb: Run, cli_site: FakeSite, later: Callable[..., None]
 ) -> None:
     change(cli_site, conditions=STUCK)
     later(1, lambda: change(cli_site, owner="gw-b", conditions=()))
     later(1, lambda: report(cli_site, "gw-b"))
-    result = bgplb(*DRAIN, "--timeout", "20")
+    result = bgplb(*DRAIN)
     assert result.exit_code == 0 and "because no other gateway can take it" in result.stderr
 
 

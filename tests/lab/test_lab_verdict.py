@@ -143,7 +143,7 @@ def test_incident_of_a_stopped_standby_is_a_shutdown_and_ends_a_drain_at_once(la
     stop_agent(lab, standby)
     try:
         wait_for_incident(lab, f"gateway {standby} is shut down")
-        assert "cannot hand over" in bgplb(f"gateway drain {owner} --reason test", ExitCode.TIMED_OUT)
+        assert "still carries" in bgplb(f"gateway drain {owner} --reason test --timeout 1", ExitCode.TIMED_OUT)
         bgplb(f"gateway undrain {owner} --reason test")
     finally:
         lab.command(standby, {"cmd": "start", "name": agent_of(lab, standby)})

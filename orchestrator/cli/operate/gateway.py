@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.environment import ConfigOption, command_group, environment
-from orchestrator.cli.operate.drain_progress import await_drained
+from orchestrator.cli.operate.drain_progress import DEFAULT_TIMEOUT_S, await_drained
 from orchestrator.cli.operate.pool import ReasonOption
 from orchestrator.cli.setup.common import as_root
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -27,14 +27,8 @@ def drain(
         bool, typer.Option("--wait/--no-wait", help="Wait until the gateway carries nothing, or return at once.")
     ] = True,
     timeout_s: Annotated[
-        float | None,
-        typer.Option(
-            "--timeout",
-            metavar="SECONDS",
-            min=0,
-            help="Wait this long, even for pools that cannot move yet. Default: 60 s for those that can.",
-        ),
-    ] = None,
+        float, typer.Option("--timeout", metavar="SECONDS", min=0, help="Maximum time to wait.")
+    ] = DEFAULT_TIMEOUT_S,
     config: ConfigOption = None,
 ) -> None:
     """Move every pool off a gateway, and wait until it carries nothing.
@@ -42,9 +36,9 @@ def drain(
     Each pool moves without packet loss as soon as another gateway is ready. The drained gateway gets no pool until you
     undrain it, unless a pool's owner fails or shuts down and no other gateway can take over.
 
-    Reboot only after the line "GATEWAY carries nothing: safe to reboot". Exit code 7: the gateway still carries the
-    pools that are listed, because they cannot move or the time is up. The drain continues; run the command again to
-    wait longer. The only gateway cannot be drained (exit code 6).
+    Reboot only after the line "GATEWAY carries nothing: safe to reboot". If no pool can move yet, the command says why
+    at once, and keeps waiting. Exit code 7: the time is up, and the gateway still carries the pools that are listed.
+    The drain continues; run the command again to wait longer. The only gateway cannot be drained (exit code 6).
 
     \b
     Examples:
