@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+import yaml
 from typer.testing import CliRunner
 
 from fsm.records import EgressPolicySpec, Identity
@@ -22,6 +24,19 @@ def test_manifests_check_accepts_a_file_that_refers_to_another(bgplb: Run, tmp_p
         f"note: {path}: EIPPool/external-ip-pool-1 needs EdgeGateway/edge-gateway, which is not in this file",
         f"{path}: good: 1 EIPPool, 0 EdgeGateway",
     ]
+
+
+@pytest.mark.parametrize("masquerade", [False, True])
+@pytest.mark.parametrize("session_addresses", [[], ["192.168.1.250"]])
+def test_manifests_check_names_a_backend_that_needs_a_return_route(bgplb, tmp_path, masquerade, session_addresses):
+    pool = yaml.safe_load(POOL)
+    forward = {"address": "192.0.2.10", "protocol": "TCP", "port": 22, "to": "192.168.1.20", "masquerade": masquerade}
+    pool["spec"] |= {"forwards": [forward], "sessionAddresses": session_addresses}
+    (tmp_path / "pool.yaml").write_text(yaml.safe_dump(pool))
+    result = bgplb("manifests", "check", str(tmp_path / "pool.yaml"))
+    assert result.exit_code == 0, result.stderr
+    is_named = "EIPPool/external-ip-pool-1 has masquerade: false, so 192.168.1.20 must route" in result.stderr
+    assert is_named == (bool(session_addresses) and not masquerade)
 
 
 def test_manifests_check_reads_standard_input(cli_site: FakeSite) -> None:

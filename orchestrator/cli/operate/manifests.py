@@ -10,6 +10,7 @@ from typing import Annotated
 
 import typer
 
+from fsm.records.return_routes import return_routes
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.client.environment import default_config_file, with_store
@@ -60,6 +61,10 @@ def check(
         _raise_if_errors(unapplied)
     for line in unapplied:
         print(f"warning: {line}", file=sys.stderr)
+    for pool in intent.pools:
+        for host in sorted({route.host for route in return_routes(pool.forwards, (), pool.session_addresses)}):
+            text = f"{host} must route its replies through the session address (docs/client-addresses.md)"
+            print(f"note: EIPPool/{pool.name} has masquerade: false, so {text}", file=sys.stderr)
     diff, unreachable = None, None
     if config is not None or default_config_file(env) is not None:
         try:
