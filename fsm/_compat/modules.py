@@ -8,9 +8,9 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import TYPE_CHECKING, Any, cast
 
-from fsm._compat import members, stand_ins
+from fsm._compat import members, stand_ins, tuples
 from fsm._compat.collisions import is_ours
-from fsm._compat.tables import IMPORTS, MODULES, NAMES, PATCHES, SPLIT
+from fsm._compat.tables import IMPORTS, LENGTHS, MODULES, NAMES, PATCHES, SPLIT
 
 if TYPE_CHECKING:
     from importlib.abc import Loader
@@ -56,6 +56,8 @@ class _AliasingLoader:
         self._loader.exec_module(module)
         names = NAMES.get(module.__name__, {})
         members.install(module, names)
+        for name, lengths in LENGTHS.get(module.__name__, {}).items():
+            tuples.accept_lengths(getattr(module, name), lengths)
         has_aliases = _successors(module) or module.__name__ in IMPORTS or any(map(str.isidentifier, names))
         if has_aliases or any(map(stand_ins.is_renamed, vars(module).values())):  # a plain module is faster
             vars(module)["__getattr__"] = partial(_get, module)

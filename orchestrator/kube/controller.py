@@ -117,6 +117,7 @@ class Term:
 
     def __init__(self, controller: Controller, api: Api) -> None:
         self._controller, self._cache, self._clock = controller, controller.leader.cache, controller.clock
+        self._pods = Pods(api, self._clock, lambda namespace: self._feed.pods_changed(namespace))
         self._policies = SourcePolicies(api, self._clock, lambda namespace: self._feed.policies_changed(namespace))
         self._watched = self._watch(api)
         self._feed: IntentFeed = IntentFeed(
@@ -158,7 +159,7 @@ class Term:
             EgressController(
                 api, clock, self._cache, label, lambda: self._feed.invalidate(), self._enqueue, self._enqueue_now
             ),
-            Pods(api, clock, lambda namespace: self._feed.pods_changed(namespace)),
+            self._pods,
             self._policies,
         )
 
@@ -173,7 +174,7 @@ class Term:
             and not watched.egress.is_absent(informer)
         ]
         errors += [*writer.address_pools.errors().values(), watched.endpoints.problem(), writer.queue.error]
-        errors += [] if watched.pods.informer.forbidden else [watched.pods.informer.error]  # else shown on Services
+        errors += [] if self._pods.informer.forbidden else [self._pods.informer.error]  # else shown on Services
         errors += address_problems(self._cache.groups().values(), self._cache.pool_specs().values(), watched.nodes.get)
         return tuple(f"Kubernetes: {text}" for text in dict.fromkeys(errors) if text)
 
@@ -192,7 +193,7 @@ class Term:
             asyncio.create_task(self._writer.address_pools.queue.run(), name="MetalLB work queue"),
             asyncio.create_task(self._watched.services.queue.run(), name="Service work queue"),
             asyncio.create_task(self._watched.endpoints.informer.run(), name="endpointslices"),
-            asyncio.create_task(self._watched.pods.run(), name="pods"),
+            asyncio.create_task(self._pods.run(), name="pods"),
             asyncio.create_task(self._policies.informer.run(), name="networkpolicies"),
             *(asyncio.create_task(each.run(), name=each.resource.plural) for each in self._watched.informers),
         )

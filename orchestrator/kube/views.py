@@ -47,7 +47,7 @@ class Informers:
     services: ServiceController
     endpoints: Endpoints
     egress: EgressController
-    pods: Pods
+    pods: Pods | None = None
     policies: SourcePolicies | None = None
 
     @property

@@ -7,9 +7,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 
-from fsm._compat.collisions import is_ours
 from fsm._compat.tables import imports
-from tests.compat.record_names import PACKAGES, is_public
+from tests.compat.record_names import PACKAGES, is_public, public_modules
 from tests.compat.releases import RELEASES, unpack
 
 HEAD = '''"""For each module, the names that it imported in a release and imports no more, as `SOURCE:NAME,NAME`.
@@ -26,13 +25,17 @@ def released_imports():
     for release in list(RELEASES)[1:]:
         with tempfile.TemporaryDirectory() as folder:
             unpack(release, Path(folder), *PACKAGES)
-            for path in Path(folder).rglob("*.py"):
-                parts = path.relative_to(folder).with_suffix("").parts
-                module = ".".join(parts).replace("deploy.lab", "bgplb_lab").removesuffix(".__init__")
-                for node in ast.parse(path.read_text()).body if all(map(is_public, parts)) else ():
-                    if isinstance(node, ast.ImportFrom) and is_ours(node.module or ""):
-                        names = (each.name for each in node.names if not each.asname and is_public(each.name))
-                        yield from ((module, node.module, name) for name in names)
+            yield from public_imports(Path(folder))
+
+
+def public_imports(source):
+    """A name from a private module stays private in the module that imports it."""
+    modules = public_modules(source)
+    for module, path in modules.items():
+        for node in ast.parse(path.read_text()).body:
+            if isinstance(node, ast.ImportFrom) and node.module in modules:
+                names = (each.name for each in node.names if not each.asname and is_public(each.name))
+                yield from ((module, node.module, name) for name in names)
 
 
 def _is_module(home, name):

@@ -1,4 +1,4 @@
-"""Every module path and public name of the releases since 0.2.0 still imports, as do the moved ones of 0.1.0.
+"""Every module path and public name of the releases still imports, except those of 0.1.0 in lost_in_0_2_0.txt.
 
 A line of python_names.txt is a module and its names. Functions carry their parameters; `name=` is keyword-only.
 record_names.py adds a release to that file, and nothing is ever removed from it.
@@ -17,6 +17,9 @@ from unittest import mock
 import pytest
 
 from fsm._compat.tables import MODULES, NAMES
+from tests.compat.record_imports import public_imports
+from tests.compat.record_names import public_modules
+from tests.compat.releases import REPOSITORY
 
 RELEASED = [line.split() for line in Path(__file__).with_name("python_names.txt").read_text().splitlines()]
 
@@ -45,6 +48,20 @@ def breaks(module, entry):
 def test_python_names_of_earlier_releases_still_import_and_accept_their_old_arguments():
     modules = [(path, import_module(path), entries) for path, *entries in RELEASED]
     assert [f"{path}.{each}" for path, module, entries in modules for each in entries if breaks(module, each)] == []
+
+
+def test_every_new_module_is_private():
+    new = public_modules(REPOSITORY).keys() - {path for path, *_ in RELEASED}
+    assert not new, f"start the names of {sorted(new)} with an underscore, or the next release freezes them"
+
+
+def test_a_release_records_nothing_of_a_private_module(tmp_path):
+    (tmp_path / "fsm/_package").mkdir(parents=True)
+    for name in ("old", "_new", "_package/inner"):
+        (tmp_path / f"fsm/{name}.py").write_text("from fsm.user import NAME")
+    (tmp_path / "fsm/user.py").write_text("from fsm._new import A\nfrom fsm._package.inner import B\nNAME = 1")
+    assert set(public_modules(tmp_path)) == {"fsm.old", "fsm.user"}
+    assert list(public_imports(tmp_path)) == [("fsm.old", "fsm.user", "NAME")]
 
 
 def test_released_import_path_gives_the_same_module_object():

@@ -2,8 +2,9 @@
 
 from fsm._compat.tables import adapters, agents, core, lab, orchestrator
 from fsm._compat.tables.imports import IMPORTS
+from fsm._compat.tables.lengths import LENGTHS
 from fsm._compat.tables.modules import MODULES, PATCHES, SPLIT
 
-__all__ = ["IMPORTS", "MODULES", "NAMES", "PATCHES", "SPLIT"]
+__all__ = ["IMPORTS", "LENGTHS", "MODULES", "NAMES", "PATCHES", "SPLIT"]
 
 NAMES = adapters.NAMES | agents.NAMES | core.NAMES | lab.NAMES | orchestrator.NAMES

@@ -103,6 +103,8 @@ class IntentFeed:
 
     def _pod_view(self, intent: Intent) -> PodView:
         pools, pods = chain(intent.pools, self._cache.pool_specs().values()), self._watched.pods
+        if pods is None:
+            return PodView()
         if any(pool.outbound.services for pool in pools if pool.outbound is not None):
             pods.needed.set()
         if pods.informer.forbidden or not pods.informer.synced:
@@ -207,8 +209,8 @@ class IntentFeed:
         pool = self._tracker.pools.get(service.key)
         if pool is None:
             return None
-        pods = self._watched.pods.informer
-        if service.outbound is not None and not (pods.synced or self._tracker.refused[service.key]):
+        knows_pods = self._watched.pods is not None and self._watched.pods.informer.synced
+        if service.outbound is not None and not (knows_pods or self._tracker.refused[service.key]):
             return service.served
         return served_condition(service, pool, self._tracker.refused[service.key], self._cache, unconfirmed)
 

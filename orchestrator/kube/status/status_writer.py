@@ -74,7 +74,8 @@ class StatusWriter:
         while True:
             before = available
             available = metallb.listed, not self.metallb_unavailable()[0], services.informer.synced, endpoints.synced
-            available += self._watched.pods.informer.synced, self._watched.pods.informer.forbidden
+            if pods := self._watched.pods:
+                available += pods.informer.synced, pods.informer.forbidden
             available += (self._watched.policy_checksums() is None,)
             if available != before:
                 self._feed.wake.set()
