@@ -1,6 +1,6 @@
 """Run a release in a lab and save what it stored as a fixture in tests/compat/sites. Needs root.
 
-    python -m tests.compat.record_site VERSION [--egress]
+    python -m tests.compat.record_site VERSION [--egress | --shards]
 
 A fixture has the etcd keys, the manifests and the daemons' state files, byte for byte. It has no private keys.
 """
@@ -10,11 +10,13 @@ import json
 import shutil
 import sys
 import tempfile
+import time
 from base64 import b64decode
 from dataclasses import replace
 from pathlib import Path
 
-from bgplb_lab import observe, standard, usermode
+import yaml
+from bgplb_lab import control, observe, standard, usermode
 from bgplb_lab.demo import READY_TIMEOUT_S, move_pool, running_lab
 from bgplb_lab.egress import demo as egress
 from bgplb_lab.etcdctl import etcdctl
@@ -22,12 +24,14 @@ from bgplb_lab.faults import catalog
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import LOCAL_PROGRAMS
 
+from orchestrator.leader.gaps import MIN_GAP_MS
+from orchestrator.store.schema.keys import Keys
 from tests.compat.releases import install
 
 SITES = Path(__file__).with_name("sites")
 
 
-def record(bgplb: str, tenants: bool, target: Path) -> None:
+def record(bgplb: str, tenants: bool, target: Path, shards: bool = False) -> None:
     """Record a planned move and, without tenants, also a failover and a gateway drain."""
     programs = replace(LOCAL_PROGRAMS, bgplb=bgplb)
     options = standard.Options(gateways=3, profile=standard.Profile.WAN)
@@ -42,7 +46,49 @@ def record(bgplb: str, tenants: bool, target: Path) -> None:
             catalog.inject(lab, "power-cut", owner, None)
             observe.wait_armed(lab, READY_TIMEOUT_S, standby)
             lab.run_on(lab.topology.orchestrators[0], bgplb, "gateway", "drain", owner, "--reason", "power supply")
-        target.write_text(json.dumps(stored(lab), indent=1, sort_keys=True) + "\n")
+        save(lab, target)
+        if shards:
+            add_outage(lab, [name for name in lab.topology.gateways if name != owner])
+            add_gap_and_shards(lab)
+            save(lab, target.with_stem(f"{target.stem}-shards"))
+
+
+def wait_for_text(lab: Lab, prefix: str, text: str) -> None:
+    def is_stored() -> bool | None:
+        return text in etcdctl(lab, "get", "--prefix", prefix) or None
+
+    control.wait_for(f"{text} in {prefix}", is_stored, READY_TIMEOUT_S)
+
+
+def add_outage(lab: Lab, gateways: list[str]) -> None:
+    for name in gateways:
+        catalog.inject(lab, "link-cut", name)
+    wait_for_text(lab, Keys().machines_prefix, '"current":{')
+    for name in gateways:
+        catalog.heal(lab, "link-cut", name)
+    wait_for_text(lab, Keys().histories_prefix, "/outage/")
+
+
+def add_gap_and_shards(lab: Lab) -> None:
+    """Leave the site unwatched for long enough to be recorded, then spread its pool over the two live gateways."""
+    path = lab.disk_folder / "manifests" / f"{lab.topology.pool}.yaml"
+    pool = yaml.safe_load(path.read_text())
+    pool["spec"]["spread"] = 2
+    catalog.inject(lab, "orchestrators-stop", "all")
+    path.write_text(yaml.safe_dump(pool))
+    time.sleep(2 * MIN_GAP_MS / 1000)
+    catalog.heal(lab, "orchestrators-stop", "all")
+
+    def settled() -> bool | None:
+        values = etcdctl(lab, "get", "--prefix", "--print-value-only", Keys().machines_prefix)
+        return [json.loads(line)["state"] for line in values.splitlines()] == ["ActiveHealthy"] * 2 or None
+
+    control.wait_for("both shards", settled, READY_TIMEOUT_S)
+    wait_for_text(lab, Keys().gaps, "start_ms")
+
+
+def save(lab: Lab, target: Path) -> None:
+    target.write_text(json.dumps(stored(lab), indent=1, sort_keys=True) + "\n")
 
 
 def stored(lab: Lab) -> dict[str, object]:
@@ -51,7 +97,7 @@ def stored(lab: Lab) -> dict[str, object]:
     return {
         "store": {b64decode(kv["key"]).decode(): b64decode(kv["value"]).decode() for kv in items},
         "leased": [b64decode(kv["key"]).decode() for kv in items if kv.get("lease")],
-        "manifests": dict(lab.topology.manifests),
+        "manifests": {name: (lab.disk_folder / "manifests" / name).read_text() for name in lab.topology.manifests},
         "files": {f"{path.parents[1].name}/{path.name}": path.read_text() for path in files},
     }
 
@@ -60,6 +106,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("release")
     parser.add_argument("--egress", action="store_true", help="record a site with tenants, on the lab's kernel")
+    parser.add_argument("--shards", action="store_true", help="also record the site with outages and shards")
     parser.add_argument("--guest", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.guest:
@@ -72,7 +119,7 @@ def main() -> None:
             assert usermode.run(argv, results, print, 1200) == 0
             shutil.copyfile(results / "site.json", SITES / f"{arguments.release}-egress.json")
         else:
-            record(bgplb, False, SITES / f"{arguments.release}.json")
+            record(bgplb, False, SITES / f"{arguments.release}.json", arguments.shards)
 
 
 if __name__ == "__main__":

@@ -66,6 +66,8 @@ def fields(schema, path, definitions=None):
 
 def json_keys(value, path):
     """Yield the path of every key in a JSON value. Host names become `*`."""
+    if path.endswith(".tenants.unconfirmed"):  # its keys are the states that policies happen to be in
+        return
     if isinstance(value, dict):
         for key, inner in value.items():
             yield (below := f"{path}.{HOST_NAME.sub('*', key)}")

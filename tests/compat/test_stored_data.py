@@ -6,6 +6,7 @@ from itertools import count
 import pytest
 
 from fsm.records import TunnelConfig
+from fsm.records.outages import Checkpoint, Gaps
 from fsm.records.telemetry import TrafficReport, TunnelsReport
 from orchestrator.agents.edge.journal import Delta, EdgeJournal
 from orchestrator.agents.edge.state import EdgeState
@@ -72,12 +73,16 @@ def test_every_release_has_a_stored_data_compatibility_fixture():
     assert SITES.keys() >= set(RELEASES)
     assert {name.partition("/")[2] for site in SITES.values() for name in site.files} >= STATE_FILES.keys()
     assert len(LEGACY) == 4
+    store = SITES["0.5.0-shards"].store
+    assert {KEYS.machine("pool", "external-ip-pool-1.1"), KEYS.history("outage", "external-ip-pool-1", 0)} <= set(store)
+    assert json.loads(store[KEYS.gaps])["periods"]
 
 
 @each_site
 def test_every_released_record_is_read_with_all_its_fields(site):
     for key in site.store.keys() - LEGACY.keys():
-        if key.startswith(KEYS.observed_all_prefix) and (type_ := TELEMETRY.get(key.rpartition("/")[2])):
+        telemetry = key.startswith(KEYS.observed_all_prefix) and TELEMETRY.get(key.rpartition("/")[2])
+        if type_ := telemetry or {KEYS.checkpoint: Checkpoint, KEYS.gaps: Gaps}.get(key):
             assert_whole(admit_as(type_, key, site.store[key].encode()), site.store[key])
         elif record := admit(KEYS.parse(key), key, site.store[key].encode()):
             assert_whole(record, site.store[key])

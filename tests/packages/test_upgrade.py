@@ -1,5 +1,6 @@
-"""A site that the latest release installed from its packages is upgraded to these. The tests run in order."""
+"""A site that a release installed from its packages is upgraded to these. The tests run in order."""
 
+import json
 import subprocess
 import time
 
@@ -16,28 +17,35 @@ from tests.packages.quick_start import COMMANDS, QuickStart
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 PORTS = 443, 8443
+WITHOUT_AFFINITY = "0.4.0"
+"""The last release that moves the pools of one backend separately, and whose `init` sets no `maxMtu`."""
 
 
-def released_packages(folder):
+def released_packages(release, folder):
     """Build the release's packages, and return their folder. The build takes its version from git."""
-    unpack(PREVIOUS, folder)
-    for command in (["init"], ["fetch", str(REPOSITORY)], ["reset", RELEASES.get(PREVIOUS, PREVIOUS)]):
+    unpack(release, folder)
+    for command in (["init"], ["fetch", str(REPOSITORY)], ["reset", RELEASES.get(release, release)]):
         subprocess.run(["git", "-C", str(folder), *command, "--quiet"], check=True)
     return build(folder)[0].parent
 
 
+@pytest.fixture(scope="module", params=sorted({WITHOUT_AFFINITY, PREVIOUS}))
+def release(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def site(tmp_path_factory):
-    """Two ports of one backend, on different gateways."""
-    released = released_packages(tmp_path_factory.mktemp("release"))
+def site(release, tmp_path_factory):
+    """Two ports of one backend, on different gateways unless the release keeps them together."""
+    released = released_packages(release, tmp_path_factory.mktemp("release"))
     with QuickStart(tmp_path_factory.mktemp("upgrade")) as site:
         site.install_packages(released)
         site.play([*COMMANDS[:-1], (SERVER, f"bgplb expose {PORTS[1]}/tcp --to {SERVICE}:443")])
         site.wait_healthy()
-        if len(sources(site)) == 1:
+        if release == WITHOUT_AFFINITY and len(sources(site)) == 1:
             site.enter(SERVER, f"bgplb pool drain expose-tcp-{PORTS[1]} --reason split")
             site.wait_healthy()
-        assert len(sources(site)) == 2
+        assert len(sources(site)) == (2 if release == WITHOUT_AFFINITY else 1)
         yield site
 
 
@@ -48,11 +56,15 @@ def sources(site):
     return {source for _, source in answers}
 
 
+def tunnel_mtu(site, name):
+    return json.loads(site[name].run("ip", "-json", "link", "show", "bgplb-e0"))[0]["mtu"]
+
+
 def last_moves(site):
     return [(pool["owner"], pool["last_move"]["epoch"]) for pool in site.status()["pools"]]
 
 
-def test_upgrading_the_server_moves_no_pool_and_notes_the_split(site):
+def test_upgrading_the_server_moves_no_pool_and_notes_the_split(site, release):
     before = last_moves(site)
     site.in_parallel(lambda host: host.type("rm /root/*/*.deb"))
     site.install_packages()
@@ -62,18 +74,19 @@ def test_upgrading_the_server_moves_no_pool_and_notes_the_split(site):
         site.wait_healthy()
     deadline = time.monotonic() + REJOIN_AFTER_S + 10
     while time.monotonic() < deadline:
-        assert len(sources(site)) == 2
+        assert len(sources(site)) == (2 if release == WITHOUT_AFFINITY else 1)
         time.sleep(0.5)
     assert last_moves(site) == before
-    assert "use different gateways" in site.enter(SERVER, "bgplb status")
+    assert ("use different gateways" in site.enter(SERVER, "bgplb status")) == (release == WITHOUT_AFFINITY)
 
 
-def test_upgrading_the_gateways_ends_the_split_and_keeps_the_mtu(site):
+def test_upgrading_the_gateways_ends_the_split_and_keeps_the_mtu(site, release):
     for name in GATEWAYS:
+        mtu = tunnel_mtu(site, name)
         site.enter(name, "systemctl restart bgplb-node-agent")
         site.wait_healthy()
         assert len(sources(site)) == 1
-        assert "mtu 1280" in site[name].run("ip", "link", "show", "bgplb-e0")
+        assert tunnel_mtu(site, name) == (1280 if release == WITHOUT_AFFINITY else mtu)
     for name in site.hosts:
         site.enter(name, "bgplb doctor")
 

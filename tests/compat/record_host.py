@@ -1,0 +1,45 @@
+"""Save the files that a release writes outside a lab's daemons: `python -m tests.compat.record_host VERSION`.
+
+A fixture has what write_host_files.py adds to the sample backup or changes in it, with each byte as one character.
+"""
+
+import json
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.compat.backup_samples import SAMPLES
+from tests.compat.releases import install
+
+HOSTS = Path(__file__).with_name("hosts")
+
+
+def unpack_backup(folder):
+    subprocess.run(["tar", "--no-same-owner", "-xf", SAMPLES[1], "-C", folder, "etc"], check=True)
+
+
+def read_tree(folder):
+    files = filter(Path.is_file, folder.rglob("*"))
+    return {str(path.relative_to(folder)): path.read_bytes().decode("latin-1") for path in files}
+
+
+def restore(release, folder):
+    unpack_backup(folder)
+    for name, text in json.loads((HOSTS / f"{release}.json").read_text()).items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_bytes(text.encode("latin-1"))
+
+
+def main(release):
+    with tempfile.TemporaryDirectory() as code, tempfile.TemporaryDirectory() as host:
+        python = Path(install(release, Path(code))).with_name("python")
+        unpack_backup(host)
+        before = read_tree(Path(host))
+        subprocess.run([python, "-I", Path(__file__).with_name("write_host_files.py"), host], check=True)
+        written = dict(read_tree(Path(host)).items() - before.items())
+    (HOSTS / f"{release}.json").write_text(json.dumps(written, indent=1, sort_keys=True) + "\n")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
