@@ -41,6 +41,7 @@ class HealthTracker:
         self._partial = HoldDown[str]()
         self._failing = HoldDown[str]()
         self._flap = HoldDown[str]()
+        self._suspect = HoldDown[str]()
         self._shared_faults = SharedFaults()
         self._rate_limit = RateLimiter()
         self._usable: set[str] = set()
@@ -93,7 +94,8 @@ class HealthTracker:
     def skip(self, seconds: float) -> None:
         """Stop all timers for `seconds` in which the leader stood still, or its view of etcd did."""
         self._shared_faults.skip(seconds)
-        for timer in (self._partial, self._failing, self._flap, self.ready_since_s, self.reachable_since_s):
+        faults = self._partial, self._failing, self._flap, self._suspect
+        for timer in (*faults, self.ready_since_s, self.reachable_since_s):
             timer.skip(seconds)
 
     def _damp_flapping(self, view: GatewayView, now: float) -> GatewayView:
@@ -127,6 +129,8 @@ class HealthTracker:
             view = replace(view, failing_at=())
         if not self._flap.observe(view.name, flaps and has_standby, now, FLAP_MOVE_AFTER_MS / 1000) and flaps:
             view = replace(view, health=Health.NONE)
+        if self._suspect.observe(view.name, view.health is Health.SUSPECT, now) and not view.suspect_s:
+            view = replace(view, suspect_s=now - self._suspect[view.name])  # a heartbeat's age ends with its lease
         if view.suspect_s and has_standby:
             standby_s = now - min(self.ready_since_s.values(), default=now)
             view = replace(view, suspect_s=min(view.suspect_s, standby_s))
