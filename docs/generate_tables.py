@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from fsm.policy.table import POLICY
+from fsm.pool._move_causes import CAUSES
 from fsm.pool.table import POOL
 from fsm.table import Row, Table
 
@@ -25,10 +26,22 @@ Generated from the code (`make docs`); do not edit. `bgplb fsm table --kind {nam
 
 The first row whose guard holds is taken.
 
-{rows}
+{rows}{moves}
 ## Ignored, and why
 
 {ignored}"""
+
+MOVES = """
+## Reasons for a planned move
+
+The leader raises `MoveWanted` for the first reason whose condition holds without a veto and that has a target.
+[Timers](timers.md#moves) has the delays. An operator's move has the reason `Requested`, or `RequestedAlone`.
+
+`bgplb fsm dump --history 5` names the reason of each such move. In JSON it is `move_reason`, both in the move's
+first transition and, for the last move, in the machine.
+
+{causes}
+{vetoes}"""
 
 
 def page(table: Table[Any]) -> str:
@@ -38,8 +51,27 @@ def page(table: Table[Any]) -> str:
         name=table.name,
         states=_state_table(table),
         rows=_markdown(("event", "in", "leads to", "if", "acts", "why"), _transitions(table)),
+        moves=_moves() if table is POOL else "",
         ignored=_markdown(("events", "in", "reason"), ignored),
     )
+
+
+def _moves() -> str:
+    vetoes = {veto: veto.__name__.replace("_", " ") for cause in CAUSES for veto in cause.vetoes}
+    causes = (
+        (f"`{cause.name}`", _description(cause.condition), ", ".join(vetoes[veto] for veto in cause.vetoes))
+        for cause in CAUSES
+    )
+    return MOVES.format(
+        causes=_markdown(("reason", "condition", "vetoes"), causes),
+        vetoes=_markdown(("veto", "meaning"), ((name, _description(veto)) for veto, name in vetoes.items())),
+    )
+
+
+def _description(function: object) -> str:
+    if not function.__doc__:
+        raise ValueError(f"{function} needs a docstring")
+    return " ".join(function.__doc__.split())
 
 
 def _state_table(table: Table[Any]) -> str:

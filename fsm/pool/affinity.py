@@ -67,6 +67,19 @@ def pools_by_backend(specs: Iterable[PoolSpec]) -> dict[BackendId, list[PoolSpec
     return pools
 
 
+class _Precedence(NamedTuple):
+    """Sorts a backend's pools. The lowest becomes the anchor."""
+
+    unplaced: bool
+    retargeted: bool
+    """It forwarded to another host before, and has yet to join this backend's pools."""
+    pinned: bool
+    """It is held or manual, so it may be left on a failed gateway."""
+    seniority: tuple[int, ...]
+    """An operator's latest move comes first, then the most complete and even pool, then the earliest arrival."""
+    name: str
+
+
 def affinity_of(pools: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) -> Affinity:
     """Return the affinity of one backend's pools.
 
@@ -76,15 +89,17 @@ def affinity_of(pools: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) ->
     Shards follow the most even of their pools. With anchors in different pools, they could undo each other's balance.
     """
 
-    def precedence(spec: PoolSpec) -> tuple[bool, bool, bool, tuple[int, ...], str]:
+    def precedence(spec: PoolSpec) -> _Precedence:
         if (record := records.get(spec.name)) is None or not (record.owner or record.target):
-            return True, True, True, (), spec.name
+            return _Precedence(unplaced=True, retargeted=False, pinned=False, seniority=(), name=spec.name)
         pinned, epoch = spec.manual or record.state == PoolState.HELD, move_epoch(record)
         retargeted = bool(record.placement_key) and record.placement_host != spec.forwards[0].to
         seniority: tuple[int, ...] = (epoch,)
-        if shards := _placed_shards(spec, records):
+        if _was_requested(record):
+            seniority = (-epoch,)
+        elif shards := _placed_shards(spec, records):
             seniority = (spec.spread - len(shards), crowding(shards), *max(map(arrival, shards)))
-        return False, retargeted, pinned, (-epoch,) if _was_requested(record) else seniority, spec.name
+        return _Precedence(False, retargeted, pinned, seniority, spec.name)
 
     specs = sorted(pools, key=precedence)
     names = [spec.name for spec in specs]

@@ -12,9 +12,10 @@ from fsm.health.replacement import limit_conditions
 from fsm.health.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, owner_is_down
 from fsm.health.service import service_conditions
 from fsm.health.service_probe import probe_results, unreachable_conditions
+from fsm.pool._move_causes import is_damped
 from fsm.pool.affinity import with_placement
 from fsm.pool.edge_epochs import incarnation_of, kept_state
-from fsm.pool.evaluate import hold_requested, is_damped
+from fsm.pool.evaluate import hold_requested
 from fsm.pool.handover import DRAIN_PENDING, NO_HANDOVER, handover_obstacle
 from fsm.pool.selection import best_reachable, candidates, is_automatic
 from fsm.pool.split import detours, split_conditions
@@ -24,6 +25,7 @@ from fsm.text import printable
 from fsm.types import MANUAL, SINGLE_GATEWAY, STABLE, Health, Heartbeat, PoolState
 
 STEADY_STATES = (*STABLE, PoolState.STRANDED)
+"""The states in which only `failover: Manual` keeps a pool from failing over. A held pool has its own reason."""
 
 
 def update_status(record: PoolRecord, view: PoolView) -> PoolRecord:

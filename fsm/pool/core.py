@@ -186,4 +186,5 @@ def _history_entry(before: PoolRecord, after: PoolRecord, event: Event, instant:
         target=after.target,
         at_ms=instant.wall_ms,
         phases_ms=dict(event.phases_ms),
+        move_reason=event.reason,
     )

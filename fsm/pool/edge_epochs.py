@@ -3,10 +3,11 @@
 from fsm.fence import MAX_EXECUTED_PLANS
 from fsm.health.gateway import Liveness, evidence_of
 from fsm.pool import split
+from fsm.pool._states import AT_REST
 from fsm.pool.events import Event, PoolEvent
 from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, may_split, phase_durations
 from fsm.records import EdgePoolReport, EdgeView, Plan, PoolRecord
-from fsm.types import SETTLED, PoolState
+from fsm.types import PoolState
 
 S, E = PoolState, PoolEvent
 
@@ -134,7 +135,7 @@ def _edge_renewed(record: PoolRecord, view: PoolView) -> Event | None:
     deleted or the edges disagree; that edge would otherwise reject all commands. An edge that failed over by itself
     is left where it is for as long as possible (`fsm.pool.split`).
     """
-    if not record.epoch or record.state not in (*SETTLED, S.STRANDED, S.TERMINATING):
+    if not record.epoch or record.state not in (*AT_REST, S.TERMINATING):
         return None
     if names := renewed_edges(record, view):
         return Event(E.EDGE_RENEWED, f"{', '.join(names)}: new edge or state lost", record.owner, targets=names)

@@ -4,7 +4,8 @@ Evaluation is level-triggered: called again with the same observations and the u
 or None. A leader that takes over in the middle of a move therefore needs no event history.
 
 The first check that gives an event wins. Deletion comes first, then the epochs that the edges report, then changed
-addresses, then the function of the pool's state, which lists its checks in order of priority too.
+addresses, then the function of the pool's state, which lists its checks in order of priority too. The causes of
+planned moves are a table in `fsm.pool._move_causes`.
 """
 
 from collections.abc import Callable
@@ -12,10 +13,10 @@ from dataclasses import replace
 
 from fsm.fence import plan_chain
 from fsm.health.gateway import GatewayView
-from fsm.health.local_traffic import gained_services, gains_endpoints, is_all_local, loses_endpoints
-from fsm.pool import balance, edge_epochs, selection, split
-from fsm.pool.affinity import REJOIN_AFTER_S, move_epoch
-from fsm.pool.events import Event, MoveReason, PoolEvent
+from fsm.pool import balance, edge_epochs, split
+from fsm.pool._move_causes import _planned_move, is_damped
+from fsm.pool._states import AT_REST
+from fsm.pool.events import Event, PoolEvent
 from fsm.pool.selection import (
     best_reachable,
     best_ready,
@@ -24,20 +25,15 @@ from fsm.pool.selection import (
     is_automatic,
     owner_in_grace_period,
     plan_targets,
-    with_passing_check,
 )
 from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, may_split
 from fsm.records import PoolRecord, PoolSpec
 from fsm.shards import shard_index
 from fsm.types import (
     ACCEPT_DEGRADED_AFTER_MS,
-    MAX_REPORT_LAG_MS,
     PROBE_SETTLED_AFTER,
     PROFILES,
-    SETTLED,
-    SUSPECT_MOVE_AFTER_MS,
     Health,
-    NotReady,
     PoolState,
 )
 
@@ -65,11 +61,6 @@ def _most_urgent(record: PoolRecord, view: PoolView) -> Event | None:
 # ---- reasons to move -------------------------------------------------------------------------------------------------
 
 
-def is_damped(record: PoolRecord, now_s: float) -> bool:
-    """Return whether flap damping delays moving the pool, because it last moved less than `backoff_ms` ago."""
-    return bool(record.moves_s) and now_s < record.moves_s[-1] + record.backoff_ms / 1000
-
-
 def _owner(record: PoolRecord, view: PoolView) -> GatewayView | None:
     return view.gateways.get(record.owner or "")
 
@@ -81,152 +72,6 @@ def _owner_failure(record: PoolRecord, view: PoolView, target: str | None) -> Ev
     if owner.health is H.UNFIT and is_damped(record, view.now_s):
         return None
     return Event(E.OWNER_UNFIT, f"owner {owner.health}", target=target, evidence=owner.evidence)
-
-
-def _planned_move(record: PoolRecord, view: PoolView) -> Event | None:
-    """Return MoveWanted if there is both a reason and a target for a planned (make-before-break) move."""
-    target = (
-        best_ready(record, view, record.owner)
-        or with_passing_check(record, view)
-        or selection.drained_failover_target(record, view)
-    )
-    if target is None:
-        return None
-    if (owner := _owner(record, view)) is None:
-        gone = view.group is not None and record.owner not in view.group.gateways
-        return Event(E.MOVE_WANTED, "gateway removed", target=target) if gone else None
-    return _evacuation(view, owner, target) or _automatic_move(record, view, owner) or _affinity_move(record, view)
-
-
-def _affinity_move(record: PoolRecord, view: PoolView) -> Event | None:
-    """Return MoveWanted if the other pools of the backend are on another gateway, and the pool works there too."""
-    if (affinity := view.affinity) is None or (target := affinity.gateway) == record.owner:
-        return None
-    if target not in candidates(record, view, selection.unproven(record, view)) or not is_automatic(record, view):
-        return None
-    if record.owner == selection.preferred_gateway(record, view) or loses_endpoints(view.spec, record.owner, target):
-        return None  # it would only move back
-    requested = record.owner == affinity.requested_from and move_epoch(record) < affinity.requested_epoch
-    may_return = record.placement_key and record.move_reason != MoveReason.REQUESTED_ALONE
-    if requested or (may_return and view.affinity_ready_s >= REJOIN_AFTER_S and not is_damped(record, view.now_s)):
-        cause = f"following {affinity.anchor}, which has the same backend"
-        return Event(E.MOVE_WANTED, cause, target=target, reason=MoveReason.AFFINITY)
-    return None
-
-
-def _evacuation(view: PoolView, owner: GatewayView, target: str) -> Event | None:
-    """Return MoveWanted if the owner shuts down, or is drained and no Local Service would lose its endpoints."""
-    if not (owner.leaving or (owner.drained and not loses_endpoints(view.spec, owner.name, target))):
-        return None
-    cause = f"gateway drained{owner.drain_reason}" if owner.drained else "gateway shutting down"
-    return Event(E.MOVE_WANTED, cause, target=target, evidence=owner.evidence)
-
-
-def _automatic_move(record: PoolRecord, view: PoolView, owner: GatewayView) -> Event | None:
-    """Return the most urgent planned move that nobody asked for. Each check can also rule out those below it."""
-    target = None if owner.in_grace_period else selection.proven_target(record, view)
-    if target is None or not is_automatic(record, view) or _just_failed_over(record, view, target):
-        return None
-    if gains_endpoints(view.spec, owner.name, target) and not _endpoints_damped(record, view.now_s):
-        cause = f"following the endpoints of {gained_services(view.spec, owner.name, target)}"
-        return Event(E.MOVE_WANTED, cause, target=target, reason=MoveReason.ENDPOINTS)
-    if is_damped(record, view.now_s):
-        return None
-    if loses_endpoints(view.spec, owner.name, target):
-        loses_everything = is_all_local(view.spec) and not owner.blocked
-        return None if loses_everything else _degraded_move(record, view, owner, target)
-    return (
-        _degraded_move(record, view, owner, target)
-        or _partial_path_move(record, view, owner)
-        or _preempt_move(record, view, target)
-        or _rebalance_move(record, view)
-    )
-
-
-def _just_failed_over(record: PoolRecord, view: PoolView, gateway: str) -> bool:
-    """Return whether the leader has only just learnt that the edges failed the pool over from `gateway`.
-
-    After an outage of etcd, their reports on the pool can arrive before those that show the gateway as dead.
-    """
-    by_plan = (record.last_move.get("event"), record.last_move.get("from")) == (E.PLAN_EXECUTED, gateway)
-    return by_plan and bool(record.moves_s) and view.now_s < record.moves_s[-1] + MAX_REPORT_LAG_MS / 1000
-
-
-def _endpoints_damped(record: PoolRecord, now_s: float) -> bool:
-    """Return whether the pool must wait before it follows endpoints again. Moves for other reasons do not delay it."""
-    return is_damped(record, now_s) and record.move_reason == MoveReason.ENDPOINTS
-
-
-def _degraded_move(record: PoolRecord, view: PoolView, owner: GatewayView, target: str) -> Event | None:
-    """Return MoveWanted if the owner still carries traffic, but is in a worse condition than `target`."""
-    if owner.health is H.FLAP:
-        return Event(E.MOVE_WANTED, "session down, probe passing", target=target, evidence=owner.evidence)
-    if owner.health is H.IMPAIRED:
-        return Event(E.MOVE_WANTED, "; ".join(owner.impairments), target=target, evidence=owner.evidence)
-    # It took the pool as a last resort, and is still not ready. Settling later than another gateway is no fault.
-    if record.makeshift == owner.name and owner.not_ready_codes != (NotReady.PROBES_SETTLING,):
-        return Event(E.MOVE_WANTED, "a ready gateway is available", target=target, evidence=owner.evidence)
-    if owner.health is H.SUSPECT and _should_leave_suspect(owner, view):
-        return Event(E.MOVE_WANTED, "suspect", target=target, evidence=owner.evidence)
-    return None
-
-
-def _partial_path_move(record: PoolRecord, view: PoolView, owner: GatewayView) -> Event | None:
-    """Return MoveWanted if the path to the owner fails at some edges, and a gateway is ready at all of them.
-
-    The old owner is not ready until all its paths work again, so the pool cannot bounce back. A gateway to which an
-    edge has already failed over is preferred, which spares that edge's clients a second move.
-    """
-    if not owner.failing_at:
-        return None
-    standbys = candidates(record, view, (owner.name, *selection.unproven(record, view)))
-    ready = [name for name in standbys if not loses_endpoints(view.spec, owner.name, name)]
-    in_use = split.detours(record, view.edge_reports).values()
-    target = min(ready, key=lambda name: name not in in_use, default=None)
-    cause = f"the path from {', '.join(owner.failing_at)} to the owner fails"
-    return Event(E.MOVE_WANTED, cause, target=target, evidence=owner.evidence) if target else None
-
-
-def _rejoin_move(record: PoolRecord, view: PoolView) -> Event | None:
-    """Return MoveWanted if a split can end: on the owner, unless edges left that while the leader was away."""
-    if may_split(view) and (chosen := split.chosen_in_absence(record, view)):
-        return Event(E.MOVE_WANTED, "following a failover without the leader", chosen.name) if chosen.ready else None
-    edges = split.rejoining_edges(record, view, is_damped(record, view.now_s)) if may_split(view) else ()
-    cause = f"the owner is reachable again from {', '.join(edges)}"
-    return Event(E.MOVE_WANTED, cause, record.owner) if edges else None
-
-
-def _should_leave_suspect(owner: GatewayView, view: PoolView) -> bool:
-    """Return whether `suspectAction: move` applies to an owner that forwards traffic but sends no heartbeats."""
-    enabled = view.group is not None and view.group.suspect_action == "move"
-    return enabled and owner.suspect_s * 1000 >= SUSPECT_MOVE_AFTER_MS and not view.control_plane_degraded
-
-
-def _preempt_move(record: PoolRecord, view: PoolView, target: str) -> Event | None:
-    """Return MoveWanted if `target` is the pool's preferred gateway and has been ready for the preemption delay."""
-    if view.group is None or target != selection.preferred_gateway(record, view):
-        return None
-    since = view.ready_since_s.get(target)
-    if since is None or view.now_s - since < view.group.preempt_delay_s:
-        return None
-    return Event(E.MOVE_WANTED, "preempt", target=target)
-
-
-def _rebalance_move(record: PoolRecord, view: PoolView) -> Event | None:
-    """Return MoveWanted if a gateway that has been ready for a while has at least two shards fewer than the owner."""
-    if not view.siblings or not balance.is_next_to_move(record, view.siblings):
-        return None
-    anchored = view.affinity if view.affinity and view.affinity.gateway == record.owner else None
-    if anchored and (anchored.requested_epoch or anchored.crowding < balance.crowding((record, *view.siblings))):
-        return None  # it would only move back
-    ready = candidates(record, view, (record.owner, *selection.unproven(record, view)))
-    serving = (name for name in ready if not loses_endpoints(view.spec, record.owner, name))
-    target = max(serving, key=lambda name: balance.load_gain(record, view.siblings, name), default=None)
-    if target is None or balance.load_gain(record, view.siblings, target) <= 0:
-        return None
-    if view.now_s - view.ready_since_s.get(target, view.now_s) < balance.REBALANCE_AFTER_S:
-        return None
-    return Event(E.MOVE_WANTED, "spreading the shards evenly", target=target)
 
 
 def _deadline_passed(record: PoolRecord, view: PoolView, target: str | None, serving: bool = False) -> Event | None:
@@ -257,7 +102,7 @@ def _plan_outdated(record: PoolRecord, view: PoolView) -> Event | None:
 
 def _addresses_changed(record: PoolRecord, spec: PoolSpec) -> bool:
     """Return whether the pool is in a stable state and its manifest lists different prefixes than its record."""
-    if record.state not in (*SETTLED, S.STRANDED) or not record.epoch:
+    if record.state not in AT_REST or not record.epoch:
         return False
     return bool(record.addresses) and spec.addresses != record.addresses
 
@@ -294,7 +139,6 @@ def _in_active(record: PoolRecord, view: PoolView) -> Event | None:
     return (
         _owner_failure(record, view, failover_target(record, view))
         or _planned_move(record, view)
-        or _rejoin_move(record, view)
         or _usage_changed(record, view)
         or edge_epochs.outage_measured(record, view)
         or _plan_outdated(record, view)

@@ -34,17 +34,26 @@ class PoolEvent(StrEnum):
 
 
 class MoveReason(StrEnum):
-    """Why a pool moves, as far as later decisions depend on it."""
+    """Why a pool moves. `fsm.pool._move_causes` describes the leader's own reasons for a planned move."""
 
     OTHER = ""
     ENDPOINTS = "FollowEndpoints"
-    """The target has endpoints of Local Services that the owner lacks."""
     REQUESTED = "Requested"
     """An operator asked for it. The other pools of its backend follow."""
     REQUESTED_ALONE = "RequestedAlone"
     """The same without them. The pool does not return to them by itself."""
     AFFINITY = "FollowBackend"
-    """The other pools of its backend are there."""
+    GATEWAY_REMOVED = "GatewayRemoved"
+    EVACUATION = "Evacuation"
+    SESSION_DOWN = "SessionDown"
+    IMPAIRED = "Impaired"
+    LAST_RESORT = "LeaveLastResort"
+    SUSPECT = "Suspect"
+    PARTIAL_PATH = "PartialPath"
+    PREEMPTION = "Preemption"
+    BALANCE = "Balance"
+    FOLLOW_EDGES = "FollowEdges"
+    REJOIN_EDGES = "RejoinEdges"
 
 
 @dataclass(frozen=True, slots=True)

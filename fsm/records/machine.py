@@ -184,3 +184,5 @@ class HistoryEntry:
     at_ms: int
     phases_ms: Mapping[str, float] = field(default_factory=dict)
     schema: int = SCHEMA
+    move_reason: str = ""
+    """The `MoveReason` of the move that this transition begins."""

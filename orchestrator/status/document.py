@@ -435,3 +435,4 @@ class Transition(_FromState):
     at: str | None
     revision: int
     phases_ms: dict[str, float]
+    move_reason: NotRequired[str]

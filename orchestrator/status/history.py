@@ -220,6 +220,8 @@ def _format_step(entry: Transition, *, first: bool, wide: bool) -> str:
     """Format one transition as a line, aiming for 80 columns."""
     phases = [f"{name.replace('_', ' ')} {value:.1f} ms" for name, value in entry["phases_ms"].items()]
     details = [] if first else [format_reason(entry["cause"], entry["evidence"])]
+    if "move_reason" in entry:
+        details.append(f"reason {entry['move_reason']}")
     if wide:
         details.append(f"seq {entry['seq']}, epoch {entry['epoch']}, revision {entry['revision']}")
     time = (entry["at"] or "")[11:23]

@@ -153,6 +153,7 @@ def machine_json(record: PoolRecord) -> Json:
         "evidence": dict(record.evidence),
         "conditions": to_builtins(list(record.conditions)),
         "edges": edges_of(record),
+        **({"move_reason": str(record.move_reason)} if record.move_reason else {}),
     }
 
 
@@ -189,6 +190,7 @@ def _requests(reader: Reader, pool: str | None) -> list[Json]:
 
 
 STEADY_STATES = SETTLED | {PoolState.PENDING}
+"""The states that end an episode of the history. Stranded does not: the recovery belongs to the same episode."""
 
 
 def _starts_episode(entry: HistoryEntry) -> bool:
@@ -244,7 +246,7 @@ def episodes(reader: Reader, record: PoolRecord) -> Iterator[list[Transition]]:
 
 def history_entry(entry: HistoryEntry, revision: int) -> Transition:
     """Serialise one transition. `revision` is the site revision that stored it."""
-    return {
+    transition: Transition = {
         "seq": entry.seq,
         "from": entry.from_state,
         "to": entry.to_state,
@@ -259,6 +261,9 @@ def history_entry(entry: HistoryEntry, revision: int) -> Transition:
         "revision": revision,
         "phases_ms": dict(entry.phases_ms),
     }
+    if entry.move_reason:
+        transition["move_reason"] = str(entry.move_reason)
+    return transition
 
 
 def status(

@@ -1,15 +1,18 @@
-"""A pool returns to a gateway only after the leader has seen that ready for the whole delay."""
+"""A delayed move happens once the leader has observed its condition for the whole delay."""
 
 import pytest
 
+from orchestrator.status import view
+from orchestrator.status.history import format_history
+from tests.leader.model import KEYS
 from tests.leader.test_affinity import TWO, failing, port  # noqa: F401
 from tests.leader.test_shard_placement import site, web
 
 DELAY_S, STALL_S = 30, 30
 SITES = {
-    "preemption": ([web(1)], {"preempt": True, "preempt_delay_s": DELAY_S}),
-    "shard return": ([web(2)], {}),
-    "affinity": ([port(1), port(2)], {}),
+    "Preemption": ([web(1)], {"preempt": True, "preempt_delay_s": DELAY_S}),
+    "Balance": ([web(2)], {}),
+    "FollowBackend": ([port(1), port(2)], {}),
 }
 
 
@@ -26,7 +29,7 @@ async def test_a_stall_neither_shortens_nor_restarts_the_delay(kind, failing):  
         await world.round(leader)
         return world.machine(name).owner
 
-    if kind == "affinity":
+    if kind == "FollowBackend":
         failing.add((name, home))
     else:
         world.submit("gateway-drain", home)
@@ -37,3 +40,20 @@ async def test_a_stall_neither_shortens_nor_restarts_the_delay(kind, failing):  
     world.clock.seconds += STALL_S
     assert await owner_after(15) != home
     assert await owner_after(4.5) == home
+    machine = view.dump(world.server.items, KEYS, revision=1, age_ms=0, history=1, pool=name)["machines"][0]
+    assert machine["move_reason"] == machine["history"][0]["move_reason"] == kind
+    assert format_history(machine["history"], wide=False)[1].split()[-3:] == ["MoveWanted", "reason", kind]
+
+
+@pytest.mark.parametrize("action", ["move", "none"])
+async def test_a_suspect_owner_is_timed_beyond_the_end_of_its_lease(action):
+    world, leader = await site(web(1), suspect_action=action)
+    home = world.machine().owner
+    world.gateways[home].agent = False
+    await world.round(leader, ticks=7, step_s=0.5)
+    world.expire("node", home)
+    world.clock.seconds += STALL_S
+    await world.round(leader, ticks=3, step_s=0.5)
+    assert world.machine().owner == home
+    await world.round(leader, ticks=4, step_s=0.5)
+    assert (world.machine().owner != home) == (action == "move")

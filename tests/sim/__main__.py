@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.sim.idle import idle_task
+from tests.sim.moves import seed_for
 from tests.sim.networks import CASES, network_task
 from tests.sim.partitions import partition_task
 from tests.sim.patches import install_patches
@@ -58,6 +59,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--shared-faults", action="store_true", help="trials with pauses and faults of all gateways")
     parser.add_argument("--idle", action="store_true", help="trials whose faults hit an idle site")
     parser.add_argument("--shards", action="store_true", help="trials with active-active pools")
+    parser.add_argument("--causes", action="store_true", help="trials of each cause of a planned move in turn")
     return parser.parse_args()
 
 
@@ -68,6 +70,8 @@ def task_for_plant(plant: str, seed: int) -> Task:
     if PLANTED[plant].shared_faults:
         return replace(shared_fault_task(seed), plant=plant, only=PLANTED[plant].shared_faults)
     bug = PLANTED[plant]
+    if bug.cause:
+        return Task(seed_for(bug.cause, seed), steps=bug.steps, plant=plant, causes=True)
     return Task(seed, steps=bug.steps, edges=bug.edges, plant=plant, egress=bug.egress, shards=bug.shards)
 
 
@@ -92,7 +96,7 @@ def main() -> int:
     task = (
         partial(network_task, asked.network)
         if asked.network
-        else partial(Task, egress=asked.egress, shards=asked.shards)
+        else partial(Task, egress=asked.egress, shards=asked.shards, causes=asked.causes)
     )
     task = partition_task if asked.partitions else shared_fault_task if asked.shared_faults else task
     task = idle_task if asked.idle else task

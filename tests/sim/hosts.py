@@ -264,6 +264,8 @@ class GatewayHost(AgentHost):
         self.lan: SimLanProbe | None = None
         self.forwards = True
         """Whether packets pass behind the tunnel."""
+        self.failing_services: set[str] = set()
+        """The pool addresses whose forwarded ports are refused through this gateway."""
 
     def set_forwarding(self, passing: bool) -> None:
         self.forwards = passing

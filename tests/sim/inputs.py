@@ -7,6 +7,7 @@ from typing import Any
 from dataplane.probe.connect import ConnectProbe
 from dataplane.probe.lan import LanProbe
 from dataplane.probe.prober import Prober, ProbeState
+from dataplane.probe.service import CheckResult
 from dataplane.probe.window import ProbeStats
 from dataplane.rtnetlink.events import RouteChange
 from fsm.ports import Clock
@@ -140,6 +141,16 @@ class SimConnectProbe:
 
     def close(self) -> None:
         pass
+
+
+class SimForwardProbe:
+    """Replaces `ForwardProbe`."""
+
+    def __init__(self, forward, *_settings, **_options):
+        self._address = forward.address
+
+    async def run(self, _timeout_s, **_options):
+        return CheckResult("connection refused" if self._address in current_host().failing_services else "")
 
 
 class SimLanProbe(FakeLanProbe):

@@ -14,10 +14,10 @@ from fsm import fence
 from fsm.kinds import KINDS
 from fsm.placement import rank
 from fsm.policy import core as policy_core
+from fsm.pool import _move_causes, balance, desired, edge_epochs, evaluate, split
 from fsm.pool import actions as pool_acts
-from fsm.pool import balance, desired, edge_epochs, evaluate, split
 from fsm.pool.affinity import move_epoch
-from fsm.pool.events import Event, PoolEvent
+from fsm.pool.events import Event, MoveReason, PoolEvent
 from fsm.records import Plan, PoolSpec
 from fsm.types import PoolState
 from orchestrator.agents.edge import health, reconciler, shared_outage
@@ -59,6 +59,8 @@ class Planted:
     shards: bool = False
     shared_faults: tuple[int, ...] = ()
     """The phases of `tests.sim.shared_faults` that expose it."""
+    cause: str = ""
+    """The trial of `tests.sim.moves` that exposes it."""
 
 
 def _patch(owner: Any, name: str, value: object) -> Callable[[], None]:
@@ -69,6 +71,16 @@ def _patch(owner: Any, name: str, value: object) -> Callable[[], None]:
         setattr(owner, name, value)
 
     return put
+
+
+def _cause(name: MoveReason, **changes: Any) -> Callable[[], None]:
+    """A patch that changes one row of the causes of planned moves."""
+    rows = tuple(row._replace(**changes) if row.name == name else row for row in _move_causes.CAUSES)
+    return _patch(_move_causes, "CAUSES", rows)
+
+
+def _never(name: MoveReason) -> Callable[[], None]:
+    return _cause(name, condition=lambda _: None)
 
 
 def _both(one: Callable[[], None], other: Callable[[], None]) -> Callable[[], None]:
@@ -290,7 +302,7 @@ PLANTED: dict[str, Planted] = {
         _patch(split, "edges_needing_command", lambda *both: tuple(split.edges_ahead(*both))), ("P3",), partitions=True
     ),
     "a split outlasts its cause": Planted(_returns(split, "rejoining_edges", ()), ("P2",), partitions=True),
-    "a partial path moves nothing": Planted(_returns(evaluate, "_partial_path_move"), ("P2",), partitions=True),
+    "a partial path moves nothing": Planted(_never(MoveReason.PARTIAL_PATH), ("P2",), partitions=True),
     "a partial path has no hold-down time": Planted(
         _patch(gateway_health, "PARTIAL_MOVE_AFTER_MS", 0), ("P5",), partitions=True
     ),
@@ -325,7 +337,15 @@ PLANTED: dict[str, Planted] = {
     "a shard writes the route of another": Planted(
         _patch(Steering, "routes_of", lambda self, _: self.routes), ("S1",), (OWNER_DIES,), shards=True
     ),
-    "shards never return": Planted(_returns(evaluate, "_rebalance_move"), ("S4",), (LONE_POWER_CUT,), shards=True),
+    "shards never return": Planted(_never(MoveReason.BALANCE), ("S4",), (LONE_POWER_CUT,), shards=True),
+    "a pool never returns to its backend": Planted(_never(MoveReason.AFFINITY), ("C1",), cause=MoveReason.AFFINITY),
+    "affinity undoes preemption": Planted(
+        _cause(MoveReason.AFFINITY, vetoes=()), ("O1",), (Step("toggle_service", victim="owner"), Step("drain")),
+        cause=MoveReason.PREEMPTION,
+    ),
+    "balance undoes affinity": Planted(
+        _cause(MoveReason.BALANCE, vetoes=()), ("O1",), (Step("drain"),), cause=MoveReason.BALANCE
+    ),
     "the first shard to arrive evens the load": Planted(
         _patch(balance, "arrival", lambda record: -move_epoch(record)), ("B1",), (LONE_POWER_CUT,), shards=True
     ),

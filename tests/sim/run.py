@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from types import FrameType
 
 from tests.sim.idle import IdleTrial
+from tests.sim.moves import MoveTrial
 from tests.sim.partitions import PartitionTrial
 from tests.sim.planted import PLANTED
 from tests.sim.shards import ShardTrial
@@ -58,6 +59,7 @@ def start(task: Task) -> RunningTrial:
         if task.plant:
             PLANTED[task.plant].plant()
         trial = PartitionTrial if task.partitions else SharedFaultTrial if task.shared_faults else Trial
+        trial = MoveTrial if task.causes else trial
         verdict = (IdleTrial if task.idle else ShardTrial if task.shards else trial)(task).run()
     except BaseException:  # noqa: BLE001 - a fault of the simulation itself is reported, too
         verdict = TrialResult(task.seed, [], [f"simulation: {traceback.format_exc()[-1500:]}"])
@@ -106,7 +108,7 @@ def format_failure(verdict: TrialResult) -> str:
     found, fault_lines = "\n".join(verdict.findings[:5]), "\n".join(f"  {fault}" for fault in verdict.faults)
     numbers = ",".join(fault.partition(":")[0] for fault in verdict.faults)
     again = f"again: make sim SEED={verdict.seed} ONLY={numbers}"
-    for kind in ("egress", "partitions", "shared_faults", "idle", "shards"):
+    for kind in ("egress", "partitions", "shared_faults", "idle", "shards", "causes"):
         if getattr(verdict, kind):
             again = f"again: python -m tests.sim --{kind.replace('_', '-')} --seed {verdict.seed} --only {numbers}"
     return f"seed {verdict.seed} ({verdict.size}): {found}\nafter\n{fault_lines}\n{again}"

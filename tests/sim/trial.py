@@ -51,6 +51,7 @@ class TrialResult:
     shared_faults: bool = False
     idle: bool = False
     shards: bool = False
+    causes: bool = False
 
 
 @dataclass(frozen=True)
@@ -80,6 +81,8 @@ class Task:
     """Whether it is a trial of `tests.sim.idle`."""
     shards: bool = False
     """Whether it is a trial of `tests.sim.shards`."""
+    causes: bool = False
+    """Whether it is a trial of `tests.sim.moves`."""
 
 
 def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
@@ -191,7 +194,7 @@ class Trial:
             time.process_time() - began_s,
             world.etcd.revision, self.size, [f"{at:9.4f} {name:7} {event}" for at, name, event in world.logged],
             isinstance(world, EgressInstallation), self.task.partitions, self.task.shared_faults, self.task.idle,
-            self.task.shards,
+            self.task.shards, self.task.causes,
         )  # fmt: skip
 
     def _count_moves(self) -> None:

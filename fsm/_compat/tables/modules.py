@@ -291,6 +291,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "bgplb_lab.faults.catalog": ("bgplb_lab.addresses",),
     "bgplb_lab.topology": ("bgplb_lab.addresses", "bgplb_lab.standard"),
     "bgplb_lab.verify": ("orchestrator.cli.verify.command", "orchestrator.verify.datapath"),
+    "fsm.pool.evaluate": ("fsm.pool._move_causes",),
     "orchestrator.agents.edge.orphans": ("orchestrator.agents.node.orphans",),
     "orchestrator.agents.node.controller": (
         "orchestrator.agents.node.announcer",

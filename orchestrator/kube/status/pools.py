@@ -11,13 +11,13 @@ from fsm.health.redundancy import lost_node
 from fsm.health.served import availability_of, doubt_about, overall_state, placed_shards
 from fsm.keys import DesiredKey
 from fsm.overlap import span
+from fsm.pool._states import AT_REST
 from fsm.records import EdgeGatewaySpec, GatewayObservation, LabelRequirement, PoolRecord, PoolSpec, Tunnel
 from fsm.shards import shard_label
 from fsm.text import name_list
 from fsm.types import (
     FRAGMENTS_DROPPED,
     INFORMATIONAL_CONDITIONS,
-    SETTLED,
     UNSERVED_CONDITIONS,
     NotReady,
     PoolState,
@@ -32,7 +32,7 @@ from orchestrator.kube.status.shards import combined_conditions, owners_text, po
 from orchestrator.store.cache import StoreCache
 
 S = PoolState
-STEADY_STATES = SETTLED | {S.STRANDED}
+STEADY_STATES = AT_REST
 NOT_ANNOUNCED = "AdvertisementPending"
 UNCONFIRMED = "Unconfirmed"
 """The reason of a condition whose status is Unknown."""
