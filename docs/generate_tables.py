@@ -34,7 +34,7 @@ The first row whose guard holds is taken.
 MOVES = """
 ## Reasons for a planned move
 
-The leader raises `MoveWanted` for the first reason whose condition holds without a veto and that has a target.
+The leader raises `MoveWanted` for the first reason whose condition holds without a veto. A move also needs a target.
 [Timers](timers.md#moves) has the delays. An operator's move has the reason `Requested`, or `RequestedAlone`.
 
 `bgplb fsm dump --history 5` names the reason of each such move. In JSON it is `move_reason`, both in the move's
