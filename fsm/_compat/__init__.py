@@ -19,6 +19,7 @@ It is an import hook, and lives here because every package imports `fsm`. No oth
       "Programs.script(name=ask)": "echo_client"   a string value of a method's argument
 
 `tables/imports.py` is generated. It lists what a module no longer imports, which a program may patch there.
+`tables/lengths.py` lists the named tuples that have grown.
 
 Type checkers do not see these names, so mypy rejects them in our source. `tests/conftest.py` rejects them in tests.
 """

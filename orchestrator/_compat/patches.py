@@ -25,3 +25,14 @@ def listening(function: Callable[..., Any]) -> None:
 
     is_original = getattr(function, "__module__", "").startswith("orchestrator.")
     vars(apply)["probe_port"] = probe_port if is_original else patched
+
+
+def attempt(function: Callable[..., Any]) -> None:
+    from dataplane.probe import service
+    from orchestrator.agents.node import service_checks
+
+    async def patched(*arguments: Any) -> service.CheckResult:
+        return service.CheckResult(await function(*arguments))
+
+    is_original = getattr(function, "__globals__", None) is vars(service)
+    vars(service_checks)["run_check"] = service.run_check if is_original else patched

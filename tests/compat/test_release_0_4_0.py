@@ -1,20 +1,28 @@
-"""What 0.4.0 added, beside the release itself: the notifier's files, and the planning of exposures."""
+"""What 0.4.0 added, beside the release itself: the notifier's files, the planning of exposures, and a patch."""
 
+import asyncio
 import json
 import sys
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from dataplane.probe.service import run_check
+from fsm.records import HealthCheck
+from orchestrator.agents.node import service_checks
 from orchestrator.daemon import state_file
 from orchestrator.notify import receivers
 from orchestrator.notify.state import Recipient, State
 from orchestrator.status.mute import Mute
+from tests.agents.test_service_checks import NoWait
 from tests.compat.releases import install
 from tests.compat.stored import SITES
 from tests.compat.test_released_programs import output
 from tests.compat.test_stored_data import assert_whole
+from tests.contract.store.cluster import free_ports
 
 WRITE_FILES = """
 import sys
@@ -77,3 +85,20 @@ def test_planning_exposures_gives_the_same_manifests_as_under_the_release(releas
     expected = output(released, "-I", "-c", PLAN, tmp_path / "manifests")
     assert [json.loads(line)[0] for line in expected] == ["created", "created"]
     assert output(sys.executable, "-I", "-c", PLAN, tmp_path / "manifests") == expected
+
+
+@pytest.mark.parametrize("patcher", ["mock", "pytest"])
+async def test_a_patch_of_attempt_decides_the_health_checks_until_it_ends(patcher):
+    changed, attempt = asyncio.Event(), mock.AsyncMock(return_value="scripted")
+    with ExitStack() as stack:
+        if patcher == "mock":
+            stack.enter_context(mock.patch.object(service_checks, "attempt", attempt))
+        else:
+            stack.enter_context(pytest.MonkeyPatch.context()).setattr(service_checks, "attempt", attempt)
+        checks = service_checks.ServiceChecks(NoWait(), None, lambda _: changed.set())
+        checks.configure({"web": HealthCheck("127.0.0.1", free_ports(1)[0])})
+        await changed.wait()
+        result = checks.result("web")
+        await checks.close()
+    assert result == ("failing", "scripted")
+    assert service_checks.run_check is run_check

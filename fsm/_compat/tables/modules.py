@@ -320,5 +320,9 @@ SPLIT: dict[str, tuple[str, ...]] = {
 }
 """Current path to the modules that took over some of its released names."""
 
-PATCHES = {"orchestrator.cli.setup.site": ("listening",), "orchestrator.leader.reconciler": ("pool_desired",)}
+PATCHES = {
+    "orchestrator.agents.node.service_checks": ("attempt",),
+    "orchestrator.cli.setup.site": ("listening",),
+    "orchestrator.leader.reconciler": ("pool_desired",),
+}
 """Functions that a module no longer calls. `orchestrator._compat.patches` gives a patch of them its effect."""
