@@ -4,17 +4,30 @@ It runs the nft program: no call is on the failover path, and libnftables is GPL
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar, cast
 
 from dataplane.errors import KernelError, KernelRefused
 from dataplane.nft import named_maps, program
 from dataplane.nft.foreign import ForeignRule, MarkUsage, find_conflicts
 from dataplane.nft.rules import FAMILY, TABLE, normalise, ruleset_of, transaction
 
+_T = TypeVar("_T")
+
 
 class Nft:
     """One namespace's table ``inet bgplb``, or `table` in its place. Other tables are never touched."""
 
-    def __init__(self, namespace: str | None = None, deadline_s: float = 5.0, table: str = TABLE) -> None:
+    def __init__(
+        self,
+        namespace: str | None = None,
+        deadline_s: float = 5.0,
+        table: str = TABLE,
+        generation: Callable[[], bytes] | None = None,
+    ) -> None:
+        """`generation` returns the kernel's ID of the whole ruleset. While that stays, nothing is listed again."""
+        self._generation = generation
+        self._cache: dict[str, tuple[object, Any]] = {}
         self._table, self._qualified = table, f"{FAMILY} {table}"
         self._has_typeof = False
         self._namespace = namespace
@@ -29,7 +42,7 @@ class Nft:
         differently.
         """
         try:
-            normalised = await self._list()
+            normalised = await self._cached(self._list)
         except program.UnreadableTable:  # left by an earlier release with a newer nft
             return ruleset_of((), ())
         except KernelRefused as error:
@@ -62,7 +75,18 @@ class Nft:
 
     async def conflicts(self, ours: MarkUsage) -> tuple[ForeignRule, ...]:
         """Return the foreign rules that conflict with our marks. Expensive: it lists the whole ruleset."""
+        return await self._cached(self._conflicts, ours)
+
+    async def _conflicts(self, ours: MarkUsage) -> tuple[ForeignRule, ...]:
         return find_conflicts(await program.list_ruleset(self._namespace, self._deadline_s, as_json=True), ours)
+
+    async def _cached(self, read: Callable[..., Awaitable[_T]], *arguments: object) -> _T:
+        if self._generation is None:
+            return await read(*arguments)
+        inputs = self._generation(), arguments  # first, so that a change during the read is not missed
+        if (entry := self._cache.get(read.__name__)) is None or entry[0] != inputs:
+            entry = self._cache[read.__name__] = inputs, await read(*arguments)
+        return cast(_T, entry[1])
 
     def _renamed(self, commands: str) -> str:
         for key in ("table", "name") if self._table != TABLE else ():

@@ -8,6 +8,7 @@ import base64
 import binascii
 import os
 import stat
+from hashlib import sha256
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
@@ -22,6 +23,8 @@ class PrivateKey:
     """A private key that can't be printed by accident."""
 
     __slots__ = ("_raw",)
+    _last_public = b"", ""
+    """The digest of the last key, and its public key. Each read of a wireguard-go device asks for that."""
 
     def __init__(self, raw: bytes) -> None:
         """Wrap a raw 32-byte private key. Any other length raises a ValueError that does not reveal the bytes."""
@@ -36,7 +39,11 @@ class PrivateKey:
     @property
     def public(self) -> str:
         """The public key, in base64 as `wg` prints it."""
-        return public_key_text(X25519PrivateKey.from_private_bytes(self._raw).public_key().public_bytes_raw())
+        digest, known = sha256(self._raw).digest(), PrivateKey._last_public
+        if known[0] != digest:
+            raw = X25519PrivateKey.from_private_bytes(self._raw).public_key().public_bytes_raw()
+            known = PrivateKey._last_public = digest, public_key_text(raw)
+        return known[1]
 
     def secret_hex(self) -> str:
         """Return the private key in hexadecimal, only for configuring WireGuard and deriving the sync TLS key."""

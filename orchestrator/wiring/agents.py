@@ -17,6 +17,7 @@ from dataplane.errors import FeatureMissing
 from dataplane.host.atomic_file import write_for_bird
 from dataplane.host.sysctl import NET, Sysctls, SysctlStore
 from dataplane.kernel import LinuxKernel
+from dataplane.nft.handshakes import Handshakes
 from dataplane.nft.table import Nft
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.removals import RemovalMonitor
@@ -122,7 +123,7 @@ async def acquire_host(config: AgentConfig, clock: BootClock) -> HostResources:
     applier = Applier(
         bird, clock, config_file=files.config_file, announce_file=files.announce_file, write=write_for_bird
     )
-    kernel = LinuxKernel(netlink, Nft(), sysctls(config))
+    kernel = LinuxKernel(netlink, Nft(generation=Handshakes().generation), sysctls(config))
     wireguard = await wireguard_for(config, netlink)
     return HostResources(instance, network_lock, key.public, kernel, wireguard, bird, applier)
 
