@@ -52,7 +52,7 @@ class Controller:
     feature = ""
     """The `Feature` that its failed preconditions and impairments affect; empty if they affect every pool."""
     resync_interval_s = 10
-    """Maximum number of seconds between reconcile passes."""
+    """Maximum number of seconds between reconcile passes, unless the site is idle."""
 
     @property
     def progress(self) -> int:
@@ -91,7 +91,7 @@ class Controller:
         return ()
 
     def observe(self) -> None:
-        """Poll the state that this controller monitors. Called every second and before each reconcile pass."""
+        """Poll the state that this controller monitors. Called at each tick and before each reconcile pass."""
 
     def report_sections(self) -> Sequence[object]:
         """Return this controller's parts of the gateway's report. The type of each selects a field of `NodeReport`."""

@@ -23,15 +23,17 @@ from orchestrator.agents.problems import REJECTED, STORE_IDENTITY, Problems
 from orchestrator.agents.reconciler import Reconciler
 from orchestrator.agents.store_session import StoreSession
 from orchestrator.agents.validation import validate_tunnel_config
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.identity.migrations import legacy_config_owner
 from orchestrator.store.idle import Pace
 from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import RecordError
-from orchestrator.store.tasks import wait_for_event
 
 TICK_S = 1.0
 """Interval at which each controller's `observe` is called."""
+_IDLE_TICK_S, _MAX_IDLE_TICKS = 3.0, 3
+"""On an idle site: that interval, and how many of them may pass without a reconcile pass."""
 RECONCILIATION = "reconciliation"
 """Problem key for an error that aborted a reconcile pass."""
 CONTROLLER_CONFLICT = "controllers"
@@ -193,13 +195,16 @@ class AgentRuntime:
 
     async def _wait_for_pass(self) -> None:
         """Wait until a reconcile pass is due, is requested, or might fix an active problem."""
-        for _ in range(min(controller.resync_interval_s for controller in self.controllers)):
-            await wait_for_event(self.wake, TICK_S)
+        ticks = Periodic(self.clock, TICK_S, self.pace, _IDLE_TICK_S)
+        for count in range(1, 1 + min(controller.resync_interval_s for controller in self.controllers)):
+            await ticks.wait(self.wake)
             if self.store_session is not None:
                 self.problems.set_or_clear(STORE_IDENTITY, self.store_session.save_error)
             for controller in self.controllers:
                 controller.observe()
             if self.problems.has_retryable or self.reconcile_soon or self.wake.is_set():
+                break
+            if self.pace.is_idle and count >= _MAX_IDLE_TICKS:
                 break
         self.wake.clear()
         self.reconcile_soon = False

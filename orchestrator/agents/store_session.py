@@ -11,6 +11,7 @@ from orchestrator.agents.idle import IdlePermit
 from orchestrator.agents.problems import format_error
 from orchestrator.agents.reports import ReportWriter
 from orchestrator.agents.update_gate import UpdateGate
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.identity.generation import REPLACED
 from orchestrator.store.idle import IDLE_REREAD_S
 from orchestrator.store.mirror import Mirror
@@ -147,9 +148,8 @@ class StoreSession:
     async def _verify_reports(self) -> None:
         """Periodically rewrite reports that someone else changed or deleted, which would otherwise stay wrong."""
         prefix = self._keys.observed_prefix(self._role, self._name)
-        while True:
-            await self._pace.rest(IDLE_REREAD_S)
-            await self._clock.sleep(VERIFY_INTERVAL_S * max(1, self.reports.count / REPORTS_PER_VERIFY_INTERVAL))
+        async for job in Periodic(self._clock, VERIFY_INTERVAL_S, self._pace, IDLE_REREAD_S, at_once=False):
+            job.interval_s = VERIFY_INTERVAL_S * max(1, self.reports.count / REPORTS_PER_VERIFY_INTERVAL)
             try:
                 changed = await self.reports.verify(prefix)
             except Unavailable:

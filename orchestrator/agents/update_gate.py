@@ -10,11 +10,12 @@ from collections.abc import Callable, Iterable
 
 from fsm.keys import DesiredKey
 from fsm.ports import Clock
+from orchestrator.store._periodic import IDLE_TICK_S, Periodic
 from orchestrator.store.idle import Pace
 from orchestrator.store.port import Change, Store, Unavailable
 from orchestrator.store.schema.keys import Keys
 
-TICK_S, IDLE_TICK_S = 0.25, 0.75
+TICK_S = 0.25
 STALL_S = 1.0
 """A pause this long is a stall: four heartbeats, after which the leader considers the agent stale."""
 RETRY_S = 0.2
@@ -62,9 +63,7 @@ class UpdateGate:
         revisions.
         """
         self._last_tick_s, self._resync_revision = self._clock.now(), 0
-        while True:
-            if not await self._pace.rest(IDLE_TICK_S):
-                await self._clock.sleep(TICK_S)
+        async for _ in Periodic(self._clock, TICK_S, self._pace, IDLE_TICK_S):
             self._detect_stall()
             if self._resync_due.is_set():
                 await self._resync()

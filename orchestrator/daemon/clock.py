@@ -12,6 +12,9 @@ _TICK_S = 0.001
 class BootClock:
     """A monotonic clock that reads CLOCK_BOOTTIME and sleeps on the asyncio event loop."""
 
+    started_s = time.clock_gettime(time.CLOCK_BOOTTIME)
+    """When this process started. Its periodic jobs are aligned to that."""
+
     def now(self) -> float:
         """Return the seconds since boot, including time spent suspended."""
         return time.clock_gettime(time.CLOCK_BOOTTIME)

@@ -18,6 +18,7 @@ from fsm.ports import Clock
 from fsm.records.host import MAX_WARNINGS, HostWarning
 from orchestrator.config.sections import DaemonConfig
 from orchestrator.daemon.certificates import expiry_warning, renewal_units
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.port import Status, StoreError
 
 CHECK_INTERVAL_S, RENEWAL_INTERVAL_S = 10.0, 60.0
@@ -68,11 +69,10 @@ class HostMonitor:
     async def run(self, clock: Clock) -> None:
         """Keep `warnings` current until cancelled."""
         renewal_due_s = clock.now() + RENEWAL_INTERVAL_S  # `bgplb init` starts the agent before the timer
-        while True:
+        async for _ in Periodic(clock, CHECK_INTERVAL_S):
             if due := clock.now() >= renewal_due_s:
                 renewal_due_s = clock.now() + RENEWAL_INTERVAL_S
             await self.check(renewal=due or bool(self._renewal))
-            await clock.sleep(CHECK_INTERVAL_S)
 
     async def check(self, *, renewal: bool = True) -> tuple[HostWarning, ...]:
         """Check the host once. A reading that is unavailable gives no new warning."""

@@ -13,6 +13,7 @@ from fsm.pool.outages import Coverage
 from fsm.ports import Clock
 from fsm.records.outages import NOT_OBSERVED, RESTORED, SERVER_DOWN, Checkpoint, Gaps, Outage
 from fsm.types import Instant
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Guard, KeyValue, Put, Store, StoreError
@@ -61,9 +62,8 @@ class GapRecorder:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        while True:
+        async for _ in Periodic(self.clock, TICK_S):
             await self.tick()
-            await self.clock.sleep(TICK_S)
 
     async def tick(self) -> None:
         """Note that the site is being watched, and write what is due."""

@@ -13,13 +13,13 @@ from math import inf
 from fsm.ports import Clock
 from fsm.records import EdgeGatewaySpec
 from fsm.types import SETTLED, Heartbeat
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.idle import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
 from orchestrator.store.port import MAX_TXN_OPS, Change, Delete, Guard, Op, Put, Store, StoreError
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE
 from orchestrator.store.session.lease import LeaseSession
-from orchestrator.store.tasks import wait_for_event
 
 TICK_S = 1.0
 PASS_S = 0.05
@@ -42,6 +42,8 @@ class IdleCoordinator:
     leads: Callable[[], bool]
     guard: Callable[[], Guard]
     is_well: Callable[[], bool]
+    changes: int = field(default=0, init=False)
+    """Counts the changes in etcd, other than routine ones such as heartbeats."""
     _permits: set[str] = field(default_factory=set, init=False)
     _calm_since_s: float = field(default=inf, init=False)
     _changed: asyncio.Event = field(default_factory=asyncio.Event, init=False)
@@ -56,6 +58,7 @@ class IdleCoordinator:
         for change in changes:
             if change.key.startswith(self._routine):
                 continue
+            self.changes += 1
             if self._permits:
                 self._changed.set()
             if change.key.startswith(self._reports):
@@ -71,8 +74,9 @@ class IdleCoordinator:
 
     async def run(self) -> None:
         """Run until cancelled."""
+        ticks = Periodic(self.clock, TICK_S)
         while True:
-            if await wait_for_event(self._changed, TICK_S):
+            if await ticks.wait(self._changed):
                 await self.clock.sleep(PASS_S)
             self._changed.clear()
             await self.tick()

@@ -7,11 +7,12 @@ from fsm.keys import MachineId
 from fsm.ports import Clock
 from orchestrator.leader.work import RESYNC, WorkSet
 from orchestrator.leader.writes import Batch
+from orchestrator.store._periodic import IDLE_TICK_S, Periodic
 from orchestrator.store.cache import Job, StoreCache
 from orchestrator.store.idle import Pace
 from orchestrator.store.tasks import wait_for_event
 
-TICK_S, IDLE_TICK_S = 0.2, 0.75
+TICK_S = 0.2
 """The interval at which a loop without work checks heartbeat ages and deadlines. Each lease renewal needs a tick."""
 RETRY_S = 0.05
 """The delay after a failed commit. An incoming change cuts it short."""
@@ -49,7 +50,7 @@ class Pacer:
 
     async def wait_for_pass(self) -> None:
         """Wait for work or the next tick. Once per period, make everything due whether it has changed or not."""
-        await wait_for_event(self._wake, IDLE_TICK_S if self.pace.is_idle else TICK_S)
+        await Periodic(self._clock, TICK_S, self.pace, IDLE_TICK_S).wait(self._wake)
         self._wake.clear()
         self.progress += 1
         if (now := self._clock.now()) >= self._resync_due_s:

@@ -25,6 +25,7 @@ from orchestrator.notify.state import Delivery, QueuedEvent, Recipient, SharedSt
 from orchestrator.status.document import Status
 from orchestrator.status.mute import Mute
 from orchestrator.status.verdict import Level
+from orchestrator.store._periodic import Periodic
 
 TICK_S = 1.0
 POOLS_PER_TICK = 100
@@ -124,14 +125,13 @@ class Notifier:
         """Run until cancelled. No error ends it, because that would end the orchestrator."""
         last_error = ""
         try:
-            while True:
+            async for _ in Periodic(self._clock, TICK_S):
                 try:
                     await self.tick()
                     last_error = ""
                 except Exception as error:  # noqa: BLE001 - logged once, with its traceback
                     if last_error != (last_error := repr(error)):
                         self._log.exception("internal error")
-                await self._clock.sleep(TICK_S)
         finally:
             for batch in self._batches:
                 batch.cancel()

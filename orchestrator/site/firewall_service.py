@@ -9,6 +9,7 @@ from dataplane.errors import DataplaneError
 from dataplane.nft.handshakes import Handshakes
 from fsm.ports import Clock
 from orchestrator.site import firewall
+from orchestrator.store._periodic import Periodic
 
 T = TypeVar("T")
 POLL_S, RETRY_S = 0.25, 5.0
@@ -18,7 +19,7 @@ async def watch(etc: Path, clock: Clock, log: Callable[[str], None], namespace: 
     """Restore the added rules now and after each change of the rule set, whoever makes it. Runs until cancelled."""
     checked, last_error = b"", ""
     with closing(Handshakes(namespace)) as nft:
-        while True:
+        async for _ in Periodic(clock, POLL_S):
             try:
                 if (generation := nft.generation()) != checked:
                     for rule in await firewall.restore(etc, namespace):
@@ -28,7 +29,6 @@ async def watch(etc: Path, clock: Clock, log: Callable[[str], None], namespace: 
                 if str(error) != last_error:
                     log(f"cannot restore the rules: {(last_error := str(error))}")
                 await clock.sleep(RETRY_S)
-            await clock.sleep(POLL_S)
 
 
 async def while_paused(etc: Path, change: Callable[[Path], Awaitable[T]]) -> T:

@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from fsm.ports import Clock
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.idle import IDLE_REREAD_S, Pace
 from orchestrator.store.known_members import FILE as FILE
@@ -44,7 +45,7 @@ async def follow_members(
             store.drop_endpoint(url)
 
     use(saved := KnownMembers.read(state_dir))
-    while True:
+    async for _ in Periodic(clock, INTERVAL_S, pace, IDLE_REREAD_S):  # a new member's orchestrator wakes the site
         try:
             members = await store.cluster.members()
             known = saved.updated(url for member in members if member.name != own for url in member.client_urls)
@@ -57,6 +58,3 @@ async def follow_members(
             pass  # the agent's session reports an unreachable etcd
         except OSError as error:
             log("etcd members not saved", reason=str(error))
-        await clock.sleep(INTERVAL_S)
-        if pace is not None:  # the orchestrator of a new member wakes the site
-            await pace.rest(IDLE_REREAD_S)

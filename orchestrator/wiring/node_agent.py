@@ -157,6 +157,31 @@ async def _fabric_session_up(bird: Bird, config: Egress) -> bool:
     return config.address is None or any(row.name == names.FABRIC and row.up for row in await bird.protocols())
 
 
+def _egress_controllers(
+    config: NodeAgentConfig, pools: GatewayPoolController, bird: Bird, sync: SyncSupervisor, log: CountingLog
+) -> tuple[Controller, ...]:
+    """Create the controllers of tenant egress or, if it is not configured, the one that removes what it left."""
+    runtime, path = pools.runtime, config.state_dir / EGRESS_STATE
+    state = saved_state(log, partial(load, path, EgressState), EgressState(), path)
+    if config.egress is None:
+        return (RemovedEgress(runtime, state, partial(save, path)),)
+    fabric, full_size = (
+        LanProbe(runtime.clock, source=config.egress.address, device=config.egress.interface, packet_bytes=size)
+        for size in (None, config.egress.mtu)
+    )
+    read_session = partial(_fabric_session_up, bird, config.egress)
+    egress = TenantEgress(
+        runtime, config.egress, pools.uplink, fabric, full_size, read_session, sync.status, state, partial(save, path)
+    )
+    return (
+        egress,
+        PathProbes(runtime, config.egress, egress.probe_targets, egress.report, StandInTenant()),
+        TenantLimits(runtime, egress.routes, ConnectionLimits(DEVICE)),
+        TenantFirewall(runtime, config.egress, egress.routed_networks),
+        SpotChecks(runtime, egress.routed_networks, egress.probe_targets, egress.report, EncapsulatedPings(), traffic),
+    )
+
+
 def _extra_controllers(
     config: NodeAgentConfig,
     runtime: AgentRuntime,
@@ -166,27 +191,8 @@ def _extra_controllers(
     log: CountingLog,
 ) -> tuple[Controller, ...]:
     """Create a node's controllers for tenant egress (if configured), conntrack sync, drills and forwarding checks."""
-    tenants: tuple[TenantEgress, ...] = ()
-    path = config.state_dir / EGRESS_STATE
-    state = saved_state(log, partial(load, path, EgressState), EgressState(), path)
-    helpers: tuple[Controller, ...] = (RemovedEgress(runtime, state, partial(save, path)),)
-    if config.egress is not None:
-        fabric, full_size = (
-            LanProbe(runtime.clock, source=config.egress.address, device=config.egress.interface, packet_bytes=size)
-            for size in (None, config.egress.mtu)
-        )
-        save_state, read_session = partial(save, path), partial(_fabric_session_up, bird, config.egress)
-        egress = TenantEgress(
-            runtime, config.egress, pools.uplink, fabric, full_size, read_session, sync.status, state, save_state
-        )
-        taken = config.tables.gateway_tables
-        probes = PathProbes(runtime, config.egress, egress.probe_targets, egress.report, StandInTenant(), taken)
-        tenants, helpers = (egress,), (probes, TenantLimits(runtime, egress.routes, ConnectionLimits(DEVICE)))
-        networks = egress.routed_networks
-        helpers += (
-            TenantFirewall(runtime, config.egress, networks),
-            SpotChecks(runtime, networks, egress.probe_targets, egress.report, EncapsulatedPings(), traffic),
-        )
+    egress = _egress_controllers(config, pools, bird, sync, log)
+    tenants = [controller for controller in egress if isinstance(controller, TenantEgress)]
 
     def tenant_prefixes() -> tuple[str, ...]:
         return tuple(block for controller in tenants for block in controller.tenant_prefixes())
@@ -229,7 +235,7 @@ def _extra_controllers(
         controller.path_faults = path_controller.faults
     session_addresses = SessionAddresses(runtime, config, pools, sync.heartbeat)
     routed = OutboundSources(config, pools), GatewayPods(config, pools), ReturnRoutes(config, pools, session_addresses)
-    return (*tenants, *helpers, conntrack_sync, drill, ports, *filters, path_controller, session_addresses, *routed)
+    return (*egress, conntrack_sync, drill, ports, *filters, path_controller, session_addresses, *routed)
 
 
 def session_sync(config: NodeAgentConfig, certificate: str = "") -> SyncSupervisor:

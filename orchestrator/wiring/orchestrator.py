@@ -172,7 +172,7 @@ class _WatchedSite:
             silent = await replica.store.silent_members()
             self._members_due_s = 0.0 if silent else replica.clock.now() + MEMBERS_INTERVAL_S
         error = self._supervisor.error
-        inputs = replica.mirror.revision, replica.unrenewed(), silent, error
+        inputs = replica.idle_version(), replica.unrenewed(), silent, error
         if self._assessed and replica.pace.is_idle and self._assessed[0] == inputs:
             return self._assessed[1]
         status = await replica.status_with_verdict(error, {"members": members, "silent": list(silent)})

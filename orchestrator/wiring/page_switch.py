@@ -15,6 +15,7 @@ from orchestrator.config.page import PageSettings
 from orchestrator.config.problems import ConfigError
 from orchestrator.daemon.http import TEXT, HttpError, HttpServer, Reply
 from orchestrator.status.page import STATUS_PATH, LivePage
+from orchestrator.store._periodic import Periodic
 
 RELOAD_S = 5.0
 """Also retries an address that does not exist yet at boot, such as a VPN's."""
@@ -50,8 +51,7 @@ class PageSwitch:
 
     async def run(self) -> None:
         """Follow the file until cancelled."""
-        while True:
-            await self._clock.sleep(RELOAD_S)
+        async for _ in Periodic(self._clock, RELOAD_S, at_once=False):
             await self.reload({})
 
     async def reload(self, _request: Mapping[str, Any]) -> object:

@@ -406,6 +406,10 @@ class Replica:
         build_status = self._status_builder(problem)
         return await asyncio.to_thread(lambda: with_verdict(build_status() | {"etcd": etcd}))
 
+    def idle_version(self) -> tuple[int, int]:
+        """Return a value that changes whenever an idle site's status may have, and at least with each own heartbeat."""
+        return self._idle.changes, self.heartbeat.seq
+
     def leader_name(self) -> str | None:
         """Return the leader according to the cached etcd state, or None if there is none."""
         stored = self.mirror.get(self.keys.leader)

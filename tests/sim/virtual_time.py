@@ -255,6 +255,7 @@ class VirtualClock:
 
     def __init__(self, loop: VirtualLoop, origin_s: float = 0.0, rate: float = 1.0) -> None:
         self._loop, self._origin_s, self.rate = loop, origin_s, rate
+        self.started_s = self.now()
 
     def now(self) -> float:
         return self._loop.now * self.rate + self._origin_s

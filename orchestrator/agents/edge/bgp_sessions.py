@@ -15,9 +15,10 @@ from dataplane.rtnetlink.events import RouteChange
 from fsm.ports import Clock
 from fsm.records import Tunnel
 from fsm.types import Session
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.idle import Pace
 
-POLL_S, IDLE_POLL_S = 0.2, 1.0
+POLL_S, IDLE_POLL_S = 0.2, 1.5
 SIMULTANEOUS_S = 0.05
 """Sessions that go down within this time of each other count as simultaneous."""
 
@@ -105,10 +106,8 @@ class BgpSessions:
         return max(times) - min(times) <= SIMULTANEOUS_S
 
     async def run(self) -> None:
-        while True:
+        async for _ in Periodic(self._clock, POLL_S, self._pace, IDLE_POLL_S):
             await self.poll()
-            if not await self._pace.rest(IDLE_POLL_S):
-                await self._clock.sleep(POLL_S)
 
     async def poll(self) -> None:
         """Read BIRD's BFD sessions once, and detect whether BIRD is unreachable or has restarted."""

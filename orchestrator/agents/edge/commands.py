@@ -14,6 +14,7 @@ from orchestrator.agents.bursts import batch_delay_s
 from orchestrator.agents.edge.moves import PoolMover, PoolUpdate, updates_between
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.persistence import PersistedState
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.tasks import wait_for_event
 
 TICK_S = 0.25
@@ -58,8 +59,7 @@ class CommandQueue:
     async def wait(self, timeout_s: float) -> bool:
         """Wait for new commands, and return whether any came."""
         await self.wait_for_batch()
-        await wait_for_event(self.wake, timeout_s)
-        woken = self.wake.is_set()
+        woken = await Periodic(self._clock, timeout_s).wait(self.wake)
         self.wake.clear()
         self.progress += 1
         return woken

@@ -42,12 +42,11 @@ from orchestrator.agents.readings import EdgeReadings
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.validation import check_pool
 from orchestrator.config.edge_agent import EdgeAgentConfig
+from orchestrator.store._periodic import IDLE_TICK_S
 from orchestrator.store.port import Change
 from orchestrator.store.schema.records import decode
 
 RETRY_S = 0.2
-IDLE_TICK_S = 0.75
-"""Each renewal of the lease needs a tick of the command loop."""
 
 
 class EdgePoolController(Controller):

@@ -13,6 +13,7 @@ from orchestrator.agents.controller import Controller
 from orchestrator.agents.node._egress_lookups import misrouted_tenants
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.config.egress import Egress, TenantNetwork
+from orchestrator.store._periodic import Periodic
 
 INTERVAL_S, LISTING_S_PER_BYTE = 1.5, 10e-6
 """The pause between two rounds, which is longer after a large listing."""
@@ -35,7 +36,7 @@ class TenantFirewall(Controller):
 
     async def run(self) -> None:
         found: dict[int, str] = {}
-        while True:
+        async for job in Periodic(self._runtime.clock, INTERVAL_S):
             before, found = found, {}
             tenants = dict(self._tenants())
             pause_s = len(tenants) * LOOKUP_S_PER_TENANT
@@ -46,7 +47,7 @@ class TenantFirewall(Controller):
             if (blocked := {table: text for table, text in found.items() if table in before}) != self.blocked:
                 self.blocked = blocked
                 self._runtime.wake.set()
-            await self._runtime.clock.sleep(max(INTERVAL_S, pause_s))
+            job.interval_s = max(INTERVAL_S, pause_s)
 
     async def _evaluate(self, tenants: dict[TenantNetwork, EgressRoute]) -> float:
         """Update what the firewall drops, and return how long to pause after a large listing."""

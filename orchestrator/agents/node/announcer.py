@@ -12,7 +12,7 @@ from orchestrator.agents.bursts import batch_delay_s
 from orchestrator.agents.node.state import MAX_DEDICATED_PROTOCOLS, announcements
 from orchestrator.agents.problems import format_error
 from orchestrator.agents.runtime import AgentRuntime
-from orchestrator.store.tasks import wait_for_event
+from orchestrator.store._periodic import IDLE_TICK_S, Periodic
 
 READ_BACK_INTERVAL_S = 10.0
 """Interval at which BIRD's exported routes are read back even if nothing seems to have changed."""
@@ -54,8 +54,9 @@ class Announcer:
 
     async def run(self, is_configured: Callable[[], bool], is_isolated: Callable[[], bool]) -> None:
         """Announce while the gateway is `is_configured`. `is_isolated`: whether it receives nothing from any edge."""
+        ticks = Periodic(self._runtime.clock, TICK_S, self._runtime.pace, IDLE_TICK_S)
         while True:
-            if not await wait_for_event(self.wake, TICK_S) and not self._in_transit:
+            if not await ticks.wait(self.wake) and not self._in_transit:
                 self.progress += 1
                 continue
             self.wake.clear()

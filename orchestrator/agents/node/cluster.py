@@ -17,6 +17,7 @@ from orchestrator.agents.controller import Controller
 from orchestrator.agents.problems import REJECTED, NoRetry
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.validation import validate_pods
+from orchestrator.store._periodic import Periodic
 
 OTHER_PROXIES = frozenset({"cilium_host", "bpfin.cali", "antrea-gw0", "ovn-k8s-mp0", "ovn0", "kube-dummy-if"})
 """Interfaces of network plugins that can replace kube-proxy."""
@@ -70,8 +71,7 @@ class ClusterChecks(Controller):
     async def run(self) -> None:
         """Ask kube-proxy whether its rules are current. One that has never answered may listen elsewhere."""
         clock, last_reply_s = self._runtime.clock, inf
-        while True:
-            await clock.sleep(POLL_INTERVAL_S)
+        async for _ in Periodic(clock, POLL_INTERVAL_S, at_once=False):
             if self._pods is None:
                 continue
             if (is_current := await self._kube_proxy.is_current()) is not None:

@@ -8,6 +8,7 @@ from fsm.ports import Clock
 from fsm.records.reports import EdgeView
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.node.tunnels import POLL_INTERVAL_S, Tunnels
+from orchestrator.store._periodic import Periodic
 
 ONE_EDGE_INTERVAL_S = 2.0
 
@@ -23,9 +24,9 @@ class EdgeViews(Controller):
         self._due_s = 0.0
 
     async def run(self) -> None:
-        while True:
+        async for job in Periodic(self._clock, POLL_INTERVAL_S):
             self._update(self._clock.now())
-            await self._clock.sleep(POLL_INTERVAL_S if self._view else ONE_EDGE_INTERVAL_S)
+            job.interval_s = POLL_INTERVAL_S if self._view else ONE_EDGE_INTERVAL_S
 
     def _update(self, now_s: float) -> None:
         edges, before = {tunnel.name for tunnel in self._tunnels.by_device().values()}, self._view

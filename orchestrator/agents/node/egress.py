@@ -30,6 +30,7 @@ from orchestrator.agents.persistence import PersistedState
 from orchestrator.agents.problems import FABRIC_MTU, PORTS, REJECTED, NoRetry
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.config.egress import Egress, TenantNetwork
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.port import Change
 from orchestrator.store.schema.records import decode
 
@@ -322,7 +323,7 @@ class TenantEgress(Controller):
         """Probe the fabric router while tenants depend on it, and poll the BGP session with it."""
         self._probe.start()
         self._full_size_probe.start()
-        while True:
+        async for job in Periodic(self.runtime.clock, POLL_DOWN_S):
             targets = [self._config.router] if self._gateways or self._tenants else []
             self._probe.set_targets(targets, PROBE_INTERVAL_MS)
             self._full_size_probe.set_targets(targets, FULL_SIZE_PROBE_INTERVAL_MS)
@@ -331,7 +332,7 @@ class TenantEgress(Controller):
                 self._session_up = await self._read_session()
             if self._session_up != before:
                 self._on_fabric_change()
-            await self.runtime.clock.sleep(POLL_UP_S if self._session_up else POLL_DOWN_S)
+            job.interval_s = POLL_UP_S if self._session_up else POLL_DOWN_S
 
     def report(self) -> None:
         """Publish this node's tenant networks with their installed routes, and any shortage of SNAT ports."""

@@ -11,6 +11,7 @@ from orchestrator.config.egress import TenantNetwork
 from orchestrator.config.files import parse
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.problems import ConfigError
+from orchestrator.store._periodic import Periodic
 
 POLL_S = 1.0
 PROBLEM = NoRetry(f"{REJECTED}, configuration")
@@ -31,8 +32,7 @@ class AttachmentReloader(Controller):
         self._parsed: bytes | None = None
 
     async def run(self) -> None:
-        while True:
-            await self._runtime.clock.sleep(POLL_S)
+        async for _ in Periodic(self._runtime.clock, POLL_S, at_once=False):
             await self.poll()
 
     async def poll(self) -> None:

@@ -14,6 +14,7 @@ from dataplane.model import Address
 from dataplane.rtnetlink.netlink import Netlink
 from fsm.ports import Clock
 from orchestrator.agents.problems import Problems, format_error
+from orchestrator.store._periodic import Periodic
 
 RENEW_INTERVAL_S = 0.5
 MARGIN_S = 2
@@ -50,9 +51,8 @@ class SelfFencing:
 
         `addresses` returns all tunnel addresses, and `leased` those that must expire before the etcd lease does.
         """
-        while True:
+        async for _ in Periodic(self._clock, RENEW_INTERVAL_S):
             await self.refresh(addresses(), leased())
-            await self._clock.sleep(RENEW_INTERVAL_S)
 
     async def refresh(self, addresses: frozenset[Address], leased: frozenset[Address]) -> None:
         """Renew the `leased` addresses, and make the others permanent: they may have a lifetime from earlier."""

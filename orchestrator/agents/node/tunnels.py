@@ -15,6 +15,7 @@ from orchestrator.agents.problems import ENDPOINT
 from orchestrator.agents.readings import NodeReadings
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.store._periodic import IDLE_TICK_S, Periodic
 
 POLL_INTERVAL_S = 0.25
 
@@ -66,12 +67,12 @@ class Tunnels:
 
     async def run(self, on_change: Callable[[], None]) -> None:
         """Periodically reset tunnels that receive nothing, as after an edge reboot. Reports changes of `silent`."""
-        while True:
-            await self._runtime.clock.sleep(POLL_INTERVAL_S)
+        async for _ in Periodic(self._runtime.clock, POLL_INTERVAL_S, self._runtime.pace, IDLE_TICK_S, at_once=False):
             with self._runtime.problems.capture("silent tunnels"):
                 if (silent := await self._reset_silent()) != self.silent:
                     self._runtime.log("silent edges changed", silent=sorted(silent), of=len(self.by_device()))
                     self.silent = silent
+                    self._runtime.pace.wake()
                     on_change()
                 if (base := self._persisted.state.base).independent_edges:
                     edges = [tunnel.name for tunnel in base.tunnels]

@@ -9,8 +9,10 @@ from orchestrator.agents.controller import Controller
 from orchestrator.agents.path.inspector import TOO_BIG, Inspector
 from orchestrator.agents.path.layout import MAX_FAULTS, MAX_TEXT, Layout
 from orchestrator.agents.runtime import AgentRuntime
+from orchestrator.store._periodic import Periodic
 
 INSPECT_INTERVAL_S = 1.5
+_IDLE_INTERVAL_S = 4.5
 
 T = TypeVar("T")
 
@@ -37,14 +39,14 @@ class PathController(Controller, Generic[T]):
 
     async def run(self) -> None:
         """Inspect the host every INSPECT_INTERVAL_S, and wake the agent when the faults change."""
-        while True:
+        async for job in Periodic(self._runtime.clock, INSPECT_INTERVAL_S, self._runtime.pace):
             faults = await in_side_thread(self._inspect(self._state()))
+            job.idle_s = 0.0 if faults or self._failed or self._inspector.has_suspicion() else _IDLE_INTERVAL_S
             if faults != self._faults:
                 self._faults = faults
                 self._runtime.too_big = next((fault.prefixes for fault in faults if fault.kind == TOO_BIG), ())
                 self._runtime.log("forward path changed", faults=[fault.detail for fault in faults])
                 self._runtime.wake.set()
-            await self._runtime.clock.sleep(INSPECT_INTERVAL_S)
 
     async def close(self) -> None:
         await in_side_thread(self._inspector.close())

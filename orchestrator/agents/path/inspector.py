@@ -91,6 +91,11 @@ class Inspector:
             dict.fromkeys([*(fault for fault in faults if _identity(fault) in before), *lost, *self._too_big(layout)])
         )
 
+    def has_suspicion(self) -> bool:
+        """Return whether the last round saw a fault or a lost packet that the next one may confirm."""
+        traffic = [family.traffic for family in self._families.values()]
+        return bool(self._previous_faults) or any(each.requests.packets or each.replies.packets for each in traffic)
+
     async def _check_nat(self, layout: Layout) -> None:
         if self._nat_inputs != (inputs := (self._firewall, layout.mappings)):
             addresses = self._lookup.read_addresses(self._lookup.read_links()) if layout.mappings else ()

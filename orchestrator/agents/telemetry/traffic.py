@@ -4,17 +4,21 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import nlargest
 
 from dataplane.nft.counters import CountersDamaged
+from dataplane.probe.congestion import IN_USE_BYTES_PER_S
 from fsm.records.telemetry import MAX_POOLS, FlowStats, PoolTraffic, TrafficReport
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.problems import format_error
 from orchestrator.agents.readings import TrafficReadings
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.meter import BATCH_SIZE, Meter, Totals, paced_batches
+from orchestrator.store._periodic import Periodic
 
 READ_INTERVAL_S, PREFIXES_PER_S = 1.0, 1000
 """The pause between two readings grows with the number of prefixes, which bounds their share of a CPU."""
 REPORT_INTERVAL_S, LISTED_PER_S = 5.0, 2
 """The pause between two reports grows with the number of pools listed, which bounds the traffic to etcd."""
+_QUIET_INTERVAL_S = 6.0
+"""Between two readings on an idle site that carries almost no traffic."""
 
 Pools = Callable[[], Iterable[tuple[str, Sequence[str]]]]
 """Returns each pool's name and prefixes, from a snapshot that later changes do not affect."""
@@ -26,7 +30,7 @@ class TrafficCounters(Controller):
     def __init__(self, runtime: AgentRuntime, meter: Meter, pools: Pools) -> None:
         self._runtime, self._meter, self._pools = runtime, meter, pools
         self._key = runtime.keys.traffic(runtime.role, runtime.name)
-        self._is_current = False
+        self._is_current = self._is_in_use = False
         self._error = ""
         self._latest: dict[str, PoolTraffic] = {}
         self._reported_s = runtime.clock.now()
@@ -42,9 +46,10 @@ class TrafficCounters(Controller):
         return dict(self._latest) if self._is_current else {}
 
     async def run(self) -> None:
-        while True:
+        async for job in Periodic(self._runtime.clock, READ_INTERVAL_S, self._runtime.pace):
             await self.measure()
-            await self._runtime.clock.sleep(max(READ_INTERVAL_S, self._meter.size / PREFIXES_PER_S))
+            job.interval_s = max(READ_INTERVAL_S, self._meter.size / PREFIXES_PER_S)
+            job.idle_s = 0.0 if self._is_in_use or self._error else _QUIET_INTERVAL_S
 
     async def measure(self) -> None:
         """Update and read the kernel's counters once, and publish a report if one is due."""
@@ -90,6 +95,7 @@ class TrafficCounters(Controller):
                     flows.append(self._flow(at, totals, increase, elapsed_s))
                 latest[pool] = PoolTraffic(*flows)
             busiest = nlargest(MAX_POOLS, (*busiest, *names), key=lambda pool: _rank(latest[pool]))
+        self._is_in_use = any(each.bytes >= IN_USE_BYTES_PER_S * elapsed_s for each in increases)
         if not pools:
             return None
         self._due_s = now + max(REPORT_INTERVAL_S, len(busiest) / LISTED_PER_S)

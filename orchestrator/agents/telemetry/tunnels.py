@@ -12,9 +12,10 @@ from fsm.records.telemetry import BfdState, BgpState, TunnelsReport, TunnelTelem
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.readings import has_measurements
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.idle import Pace
 
-POLL_S, IDLE_POLL_S = 1.0, 5.0
+POLL_S, IDLE_POLL_S = 1.0, 6.0
 REPORT_INTERVAL_S, IDLE_REPORT_INTERVAL_S = 10.0, 30.0
 """Measurements are published this often. A change of state is published at once."""
 
@@ -36,10 +37,8 @@ class TunnelMonitor(Controller):
         self._reported_s = -inf
 
     async def run(self) -> None:
-        while True:
+        async for _ in Periodic(self._runtime.clock, POLL_S, self._pace, IDLE_POLL_S):
             await self.poll()
-            await self._pace.rest(IDLE_POLL_S - POLL_S)
-            await self._runtime.clock.sleep(POLL_S)
 
     async def poll(self) -> None:
         """Collect the state of all tunnels once, and publish it if it has changed or is due."""

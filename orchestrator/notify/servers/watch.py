@@ -24,6 +24,7 @@ from orchestrator.notify.servers import settings
 from orchestrator.notify.servers.evidence import Evidence, Layout, LocalEdge, Server
 from orchestrator.notify.servers.records import RecordKeeper, addresses_for
 from orchestrator.notify.servers.webhooks import ServerEvents
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.session.election import ROLE
 
@@ -83,10 +84,10 @@ class ServerWatch:
     async def run(self) -> None:
         """Run until cancelled."""
         try:
-            while True:
+            async for job in Periodic(self._clock, TICK_S):
                 await self._guarded(self.tick())
                 is_needed = self._is_used() and len(self._evidence.layout.servers) > 1
-                await self._clock.sleep(TICK_S if is_needed else SLOW_TICK_S)
+                job.interval_s = TICK_S if is_needed else SLOW_TICK_S
         finally:
             self._evidence.close()
             for task in self._tasks:

@@ -31,6 +31,7 @@ from orchestrator.site.receivers import write_secret
 from orchestrator.site.server import PKI, REGISTRY_DIR
 from orchestrator.site.setup.host import require_server
 from orchestrator.site.shared.replicator import derived_key
+from orchestrator.store._periodic import Periodic
 
 VERSIONS_FILE = "secret-files.json"
 INTERVAL_S, RETRY_S = 2.0, 5.0
@@ -101,7 +102,7 @@ class SecretSharing:
         """Run until cancelled. The first message also asks the others for what this server has missed."""
         deliveries: dict[str, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
-            while True:
+            async for _ in Periodic(self._clock, INTERVAL_S):
                 try:
                     hosts = {each.public for each in read_servers(self._etc) if each.name != self._name}
                     has_news = await asyncio.to_thread(self._merge, wall_ms())  # the lock's holder may be in this loop
@@ -111,7 +112,6 @@ class SecretSharing:
                     for host in [each for each in deliveries if has_news or each not in hosts]:
                         deliveries.pop(host).cancel()
                     deliveries |= {host: tasks.create_task(self._deliver(host)) for host in hosts - deliveries.keys()}
-                await self._clock.sleep(INTERVAL_S)
 
     def _merge(self, now_ms: int) -> bool:
         """Take in local edits and the others' messages. Returns whether some server may be behind."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 
 from fsm.ports import Clock
 from fsm.records import SCHEMA
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.idle import IDLE_REREAD_S, Pace
 from orchestrator.store.port import Change, Store, StoreChanged, Unavailable
 from orchestrator.store.schema.keys import Keys
@@ -249,10 +250,7 @@ class StoreIdentity:
 
     async def maintain(self, store: Store, clock: Clock, pace: Pace | None = None) -> None:
         """Periodically check the store's format and save its latest revision to disk. Raises Refused, StoreChanged."""
-        while True:
-            if pace is not None:
-                await pace.rest(IDLE_REREAD_S)
-            await clock.sleep(SAVE_INTERVAL_S)
+        async for _ in Periodic(clock, SAVE_INTERVAL_S, pace, IDLE_REREAD_S, at_once=False):
             try:
                 with suppress(Unavailable):
                     await check_format(store, self._keys)

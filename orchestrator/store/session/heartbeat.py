@@ -9,6 +9,7 @@ from typing import Annotated
 import msgspec
 
 from fsm.ports import Clock
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.idle import IDLE_HEARTBEAT_S, Pace
 from orchestrator.store.port import Indeterminate, LeaseLost, Store, StoreError, Unavailable
 from orchestrator.store.session.lease import LeaseSession
@@ -141,9 +142,7 @@ class HeartbeatWriter:
         """Log when etcd stops confirming heartbeats and when it recovers. Runs until cancelled."""
         self._confirmed_s = self._clock.now()
         silent = False
-        while True:
-            await self.pace.rest(IDLE_HEARTBEAT_S)
-            await self._clock.sleep(_CHECK_INTERVAL_S)
+        async for _ in Periodic(self._clock, _CHECK_INTERVAL_S, self.pace, IDLE_HEARTBEAT_S):
             silent_s = self.silent_s()
             if not silent and silent_s > _UNREACHABLE_AFTER_S:
                 log("the store does not answer", silent_s=round(silent_s, 1), reason=self.last_error)

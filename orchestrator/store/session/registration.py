@@ -7,6 +7,7 @@ from dataclasses import replace
 from fsm.ports import Clock
 from fsm.records import AgentRecord
 from fsm.records.host import HostWarning
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.identity.generation import StoreIdentity
 from orchestrator.store.idle import IDLE_CAPABILITY, IDLE_REREAD_S, Pace
 from orchestrator.store.port import (
@@ -96,8 +97,7 @@ class Registration:
         Lease renewals succeed even after the key is deleted, so they cannot detect this. Raises NameTaken.
         """
         read_s = self._clock.now()
-        while True:
-            await self._clock.sleep(VERIFY_INTERVAL_S)
+        async for _ in Periodic(self._clock, VERIFY_INTERVAL_S, at_once=False):
             can_wait = self._pace and self._pace.is_idle and self._clock.now() - read_s < IDLE_REREAD_S
             if not can_wait or _mutable_fields(self._describe()) != self._mutable_fields:
                 read_s = self._clock.now()

@@ -1,0 +1,91 @@
+"""The runner of periodic work, on virtual time."""
+
+import asyncio
+from itertools import pairwise
+
+import pytest
+
+from orchestrator.store._periodic import Periodic
+from orchestrator.store.idle import Pace
+from tests.sim.virtual_time import Process, ProcessState, VirtualClock, VirtualLoop
+
+
+class Daemon:
+    def __init__(self):
+        self.loop, self.process, self.pace = VirtualLoop(), Process("daemon", None, None), Pace()
+        self.loop.now = 0.0
+        self.clock = VirtualClock(self.loop, origin_s=1234.567)
+
+    def start(self, interval_s, idle_s=0.0, takes_s=0.0, event=None):
+        """Start a job, and return the growing list of the times at which it runs."""
+        times, job = [], Periodic(self.clock, interval_s, self.pace, idle_s)
+
+        async def run():
+            while True:
+                times.append(round(self.loop.now, 3))
+                await self.clock.sleep(takes_s)
+                if await job.wait(event):
+                    event.clear()
+
+        self.loop.spawn(self.process, run())
+        return times
+
+
+@pytest.fixture
+def daemon():
+    made = Daemon()
+    yield made
+    for task in asyncio.all_tasks(made.loop):
+        task.cancel()
+    made.loop.run_until(made.loop.now + 1)
+
+
+def test_jobs_that_started_apart_share_their_wake_ups(daemon):
+    jobs = []
+    for interval_s in (0.5, 1.0, 1.5, 1.0, 3.0):
+        daemon.loop.run_until(daemon.loop.now + 0.37)
+        jobs.append(daemon.start(interval_s, takes_s=0.01))
+    daemon.loop.run_until(13)
+    settled = [[at for at in times if 6 < at <= 12] for times in jobs]
+    assert [len(times) for times in settled] == [12, 6, 4, 6, 2]
+    assert len(set().union(*settled)) == 12
+
+
+@pytest.mark.parametrize("takes_s", [0, 0.3, 0.6, 0.99, 2.7])
+def test_a_pause_lasts_between_half_an_interval_and_a_whole_one(daemon, takes_s):
+    daemon.loop.run_until(0.9)
+    times = daemon.start(1.0, takes_s=takes_s)
+    daemon.loop.run_until(30)
+    pauses = [later - earlier - takes_s for earlier, later in pairwise(times)]
+    assert 0.499 <= min(pauses) <= max(pauses) <= 1.003
+
+
+@pytest.mark.parametrize("has_event", [False, True])
+def test_an_idle_job_runs_rarely_and_resumes_as_soon_as_the_site_wakes(daemon, has_event):
+    daemon.pace.slow_down()
+    times = daemon.start(1.0, idle_s=6.0, event=asyncio.Event() if has_event else None)
+    daemon.loop.run_until(14.2)
+    daemon.pace.wake()
+    daemon.loop.run_until(16.5)
+    assert times == [0, 6, 12, 14.2, 15, 16]
+
+
+@pytest.mark.parametrize("idle_s", [0.0, 0.75, 6.0])
+def test_an_event_ends_any_pause(daemon, idle_s):
+    daemon.pace.slow_down()
+    times = daemon.start(0.5, idle_s, event=(event := asyncio.Event()))
+    daemon.loop.run_until(0.1)
+    event.set()
+    daemon.loop.run_until(0.2)
+    assert times == [0, 0.1]
+
+
+def test_a_stall_ends_idle_mode_and_causes_no_burst(daemon):
+    daemon.pace.slow_down()
+    times = daemon.start(1.0, idle_s=3.0)
+    daemon.loop.run_until(4)
+    daemon.process.state = ProcessState.FROZEN
+    daemon.loop.run_until(34.2)
+    daemon.loop.thaw(daemon.process)
+    daemon.loop.run_until(36.5)
+    assert times == [0, 3, 34.2, 35, 36]
