@@ -23,7 +23,7 @@ from orchestrator.agents.problems import REJECTED, STORE_IDENTITY, Problems
 from orchestrator.agents.reconciler import Reconciler
 from orchestrator.agents.store_session import StoreSession
 from orchestrator.agents.validation import validate_tunnel_config
-from orchestrator.store._periodic import Periodic
+from orchestrator.store._periodic import ObservedClock, Periodic
 from orchestrator.store.identity.migrations import legacy_config_owner
 from orchestrator.store.idle import Pace
 from orchestrator.store.port import Change
@@ -68,6 +68,7 @@ class AgentRuntime:
         self.role, self.name, self.instance, self.keys = role, name, instance, keys
         self.clock, self.kernel, self.applier, self.log = clock, kernel, applier, log
         self.problems, self.pace = Problems(log), Pace()
+        self.observed_clock = ObservedClock(clock)
         self.kernel_lock = asyncio.Lock()
         """Held while changing the kernel, so that a reconcile pass and a failover never interleave."""
         self.wake = asyncio.Event()
@@ -162,6 +163,7 @@ class AgentRuntime:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._reconcile_loop(observed), name="reconcile")
                 group.create_task(self._drift_repair.run(), name="drift repair")
+                group.create_task(self.observed_clock.run(), name="stalls")
                 for controller in self.controllers:
                     group.create_task(controller.run(), name=type(controller).__name__)
                 if self.store_session is not None:

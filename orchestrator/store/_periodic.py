@@ -8,6 +8,7 @@ Retries and timeouts do not belong here. Nor do probes, heartbeats and lease ren
 """
 
 import asyncio
+from math import inf
 from typing import Self
 
 from fsm.ports import Clock
@@ -84,3 +85,29 @@ class Periodic:
         if left_s < interval_s / 2:  # too soon, so reach the following multiple in two equal steps
             return (left_s + interval_s) / 2
         return left_s
+
+
+class ObservedClock:
+    """A clock for hold-down timers. While `run` runs, it leaves out the time in which the process stood still."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._read_s = inf
+        self._stalled_s = 0.0
+
+    def now(self) -> float:
+        """Return the time. Whoever reads it first after a stall notices that, so the order of tasks does not matter."""
+        now = self._clock.now()
+        if now - self._read_s > IDLE_TICK_S + STALL_S:
+            self._stalled_s += now - self._read_s - IDLE_TICK_S - STALL_S  # an earlier reading may have been this late
+            self._read_s = now
+        return now - self._stalled_s
+
+    async def sleep(self, seconds: float) -> None:
+        await self._clock.sleep(seconds)
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        async for _ in Periodic(self._clock, IDLE_TICK_S):
+            self.now()
+            self._read_s = self._clock.now()

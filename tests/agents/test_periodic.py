@@ -5,7 +5,8 @@ from itertools import pairwise
 
 import pytest
 
-from orchestrator.store._periodic import Periodic
+from fsm._hold_down import HoldDown
+from orchestrator.store._periodic import ObservedClock, Periodic
 from orchestrator.store.idle import Pace
 from tests.sim.virtual_time import Process, ProcessState, VirtualClock, VirtualLoop
 
@@ -89,3 +90,18 @@ def test_a_stall_ends_idle_mode_and_causes_no_burst(daemon):
     daemon.loop.thaw(daemon.process)
     daemon.loop.run_until(36.5)
     assert times == [0, 3, 34.2, 35, 36]
+
+
+def test_a_hold_down_does_not_expire_in_a_stall(daemon):
+    clock, timer = ObservedClock(daemon.clock), HoldDown()
+    daemon.loop.spawn(daemon.process, clock.run())
+    timer.track(["gone"], clock.now())
+    daemon.loop.run_until(3.1)
+    daemon.process.state = ProcessState.FROZEN
+    daemon.loop.run_until(103)
+    assert timer.lasted(30, clock.now()) == [], "even before the clock's own task has resumed"
+    daemon.loop.thaw(daemon.process)
+    daemon.loop.run_until(128)
+    assert timer.lasted(30, clock.now()) == []
+    daemon.loop.run_until(130)
+    assert timer.lasted(30, clock.now()) == ["gone"]

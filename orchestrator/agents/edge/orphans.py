@@ -29,7 +29,7 @@ class PoolRemover:
         self, runtime: AgentRuntime, persisted: PersistedState[EdgeState], queue: CommandQueue, moves: PoolMover
     ) -> None:
         self._runtime, self._persisted, self._queue, self._moves = runtime, persisted, queue, moves
-        self._orphans = OrphanDetector(runtime.clock)
+        self._orphans = OrphanDetector(runtime.observed_clock)
         self._deleted: list[str] = []
 
     def on_key_deleted(self, pool: str) -> None:

@@ -162,7 +162,7 @@ class PortMappings(Controller):
         host = self._host = await self._read_host({mapping.protocol for mapping in stated})
         timed = host.listening if any(map(may_be_clients, stated)) else ()
         if timed:
-            self._bound.track(timed, self._runtime.clock.now())
+            self._bound.track(timed, self._runtime.observed_clock.now())
         else:
             self._bound.clear()
         self._digests, self._faults, self._active = _digests(pools), [], []
@@ -283,7 +283,7 @@ class PortMappings(Controller):
         """Return the `taken` ports without those that a client may have borrowed."""
         if not taken or not may_be_clients(mapping):
             return taken
-        return ports_in_use(mapping, self._bound.lasted(LISTENER_AFTER_S, self._runtime.clock.now()))
+        return ports_in_use(mapping, self._bound.lasted(LISTENER_AFTER_S, self._runtime.observed_clock.now()))
 
     def _fault(self, mapping: PortMapping, kind: str, reason: str, fix: str) -> None:
         target = str(ip_network(mapping.to))

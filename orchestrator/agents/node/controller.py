@@ -88,7 +88,7 @@ class GatewayPoolController(Controller):
         """The pools that may differ from the persisted state."""
         self._synced = False
         self._is_cluster_node = False
-        self._orphans = OrphanDetector(self._clock)
+        self._orphans = OrphanDetector(runtime.observed_clock)
         self._desired = DesiredState(is_complete=False)
         """Cached, because it is too expensive to recompute on every pass with a thousand pools."""
         self._prepared: NodeState | None = None

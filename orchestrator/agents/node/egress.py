@@ -180,7 +180,7 @@ class TenantEgress(Controller):
 
         The etcd watch misses a deletion if the agent was down or etcd was restored.
         """
-        runtime, session, now = self.runtime, self.runtime.store_session, self.runtime.clock.now()
+        runtime, session, now = self.runtime, self.runtime.store_session, self.runtime.observed_clock.now()
         if session is None or session.refusal or not session.mirror.ready.is_set():
             self._orphaned.clear()
             return

@@ -76,7 +76,7 @@ class Tunnels:
                     on_change()
                 if (base := self._persisted.state.base).independent_edges:
                     edges = [tunnel.name for tunnel in base.tunnels]
-                    if self._avoided.update(edges, silent, self._runtime.clock.now()):
+                    if self._avoided.update(edges, silent, self._runtime.observed_clock.now()):
                         on_change()
 
     async def _reset_silent(self) -> frozenset[str]:
