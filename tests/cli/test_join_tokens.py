@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
+from unittest.mock import Mock
 
 import pytest
 
@@ -172,3 +173,30 @@ def test_join_registry_file_is_chowned_to_its_folders_owner_only_when_saved_by_r
     monkeypatch.setattr(os, "fchown", lambda _, *owner: owners.append(owner))
     Registry(tmp_path).save(Records())
     assert owners == ([] if uid else [(folder.st_uid, folder.st_gid)])
+
+
+def test_a_save_after_a_nested_lock_is_still_published(tmp_path, monkeypatch):
+    publish = Mock()
+    monkeypatch.setattr("orchestrator.site.join.registry.is_enabled", lambda etc: True)
+    monkeypatch.setattr("orchestrator.site.shared.transaction.transaction", lambda etc, key: nullcontext(publish))
+    with (registry := Registry(tmp_path)).locked() as records:
+        with registry.locked():
+            pass
+        registry.save(records)
+    publish.assert_called_once()
+
+
+def test_members_from_an_earlier_release_are_gateways_and_survive_a_save(tmp_path):
+    cluster = '{"key": "c", "nodes": {"n": {"key": "k", "user": "u"}}}'
+    (tmp_path / "registry.json").write_text(f'{{"gateways": {{"gw-a": {{"key": "k"}}}}, "cluster": {cluster}}}')
+    registry = Registry(tmp_path)
+    registry.save(records := registry.read())
+    assert registry.read() == records
+    assert not records.gateways["gw-a"].compute
+
+
+@pytest.mark.parametrize(("known", "until"), [(NOW, NOW), (None, NOW + timedelta(days=90))])
+def test_a_replaced_login_is_remembered_with_the_expiry_of_its_unlisted_certificates(known, until):
+    cluster = Cluster("key")
+    cluster.retire(Login("old", "user", known), NOW)
+    assert cluster.replaced == [Login("old", "user", until)]

@@ -22,6 +22,7 @@ TO_SSH = {"target": f"{EDGE}:22", "dnat": f"{POOL}:22"}
 
 ENDED = {
     "a stranger": (LISTS, flow(f"{STRANGER}:5000", **TO_SSH)),
+    "a masqueraded stranger": (LISTS, flow(f"{STRANGER}:5000", **TO_SSH, snat=f"{SECOND}:5000")),
     "a stranger at the pool address": (LISTS, flow(f"{STRANGER}:5000", f"{POOL}:22")),
     "a datagram to a stranger": (LISTS, flow(f"{POOL}:53", f"{STRANGER}:5000", protocol=UDP)),
     "the service's segment to a stranger": (BOTH, flow(f"{POOL}:22", f"{STRANGER}:5000", snat=f"{EDGE}:22")),

@@ -31,11 +31,13 @@ from tests.mutants.generate import Mutant, mutants
 from tests.mutants.report import Result, load, save
 from tests.mutants.targets import GROUPS, Group
 
-PYTEST = ("-m", "not servers and not root and not many", "--assert=plain", "--capture=no", "--basetemp=../tmp")
+PYTEST = ("-m", "not system and not chaos and not many", "--assert=plain", "--capture=no", "--basetemp=../tmp")
 WITHOUT = ("-p", "no:cacheprovider", "-p", "no:hypothesispytest", "-p", "no:faulthandler")
 MEMORY_LIMIT = 4 << 30
 """Bytes of address space for a mutant, which may allocate in an endless loop."""
 IMPORT_CPU_S = 30
+SAVE_EVERY = 20
+"""Mutants between two saves of the results, from which `--survivors` resumes an interrupted run."""
 
 
 class BrokenRunError(Exception):
@@ -139,7 +141,8 @@ class Runner:
 
     def __init__(self, group: Group, results: Path, survivors_only: bool) -> None:
         self._group, self._results, self._survivors_only = group, results, survivors_only
-        self._earlier = {(each.path, each.name): each.killer for each in load(results)}
+        self._saved = load(results)
+        self._earlier = {(each.path, each.name): each.killer for each in self._saved}
         self._items: dict[str, pytest.Item] = {}
         self._baseline: dict[str, Baseline] = {}
         self._functions: dict[tuple[str, str], FunctionType] = {}
@@ -167,6 +170,8 @@ class Runner:
                 if not (self._survivors_only and killer in ("import", *self._items) and names.count(mutant.name) == 1):
                     killer = self._try(path, mutant, killer)
                 results.append(Result(path, mutant.line, mutant.name, killer))
+                if len(results) % SAVE_EVERY == 0:
+                    save(self._results, [*self._saved, *results])
         save(self._results, results)
 
     @staticmethod

@@ -1,4 +1,7 @@
-"""The safety code that `make mutants` mutates, and the quick tests that must notice."""
+"""The safety code that `make mutants` mutates, and the quick tests that must notice.
+
+Tests may use the real kernel only for code without I/O: a mutant of other code could leave the test's namespace.
+"""
 
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -27,6 +30,29 @@ GROUPS = {
             "orchestrator/site/join/registry.py": (),
         },
         ("tests/cli/test_join_tokens.py",),
+    ),
+    "server-tokens": Group(
+        {"orchestrator/site/servers/admission.py": ("admit_server",)}, ("tests/cli/test_server_admission.py",)
+    ),
+    "quorum": Group(
+        {"orchestrator/site/servers/quorum.py": ("Seat", "voter_count", "next_step")},
+        ("tests/contract/site/test_quorum.py",),
+    ),
+    "allow-lists": Group(
+        {"dataplane/nft/allow_lists.py": (), "dataplane/conntrack/edge_flows.py": ()},
+        ("tests/contract/kernel/test_allow_list_packets.py", "tests/dataplane/test_edge_flows.py"),
+    ),
+    "tunnel-filter": Group({"dataplane/nft/tunnel_filter.py": ()}, ("tests/contract/kernel/test_tunnel_packets.py",)),
+    "outbound": Group(
+        {
+            "dataplane/nft/outbound.py": (),
+            "orchestrator/agents/node/outbound.py": (
+                "policy_rules",
+                "OutboundSources._compute",
+                "_delete_mistranslated",
+            ),
+        },
+        ("tests/contract/kernel/test_outbound_packets.py", "tests/agents/test_outbound_sources.py"),
     ),
     "ports": Group(
         {

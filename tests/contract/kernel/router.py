@@ -19,7 +19,7 @@ from typing import NamedTuple
 from dataplane.diff import AddRule
 from dataplane.host.namespace import in_namespace
 from dataplane.host.programs import path_of
-from dataplane.nft.rules import transaction
+from dataplane.nft.rules import normalise, parts_of, transaction
 from dataplane.rtnetlink.netlink import Netlink
 
 FIN, SYN, ACK = 0x01, 0x02, 0x10
@@ -119,10 +119,17 @@ class Router(ExitStack):
     def load(self, ruleset):
         self.run("nft", "-j", "-f", "-", text=transaction(ruleset))
 
+    def listed_differently(self, ruleset):
+        """Return the rules that a restarted agent would not recognise. TCP flags vary with nft's version."""
+        _, listed = parts_of(normalise(self.run("nft", "-j", "list table inet bgplb")))
+        return [each for each in parts_of(ruleset)[1] if each not in listed and "flags" not in str(each)]
+
     async def add_rules(self, rules):
+        wanted = dict.fromkeys(rules)
         netlink = Netlink(self.namespace)
         try:
-            await netlink.apply([AddRule(rule) for rule in dict.fromkeys(rules)])
+            await netlink.apply([AddRule(rule) for rule in wanted])
+            assert {*wanted} <= (await netlink.read(())).rules, "an agent would add them again in every pass"
         finally:
             await netlink.close()
 

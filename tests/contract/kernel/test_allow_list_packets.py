@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from dataplane.nft.allow_lists import allow_list_rules
+from dataplane.nft.matches import family
 from dataplane.nft.rules import ruleset_of
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
@@ -74,3 +75,13 @@ def test_an_outbound_host_is_judged_by_its_public_address(edge, at):
         edge.load(ruleset(restricted(at, "tcp", at.second), source_nat=rules))
         assert bool(edge.send("t0", at.other_pool, at.public, tcp(22))) == (public == at.second)
         assert not edge.send("wan", at.other_pool, at.public, tcp(22))
+
+
+def test_a_connection_that_conntrack_expects_passes_as_part_of_its_flow(edge, at):
+    edge.load(ruleset(restricted(at, "tcp", at.friend)))
+    expectation = "ct expectation data { protocol tcp; dport 22; timeout 1m; size 1; }"
+    chain = 'chain c { type filter hook prerouting priority 0; tcp dport 21 ct expectation set "data"; }'
+    edge.run("nft", "-f", "-", text=f"table {family(at.version)} other {{ {expectation}; {chain}; }}")
+    assert edge.send("t0", at.pool, at.stranger, tcp(21))
+    assert edge.send("wan", at.stranger, at.pool, tcp(22))
+    assert not edge.send("wan", at.stranger, at.pool, tcp(23))

@@ -56,7 +56,7 @@ def check_other_traffic_keeps_its_route(gateway, at):
 async def test_policy_rules_alone_send_a_host_into_the_tunnel_or_nowhere(gateway, at, table):
     await gateway.add_rules(policy_rules([POOL], "lan", table))
     assert not gateway.send("lan", at.host, at.internet, udp(53)), "the table has no route yet"
-    gateway.ip(f"route add default dev t0 table {TABLE}")
+    gateway.ip(f"route add default dev t0 table {TABLE}", "route add blackhole default table 1")  # a foreign table
     assert gateway.send("lan", at.host, at.internet, udp(53)) == (("t0", at.host) if table else None)
     assert gateway.send("t0", at.host, at.internet, udp(53)) == ("home", at.host), "only the LAN is diverted"
     check_other_traffic_keeps_its_route(gateway, at)
@@ -88,7 +88,8 @@ def test_a_reply_takes_the_home_line_only_if_its_request_did(gateway, at):
 
 
 def test_a_packet_enters_the_tunnel_only_from_the_pool_with_the_longest_prefix(gateway, at):
-    gateway.load(outbound_rules([WHOLE_LAN, POOL], ["t0"], MASK))
+    gateway.load(ruleset := outbound_rules([WHOLE_LAN, POOL], ["t0"], MASK))
+    assert gateway.listed_differently(ruleset) == []
     gateway.ip(f"route add {at.internet} dev t0")
     assert gateway.send("lan", at.host, at.internet, tcp(80)) == ("t0", at.pool)
     assert gateway.send("lan", at.neighbour, at.internet, tcp(80)) == ("t0", at.other_pool)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dataplane.nft.matches import port
-from dataplane.nft.rules import is_, normalise, parts_of
+from dataplane.nft.rules import is_
 from dataplane.nft.tunnel_filter import TunnelEnds, edge_filter, gateway_filter, target_filter
 from fsm.targets import Target
 from tests.contract.kernel.router import ACK, FIN, SYN, Router, packet, tcp, udp
@@ -34,7 +34,7 @@ def at(request):
 
 @pytest.fixture
 def host(at):
-    routes = {"t0": [at.peer], "t1": [at.other_peer], "checks": [at.responder], "lan": ["default"]}
+    routes = {"t0": [at.peer], "t1": [at.other_peer], "p0": [at.responder], "lan": ["default"]}
     with Router(at.version, routes, [at.end, at.own]) as router:
         yield router
 
@@ -79,8 +79,7 @@ def test_joined_prefixes_admit_no_neighbour_and_are_listed_as_they_were_written(
     ruleset = gateway_filter(ends, [block, *(str(first + n) for n in singles), "203.0.113.1", "2001:db8:f::1"])
     host.load(ruleset)
     assert {n for n in range(22) if host.send("t0", at.client, str(first + n), udp(53))} == {*singles, *range(16, 20)}
-    listed = normalise(host.run("nft", "-j", "list table inet bgplb"))
-    assert all(each in parts_of(listed)[1] for each in parts_of(ruleset)[1] if each["rule"]["chain"] == "tunnel_in")
+    assert host.listed_differently(ruleset) == []
 
 
 def test_an_edge_passes_only_apparent_replies_to_its_private_networks(host, at, ends):
@@ -111,26 +110,27 @@ def test_an_edge_keeps_a_gateways_own_packets_in_the_tunnels(host, at, ends):
 
 def test_requests_reach_only_the_ports_and_protocols_of_allowed_targets(host, at, ends):
     texts = f"[{at.server}]:80-82/tcp", f"[{at.server}]:53", f"[{at.printer}]/udp", at.pool, "gateway:443/tcp"
-    host.load(target_filter(ends, "checks", [Target.parse(each) for each in texts]))
+    host.load(ruleset := target_filter(ends, "p0", [Target.parse(each) for each in texts]))
+    assert host.listed_differently(ruleset) == []
     ports = [0, 1, 53, 79, 80, 81, 82, 83, 443, 65535]
 
     def reached(device, target, protocol):
         return [each for each in ports if host.send(device, at.client, target, protocol(each))]
 
-    for device in ("t0", "checks"):
+    for device in ("t0", "p0"):
         assert [reached(device, at.server, each) for each in (tcp, udp)] == [[53, 80, 81, 82], [53]]
         assert [reached(device, at.printer, each) for each in (tcp, udp)] == [[], ports[1:]]
         assert [reached(device, at.own, each) for each in (tcp, udp)] == [[443], []]
         assert host.send(device, at.client, at.pool, host.icmp("echo-request"))
     assert reached("lan", at.own, tcp) == ports
     for target in (at.server, at.own):
-        assert host.send("checks", at.responder, target, host.icmp("echo-request"))
+        assert host.send("p0", at.responder, target, host.icmp("echo-request"))
         assert not host.send("t0", at.peer, target, host.icmp("echo-request"))
-    assert not host.send("checks", at.responder, at.client, host.icmp("echo-request"))
+    assert not host.send("p0", at.responder, at.client, host.icmp("echo-request"))
 
 
 def test_replies_and_tunnel_traffic_need_no_allowed_target(host, at, ends):
-    host.load(target_filter(ends, "checks", []))
+    host.load(target_filter(ends, "p0", []))
     check_gateway_end(host, at)
     assert host.send("t0", at.peer, at.responder, tcp(80))
     request = udp(53, source_port=5000)
@@ -143,5 +143,5 @@ def test_replies_and_tunnel_traffic_need_no_allowed_target(host, at, ends):
     assert host.send("lan", at.server, at.peer, tcp(999, source_port=22))
     assert not host.send("t0", at.peer, at.server, tcp(22, source_port=999)), "a SYN never counts as a reply"
     if at.version == 6:
-        assert host.send("checks", at.responder, at.own, host.icmp("solicitation"))
+        assert host.send("p0", at.responder, at.own, host.icmp("solicitation"))
         assert not host.send("t0", at.peer, at.own, host.icmp("solicitation"))
