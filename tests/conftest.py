@@ -12,6 +12,7 @@ import threading
 import types
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -22,7 +23,7 @@ from xdist.remote import Producer
 from xdist.workermanage import WorkerController
 
 from fsm._compat import members
-from tests import pinned, speed
+from tests import needs, pinned, speed
 from tests.scheduler import SCHEDULED_EARLY, TierScheduler, is_exclusive
 from tests.tiers import AREAS, NOT_SYSTEM, SMOKE, SYSTEM
 
@@ -59,6 +60,8 @@ LAST = ("contract", "kubernetes", "lab")
 SERVERS = ("wiring", "trust", "contract", "cni", "kubernetes", "egress", "containers", "vm", "lab")
 # Markers of tests that have a make target of their own.
 ON_DEMAND = ("chaos", "vm", "containers", "benchmark")
+# Set on the tests that `SYSTEM` lists, but that run in `make test` because they are pure.
+PURE = pytest.StashKey[bool]()
 # A hung lab or system test must end the run with a traceback. Beside other workers, one may take minutes.
 LAB_TIMEOUT_S = 600
 NAMESPACES = Path("/run/netns")
@@ -185,13 +188,13 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
             return True
         if selection == "smoke" and not any(entry.startswith(path) for entry in SMOKE):
             return True
-    is_system = path.startswith(SYSTEM) and not any(exception.startswith(path) for exception in NOT_SYSTEM)
-    return True if is_system and "not system and not chaos" in selection else None
+    return None
 
 
 def pytest_collection(session: pytest.Session) -> None:
     """Collected objects live until the run ends, so the garbage collector need not scan them."""
     gc.disable()
+    pinned.may_build = False  # `make test` imports the files of all tiers
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
@@ -204,10 +207,27 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.servers)
     if any(map(item.get_closest_marker, ON_DEMAND)):
         return
-    if item.get_closest_marker("many") or (item.nodeid.startswith(SYSTEM) and not item.nodeid.startswith(NOT_SYSTEM)):
+    if item.get_closest_marker("many") or item.get_closest_marker("system"):
         item.add_marker(pytest.mark.system)
+    elif item.nodeid.startswith(SYSTEM) and not item.nodeid.startswith(NOT_SYSTEM):
+        if needs.is_pure(item):
+            item.stash[PURE] = True
+        else:
+            item.add_marker(pytest.mark.system)
     if item.nodeid.startswith(SMOKE) and item.get_closest_marker("system"):
         item.add_marker(pytest.mark.smoke)
+
+
+@pytest.hookimpl(wrapper=True, specname="pytest_runtest_setup")
+def pytest_runtest_setup_if_pure(item: pytest.Item) -> Generator[None, None, None]:
+    with needs.refusing_programs() if PURE in item.stash else nullcontext():
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    with needs.refusing_programs() if PURE in item.stash else nullcontext():
+        return (yield)
 
 
 @pytest.hookimpl(tryfirst=True)

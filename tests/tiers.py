@@ -1,7 +1,8 @@
 """Assigns tests to the system tier, the smoke tests and the areas, by the start of their ids.
 
 `make test` has five minutes in a fresh clone. It leaves out what needs a build or a large download, and files that take
-more than about ten seconds. Single cases carry the marker `system` or `many` themselves.
+more than about ten seconds. Single cases carry the marker `system` or `many` themselves. A pure test (tests/needs.py)
+without such a marker stays in `make test` even if `SYSTEM` lists its file.
 """
 
 
@@ -34,7 +35,7 @@ SYSTEM = (
     *_files("monitoring", "alerts"),
     *_files("notify", "sender"),
     "tests/packages/",
-    *_files("style", "apt_lists areas audit evidence fresh_setup lock tiers"),
+    *_files("style", "apt_lists areas audit evidence fresh_setup tiers"),
     "tests/trust/",
     *_files("vm", "lab_kernel"),
     "tests/wiring/",
@@ -73,12 +74,13 @@ SMOKE = (
     # Notifications, the page and the Python API.
     *_files("notify", "sender"),
     *_files("wiring", "api page"),
-    *_files("style", "areas lock"),
+    *_files("style", "areas"),
 )
 """The system tests among these are `make test-smoke`, which takes each real path once."""
 
 AREAS = {
-    "core": _folders("cli fsm leader sim"),
+    "core": _folders("agents cli dataplane fsm leader"),
+    "simulation": _folders("sim"),
     "etcd": _folders("contract/auth contract/site contract/store"),
     "kernel": _folders("birdctl contract/bird contract/kernel vm"),
     "daemons": _folders("monitoring notify wiring"),
@@ -93,9 +95,12 @@ AREAS = {
     "scenarios": _labs("scenarios scenarios_with_options"),
     "expose": _labs("expose home home_clock notify one_gateway real_services verdict"),
     "routed-hosts": _labs("allow_lists edge_outbound haproxy recipes routed_host_packages routed_hosts"),
-    "egress": _folders("egress"),
+    "egress": _files("egress", "connection_survival failover manual upgrade"),
+    "egress-paths": _files("egress", "guarantees"),
+    "egress-tenants": _files("egress", "abuse_report boot_isolation compute_pod separation"),
     "kubernetes": (
         *_files("kubernetes", "controller existing_cluster informer local_and_shared metallb platform_settings plugin"),
+        *_files("kubernetes", "api pool_index"),
         *_labs("kubernetes"),
     ),
     "chart": (

@@ -21,6 +21,7 @@ from orchestrator.agents.node.client_evidence import ClientEvidence
 from orchestrator.agents.node.service_checks import CheckContext, ForwardCheck, ServiceChecks
 from tests.contract.store.clocks import VirtualClock
 from tests.fsm.test_availability import SPEC, gateway
+from tests.shares import first_in_check
 
 SSH = Forward("10.79.0.1", "tcp", 22, 22, "192.168.1.20", 22)
 GET = HealthCheck(SSH.address, 22, "/")
@@ -143,8 +144,9 @@ async def test_a_firewall_that_rejected_for_a_while_does_not_slow_the_check_for_
 
 @pytest.mark.parametrize("limits", list(product((False, True), repeat=2)))
 @pytest.mark.parametrize("fault", [RESET, REJECTED], ids=["reset", "rejected"])
-@pytest.mark.parametrize(("phase_s", "length_s"), [(1, 5), (1, 37), (15, 120), (29, 101)])
-async def test_an_outage_of_the_backend_moves_no_pool_whoever_has_backed_off(limits, fault, phase_s, length_s):
+@pytest.mark.parametrize("outage", first_in_check(1, [(1, 37), (1, 5), (15, 120), (29, 101)]), ids=str)
+async def test_an_outage_of_the_backend_moves_no_pool_whoever_has_backed_off(limits, fault, outage):
+    phase_s, length_s = outage
     async with running(limit=limits[0]) as one:
         await one.after(phase_s)
         async with running(clock=one.clock, owner=False, limit=limits[1]) as two:

@@ -3,10 +3,10 @@
 import re
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from birdctl import names
+from tests.shares import given_in_shares
 
 _dns = st.from_regex(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?", fullmatch=True)
 
@@ -18,7 +18,7 @@ def test_bird_protocol_names_stay_readable_where_possible() -> None:
     assert names.session_protocol("gw-a") == "bgplb_bgp_gw_a"
 
 
-@given(st.sets(_dns | st.text(min_size=1, max_size=80), min_size=2, max_size=20), st.sampled_from((4, 6)))
+@given_in_shares(st.sets(_dns | st.text(min_size=1, max_size=80), min_size=2, max_size=20), st.sampled_from((4, 6)))
 def test_different_pool_names_give_distinct_valid_bird_symbols(pools: set[str], version: int) -> None:
     symbols = {names.pool_protocol(pool, version) for pool in pools}
     assert len(symbols) == len(pools)

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from birdctl.errors import ProtocolError
 from birdctl.protocol import Line, Parser, Reply
 from birdctl.replies import Code, is_refusal
+from tests.shares import given_in_shares
 
 STREAM = (
     b"0001 BIRD 2.0.12 ready.\n"
@@ -60,7 +61,9 @@ def test_bird_parser_is_independent_of_chunk_boundaries(cuts: list[int]) -> None
 _texts = st.text(st.characters(codec="utf-8", exclude_categories=("Cc", "Cs")), max_size=40)
 
 
-@given(st.lists(st.tuples(st.integers(0, 9999), _texts, st.booleans()), min_size=1, max_size=8), st.integers(1, 7))
+@given_in_shares(
+    st.lists(st.tuples(st.integers(0, 9999), _texts, st.booleans()), min_size=1, max_size=8), st.integers(1, 7)
+)
 def test_bird_parser_round_trips_arbitrary_reply_lines(rows: list[tuple[int, str, bool]], step: int) -> None:
     """The lines include continuations, and arrive in chunks of any size."""
     raw = b""

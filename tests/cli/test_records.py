@@ -4,7 +4,6 @@ import dataclasses
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fsm import records
@@ -12,6 +11,7 @@ from orchestrator.store.schema.keys import record_type
 from orchestrator.store.schema.records import RecordError, decode, encode
 from tests.cli.fakes import KEYS
 from tests.record_values import Plain, values
+from tests.shares import given_in_shares
 
 RECORDS = [
     value
@@ -30,8 +30,7 @@ PLAIN: Plain = {
 }
 
 
-@settings(deadline=None, max_examples=200)
-@given(st.data())
+@given_in_shares(st.data(), examples=200)
 def test_every_record_round_trips_through_its_encoding(data: st.DataObject) -> None:
     type_: Any = data.draw(st.sampled_from(RECORDS))
     value = data.draw(values(type_, PLAIN))

@@ -4,7 +4,6 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from dataplane.diff import (
@@ -26,6 +25,7 @@ from dataplane.diff import (
 from dataplane.errors import Conflict
 from dataplane.model import Address, KernelState, Link, Route, Rule
 from tests.contract.kernel.fakes import FakeKernel
+from tests.shares import given_in_shares
 
 OURS = ("bgplb-g0", "bgplb-g1", "bgplb-e0")
 FOREIGN = ("eth0", "eth1")
@@ -112,12 +112,12 @@ def applied(state: KernelState, ops: tuple[Op, ...]) -> KernelState:
     return kernel.state
 
 
-@given(desired_states())
+@given_in_shares(desired_states())
 def test_diff_of_identical_kernel_states_is_empty(state: KernelState) -> None:
     assert diff(state, state) == ()
 
 
-@given(desired_states(), desired_states(), foreign_states())
+@given_in_shares(desired_states(), desired_states(), foreign_states())
 def test_applying_a_diff_converges_and_keeps_foreign_objects(
     before: KernelState, wanted: KernelState, around: KernelState
 ) -> None:
@@ -135,7 +135,7 @@ def test_applying_a_diff_converges_and_keeps_foreign_objects(
     assert end.nft == wanted.nft
 
 
-@given(desired_states(), desired_states())
+@given_in_shares(desired_states(), desired_states())
 def test_kernel_diff_adds_routes_before_policy_rules_and_deletes_them_after(
     before: KernelState, wanted: KernelState
 ) -> None:

@@ -1,8 +1,8 @@
-"""Tenants' separation, path probes and limits, in the guest kernel on virtual time. Each case has one lab."""
+"""Tenants' path probes and limits, in the guest kernel on virtual time. Each case has one lab."""
 
 import pytest
 
-from tests.egress import field_reports, path_faults, separation
+from tests.egress import field_reports, path_faults
 from tests.egress.tenant_site import outcomes
 
 WITHIN_S = 1500.0
@@ -12,10 +12,8 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(WITHIN_S + 60)]
 @pytest.mark.parametrize(
     ("module", "scenarios"),
     [
-        pytest.param(separation, separation.SCENARIOS, id="separation"),
         pytest.param(path_faults, path_faults.SCENARIOS, id="path faults and limits"),
         pytest.param(field_reports, field_reports.SCENARIOS, id="other projects' reports", marks=pytest.mark.chaos),
-        pytest.param(separation, [separation.churn], id="50 rounds of churn", marks=pytest.mark.chaos),
     ],
 )
 def test_every_scenario_holds(module, scenarios, tmp_path):

@@ -166,7 +166,7 @@ def after(world: bytes, turn: Action) -> bytes:
 
 
 @pytest.mark.parametrize("fault", first_in_check(1, FAULTS), ids=lambda f: f.__name__)
-@pytest.mark.parametrize("order", REQUESTS, ids=lambda o: o.__name__)
+@pytest.mark.parametrize("order", first_in_check(3, REQUESTS), ids=lambda o: o.__name__)
 def test_every_interleaving_of_a_request_and_a_plan_converges_safely(order: Action, fault: Action) -> None:
     ends = Counter(reduce(after, whole, START) for whole in interleavings(order, fault))
     executed = 0

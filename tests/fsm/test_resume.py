@@ -7,6 +7,7 @@ import pytest
 
 from fsm.types import PoolState
 from tests.fsm.world import ModelWorld, settled
+from tests.shares import first_in_check
 
 S = PoolState
 Action = Callable[[ModelWorld], None]
@@ -76,7 +77,7 @@ def test_new_leader_finishes_a_move_interrupted_at_any_step(make: Callable[[], M
     assert len(interrupted) >= 3, f"the sweep only cut in {interrupted}"
 
 
-@pytest.mark.parametrize("make", [power_cut, drain])
+@pytest.mark.parametrize("make", first_in_check(1, [power_cut, drain]))
 def test_new_leader_recovers_an_interrupted_move_whose_target_died(make: Callable[[], ModelWorld]) -> None:
     """The move's target dies together with the leader."""
     for steps in count(1):

@@ -17,6 +17,7 @@ from tests.config.forms import ADDRESSES, FORMS, with_addresses
 from tests.config.refusals import GROUPS, ONE
 from tests.config.texts import BOTH, EDGE_GATEWAY, POOL
 from tests.kubernetes.cluster import ControlPlane, Refused
+from tests.shares import first_in_check
 
 PLURALS = {kind.name: kind.plural for kind in KINDS}
 Json = dict[str, Any]
@@ -88,7 +89,7 @@ ACCEPTED = FORMS | {entry: with_addresses(entry) for entry in ADDRESSES}
 ACCEPTED["no aggregate"] = f"{EDGE_GATEWAY}---\n" + POOL.replace("  aggregate: 192.0.2.0/24\n", "")
 
 
-@pytest.mark.parametrize("form", ACCEPTED)
+@pytest.mark.parametrize("form", first_in_check(3, ACCEPTED))
 def test_kubectl_and_a_folder_give_the_same_specs(api: ControlPlane, form: str) -> None:
     stored = json.loads(api.kubectl("apply", "--dry-run=server", "-o", "json", "-f", "-", given=ACCEPTED[form]))
     cluster = read_objects([("", each) for each in stored["items"] if each["kind"] in PLURALS])
@@ -149,6 +150,7 @@ PORTS = """\
 WHOLE = BOTH + f"    namespaceSelectors: {SELECTORS}\n    serviceSelectors: {SELECTORS}\n{LEFT_OUT}{CHECKED}{PORTS}"
 
 
+@pytest.mark.many
 @pytest.mark.parametrize(("kind", "text"), [("EIPPool", WHOLE), ("EdgeGateway", EDGE_GATEWAY)])
 def test_api_server_and_folder_validate_every_field_alike(api: ControlPlane, kind: str, text: str) -> None:
     """The messages match too, except for an overlong string, which the schema rejects first."""

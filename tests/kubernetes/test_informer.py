@@ -217,6 +217,7 @@ async def test_unreachable_api_server_gives_a_one_line_error(tmp_path: Path) -> 
     await api.close()
 
 
+@pytest.mark.system  # it waits for real timeouts
 async def test_timeout_of_an_earlier_api_call_does_not_abort_a_later_one(tmp_path: Path) -> None:
     """The previous call's timeout must not keep running while the connection is idle."""
 

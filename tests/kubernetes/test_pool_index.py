@@ -2,7 +2,6 @@
 
 from unittest.mock import patch
 
-from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orchestrator.intent import limits, rules
@@ -11,6 +10,7 @@ from orchestrator.kube.api.resources import NETWORK_GATEWAYS
 from orchestrator.kube.inputs.pool_index import PoolIndex
 from orchestrator.kube.inputs.source import AcceptedNames, build_intent
 from tests.kubernetes.test_source import GROUP, LEASE_MS, group, make_object, pool
+from tests.shares import given_in_shares
 
 NAMES = "abcde"
 ADDRESSES = [f"192.0.2.{n}/32" for n in range(1, 9)]
@@ -33,8 +33,7 @@ def random_object(random, kind, name):
     return make_object(name, spec, random.randrange(3), **random.choice(METADATA))
 
 
-@settings(max_examples=40, deadline=None)
-@given(st.randoms(use_true_random=True), st.sampled_from([(99, 99), (3, 99), (99, 4)]))
+@given_in_shares(st.randoms(use_true_random=True), st.sampled_from([(99, 99), (3, 99), (99, 4)]), examples=40)
 def test_any_series_of_changes_is_judged_as_by_full_validation(random, quota):
     refs = [("EIPPool", name) for name in NAMES] * 2
     refs += [("EdgeGateway", "group"), ("EdgeGateway", "other"), ("NetworkGateway", "x"), ("NetworkGateway", "y")]

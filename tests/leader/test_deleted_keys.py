@@ -4,6 +4,7 @@ import pytest
 
 from orchestrator.store.port import Delete
 from tests.leader.model import KEYS, MAIL, WEB, group, other, settled
+from tests.shares import first_in_check
 
 DELETED = {
     "counter": KEYS.epoch_counter,
@@ -18,7 +19,7 @@ DELETED = {
 }
 
 
-@pytest.mark.parametrize("new_leader", [False, True], ids=["same leader", "new leader"])
+@pytest.mark.parametrize("new_leader", first_in_check(1, [True, False]), ids=["new leader", "same leader"])
 @pytest.mark.parametrize("key", DELETED.values(), ids=DELETED.keys())
 async def test_externally_deleted_key_causes_no_move_and_no_reused_epoch(key: str, new_leader: bool) -> None:
     world, leader = await settled(group(), WEB, MAIL)

@@ -202,6 +202,7 @@ async def test_epochs_for_a_flapping_standby_are_rate_limited() -> None:
     assert world.read(notes, LeaderStatus).restless == ()
 
 
+@pytest.mark.many
 async def test_mass_moves_in_one_group_do_not_delay_another_group() -> None:
     """An edge may say that its gateways die in turn, as often as it likes: all of its pools move each time."""
     theirs = replace(group("gw-x", "gw-y", edges=("edge-2",)), name="theirs")

@@ -37,6 +37,7 @@ async def test_a_policy_is_healthy_only_while_every_node_confirms_its_route():
     assert site.transitions()[-4:] == ["ActiveHealthy", "RouteFailed", "ActiveHealthy", "NodeSilent"]
 
 
+@pytest.mark.many
 async def test_failover_takes_as_many_etcd_writes_with_1000_egress_policies_as_with_one():
     written = []
     for count in (1, 1000):

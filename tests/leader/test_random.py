@@ -117,7 +117,7 @@ class Chaos:
         await world.round(self.leader, ticks=120, step_s=0.5)
 
 
-@pytest.mark.parametrize("seed", first_in_check(3, range(40)))
+@pytest.mark.parametrize("seed", first_in_check(1, range(40)))
 async def test_leader_keeps_invariants_and_converges_after_random_faults(seed: int) -> None:
     chaos = Chaos(seed)
     await chaos.world.round(chaos.leader, ticks=4)

@@ -23,7 +23,7 @@ def unused(entries, tests):
 
 @pytest.fixture(scope="module")
 def slow_tests():
-    return collect("-m", "system or chaos")
+    return collect("-m", "system or chaos or benchmark")
 
 
 def test_each_slow_test_is_in_exactly_one_area(slow_tests):
@@ -34,7 +34,7 @@ def test_each_slow_test_is_in_exactly_one_area(slow_tests):
 
 def test_area_option_selects_exactly_the_areas_tests(slow_tests):
     expected = {test for test in slow_tests if test.startswith(AREAS["upgrades"])}
-    assert collect("-m", "system or chaos", "--area=upgrades") == expected
+    assert collect("-m", "system or chaos or benchmark", "--area=upgrades") == expected
 
 
 def test_every_smoke_entry_selects_a_test():

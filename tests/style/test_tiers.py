@@ -2,6 +2,7 @@
 
 import getpass
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -12,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import REPOSITORY, TIERS, rank_of, sweep_namespaces, tier_of
-from tests.pinned import pinned
+from tests.pinned import BUILT, FIRST_TIER, outside_time_limit, pinned
 from tests.tiers import NOT_SYSTEM, SYSTEM
 
 
@@ -49,7 +50,7 @@ def test_network_namespace_cleanup_removes_only_those_of_dead_test_runs() -> Non
 def suite(tmp_path: Path) -> Path:
     """A temporary test suite with this project's pytest hooks."""
     (tmp_path / "tests").mkdir()
-    for name in ("conftest.py", "scheduler.py", "pinned.py", "speed.py", "tiers.py"):
+    for name in ("conftest.py", "needs.py", "scheduler.py", "pinned.py", "speed.py", "tiers.py"):
         (tmp_path / "tests" / name).write_text((REPOSITORY / "tests" / name).read_text())
     return tmp_path
 
@@ -112,10 +113,56 @@ def test_failed_pinned_tool_build_fails_the_dependent_test_in_ci(
     assert "needs etcd: no compiler" in output
 
 
-def test_tests_in_make_test_cannot_trigger_a_pinned_tool_build(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tests_in_make_test_cannot_trigger_a_build_or_another_download(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.pinned.may_build", False)  # as conftest.py does for a test without the marker `system`
-    with pytest.raises(AssertionError, match="lab-kernel takes a build"):
-        pinned("lab-kernel")
+    assert not BUILT & FIRST_TIER
+    for name in ("lab-kernel", "helm", "a-new-component"):
+        with pytest.raises(AssertionError, match=f"{name} takes a build or a download"):
+            pinned(name)
+    with pytest.raises(AssertionError, match="builds nothing"):
+        outside_time_limit()
+
+
+MIXED = """\
+import asyncio, os, pytest, subprocess
+from tests import pinned
+class Server:
+    def start(self): subprocess.run(["true"])
+class Etcd(Server): pass
+@pytest.fixture
+def etcd(): return Etcd()
+@pytest.fixture
+def client(etcd): pass
+@pytest.fixture
+def number(): return 1
+@pytest.fixture(scope="module")
+def hidden(): os.popen("true")
+def test_pure(number, tmp_path): pass
+def test_server(client): pass
+def test_download(): pinned.pinned("helm")
+@pytest.mark.parametrize("kind", [int, Etcd])
+def test_parameter(kind): pass
+@pytest.mark.many
+def test_sweep(): pass
+def test_hidden_call(): os.popen("true")
+def test_hidden_fixture(hidden): pass
+async def test_hidden_coroutine(): await getattr(asyncio, "create_subprocess_exec")("true")
+"""
+
+
+def test_make_test_takes_the_pure_tests_of_a_system_folder_and_lets_them_start_nothing(suite: Path) -> None:
+    (suite / "tests/egress").mkdir()
+    (suite / "tests/egress/test_new.py").write_text(MIXED)
+    output = start(suite, "-rA", "-m", "not system and not chaos").communicate(timeout=100)[0]
+    outcomes = {name: outcome for outcome, name in re.findall(r"^([A-Z]+) \S+::test_(\S+)", output, re.MULTILINE)}
+    assert outcomes == {
+        "pure": "PASSED",
+        "parameter[int]": "PASSED",
+        "hidden_call": "FAILED",
+        "hidden_fixture": "ERROR",
+        "hidden_coroutine": "FAILED",
+    }, output
+    assert len(re.findall(r"^E .*give it the marker `system`", output, re.MULTILINE)) == 3
 
 
 HANG = """\

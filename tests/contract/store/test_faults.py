@@ -57,6 +57,7 @@ async def eventually_put(store: EtcdStore, key: str, value: bytes) -> None:
                 continue
 
 
+@pytest.mark.system  # it waits for real timeouts
 async def test_write_without_any_reachable_member_is_a_definite_failure(prefix: str) -> None:
     endpoint = f"http://127.0.0.1:{free_ports(1)[0]}"
     async with client([endpoint]) as store:
