@@ -1,14 +1,15 @@
 """Finds forwarding faults on a host from its firewall rules, kernel route lookups and TCP handshake counters."""
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
 from itertools import islice
 
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import Link
-from dataplane.nft import handshakes, silence
+from dataplane.nft import handshakes, program, silence
+from dataplane.nft._erasers import Eraser, find_erasers
 from dataplane.nft._set_members import SetMembers
 from dataplane.nft.advice import allow_forwarding, allow_in_legacy
 from dataplane.nft.firewall import Firewall, Outcome, Packets
@@ -18,7 +19,7 @@ from fsm.overlap import span
 from fsm.ports import Clock
 from fsm.records import PathFault
 from fsm.records.host import MAX_WARNINGS, HostWarning
-from fsm.text import name_list
+from fsm.text import name_list, printable
 from orchestrator.agents.path import filters, routes
 from orchestrator.agents.path.layout import MAX_PREFIXES, RESPONDER, Layout
 from orchestrator.agents.path.routes import EdgeRoutes, Routes
@@ -41,6 +42,8 @@ class _FamilyState:
     """Faults that hold if clients have public addresses and arrive where their replies leave."""
     refuted: set[PathFault] = field(default_factory=set)
     detours: dict[PathFault, bool] = field(default_factory=dict)
+    erasers: tuple[Firewall | None, Sequence[Eraser]] = None, ()
+    """The firewall that was last searched for rules that overwrite our marks, and those rules."""
 
 
 class Inspector:
@@ -94,7 +97,8 @@ class Inspector:
     def has_suspicion(self) -> bool:
         """Return whether the last round saw a fault or a lost packet that the next one may confirm."""
         traffic = [family.traffic for family in self._families.values()]
-        return bool(self._previous_faults) or any(each.requests.packets or each.replies.packets for each in traffic)
+        losses = (loss for each in traffic for loss in (each.requests, each.replies, each.unmarked))
+        return bool(self._previous_faults) or any(loss.packets for loss in losses)
 
     async def _check_nat(self, layout: Layout) -> None:
         if self._nat_inputs != (inputs := (self._firewall, layout.mappings)):
@@ -174,16 +178,14 @@ class Inspector:
 
         These faults are never marked as certain, because any remote sender can influence the counters.
         """
+        if not self._edge and (erased := await self._erased_mark(traffic, here)):
+            return [erased]
         if not (traffic.requests.is_total or traffic.replies.is_total):
             return []
         layout, version = here.layout, here.version
         requests, tunnels = Packets(version, not_via=layout.interface_prefix), tuple(layout.tunnels)
         requests = replace(requests, oif=tunnels) if self._edge else replace(requests, iif=tunnels)
         if traffic.replies.is_total:
-            if not self._edge and (devices := await self._nft.devices()):
-                detail = f"replies to clients leave by {name_list(devices)} instead of a tunnel"
-                fix = f"find the rule that takes them or changes their mark: {here.ip} rule; nft list ruleset"
-                return [here.fault("misrouted", detail, fix, certain=False)]
             hooks = ("prerouting", "forward") if self._edge else ("prerouting", "output", "forward")
             return [self._loss_fault(here, "replies to clients", self._firewall.evaluate(requests.replies(), *hooks))]
         for address, port in await self._nft.services(version):
@@ -192,6 +194,30 @@ class Inspector:
             if outcome.blocked or (not outcome.per_client and (outcome.drops or self._nft.has_legacy_filter(version))):
                 return [self._loss_fault(here, f"requests to {address} port {port}", outcome)]
         return []
+
+    async def _erased_mark(self, traffic: Traffic, here: Routes) -> PathFault | None:
+        """Return a fault if a gateway's replies miss the tunnels, with the rule that probably erases their mark."""
+        if not (traffic.replies.is_total or traffic.unmarked.is_total):
+            return None
+        family, mask = self._families[here.version], here.layout.mask
+        if family.erasers[0] is not self._firewall:
+            listing = await program.list_ruleset(self._namespace, as_json=True)
+            family.erasers = self._firewall, await asyncio.to_thread(find_erasers, listing, mask, here.version)
+        erasers = family.erasers[1]
+        if traffic.unmarked.is_total:
+            detail = "connections lose their mark, so replies to clients miss their tunnel"
+        elif devices := await self._nft.devices():
+            detail = f"replies to clients leave by {name_list(devices)} instead of a tunnel"
+        elif any(eraser.proven for eraser in erasers):
+            detail = "replies to clients miss their tunnel"
+        else:
+            return None
+        fix = f"find the rule that takes them or changes their mark: {here.ip} rule; nft list ruleset"
+        if erasers:
+            suspects = erasers[: 1 if erasers[0].proven else 2]
+            detail += printable(f", probably because {' or '.join(each.rule.description for each in suspects)}")
+            fix = f"make that rule keep the mark bits {mask:#x}, or set marks.mask to bits that it keeps"
+        return here.fault("misrouted", detail, fix, certain=False, subject="marks")
 
     def _loss_fault(self, host_routes: Routes, what: str, outcome: Outcome) -> PathFault:
         prefix = host_routes.layout.interface_prefix
