@@ -1,4 +1,4 @@
-"""Finds the foreign rules that overwrite a gateway's marks after it has set them, in nft's JSON listing. No I/O.
+"""Finds the foreign rules that overwrite a gateway's marks or set the same ones, in nft's JSON listing. No I/O.
 
 Whether a rule does harm depends on the packets that reach it. Most are therefore only suspects, which the forwarding
 checks name once replies get lost.
@@ -6,7 +6,7 @@ checks name once replies get lost.
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from dataplane.nft.foreign import _CT_MARK, _META_MARK, ForeignRule, Json, _constant, _copied_bits
@@ -52,6 +52,16 @@ def find_erasers(listing: str, mask: int, version: int) -> list[Eraser]:
             sees_replies = base["type"] != "nat" and base["hook"] in ("prerouting", "forward", "postrouting")
             found += walk(base, base["name"], sees_replies, set())
     return sorted(found, key=lambda eraser: not eraser.proven)
+
+
+def find_mark_users(listing: str, mask: int, marks: Collection[int]) -> Iterator[ForeignRule]:
+    """Yield the rules that give connections one of our `marks`, on any hook and interface."""
+    for rule in (item["rule"] for item in json.loads(listing)["nftables"] if "rule" in item):
+        for change in (part["mangle"] for part in rule["expr"] if "mangle" in part):
+            value = _constant(change["value"])
+            if rule["table"] not in NFT_TABLES and change["key"] == _CT_MARK and value & mask in marks:
+                effect = f"sets the connection mark {value:#x}, which contains bgplb's {value & mask:#x}"
+                yield ForeignRule(rule["family"], rule["table"], rule["chain"], rule["handle"], effect)
 
 
 def _effect(part: Json, base: Json, mask: int) -> str:

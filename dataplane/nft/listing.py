@@ -25,8 +25,8 @@ _KEYS = re.compile(
     r"[io]if(name)?|meta (l4proto|nfproto)|ip protocol|ip6 nexthdr|ip6? [sd]addr|(tcp|udp|th) [sd]port"
     r"|ct (state|status|direction)|icmp(v6)? type"
 )
-STRICT_RPF = re.compile(r"fib saddr (\. mark )?\. iif oif (missing|0) ")
-"""The match of a strict reverse path filter."""
+STRICT_RPF = re.compile(r"fib saddr (\. mark )?\. iif (?:oif|check) (missing|0|exists|!= 0) ")
+"""The match of a strict reverse path filter. firewalld drops what has no route back, and NixOS accepts what has one."""
 _SYN = re.compile(r"tcp flags (syn / fin,syn,rst,ack|& \(fin ?\| ?syn ?\| ?rst ?\| ?ack\) == syn) ")
 """iptables' `--syn`, as different versions of nft list it."""
 _REDIRECT = re.compile(r'(.* )(?:(?<!status )dnat|redirect|xt target "?(?:DNAT|REDIRECT))\b[^#]*')
@@ -156,7 +156,7 @@ def _rules(line: str) -> Iterator[FilterRule]:
     rule = FilterRule(handle, " ".join(tokens))
     while tokens:
         if found := STRICT_RPF.match(" ".join(tokens)):
-            match = Match("fib" if found[1] else "unmarked_fib", ("missing",))
+            match = Match("fib" if found[1] else "unmarked_fib", ("missing",), negated=found[2] in ("exists", "!= 0"))
             rule, tokens = _with(rule, match), tokens[len(found[0].split()) :]
         if found := _SYN.match(" ".join(tokens)):
             rule = _with(_with(rule, Match("meta l4proto", ("tcp",))), Match("ct direction", ("original",)))

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from dataplane.errors import DataplaneError
 from dataplane.model import ALIAS_PREFIX
 from dataplane.nft import inventory, program
-from dataplane.nft._erasers import find_erasers
+from dataplane.nft._erasers import find_erasers, find_mark_users
 from dataplane.nft.firewall import Firewall
 from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.handshakes import Handshakes
@@ -75,8 +75,12 @@ async def check_unreadable_rules(config: AgentConfig, namespace: str | None = No
             text = f"nft crashes on a set that a newer nft wrote in table {table}, so its rules are not checked"
             findings.append(warn("firewall", text, program.UPGRADE_ADVICE))
     if isinstance(config, NodeAgentConfig):
+        state = NodeState()
         with suppress(StateFileError):  # the agent reports a damaged file
-            config = with_mask(config, load(config.state_dir / NODE_STATE, NodeState, NodeState()).mask)
+            state = load(config.state_dir / NODE_STATE, NodeState, state)
+        config = with_mask(config, state.mask)
+        edges = [tunnel.edge_index for tunnel in state.base.tunnels] or [0]
+        marks = {config.marks.value(edge) for edge in edges if config.marks.has_room_for(edge)}
         mask, device = config.marks.mask, f"{config.wireguard.interface_prefix}e0"
         fix = f"if probes fail, remove the bits {mask:#x} from its --nfmask; otherwise it is harmless"
         with suppress(DataplaneError):  # other checks report a missing nft
@@ -90,6 +94,9 @@ async def check_unreadable_rules(config: AgentConfig, namespace: str | None = No
             ):
                 text = f"{rule.description}, so forwarded replies miss their tunnel"
                 findings.append(warn("marks", text, f"make it keep the bits {mask:#x}, or: {rule.removal}"))
+            for rule in find_mark_users(listing, mask, marks):
+                text = f"{rule.description}, so the replies of those connections enter a tunnel"
+                findings.append(warn("marks", text, f"change marks.mask (now {mask:#x}) to bits that it leaves at 0"))
     return findings
 
 

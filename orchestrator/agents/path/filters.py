@@ -239,8 +239,12 @@ def gateway_faults(firewall: Firewall, layout: Layout, version: int, *, forwards
     """
     prefixes = layout.families[version]
     requests = Packets(version, iif=tuple(layout.tunnels), not_via=layout.interface_prefix, asymmetric=True)
-    for what, drop, blocked in _blocked(firewall, requests, prefixes, ("prerouting",), ()):
+    on_arrival = list(_blocked(firewall, requests, prefixes, ("prerouting",), ()))
+    for what, drop, blocked in on_arrival:
         yield drop_fault(layout, f"IPv{version} {what}", drop, blocked, certain=True)
+    # A reverse path filter may exempt DHCP, so that only TCP is provably blocked. That includes the edge's probes.
+    if not on_arrival and (tcp_drop := firewall.evaluate(requests, "prerouting").blocked):
+        yield drop_fault(layout, f"IPv{version} TCP requests", tcp_drop, prefixes, certain=False)
     yield from _blocked_forwards(firewall, layout, requests)
     yield from _blocked_tenants(firewall, layout, version)
     responder = span(RESPONDER.inside_address(version))

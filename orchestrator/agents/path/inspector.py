@@ -196,7 +196,7 @@ class Inspector:
         return []
 
     async def _erased_mark(self, traffic: Traffic, here: Routes) -> PathFault | None:
-        """Return a fault if a gateway's replies miss the tunnels, with the rule that probably erases their mark."""
+        """Return a fault if a gateway's replies miss the tunnels, with the rule that probably causes it."""
         if not (traffic.replies.is_total or traffic.unmarked.is_total):
             return None
         family, mask = self._families[here.version], here.layout.mask
@@ -204,11 +204,14 @@ class Inspector:
             listing = await program.list_ruleset(self._namespace, as_json=True)
             family.erasers = self._firewall, await asyncio.to_thread(find_erasers, listing, mask, here.version)
         erasers = family.erasers[1]
+        is_erased = any(eraser.proven for eraser in erasers)
         if traffic.unmarked.is_total:
             detail = "connections lose their mark, so replies to clients miss their tunnel"
         elif devices := await self._nft.devices():
+            if not is_erased and (diverted := next(routes._foreign_mark_faults(here, devices), None)):
+                return diverted
             detail = f"replies to clients leave by {name_list(devices)} instead of a tunnel"
-        elif any(eraser.proven for eraser in erasers):
+        elif is_erased:
             detail = "replies to clients miss their tunnel"
         else:
             return None

@@ -1,6 +1,6 @@
 """Faults in a host's routing, found by asking the kernel where a client's packets would go."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from functools import cached_property
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
 from itertools import islice
@@ -58,14 +58,17 @@ class Routes:
         return self.layout.fault(kind, detail, [DEFAULT_PREFIX[self.version]], fix, certain=certain, subject=subject)
 
 
-def gateway_faults(routes: Routes) -> Iterator[PathFault]:
-    """Yield a fault for each of a gateway's tunnels if replies with that tunnel's fwmark are not routed into it."""
+def gateway_faults(routes: Routes, foreign_mark: int = 0) -> Iterator[PathFault]:
+    """Yield a fault for each of a gateway's tunnels if replies with that tunnel's fwmark are not routed into it.
+
+    `foreign_mark` has the bits that another program is assumed to add to their mark.
+    """
     layout, inside = routes.layout, routes.indexes.get(RESPONDER.host_device)
     source = RESPONDER.inside_address(routes.version)
     for tunnel, mark in layout.tunnels.items():
         if inside is None or tunnel not in routes.indexes:
             continue  # a precondition reports that
-        hops = [routes.lookup.route(source, client, inside, mark) for client in CLIENTS[routes.version]]
+        hops = [routes.lookup.route(source, client, inside, mark | foreign_mark) for client in CLIENTS[routes.version]]
         misrouted = [hop for hop in hops if hop is None or not (hop.local or routes.device(hop) == tunnel)]
         if not misrouted:
             continue
@@ -80,8 +83,21 @@ def gateway_faults(routes: Routes) -> Iterator[PathFault]:
         if earlier:  # a goto reads no table of ours, and is harmless once bgplb is gone
             fix = f"{routes.ip} rule add priority {earlier[0] - 1} fwmark {mark:#x}/{layout.mask:#x} goto {MARK_RULE}"
         detail = f"replies to clients {routes.describe(misrouted[0])} instead of entering {tunnel}"
-        certain = len(misrouted) == len(hops) and bool(earlier)
+        certain = len(misrouted) == len(hops) and bool(earlier) and not foreign_mark
         yield routes.fault("misrouted", detail, fix, certain=certain, subject=tunnel)
+
+
+def _foreign_mark_faults(routes: Routes, devices: Collection[str]) -> Iterator[PathFault]:
+    """Yield faults for earlier rules that lead a gateway's replies to `devices` by their own mark, as mwan3's do."""
+    source = RESPONDER.inside_address(routes.version)
+    inside = routes.indexes.get(RESPONDER.host_device)
+    for rule in routes.rules():
+        # A rule that also compares our bits cannot match a reply that still has them.
+        if inside and rule.priority <= MARK_RULE and rule.fwmark and not (rule.fwmask or ~0) & routes.layout.mask:
+            hop = routes.lookup.route(source, CLIENTS[routes.version][0], inside, rule.fwmark)
+            # Tailscale's rule leads its own packets to the main table, which is also where unmarked replies go.
+            if hop and hop.table == rule.table != TABLE_MAIN and routes.device(hop) in devices:
+                yield from gateway_faults(routes, rule.fwmark)
 
 
 def lan_faults(lookup: RouteLookup, layout: Layout, links: Mapping[int, Link]) -> Iterator[PathFault]:
