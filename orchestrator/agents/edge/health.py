@@ -8,7 +8,7 @@ from typing import TypeVar
 from dataplane.probe.path_mtu import MtuProber, MtuTarget
 from dataplane.probe.prober import Prober, ProbeState
 from dataplane.probe.timer import Timer
-from dataplane.probe.window import ProbeStats
+from dataplane.probe.window import FAILING_AFTER, ProbeStats
 from fsm.health.path_mtu import probe_sizes
 from fsm.ports import Clock
 from fsm.records import GatewayObservation, Tunnel, TunnelConfig
@@ -193,13 +193,24 @@ class HealthMonitor:
         ]
 
     def _start_prober(self, spec: _ProbeSpec) -> Prober:
+        before: object = None
+
+        def on_change(state: ProbeState) -> None:
+            # The misses between failing and unfit decide nothing, and would compete with the failover for the CPU.
+            nonlocal before
+            verdict = state.status, state.full_size, state.stats.lossy, state.congested
+            is_news = verdict != before or not FAILING_AFTER < state.stats.missed < PROBE_UNFIT_AFTER
+            before = verdict
+            if is_news:
+                self._on_change()
+
         prober = Prober(
             device=spec.device,
             source=spec.source,
             destination=spec.destination,
             interval_ms=spec.interval_ms,
             clock=self._clock,
-            on_change=lambda _state: self._on_change(),
+            on_change=on_change,
             mtu=spec.mtu,
         )
         prober.start()
