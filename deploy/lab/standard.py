@@ -153,6 +153,7 @@ table ip service {{
   }}
   chain out {{
     type nat hook postrouting priority 100;
+    ct original ip daddr {addresses.SECOND_SERVICE} ct status dnat masquerade fully-random
     ip daddr {addresses.POD} masquerade
   }}
 }}
@@ -165,9 +166,15 @@ table ip6 service {{
   }}
   chain out {{
     type nat hook postrouting priority 100;
+    ct original ip6 daddr {addresses.SECOND_SERVICE_IPV6} ct status dnat masquerade fully-random
     ip6 daddr {addresses.POD_IPV6} masquerade
   }}
 }}
+"""
+"""Stands in for kube-proxy, which also picks source ports at random.
+
+The prober sends from one port through both edges. If two CPUs gave its new flows that same port at once, the kernel
+would drop one packet (`insert_failed` in `conntrack -S`).
 """
 
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from bgplb_lab import observe
 from bgplb_lab.checks import UNPLANNED_STATES
-from bgplb_lab.demo import cut_and_return
+from bgplb_lab.demo import OWNER, cut_and_return, move_pool
 from bgplb_lab.lab import Lab
-from bgplb_lab.probes import RouteWatches
+from bgplb_lab.probes import Prober, RouteWatches
 from bgplb_lab.standard import Family
 
 from tests import speed
@@ -38,3 +38,16 @@ def test_owner_power_cut_moves_the_pool_once_on_both_edges(whole_lab: Lab, healt
     speed.target("baseline over outage", cut.baseline_ms / cut.outage.outage_ms, 2.0)  # else it is no baseline
     assert observe.states_since(cut.returned, observe.last_seq(cut.after)) == ()
     assert cut.recovery.lost == 0
+
+
+@pytest.mark.chaos
+@pytest.mark.timeout(900)
+def test_a_hundred_planned_moves_lose_no_probe(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+    results = []
+    for target in (OTHER, OWNER) * 50:
+        prober = Prober(whole_lab)  # from a new port, so that the target has no conntrack entry
+        move_pool(whole_lab, target, "test")
+        prober.wait_until(prober.current_seq() + 300)  # beyond the time for which the old owner may reply
+        results.append(prober.stop().counts)
+    print(f"{sum(each.lost for each in results)} of {sum(each.sent for each in results)} probes lost")
+    assert [each.lost for each in results] == [0] * 100
