@@ -191,18 +191,6 @@ def combine(verdicts: Sequence[Health]) -> Health:
     return Health.IMPAIRED if set(verdicts) == {Health.IMPAIRED} else Health.HEALTHY
 
 
-def _has_just_died(observations: Sequence[GatewayObservation]) -> bool:
-    """Whether the gateway has fallen silent at all edges at once, and BFD has timed out at one of them.
-
-    Each session's timer has its own phase, so the last would confirm that only up to an interval later. A path that
-    has been down for longer proves nothing about another path's missed probes.
-    """
-    return any(each.session == Session.DOWN for each in observations) and all(
-        each.probe == Probe.FAILING and each.missed < PROBE_UNFIT_AFTER and not (each.lossy or each.congested)
-        for each in observations
-    )
-
-
 def voting_edges(group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> tuple[str, ...]:
     """Return the edges that decide gateway health: those with a fresh heartbeat, except isolated ones unless all are.
 
@@ -285,9 +273,6 @@ def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) 
     by_edge = {e: assess(obs, liveness.heartbeat) for e, obs in edge_observations.items()}
     voters = voting_edges(group, snapshot)
     health, seen = combine([by_edge[e] for e in voters]), [edge_observations[e] for e in voters]
-    if health is Health.NONE and not group.independent_edges and _has_just_died(seen):
-        health = Health.DEAD
-        by_edge |= dict.fromkeys(voters, Health.DEAD)
     down_at = tuple(edge for edge, value in by_edge.items() if value in DOWN)
     lan_lost = lan_is_lost(name, group, snapshot)
     if lan_lost and health not in DOWN:

@@ -228,28 +228,6 @@ def test_gateway_health_is_unknown_until_every_edge_has_reported() -> None:
     )
 
 
-JUST_DEAD, SILENT = GatewayObservation("down", "failing"), GatewayObservation("up", "failing")
-
-
-@pytest.mark.parametrize(
-    ("first", "second", "dead"),
-    [
-        (JUST_DEAD, SILENT, True),
-        (SILENT, JUST_DEAD, True),
-        (SILENT, SILENT, False),
-        (JUST_DEAD, GOOD, False),
-        (DEAD, SILENT, False),
-        (JUST_DEAD, replace(SILENT, lossy=True), False),
-        (JUST_DEAD, replace(SILENT, congested=True), False),
-    ],
-)
-def test_one_bfd_timeout_suffices_only_if_all_edges_have_just_lost_the_gateway(first, second, dead) -> None:
-    snapshot = two_edge_snapshot(report(first), report(second))
-    view = assess_gateway("gw-a", TWO, snapshot)
-    assert (view.health is J.DEAD) == dead == (set(view.by_edge.values()) == {J.DEAD})
-    assert assess_gateway("gw-a", replace(TWO, decided_by="edges"), snapshot).health is not J.DEAD
-
-
 def test_gateway_health_lists_the_edges_that_lost_it_only_for_a_partial_failure() -> None:
     assert assess_gateway("gw-a", TWO, two_edge_snapshot(report(DEAD), report(GOOD))).down_at == ("edge-1",)
     assert assess_gateway("gw-a", TWO, two_edge_snapshot(report(DEAD), report(DEAD))).down_at == ()
