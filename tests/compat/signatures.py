@@ -32,6 +32,8 @@ def result_type(function):
 
 
 def parameters(value):
+    if hasattr(value, "model_rebuild"):  # a pydantic model with `defer_build` gets its signature on first use
+        value.model_rebuild()
     found = inspect.signature(value).parameters.values()
     return [each for each in found if each.name != "self" and (each.name[0] != "_" or each.default is each.empty)]
 
