@@ -43,11 +43,15 @@ def test_owner_power_cut_moves_the_pool_once_on_both_edges(whole_lab: Lab, healt
 @pytest.mark.chaos
 @pytest.mark.timeout(900)
 def test_a_hundred_planned_moves_lose_no_probe(whole_lab: Lab, healthy: dict[str, Any]) -> None:
-    results = []
+    sent, losses = 0, []
     for target in (OTHER, OWNER) * 50:
         prober = Prober(whole_lab)  # from a new port, so that the target has no conntrack entry
         move_pool(whole_lab, target, "test")
         prober.wait_until(prober.current_seq() + 300)  # beyond the time for which the old owner may reply
-        results.append(prober.stop().counts)
-    print(f"{sum(each.lost for each in results)} of {sum(each.sent for each in results)} probes lost")
-    assert [each.lost for each in results] == [0] * 100
+        run = prober.stop()
+        sent += len(run.sent_ns)
+        for path, replies in run.arrived_by.items():
+            lost = (number for number, reply in enumerate(replies) if reply is None)
+            losses += [f"IPv{path}: probe {number} of {len(replies)}, in a move to {target}" for number in lost]
+    print(f"{len(losses)} of {sent} probes lost", *losses, sep="\n")
+    assert not losses, [whole_lab.run_on(name, "cat", "/proc/net/stat/nf_conntrack") for name in (OWNER, OTHER)]
