@@ -82,12 +82,14 @@ class ReportWriter:
 
     async def verify(self, prefix: str) -> int:
         """Requeue and count the keys under `prefix` whose stored value is not what was written. Read errors pass."""
-        before = dict(self._written)
+        revisions = dict(self._written_revision)
         stored = {kv.key: kv.value for kv in (await self._store.list(prefix)).items}
+        pending = self._urgent_queue.keys | self._normal_queue.keys  # their writes may be committed but unconfirmed
         changed = [
             key
-            for key, data in before.items()
-            if key.startswith(prefix) and stored.get(key) != data and self._written.get(key, b"") == data
+            for key, data in self._written.items()
+            if key.startswith(prefix) and stored.get(key) != data
+            if key not in pending and self._written_revision.get(key) == revisions.get(key)
         ]
         for key in changed:
             del self._written[key]

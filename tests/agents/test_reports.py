@@ -292,6 +292,39 @@ async def test_report_written_during_verification_is_not_taken_for_drift(harness
     assert await harness.reports.verify(KEYS.observed_prefix("edge", "edge-1")) == 0
 
 
+async def test_a_committed_write_that_awaits_its_reply_is_not_taken_for_drift(harness):
+    set_reports(harness, 1, POOLS[:1])
+    await harness.clock.settle()
+    through = harness.store.txn
+
+    async def never_replies(*arguments):
+        await through(*arguments)
+        await asyncio.Event().wait()
+
+    harness.store.txn = never_replies
+    set_reports(harness, 2, POOLS[:1])
+    await harness.clock.settle()
+    assert harness.epochs() == {POOLS[0]: 2}
+    assert await harness.reports.verify(KEYS.observed_prefix("edge", "edge-1")) == 0
+
+
+async def test_a_report_that_changes_back_during_verification_is_not_taken_for_drift(harness):
+    set_reports(harness, 1, POOLS[:1])
+    await harness.clock.settle()
+    through = harness.store.list
+
+    async def between_two_writes(prefix):
+        set_reports(harness, 2, POOLS[:1])
+        await harness.clock.settle()
+        snapshot = await through(prefix)
+        set_reports(harness, 1, POOLS[:1])
+        await harness.clock.settle()
+        return snapshot
+
+    harness.store.list = between_two_writes
+    assert await harness.reports.verify(KEYS.observed_prefix("edge", "edge-1")) == 0
+
+
 @pytest.mark.parametrize("refused", [True, False], ids=["refused", "unanswered"])
 async def test_refused_or_unanswered_report_writes_renew_the_registration_once(refused: bool) -> None:
     clock = VirtualClock()
