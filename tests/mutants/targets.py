@@ -96,6 +96,7 @@ GROUPS = {
     "verdicts": Group(
         {
             "orchestrator/status/verdict.py": (),
+            "orchestrator/status/_reasons.py": (),
             "orchestrator/status/host_reasons.py": (),
             "fsm/health/availability.py": (),
             "fsm/health/served.py": (),
