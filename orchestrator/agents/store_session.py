@@ -148,7 +148,8 @@ class StoreSession:
     async def _verify_reports(self) -> None:
         """Periodically rewrite reports that someone else changed or deleted, which would otherwise stay wrong."""
         prefix = self._keys.observed_prefix(self._role, self._name)
-        async for job in Periodic(self._clock, VERIFY_INTERVAL_S, self._pace, IDLE_REREAD_S, at_once=False):
+        job = Periodic(self._clock, VERIFY_INTERVAL_S, self._pace, IDLE_REREAD_S, at_once=False, background=True)
+        async for _ in job:
             job.interval_s = VERIFY_INTERVAL_S * max(1, self.reports.count / REPORTS_PER_VERIFY_INTERVAL)
             try:
                 changed = await self.reports.verify(prefix)

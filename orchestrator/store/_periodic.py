@@ -27,19 +27,28 @@ class Periodic:
     """The schedule of one job. `async for _ in Periodic(...)` runs its body every `interval_s`.
 
     While `pace` is idle, the interval is `idle_s` if that is longer. The job may change both as it runs.
+    When the site wakes, the job runs at once. A `background` job waits an interval, because a failover may have begun.
 
     The pause between two runs is at least half the interval and at most a whole one. Runs that were missed, because
     the job was slow or the process stalled, are skipped: a job that counts its runs counts only observed time.
     """
 
     def __init__(
-        self, clock: Clock, interval_s: float, pace: Pace | None = None, idle_s: float = 0.0, *, at_once: bool = True
+        self,
+        clock: Clock,
+        interval_s: float,
+        pace: Pace | None = None,
+        idle_s: float = 0.0,
+        *,
+        at_once: bool = True,
+        background: bool = False,
     ) -> None:
         self.interval_s = interval_s
         self.idle_s = idle_s
         self.pace = pace or Pace()
         self._clock = clock
         self._is_due = at_once
+        self._is_background = background
 
     def __aiter__(self) -> Self:
         return self
@@ -70,6 +79,8 @@ class Periodic:
         earliest_s = self._clock.now() + self.interval_s / 2
         if event is None:
             await self.pace.rest(pause_s)
+            if self._is_background and not self.pace.is_idle:
+                earliest_s = self._clock.now() + self.interval_s
             if (left_s := earliest_s - self._clock.now()) > 0:
                 await self._clock.sleep(left_s)
         elif self.idle_s <= IDLE_TICK_S:

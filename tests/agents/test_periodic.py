@@ -17,9 +17,9 @@ class Daemon:
         self.loop.now = 0.0
         self.clock = VirtualClock(self.loop, origin_s=1234.567)
 
-    def start(self, interval_s, idle_s=0.0, takes_s=0.0, event=None):
+    def start(self, interval_s, idle_s=0.0, takes_s=0.0, event=None, **options):
         """Start a job, and return the growing list of the times at which it runs."""
-        times, job = [], Periodic(self.clock, interval_s, self.pace, idle_s)
+        times, job = [], Periodic(self.clock, interval_s, self.pace, idle_s, **options)
 
         async def run():
             while True:
@@ -69,6 +69,15 @@ def test_an_idle_job_runs_rarely_and_resumes_as_soon_as_the_site_wakes(daemon, h
     daemon.pace.wake()
     daemon.loop.run_until(16.5)
     assert times == [0, 6, 12, 14.2, 15, 16]
+
+
+def test_a_background_job_stays_out_of_the_failover_that_wakes_the_site(daemon):
+    daemon.pace.slow_down()
+    times = daemon.start(1.0, idle_s=6.0, background=True)
+    daemon.loop.run_until(14.2)
+    daemon.pace.wake()
+    daemon.loop.run_until(16.5)
+    assert times == [0, 6, 12, 15.2, 16]
 
 
 @pytest.mark.parametrize("idle_s", [0.0, 0.75, 6.0])

@@ -250,7 +250,7 @@ class StoreIdentity:
 
     async def maintain(self, store: Store, clock: Clock, pace: Pace | None = None) -> None:
         """Periodically check the store's format and save its latest revision to disk. Raises Refused, StoreChanged."""
-        async for _ in Periodic(clock, SAVE_INTERVAL_S, pace, IDLE_REREAD_S, at_once=False):
+        async for _ in Periodic(clock, SAVE_INTERVAL_S, pace, IDLE_REREAD_S, at_once=False, background=True):
             try:
                 with suppress(Unavailable):
                     await check_format(store, self._keys)
