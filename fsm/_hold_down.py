@@ -10,7 +10,8 @@ class HoldDown(dict[K, float]):
     """Maps each key for which a condition holds to the time at which it began, in seconds on a monotonic clock.
 
     The condition is taken to hold between two observations. Only observed time may count: the leader calls `skip`
-    after it was away or without etcd, and agents read a clock that leaves their stalls out.
+    after it was away or without etcd, and agents read a clock that leaves their stalls out. A grace period for
+    another program counts elapsed time, because that program keeps running.
     """
 
     def track(self, keys: Iterable[K], now_s: float) -> None:

@@ -15,7 +15,7 @@ from dataplane.model import ROUTE_PROTOCOL, KernelState
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.table import Nft
 from dataplane.rtnetlink.netlink import Netlink
-from fsm._numbers import Mark, NftTable, RouteTable, RulePriority
+from fsm._numbers import Mark, NftTable, RouteTable, RulePriority, table_overlap
 from orchestrator.agents import pod_routes
 
 TABLE = NftTable.WORKER_PODS
@@ -42,8 +42,13 @@ class WorkerPods:
         kernel = self._kernel
         host = await kernel.netlink.read(())
         desired = pod_routes.routing(groups, host, NUMBERS, MASK)
-        rules = {rule for rule in host.rules if rule.protocol == ROUTE_PROTOCOL and rule.priority in NUMBERS.priorities}
-        self._tables |= pod_routes.tables_in_use((*rules, *desired.rules), NUMBERS)
+        ours = {rule for rule in host.rules if rule.protocol == ROUTE_PROTOCOL}
+        rules = {rule for rule in ours if rule.priority in NUMBERS.priorities}
+        taken = {rule.table for rule in ours - rules}  # by a node agent on this host
+        if overlap := table_overlap({route.table for route in desired.routes}, {"one from tables.first": taken}):
+            # The rules without a table keep the pods off the home line.
+            desired = KernelState(rules=frozenset(rule for rule in desired.rules if not rule.table))
+        self._tables = (self._tables | pod_routes.tables_in_use((*rules, *desired.rules), NUMBERS)) - taken
         routes = frozenset([route for table in self._tables for route in await kernel.netlink.routes(table)])
         changes = diff(KernelState(routes=routes), replace(desired, rules=frozenset()))
         rewritten = await kernel.nft.ensure(pod_rules(groups, MASK))
@@ -58,6 +63,8 @@ class WorkerPods:
         if rewritten or groups != self._applied:
             await asyncio.to_thread(delete_stale, groups, self._applied or (), self._namespace)
         self._applied = groups
+        if overlap:
+            return [f"outbound pods need the routing tables from {NUMBERS.sink}, but {overlap}; renumber it"]
         return [f"{detail}; {fix}" for detail, fix in pod_routes.obstacles(groups, host, kernel.sysctls.read)]
 
     async def close(self) -> None:

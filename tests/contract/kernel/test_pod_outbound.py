@@ -154,3 +154,18 @@ async def test_a_former_owner_passes_its_pods_flow_on_untranslated_whichever_end
     site.servers["owner"].sendto(b"!", (site.address, 5000))
     assert received(client, 5)[:2] == (site.far, 7)
     assert site.arrivals(client) == {"owner": site.address}
+
+
+async def test_a_worker_leaves_the_tables_of_a_node_agent_alone_and_leaks_nothing(site):
+    on_node = ("-n", site.node, "-4" if site.family == socket.AF_INET else "-6")
+    rule = ("priority", "10077", "fwmark", "0x1000000", "table", "21201", "protocol", "77")
+    ip(*on_node, "rule", "add", *rule)
+    ip(*on_node, "route", "add", "blackhole", "default", "table", "21201", "proto", "77")
+    before = ip(*on_node, "route", "show", "table", "21201")
+    (problem,) = await site.worker.apply([site.group])
+    assert "21201" in problem and "tables.first" in problem
+    assert ip(*on_node, "route", "show", "table", "21201") == before
+    assert site.arrivals() == {}
+    ip(*on_node, "rule", "del", *rule)
+    assert await site.worker.apply([site.group]) == []
+    assert site.arrivals() == {"owner": site.address}
