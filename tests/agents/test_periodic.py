@@ -2,6 +2,7 @@
 
 import asyncio
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
 
@@ -114,3 +115,59 @@ def test_a_hold_down_does_not_expire_in_a_stall(daemon):
     assert timer.lasted(30, clock.now()) == []
     daemon.loop.run_until(130)
     assert timer.lasted(30, clock.now()) == ["gone"]
+
+
+def test_each_stall_counts_for_at_most_a_tick_and_a_second(daemon):
+    clock = ObservedClock(daemon.clock)
+    daemon.loop.spawn(daemon.process, clock.run())
+    for frozen_at, thawed_at in ((3.1, 30), (33.1, 60)):
+        daemon.loop.run_until(frozen_at)
+        daemon.process.state = ProcessState.FROZEN
+        daemon.loop.run_until(thawed_at)
+        daemon.loop.thaw(daemon.process)
+    assert daemon.clock.now() - clock.now() == pytest.approx(2 * (27 - 1.75), abs=0.01)
+
+
+@pytest.mark.parametrize(("options", "expected"), [({}, [0.1, 0.6, 1.1]), ({"at_once": False}, [0.6, 1.1])])
+def test_a_loop_needs_neither_a_start_time_nor_an_idle_interval(daemon, options, expected):
+    times = []
+
+    async def run():
+        async for _ in Periodic(ObservedClock(daemon.clock), 0.5, daemon.pace, **options):
+            times.append(round(daemon.loop.now, 3))
+
+    daemon.pace.slow_down()
+    daemon.loop.run_until(0.1)
+    daemon.loop.spawn(daemon.process, run())
+    daemon.loop.run_until(1.2)
+    assert times == expected
+
+
+@pytest.mark.parametrize(("idle_s", "next_at"), [(6.0, 6.5), (1.0, 7)])
+def test_waking_does_not_repeat_a_job_that_has_just_run(daemon, idle_s, next_at):
+    daemon.pace.slow_down()
+    times = daemon.start(1.0, idle_s)
+    daemon.loop.run_until(6.1)
+    daemon.pace.wake()
+    daemon.loop.run_until(9)
+    assert times[times.index(6) + 1] == next_at
+
+
+def test_a_main_loop_keeps_its_idle_tick_until_the_next_one(daemon):
+    daemon.pace.slow_down()
+    times = daemon.start(0.25, 0.75, event=asyncio.Event())
+    daemon.loop.run_until(1)
+    daemon.pace.wake()
+    daemon.loop.run_until(1.8)
+    assert times == [0, 0.75, 1.5, 1.75]
+
+
+@pytest.mark.parametrize(("now", "interval_s", "pause_s"), [(0.999, 1, 1.001), (0.5, 1, 0.5), (0.5, 0, 0)])
+async def test_the_pause_after_an_early_timer_at_half_time_and_without_an_interval(now, interval_s, pause_s):
+    pauses = []
+
+    async def sleep(seconds):
+        pauses.append(seconds)
+
+    await Periodic(SimpleNamespace(now=lambda: now, started_s=0, sleep=sleep), interval_s).wait()
+    assert pauses == [pytest.approx(pause_s)]

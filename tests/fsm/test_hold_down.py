@@ -20,3 +20,16 @@ def test_skipped_time_does_not_count():
     timer = HoldDown(a=0)
     timer.skip(30)
     assert (timer.lasted(5, 34), timer.lasted(5, 35)) == ([], ["a"])
+
+
+def test_without_a_delay_the_timer_follows_the_condition():
+    timer = HoldDown()
+    assert [timer.observe("a", holds, 5) for holds in (False, True, False)] == [False, True, False]
+
+
+def test_unobserved_times_add_up():
+    timer = HoldDown()
+    timer.track(["a"], 100)
+    timer.skip(20)
+    timer.skip(5)
+    assert (timer.lasted(10, 134), timer.lasted(10, 135)) == ([], ["a"])

@@ -93,6 +93,10 @@ GROUPS = {
         {"fsm/policy/table.py": (), "fsm/policy/failover.py": (), "fsm/policy/core.py": (), "fsm/policy/view.py": ()},
         ("tests/fsm/test_policy_table.py", "tests/fsm/test_policy_reconcile.py"),
     ),
+    "timers": Group(
+        {"fsm/_hold_down.py": (), "orchestrator/store/_periodic.py": ()},
+        ("tests/fsm/test_hold_down.py", "tests/agents/test_periodic.py"),
+    ),
     "verdicts": Group(
         {
             "orchestrator/status/verdict.py": (),
