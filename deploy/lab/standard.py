@@ -153,7 +153,7 @@ table ip service {{
   }}
   chain out {{
     type nat hook postrouting priority 100;
-    ct original ip daddr {addresses.SECOND_SERVICE} ct status dnat masquerade fully-random
+    ip daddr {addresses.POD} udp dport {UDP_PORT} masquerade fully-random
     ip daddr {addresses.POD} masquerade
   }}
 }}
@@ -166,15 +166,16 @@ table ip6 service {{
   }}
   chain out {{
     type nat hook postrouting priority 100;
-    ct original ip6 daddr {addresses.SECOND_SERVICE_IPV6} ct status dnat masquerade fully-random
+    ip6 daddr {addresses.POD_IPV6} udp dport {UDP_PORT} masquerade fully-random
     ip6 daddr {addresses.POD_IPV6} masquerade
   }}
 }}
 """
 """Stands in for kube-proxy, which also picks source ports at random.
 
-The prober sends from one port through both edges. If two CPUs gave its new flows that same port at once, the kernel
-would drop one packet (`insert_failed` in `conntrack -S`).
+The prober sends from one port through both edges. If two CPUs gave its new flows the same port at once, the kernel
+would drop one packet (`insert_failed` in `conntrack -S`). Both flows need `fully-random`: without it, a flow takes the
+port that another flow from its source has just been given.
 """
 
 

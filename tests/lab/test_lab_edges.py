@@ -1,12 +1,13 @@
 """Two edges: one failover of a pool that both serve, with every packet counted through each.
 
-How quick it is says `bgplb lab bench failover --edges 2`.
+`bgplb lab bench failover --edges 2` measures its speed.
 """
 
+import sys
 from typing import Any
 
 import pytest
-from bgplb_lab import observe
+from bgplb_lab import addresses, observe
 from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import OWNER, cut_and_return, move_pool
 from bgplb_lab.lab import Lab
@@ -38,6 +39,34 @@ def test_owner_power_cut_moves_the_pool_once_on_both_edges(whole_lab: Lab, healt
     speed.target("baseline over outage", cut.baseline_ms / cut.outage.outage_ms, 2.0)  # else it is no baseline
     assert observe.states_since(cut.returned, observe.last_seq(cut.after)) == ()
     assert cut.recovery.lost == 0
+
+
+TWO_FLOWS_PER_PORT = """
+import socket, sys, time
+port, *services = sys.argv[1:]
+lost = 0
+for source in range(10_000, 16_000):
+    with socket.socket(type=socket.SOCK_DGRAM) as client:
+        client.bind(("", source))
+        client.settimeout(1)
+        services.reverse()
+        for each in services:
+            client.sendto(b"?", (each, int(port)))
+        try:
+            for _ in services:
+                client.recv(1)
+        except TimeoutError:
+            lost += 1
+    time.sleep(0.001)
+print(lost)
+"""
+
+
+@pytest.mark.chaos
+def test_flows_that_begin_together_from_one_port_lose_no_packet(whole_lab, healthy):
+    """A move does this to the prober's flows once, so the source NAT race of SERVICE_NFT would show only rarely."""
+    arguments = (str(addresses.UDP_PORT), *whole_lab.topology.services.values())
+    assert int(whole_lab.run_on("client", sys.executable, "-c", TWO_FLOWS_PER_PORT, *arguments, timeout_s=200)) == 0
 
 
 @pytest.mark.chaos
