@@ -173,6 +173,9 @@ def main(file: Path) -> None:
             proxy.set_services(read_services(api, settings))
             plugin = settings["plugin"]  # both real plugins use either kind of hook; each stand-in covers one
             proxy.attach(hooks_of(plugin, settings["devices"], settings["pod_devices"]), tcx=plugin == "calico")
+            if plugin == "cilium":  # as its 99-zzz-override_cilium.conf does, or translated replies would be dropped
+                for device in ("all", *settings["pod_devices"]):
+                    Path(f"/proc/sys/net/ipv4/conf/{device}/rp_filter").write_text("0")
         except (OSError, KeyError, ValueError, http.client.HTTPException) as error:
             print(f"trying again after {error!r}", flush=True)
             api.close()
