@@ -120,7 +120,8 @@ AREAS = {
     "servers": _files("packages", "dns three_servers"),
     "two-servers": _files("packages", "two_servers"),
     "upgrades": (*_labs("upgrade"), *_files("packages", "upgrade")),
-    "releases": _folders("compat"),
+    "releases": _files("compat", "released_suite shards"),
+    "older-releases": _files("compat", "older_suites"),
     "tooling": (*_folders("docs style"), *_labs("cli demos evidence itself rivals soak tutorial")),
 }
 """Every system and chaos test is in exactly one area. Split one whose system tests take ten minutes on two cores."""

@@ -1,59 +1,14 @@
-"""The quick tests of each release since 0.3.0 run against the current code. Each expected failure has a reason."""
-
-import shutil
-import subprocess
-import sys
-import tomllib
-from itertools import product
-from pathlib import Path
-from xml.etree import ElementTree
+"""The quick tests of the latest release pass on the current code."""
 
 import pytest
 
-from tests.compat.record_names import PACKAGES
-from tests.compat.releases import RELEASES, unpack
+from tests.compat.released_suite import MARKS, SUITES, unexpected_results
+from tests.compat.releases import RELEASES
 
-pytestmark = [pytest.mark.system, pytest.mark.root, pytest.mark.timeout(900)]
-EXPECTED = Path(__file__).with_name("expected_failures")
-QUICK = "not system and not chaos and not servers and not root and not many"
-FOLDERS = ("agents", "birdctl", "cli", "config", "dataplane", "fsm", "leader", "notify", "scripts", "sim")
-"""The other quick tests check the repository and the lab, not the product."""
-SUITES = [each for each in product(list(RELEASES)[2:], FOLDERS) if each != ("0.3.0", "notify")]
-CONFTEST_ADDITION = """
-# A release's conftest.py fails each test that uses the compatibility layer, which here is the purpose.
-import fsm._compat.members
-fsm._compat.members.observer = None
-# Shrinking one failing example can take minutes.
-settings.register_profile("bgplb-check", settings.get_profile("bgplb-check"), phases=["explicit", "generate"])
-"""
-OFFLINE = ("unshare", "--net", "sh", "-ec", 'ip link set lo up; exec "$@"', "-")
-"""A patch that has lost its effect must not let a test reach the network."""
+pytestmark = MARKS
 
 
-def listed(release, kind, folder):
-    groups = tomllib.loads((EXPECTED / f"{release}.toml").read_text()).get(kind, ())
-    return {f"tests/{name}" for each in groups for name in each["tests"] if name.startswith(f"{folder}/")}
-
-
-@pytest.mark.parametrize(("release", "folder"), SUITES)
+@pytest.mark.parametrize(("release", "folder"), [each for each in SUITES if list(RELEASES)[-1] in each])
 def test_only_the_listed_tests_of_a_release_fail(tmp_path_factory, release, folder):
-    unpack(release, source := tmp_path_factory.mktemp("r"))
-    for package in PACKAGES:
-        shutil.rmtree(source / package)
-    with (source / "tests/conftest.py").open("a") as conftest:
-        conftest.write(CONFTEST_ADDITION)
-    options = ["-q", "--tb=short", "-m", QUICK, "-k", "not benchmark", "--junitxml=results.xml", f"--rootdir={source}"]
-    options += [f"--deselect={name}" for name in listed(release, "not_run", folder)]
-    command = [*OFFLINE, sys.executable, "-m", "pytest", *options, f"tests/{folder}"]
-    done = subprocess.run(command, cwd=source, capture_output=True, text=True, check=False)
-    assert done.returncode in (0, 1), done.stdout + done.stderr
-    failed = {
-        f"{case.get('classname').replace('.', '/')}.py::{case.get('name').partition('[')[0]}": each.get("message")
-        for case in ElementTree.parse(source / "results.xml").iter("testcase")
-        for each in case
-        if each.tag in ("failure", "error")
-    }
-    print(done.stdout.splitlines()[-1])
-    expected = listed(release, "failing", folder)
-    report = [f"{name}: {failed.get(name, 'passes now')}" for name in sorted(expected ^ failed.keys())]
-    assert not report, "\n".join(report)
+    report = unexpected_results(tmp_path_factory.mktemp("r"), release, folder)
+    assert not report, report
