@@ -403,3 +403,43 @@ BOTH = [pool(condition("SingleGateway", "only one"), "ServiceAbsent", name=name)
 def test_each_kind_of_informational_note_leaves_the_status_verdict_ok(status, notes):
     found = verdict(status)
     assert found["word"] == "OK" and all(part in note for part, note in zip(notes, found["notes"], strict=True))
+
+
+@pytest.mark.parametrize("result", ["pending", "failing"])
+def test_a_pool_whose_services_have_not_answered_is_unconfirmed(result):
+    status = site(pool(service_probe=result), problems=["a typo"])
+    assert unconfirmed_pools(status) == {"web": "gw-a"}
+    assert (verdict(status)["word"], verdict(status)["reason_codes"]) == ("UNKNOWN", ["PathUnproven", "Problem"])
+
+
+def test_a_service_that_answers_outranks_a_blocked_tcp_probe():
+    assert verdict(site(pool(service_probe="passing"), edges=BLOCKED_PROBE))["word"] == "OK"
+
+
+def test_an_unobserved_pool_is_not_shown_as_healthy_and_outranks_other_problems():
+    status = site(pool(observed=False), MAIL, problems=["a typo"])
+    assert displayed_states(status) == {"web": "Unconfirmed", "mail": "ActiveHealthy"}
+    assert verdict(status)["reason_codes"] == ["PoolUnobserved", "Problem"]
+
+
+def test_a_refusal_by_etcd_is_listed_once_and_explains_the_missing_renewals():
+    status = site(store={"age_ms": 0, "refusal": "denied"}, problems=["a typo", "denied"], unrenewed=["gw-a"])
+    assert verdict(status)["reason_codes"] == ["StoreStale", "Problem"]
+
+
+def test_missing_renewals_name_their_hosts():
+    (reason,) = ranked_reasons(site(unrenewed=["gw-a"]))
+    assert reason.decisive and "gw-a" in reason.text
+
+
+def test_an_unread_store_is_the_reason_if_there_is_no_other():
+    found = verdict(site(age_ms=-1))
+    assert (found["reason_codes"], found["reasons"]) == (["StoreStale"], ["etcd has not been read since startup"])
+
+
+def test_an_unreadable_pool_is_not_listed_again_beside_its_problem():
+    assert verdict(site(unreadable_pools=["x"], problems=["x is too new"]))["reasons"] == ["x is too new"]
+
+
+def test_a_compute_node_does_not_count_pools():
+    assert verdict(site(machine={"role": "node", "kind": "compute", "name": "c-1"}))["text"] == "c-1 is a compute node."
