@@ -73,6 +73,11 @@ def routing(
     return KernelState(routes=frozenset(routes), rules=frozenset(rules))
 
 
+def blocking_only(desired: KernelState) -> KernelState:
+    """Return the part of `routing` that needs no routing table. It keeps the pods off the home line."""
+    return KernelState(rules=frozenset(rule for rule in desired.rules if not rule.table))
+
+
 def tables_in_use(rules: Iterable[Rule], numbers: Numbers) -> set[int]:
     """Return the agent's own routing tables that these rules select."""
     ours = (rule.table for rule in rules if rule.priority in numbers.priorities)

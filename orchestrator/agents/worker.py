@@ -46,8 +46,7 @@ class WorkerPods:
         rules = {rule for rule in ours if rule.priority in NUMBERS.priorities}
         taken = {rule.table for rule in ours - rules}  # by a node agent on this host
         if overlap := table_overlap({route.table for route in desired.routes}, {"one from tables.first": taken}):
-            # The rules without a table keep the pods off the home line.
-            desired = KernelState(rules=frozenset(rule for rule in desired.rules if not rule.table))
+            desired = pod_routes.blocking_only(desired)
         self._tables = (self._tables | pod_routes.tables_in_use((*rules, *desired.rules), NUMBERS)) - taken
         routes = frozenset([route for table in self._tables for route in await kernel.netlink.routes(table)])
         changes = diff(KernelState(routes=routes), replace(desired, rules=frozenset()))

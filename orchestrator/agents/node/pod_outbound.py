@@ -64,8 +64,7 @@ class GatewayPods(Controller):
         tenants = [each.table for each in self._config.egress.tenants] if self._config.egress else []
         others = {"one from tables.first": tables(self._config, state.base), "a tenant's": tenants}
         if overlap := table_overlap({route.table for route in kernel.routes}, others):
-            # The rules without a table keep the pods off the home line.
-            kernel = KernelState(rules=frozenset(rule for rule in kernel.rules if not rule.table))
+            kernel = pod_routes.blocking_only(kernel)
         self._tables |= {route.table for route in kernel.routes}
         nft = pod_rules(self._groups, mask, prefixes(state.pools)) if self._groups else None
         self._desired = DesiredState(replace(kernel, nft=nft), frozenset(self._tables))
