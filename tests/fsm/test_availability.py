@@ -1,20 +1,33 @@
 """Whether a pool is served, and which forwarding faults cut off its clients."""
 
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 
-from fsm.health.availability import blocks, health_for_pool, kubernetes_conditions, path_conditions
+from fsm.health.availability import blocks, health_for_pool, is_observed, kubernetes_conditions, path_conditions
 from fsm.health.gateway import GatewayView
-from fsm.health.served import availability, availability_of
-from fsm.records import Condition, EdgePoolReport, NodePoolReport, PathFault, PoolRecord, PoolSpec
+from fsm.health.served import availability, availability_of, doubt_about, overall_state, placed_shards
+from fsm.records import (
+    Condition,
+    EdgeGatewaySpec,
+    EdgePoolReport,
+    EdgeSpec,
+    NodePoolReport,
+    PathFault,
+    PoolRecord,
+    PoolSpec,
+)
 from fsm.records.forwarding import Forward, PortMapping, digest
+from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.services import LocalService, PoolServices, PortClaim
 from fsm.types import Health, NotReady
 
 SPEC = PoolSpec("web", "", ("192.0.2.0/26",), "group")
 MAPPING = PortMapping("", "tcp", 443, 443, "192.0.2.1")
 MAPPED = replace(SPEC, port_mappings=(MAPPING,))
+FILTERED = replace(SPEC, port_mappings=(replace(MAPPING, sources=("198.51.100.0/24",)),))
+OUTBOUND = replace(SPEC, outbound=Outbound(edge=(SourceNat("192.0.2.0/26", ""),)))
 CLAIMED = replace(MAPPED, services=PoolServices(claims=(PortClaim("ns/shop", MAPPING),)))
 DROPS, ELSEWHERE = PathFault("dropped", "it drops"), PathFault("dropped", "it drops", ("198.51.100.0/24",))
 DECLINED = PathFault("in-use", MAPPING.decline_message("in use"), ("192.0.2.1/32",))
@@ -77,6 +90,13 @@ def test_gateway_with_a_failing_service_health_check_is_marked_blocked_for_the_p
     assert health_for_pool({"gw-a": gateway()}, replace(SPEC, forwards=forwards), {"gw-a": report})["gw-a"].blocked
 
 
+def test_gateway_that_one_of_several_independent_edges_reaches_counts_as_reachable():
+    group = EdgeGatewaySpec("group", tuple(EdgeSpec(x, "203.0.113.1", 1) for x in EDGES), (), 2, decided_by="edges")
+    partial = {"gw-a": gateway(reachable=False, unreachable_from=EDGES[1:], by_edge={"edge-1": Health.HEALTHY})}
+    assert health_for_pool(partial, SPEC, {}, group)["gw-a"].reachable
+    assert not health_for_pool(partial, SPEC, {})["gw-a"].reachable
+
+
 def reports(*mapped):
     return {edge: EdgePoolReport(1, "gw-a", mapped=each) for edge, each in zip(EDGES, mapped, strict=True)}
 
@@ -107,8 +127,10 @@ APPLIED, NOT_FORWARDED, NOT_MAPPED = (
         (MAPPED, gateway(edge_faults=on_edges(DECLINED, *EDGES)), None, NOT_FORWARDED, "edge-1: 443/tcp"),
         (CLAIMED, gateway(edge_faults=on_edges(DECLINED, *EDGES)), None, None, ""),
         (MAPPED, gateway(), reports(APPLIED, APPLIED), None, ""),
-        (MAPPED, gateway(), reports(APPLIED, ""), NOT_MAPPED, "edge-2 has not applied"),
+        (MAPPED, gateway(), reports(APPLIED, ""), NOT_MAPPED, "edge-2 has not applied portMappings"),
         (replace(SPEC, proxy_neighbors=True), gateway(), reports("", ""), NOT_MAPPED, "edge-1, edge-2 has not"),
+        (OUTBOUND, gateway(), reports("", ""), NOT_MAPPED, "edge-1, edge-2 has not applied the source NAT"),
+        (FILTERED, gateway(), reports(APPLIED, APPLIED), NOT_MAPPED, "edge-1, edge-2 has not applied the allow-list"),
         (replace(MAPPED, deleted=True), gateway(), reports("", ""), None, ""),
         (SPEC, gateway(), reports(APPLIED, APPLIED), None, ""),
         (SPEC, gateway(lost_family="IPv6"), None, ("FamilyDown", "NoGatewayServesIt"), "IPv6 is down on gw-a"),
@@ -125,3 +147,34 @@ def test_pool_conditions_report_kubernetes_services_without_a_local_endpoint_or_
     spec = replace(CLAIMED, services=replace(CLAIMED.services, local=local))
     found = kubernetes_conditions(spec, gateway(edge_faults=on_edges(DECLINED, "edge-1")))
     assert [each.type for each in found] == ["LocalEndpointsMissing", "ServiceRefused"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "observed"),
+    [
+        ({}, False),
+        ({"heartbeat_fresh": True}, True),
+        ({"reachable": True}, True),
+        ({"by_edge": {"edge-1": Health.DEAD}}, True),
+    ],
+)
+def test_an_owner_is_observed_if_it_reports_or_an_edge_has_a_result(fields, observed):
+    unseen = gateway(heartbeat_fresh=False, reachable=False, by_edge={"edge-1": Health.NONE})
+    assert is_observed(replace(unseen, **fields)) == observed
+
+
+def test_a_pool_is_in_doubt_if_its_owner_is_unconfirmed_or_its_services_do_not_answer():
+    record = PoolRecord("web", "ActiveHealthy", "gw-a")
+    assert doubt_about(record, True) == ""
+    assert "gw-a" in doubt_about(record, False)
+    assert doubt_about(replace(record, conditions=(Condition("ServiceUnreachable", "NoAnswer", "why"),)), True) == "why"
+
+
+def test_only_a_new_further_shard_need_not_be_served():
+    needed = [PoolRecord("web", "Pending"), PoolRecord("web.2", "Stranded"), PoolRecord("web.3", "Held", "gw-a")]
+    assert placed_shards([*needed, PoolRecord("web.1", "Pending")]) == needed
+
+
+def test_a_pool_has_the_worst_state_of_its_shards():
+    for better, worse in pairwise(("ActiveHealthy", "Held", "Draining", "Withdrawn", "Stranded")):
+        assert overall_state([better, worse]) == overall_state([worse, better]) == worse

@@ -105,6 +105,11 @@ GROUPS = {
             "fsm/health/availability.py": (),
             "fsm/health/served.py": (),
         },
-        ("tests/cli/test_verdict_rules.py", "tests/cli/test_incidents.py", "tests/fsm/test_availability.py"),
+        (
+            "tests/cli/test_verdict_rules.py",
+            "tests/cli/test_verdict_causes.py",
+            "tests/cli/test_incidents.py",
+            "tests/fsm/test_availability.py",
+        ),
     ),
 }
