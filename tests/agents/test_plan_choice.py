@@ -31,6 +31,11 @@ def test_edge_ignores_failover_plans_of_a_deleted_or_ownerless_pool_or_another_e
     assert next_plans(replace(COMMAND, **change)) == ()
 
 
+def test_a_shard_fails_over_only_while_its_pool_gives_it_prefixes():
+    assert next_plans(replace(COMMAND, shard=1)) == CHAIN
+    assert next_plans(replace(COMMAND, shard=1, prefixes=())) == ()
+
+
 @pytest.mark.parametrize(
     ("first", "second", "chosen"),
     [

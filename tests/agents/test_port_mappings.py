@@ -48,9 +48,9 @@ async def prepared(tmp_path):
     controller._lookup.read_rules, steering.runtime.kernel.sysctls.read = tuple, lambda names: {}
     steering.runtime.problems.capture, steering.desired_state = nullcontext, DesiredState
 
-    async def prepare(command, sshd="0.0.0.0", more=(), edges=()):
+    async def prepare(command, sshd="0.0.0.0", more=(), edges=(), listeners=()):
         subnets = dict.fromkeys((f"{OWN}/24", f"{SECOND}/24", *more), 2)
-        host = _HostNetwork(subnets, {4: Hop(2, 254, ROUTER)}, [Listener("tcp", sshd, 22)], {4: OWN})
+        host = _HostNetwork(subnets, {4: Hop(2, 254, ROUTER)}, [Listener("tcp", sshd, 22), *listeners], {4: OWN})
         host = replace(host, ipv4_devices={2: "eth0"})
         controller._read_host = AsyncMock(return_value=host)
         steering.state = EdgeState(
@@ -106,6 +106,14 @@ async def test_port_mapping_refuses_the_routers_address_and_the_pre_nat_address(
     edge = await prepared(pool(mapping(address, 443)))
     assert (edge.desired_state().kernel.nft, edge._proxied) == (None, set())
     assert [fault.kind for fault in edge.faults()] == ["in-use"]
+
+
+async def test_the_port_of_a_tunnel_is_never_mapped_and_gets_its_own_fix(prepared):
+    port = make_tunnel_config("edge", "edge-1").tunnels[0].port
+    edge = await prepared(pool(replace(mapping("", port), protocol="udp")), listeners=[Listener("udp", "::", port)])
+    (fault,) = edge.faults()
+    assert edge.desired_state().kernel.nft is None
+    assert fault.kind == "in-use" and "tunnel.portBase" in fault.fix
 
 
 async def test_port_mapping_for_one_address_precedes_the_wildcard(prepared):

@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, Mock, call
 import pytest
 
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config.servers import ListedServer
 from orchestrator.site import firewall, install
 from orchestrator.site.backup.archive import unpack
 from orchestrator.site.backup.restore import Progress, require_finished
@@ -92,3 +93,12 @@ def test_a_forced_restore_checks_the_host_resets_it_and_runs_every_step(host, tm
     run(host, reset=reset, open_firewall=asked)
     assert host._write_files.called and host.load_etcd.called
     assert host.finish.call_args.kwargs == {"open_firewall": had_rules or asked}
+
+
+def test_a_restored_server_forgets_the_daemons_of_the_other_servers_only(host, tmp_path, monkeypatch):
+    names = server_of(tmp_path, BACKUP.site()).name, "second"
+    listed = [ListedServer(name=name, address="203.0.113.1", public="203.0.113.1") for name in names]
+    monkeypatch.setattr(restore, "saved_servers", lambda backup: listed)
+    monkeypatch.setattr(restore, "forget_daemons", AsyncMock())
+    run(host)
+    assert restore.forget_daemons.await_args_list == [call(host.env, "second")]

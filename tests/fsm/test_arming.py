@@ -11,7 +11,7 @@ from fsm.pool.evaluate import _plan_outdated
 from fsm.pool.events import Event, PoolEvent
 from fsm.pool.selection import is_automatic, plan_targets
 from fsm.pool.view import PoolView
-from fsm.records import Plan, PoolRecord, PoolSpec
+from fsm.records import EdgeGatewaySpec, EdgeSpec, Plan, PoolRecord, PoolSpec
 from fsm.records.services import LocalService, PoolServices
 from fsm.types import Health, Heartbeat, PoolState
 
@@ -136,3 +136,14 @@ def test_superseding_an_epoch_revokes_the_plans_and_allocates_a_higher_one(state
 def test_superseding_the_epoch_of_a_pending_pool_changes_nothing():
     pending = PoolRecord("web", PoolState.PENDING)
     assert after(supersede_epoch, pending) == (pending, 8)
+
+
+def test_independent_edges_get_reserve_plans_that_continue_the_chain():
+    edges = tuple(EdgeSpec(f"edge-{n}", f"203.0.113.{n}", 1) for n in (1, 2))
+    group = EdgeGatewaySpec("group", edges, (), 2, decided_by="edges")
+    seen = replace(view(ready(FIRST), edges=(FRESH, FRESH)), group=group)
+    draft = PoolDraft(RECORD.state, RECORD, _plan_outdated(RECORD, seen), None, 8)
+    arm_plans(draft)
+    assert draft.record.plan == (Plan(FIRST, 9, 5),)
+    assert draft.record.reserve[:2] == (Plan("gw-a", 10, 9), Plan(FIRST, 11, 10))
+    assert _plan_outdated(draft.record, seen) is None

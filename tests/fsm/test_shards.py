@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.fence import FenceState, accept, execute_plans, remove_pools, resolve_overlaps, spread_pools
+from fsm.fence import FenceState, accept, accept_all, execute_plans, remove_pools, resolve_overlaps, spread_pools
 from fsm.invariants import EdgeSnapshot, PrefixSnapshot, check_shards_even, check_shards_undisturbed, check_single_path
-from fsm.records import EdgePool, Plan
+from fsm.records import EdgePool, GatewayObservation, Plan
 from fsm.shards import pool_name, shard_index
 
 PREFIX, OTHER = "192.0.2.0/26", "192.0.2.64/26"
@@ -44,6 +44,18 @@ def test_a_shard_never_returns_to_a_lower_epoch_even_after_its_removal():
     assert accept(state, "web.1", ONE, 1).stale
     assert accept(state, "web.1", ONE, 2) == state
     assert accept(remove_pools(state, "web.1"), "web.1", replace(ONE, epoch=19), 9).above == 20
+
+
+def test_a_refused_shard_is_named_and_does_not_stop_the_other_commands():
+    state, refused = accept_all(fenced(POOL, ONE), [("web.1", ONE, 1), ("web.2", replace(TWO, epoch=0), 9)])
+    assert list(refused) == ["web.1"] and "web.1" in refused["web.1"].reason
+    assert spread_pools(state) == {PREFIX: 3}
+
+
+def test_a_shard_remembers_why_it_left_its_owner_across_commands():
+    state, dead = fenced(POOL, ONE), GatewayObservation("down", "failing")
+    state.pools["web.1"] = replace(state.pools["web.1"], left=dead)
+    assert accept(state, "web.1", ONE, 9).pools["web.1"].left == dead
 
 
 def test_a_plan_moves_and_fences_only_its_shard():

@@ -193,6 +193,14 @@ def test_manifest_source_outage_deletes_no_pool_during_or_after_it():
     assert keeper.writes(cache) == ()
 
 
+def test_manifests_that_are_loaded_after_a_source_outage_take_effect():
+    keeper = leader(manifests(WEB))
+    keeper.outdated = True
+    keeper.clear()
+    keeper.submit(manifests(WEB))
+    assert keeper.is_loaded
+
+
 KEPT = Skipped("old/web.yaml", "in a subfolder", frozenset({key(WEB)}))
 EMPTIED, UNSEARCHED = Skipped("web.yaml", "empty", empty=True), Skipped("big.txt", "too large", None)
 PRUNE = "; 'bgplb manifests apply --prune' deletes it"
@@ -418,6 +426,11 @@ def test_deleted_spec_is_removed_from_etcd_once_nothing_needs_it():
         == finished_deletions(store(GROUP))
         == ()
     )
+
+
+def test_agent_identity_keeps_the_capabilities_that_matter_while_the_agent_is_down():
+    (write,) = identity_writes(store(agent("node", "gw-a", public_key="key", capabilities=("shards", "no-egress"))))
+    assert write.value.supports_shards and write.value.lacks_egress
 
 
 def test_agent_identity_is_stored_only_when_its_key_address_or_certificate_changes():

@@ -14,7 +14,7 @@ class Group(NamedTuple):
 
 
 GROUPS = {
-    "fencing": Group({"fsm/fence.py": ()}, ("tests/fsm/test_fence.py",)),
+    "fencing": Group({"fsm/fence.py": ()}, ("tests/fsm/test_fence.py", "tests/fsm/test_shards.py")),
     "plans": Group(
         {
             "orchestrator/agents/edge/plans.py": (),
@@ -91,7 +91,7 @@ GROUPS = {
     ),
     "policy": Group(
         {"fsm/policy/table.py": (), "fsm/policy/failover.py": (), "fsm/policy/core.py": (), "fsm/policy/view.py": ()},
-        ("tests/fsm/test_policy_table.py", "tests/fsm/test_policy_reconcile.py"),
+        ("tests/fsm/test_policy_table.py", "tests/fsm/test_policy_reconcile.py", "tests/fsm/test_policy_paths.py"),
     ),
     "timers": Group(
         {"fsm/_hold_down.py": (), "orchestrator/store/_periodic.py": ()},
