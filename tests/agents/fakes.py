@@ -233,6 +233,9 @@ class FakeSysctls:
     def save_originals(self, wanted: dict[str, str]) -> None:
         """Nothing is to be restored here."""
 
+    def release(self, name: str) -> None:
+        """No original was saved."""
+
     def read(self, names: Iterable[str]) -> dict[str, str]:
         return {name: self._linux.state.sysctls[name] for name in names if name in self._linux.state.sysctls}
 

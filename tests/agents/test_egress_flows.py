@@ -8,7 +8,7 @@ import pytest
 from dataplane.conntrack._translations import Translation
 from dataplane.conntrack.control import SyncStatus
 from fsm.records import EgressRoute
-from orchestrator.agents.node._egress_flows import Ledger, everything
+from orchestrator.agents.node._egress_flows import Ledger, everything, release
 from orchestrator.agents.node._egress_limits import over_limit
 from orchestrator.agents.node._egress_probes import PROVEN_AFTER, _History
 from orchestrator.agents.node.egress_state import EgressState
@@ -86,6 +86,25 @@ def test_a_gateway_serves_a_new_holder_only_after_deleting_the_old_flows(change,
 def test_a_gateway_deletes_again_when_a_released_address_gets_its_next_holder():
     state = saved(FABRIC, gateways={"g": replace(ORDER, released=(f"{INNER}/32",))})
     assert deletes(Ledger(FABRIC, replace(state, gateways={"g": SNAT})).outdated(), ON_GATEWAY)
+
+
+def after_a_restore():
+    """Return a gateway's state once it has deleted the flows of an address that the leader no longer knows."""
+    state = replace(saved(FABRIC, gateways={"g": SNAT}), gateways={"g": replace(ORDER, tenants={})})
+    return Ledger(FABRIC, Ledger(FABRIC, state).flushed(state)).recorded()
+
+
+def test_a_gateway_deletes_late_replicas_when_an_address_lost_in_a_restore_gets_its_next_holder():
+    assert not Ledger(FABRIC, after_a_restore()).stale_on_gateway
+    ledger = Ledger(FABRIC, replace(after_a_restore(), gateways={"g": SNAT}))
+    assert deletes(ledger.outdated(), ON_GATEWAY) and not ledger.admitted().gateways["g"].tenants
+
+
+def test_a_gateway_forgets_an_address_lost_in_a_restore_after_a_last_deletion():
+    state = release(after_a_restore(), Ledger(FABRIC, after_a_restore()).unlisted)
+    ledger = Ledger(FABRIC, state)
+    assert ledger.stale_on_gateway == {f"{INNER}/32"}
+    assert Ledger(FABRIC, ledger.flushed(state)).recorded().forwarded == {}
 
 
 @pytest.mark.parametrize(

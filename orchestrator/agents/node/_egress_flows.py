@@ -4,7 +4,7 @@ NAT is decided by a flow's first packet, and outlives the rule. So the agent sav
 each address. An address that has lost or changed its holder gets no rule or route until its entries are deleted.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from ipaddress import ip_network
 
@@ -17,6 +17,8 @@ from orchestrator.config.egress import Egress
 
 _RELEASED = "released"
 """The holder of an address that the leader keeps back. Peers can send replicas until it does so no longer."""
+_UNLISTED = "unlisted"
+"""The holder of an address that vanished without a release, as after a restore. Peers can send replicas for a while."""
 
 
 class Ledger:
@@ -32,7 +34,8 @@ class Ledger:
             addresses = (*route.inner, *(route.probe.direct if route.probe else ()))
             self._zones |= dict.fromkeys(addresses, PROBE_ZONE)
             self._translated |= dict.fromkeys(addresses, f"{PROBE_ZONE} {name}")
-        self._forwarded = {address: _RELEASED for spec in state.gateways.values() for address in spec.released}
+        self._forwarded = {address: _UNLISTED for address, holder in state.forwarded.items() if holder != _RELEASED}
+        self._forwarded |= {address: _RELEASED for spec in state.gateways.values() for address in spec.released}
         for spec in state.gateways.values():
             self._forwarded |= {x: f"{sid} {spec.holders.get(x, '')}" for x, sid in spec.tenants.items()}
         translated = self._translated if state.translated is None else state.translated
@@ -43,6 +46,8 @@ class Ledger:
         self.leaving = self.stale_on_node.intersection(translated)
         """Those that a tenant on this node had."""
         self.stale_on_gateway = {x for x, old in state.forwarded.items() if not _same(old, self._forwarded.get(x))}
+        self.unlisted = {x for x, holder in self._forwarded.items() if holder == _UNLISTED}
+        """Their entries are deleted again when they get a new holder, or on `release`."""
 
     def recorded(self) -> EgressState:
         """Return the state with the holders that need no deletion first."""
@@ -55,7 +60,8 @@ class Ledger:
         """Return `state`, which may be newer, as it is once the entries of the stale addresses are deleted."""
         kept = {x: holder for x, holder in state.forwarded.items() if x not in self.stale_on_gateway}
         released = {x: _RELEASED for x in self.stale_on_gateway if self._forwarded.get(x) == _RELEASED}
-        return replace(state, translated=self._translated, forwarded=kept | released)
+        unlisted = dict.fromkeys(self.stale_on_gateway & self.unlisted, _UNLISTED)
+        return replace(state, translated=self._translated, forwarded=kept | released | unlisted)
 
     def admitted(self) -> EgressState:
         """Return the state without the stale addresses."""
@@ -90,6 +96,11 @@ class Ledger:
         return PrefixSet(
             [*blocks, *self.stale_on_gateway, *self.stale_on_node, *self._forwarded, *self._zones]
         ), is_outdated
+
+
+def release(state: EgressState, addresses: Iterable[str]) -> EgressState:
+    """Return the state in which these unlisted addresses are due for a last deletion of their entries."""
+    return replace(state, forwarded={**state.forwarded, **dict.fromkeys(addresses, _RELEASED)})
 
 
 def everything(state: EgressState) -> tuple[PrefixSet, Callable[[Translation], bool]]:

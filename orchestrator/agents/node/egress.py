@@ -21,7 +21,7 @@ from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node import egress_routes, preconditions
 from orchestrator.agents.node import egress_state as project
 from orchestrator.agents.node._egress_firewall import TenantFirewall
-from orchestrator.agents.node._egress_flows import Ledger
+from orchestrator.agents.node._egress_flows import Ledger, release
 from orchestrator.agents.node._egress_limits import TenantLimits, over_limit
 from orchestrator.agents.node._egress_probes import PathProbes, without_probes
 from orchestrator.agents.node._egress_spot_checks import SpotChecks
@@ -103,6 +103,7 @@ class TenantEgress(Controller):
         self._error = ""
         self._verified_s = float("-inf")
         self._orphaned = HoldDown[tuple[str, str]]()
+        self._unlisted = HoldDown[str]()
 
     def on_update(self, key: DesiredKey, change: Change) -> None:
         if change.value is None:
@@ -178,9 +179,13 @@ class TenantEgress(Controller):
     def observe(self) -> None:
         """Drop the gateway SNAT configs and tenant egress routes that etcd has not listed for ORPHAN_AFTER_S.
 
-        The etcd watch misses a deletion if the agent was down or etcd was restored.
+        The etcd watch misses a deletion if the agent was down or etcd was restored. Inner addresses that vanished
+        without a release are released here after RESCAN_S.
         """
         runtime, session, now = self.runtime, self.runtime.store_session, self.runtime.observed_clock.now()
+        self._unlisted.track(self._ledger.unlisted, now)
+        if addresses := self._unlisted.lasted(RESCAN_S, now):
+            self._save(release(self.persisted.state, addresses))
         if session is None or session.refusal or not session.mirror.ready.is_set():
             self._orphaned.clear()
             return
