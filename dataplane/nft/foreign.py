@@ -15,6 +15,7 @@ from functools import reduce
 from operator import and_, or_
 from typing import Any
 
+from dataplane.host._distribution import shell_name
 from dataplane.nft.rules import FAMILY, TABLE
 
 _ALL_BITS = 0xFFFFFFFF
@@ -46,7 +47,7 @@ class ForeignRule:
     @property
     def removal(self) -> str:
         """The nft command that deletes the rule."""
-        return f"nft delete rule {self.family} {self.table} {self.chain} handle {self.handle}"
+        return f"{shell_name('nft')} delete rule {self.family} {self.table} {self.chain} handle {self.handle}"
 
 
 @dataclass(frozen=True)

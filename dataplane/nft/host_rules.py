@@ -7,9 +7,11 @@ from itertools import product
 from pathlib import Path
 from typing import Literal
 
+from dataplane.nft import _zones
 from dataplane.nft.firewall import Drop, Firewall
 from dataplane.nft.listing import Chain
 from dataplane.nft.openings import TUNNEL_PREFIX, Flow, Opening, Transit, blocking_rules, last_deny_rule, versions
+from fsm.ranges import TUNNEL_RANGES
 
 DOCKER_USER = "DOCKER-USER"
 NFT_COMMENT = 'comment "added by bgplb"'
@@ -98,6 +100,9 @@ def missing_rules(
             base.policy = "drop"  # Docker sets it if it is the first to turn forwarding on
         for opening in openings:
             hook = opening.hook if isinstance(opening, Flow) else "input"
+            if hook == base.hook == "input" and _zones.bindings(base):
+                rules += _zone_rules(base, opening)
+                continue
             drops = [drop for each in opening.packets() if (drop := firewall.evaluate(each, hook).blocked)]
             if drops and isinstance(opening, Flow):
                 rules += _flow_rules(drops[0], opening, has_ufw)
@@ -109,6 +114,16 @@ def missing_rules(
     return with_reload(rules)
 
 
+def _zone_rules(base: Chain, traffic: Opening | Flow) -> Iterator[Rule]:
+    """Yield the rules for each of firewalld's zones that `traffic` may enter, and that blocks it."""
+    for packets in traffic.packets():
+        for _, outcome in _zones.outcomes(base, packets, traffic.arrives_on if isinstance(traffic, Opening) else ()):
+            if drop := outcome.blocked:
+                yield from (
+                    input_rules(drop, traffic) if isinstance(traffic, Opening) else _flow_rules(drop, traffic, False)
+                )
+
+
 def _forwarding_drops(firewall: Firewall, base: Chain, *, ordinary: bool) -> Iterator[Drop]:
     inward, outward = Transit("in"), Transit("out")
     for version, protocol in product(versions(base), ("tcp", "udp")):
@@ -116,6 +131,13 @@ def _forwarding_drops(firewall: Firewall, base: Chain, *, ordinary: bool) -> Ite
         between = replace(entering, oif=leaving.oif)
         for classes in ([entering], [leaving], [between], inward.requests(version), outward.requests(version)):
             packets = (replace(each, protocol=protocol, ordinary=ordinary) for each in classes)
+            if _zones.bindings(base):
+                # firewalld accepts all that was translated, and what a zone such as Docker's accepts proves nothing.
+                other = (_zones.UNBOUND,)
+                packets = (
+                    replace(each, dnat=False, ordinary=True, iif=each.iif or other, oif=each.oif or other)
+                    for each in packets
+                )
             drops = [firewall.evaluate(each, "forward").blocked for each in packets]
             if all(drops):
                 yield from filter(None, drops)
@@ -128,7 +150,12 @@ def _is_ufw_rule(drop: Drop) -> bool:
 
 def with_reload(rules: Iterable[Rule]) -> list[Rule]:
     unique = [rule for rule in dict.fromkeys(rules) if rule != RELOAD]
-    return [*unique, RELOAD] if any(rule.program == RELOAD.program for rule in unique) else unique
+    return [*unique, RELOAD] if any(map(_needs_reload, unique)) else unique
+
+
+def _needs_reload(rule: Rule) -> bool:
+    """A zone's setting needs none: it comes with its runtime counterpart, or with the rule that creates the zone."""
+    return rule.program == RELOAD.program and not any(word.startswith("--zone=") for word in rule.add)
 
 
 def input_rules(drop: Drop, opening: Opening, *, has_ufw: bool = True) -> Iterator[Rule]:
@@ -138,15 +165,8 @@ def input_rules(drop: Drop, opening: Opening, *, has_ufw: bool = True) -> Iterat
         case "ufw" if has_ufw:
             where = f"on {interface.replace('*', '+')}" if interface else f"from {lan}" if lan else ""
             yield _ufw("", f"allow in {where} to any port {opening.ports(':')} proto {protocol}", _is_ufw_rule(drop))
-        case "firewalld" if interface.endswith("*"):
-            yield from _zone(interface[:-1])
-            yield _firewalld(f"--zone=bgplb --add-port={opening.ports('-')}/{protocol}")
-        case "firewalld" if lan:
-            ports = f"port port={opening.ports('-')} protocol={protocol}"
-            rich = f"rich-rule=rule family=ipv{opening.version} source address={lan} {ports} accept"
-            yield Rule("firewall-cmd", ("--permanent", f"--add-{rich}"), ("--permanent", f"--remove-{rich}"))
         case "firewalld":
-            yield _firewalld(*(f"--{verb}-port={opening.ports('-')}/{protocol}" for verb in ("add", "remove")))
+            yield from _firewalld_input(drop, opening)
         case "nftables":
             where = f'iifname "{interface}" ' if interface else ""
             where += f"{'ip6' if ':' in lan else 'ip'} saddr {lan} " if lan else ""
@@ -154,6 +174,32 @@ def input_rules(drop: Drop, opening: Opening, *, has_ufw: bool = True) -> Iterat
             yield replace(rule, opening=opening).placed_in(drop.base, drop)
         case _:
             yield _iptables(drop.base, opening, drop)
+
+
+def _firewalld_input(drop: Drop, opening: Opening) -> Iterator[Rule]:
+    binding = _zones.binding_of(drop)
+    if not opening.interface.endswith("*"):
+        yield from _in_zone(binding.zone if binding else "", _port_setting(opening, opening.lan))
+    elif opening.in_tunnel and binding and binding.by_source:  # it takes precedence over the tunnels' zone
+        yield from _in_zone(binding.zone, _port_setting(opening, opening.tunnel_range or TUNNEL_RANGES["ipv4"]))
+    elif zone := _zones.zone_of_interface(drop.base, opening.interface):
+        yield from _in_zone(zone, _port_setting(opening))
+    else:
+        yield from _zone(opening.interface[:-1])
+        yield _firewalld(f"--zone=bgplb --add-{_port_setting(opening)}")
+
+
+def _port_setting(opening: Opening, source: str = "") -> str:
+    if not source:
+        return f"port={opening.ports('-')}/{opening.protocol}"
+    ports = f"port port={opening.ports('-')} protocol={opening.protocol}"
+    return f"rich-rule=rule family=ipv{opening.version} source address={source} {ports} accept"
+
+
+def _in_zone(zone: str, setting: str) -> list[Rule]:
+    """Return the permanent rule for a setting of a zone, then the runtime one. "" is the default zone, by a reload."""
+    scopes = [["--permanent", f"--zone={zone}"], [f"--zone={zone}"]] if zone else [["--permanent"]]
+    return [Rule("firewall-cmd", (*scope, f"--add-{setting}"), (*scope, f"--remove-{setting}")) for scope in scopes]
 
 
 def _flow_rules(drop: Drop, flow: Flow, has_ufw: bool) -> Iterator[Rule]:
@@ -166,13 +212,14 @@ def _flow_rules(drop: Drop, flow: Flow, has_ufw: bool) -> Iterator[Rule]:
         case "firewalld", "srv6":
             rich = f"rich-rule=rule family=ipv6 destination address={flow.segments} accept"
             if flow.hook == "input":
-                yield Rule("firewall-cmd", ("--permanent", f"--add-{rich}"), ("--permanent", f"--remove-{rich}"))
+                yield from _in_zone(binding.zone if (binding := _zones.binding_of(drop)) else "", rich)
                 return
             yield _firewalld("--new-policy=bgplb-srv6", "--delete-policy=bgplb-srv6")
             for option in ("add-ingress-zone=ANY", "add-egress-zone=ANY", f"add-{rich}"):
                 yield Rule("firewall-cmd", ("--permanent", "--policy=bgplb-srv6", f"--{option}"))
         case "firewalld", "echo":
-            yield from _zone(flow.device[:-1])  # a new zone accepts ICMP
+            if not _zones.zone_of_interface(base, flow.device):
+                yield from _zone(flow.device[:-1])  # a new zone accepts ICMP
         case "firewalld", _:
             pass  # it accepts established connections before any zone or policy
         case "nftables", _:
@@ -197,8 +244,10 @@ def forwarding_rules(
                 yield from _ufw_forwarding(drop, transit, ufw_folder, has_ufw)
             case "firewalld":
                 policy = f"bgplb-{transit.direction}"
-                ingress, egress = ("bgplb", "ANY") if transit.direction == "in" else ("ANY", "bgplb")
-                yield from _zone(prefix)
+                if not (zone := _zones.zone_of_interface(base, f"{prefix}*")):
+                    zone = "bgplb"
+                    yield from _zone(prefix)
+                ingress, egress = (zone, "ANY") if transit.direction == "in" else ("ANY", zone)
                 yield _firewalld(f"--new-policy={policy}", f"--delete-policy={policy}")
                 for option in ("set-target=ACCEPT", f"add-ingress-zone={ingress}", f"add-egress-zone={egress}"):
                     yield _firewalld(f"--policy={policy} --{option}")

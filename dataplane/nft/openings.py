@@ -30,6 +30,8 @@ class Opening:
     """The interface on which alone they are opened, if any. It may end in `*`."""
     address: str = ""
     """The host's address to which the packets go, if known. A rule for other destinations then does not count."""
+    arrives_on: tuple[str, ...] = ()
+    """The interfaces on which the packets are expected. They only select firewalld's zones."""
 
     @property
     def interface(self) -> str:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from dataplane.errors import ProgramMissing
 from dataplane.host import programs
+from dataplane.host._distribution import install_advice, shell_name
 from dataplane.host.programs import Program, path_of
 from dataplane.rtnetlink.netlink import Netlink
 from orchestrator.agents.node import lan_address
@@ -32,6 +33,7 @@ INTERFACES = Path("/sys/class/net")
 IFF_VNET_HDR = 0x4000
 """The flag of a TUN device whose program handles segmentation offload."""
 BIRD_PATHS = ("/usr/sbin/bird", "/usr/local/sbin/bird", "/sbin/bird")
+"""Where distributions install BIRD. `path_of` also finds the one in our packages."""
 
 
 def check_clock() -> Iterator[Finding]:
@@ -39,7 +41,7 @@ def check_clock() -> Iterator[Finding]:
     buffer = (ctypes.c_long * 64)()  # larger than struct timex; modes = 0 makes the call read-only
     if ctypes.CDLL(None).adjtimex(ctypes.byref(buffer)) == UNSYNCHRONISED:
         text = "the clock is not synchronised; certificates and the history depend on it"
-        yield warn("clock", text, "apt-get install systemd-timesyncd, or chrony")
+        yield warn("clock", text, f"start a time service; if there is none: {install_advice('systemd-timesyncd')}")
     else:
         yield ok("clock", "synchronised")
 
@@ -84,7 +86,7 @@ def _missing_packages(required: Iterable[Program]) -> dict[str, str]:
 
 def _programs_finding(missing: dict[str, str]) -> Finding:
     if missing:
-        return fail("programs", f"missing: {', '.join(missing)}", f"apt-get install {' '.join(missing.values())}")
+        return fail("programs", f"missing: {', '.join(missing)}", install_advice(*missing.values()))
     return ok("programs", "all installed")
 
 
@@ -95,9 +97,7 @@ def check_compute_programs() -> Iterator[Finding]:
 
 def check_programs(config: AgentConfig) -> Iterator[Finding]:
     """Check that the agent's helper programs, BIRD and a WireGuard backend are installed."""
-    missing = _missing_packages(REQUIRED_PROGRAMS)
-    if not any(map(os.path.exists, BIRD_PATHS)):
-        missing["bird"] = "bird2"
+    missing = _missing_packages((*REQUIRED_PROGRAMS, "bird"))
     in_kernel = config.wireguard.backend != "userspace" and kernel_has_wireguard()
     if in_kernel or config.wireguard.backend == "kernel":
         missing.pop("wireguard-go", None)
@@ -182,7 +182,7 @@ async def check_gateway(config: NodeAgentConfig) -> list[Finding]:
         findings.append(warn("lan", text, "add a node that is always up, the same one on all gateways"))
     if not prefixes & {"0.0.0.0/0", "::/0"}:
         text = "no default route: the kernel's reverse path check drops all client packets"
-        findings.append(fail("routes", text, "add one, any will do: ip route add default via ADDRESS"))
+        findings.append(fail("routes", text, f"add one, any will do: {shell_name('ip')} route add default via ADDRESS"))
     else:
         findings.append(ok("routes", "there is a default route"))
     return findings

@@ -10,6 +10,7 @@ from dataplane.errors import DataplaneError
 from dataplane.model import ALIAS_PREFIX
 from dataplane.nft import inventory, program
 from dataplane.nft._erasers import find_erasers, find_mark_users
+from dataplane.nft._zones import bindings
 from dataplane.nft.firewall import Firewall
 from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.handshakes import Handshakes
@@ -48,7 +49,8 @@ async def check_etcd_ports(etcd: Etcd, namespace: str | None = None) -> list[Fin
     """If this host is an etcd endpoint, check that its firewall admits etcd clients and peers."""
     try:
         with closing(RtnetlinkReader(namespace)) as reader:
-            own = {a.cidr.partition("/")[0] for a in reader.read_addresses(reader.read_links()) if a.device != "lo"}
+            addresses = reader.read_addresses(reader.read_links())
+        own = {each.cidr.partition("/")[0]: each.device for each in addresses if each.device != "lo"}
         ports = []
         for url in map(urlsplit, etcd.endpoints):
             if url.hostname in own and url.port:
@@ -59,7 +61,8 @@ async def check_etcd_ports(etcd: Etcd, namespace: str | None = None) -> list[Fin
     except DataplaneError as error:
         return [skipped("firewall", f"etcd's ports are not checked: {error}", "run as root, with nftables installed")]
     note = "  # on a public network, restrict it to the addresses that need it"
-    return [fail("firewall", fault.detail, fault.fix + note) for fault in closed_ports(firewall, ports)]
+    devices = [own[port.address] for port in ports] if any(map(bindings, firewall.chains)) else []
+    return [fail("firewall", each.detail, each.fix + note) for each in closed_ports(firewall, ports, devices=devices)]
 
 
 async def check_unreadable_rules(config: AgentConfig, namespace: str | None = None) -> list[Finding]:
@@ -107,13 +110,21 @@ def check_networkd(root: Path = Path("/")) -> Iterator[Finding]:
     folders = [root / name / "systemd" for name in ("usr/lib", "usr/local/lib", "run", "etc")]
     drop_ins = {path.name: path for folder in folders for path in folder.glob("networkd.conf.d/*.conf")}
     values: dict[str, str] = {}
+    loaded: dict[str, str] = {}
+    started = root / "run/systemd/units/invocation:systemd-networkd.service"
     for path in (root / "etc/systemd/networkd.conf", *(drop_ins[name] for name in sorted(drop_ins))):
         with suppress(OSError):
-            values.update(re.findall(r"(?m)^ *(\w+) *= *(\w*)", path.read_text(errors="replace")))
+            values.update(found := re.findall(r"(?m)^ *(\w+) *= *(\w*)", path.read_text(errors="replace")))
+            if not started.is_symlink() or path.stat().st_mtime <= started.lstat().st_mtime:
+                loaded.update(found)
+    text = "systemd-networkd deletes bgplb's rules and routes when it configures a link; the agent restores them"
     if missing := [n for n in NETWORKD_SETTINGS if values.get(n, "").lower() not in ("no", "false", "off", "0")]:
-        text = "systemd-networkd deletes bgplb's rules and routes when it configures a link; the agent restores them"
         settings = " and ".join(f"{name}=no" for name in missing)
         yield warn("networkd", text, f"set {settings} under [Network] in /etc/systemd/networkd.conf, and restart it")
+    elif any(loaded.get(name, "").lower() not in ("no", "false", "off", "0") for name in NETWORKD_SETTINGS):
+        yield warn(
+            "networkd", text, "systemctl restart systemd-networkd  # it deletes addresses that you added with ip"
+        )
 
 
 async def tunnel_advice(gateway: str, now_s: float, namespace: str | None = None) -> str:

@@ -21,6 +21,7 @@ from dataplane.nft.listing import Chain, base_chains
 from dataplane.nft.openings import TUNNEL_PREFIX as TUNNEL_PREFIX
 from dataplane.nft.openings import Flow
 from dataplane.nft.openings import Opening as Opening
+from orchestrator.site import _firewalld
 
 ADDED_FILE = "firewall.json"
 """The file in the configuration directory that lists the added rules."""
@@ -101,6 +102,8 @@ async def _insert(rule: Rule, namespace: str | None) -> None:
     arguments = rule.placed or rule.add
     if rule.program == "nft":
         await nft.load(" ".join(rule.undo[:2]), f"{arguments[0]}\n", namespace, _TIMEOUT_S)
+    elif rule.program == "firewall-cmd":
+        await _firewalld.change(arguments, namespace)
     else:
         await run(rule.program, *arguments, namespace=namespace, deadline_s=_TIMEOUT_S)
 
@@ -210,6 +213,8 @@ async def _remove(rule: Rule, namespace: str | None) -> None:
                 await nft.load(
                     " ".join(rule.undo[:2]), f"delete rule {' '.join(rule.undo)} handle {handle}\n", namespace
                 )
+        elif rule.undo and rule.program == "firewall-cmd":
+            await _firewalld.change(rule.undo, namespace)
         elif rule.undo:
             await run(rule.program, *rule.undo, namespace=namespace, deadline_s=_TIMEOUT_S)
     except KernelRefused:

@@ -28,10 +28,13 @@ from orchestrator.daemon.instance import Instance
 from orchestrator.daemon.network_lock import lock_network
 from orchestrator.daemon.process import DONE, new_id
 from orchestrator.daemon.state_file import StateFileError, load
+from orchestrator.site._network_managers import remove_drop_ins
 from orchestrator.wiring.agents import EGRESS_STATE, state_files, sysctls
 from orchestrator.wiring.node_agent import session_sync
 
 _ROUTED_KINDS = ("bridge", "tun", "wireguard")
+_HOST_STATE = AgentConfig.model_fields["state_dir"].default
+"""An agent with another folder, such as a lab's, shares /etc with the host's own and must leave its drop-ins."""
 
 
 async def edge(config: EdgeAgentConfig) -> int:
@@ -89,6 +92,8 @@ async def _clean(
                 log.warning(f"IP forwarding is off again; if Docker or a VPN needs it: sysctl {name}=1")
         for path in (config.bird.config_file, config.bird.announce_file, *(() if resumable else state_files(config))):
             path.unlink(missing_ok=True)
+        if not resumable and config.state_dir == _HOST_STATE:
+            await remove_drop_ins()
     finally:
         await kernel.close()
         os.close(network_lock)

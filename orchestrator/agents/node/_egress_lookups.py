@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from ipaddress import ip_interface
 
+from dataplane.host._distribution import shell_name
 from dataplane.rtnetlink.lookup import CLIENTS, RouteLookup
 from fsm.records import EgressRoute
 from orchestrator.config.egress import TenantNetwork
@@ -53,7 +54,7 @@ def _failing_lookup(
         for source, destination, device in ((host, server, network.interface), (server, host, network.vrf)):
             hop = lookup.route(source, destination, indexes[device])
             if hop is None or hop.table != network.table:
-                command = command or f"ip route get {destination} from {source} iif {device}"
+                command = command or f"{shell_name('ip')} route get {destination} from {source} iif {device}"
                 break
         else:
             return ""

@@ -9,6 +9,7 @@ from ipaddress import ip_network
 from dataplane.conntrack.stale import delete_outdated
 from dataplane.diff import DeleteRule
 from dataplane.errors import DataplaneError
+from dataplane.host._distribution import shell_name
 from dataplane.host.sockets import Listener, default_source, ephemeral_ports, listeners
 from dataplane.model import TABLE_MAIN, KernelState, Route
 from dataplane.nft.forwarding import forward_rules
@@ -79,7 +80,8 @@ class PortForwards(Controller):
         for version in sorted({each.version for each in unrouted}):
             prefixes = sorted({str(ip_network(each.address)) for each in unrouted if each.version == version})
             detail = f"it has no IPv{version} default route, so its own services cannot reply"
-            command = f"ip -{version} route add default dev {self._pools.lan_device() or 'INTERFACE'} metric 4096"
+            device = self._pools.lan_device() or "INTERFACE"
+            command = f"{shell_name('ip')} -{version} route add default dev {device} metric 4096"
             fix = f"{command}  # it needs no router; add it to the network configuration too"
             yield PathFault("no-route", detail, tuple(prefixes[:MAX_PREFIXES]), certain=False, fix=fix)
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
+from dataplane.host._distribution import shell_name
 from dataplane.host.sysctl import IPV6_FORWARDING, IPVS_REROUTE
 from dataplane.model import KernelState, Rule
 from dataplane.nft.foreign import ForeignRule, MarkUsage
@@ -98,7 +99,8 @@ def foreign_marks(ours: MarkUsage, rules: Iterable[Rule], nft_rules: Iterable[Fo
     """
     problems = [
         f"ip rule {rule.priority} (fwmark {rule.fwmark:#x}/{rule.fwmask:#x} to table {rule.table}) is foreign and "
-        f"matches bgplb's mark: ip {'-6 ' if rule.family == 'ipv6' else ''}rule del priority {rule.priority}"
+        f"matches bgplb's mark: {shell_name('ip')} "
+        f"{'-6 ' if rule.family == 'ipv6' else ''}rule del priority {rule.priority}"
         for rule in sorted(rules, key=lambda rule: (rule.family, rule.priority))
         if not rule.ours and _matches_our_mark(rule, ours)
     ]

@@ -32,13 +32,20 @@ def drop_fault(layout: Layout, what: str, drop: Drop, prefixes: Iterable[str], *
     return layout.fault("dropped", f"{what} are dropped by {cause(drop)}", prefixes, fix, certain=certain, subject=what)
 
 
-def closed_ports(firewall: Firewall, ports: Iterable[Port], interface_prefix: str = "bgplb-") -> Iterator[PathFault]:
-    """Yield a fault for each port that the firewall blocks for every sender."""
+def closed_ports(
+    firewall: Firewall, ports: Iterable[Port], interface_prefix: str = "bgplb-", devices: Sequence[str] = ()
+) -> Iterator[PathFault]:
+    """Yield a fault for each port that the firewall blocks for every sender.
+
+    A port without an interface must be blocked on all `devices`, if there are any. The fix is for the first.
+    """
     for port in ports:
         packets = Packets(port.version, port.protocol, dport=port.number, dnat=False)
         packets = replace(packets, daddr=span(port.address) if port.address else None)
         packets = replace(packets, iif=(port.device,) if port.device else (), not_via=interface_prefix)
-        if drop := firewall.evaluate(packets, "input").blocked:
+        classes = [replace(packets, iif=(each,)) for each in devices if not port.device] or [packets]
+        drops = [firewall.evaluate(each, "input").blocked for each in classes]
+        if all(drops) and (drop := drops[0]):
             device = f"{interface_prefix}*" if port.device.startswith(interface_prefix) else port.device
             detail = f"{port.protocol.upper()} port {port.number} ({port.purpose}) is closed by {cause(drop)}"
             fix = allow_input(drop, port.protocol, port.number, device)

@@ -6,11 +6,14 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
 from itertools import islice
 
+from dataplane.host._distribution import shell_name
+from dataplane.host._uplinks import default_devices
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import Link
 from dataplane.nft import handshakes, program, silence
 from dataplane.nft._erasers import Eraser, find_erasers
 from dataplane.nft._set_members import SetMembers
+from dataplane.nft._zones import bindings
 from dataplane.nft.advice import allow_forwarding, allow_in_legacy
 from dataplane.nft.firewall import Firewall, Outcome, Packets
 from dataplane.rtnetlink.lookup import RouteLookup
@@ -76,7 +79,8 @@ class Inspector:
         if not layout.tunnels:
             return ()
         if self._closed[0] != (inputs := (self._firewall, layout.ports)):
-            self._closed = inputs, await _collect_in_thread(filters.closed_ports(*inputs, layout.interface_prefix))
+            closed = filters.closed_ports(*inputs, layout.interface_prefix, self._zoned_devices(layout))
+            self._closed = inputs, await _collect_in_thread(closed)
         faults, lost = list(self._closed[1]), list[PathFault]()
         links, counters = self._lookup.read_links(), self._nft.counters()
         faults += routes.lan_faults(self._lookup, layout, links)
@@ -93,6 +97,12 @@ class Inspector:
         return tuple(
             dict.fromkeys([*(fault for fault in faults if _identity(fault) in before), *lost, *self._too_big(layout)])
         )
+
+    def _zoned_devices(self, layout: Layout) -> tuple[str, ...]:
+        """Under firewalld, return the interfaces on which other hosts may arrive, with the uplinks first."""
+        if not any(map(bindings, self._firewall.chains)):
+            return ()
+        return *default_devices(self._namespace), *_external_interfaces(layout, self._lookup.read_links())
 
     def has_suspicion(self) -> bool:
         """Return whether the last round saw a fault or a lost packet that the next one may confirm."""
@@ -215,7 +225,7 @@ class Inspector:
             detail = "replies to clients miss their tunnel"
         else:
             return None
-        fix = f"find the rule that takes them or changes their mark: {here.ip} rule; nft list ruleset"
+        fix = f"find the rule that takes them or changes their mark: {here.ip} rule; {shell_name('nft')} list ruleset"
         if erasers:
             suspects = erasers[: 1 if erasers[0].proven else 2]
             detail += printable(f", probably because {' or '.join(each.rule.description for each in suspects)}")

@@ -5,6 +5,7 @@ from functools import cached_property
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
 from itertools import islice
 
+from dataplane.host._distribution import shell_name
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import TABLE_MAIN, Link, Rule
 from dataplane.rtnetlink.lookup import CLIENTS, Hop, RouteLookup
@@ -26,7 +27,7 @@ class Routes:
     def __init__(self, lookup: RouteLookup, layout: Layout, links: Mapping[int, Link], version: int) -> None:
         self.lookup, self.layout, self.links, self.version = lookup, layout, links, version
         self.indexes = {link.name: index for index, link in links.items() if link.up}
-        self.ip = "ip" if version == 4 else "ip -6"
+        self.ip = shell_name("ip") + ("" if version == 4 else " -6")
 
     def device(self, hop: Hop) -> str:
         """Return the name of the outgoing interface in the route lookup result `hop`, or `#IFINDEX` if unknown."""

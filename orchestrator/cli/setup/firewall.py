@@ -7,7 +7,7 @@ import typer
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.setup.common import as_root, reporting
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.site import firewall, firewall_service
+from orchestrator.site import _firewalld, firewall, firewall_service
 
 app = command_group("""Withdraw or restore the firewall rules that --open-firewall added on this host.
 
@@ -50,6 +50,19 @@ def open_(ctx: typer.Context) -> None:
     with as_root(environment(ctx)) as env, setup_lock(env):
         rules = asyncio.run(firewall_service.while_paused(env.etc, firewall.reopen))
     print("firewall rules added:" if rules else "no firewall rule was closed", *rules, sep="\n    ")
+
+
+@app.command()
+def reload(ctx: typer.Context) -> None:
+    """Make firewalld load bgplb's zone and policies. Unlike 'firewall-cmd --reload', this keeps runtime rules.
+
+    \b
+    Example:
+      bgplb firewall reload
+    """
+    with as_root(environment(ctx)):
+        asyncio.run(_firewalld.reload())
+    print("firewalld is reloaded, and has its runtime rules again")
 
 
 @app.command()

@@ -2,19 +2,25 @@
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 
 from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.errors import DataplaneError
+from dataplane.host._uplinks import default_devices
 from dataplane.host.networks import host_networks
+from dataplane.nft.advice import _command
 from dataplane.nft.firewall import Firewall
 from dataplane.nft.host_rules import unmarked
 from dataplane.nft.openings import Flow
 from orchestrator.agents.path.filters import closed_ports
 from orchestrator.agents.path.layout import Port
-from orchestrator.site import firewall, firewall_service, systemd
+from orchestrator.site import _firewalld, firewall, firewall_service, systemd
 from orchestrator.site.environment import SetupEnv
+from orchestrator.site.server import read_server
 
+_Traffic = TypeVar("_Traffic", bound=firewall.Opening | Flow)
 _NOT_PERSISTENT = "A reboot clears nft and iptables rules, so also add them to your firewall's configuration."
 
 
@@ -35,15 +41,29 @@ async def check_firewall(
     A host with `tunnels` must also forward to and from them.
     """
     report_legacy_firewall(env, openings, tunnels=tunnels)
+    openings = _with_devices(env.etc, openings)
     if add:
         await _add_rules(env, openings, tunnels)
     elif rules := firewall.missing_rules(await firewall.list_ruleset(), openings, forwarding=tunnels):
         head = "\nThis host's firewall blocks bgplb. Run these commands, or repeat this one with --open-firewall:"
-        env.report("\n    ".join([head, *(str(unmarked(rule)) for rule in rules)]))
+        env.report("\n    ".join([head, *(_command(unmarked(rule)) for rule in rules)]))
         if not all(rule.persistent for rule in rules):
             env.report(_NOT_PERSISTENT)
         return False
     return True
+
+
+def _with_devices(etc: Path, openings: Sequence[_Traffic]) -> list[_Traffic]:
+    """Add the interfaces on which each opening's packets arrive: its LAN's, or the uplinks and the server's own."""
+    networks, server = host_networks(routes=False), read_server(etc)
+    uplinks = {*default_devices(), *(each.device for each in networks if server and each.address == server.address)}
+
+    def devices(lan: str) -> tuple[str, ...]:
+        return tuple(sorted({each.device for each in networks if each.prefix == lan} or uplinks))
+
+    return [
+        replace(each, arrives_on=devices(each.lan)) if isinstance(each, firewall.Opening) else each for each in openings
+    ]
 
 
 def commands_to_open(address: str, port: int) -> list[str]:
@@ -69,12 +89,12 @@ async def _add_rules(env: SetupEnv, openings: Sequence[firewall.Opening | Flow],
         added = [*await firewall.reopen(etc), *await firewall.move_behind_ufw_rules(etc)]
         ruleset = await firewall.list_ruleset()
         rules = firewall.missing_rules(ruleset, openings, forwarding=tunnels, ufw_folder=firewall.UFW, thorough=True)
-        if rules:
+        if rules := await _firewalld.lasting(rules, ruleset, openings):
             await firewall.add(etc, rules)
         return added + rules
 
     if rules := await firewall_service.while_paused(env.etc, add):
-        lines = (f"{rule}  # also in {rule.file}" if rule.file else str(rule) for rule in rules)
+        lines = (f"{rule}  # also in {rule.file}" if rule.file else _command(rule) for rule in rules)
         env.report("\n    ".join(["firewall rules added:", *lines]))
     if firewall.has_volatile_rules(env.etc):
         restored = f"{systemd.FIREWALL_SERVICE} restores the added rules after a boot or a reload of the firewall"
