@@ -122,9 +122,7 @@ def check_networkd(root: Path = Path("/")) -> Iterator[Finding]:
         settings = " and ".join(f"{name}=no" for name in missing)
         yield warn("networkd", text, f"set {settings} under [Network] in /etc/systemd/networkd.conf, and restart it")
     elif any(loaded.get(name, "").lower() not in ("no", "false", "off", "0") for name in NETWORKD_SETTINGS):
-        yield warn(
-            "networkd", text, "systemctl restart systemd-networkd  # it deletes addresses that you added with ip"
-        )
+        yield warn("networkd", text, "systemctl restart systemd-networkd  # it may delete addresses added with ip")
 
 
 async def tunnel_advice(gateway: str, now_s: float, namespace: str | None = None) -> str:

@@ -18,7 +18,7 @@ NETWORK_MANAGER = Path("/etc/NetworkManager/conf.d/10-bgplb.conf")
 _HEADER = "# Installed by bgplb, which may replace or remove this file. Delete this line to keep your changes.\n"
 _TEXTS = {
     NETWORKD: "[Network]\nManageForeignRoutes=no\nManageForeignRoutingPolicyRules=no\n",
-    NETWORK_MANAGER: "[device-bgplb]\nmatch-device=interface-name:bgplb-*\nmanaged=0\n",
+    NETWORK_MANAGER: "[keyfile]\nunmanaged-devices+=interface-name:bgplb-*\n",
 }
 _LINKS = Path("/run/systemd/netif/links")
 _TIMEOUT_S = 60.0
@@ -36,7 +36,7 @@ async def install_drop_ins(report: Callable[[str], None], *, restart: bool = Tru
         if await _is_active("systemd-networkd") and _write(NETWORKD):
             text = f"{NETWORKD} keeps systemd-networkd from deleting bgplb's rules and routes"
             if manual := await _manual_addresses():
-                report(f"{text} once you restart it. That would delete {', '.join(manual)}, which it did not configure")
+                report(f"{text} once you restart it. That may delete {', '.join(manual)}, which it did not configure")
             elif restart:
                 await _systemctl("try-restart", "systemd-networkd")
                 report(f"{text}; it was restarted")

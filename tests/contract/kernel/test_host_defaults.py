@@ -41,7 +41,9 @@ class Site(HomeSite):
         host.type(f"DEBIAN_FRONTEND=noninteractive apt-get install --no-install-recommends {TOOLS}")
         self._copy_source(host)
         address = self.addresses[host.name]
-        network = f"[Match]\nName=eth0\n[Network]\nAddress={address}/24\nGateway={first_hop(address)}\n"
+        network = (
+            f"[Match]\nName=eth0\n[Network]\nIPv6AcceptRA=no\nAddress={address}/24\nGateway={first_hop(address)}\n"
+        )
         host.write("/etc/systemd/network/eth0.network", network)
         host.type("systemctl disable NetworkManager bird; firewall-offline-cmd --new-ipset=bans --type=hash:ip")
         if host.name == SERVER:
@@ -156,11 +158,9 @@ def keeps_routing(host, script):
 
 def test_networkd_leaves_rules_and_routes_only_with_the_drop_in(site):
     # networkd has acted once it has deleted a foreign address.
-    script = """for command in 'networkctl reconfigure eth0' 'systemctl restart systemd-networkd'; do
-        ip address add 198.18.1.1/32 dev eth0; $command
+    script = """ip address add 198.18.1.1/32 dev eth0; networkctl reconfigure eth0
         while ip address | grep -q 198.18.1.1; do sleep 0.1; done
-        until networkctl list eth0 | grep -q configured; do sleep 0.1; done
-    done"""
+        systemctl restart systemd-networkd; until networkctl list eth0 | grep -q configured; do sleep 0.1; done"""
     for host in site.hosts.values():
         assert "networkd" not in host.ask("bgplb", "doctor").stdout
         assert keeps_routing(host, script)
@@ -171,7 +171,7 @@ def test_networkd_leaves_rules_and_routes_only_with_the_drop_in(site):
 
 def test_networkd_is_not_restarted_if_that_would_delete_an_address(site):
     host = site[GATEWAY]
-    assert "would delete 192.168.1.99" in host.type(f"ip address add 192.168.1.99/32 dev eth0; {site.join}")
+    assert "may delete 192.168.1.99" in host.type(f"ip address add 192.168.1.99/32 dev eth0; {site.join}")
     assert "systemctl restart systemd-networkd" in host.ask("bgplb", "doctor").stdout
     host.type("ip address delete 192.168.1.99/32 dev eth0")
 
