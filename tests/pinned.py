@@ -15,7 +15,9 @@ import pytest
 MAKER = Path(__file__).resolve().parents[1] / "deploy/setup/pinned.py"
 BUILD_TIMEOUT_S = 3600
 """The limit of one download or build, so that a hung one still ends the run."""
-BUILT = frozenset({"etcd", "etcd35", "lab-kernel", "debian", "debian13", "metallb-controller", "wireguard-go"})
+BUILT = frozenset(
+    {"etcd", "etcd35", "lab-kernel", "debian", "debian11", "debian13", "metallb-controller", "wireguard-go"}
+)
 """Components that take a build. The others are only downloaded."""
 FIRST_TIER = frozenset({"kubectl", "kube-apiserver", "nft12", "nft13"})
 """The only components that `make test` may download: for its real API server, and to compare versions of nft."""
@@ -63,3 +65,16 @@ def pinned(name: str) -> str:
     if done.returncode != 0:
         unavailable(f"needs {name}: {done.stderr.strip()[-300:] or f'not made within {BUILD_TIMEOUT_S} s'}")
     return done.stdout.splitlines()[-1]
+
+
+def bundled_etcd() -> str:
+    """The path of the etcd that the packages ship."""
+    return f"{pinned('etcd35')}/etcd35"
+
+
+ETCD_TIERS = {"packaged": (), "bundled": pytest.mark.system, "newer": [pytest.mark.chaos, pytest.mark.root]}
+"""The markers for the distribution's etcd, the packages' and the latest."""
+
+
+def etcd_program(kind: str) -> str:
+    return "etcd" if kind == "packaged" else bundled_etcd() if kind == "bundled" else pinned("etcd")

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import pwd
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -22,6 +23,9 @@ Program = Literal[
     "systemd-sysusers",
     "etcd",
     "etcdctl",
+    "etcdutl",
+    "bgplb-etcd",
+    "bgplb-etcdutl",
     "ufw",
     "firewall-cmd",
     "iptables",
@@ -39,6 +43,9 @@ PACKAGES: dict[Program, str] = {
     "systemd-sysusers": "systemd",
     "etcd": "etcd-server",
     "etcdctl": "etcd-client",
+    "etcdutl": "etcd-client",
+    "bgplb-etcd": "bgplb-orchestrator",
+    "bgplb-etcdutl": "bgplb-orchestrator",
     "ufw": "ufw",
     "firewall-cmd": "firewalld",
     "iptables": "iptables",
@@ -50,7 +57,10 @@ FOLDERS = ("/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/local/sbin", "/usr/lo
 """The search path for programs. A privileged daemon must not trust PATH."""
 
 BUNDLED = Path(sys.prefix, "libexec")
-"""Where our Debian package has its wireguard-go. Only an administrator's own, in /usr/local, takes precedence."""
+"""Where our packages have their own copies of these programs:"""
+_PRIVATE = ("bird", "ip", "nft", "wireguard-go")
+_REPLACEABLE = ("wireguard-go", "bgplb-etcd", "bgplb-etcdutl")
+"""An administrator's own build in /usr/local takes precedence over ours."""
 
 _UMASK = 0o022
 """Looser than the daemons' umask: what `ip netns add` creates under /run is shared and holds no secret."""
@@ -63,8 +73,10 @@ def path_of(program: Program) -> Path:
     if program not in PACKAGES:
         raise ValueError(f"{program} is not among the programs that may be started: {', '.join(PACKAGES)}")
     folders: Sequence[str] = FOLDERS
-    if program == "wireguard-go" and os.access(BUNDLED / program, os.X_OK):
-        folders = [*(folder for folder in FOLDERS if Path(folder).parent.name == "local"), str(BUNDLED)]
+    if program in _PRIVATE and os.access(BUNDLED / program, os.X_OK):
+        folders = [str(BUNDLED)]
+    if program in _REPLACEABLE and (folders is not FOLDERS or program not in _PRIVATE):
+        folders = [*(folder for folder in FOLDERS if Path(folder).parent.name == "local"), *folders]
     for folder in folders:
         path = Path(folder) / program
         if os.access(path, os.X_OK):
@@ -96,12 +108,14 @@ async def run(
 
 
 async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float, warnings: bool) -> str:
+    # Only for our nft: the host's iptables must load its own extensions.
+    extensions = {"XTABLES_LIBDIR": str(BUNDLED.parent / "lib/xtables")} if str(BUNDLED / "nft") in command else {}
     process = await asyncio.create_subprocess_exec(
         *command,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
-        env=_ENVIRONMENT,
+        env=_ENVIRONMENT | extensions,
         umask=_UMASK,
     )
     output, error_output = await _finish(process, what, deadline_s, stdin)
@@ -132,6 +146,22 @@ async def _finish(
 async def start_child(program: Program, environment: Mapping[str, str]) -> asyncio.subprocess.Process:
     """Start a program that shares this process's output. The caller must end it. Raises ProgramMissing."""
     return await asyncio.create_subprocess_exec(path_of(program), stdin=asyncio.subprocess.DEVNULL, env=environment)
+
+
+async def start_as(user: str, program: Program, environment: Mapping[str, str]) -> asyncio.subprocess.Process:
+    """Like `start_child`, but as another user and without output."""
+    entry, null = pwd.getpwnam(user), asyncio.subprocess.DEVNULL
+    return await asyncio.create_subprocess_exec(
+        path_of(program),
+        stdin=null,
+        stdout=null,
+        stderr=null,
+        cwd="/",
+        env=environment,
+        user=entry.pw_uid,
+        group=entry.pw_gid,
+        extra_groups=(),
+    )
 
 
 async def start_detached(program: Program, *arguments: str, namespace: str | None = None, deadline_s: float) -> None:

@@ -16,6 +16,7 @@ from dataplane.host import usage
 from dataplane.host.programs import run
 from fsm.ports import Clock
 from fsm.records.host import MAX_WARNINGS, HostWarning
+from orchestrator.config._etcd_service import BUNDLED, etcd_service
 from orchestrator.config.sections import DaemonConfig
 from orchestrator.daemon.certificates import expiry_warning, renewal_units
 from orchestrator.store._periodic import Periodic
@@ -30,6 +31,10 @@ LOW_BYTES, CRITICAL_BYTES, LOW_INODES = 2**30, 256 * 2**20, 1000
 """On small file systems these shrink to 10 % and 5 % of the size. etcd allocates its log in files of 64 MB."""
 DEFAULT_QUOTA_BYTES = 2 * 2**30
 ETCD_DEFAULTS = Path("/etc/default/etcd")
+
+
+def _defaults() -> Path:
+    return BUNDLED.defaults if etcd_service() == BUNDLED else ETCD_DEFAULTS
 
 
 async def _is_off(unit: str) -> bool:
@@ -135,7 +140,7 @@ class HostMonitor:
     def _etcd_setting(self, name: str) -> str:
         """Return a setting of the etcd member that bgplb runs on this host, or "" if there is none."""
         value = ""
-        for path in (ETCD_DEFAULTS, self._etc / "etcd.env") if self._etc and self._has_file("etcd.env") else ():
+        for path in (_defaults(), self._etc / "etcd.env") if self._etc and self._has_file("etcd.env") else ():
             with suppress(OSError, ValueError):
                 value = [value, *re.findall(rf"(?m)^ETCD_{name}=[\"']?([^\"'\s]+)", path.read_text())][-1]
         return value
@@ -162,5 +167,5 @@ class HostMonitor:
         if not (level := self._level("quota", (await self._etcd_status()).db_size_bytes / quota, QUOTA_THRESHOLDS)):
             return []
         detail = f"etcd's database {'has nearly reached' if level > 1 else 'is approaching'} its {quota >> 20} MB quota"
-        fix = f"defragment it (docs/health.md), or raise ETCD_QUOTA_BACKEND_BYTES in {ETCD_DEFAULTS} and restart etcd"
+        fix = f"defragment it (docs/health.md), or raise ETCD_QUOTA_BACKEND_BYTES in {_defaults()} and restart etcd"
         return [HostWarning("etcd-quota", detail, fix, level > 1)]

@@ -7,6 +7,7 @@ from birdctl.client import BirdClient
 from birdctl.commands import Bird
 from birdctl.errors import BirdError
 from fsm._problems import PRECONDITIONS
+from orchestrator._build import is_package, package_field
 from orchestrator.config.sections import AgentConfig, DaemonConfig
 from orchestrator.daemon.admin_client import AdminError, CommandRefused, query_admin
 from orchestrator.daemon.clock import wall_ms
@@ -64,7 +65,10 @@ async def check_daemon(role: str, config: DaemonConfig) -> list[Finding]:
         findings, running = [], "another version"
     if running != VERSION:
         text = f"{running} is running, {VERSION} is installed"
-        findings.append(warn(role, text, f"systemctl restart {unit}; no traffic is lost"))
+        fix = "bgplb upgrade" if is_package() else f"systemctl restart {unit}; no traffic is lost"
+        findings.append(warn(role, text, fix))
+    elif is_package() and version.get("package") != package_field()["package"]:
+        findings.append(warn(role, "it runs other parts than the installed packages have", "bgplb upgrade"))
     return [ok(role, f"{config.name} is running"), *findings]
 
 

@@ -14,6 +14,7 @@ from fsm.records.desired import HANDOVER
 from fsm.shards import pool_name
 from fsm.text import printable
 from orchestrator.leader.writes import Batch
+from orchestrator.status._turns import ANSWER_NAME
 from orchestrator.store.cache import StoreCache
 
 ANSWER_INTERVAL_S = 0.5
@@ -43,7 +44,7 @@ class StandbyResponder:
                 desired[DesiredKey(role, name, "standby", HANDOVER)] = answer
         stored = self._cache.standby_answers
         changed = (key for key in {**stored, **desired} if stored.get(key) != desired.get(key))
-        return [Batch((Write(key, desired.get(key)),)) for key in changed]
+        return [Batch((Write(key, desired.get(key)),)) for key in changed if key.name != ANSWER_NAME]
 
     def _handover_obstacle(self, gateway: str, views: Mapping[MachineId, PoolView]) -> str:
         """Return why none of the pools that `gateway` announces can move, or "" if one can."""

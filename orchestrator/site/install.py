@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 
 from dataplane.host import atomic_file
+from orchestrator.config._etcd_service import etcd_service
 from orchestrator.site.host_bundle import File
 
 RECORD_FILE = "joined.json"
@@ -141,7 +142,8 @@ def uninstall(etc: Path) -> None:
 
 
 def _user(name: str) -> tuple[int, int]:
-    """Return a user's UID and GID."""
+    """Return a user's UID and GID. `etcd` means the user of this host's member."""
+    name = etcd_service().name if name == "etcd" else name
     try:
         entry = pwd.getpwnam(name)
     except KeyError:

@@ -44,9 +44,9 @@ def resolve(host: str) -> set[IPv4Address | IPv6Address]:
     return {ip_address(each[4][0]) for each in socket.getaddrinfo(host, None)}
 
 
-def is_port_in_use(port: int) -> bool:
+def is_port_in_use(port: int, address: str = "") -> bool:
     try:
-        socket.create_server(("", port)).close()
+        socket.create_server((address, port), family=socket.AF_INET6 if ":" in address else socket.AF_INET).close()
     except OSError as error:
         return error.errno == errno.EADDRINUSE
     return False

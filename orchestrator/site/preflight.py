@@ -5,13 +5,16 @@ from contextlib import aclosing, suppress
 from pathlib import Path
 
 from dataplane.errors import ProgramMissing
+from dataplane.host._distribution import missing_package
 from dataplane.host.networks import host_networks
-from dataplane.host.programs import path_of
+from dataplane.host.programs import PACKAGES, path_of
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.wireguard.kernel import kernel_has_wireguard
 from fsm.ports import Clock
+from orchestrator._build import is_package
 from orchestrator.agents import host_conflicts
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config._etcd_service import BUNDLED, HOST, etcd_service
 from orchestrator.daemon.network_lock import require_no_container
 from orchestrator.site import address_plan, firewall, local_network, systemd
 from orchestrator.site.environment import SetupEnv
@@ -34,7 +37,7 @@ def check_programs(*, bird: bool = True) -> None:
     require_no_container()
     for program in ("systemctl", "nft", "ip"):
         path_of(program)
-    if bird and not BIRD.exists():
+    if bird and not is_package() and not BIRD.exists():
         raise ProgramMissing(BIRD.name, "bird2", (str(BIRD.parent),))
 
 
@@ -53,7 +56,7 @@ async def check_wireguard() -> None:
 
 async def runs_other_etcd() -> bool:
     """Whether etcd.service is up without the site's data, as after Debian's package has started it."""
-    return not DATA_DIR.exists() and await systemd.show("etcd", "ActiveState") == "active"
+    return etcd_service() == HOST and not DATA_DIR.exists() and await systemd.show("etcd", "ActiveState") == "active"
 
 
 async def etcd_in_use(clock: Clock) -> str:
@@ -62,10 +65,9 @@ async def etcd_in_use(clock: Clock) -> str:
         return f"{DATA_DIR} has the data of an earlier site"
     if ETCD_DEFAULTS.exists() and re.search(rb"(?m)^\s*\w+=[\"']?[^\"'\s]", ETCD_DEFAULTS.read_bytes()):
         return f"{ETCD_DEFAULTS} has settings"
-    for file in (await systemd.show("etcd", "FragmentPath,DropInPaths")).split():
-        if file.startswith("/etc/") and "/etcd.service" in file and not Path(file).name.startswith("bgplb"):
-            return f"{file} configures it"
-    if await systemd.show("etcd", "ActiveState") in ("inactive", "failed"):
+    if file := await etcd_override():
+        return f"{file} configures it"
+    if await systemd.show(HOST.unit, "ActiveState") in ("inactive", "failed"):
         return ""  # its data directory is left alone
     with suppress(StoreError):
         async with aclosing(EtcdStore([STOCK_ETCD], clock)) as store:
@@ -73,22 +75,40 @@ async def etcd_in_use(clock: Clock) -> str:
     return f"it runs, but does not answer at {STOCK_ETCD}"
 
 
+async def etcd_override() -> str:
+    """Return a file with which the operator has changed etcd.service, or ""."""
+    files = (await systemd.show(HOST.unit, "FragmentPath,DropInPaths")).split()
+    local = (file for file in files if file.startswith("/etc/") and "/etcd.service" in file)
+    return next((file for file in local if not Path(file).name.startswith("bgplb")), "")
+
+
+async def _check_etcd(env: SetupEnv, is_new: bool) -> None:
+    service, fix = etcd_service(), "nothing was changed. To use your own etcd, see docs/install-manual.md"
+    if await systemd.show("etcd", "LoadState") != "loaded":
+        text = f"{service.unit} is missing or masked: {missing_package(PACKAGES[service.name])}"
+        raise BgplbError(ExitCode.PREREQUISITE, text)
+    if service == HOST:
+        reason = await etcd_in_use(env.clock) if is_new or await runs_other_etcd() else ""
+    else:
+        reason = f"{service.data_dir} has the data of an earlier site" if is_new and service.data_dir.exists() else ""
+    if reason:
+        raise BgplbError(ExitCode.REFUSED, f"this host's etcd is in use: {reason}; {fix}")
+    if is_new and await systemd.show("etcd", "ActiveState") != "active":
+        addresses = (
+            {service.loopback, *local_network.addresses()} - {HOST.loopback, "::1"} if service == BUNDLED else {""}
+        )
+        if any(local_network.is_port_in_use(port, each) for port in (CLIENT_PORT, PEER_PORT) for each in addresses):
+            text = f"another program uses etcd's TCP port {CLIENT_PORT} or {PEER_PORT}; {fix}"
+            raise BgplbError(ExitCode.REFUSED, text)
+
+
 async def check_server(env: SetupEnv, new_port: int | None, kubernetes: bool) -> dict[str, str]:
     """Check the prerequisites and return the unit files to install. `new_port` is the join port on a first run."""
     check_programs()
     await check_wireguard()
-    if await systemd.show("etcd", "LoadState") != "loaded":
-        raise BgplbError(ExitCode.PREREQUISITE, "etcd.service is missing or masked: install the package etcd-server")
-    fix = "nothing was changed. To use your own etcd, see docs/install-manual.md"
-    if (new_port is not None or await runs_other_etcd()) and (reason := await etcd_in_use(env.clock)):
-        raise BgplbError(ExitCode.REFUSED, f"this host's etcd is in use: {reason}; {fix}")
-    if new_port is not None:
-        is_stopped = await systemd.show("etcd", "ActiveState") != "active"
-        if is_stopped and any(map(local_network.is_port_in_use, (CLIENT_PORT, PEER_PORT))):
-            text = f"another program uses etcd's TCP port {CLIENT_PORT} or {PEER_PORT}; {fix}"
-            raise BgplbError(ExitCode.REFUSED, text)
-        if new_port in (CLIENT_PORT, PEER_PORT) or local_network.is_port_in_use(new_port):
-            raise BgplbError(ExitCode.REFUSED, f"TCP port {new_port} is in use; choose another with --port")
+    await _check_etcd(env, new_port is not None)
+    if new_port is not None and (new_port in (CLIENT_PORT, PEER_PORT) or local_network.is_port_in_use(new_port)):
+        raise BgplbError(ExitCode.REFUSED, f"TCP port {new_port} is in use; choose another with --port")
     own = systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE
     control = ("etcd",) if kubernetes else UNITS["orchestrator"]
     return await systemd.missing_units((*control, *UNITS["edge-agent"], *own))

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from dataplane.host import atomic_file
 from dataplane.host.programs import run
+from orchestrator.config._etcd_service import HOST, etcd_service
 from orchestrator.resources import resource_directory
 from orchestrator.site.host_bundle import ORCHESTRATOR_DIRECTORY
 
@@ -36,7 +37,9 @@ def is_running() -> bool:
 
 
 async def systemctl(*arguments: str) -> str:
-    return (await run("systemctl", *arguments, deadline_s=TIMEOUT_S)).strip()
+    """Run systemctl. Here and in stored files, the bare name `etcd` means the service of this host's member."""
+    words = (etcd_service().name if each == "etcd" else each for each in arguments)
+    return (await run("systemctl", *words, deadline_s=TIMEOUT_S)).strip()
 
 
 async def show(unit: str, name: str) -> str:
@@ -48,7 +51,7 @@ async def missing_units(units: Iterable[str]) -> dict[str, str]:
     names = []
     for unit in (each for given in units for each in (given, *_WANTED.get(given, ()))):
         name = unit if "." in unit else f"{unit}.service"
-        if unit == "etcd":
+        if unit == "etcd" and etcd_service() == HOST:
             name = f"{name}.d/bgplb.conf"
             absent = name not in await show(unit, "DropInPaths")
         else:

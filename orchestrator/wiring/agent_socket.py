@@ -9,6 +9,7 @@ from fsm.records import TUNNEL_KNOWN, EdgePoolReport, EdgeReport, EgressReport, 
 from fsm.records.host import HostWarning
 from fsm.records.telemetry import TrafficReport
 from fsm.types import Probe
+from orchestrator._build import package_field
 from orchestrator.agents import local_status
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.traffic import TrafficCounters
@@ -77,7 +78,7 @@ def agent_socket(
         return local_status.dump(await asyncio.to_thread(build()))
 
     async def version(_request: Mapping[str, Any]) -> object:
-        return {"schema": SCHEMA, "version": VERSION, "role": runtime.role, "name": config.name}
+        return {"schema": SCHEMA, "version": VERSION, "role": runtime.role, "name": config.name} | package_field()
 
     return AdminServer(config.agent_socket, {"status": status, "dump": dump, "version": version})
 

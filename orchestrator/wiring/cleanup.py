@@ -24,11 +24,11 @@ from orchestrator.agents.pod_routes import tables_in_use
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig
+from orchestrator.daemon._network_managers import remove_drop_ins
 from orchestrator.daemon.instance import Instance
 from orchestrator.daemon.network_lock import lock_network
 from orchestrator.daemon.process import DONE, new_id
 from orchestrator.daemon.state_file import StateFileError, load
-from orchestrator.site._network_managers import remove_drop_ins
 from orchestrator.wiring.agents import EGRESS_STATE, state_files, sysctls
 from orchestrator.wiring.node_agent import session_sync
 

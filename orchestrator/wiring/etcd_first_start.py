@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 
 from dataplane.host.programs import start_child
 from fsm.ports import Clock
+from orchestrator.config._etcd_service import etcd_service
 from orchestrator.config.sections import Etcd
 from orchestrator.pki.folder import Folder
 from orchestrator.store import auth
@@ -60,7 +61,7 @@ class FirstStart:
         settings = self._settings | await self._cluster_settings() | private
         settings.pop("NOTIFY_SOCKET", None)  # only the real member may tell systemd that it is ready
         self._print_line("starting etcd without its public client port, until a quorum has enabled access control")
-        process = await start_child("etcd", settings)
+        process = await start_child(etcd_service().name, settings)
         try:
             last = ""
             while problem := await self._enable_auth(endpoint, principals):

@@ -26,6 +26,7 @@ from dataplane.wireguard.keys import read_private_key
 from fsm.records import AgentRecord, GatewayEgress
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
 from fsm.records.services import OUTBOUND_PODS
+from orchestrator._build import read_build
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.metrics import CountingLog
 from orchestrator.agents.node._egress_firewall import TenantFirewall
@@ -240,4 +241,6 @@ def _extra_controllers(
 
 def session_sync(config: NodeAgentConfig, certificate: str = "") -> SyncSupervisor:
     key_file = str(config.wireguard.private_key_file.absolute())
-    return SyncSupervisor(config.run_dir / "sessions", BootClock(), VERSION, key_file, certificate)
+    # A rebuild has the same source, but a newer Python and OpenSSL.
+    version = f"{VERSION} {build.package}" if (build := read_build()) and build.package else VERSION
+    return SyncSupervisor(config.run_dir / "sessions", BootClock(), version, key_file, certificate)

@@ -15,6 +15,7 @@ from prometheus_client.core import Metric
 from fsm.ports import Clock
 from fsm.records import AgentRecord
 from fsm.records.host import MAX_WARNINGS, HostWarning
+from orchestrator._build import package_field
 from orchestrator.config import page
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.admin import AdminServer, Command
@@ -125,7 +126,7 @@ class ReplicaSupervisor:
         return {"members": members, "silent": list(silent), "voters": voters}
 
     async def version(self, _request: Mapping[str, Any]) -> object:
-        return {"schema": SCHEMA, "version": VERSION, "role": ROLE, "name": self.serving.config.name}
+        return {"schema": SCHEMA, "version": VERSION, "role": ROLE, "name": self.serving.config.name} | package_field()
 
     def metrics(self) -> Iterable[Metric]:
         return self.serving.metrics()

@@ -21,6 +21,7 @@ from orchestrator.daemon.log import log_event
 from orchestrator.daemon.process import VERSION, new_id, tune_gc, utc_timestamp, wait_first
 from orchestrator.intent.folder import IntentFolder
 from orchestrator.intent.loader import Intent
+from orchestrator.leader._upgrades import TurnResponder
 from orchestrator.leader.gaps import GapRecorder
 from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.loop import LeaderLoop
@@ -93,6 +94,7 @@ class Replica:
         self.loop.pacer.pace = self.pace
         self._manifests = ManifestSource(etc, self.keys.shared_files, self.loop.intent)
         self._idle = self._idle_coordinator()
+        self._turns = self._turn_responder()
         self.registration = self._registration(instance)
         self._adoptions = 0
         """The number of stores that had replaced another when this replica began to run."""
@@ -187,6 +189,22 @@ class Replica:
             leads=self._is_leader,
             guard=self.election.guard,
             is_well=lambda: self._is_live() and self.loop.is_well() and not self.gaps.is_overdue(),
+        )
+
+    def _turn_responder(self) -> TurnResponder:
+        async def status() -> Status:
+            silent = list(await self.store.silent_members())
+            return await self.status_with_verdict("", {"members": len(self.config.etcd.endpoints), "silent": silent})
+
+        return TurnResponder(
+            store=self.store,
+            keys=self.keys,
+            clock=self.clock,
+            stored=self.mirror.get,
+            status=status,
+            leads=self._is_leader,
+            guard=self.election.guard,
+            lease=lambda: self.session.lease_id,
         )
 
     def _registration(self, instance: str) -> Registration:
@@ -284,6 +302,7 @@ class Replica:
         self._manifests.on_changes(changes)
         self.loop.on_changes(changes)
         self._idle.on_changes(changes)
+        self._turns.on_changes(changes)
         self._renewals.on_changes(changes, self.clock.now())
         if self.kubernetes is not None:
             self.kubernetes.on_changes(changes)
@@ -306,6 +325,7 @@ class Replica:
             asyncio.create_task(self.loop.run(), name="leader loop"),
             asyncio.create_task(self.gaps.run(), name="gaps"),
             asyncio.create_task(self._idle.run(), name="idle"),
+            asyncio.create_task(self._turns.run(), name="upgrade turns"),
             asyncio.create_task(self.watch_intent(), name="intent"),
             asyncio.create_task(self.migrator.run(self.clock), name="migration"),
             asyncio.create_task(self.maintain_store_identity(), name="store identity"),

@@ -13,7 +13,7 @@ from orchestrator.site.etcd.data_dir import is_prepared, scratch_dir
 
 
 def prepare(ctx: typer.Context) -> None:
-    """Initialise a site's etcd member with access control on. etcd.service runs this before each start.
+    """Initialise a site's etcd member with access control on. etcd's unit runs this before each start.
 
     It reads etcd's settings and BGPLB_ETCD_USERS from the environment. It does nothing without that variable, or if
     the member already has data.

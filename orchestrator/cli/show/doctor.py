@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from dataplane.host import atomic_file
+from orchestrator._build import read_build
 from orchestrator.cli.environment import environment
 from orchestrator.cli.output import Format, OutputOption, print_finding, print_structured
 from orchestrator.client.environment import Environment
@@ -19,6 +20,7 @@ from orchestrator.client.status import fetch_status
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import Kubernetes, OrchestratorConfig
 from orchestrator.config.sections import AgentConfig, DaemonConfig
+from orchestrator.doctor._build import check_age
 from orchestrator.doctor.finding import Finding, Severity, fail, skipped
 
 COLOURS = {"ok": "green", "skipped": "dim", "warn": "yellow", "FAIL": "bold red"}
@@ -168,6 +170,7 @@ async def _run_checks(env: Environment, kubeconfig: Path | None, *, tunnels: boo
         findings.append(fail("configuration", f"{env.etc} has no bgplb configuration", fix))
     yield findings
     yield host.check_clock()
+    yield check_age(read_build(), env.wall_ms())
     yield etcd_exposure.check_revocation_list(env.etc)
     checked = list[object]()
     health: list[Finding] = []

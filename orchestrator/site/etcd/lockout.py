@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from dataplane.errors import DataplaneError
 from dataplane.host import atomic_file
+from orchestrator.config._etcd_service import etcd_service
 from orchestrator.config.servers import read_servers
 from orchestrator.pki.authority import CA, serial_of
 from orchestrator.pki.crl import revoked_serials, update_crl
@@ -120,13 +121,14 @@ async def _update_member(env: SetupEnv, pki: Path, access: EtcdAccess, crl: str)
     install.write_record(env.etc, replace(record, restart=tuple(sorted({*record.restart, "etcd"}))))
     install.replace_files(env.etc, files)
     if not systemd.is_running() or str(settings) not in await systemd.show("etcd", "EnvironmentFiles"):
-        return f"etcd.service does not load {settings}; restart etcd yourself"
+        return f"{etcd_service().unit} does not load {settings}; restart etcd yourself"
 
     async def all_serve() -> bool:
         return all([await is_healthy(each, env.clock, Credentials(access.tls)) for each in access.endpoints])
 
     if len(access.endpoints) > 1 and not await all_serve():
-        return "a member is down, so a restart could cost the quorum; repair it, then run 'systemctl restart etcd' here"
+        command = f"systemctl restart {etcd_service().name}"
+        return f"a member is down, so a restart could cost the quorum; repair it, then run '{command}' here"
     env.progress("restarting etcd on this host to end open connections; traffic continues")
     await systemd.systemctl("restart", "etcd")
     if (record := install.read_record(env.etc)) is not None:

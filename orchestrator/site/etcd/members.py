@@ -6,13 +6,15 @@ from functools import partial
 
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config._etcd_service import etcd_journal, etcd_service
 from orchestrator.config.sections import Etcd
 from orchestrator.site import systemd
 from orchestrator.site.description import ControlHost
 from orchestrator.site.environment import SetupEnv
+from orchestrator.site.etcd import _versions
 from orchestrator.site.etcd.data_dir import is_prepared
 from orchestrator.site.etcd.growth import RETRY_S, add_member, find_member, non_voters, update_peer_url
-from orchestrator.site.etcd.settings import CLIENT_PORT, DATA_DIR, PEER_PORT, endpoints_from
+from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT, endpoints_from
 from orchestrator.site.host_bundle import HostBundle
 from orchestrator.site.local_network import accepts_connections
 from orchestrator.site.waiting import wait_until
@@ -59,7 +61,7 @@ async def update_cluster(env: SetupEnv, root: Etcd, orchestrators: Sequence[Cont
         try:
             await add_member(host, voters, env.clock, login)
         except TimeoutError as error:
-            fix = f"check 'journalctl -u etcd' and TCP {PEER_PORT} there, and run this again"
+            fix = f"check 'journalctl -u bgplb-etcd -u etcd' and TCP {PEER_PORT} there, and run this again"
             raise BgplbError(ExitCode.TIMED_OUT, f"{host.name} has not joined etcd: {error}; {fix}") from error
     if new:
         env.report(f"etcd: {len(orchestrators)} voting members")
@@ -111,6 +113,16 @@ async def check_restart(env: Environment, bundle: HostBundle) -> None:
         raise BgplbError(ExitCode.REFUSED, f"{text}; nothing was changed. Repair that member and run this again")
 
 
+async def check_version(env: Environment, bundle: HostBundle) -> None:
+    """Raise BgplbError if this host is to be added to a cluster that would refuse its version of etcd."""
+    if bundle.etcd is None or not bundle.etcd.added or is_prepared((service := etcd_service()).data_dir):
+        return
+    endpoints, login = _client(bundle)
+    members = await _versions.running(endpoints.values(), env.clock, login.tls)
+    if members and (problem := _versions.mismatch(await _versions.installed(service.name), members)):
+        raise BgplbError(ExitCode.REFUSED, f"{problem}. Nothing was changed")
+
+
 async def await_member(env: Environment, bundle: HostBundle) -> str:
     """Wait until this host's etcd member serves clients, and return "". Raises BgplbError on timeout.
 
@@ -122,13 +134,13 @@ async def await_member(env: Environment, bundle: HostBundle) -> str:
         # While a restart is queued, the old process still answers.
         return not await systemd.show("etcd", "Job") and await is_healthy(endpoints[bundle.name], env.clock, login)
 
-    if not is_prepared(DATA_DIR) and (step := await _first_start_step(env, bundle)):
+    if not is_prepared(etcd_service().data_dir) and (step := await _first_start_step(env, bundle)):
         return step
     if await wait_until(env.clock, started, bool, START_TIMEOUT_S, RETRY_S):
         return ""
     if step := await _quorum_step(bundle):
         return step
-    text = f"etcd does not serve after {START_TIMEOUT_S:.0f} s: see 'journalctl -u etcd' and 'bgplb doctor'"
+    text = f"etcd does not serve after {START_TIMEOUT_S:.0f} s: see '{etcd_journal()}' and 'bgplb doctor'"
     raise BgplbError(ExitCode.TIMED_OUT, text)
 
 

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
+from orchestrator.config._etcd_service import HOST
 from orchestrator.config.problems import setting
 from orchestrator.config.sections import Section
 from orchestrator.pki.keys import MEMBER
@@ -14,8 +15,7 @@ from orchestrator.store.auth import NAME_PREFIX
 from orchestrator.store.known_members import member_name
 
 CLIENT_PORT, PEER_PORT = 2379, 2380
-LOOPBACK = "127.0.0.1"
-DATA_DIR = Path("/var/lib/etcd/bgplb")
+LOOPBACK, DATA_DIR = HOST.loopback, HOST.data_dir
 ENV_FILE, CRL_FILE = "etcd.env", "etcd.crl"
 """A member's settings and revocation list, within the configuration directory."""
 USER = r"^bgplb-(orchestrator|edge|node|operator)-[a-z0-9][-.a-z0-9]{0,62}$"
@@ -63,7 +63,7 @@ def crl_setting(etc: Path) -> str:
 def member_environment(
     name: str, orchestrators: Sequence[ControlHost], etc: Path, options: MemberOptions | None, *, wan: bool = False
 ) -> str:
-    """Render the environment file of the etcd member on host `name`, which deploy/systemd/etcd.service.d loads.
+    """Render the environment file of the etcd member on host `name`; `_env_file` fits it to that host's etcd.
 
     `wan` is for one of several servers, whose peers are at other providers.
     """

@@ -85,6 +85,8 @@ class JoinRequest(msgspec.Struct, frozen=True):
     """From a new server: its name and addresses, as in site.yaml."""
     compute: bool = False
     """Whether a new host wants to be a compute node. The token must agree, and a member keeps its role."""
+    etcd: str = ""
+    """From a new server of 0.6.0 or later: the version of its etcd."""
 
 
 class JoinReply(msgspec.Struct, frozen=True):

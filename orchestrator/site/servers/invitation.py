@@ -5,6 +5,7 @@ from contextlib import aclosing
 from datetime import timedelta
 
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config._etcd_service import etcd_service
 from orchestrator.pki.crl import revoked_serials
 from orchestrator.site import firewall, install, local_network, systemd
 from orchestrator.site.environment import SetupEnv
@@ -54,7 +55,7 @@ def _check_etcd(env: SetupEnv, server: Server) -> None:
     if state is None or record is None or not state.restrict_peers:
         raise BgplbError(ExitCode.REFUSED, "this server's setup is incomplete or outdated; run 'bgplb init' first")
     if install.digest(env.etc / ENV_FILE) != record.files.get(ENV_FILE):
-        fix = "move your settings to /etc/default/etcd, remove the file, and run 'bgplb init'"
+        fix = f"move your settings to {etcd_service().defaults}, remove the file, and run 'bgplb init'"
         raise BgplbError(ExitCode.REFUSED, f"{env.etc / ENV_FILE} was modified, and must follow the servers; {fix}")
 
 

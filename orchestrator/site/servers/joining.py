@@ -12,6 +12,7 @@ from msgspec import structs
 from dataplane.host import atomic_file
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
+from orchestrator.config._etcd_service import etcd_journal, etcd_service
 from orchestrator.config.sections import UNIT_USER
 from orchestrator.config.servers import ListedServer, read_servers
 from orchestrator.pki.authority import CA, Authority
@@ -21,6 +22,7 @@ from orchestrator.site import install, preflight, systemd
 from orchestrator.site.description import ControlHost, Join
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
+from orchestrator.site.etcd import _versions
 from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT
 from orchestrator.site.host_bundle import MANIFESTS, File
 from orchestrator.site.join.client import JoinClient, connect
@@ -85,7 +87,8 @@ async def _enrol(env: SetupEnv, client: JoinClient, token: Token, host: ControlH
     with setup_lock(env):
         key = read_secret(env.etc / KEY_FILE) if (env.etc / KEY_FILE).exists() else new_key()
         csr, fields = build_csr(SERVER, key).decode(), host.model_dump(exclude_defaults=True)
-        request = JoinRequest(csr, token.id, token.secret, server=fields)
+        version = _versions.shown(await _versions.installed(etcd_service().name))
+        request = JoinRequest(csr, token.id, token.secret, server=fields, etcd=version)
         await _check_host(env, host, await client.join(ca, structs.replace(request, dry_run=True)))
         files = {f"{CA}.pem": File(ca), KEY_FILE: File(key.decode(), secret=True)}
         install.apply_change(env.etc, install.plan_change(env.etc, host.name, files))
@@ -147,7 +150,7 @@ def _tunnel_failures(env: SetupEnv, name: str) -> list[Failure]:
     try:
         edges = fetch_status(env, None, None, None)["edges"]
     except BgplbError as error:
-        return [("etcd", str(error), "journalctl -u etcd shows why")]
+        return [("etcd", str(error), f"{etcd_journal()} shows why")]
     up = {edge["name"]: {gw for gw, path in edge["gateways"].items() if path["session"] == "up"} for edge in edges}
     if name in up and all(each <= up[name] for each in up.values()):
         return []

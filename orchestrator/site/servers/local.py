@@ -5,13 +5,13 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from dataplane.host import atomic_file
+from orchestrator.config._etcd_service import etcd_service
 from orchestrator.config.servers import FILE, ListedServer
 from orchestrator.pki.crl import update_crl
 from orchestrator.pki.folder import Folder
 from orchestrator.site import install, systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.etcd.data_dir import is_prepared, previous_dir, scratch_dir
-from orchestrator.site.etcd.settings import DATA_DIR
 from orchestrator.site.generate import SitePlan
 from orchestrator.site.host_bundle import as_yaml, bundle_files
 from orchestrator.site.server import PKI, REMOVED_FILE, SITE_FILE
@@ -50,15 +50,15 @@ async def configure(env: SetupEnv, servers: Sequence[ListedServer], revoked: Ite
 
 
 def has_member_data() -> bool:
-    return any(DATA_DIR.glob("member/wal/*.wal"))
+    return any(etcd_service().data_dir.glob("member/wal/*.wal"))
 
 
 def set_data_aside() -> None:
     """Leave the stopped member without data. Its last complete copy is kept, because a takeover may need it."""
-    if is_prepared(DATA_DIR):
-        shutil.rmtree(previous_dir(DATA_DIR), ignore_errors=True)
-        DATA_DIR.rename(previous_dir(DATA_DIR))
-    for folder in (DATA_DIR, scratch_dir(DATA_DIR)):
+    if is_prepared(data_dir := etcd_service().data_dir):
+        shutil.rmtree(previous_dir(data_dir), ignore_errors=True)
+        data_dir.rename(previous_dir(data_dir))
+    for folder in (data_dir, scratch_dir(data_dir)):
         shutil.rmtree(folder, ignore_errors=True)
 
 

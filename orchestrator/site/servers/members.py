@@ -50,7 +50,8 @@ class MemberReconciler:
             state = "waiting"
         if member.learner:
             return Seat(name, "learner", state, entry.leaving)
-        return Seat(name, "leader" if name == leader.name else "voter", state, entry.leaving)
+        version = leader.versions.get(name, ())[:2]
+        return Seat(name, "leader" if name == leader.name else "voter", state, entry.leaving, version)
 
     async def _apply(self, step: Step, leader: Leader) -> None:
         cluster, entry, member = leader.store.cluster, leader.roster.find(step.name), leader.member(step.name)

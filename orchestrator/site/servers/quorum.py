@@ -20,6 +20,8 @@ class Seat:
     role: Literal["leader", "voter", "learner", "none"]
     state: State = "up"
     leaving: bool = False
+    version: tuple[int, ...] = ()
+    """The major and minor version of its etcd, if that answers."""
 
 
 class Step(NamedTuple):
@@ -53,6 +55,16 @@ def next_step(seats: Sequence[Seat]) -> Step | None:
         return Step("promote", learner.name)
     if learner and learner.state == "starting":
         return None
-    if is_even:  # etcd cannot demote a voter; its server comes back as a learner
-        return Step("remove", followers[0].name)
+    if is_even:
+        return _demotion(seats, followers) if all_up else Step("remove", followers[0].name)
     return Step("remove", learner.name) if learner and waiting and all_up else None
+
+
+def _demotion(seats: Sequence[Seat], followers: Sequence[Seat]) -> Step:
+    """etcd cannot demote a voter, so its member is removed, and its server comes back as a learner.
+
+    The only one with the oldest version must stay. Without it etcd would raise the cluster's version, and refuse it.
+    """
+    newest = max(followers, key=lambda each: each.version)
+    others = (each.version for each in seats if each.role in ("leader", "voter") and each != newest)
+    return Step("lead" if () < newest.version < min(others, default=()) else "remove", newest.name)

@@ -10,6 +10,7 @@ from operator import not_
 from fsm.records import LeaderStatus
 from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config._etcd_service import etcd_journal
 from orchestrator.config.servers import ListedServer
 from orchestrator.site import systemd
 from orchestrator.site.environment import SetupEnv
@@ -77,7 +78,7 @@ async def _secure_quorum(env: SetupEnv, server: Server, names: Collection[str], 
             await takeover.rebuild_member(server, generation)
             survey = await _await_leader(env, surveyor, *(each for each in server.servers if each.name == server.name))
         if not survey.leaders:
-            raise BgplbError(ExitCode.TIMED_OUT, "etcd does not serve: see 'journalctl -u etcd', and run this again")
+            raise BgplbError(ExitCode.TIMED_OUT, f"etcd does not serve: see '{etcd_journal()}', and run this again")
         if not all(each.roster.find(server.name) for each in survey.leaders):
             raise BgplbError(ExitCode.REFUSED, "this server was removed from the site; 'bgplb reset' cleans it up")
         leader = max(survey.leaders, key=lambda each: each.name == server.name)

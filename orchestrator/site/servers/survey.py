@@ -1,7 +1,7 @@
 """Asks the etcd member of each server for its state, as root."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -10,6 +10,7 @@ from orchestrator.client.environment import Environment
 from orchestrator.config.servers import ListedServer, read_servers
 from orchestrator.pki.crl import revoked_serials
 from orchestrator.site.description import host_of
+from orchestrator.site.etcd._versions import Version, parse
 from orchestrator.site.etcd.settings import endpoints_from
 from orchestrator.site.etcd.users import root_access
 from orchestrator.site.server import PKI
@@ -32,6 +33,8 @@ class Leader:
     cluster_id: int
     roster: Roster
     members: list[ClusterMember]
+    versions: Mapping[str, Version] = field(default_factory=dict)
+    """Those of the survey."""
 
     def member(self, name: str) -> ClusterMember | None:
         entry = self.roster.find(name)
@@ -44,6 +47,7 @@ class Survey:
 
     up: set[str] = field(default_factory=set)
     leaders: list[Leader] = field(default_factory=list)
+    versions: dict[str, Version] = field(default_factory=dict)
 
 
 class Surveyor:
@@ -72,6 +76,7 @@ class Surveyor:
         with suppress(StoreError):
             status, stored = await store.status(), StoredRoster(store, self._ca_key)
             found.up.add(name)
+            found.versions[name] = parse(status.version)
             if status.leader_id != status.member_id:
                 return
             # First: the roster needs a quorum, so the member list is current too.
@@ -80,7 +85,9 @@ class Surveyor:
             )
             if roster.servers:
                 found.leaders.append(
-                    Leader(name, store, stored, status.cluster_id, roster, await store.cluster.members())
+                    Leader(
+                        name, store, stored, status.cluster_id, roster, await store.cluster.members(), found.versions
+                    )
                 )
 
     def _repair(self, cluster_id: int, roster: Roster) -> None:

@@ -3,18 +3,17 @@
 etcd cannot force a learner to form a cluster, so the copy is restored as a new cluster with one member.
 """
 
-import os
-import pwd
-import shutil
 from dataclasses import replace
 
-from dataplane.host.programs import path_of, run
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config._etcd_service import ETC, etcd_service
 from orchestrator.site import systemd
 from orchestrator.site.backup.restore import EPOCHS_SKIPPED
 from orchestrator.site.environment import SetupEnv
+from orchestrator.site.etcd import _restore
+from orchestrator.site.etcd._env_file import read_settings
 from orchestrator.site.etcd.data_dir import is_prepared, previous_dir, restored_dir
-from orchestrator.site.etcd.settings import DATA_DIR, PEER_PORT, url
+from orchestrator.site.etcd.settings import ENV_FILE, PEER_PORT, url
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.server import Server
 from orchestrator.site.servers import local
@@ -27,29 +26,29 @@ from orchestrator.store.known_members import member_name
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
 
-RESTORE_TIMEOUT_S = 300.0
+RESTORE_TIMEOUT_S = _restore.RESTORE_TIMEOUT_S
 
 
 async def rebuild_member(server: Server, generation: str) -> None:
     """Replace this server's member with the only member of a new cluster, which has the same keys and users."""
-    source, target = next(filter(is_prepared, (DATA_DIR, previous_dir(DATA_DIR))), None), restored_dir(DATA_DIR)
+    data_dir = (service := etcd_service()).data_dir
+    source, target = next(filter(is_prepared, (data_dir, previous_dir(data_dir))), None), restored_dir(data_dir)
     if source is None:
         raise BgplbError(ExitCode.REFUSED, "this server has no copy of etcd's data; use 'bgplb restore --force FILE'")
-    path_of("etcdctl")
+    await _restore.choose_tool(service)
+    settings = read_settings(ETC / ENV_FILE) | {
+        "ETCD_NAME": member_name(server.name),
+        "ETCD_INITIAL_ADVERTISE_PEER_URLS": url(server.endpoint, PEER_PORT),
+        "ETCD_INITIAL_CLUSTER_TOKEN": generation,
+    }
     await systemd.systemctl("stop", "etcd")
-    shutil.rmtree(target, ignore_errors=True)
-    name, peer_url = member_name(server.name), url(server.endpoint, PEER_PORT)
-    await run(
-        "etcdctl",
-        *("snapshot", "restore", str(source / "member/snap/db"), "--skip-hash-check", f"--data-dir={target}"),
-        *(f"--name={name}", f"--initial-cluster={name}={peer_url}", f"--initial-advertise-peer-urls={peer_url}"),
-        f"--initial-cluster-token={generation}",
-        deadline_s=RESTORE_TIMEOUT_S,
-    )
-    for path in (*target.rglob("*"), target):
-        os.chown(path, *pwd.getpwnam("etcd")[2:4], follow_symlinks=False)
+    try:
+        await _restore.restore(source, target, service, settings)
+    except BaseException:
+        await systemd.systemctl("start", "--no-block", "etcd")  # the other servers may yet return
+        raise
     local.set_data_aside()
-    target.rename(DATA_DIR)
+    target.rename(data_dir)
     await systemd.systemctl("start", "etcd")
 
 

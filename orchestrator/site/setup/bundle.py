@@ -9,17 +9,20 @@ from pathlib import Path
 
 from dataplane.errors import KernelError
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config._etcd_service import BUNDLED, etcd_service
 from orchestrator.config.files import parse
 from orchestrator.config.problems import ConfigError, Problem
 from orchestrator.config.servers import read_servers
 from orchestrator.config.yaml_text import MAX_BYTES
+from orchestrator.daemon._network_managers import install_drop_ins
 from orchestrator.pki import crl
 from orchestrator.pki.keys import check_pair, expiry_of
 from orchestrator.site import install, local_network, preflight, systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
-from orchestrator.site.etcd.members import await_member, check_restart
-from orchestrator.site.etcd.settings import CRL_FILE
+from orchestrator.site.etcd._env_file import adapt, adapted
+from orchestrator.site.etcd.members import await_member, check_restart, check_version
+from orchestrator.site.etcd.settings import CRL_FILE, ENV_FILE
 from orchestrator.site.host_bundle import File, HostBundle, bundle_files
 from orchestrator.site.local_settings import with_local_settings
 from orchestrator.site.waiting import wait_until
@@ -46,6 +49,7 @@ def join_with_bundle(env: SetupEnv, file: Path, failures: HealthCheck) -> str:
 
     async def start() -> str:
         await _check_host(bundle, file)
+        await check_version(env, bundle)
         await install_and_start(env, bundle)
         return await await_member(env, bundle) if bundle.role == "orchestrator" else ""
 
@@ -105,6 +109,8 @@ async def _check_host(bundle: HostBundle, file: Path) -> None:
         installed = await systemd.loaded_units(bundle.units)
     except KernelError as error:
         raise BgplbError(ExitCode.PREREQUISITE, f"this command requires systemd: {error}") from error
+    if etcd_service() == BUNDLED and "bgplb-orchestrator" in bundle.units:  # one package has both
+        installed.append("etcd")
     if missing := [package for unit, package in bundle.units.items() if unit not in installed]:
         text = f"{file} is for {bundle.name} ({bundle.role}), and packages are missing here: {', '.join(missing)}"
         raise BgplbError(ExitCode.PREREQUISITE, f"{text}; install them, or use this host's own file")
@@ -129,12 +135,16 @@ async def install_and_start(env: SetupEnv, bundle: HostBundle, fill_etcd: FillEt
 
 async def install_files(env: SetupEnv, bundle: HostBundle, files: Mapping[str, File]) -> tuple[str, ...]:
     """Install a host's files and return the services that need a restart."""
+    if settings := files.get(ENV_FILE):
+        files = {**files, ENV_FILE: settings._replace(text=await adapted(settings.text, etcd_service()))}
     try:
         files, choices = with_local_settings(env.etc, files)
         change = install.plan_change(env.etc, bundle.name, files)
         if "etcd" in change.record.restart:
             await check_restart(env, bundle)
         install.apply_change(env.etc, change)
+        if settings and ENV_FILE in change.changed:  # it may come from a backup of a host with the other service
+            await adapt(env.etc, etcd_service())
     except install.InstallConflict as error:
         text = f"{error}; nothing was changed. To start over, move {env.etc} away and run this again"
         raise BgplbError(ExitCode.REFUSED, text) from error
@@ -150,6 +160,8 @@ async def install_files(env: SetupEnv, bundle: HostBundle, files: Mapping[str, F
 
 async def start_units(env: SetupEnv, units: Sequence[str], restart: Collection[str]) -> None:
     """Enable and start the host's services, restarting those in `restart`."""
+    if set(units) & set(systemd.AGENT_UNITS):
+        await install_drop_ins(env.report)
     await systemd.systemctl("enable", "--quiet", *units)
     for unit in units:
         # --no-block: the etcd unit does not finish starting until it has a quorum.

@@ -10,6 +10,7 @@ from typing import Protocol
 
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config import page, servers
+from orchestrator.config._etcd_service import BUNDLED, etcd_service
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.files import load
 from orchestrator.config.node_agent import NodeAgentConfig
@@ -58,11 +59,11 @@ def reset_host(env: SetupEnv, confirm: Callable[[str], bool], cleanup: Cleanup) 
         env.report(f"note: on a server that stays, unless you have already: bgplb server remove {record.machine}")
     if not confirm(question):
         raise BgplbError(ExitCode.REFUSED, f"{question}; confirm with --yes")
-    forwarding = _forwarding_enabled()
+    forwarding, etcd = _forwarding_enabled(), etcd_service()
     with setup_lock(env):
         asyncio.run(_stop(env, has_etcd, cleanup))
         _delete(env, has_etcd, is_server)
-    env.report("this host is reset" + ("; etcd.service is stopped and disabled" if has_etcd else ""))
+    env.report("this host is reset" + (f"; {etcd.unit} is stopped and disabled" if has_etcd else ""))
     for name in sorted(forwarding - _forwarding_enabled()):
         env.report(f"IP forwarding is off again, as before bgplb; if Docker or a VPN needs it: sysctl {name}=1")
     if record and "node-agent.yaml" in installed:
@@ -107,6 +108,8 @@ def _delete(env: SetupEnv, has_etcd: bool, is_server: bool) -> None:
             archived = manifests.rename(mkdtemp(prefix=f"{MANIFESTS}.old-", dir=env.etc))
             env.report(f"the manifests were moved to {archived}")
         manifests.mkdir(exist_ok=True)
+    for path in BUNDLED.data_dir.parent.glob("*") if has_etcd else ():  # with the snapshots of `bgplb upgrade`
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
     for folder in folders:
         with suppress(FileNotFoundError):
             shutil.rmtree(folder)

@@ -12,6 +12,7 @@ from dataplane.host import atomic_file
 from dataplane.nft.openings import EGRESS_PROBES
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
+from orchestrator.config._etcd_service import etcd_journal
 from orchestrator.config.sections import UNIT_USER
 from orchestrator.site import address_plan, install, preflight, systemd
 from orchestrator.site.backup.restore import require_finished
@@ -172,7 +173,7 @@ def _readiness_failures(env: SetupEnv, server: Server) -> list[Failure]:
     try:
         status = fetch_status(env, None, None, None)
     except BgplbError:
-        return [("etcd", "etcd does not answer yet", "journalctl -u etcd shows why")]
+        return [("etcd", "etcd does not answer yet", f"{etcd_journal()} shows why")]
     if not server.kubernetes and not status.get("leader"):
         return [("orchestrator", "no orchestrator leads yet", "journalctl -u bgplb-orchestrator shows why")]
     agents = (agent for agent in status.get("agents", ()) if agent["role"] == "edge")

@@ -9,9 +9,9 @@ import pytest
 from orchestrator.store.etcd.client import EtcdStore
 from tests.contract.auth.guarded import PRINCIPAL_FLAGS, Login, SecuredEtcd
 from tests.contract.store.cluster import need_etcd
-from tests.pinned import pinned
+from tests.pinned import ETCD_TIERS, etcd_program
 
-VARIANTS = [(version, login) for version in ("packaged", "newer") for login in ("password", "certificate")]
+VARIANTS = [(version, login) for version in ("packaged", "bundled", "newer") for login in ("password", "certificate")]
 Client = Callable[[str], EtcdStore]
 
 
@@ -19,7 +19,7 @@ def guarded(folder: Path, version: str, login: Login) -> Iterator[SecuredEtcd]:
     """A store with users and roles, and access control still off."""
     if version == "packaged":
         need_etcd()
-    made = SecuredEtcd(folder, login, "etcd" if version == "packaged" else pinned("etcd"))
+    made = SecuredEtcd(folder, login, etcd_program(version))
     try:
         made.cluster.start_all()
         yield made
@@ -29,7 +29,7 @@ def guarded(folder: Path, version: str, login: Login) -> Iterator[SecuredEtcd]:
 
 @pytest.fixture(
     scope="session",
-    params=[pytest.param(way, marks=pytest.mark.system if way[0] == "newer" else ()) for way in VARIANTS],
+    params=[pytest.param(way, marks=ETCD_TIERS[way[0]]) for way in VARIANTS],
     ids=lambda way: f"{way[0]} etcd, {way[1]}",
 )
 def auth_enabled(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredEtcd]:

@@ -43,7 +43,7 @@ from tests.compat.backup_samples import ADDRESS, CURRENT
 from tests.contract.auth.server import cluster_server
 from tests.contract.auth.test_join import HOST, invoke
 from tests.contract.store.cluster import EtcdCluster, need_etcd
-from tests.pinned import pinned
+from tests.pinned import ETCD_TIERS, etcd_program
 
 pytestmark = pytest.mark.root
 SAMPLE = unpack(CURRENT.read_bytes())
@@ -54,7 +54,7 @@ NOW = datetime.now(UTC)
 def etc(request, tmp_path, monkeypatch):
     """The sample's files, moved to loopback, and an empty etcd with access control."""
     need_etcd()
-    program = pinned("etcd") if getattr(request, "param", "") == "newer" else "etcd"
+    program = etcd_program(getattr(request, "param", "packaged"))
     (etc := tmp_path / "etc").mkdir()
     write_files(etc, SAMPLE)
     pki, file = Folder(etc / "site/pki"), etc / SITE_FILE
@@ -93,7 +93,7 @@ def back_up(etc):
     return unpack((etc.parent / "backup").read_bytes()), output
 
 
-@pytest.mark.parametrize("etc", ["packaged", pytest.param("newer", marks=pytest.mark.system)], indirect=True)
+@pytest.mark.parametrize("etc", [pytest.param(x, marks=marks) for x, marks in ETCD_TIERS.items()], indirect=True)
 def test_restored_backup_round_trips_through_a_new_backup(etc):
     many = {KEYS.history("pool", "old", seq): b"x" * (20_000 if seq < 100 else 10) for seq in range(400)}
     load(etc, replace(SAMPLE, etcd=EtcdContent(SAMPLE.etcd.keys | many, SAMPLE.etcd.users)))

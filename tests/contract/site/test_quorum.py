@@ -90,3 +90,17 @@ def test_a_dead_learner_makes_room_only_for_a_server_that_can_be_added():
 
 def test_the_number_of_voters_is_odd():
     assert {size: voter_count(size) for size in VOTERS} == VOTERS
+
+
+@pytest.mark.parametrize(("size", "oldest"), [(2, "0"), (2, "1"), (4, "0"), (4, "1"), (4, "3")])
+def test_the_only_voter_with_the_oldest_etcd_is_not_demoted(size, oldest):
+    seats = [replace(each, version=(3, 4 if each.name == oldest else 5)) for each in site(5)[:size]]
+    roles = settle([*seats, Seat("gone", "none", "down", leaving=True)])
+    assert roles[oldest] in ("leader", "voter")
+    assert list(roles.values()).count("learner") == 1
+
+
+@pytest.mark.parametrize("version", [(), (3, 5)])
+def test_an_equal_or_unknown_version_moves_no_leadership(version):
+    seats = [Seat("0", "leader", version=(3, 5)), Seat("1", "voter", version=version)]
+    assert next_step(seats) == Step("remove", "1")

@@ -22,7 +22,7 @@ from tests.contract.auth.test_join import invoke
 from tests.contract.site.members import LoopbackSite
 from tests.contract.site.test_etcd_cluster import KEYS, assert_gateway_is_confined
 from tests.contract.store.cluster import need_etcd
-from tests.pinned import pinned
+from tests.pinned import bundled_etcd, pinned
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -178,7 +178,7 @@ def test_fixed_etcd_takes_over_the_data_users_and_revocations_of_debians(site: S
         finally:
             await store.close()
 
-    fixed = pinned("etcd35")
+    fixed = bundled_etcd()
     site.set_up(1)
     site.install("gw-b")
     site.remove("gw-b")
@@ -188,5 +188,5 @@ def test_fixed_etcd_takes_over_the_data_users_and_revocations_of_debians(site: S
     site.start(1, fixed)
     assert_gateway_is_confined(site, 1)
     assert asyncio.run(root(None)) == b"41"
-    assert site.doctor("etcd version") == ("ok", "etcd 3.5.33 has the security fixes that bgplb knows of")
+    assert site.doctor("etcd version") == ("ok", "etcd 3.5.36 has the security fixes that bgplb knows of")
     assert site.accepted("gw-b") == [False]

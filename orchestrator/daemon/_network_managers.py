@@ -3,6 +3,7 @@
 Without one, networkd spares only the protocol `kernel`, whereas every release recognises its rules by its own protocol.
 """
 
+import asyncio
 import json
 import re
 from collections.abc import Callable
@@ -35,7 +36,7 @@ async def install_drop_ins(report: Callable[[str], None], *, restart: bool = Tru
             report(f"{NETWORK_MANAGER} keeps NetworkManager away from bgplb's interfaces")
         if await _is_active("systemd-networkd") and _write(NETWORKD):
             text = f"{NETWORKD} keeps systemd-networkd from deleting bgplb's rules and routes"
-            if manual := await _manual_addresses():
+            if manual := _manual_addresses(await run("ip", "-json", "address")):
                 report(f"{text} once you restart it. That may delete {', '.join(manual)}, which it did not configure")
             elif restart:
                 await _systemctl("try-restart", "systemd-networkd")
@@ -83,13 +84,17 @@ def _write(path: Path) -> bool:
     return True
 
 
-async def _manual_addresses() -> list[str]:
+def _manual_addresses(listing: str) -> list[str]:
     """Return the static addresses on networkd's links that their .network files lack, such as a floating address."""
     manual: list[str] = []
-    for link in json.loads(await run("ip", "-json", "address")):
+    for link in json.loads(listing):
         state = _LINKS / str(link["ifindex"])
         if state.exists() and (file := re.search(r"(?m)^NETWORK_FILE=(.+)", state.read_text())):
             configured = re.findall(r"(?m)^ *address *= *([^/\s]+)", Path(file[1]).read_text(errors="replace").lower())
             static = (each for each in link["addr_info"] if each["scope"] == "global" and not each.get("dynamic"))
             manual += (each["local"] for each in static if each["local"] not in configured)
     return manual
+
+
+if __name__ == "__main__":  # for an agent's package that is installed again after its removal
+    asyncio.run(install_drop_ins(lambda _: None, restart=False))

@@ -1,0 +1,62 @@
+"""`bgplb upgrade`: finish what apt or dnf has installed on this host."""
+
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from orchestrator.cli.environment import environment
+from orchestrator.cli.setup.common import as_root
+from orchestrator.client.errors import BgplbError, ExitCode
+
+
+def upgrade(
+    ctx: typer.Context,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list the steps.")] = False,
+    timeout_s: Annotated[
+        int, typer.Option("--timeout", metavar="SECONDS", min=0, help="Maximum time to wait before each step.")
+    ] = 600,
+    force: Annotated[bool, typer.Option("--force", help="Wait neither for other hosts nor for status OK.")] = False,
+    keep_etcd: Annotated[bool, typer.Option("--keep-etcd", help="Do not move etcd's data to bgplb-etcd.")] = False,
+    revert_etcd: Annotated[
+        bool, typer.Option("--revert-etcd", help="Only give etcd's data back to the distribution's etcd.")
+    ] = False,
+) -> None:
+    """Put the version that apt or dnf has installed into service on this host. Safe to run again.
+
+    It restarts what is outdated, and waits for status OK before and after each step. A gateway hands its pools over
+    first. A server's data moves from the distribution's etcd to the packages' own, after a snapshot.
+
+    You can start it on all hosts at once: they take turns, the servers first. Exit code 7: the time is up.
+
+    \b
+    Examples:
+      apt-get upgrade && bgplb upgrade
+      bgplb upgrade --dry-run
+    """
+    if keep_etcd and revert_etcd:
+        raise BgplbError(ExitCode.BAD_INPUT, "give either --keep-etcd or --revert-etcd")
+    with as_root(environment(ctx)) as env:
+        import asyncio
+
+        from orchestrator.site._upgrade.workflow import Options, upgrade_host
+
+        # The operator's SSH session may run through the gateway that is about to hand over.
+        env = replace(env, report=partial(_try_print, env.report), progress=partial(_try_print, env.progress))
+        options = Options(
+            timeout_s=timeout_s, dry_run=dry_run, force=force, keep_etcd=keep_etcd, revert_etcd=revert_etcd
+        )
+        before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        try:
+            asyncio.run(upgrade_host(env, options))
+        finally:
+            signal.signal(signal.SIGHUP, before)
+
+
+def _try_print(printer: Callable[[str], None], text: str) -> None:
+    with suppress(OSError):
+        printer(text)

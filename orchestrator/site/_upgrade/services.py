@@ -1,0 +1,92 @@
+"""Finds the services and tunnels of this host that run an outdated program, and restarts them."""
+
+import filecmp
+import os
+import signal
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from dataplane.host.programs import Program, path_of
+from orchestrator._build import read_build
+from orchestrator.site import systemd
+from orchestrator.site._upgrade import builds
+
+CONTROL = ("bgplb-orchestrator", "bgplb-sync", "bgplb-server", "bgplb-join", "bgplb-firewall")
+NODE, EDGE, BIRD = systemd.AGENT_UNITS
+
+
+class Step(NamedTuple):
+    """One change, after which the site must be OK again."""
+
+    text: str
+    run: Callable[[], Awaitable[object]]
+
+
+async def main_pid(unit: str) -> int:
+    return int(await systemd.show(unit, "MainPID") or 0)
+
+
+def runs_other(pid: int, program: Program) -> bool:
+    """Whether a process runs another file than the installed `program`, by content."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        return not filecmp.cmp(builds.PROC / f"{pid}/exe", path_of(program), shallow=False)
+    return False
+
+
+async def control_steps() -> list[Step]:
+    """The restart of the daemons that carry no traffic."""
+    return _restart([unit for unit in CONTROL if await _is_outdated(unit)])
+
+
+async def agent_steps() -> list[Step]:
+    """The restarts of the agent, BIRD and wireguard-go."""
+    bird, tunnels = [BIRD] * await _is_outdated(BIRD), _outdated_tunnels()
+    if await main_pid(NODE) and (bird or tunnels or await _is_outdated(NODE)):
+        # The agent hands its pools over as it stops, and systemd restarts BIRD only after that.
+        units = [NODE, *bird]
+        text = f"hand any pools over, and restart {', '.join([*units, *['wireguard-go'] * bool(tunnels)])}"
+        return [Step(text, partial(_restart_gateway, units))]
+    steps = _restart([EDGE] * await _is_outdated(EDGE)) + _restart(bird)
+    if tunnels and await main_pid(EDGE):
+        steps.append(Step("replace wireguard-go, which interrupts this server's traffic", _end_tunnels))
+    return steps
+
+
+def _restart(units: list[str]) -> list[Step]:
+    return [Step(f"restart {', '.join(units)}", partial(systemd.systemctl, "try-restart", *units))] if units else []
+
+
+async def _restart_gateway(units: list[str]) -> None:
+    await systemd.systemctl("try-restart", *units)
+    await _end_tunnels()
+
+
+async def _is_outdated(unit: str) -> bool:
+    if not (pid := await main_pid(unit)) or (running := builds.build_of(pid)) == builds.installed():
+        return False
+    if unit != BIRD:
+        return True
+    if str(builds.HOME) not in await systemd.show(unit, "ExecStart"):  # the operator has chosen another
+        return False
+    old, new = read_build(running) if running else None, read_build()
+    return not (old and new and old.bird_digest == new.bird_digest)
+
+
+def _outdated_tunnels() -> list[int]:
+    """Only those that an agent's unit has started: the host may have other WireGuard tunnels."""
+    found = []
+    for pid in (pid for pid, command in builds.processes() if command[0].endswith("wireguard-go")):
+        with suppress(OSError):
+            groups = (builds.PROC / f"{pid}/cgroup").read_text()
+            if any(f":/system.slice/{unit}.service\n" in groups for unit in (NODE, EDGE)):
+                found += [pid] * runs_other(pid, "wireguard-go")
+    return found
+
+
+async def _end_tunnels() -> None:
+    """The agent starts them again."""
+    for pid in _outdated_tunnels():
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)

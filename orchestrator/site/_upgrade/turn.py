@@ -1,0 +1,92 @@
+"""Holds this host's place in the queue of `orchestrator.status._turns`."""
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.sources import read_keys
+from orchestrator.client.status import fetch_status
+from orchestrator.site.environment import SetupEnv
+from orchestrator.site.waiting import wait_until
+from orchestrator.status._turns import Answer, answer, answer_key, ticket_key
+from orchestrator.store.port import LeaseLost, Store, StoreError
+from orchestrator.store.schema.keys import Keys
+from orchestrator.version import RELEASE
+
+LEASE_S, RENEW_S = 30, 5.0
+POLL_S, ANSWER_S, STABLE_S = 0.5, 10.0, 3.0
+"""The site must stay OK for STABLE_S, because the effect of a restart takes a moment to show."""
+
+
+class Turn:
+    """The ticket of the host whose daemon `role` is called `name`. Close it to leave the queue."""
+
+    def __init__(self, env: SetupEnv, store: Store, keys: Keys, role: str, name: str) -> None:
+        self._env, self._store, self._keys, self._role, self._name = env, store, keys, role, name
+        self._key, self._lease, self._has_begun = ticket_key(keys, role, name), 0, False
+        self._renewals = asyncio.create_task(self._renew())
+
+    async def wait(self, timeout_s: float) -> None:
+        """Wait until it is this host's turn and the site is OK. Raises BgplbError."""
+        clock, shown = self._env.clock, set[str]()
+        began_s = clear_s = clock.now()
+        while (obstacle := await self._obstacle()) or clock.now() - clear_s < STABLE_S:
+            if obstacle:
+                clear_s = clock.now()
+                if clear_s - began_s >= timeout_s:
+                    done = "run this again to continue" if self._has_begun else "nothing was restarted"
+                    text = f"{obstacle}; gave up after {timeout_s:.0f} s, and {done}. --force does not wait"
+                    raise BgplbError(ExitCode.TIMED_OUT, text)
+                if obstacle not in shown and (not self._has_begun or clear_s - began_s > ANSWER_S):
+                    shown.add(obstacle)
+                    self._env.progress(f"waiting: {obstacle}")
+            await clock.sleep(POLL_S)
+        self._has_begun = True
+
+    async def aclose(self) -> None:
+        self._renewals.cancel()
+        with suppress(StoreError):  # it expires
+            if self._lease:
+                await self._store.revoke(self._lease)
+
+    async def _obstacle(self) -> str:
+        try:
+            self._lease = self._lease or (await self._store.grant(LEASE_S)).lease_id
+            revision = await self._store.put(self._key, b"" if self._has_begun else RELEASE.encode(), self._lease)
+            found = await (self._decide() if self._role == "orchestrator" else self._ask_leader(revision))
+            if found.yields and not self._has_begun:
+                await self._store.delete(self._key)
+        except (StoreError, BgplbError) as error:
+            if isinstance(error, LeaseLost):
+                self._lease = 0
+            return str(error)
+        return found.missing
+
+    async def _decide(self) -> Answer:
+        """An orchestrator's host needs no answer, so it can go first while the leader is of an earlier release."""
+        stored = await read_keys(self._store, self._keys.specs_prefix, self._keys.observed_all_prefix)
+        status = await asyncio.to_thread(fetch_status, self._env, None, None, None)
+        if self._key not in stored or "machine" in status:
+            return Answer("", "etcd does not answer")
+        return answer(self._keys, stored[self._key], stored.values(), status)
+
+    async def _ask_leader(self, revision: int) -> Answer:
+        found = await wait_until(self._env.clock, partial(self._read_answer, revision), bool, ANSWER_S, POLL_S)
+        return found or Answer("", "no leader answers; upgrade the orchestrators first", yields=True)
+
+    async def _read_answer(self, revision: int) -> Answer | None:
+        stored = await self._store.get(answer_key(self._keys, self._role, self._name))
+        with suppress(msgspec.DecodeError):
+            if stored and (found := msgspec.json.decode(stored.value, type=Answer)).query == str(revision):
+                return found
+        return None
+
+    async def _renew(self) -> None:
+        while True:
+            await self._env.clock.sleep(RENEW_S)
+            with suppress(StoreError):  # the next write shows a lost lease
+                if self._lease:
+                    await self._store.keepalive(self._lease)

@@ -1,0 +1,105 @@
+"""Runs the steps of an upgrade in order, each in this host's turn and while the site is OK."""
+
+import sys
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from dataplane.host.folder_lock import locked_folder
+from orchestrator._build import read_build
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config._etcd_service import HOST, etcd_service
+from orchestrator.config.files import load
+from orchestrator.config.roles import DAEMON_MODELS
+from orchestrator.config.sections import DaemonConfig
+from orchestrator.daemon._network_managers import install_drop_ins
+from orchestrator.site import systemd
+from orchestrator.site._upgrade import builds, etcd_move, etcd_plan, services
+from orchestrator.site._upgrade.turn import Turn
+from orchestrator.site.environment import SetupEnv
+from orchestrator.site.host_bundle import USERS
+from orchestrator.site.setup.host import setup_lock
+from orchestrator.store.known_members import KnownMembers
+from orchestrator.store.schema.keys import Keys
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """The options of `bgplb upgrade`."""
+
+    timeout_s: float
+    dry_run: bool
+    force: bool
+    keep_etcd: bool
+    revert_etcd: bool
+
+
+async def upgrade_host(env: SetupEnv, options: Options) -> None:
+    """Put the installed packages into service. Every step can be repeated."""
+    if (build := read_build()) is None or not build.package or not systemd.is_running():
+        text = "this needs bgplb's .deb or .rpm packages, under systemd; see docs/upgrades.md#without-the-packages"
+        raise BgplbError(ExitCode.PREREQUISITE, text)
+    with locked_folder(builds.HOME):
+        if Path(sys.prefix) != builds.installed():
+            raise BgplbError(ExitCode.REFUSED, "another version was installed meanwhile; run this again")
+        # A daemon that rejects its configuration would not come back.
+        configs = {
+            USERS[role]: load(x, DAEMON_MODELS[role]) for role in USERS if (x := env.etc / f"{role}.yaml").exists()
+        }
+        await _resume(env, options)
+        steps = await _plan(env, options)
+        if options.dry_run:
+            env.report("\n".join(f"would {step.text}" for step in steps) or "nothing to restart")
+            return
+        async with _queue(env, {} if options.force else configs) as turn:
+            for step in steps:
+                if turn:
+                    await turn.wait(options.timeout_s)
+                env.report(step.text)
+                await step.run()
+            if turn:
+                await turn.wait(options.timeout_s)
+        if configs.keys() - {"orchestrator"} and not options.revert_etcd:
+            await install_drop_ins(env.report, restart=False)
+        for folder in builds.prune():
+            env.report(f"note: {folder} stays for the processes that run from it")
+    if not options.revert_etcd and (left := [*await services.control_steps(), *await services.agent_steps()]):
+        fix = "'systemctl cat' shows whether a unit starts another bgplb, such as one in /usr/local/bin"
+        raise BgplbError(ExitCode.CHECK_FAILED, f"this had no effect: {left[0].text}; {fix}")
+    done = f"etcd runs as {etcd_service().unit}" if options.revert_etcd else f"this host is at {build.package}"
+    env.report(done + (", and the site is OK" if turn else ""))
+
+
+async def _resume(env: SetupEnv, options: Options) -> None:
+    """End an interrupted move, which may have left etcd down. A revert must not need bgplb-etcd to start."""
+    if etcd_move.is_unfinished() and (not options.revert_etcd or etcd_service() == HOST):
+        env.report(f"{'would ' * options.dry_run}clean up after an interrupted move of etcd's data")
+        if not options.dry_run:
+            with setup_lock(env):
+                await etcd_move.finish(env)
+
+
+async def _plan(env: SetupEnv, options: Options) -> list[services.Step]:
+    """Daemons of 0.5.0 know only etcd.service, so they restart before etcd moves."""
+    if options.revert_etcd:
+        return await etcd_plan.revert_steps(env)
+    etcd = await etcd_plan.upgrade_steps(env, keep_service=options.keep_etcd)
+    return [*await services.control_steps(), *etcd, *await services.agent_steps()]
+
+
+@asynccontextmanager
+async def _queue(env: SetupEnv, configs: dict[str, DaemonConfig]) -> AsyncIterator[Turn | None]:
+    """Queue with the login of this host's first daemon, if it has one."""
+    if not configs:
+        yield None
+        return
+    role, config = next(iter(configs.items()))
+    if (etcd := config.etcd).discover:
+        etcd = etcd.model_copy(update={"endpoints": KnownMembers.read(config.state_dir).endpoints(etcd.endpoints)})
+    store = env.open_store(etcd, env.clock)
+    try:
+        async with aclosing(Turn(env, store, Keys(etcd.prefix), role, config.name)) as turn:
+            yield turn
+    finally:
+        await store.close()

@@ -1,0 +1,72 @@
+"""The queue in which hosts take turns at `bgplb upgrade`. Pure.
+
+Each host keeps a leased ticket in etcd, and the oldest ticket has the turn. An agent's login cannot read other hosts'
+keys, so the leader answers its ticket.
+"""
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from fsm.records import StandbyAnswer
+from fsm.text import name_list, printable
+from orchestrator.status.document import Status
+from orchestrator.store.port import KeyValue
+from orchestrator.store.schema.keys import Keys
+
+ORDER = ("orchestrator", "edge", "node")
+ANSWER_NAME = "upgrade"
+
+
+@dataclass(frozen=True, slots=True)
+class Answer(StandbyAnswer):
+    """`query` is the ticket's revision, and `missing` what its host waits for. Earlier releases accept this type."""
+
+    yields: bool = False
+    """Whether the host must leave the queue, to let others go first."""
+
+
+def ticket_key(keys: Keys, role: str, name: str) -> str:
+    """A key that the daemon's login may write. Its value is the host's new version, or empty once it has begun."""
+    return f"{keys.specs_prefix}upgrade-{name}" if role == ORDER[0] else f"{keys.observed_prefix(role, name)}upgrade"
+
+
+def answer_key(keys: Keys, role: str, name: str) -> str:
+    return keys.desired(role, name, "standby", ANSWER_NAME)
+
+
+def holder(keys: Keys, key: str) -> tuple[str, str] | None:
+    """Return the role and the name in a ticket's key, or None for any other key."""
+    match key.removeprefix(keys.prefix).split("/") if "/upgrade" in key else []:
+        case ["spec", name] if name.startswith("upgrade-"):
+            return ORDER[0], name.removeprefix("upgrade-")
+        case ["observed", "edge" | "node" as role, name, "upgrade"] if name:
+            return role, name
+    return None
+
+
+def answer(keys: Keys, ticket: KeyValue, stored: Iterable[KeyValue], status: Status) -> Answer:
+    """Decide whether a ticket's host may restart a service now. `stored` includes all other tickets."""
+    (role, name), query = holder(keys, ticket.key) or ("", ""), str(ticket.mod_revision)
+    queue = {each.create_revision: found[1] for each in stored if each.lease and (found := holder(keys, each.key))}
+    if ticket.value and (first := _predecessors(role, name, ticket.value, queue.values(), status)):
+        return Answer(query, f"{name_list(sorted(first))} must be upgraded first", yields=True)
+    if queue and min(queue) < ticket.create_revision:
+        return Answer(query, f"{printable(queue[min(queue)])} is being upgraded")
+    if (verdict := status["verdict"])["word"] != "OK":
+        detail = verdict["text"] if role == ORDER[0] else "'bgplb status' on a server says why"
+        return Answer(query, f"the site is {verdict['word']}: {detail}")
+    return Answer(query)
+
+
+def _predecessors(role: str, name: str, version: bytes, waiting: Iterable[str], status: Status) -> set[str]:
+    """Those of earlier roles with an older release. A waiting standby precedes an owner too, which saves a move."""
+    release, earlier = _release(version[:40].decode(errors="replace")), ORDER[: ORDER.index(role)]
+    older = {x["name"] for x in status.get("agents", ()) if x["role"] in earlier and _release(x["version"]) < release}
+    owners = {each["name"] for each in status["gateways"] if each["carries"]}
+    standbys = {each["name"] for each in status["gateways"]}.intersection(waiting) - owners
+    return older or (standbys if role == "node" and name in owners else set())
+
+
+def _release(version: str) -> list[int]:
+    return [int(each) for each in re.findall(r"\d{1,6}", version)[:2]]
