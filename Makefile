@@ -1,7 +1,7 @@
 # `make help` lists the targets. Those that need .venv run the setup first (deploy/setup), which does nothing if
 # everything is up to date.
 
-# Prefer the distribution's Python to one earlier on PATH: the packages and the image run on it, and need its version.
+# Prefer the distribution's Python to one earlier on PATH, which may not outlive .venv.
 SYSTEM_PYTHON := /usr/bin/python3
 ifndef PYTHON
 PYTHON := $(shell $(SYSTEM_PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $(SYSTEM_PYTHON) || echo python3)
@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export MYPY_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bgplb/mypy
 
 .DEFAULT_GOAL := help
-.PHONY: help python setup venv demo demo-kubernetes demo-egress check test setup-system test-smoke test-system test-debian13 chaos fuzz mutants sim vm image packages containers lint audit quick every docs site crds bench bench-latency bench-rivals setup-traffic bench-traffic measure figures soak lock clean
+.PHONY: help python setup venv demo demo-kubernetes demo-egress check test setup-system test-smoke test-system test-debian13 chaos fuzz mutants sim vm image packages release containers lint audit quick every docs site crds bench bench-latency bench-rivals setup-traffic bench-traffic measure figures soak lock clean
 
 help: ## list the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 17
@@ -95,11 +95,14 @@ vm: setup ## test WireGuard, IPVS and a failover on Debian's stock kernel in a V
 	@$(PYTHON) deploy/setup/setup.py --vm
 	$(BIN)/pytest tests/vm -m vm
 
-image: venv ## build the image build/image.tar and its SBOM; needs no container engine
-	$(BIN)/python deploy/image/build.py
+image: venv ## build the image build/image.tar and its SBOM; needs no container engine (ARCH=arm64)
+	$(BIN)/python deploy/image/build.py $(if $(ARCH),--arch '$(ARCH)')
 
-packages: venv ## Debian packages for this release and architecture: build/packages (SIGN=KEY: a signed repository)
-	$(BIN)/python deploy/debian/build.py $(if $(SIGN),--sign '$(SIGN)')
+packages: venv ## self-contained packages in build/packages (ARCH=arm64; FORMAT=rpm; SIGN=KEY: a signed repository)
+	$(BIN)/python deploy/debian/build.py $(if $(ARCH),--arch '$(ARCH)') $(if $(FORMAT),--format '$(FORMAT)') $(if $(SIGN),--sign '$(SIGN)')
+
+release: venv ## all that a release publishes, for amd64 and arm64, in build/release (SIGN=KEY)
+	$(BIN)/python deploy/debian/release.py --sign '$(SIGN)'
 
 containers: setup image ## test the image, and three orchestrators in containers if an engine can start (root; minutes)
 	@$(PYTHON) deploy/setup/setup.py --containers

@@ -1,6 +1,8 @@
 # Shared by the maintainer scripts; build.py inserts it. dpkg cannot tell prerm whether a purge follows, so removal
 # stops everything and closes the firewall, and notes what a later installation must turn on again.
 SUSPENDED=/etc/bgplb/suspended
+LIB=/usr/lib/bgplb
+ETCD_DROP_IN=/etc/systemd/system/etcd.service.d/bgplb.conf
 
 has_systemd() { [ -d /run/systemd/system ]; }
 
@@ -8,6 +10,8 @@ is_enabled() { systemctl --quiet is-enabled "$1" 2>/dev/null; }
 
 # Only 'bgplb init' and 'bgplb site join' write this file, and only for an etcd that was unused.
 etcd_is_ours() { grep -qsx 'ETCD_DATA_DIR=/var/lib/etcd/bgplb' /etc/bgplb/etcd.env; }
+
+etcd_is_bundled() { grep -qs '^ETCD_DATA_DIR=/var/lib/bgplb-etcd/' /etc/bgplb/etcd.env; }
 
 suspend_units() {
     has_systemd || return 0
@@ -51,7 +55,7 @@ close_firewall() {
 }
 
 close_firewall_if_unused() {
-    for unit in bgplb-orchestrator bgplb-edge-agent bgplb-node-agent bgplb-join.socket; do
+    for unit in bgplb-orchestrator bgplb-edge-agent bgplb-node-agent bgplb-join.socket bgplb-etcd; do
         if is_enabled $unit; then return 0; fi
     done
     if etcd_is_ours && is_enabled etcd; then return 0; fi
@@ -60,4 +64,12 @@ close_firewall_if_unused() {
 
 open_firewall() {
     [ ! -e /etc/bgplb/firewall.closed.json ] || bgplb firewall open || echo "run 'bgplb firewall open' again" >&2
+}
+
+# For prerm, which dpkg does not let refuse a downgrade. Releases before 0.6.0 have no bgplb-etcd.service.
+revert_etcd_for_downgrade() {
+    [ "$1" = upgrade ] && etcd_is_bundled && dpkg --compare-versions "$2" lt 0.6.0~ || return 0
+    bgplb upgrade --revert-etcd --force && return 0
+    echo "warning: bgplb $2 cannot start this host's etcd, whose data stays in /var/lib/bgplb-etcd." >&2
+    echo "Install the newer packages again before a reboot, and see docs/etcd.md#the-way-back" >&2
 }

@@ -1,26 +1,27 @@
-"""The `bgplb` package: a virtual environment in /usr/lib/bgplb, wireguard-go, commands and documentation."""
+"""The files of the `bgplb` package, and of the orchestrator's etcd."""
 
 from __future__ import annotations
 
 import gzip
+import hashlib
 import re
 import shutil
 from pathlib import Path
 
 import contents
-from contents import ROOT
+from contents import ROOT, Component
+from parts import Parts
+from runtime import Runtime
 from typer.completion import get_completion_script
 
 from orchestrator.cli.main import COMPLETE_VAR, HELP
 from orchestrator.cli.operate.config import config_model
 from orchestrator.config.example import example_text
+from orchestrator.version import RELEASE, build_version
 
 INSTALL_DIR = Path("usr/lib/bgplb")
-PACKAGES = INSTALL_DIR / "lib" / f"python{contents.PYTHON}" / "site-packages"
 COMMANDS = ("bgplb", "kubectl-bgplb")
-PYVENV_CFG = f"home = /usr/bin\ninclude-system-site-packages = false\nversion = {contents.PYTHON}\n"
-"""Content of pyvenv.cfg, which marks a directory as a virtual environment."""
-LAUNCHER = f"""#!/{INSTALL_DIR}/bin/python3 -IB
+LAUNCHER = """#!{}/bin/python3 -IB
 from orchestrator.cli.main import main
 
 main()
@@ -32,23 +33,41 @@ def example(role: str) -> str:
     return example_text(config_model(role), role)
 
 
-def install(root: Path, folder: Path) -> None:
-    """Install the package's files into `root`, using `folder` for temporary files."""
-    contents.libraries(root / PACKAGES)
-    contents.product(root / PACKAGES, folder)
-    contents.compile_in(root, str(PACKAGES))
-    contents.wireguard_go(root, INSTALL_DIR / "libexec")
-    (root / INSTALL_DIR / "pyvenv.cfg").write_text(PYVENV_CFG)
-    (root / INSTALL_DIR / "bin").mkdir()
-    (root / INSTALL_DIR / "bin/python3").symlink_to(f"/usr/bin/python{contents.PYTHON}")
-    (root / "usr/bin").mkdir()
+def build_path(version: str) -> Path:
+    """The folder from which this build runs. bgplb.postinst links the package's files there."""
+    digest = hashlib.sha256(f"{version} {build_version(ROOT)}".encode()).hexdigest()
+    return "/" / INSTALL_DIR / "builds" / f"{RELEASE}-{digest[:10]}"
+
+
+def install(root: Path, parts: Parts, version: str, etcd: list[Component]) -> list[Component]:
+    """Install the files of `bgplb` into `root`, and return the components of all packages."""
+    home, documents = root / INSTALL_DIR / "package", root / "usr/share/doc/bgplb"
+    runtime = Runtime(home, parts)
+    components = runtime.install(documents / "licences")
+    runtime.relocate(build_path(version))
+    components += contents.go_program(
+        "wireguard-go", parts.arch, home / "bin/wireguard-go", documents / "copyright.wireguard-go"
+    )
+    components += [each for each in etcd if each not in components]
+    (home / "libexec").symlink_to("bin")  # SELinux labels only `bin` as programs
     for name in COMMANDS:
-        path = root / INSTALL_DIR / "bin" / name
-        path.write_text(LAUNCHER)
+        (path := home / "bin" / name).write_text(LAUNCHER.format(build_path(version)))
         path.chmod(0o755)
-        (root / "usr/bin" / name).symlink_to(Path("..") / INSTALL_DIR.relative_to("usr") / "bin" / name)
+        ensure_parent(root / "usr/bin" / name).symlink_to(Path("..") / INSTALL_DIR.relative_to("usr") / "bin" / name)
+    parts.describe(home, components, package=version, bird_digest=runtime.digest("bird"))
+    (documents / "sbom.cdx.json").write_text(contents.sbom(components))
     (root / "etc/bgplb").mkdir(parents=True)
     _install_docs(root)
+    return components
+
+
+def install_etcd(root: Path, arch: str) -> list[Component]:
+    """Install etcd and its tools into `root`, under names that a host's own etcd does not have."""
+    program = root / "usr/bin/bgplb-etcd"
+    components = contents.go_program("etcd35", arch, program, root / "usr/share/doc/bgplb-orchestrator/copyright.etcd")
+    for name in ("bgplb-etcdctl", "bgplb-etcdutl"):
+        program.with_name(name).symlink_to(program.name)
+    return components
 
 
 def _install_docs(root: Path) -> None:

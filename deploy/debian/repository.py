@@ -1,16 +1,19 @@
-"""Turns a directory of packages into an apt repository, optionally signed."""
+"""Turns a directory of packages into an apt or dnf repository, optionally signed."""
 
 from __future__ import annotations
 
 import hashlib
+import shutil
 import subprocess
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
 from steps import SetupError
 
-KEYRING = "bgplb.gpg"
-"""File name of the public signing key, exported next to the packages."""
+KEYRING, ARMORED_KEY = "bgplb.gpg", "bgplb.asc"
+"""File names of the public signing key for apt and for rpm, exported next to the packages."""
+RPM_TOOLS = {"rpmbuild": "rpm", "createrepo_c": "createrepo-c"}
 
 
 def output(*command: str) -> bytes:
@@ -43,3 +46,36 @@ def sign(folder: Path, key: str) -> None:
     clear = output("gpg", "--batch", "--local-user", key, "--clearsign", "--output", "-", str(folder / "Release"))
     (folder / "InRelease").write_bytes(clear)
     (folder / KEYRING).write_bytes(output("gpg", "--batch", "--export", key))
+
+
+def check_tools(formats: Sequence[str], key: str | None) -> None:
+    """Raise SetupError, before a long build, if a tool or the signing key is missing."""
+    if "rpm" in formats and (missing := [name for tool, name in RPM_TOOLS.items() if not shutil.which(tool)]):
+        raise SetupError(f"building .rpm files needs more tools: apt-get install {' '.join(missing)}")
+    if key:
+        output("gpg", "--batch", "--list-secret-keys", "--", key)
+
+
+def sign_detached(file: Path, key: str) -> None:
+    """Write the signature FILE.asc."""
+    output("gpg", "--batch", "--local-user", key, "--armor", "--digest-algo=SHA256", "--detach-sign", str(file))
+
+
+def export_key(folder: Path, key: str) -> None:
+    (folder / ARMORED_KEY).write_bytes(output("gpg", "--batch", "--armor", "--export", key))
+
+
+def publish(folder: Path, changed_s: int, key: str | None) -> None:
+    """Index the .deb and .rpm files in `folder`. With `key`, sign the indexes and each .rpm."""
+    if any(folder.glob("*.deb")):
+        index(folder, changed_s)
+        if key:
+            sign(folder, key)
+    if rpms := sorted(map(str, folder.glob("*.rpm"))):
+        if key:
+            gpg = f"--define=__gpg {shutil.which('gpg')}"
+            output("rpmsign", gpg, f"--key-id={key}", "--digest-algo=sha256", "--addsign", *rpms)
+        output("createrepo_c", "--no-database", "--general-compress-type=gz", str(folder))
+        if key:
+            sign_detached(folder / "repodata/repomd.xml", key)
+            export_key(folder, key)

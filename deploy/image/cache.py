@@ -23,7 +23,7 @@ Built = tuple[Layer, list[Component]]
 
 def cached(name: str, inputs: str, build: Callable[[], Built]) -> Built:
     """Return the layer `name` for these inputs and this builder, calling `build` unless the cache has it intact."""
-    builder = [path.read_text() for path in sorted(Path(__file__).parent.glob("*.py"))]
+    builder = [Path(__file__).with_name(f"{module}.py").read_text() for module in ("contents", "oci", "parts")]
     key = hashlib.sha256(repr((inputs, builder, sys.version, platform.machine())).encode()).hexdigest()[:16]
     blob = FOLDER / f"{name}-{key}.tgz"
     FOLDER.mkdir(parents=True, exist_ok=True)

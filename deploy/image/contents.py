@@ -1,6 +1,6 @@
-"""Builds the image's layers: Debian packages, wireguard-go, locked Python packages and bgplb itself.
+"""Installs what the image and the packages contain: Debian packages, Go programs, locked Python packages and bgplb.
 
-Only the image's Python is run, to compile bytecode, so neither root nor an engine is needed.
+Only Debian's Python for the build host is run, to compile bytecode, so neither root, an engine nor emulation is needed.
 """
 
 from __future__ import annotations
@@ -17,14 +17,12 @@ from typing import Any
 from urllib.parse import quote
 
 import pinned
-from debian_archive import DebianArchive, unpacked_command
-from steps import SetupError, run_logged
+from debian_archive import MACHINES, DebianArchive, unpacked_command
+from steps import run_logged
 
 ROOT = Path(__file__).resolve().parents[2]
 LOG = ROOT / "build" / "contents.log"
-PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
-"""The build host's version, which the Debian packages are built for."""
-IMAGE_RELEASE, IMAGE_PYTHON = "13", "3.13"
+IMAGE_RELEASE, IMAGE_PYTHON, GLIBC_MINOR = "13", "3.13", 41
 """The same on every build host: Debian 12's nft crashes on sets that a node's newer nft has written."""
 DEBIAN = (
     *("base-files", f"python{IMAGE_PYTHON}-minimal", f"libpython{IMAGE_PYTHON}-stdlib", "libstdc++6"),
@@ -62,20 +60,8 @@ Component = dict[str, Any]
 """A package, as CycloneDX describes it."""
 
 
-def check_python() -> None:
-    """Raise SetupError unless the distribution has this Python version, which wheels and bytecode are built for."""
-    if Path(f"/usr/bin/python{PYTHON}").exists():
-        return
-    known = subprocess.run(["apt-cache", "show", f"python{PYTHON}-minimal"], capture_output=True, check=False)
-    if b"Package:" not in known.stdout:
-        raise SetupError(
-            f".venv has Python {PYTHON}, and apt knows no package python{PYTHON}: run apt-get update, install "
-            "python3-venv, remove .venv and run make again with PYTHON=/usr/bin/python3"
-        )
-
-
-def debian(root: Path, archive: DebianArchive) -> list[Component]:
-    """Unpack the Debian packages into `root`, and list them."""
+def debian(root: Path, archive: DebianArchive, python: Sequence[str]) -> list[Component]:
+    """Unpack the Debian packages into `root`, and list them. Without `python`, their own compiles the bytecode."""
     packages = archive.unpack(DEBIAN, root)
     _write_dpkg_database(root / "var/lib/dpkg", packages)
     for name in UNREAD:
@@ -89,7 +75,7 @@ def debian(root: Path, archive: DebianArchive) -> list[Component]:
         f"root:x:0:0:root:/:/nologin\nbgplb:x:{USER}:{USER}:bgplb:/var/lib/bgplb:/nologin\n"
     )
     (root / "etc/group").write_text(f"root:x:0:\nbgplb:x:{USER}:\n")
-    compile_in(root, f"usr/lib/python{IMAGE_PYTHON}", python_in(root))
+    compile_in(root, f"usr/lib/python{IMAGE_PYTHON}", python or python_in(root))
     return [
         {"type": "operating-system", "bom-ref": "debian", "name": "debian", "version": IMAGE_RELEASE},
         *map(_debian_component, packages),
@@ -121,11 +107,10 @@ def _keep_programs(root: Path) -> None:
             path.unlink(missing_ok=True)
 
 
-def wireguard_go(root: Path, folder: Path) -> list[Component]:
-    """Install the pinned wireguard-go into `root/folder` with its licences, and list its Go modules."""
-    built = pinned.make(pinned.PROGRAMS["wireguard-go"])
-    program, licences = root / folder / "wireguard-go", root / "usr/share/doc/bgplb/copyright.wireguard-go"
-    for name, target in (("wireguard-go", program), ("copyright", licences)):
+def go_program(pin: str, arch: str, program: Path, licences: Path) -> list[Component]:
+    """Install a pinned Go program and its licences at these paths, and list its modules."""
+    built = pinned.shipped(pin, arch)
+    for name, target in ((pin, program), ("copyright", licences)):
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(built / name, target)
     program.chmod(0o755)
@@ -137,9 +122,11 @@ def _go_component(name: str, version: str) -> Component:
     return {"type": "library", "bom-ref": purl, "name": name, "version": version, "purl": purl}
 
 
-def libraries(place: Path, python: str = PYTHON) -> None:
+def libraries(place: Path, arch: str) -> None:
     """Install requirements-run.lock into `place`, verifying hashes, and remove what never runs."""
-    wheels = [] if python == PYTHON else ["--python-version", python, "--only-binary", ":all:"]
+    tags = [*(f"manylinux_2_{minor}" for minor in range(GLIBC_MINOR, 16, -1)), "manylinux2014"]
+    wheels = ["--python-version", IMAGE_PYTHON, "--only-binary", ":all:"]
+    wheels += [f"--platform={tag}_{MACHINES[arch]}" for tag in tags]
     _install(place, *wheels, "--no-deps", "--require-hashes", "-r", str(ROOT / "requirements-run.lock"))
     for name in BUILD_ONLY:
         for found in place.glob(f"{name}*"):
@@ -184,7 +171,7 @@ def command(root: Path) -> None:
     (root / "etc/bgplb").mkdir(parents=True)
 
 
-def compile_in(root: Path, name: str, python: Sequence[str] = (sys.executable,)) -> None:
+def compile_in(root: Path, name: str, python: Sequence[str]) -> None:
     """Compile `root/name` to reproducible bytecode, since it is read-only at run time."""
     options = ["-q", "--invalidation-mode", "unchecked-hash", "-x", "/test/"]
     command = ["env", "PYTHONHASHSEED=0", *python, "-m", "compileall", *options]

@@ -3,22 +3,35 @@
 from __future__ import annotations
 
 import fcntl
+import os
+import platform
+import re
+import shutil
 import subprocess
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from email.utils import parsedate_to_datetime
 from pathlib import Path
 
 from steps import SetupError, run_logged, say
 
-CODENAMES = {"12": "bookworm", "13": "trixie"}
+CODENAMES = {"11": "bullseye", "12": "bookworm", "13": "trixie"}
+MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
+"""The supported architectures: Debian's and Go's names, and those of `uname -m` and rpm."""
+HOST_ARCH = next((arch for arch, machine in MACHINES.items() if machine == platform.machine()), platform.machine())
+MIRROR_OPTIONS = {"Debian": "DEBIAN_MIRROR", "Debian-Security": "DEBIAN_SECURITY_MIRROR"}
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 LISTS_MAX_AGE_S = 3600
 _INSTALLED = "Package: {}\nStatus: install ok installed\nVersion: 99:0\nArchitecture: all\nMulti-Arch: foreign\n\n"
 
 
 def _mirrors(label: str) -> list[str]:
-    """The addresses from which this host's apt has read Debian's archive with this label."""
+    """The addresses of Debian's archive with this label: from the build option, or else from this host's apt."""
+    if given := os.environ.get(option := MIRROR_OPTIONS[label]):
+        if not re.fullmatch(r"(https?|file):/\S+", given):
+            raise SetupError(f"{option} {given!r}: must be an http, https or file URL")
+        return [given]
     command = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Origin: Debian", f"Label: {label}"]
     found = subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()
     return [url for url in found if not url.startswith("cdrom:")]
@@ -30,15 +43,33 @@ def debian_mirror() -> list[str]:
     return [url for url in _mirrors("Debian") if url.startswith(("http://", "https://"))][:1]
 
 
+def check_build_host() -> None:
+    """Raise SetupError unless this host can fetch and unpack Debian's packages. Installs nothing."""
+    if not all(map(shutil.which, ("apt-get", "dpkg-deb"))) or HOST_ARCH not in MACHINES:
+        raise SetupError("build on Debian or Ubuntu, on amd64 or arm64; the results install on other systems too")
+    if not KEYRING.exists():
+        raise SetupError(f"no {KEYRING}: install debian-archive-keyring")
+    if not _mirrors("Debian"):  # a new host has no lists yet
+        subprocess.run(["apt-get", "update"], capture_output=True, check=False)
+    if not _mirrors("Debian"):
+        raise SetupError(
+            "the build takes parts from Debian: run make again with DEBIAN_MIRROR=URL, as docs/building.md explains. "
+            "Leave this host's apt sources as they are"
+        )
+
+
 class DebianArchive:
     """One release with its security updates, verified by apt. Methods raise SetupError.
 
     The package lists are kept under `cache`, and temporary files in `folder`. Dependencies are resolved for a system
-    that has only the packages in `assumed`.
+    that has only the packages in `assumed`. `arch` may also be `source`.
     """
 
-    def __init__(self, release: str, cache: Path, folder: Path, log: Path, assumed: Iterable[str] = ()) -> None:
-        self._release, self._state, self._folder, self._log = release, cache / f"apt-{release}", folder, log
+    def __init__(
+        self, release: str, cache: Path, folder: Path, log: Path, assumed: Iterable[str] = (), arch: str = HOST_ARCH
+    ) -> None:
+        self._release, self._folder, self._log, self._arch = release, folder, log, arch
+        self._state = cache / f"apt-{release}-{arch}"
         for each in (self._state / "lists/partial", folder / "archives/partial", folder / "empty"):
             each.mkdir(parents=True, exist_ok=True)
         (folder / "status").write_text("".join(map(_INSTALLED.format, assumed)))
@@ -54,6 +85,8 @@ class DebianArchive:
             "Dir::Cache::pkgcache": "",
             "Dir::Cache::srcpkgcache": "",
             "Debug::NoLocking": "1",
+            "APT::Architecture": arch if arch in MACHINES else HOST_ARCH,
+            "APT::Architectures": arch if arch in MACHINES else HOST_ARCH,
             "APT::Default-Release": "",
             "APT::Install-Recommends": "0",
             "APT::Sandbox::User": "root",
@@ -81,6 +114,18 @@ class DebianArchive:
             run_logged(["dpkg-deb", "--extract", str(package), str(root)], self._log, f"cannot unpack {package.name}")
         return packages
 
+    def download_sources(self, versions: Iterable[str], target: Path) -> None:
+        """Download source packages, each given as NAME=VERSION."""
+        with self._current_lists():
+            command = ["env", "-C", str(target), *self._apt, "source", "--download-only", "--only-source", *versions]
+            run_logged(command, self._log, f"cannot fetch Debian {self._release}'s sources")
+
+    def published_s(self) -> int:
+        """When the newest of the package lists was published. No package changes without raising this."""
+        with self._current_lists():
+            texts = "".join(path.read_text() for path in self._state.glob("lists/*Release"))
+        return max(int(parsedate_to_datetime(each).timestamp()) for each in re.findall(r"(?m)^Date: (.*)", texts))
+
     @contextmanager
     def _current_lists(self) -> Iterator[None]:
         """Lock the package lists, and refresh them if they are old. Without a network, the old ones stay in use."""
@@ -97,18 +142,12 @@ class DebianArchive:
             yield
 
     def _sources(self) -> Iterator[str]:
-        if not KEYRING.exists():
-            raise SetupError(f"no {KEYRING}: install debian-archive-keyring")
-        if not _mirrors("Debian"):
-            run_logged(["apt-get", "update"], self._log, "cannot read the package lists", tolerate_failure=True)
-        for label, suffix in (("Debian", ""), ("Debian-Security", "-security")):
-            if mirrors := _mirrors(label):
-                source = f"{mirrors[0].rstrip('/')} {CODENAMES[self._release]}{suffix} main"
-                yield f"deb [signed-by={KEYRING} target=Packages] {source}\n"
-            elif suffix:
-                say("this host's apt has no source for Debian's security updates, so they are left out")
-            else:
-                raise SetupError("this host's apt knows no Debian mirror: add one, and run apt-get update as root")
+        check_build_host()
+        main = _mirrors("Debian")[0].rstrip("/")
+        security = next(iter(_mirrors("Debian-Security")), f"{main}-security").rstrip("/")
+        kind, target = ("deb-src", "Sources") if self._arch == "source" else ("deb", "Packages")
+        for mirror, suffix in ((main, ""), (security, "-security")):
+            yield f"{kind} [signed-by={KEYRING} target={target}] {mirror} {CODENAMES[self._release]}{suffix} main\n"
 
 
 def unpacked_command(root: Path, program: str) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -48,3 +49,8 @@ def find_interpreter(venv: Path) -> Interpreter | None:
         if found is not None:
             return found
     return None
+
+
+def distribution_version(python: Path = Path("/usr/bin/python3")) -> tuple[int, ...]:
+    """The version for which python3-venv would be installed; empty if the distribution's Python is missing."""
+    return tuple(map(int, re.findall(r"\d+", python.resolve().name))) if python.is_symlink() else ()

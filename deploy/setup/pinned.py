@@ -1,4 +1,4 @@
-"""Download or build, and cache, the pinned servers and tools that the tests need, and the wireguard-go that we ship.
+"""Download or build, and cache, the pinned servers and tools that the tests need, and the Go programs that we ship.
 
     python3 deploy/setup/pinned.py [--no-build | --wait NAME... | --cached NAME]
 
@@ -24,12 +24,12 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
-from debian_archive import CODENAMES, DebianArchive, debian_mirror, unpacked_command
+from debian_archive import CODENAMES, HOST_ARCH, DebianArchive, debian_mirror, unpacked_command
 from environment import VENV
 from packages import NEEDED_FOR_KERNEL, install_packages, missing_packages
 from steps import SetupError, run_logged, say
@@ -51,6 +51,7 @@ class Program:
     folder: str
     module: str
     main: str = "."
+    arch: str = field(default=HOST_ARCH, repr=False)
 
     @property
     def pins(self) -> bytes:
@@ -66,7 +67,8 @@ class Program:
     @property
     def path(self) -> Path:
         """The path in the cache, which changes with the version and the pinned inputs."""
-        return CACHE / f"{self.name}-{self.version}-{hashlib.sha256(self.pins).hexdigest()[:12]}"
+        foreign = "" if self.arch == HOST_ARCH else f"-{self.arch}"
+        return CACHE / f"{self.name}-{self.version}-{hashlib.sha256(self.pins).hexdigest()[:12]}{foreign}"
 
 
 METALLB = "go.universe.tf/metallb"
@@ -92,14 +94,16 @@ PROGRAMS = {
         Program("etcd35", "etcd-3.5", "go.etcd.io/etcd/server/v3"),
         Program("lab-kernel", "kernel", "linux-source"),
         Program("debian", "debian", "debian"),
+        Program("debian11", "debian-11", "debian"),
         Program("debian13", "debian-13", "debian"),
         Program("metallb-controller", "metallb", METALLB, f"{METALLB}/controller"),
         Program("metallb-manifest", "metallb", METALLB, "config/manifests/metallb-native.yaml"),
     )
 }
 """All pinned programs, in the order in which tests need them."""
-ON_DEMAND = ("debian13", "etcd35", "grype")
-"""Programs that are prepared only when named, because a single make target needs them."""
+ON_DEMAND = ("debian11", "debian13", "etcd", "grype")
+"""Programs that are prepared only when named, because CI does not need them."""
+SHIPPED = ("wireguard-go", "etcd35")
 
 
 def find_go() -> str | None:
@@ -137,18 +141,31 @@ def build_shipped_program(program: Program, go: str, folder: Path) -> Path:
     shutil.copytree(HERE / program.folder, source)
     # Inside another repository, such as a home directory, git would silently skip the patches.
     in_source = ["env", "-C", str(source), f"GIT_CEILING_DIRECTORIES={folder}"]
-    run_go = [*in_source, "GOTOOLCHAIN=auto", "GOWORK=off", "CGO_ENABLED=0", _bootstrap_go(go, folder)]
+    settings = ["GOTOOLCHAIN=auto", "GOWORK=off", "CGO_ENABLED=0", "GOGC=400", f"GOARCH={program.arch}"]
+    run_go = [*in_source, *settings, _bootstrap_go(go, folder)]
     run_logged([*run_go, "mod", "vendor"], LOG, failure)
     for patch in sorted(source.glob("*.patch")):
         run_logged([*in_source, "git", "apply", f"--directory=vendor/{program.module}", patch.name], LOG, failure)
     options = ["-mod=vendor", "-buildvcs=false", "-trimpath", "-ldflags", "-s -w", "-o", str(made / program.name)]
     run_logged([*run_go, "build", *options, program.main], LOG, failure)
     info = subprocess.check_output([*run_go, "version", "-m", str(made / program.name)], text=True)
-    modules = dict(re.findall(r"^\t(?:mod|dep)\t(\S+)\t(\S+)", info, re.MULTILINE))
-    licences = [f"{name}\n\n{(source / 'vendor' / name / 'LICENSE').read_text()}" for name in modules]
+    modules = dict(re.findall(r"^\t(?:mod|dep)\t(\S+)\t(v\S+)", info, re.MULTILINE))
+    licences = [f"{name}\n\n{_licence_of(source / 'vendor' / name)}" for name in modules]
     (made / "copyright").write_text("\n".join([*licences, "Go's standard library has the licence of golang.org/x.\n"]))
     (made / "modules").write_text(json.dumps({**modules, "stdlib": re.findall(r": go(\S+)", info)[0]}))
     return made
+
+
+def _licence_of(module: Path) -> str:
+    files = [path for path in sorted(module.iterdir()) if re.match("(?i)licen[cs]e|copying|notice", path.name)]
+    if not files:
+        raise SetupError(f"the Go module in {module} has no licence file")
+    return "\n".join(path.read_text() for path in files)
+
+
+def shipped(name: str, arch: str) -> Path:
+    """Return the directory that `build_shipped_program` makes for an architecture."""
+    return make(replace(PROGRAMS[name], arch=arch))
 
 
 def copy_from_go_module(program: Program, go: str, folder: Path) -> Path:
@@ -240,7 +257,7 @@ def _recipe(program: Program) -> Callable[[Program, str, Path], Path]:
     """Select the function that downloads or builds the program."""
     if program.folder == "kernel":
         return compile_kernel
-    if program.module == WIREGUARD:
+    if program.name in SHIPPED:
         return build_shipped_program
     if program.module == "debian":
         return bootstrap_debian

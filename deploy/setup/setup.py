@@ -21,8 +21,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
+from debian_archive import check_build_host
 from environment import LOG, ROOT, VENV, build_environment, environment_state, locked
-from interpreter import Interpreter, find_interpreter
+from interpreter import OLDEST, Interpreter, distribution_version, find_interpreter
 from packages import (
     NEEDED_FOR_BROWSER,
     NEEDED_FOR_CONTAINERS,
@@ -59,7 +60,14 @@ def set_up(check_only: bool, more: list[str], venv_only: bool = False) -> int:
     Raises:
         SetupError: a prerequisite is missing; the message is shown to the user.
     """
+    if venv_only:
+        check_build_host()
     python = find_interpreter(VENV)
+    if python is None and (offered := distribution_version() or OLDEST) < OLDEST:
+        raise SetupError(
+            f"this system has Python {offered[0]}.{offered[1]}, and a checkout needs 3.11: use Debian 12, Ubuntu 24.04 "
+            "or later. Packages that you build there run here too. Nothing was installed"
+        )
     missing = missing_packages(python is None, more, base=()) if venv_only else missing_packages(python is None, more)
     state = environment_state(python)
     if not missing and state == "ready":

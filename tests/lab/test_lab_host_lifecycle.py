@@ -123,7 +123,7 @@ def test_a_gateways_shutdown_is_a_planned_move(site):
 
 
 def test_restarting_the_servers_units_keeps_the_pool_on_its_gateway(site):
-    units, (before,) = "etcd bgplb-bird bgplb-orchestrator bgplb-edge-agent", site.status()["pools"]
+    units, (before,) = "bgplb-etcd bgplb-bird bgplb-orchestrator bgplb-edge-agent", site.status()["pools"]
     site.enter(SERVER, shutdown(units))
     assert [site[SERVER].property(unit, "Result") for unit in units.split()] == ["success"] * 4
     site.enter(SERVER, f"systemctl start {units}")
@@ -133,12 +133,13 @@ def test_restarting_the_servers_units_keeps_the_pool_on_its_gateway(site):
 
 def test_an_etcd_that_never_gets_ready_does_not_keep_the_agent_from_starting(site):
     host = site["gw-a"]
-    host.write("/run/systemd/system/etcd.service", "[Service]\nType=notify\nExecStart=sleep 600\n")
-    drop_in = site[SERVER].read("/usr/lib/systemd/system/etcd.service.d/bgplb.conf")
-    host.write("/run/systemd/system/etcd.service.d/bgplb.conf", drop_in.replace("Sec=30", "Sec=2"))
-    host.type("systemctl daemon-reload; systemctl start --no-block etcd; timeout 20 systemctl restart bgplb-node-agent")
-    assert host.property("etcd", "ActiveState") == "activating"
-    host.type("systemctl stop etcd; rm -r /run/systemd/system/etcd.*; systemctl daemon-reload")
+    unit = site[SERVER].read("/usr/lib/systemd/system/bgplb-etcd.service").partition("[Service]")[0]
+    never_ready = "[Service]\nType=notify\nExecStart=sleep 600\n"
+    host.write("/run/systemd/system/bgplb-etcd.service", unit.replace("Sec=30", "Sec=2") + never_ready)
+    host.type("systemctl daemon-reload; systemctl start --no-block bgplb-etcd")
+    host.type("timeout 20 systemctl restart bgplb-node-agent")
+    assert host.property("bgplb-etcd", "ActiveState") == "activating"
+    host.type("systemctl stop bgplb-etcd; rm /run/systemd/system/bgplb-etcd.*; systemctl daemon-reload")
 
 
 def test_added_firewall_rules_survive_reloads(site):
@@ -183,14 +184,16 @@ def test_package_purge_leaves_no_firewall_rule_listening_port_or_etcd_data(site)
         assert host.type(FIREWALL) == site.firewalls[name]
         assert host.run("ss", "-Hltun") == ""
         assert "bgplb" not in host.type("ip link; ip rule")
-    assert site[SERVER].type(f"{ENABLED}; ls /var/lib/etcd; find /etc/systemd -name '*bgplb*'") == "default\n"
+    assert site[SERVER].type(f"{ENABLED}; find /etc/systemd /var/lib /usr/lib -name '*bgplb*' ! -name 'stamp-*'") == ""
     assert not site.served()
 
 
-def test_an_etcd_that_is_not_ours_survives_a_purge(site):
-    server = site[SERVER]
-    server.type("systemctl enable --now etcd; apt-get install ./server/*.deb")
-    pid = server.main_pid("etcd")
-    server.type("apt-get purge 'bgplb*'")
-    assert server.main_pid("etcd") == pid != 0
+def test_the_hosts_own_etcd_and_bird_survive_a_site_and_its_purge(site):
+    server, units = site[SERVER], ("etcd", "bird")
+    server.type("rm -r /etc/bgplb; apt-get install etcd-server etcd-client bird2; etcdctl put mine precious")
+    pids = [*map(server.main_pid, units)]
+    site.enter(SERVER, "apt-get install ./server/*.deb; bgplb init; bgplb upgrade --force; bgplb reset --yes")
+    server.type("apt-get purge --autoremove 'bgplb*'")
+    assert all(pids) and [*map(server.main_pid, units)] == pids
+    assert "precious" in server.type("etcdctl get mine")
     assert server.type(ENABLED) == "etcd.service\n"

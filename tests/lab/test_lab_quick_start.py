@@ -15,7 +15,7 @@ FOOTPRINT = """find /etc /var/lib /run -path '*bgplb*' | sort; cat /etc/passwd /
 systemctl list-units --all --quiet 'bgplb*'; ip -brief link; ip rule; nft list tables"""
 SETTINGS = """cat /etc/ufw/user.rules
 find /etc/bgplb -name '*.yaml' -o -name '*.key' -o -name ca.pem | sort | xargs sha256sum
-systemctl show -p MainPID etcd bgplb-orchestrator bgplb-bird bgplb-edge-agent bgplb-node-agent"""
+systemctl show -p MainPID bgplb-etcd bgplb-orchestrator bgplb-bird bgplb-edge-agent bgplb-node-agent"""
 BLOCK = "table ip block { chain c { type filter hook prerouting priority raw; iifname eth0 tcp dport 443 drop; }; }"
 
 

@@ -13,9 +13,9 @@ from tests.pinned import BUILD_TIMEOUT_S, outside_time_limit, pinned
 from tests.style.sources import REPOSITORY
 
 
-def build(repository: Path) -> list[Path]:
+def build(repository: Path, *options: str) -> list[Path]:
     """All packages, as `make packages` builds them in a clone."""
-    command = [sys.executable, str(repository / "deploy/debian/build.py")]
+    command = [sys.executable, str(repository / "deploy/debian/build.py"), *options]
     with outside_time_limit():
         done = subprocess.run(command, timeout=BUILD_TIMEOUT_S, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -38,5 +38,5 @@ def packages() -> list[Path]:
 
 @functools.cache
 def debian() -> str:
-    """A minimal root file system of the release that the packages are built for; skips if it cannot be made."""
+    """A minimal root file system of this host's Debian release; skips if it cannot be made."""
     return pinned("debian13" if platform.freedesktop_os_release().get("VERSION_ID") == "13" else "debian")

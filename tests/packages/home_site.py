@@ -77,11 +77,13 @@ class HomeSite(ExitStack):
 
     on_disk: tuple[str, ...] = ()
     """The hosts whose files are on a real disk."""
+    firewall: tuple[str, ...] = ("ufw",)
+    """The packages of the hosts' firewall."""
 
     def __init__(self, folder: Path, system: str = "", behind_nat: bool = False, tools: Iterable[str] = ()) -> None:
         super().__init__()
         need("nft", "sysctl", "apt-get")
-        self.folder, self.system, self.tools = folder, system or debian(), ("ufw", *tools)
+        self.folder, self.system, self.tools = folder, system or debian(), (*self.firewall, *tools)
         self.hosts: dict[str, SystemdMachine] = {}
         self.addresses: dict[str, str] = {}
         self._archives = download(self.system, folder / "archives", *self.tools)
@@ -149,15 +151,19 @@ class HomeSite(ExitStack):
         """Boot hosts, each on the home LAN or in the server's subnet."""
         self.addresses |= addresses
         for name, address in addresses.items():
-            machine = SystemdMachine(self.folder, name, self.system, name in self.on_disk)
+            machine = SystemdMachine(self.folder, name, self.system_of(name), name in self.on_disk)
             self.hosts[name] = self.enter_context(closing(machine))
             self._connect(self[name], address)
         self.in_parallel(self._prepare, addresses)
 
+    def system_of(self, name: str) -> str:
+        return self.system
+
     def _prepare(self, host: SystemdMachine) -> None:
         host.receive(self._archives, "/var/cache/apt/archives")
         host.run("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "install", "--no-install-recommends", *self.tools)
-        host.type("ufw allow 22/tcp; ufw --force enable")
+        if "ufw" in self.firewall:
+            host.type("ufw allow 22/tcp; ufw --force enable")
 
     def in_parallel(self, action: Callable[[SystemdMachine], object], names: Iterable[str] = ()) -> None:
         """Apply `action` to the named hosts, or to all."""

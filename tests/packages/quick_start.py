@@ -3,13 +3,14 @@
 import json
 import re
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 from tests.docs.pages import read_page
 from tests.packages.built import packages
 from tests.packages.home_site import GATEWAYS, SERVER, HomeSite
-from tests.trust.systemd_machine import SystemdMachine
+from tests.trust.systemd_machine import COMMAND_S, SystemdMachine
 
 INSTALL, COMMANDS = (
     re.findall(r"^([\w-]+)# +(.*?)(?: +# .*)?$", block, re.MULTILINE)
@@ -28,23 +29,26 @@ def join_command(output: str) -> str:
 class QuickStart(HomeSite):
     """A site that prints each command with its output and duration."""
 
-    join = ""
+    join, command_s = "", COMMAND_S
 
-    def install_packages(self, folder: Path | None = None) -> None:
+    def install_packages(self, folder: Path | None = None, names: Iterable[str] = ()) -> None:
         """Install the packages that `make packages` wrote to `folder`, by default this checkout's."""
         built = folder or packages()[0].parent
 
         def install(host: SystemdMachine) -> None:
             kind = "gateway" if host.name in GATEWAYS else "server"
+            host.run("rm", "-rf", f"/root/{kind}")
             host.receive((built / kind).glob("*.deb"), f"/root/{kind}")
             host.type(dict(INSTALL)[host.name if host.name in GATEWAYS else SERVER])
 
-        self.in_parallel(install)
+        self.in_parallel(install, names)
 
     def enter(self, host: str, command: str, exit_code: int = 0) -> str:
         """Run a command and return all its output. PRINTED_JOIN in it stands for what `bgplb init` printed."""
         began = time.monotonic()
-        done = self[host].ask("sh", "-ec", f"exec 2>&1; cd; {command.replace(PRINTED_JOIN, self.join)}")
+        done = self[host].ask(
+            "sh", "-ec", f"exec 2>&1; cd; {command.replace(PRINTED_JOIN, self.join)}", timeout_s=self.command_s
+        )
         print(f"{host}# {command}\n{done.stdout}[{time.monotonic() - began:.1f} s]", flush=True)
         assert done.returncode == exit_code, f"{command}\n{done.stdout}\n{self.diagnosis()}"
         if command.startswith("bgplb init") and exit_code == 0:

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 from typing import Any
 
 from dataplane.host.namespace import in_namespace
@@ -64,7 +65,7 @@ class SeveralServers(QuickStart):
             return self.abroad, "cloud"
         return (self.internet, "provider") if address == PRIVATE else super()._switch(address)
 
-    def boot(self, *servers: str) -> None:
+    def boot(self, *servers: str, packages: Path | None = None) -> None:
         """Boot more servers, and install the packages everywhere."""
         self.abroad = self.enter_context(closing(NetworkNamespace("abroad")))
         self._add_long_link("abroad", self.abroad, SECOND_RTT_MS)
@@ -74,7 +75,7 @@ class SeveralServers(QuickStart):
         ip(self.internet, f"address add {first_hop(PRIVATE)}/24 dev provider")
         self.internet.run("nft", ONE_TO_ONE_NAT.replace(PUBLIC, ADDRESSES[THIRD]).replace("cloud", "provider"))
         self.add_hosts({name: PRIVATE if name == THIRD else ADDRESSES[name] for name in servers})
-        self.install_packages()
+        self.install_packages(packages)
 
     def set_up_first(self) -> None:
         """Set up a site with one server, both gateways, and a TCP and a UDP port."""
@@ -115,10 +116,14 @@ class SeveralServers(QuickStart):
 
         return self.wait(lambda: all(map(answers, servers)), f"an answer through {servers}", 30)
 
+    def etcdctl(self, voter: str, words: str) -> dict[str, Any]:
+        login = f"--endpoints https://{self.addresses[voter]}:2379 --cacert ca.pem --cert root.pem --key root.key"
+        program = "$(command -v bgplb-etcdctl || echo etcdctl)"
+        return json.loads(self[voter].type(f"{program} {login} {words} -w json", "/etc/bgplb/site/pki"))
+
     def members(self, voter: str) -> tuple[int, int]:
         """Return the numbers of voters and learners, as etcd itself lists them."""
-        login = f"--endpoints https://{self.addresses[voter]}:2379 --cacert ca.pem --cert root.pem --key root.key"
-        listed = json.loads(self[voter].type(f"etcdctl {login} member list -w json", "/etc/bgplb/site/pki"))["members"]
+        listed = self.etcdctl(voter, "member list")["members"]
         learners = sum(each.get("isLearner", False) for each in listed)
         return len(listed) - learners, learners
 
@@ -129,8 +134,8 @@ class SeveralServers(QuickStart):
         self.wait(lambda: all(map(stopped, units)), f"{name} to stop {units}")
 
     @contextmanager
-    def no_loss(self, *servers: str) -> Iterator[None]:
-        """Send a datagram through each server every 20 ms during the block, and require all replies."""
+    def no_loss(self, *servers: str, allowed: float = 0) -> Iterator[None]:
+        """Send a datagram through each server every 20 ms during the block, and require all but `allowed` replies."""
         command = ["nsenter", f"--target={self.client.pid}", "--net", sys.executable, "-I", "-S", "-c", COUNT]
         with ExitStack() as stack:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -140,4 +145,4 @@ class SeveralServers(QuickStart):
             yield
             counts = {name: [*map(int, client.communicate()[0].split())] for name, client in clients.items()}
         print(f"datagrams sent and lost: {counts}")
-        assert all(sent and not lost for sent, lost in counts.values()), counts
+        assert all(sent and lost <= allowed for sent, lost in counts.values()), counts

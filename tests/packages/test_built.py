@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from orchestrator.store.etcd.advisories import open_advisories
 from orchestrator.version import build_version
 from tests.packages.built import build, packages
 from tests.style.sources import REPOSITORY
@@ -28,29 +29,24 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_packages_contain_exactly_the_locked_dependencies(unpacked: Path) -> None:
     lock = (REPOSITORY / "requirements-run.lock").read_text()
     locked = {name.lower(): version for name, version in re.findall(r"^([\w.-]+)==(\S+)", lock, re.MULTILINE)}
-    (place,) = unpacked.glob("usr/lib/bgplb/lib/python3.*/site-packages")
+    (place,) = unpacked.glob("usr/lib/bgplb/package/lib/python3/dist-packages")
     found = {re.sub(r"[-_.]+", "-", each.name).lower(): each.version for each in distributions(path=[str(place)])}
     assert found["bgplb"] == build_version(place) == build_version()
     del locked["setuptools"], found["bgplb"]  # what only builds, and what was built
     assert found == locked
 
 
-def test_packaged_agent_selects_the_private_wireguard_go(unpacked: Path) -> None:
-    (program,) = unpacked.rglob("wireguard-go")
-    script = "from dataplane.host.programs import path_of; print(path_of('wireguard-go'), end='')"
-    assert subprocess.check_output([unpacked / "usr/lib/bgplb/bin/python3", "-IBc", script], text=True) == str(program)
+def test_go_programs_come_with_their_licences_and_etcd_with_its_fixes(unpacked: Path) -> None:
+    (program,) = unpacked.glob("usr/lib/bgplb/*/libexec/wireguard-go")
     assert "-bgplb" in subprocess.check_output([program, "--version"], text=True)
     assert "Permission is hereby granted" in (unpacked / "usr/share/doc/bgplb/copyright.wireguard-go").read_text()
+    assert "go.etcd.io/bbolt" in (unpacked / "usr/share/doc/bgplb-orchestrator/copyright.etcd").read_text()
+    version = subprocess.check_output([unpacked / "usr/bin/bgplb-etcd", "--version"], text=True).split()[2]
+    assert version.startswith("3.5.") and not open_advisories(version)
 
 
-def test_declared_libc_version_covers_every_bundled_wheel(unpacked: Path) -> None:
-    tags = [tag for wheel in unpacked.rglob("WHEEL") for tag in re.findall(r"^Tag: (.*)", wheel.read_text(), re.M)]
-    needed = {(int(major), int(minor)) for major, minor in re.findall(r"manylinux_(\d+)_(\d+)_", " ".join(tags))}
-    assert needed
-    (main,) = (package for package in packages() if package.name.startswith("bgplb_"))
-    depends = subprocess.check_output(["dpkg-deb", "--field", main, "Depends"], text=True)
-    (declared,) = re.findall(r"libc6 \(>= (\d+)\.(\d+)\)", depends)
-    assert max(needed) <= tuple(map(int, declared))
+def test_a_servers_packages_fit_in_80_mib() -> None:
+    assert sum(package.stat().st_size for package in packages()) <= 80 * 2**20
 
 
 def test_packages_contain_no_build_host_paths(unpacked: Path) -> None:
@@ -72,7 +68,7 @@ def test_each_systemd_unit_ships_in_exactly_one_debian_package() -> None:
     ]
     found = sorted(re.findall(r"/usr/lib/systemd/system/(.+[^/])$", "".join(listed), re.MULTILINE))
     units = REPOSITORY / "deploy/systemd"
-    assert found == sorted(str(path.relative_to(units)) for path in units.rglob("*") if path.is_file())
+    assert found == sorted(path.name for path in units.glob("bgplb-*")), "and none changes a unit of the host"
     assert {line.split()[1] for text in listed for line in text.splitlines()} == {"root/root"}
 
 

@@ -2,7 +2,6 @@
 
 import re
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,11 +13,11 @@ from tests.wiring.box import need
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(600)]
 
-PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 OLDER = "0~older"
 NOT_OURS = ("/dev", "/proc", "/run", "/sys", "/tmp", "/root", "/var/cache", "/var/lib/apt", "/var/lib/dpkg", "/var/log")
 """Where others keep account of what was installed."""
-NEEDED = ("adduser", "bird2", "etcd-client", "etcd-server", "nftables", f"python{PYTHON}", "wireguard-go")
+NEEDED = ("etcd-server", "netbase", "nftables")
+"""The packages' dependency, the agent's etcd, and the tool of `system_snapshot`."""
 CONFIG = 'name: edge-1\netcd: {endpoints: ["http://127.0.0.1:2379"]}\n'
 COMPLETE = """\
 . /usr/share/bash-completion/completions/bgplb
@@ -73,14 +72,14 @@ def test_installing_the_debian_packages_starts_and_enables_no_bgplb_unit(
 ) -> None:
     machine.type("apt-get install ./*.deb", "/root/older")
     units = machine.run("systemctl", "list-unit-files", "--no-legend", "bgplb*").split("\n")[:-1]
-    assert len(units) == 12
+    assert len(units) == 13
     assert {line.split()[1] for line in units} == {"disabled", "static"}
     assert machine.run("systemctl", "list-units", "--all", "--no-legend", "bgplb*") == ""
     machine.run("systemd-analyze", "verify", "--man=no", *(line.split()[0] for line in units))
 
 
-def test_packaged_bgplb_command_runs_with_debians_python(machine: SystemdMachine) -> None:
-    assert re.match(rf"bgplb \S+, Python {PYTHON}\.", machine.run("bgplb", "version"))
+def test_packaged_bgplb_command_runs_with_its_own_python(machine: SystemdMachine) -> None:
+    assert re.match(r"bgplb \S+, Python 3\.13\.", machine.run("bgplb", "version"))
     assert "no bgplb configuration" in machine.ask("bgplb", "doctor").stdout
     assert machine.run("bash", "-c", COMPLETE) == "drain\n"
     for package, role in (("orchestrator", "orchestrator"), ("edge", "edge-agent"), ("gateway", "node-agent")):
@@ -93,7 +92,9 @@ def test_the_kubernetes_client_loads_without_its_generated_models(machine: Syste
 
 
 def test_the_pages_that_messages_cite_are_installed(machine: SystemdMachine) -> None:
-    cited = set(machine.run("sh", "-c", r"grep -rIoh 'docs/[-a-z/]*\.md' /usr/lib/bgplb/lib/*/*/orchestrator").split())
+    cited = set(
+        machine.run("sh", "-c", r"grep -rIoh 'docs/[-a-z/]*\.md' /usr/lib/bgplb/package/lib/*/*/orchestrator").split()
+    )
     assert "docs/firewall.md" in cited
     machine.run("ls", *(f"/usr/share/doc/bgplb/{page}" for page in cited))
 
@@ -119,8 +120,7 @@ def test_package_upgrade_does_not_restart_a_running_agent_and_prints_the_restart
     machine.wait(lambda: '"registered"' in machine.journal("bgplb-edge-agent"), "the agent in etcd")
     process = machine.main_pid("bgplb-edge-agent")
     said = machine.type("apt-get install ./*.deb", "/root/newer")
-    assert "systemctl restart bgplb-edge-agent" in said
-    assert "systemctl restart bgplb-orchestrator" not in said
+    assert "bgplb upgrade" in said
     assert machine.main_pid("bgplb-edge-agent") == process
     assert OLDER not in machine.run("dpkg-query", "--show", "bgplb*")
     machine.run("systemctl", "restart", "bgplb-edge-agent")

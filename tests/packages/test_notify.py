@@ -46,7 +46,7 @@ def test_hardened_unit_delivers_notifications_over_tls_and_logs_priorities(tmp_p
             assert "modified locally" not in host.type("bgplb init")
             assert inside(host.pid, page_status) == 200
 
-            host.type("systemctl stop etcd")
+            host.type("systemctl stop bgplb-etcd")
             host.wait(lambda: web.events()[-1]["verdict"] == "UNKNOWN", "the message about etcd", 90)
         lines = host.type("journalctl -u bgplb-orchestrator -p warning -o cat").splitlines()
         logged = [json.loads(line) for line in lines if line.startswith("{")]

@@ -74,7 +74,7 @@ def test_reboot_sends_no_message_and_is_in_the_history(site, clean):
     owner, before = site.owner(), site.downtimes()
     site.web.requests.clear()
     if clean:
-        site[SERVER].type("systemctl stop 'bgplb-*' etcd")
+        site[SERVER].type("systemctl stop 'bgplb-*'")
     site.power_off(SERVER)
     time.sleep(DOWN_S)
     site.power_on(SERVER)

@@ -10,8 +10,6 @@ from types import ModuleType
 
 import pytest
 
-from dataplane.host.programs import PACKAGES
-from orchestrator.doctor.host import REQUIRED_PROGRAMS
 from tests.style.sources import REPOSITORY
 
 FOLDER = REPOSITORY / "deploy" / "debian"
@@ -34,6 +32,7 @@ def build(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 def test_later_builds_have_higher_dpkg_versions(build: ModuleType) -> None:
     versions = [
         build.version_of("0.1.0.dev0", 1_800_000_000, "ffffffffff", False),
+        build.version_of("0.1.0.dev0", 1_800_000_000, "ffffffffff", False, 1_800_000_009),
         build.version_of("0.1.0.dev0", 1_800_000_000, "ffffffffff", True),
         build.version_of("0.1.0.dev0", 1_800_000_001, "0000000000", False),
         build.version_of("0.1.0rc1", 1_800_000_002, "0000000000", False),
@@ -58,19 +57,16 @@ def test_maintainer_scripts_are_valid_shell(script: Path) -> None:
 
 def test_no_package_maintainer_script_directly_enables_or_starts_a_unit() -> None:
     """Only `resume_units` does, and only the units that an earlier removal has disabled."""
-    assert len(SCRIPTS) == 9
+    assert len(SCRIPTS) == 11
     for script in SCRIPTS:
         spoken = re.sub(r"echo .*", "", script.read_text())
         assert not re.search(r"systemctl.* (start|restart|try-restart|enable|preset|unmask)\b", spoken), script.name
 
 
-@pytest.mark.parametrize("name", ["bgplb-edge", "bgplb-gateway"])
-def test_agent_package_depends_on_the_programs_it_runs(name: str) -> None:
-    asked = " ".join(re.findall(r"^(?:Depends|Recommends): (.*)$", STANZAS[name], re.MULTILINE))
-    assert {*(PACKAGES[program] for program in REQUIRED_PROGRAMS), "bird2"} <= set(
-        re.findall(r"[a-z][a-z0-9-]+", asked)
-    )
-    assert "bird2 | bird3 | bird," in asked, "these conflict: apt would remove an installed one that is not listed"
+def test_no_package_pulls_in_a_service_or_a_runtime() -> None:
+    asked = " ".join(re.findall(r"^(?:Depends|Recommends): (.*)$", "\n".join(STANZAS.values()), re.MULTILINE))
+    foreign = {name for name in re.findall(r"(?<!\S)[a-z][\w.-]+", asked) if not name.startswith("bgplb")}
+    assert foreign == {"netbase", "systemd", "systemd-sysusers"}
 
 
 def test_each_host_directory_has_the_dependencies_of_its_packages(build: ModuleType) -> None:

@@ -50,7 +50,7 @@ def test_the_second_server_continues_from_its_copy(site):
     site.asked = SECOND
     with site.no_loss(SECOND):
         site.power_off(SERVER)
-        site.enter(SECOND, f"systemctl restart --no-block etcd; bgplb server remove {SERVER}")
+        site.enter(SECOND, f"systemctl restart --no-block bgplb-etcd; bgplb server remove {SERVER}")
         site.wait_healthy()
     assert site.members(SECOND) == (1, 0)
     site.wait_stopped(SECOND, "bgplb-server", "bgplb-sync")
@@ -60,8 +60,8 @@ def test_the_removed_server_stops_when_it_comes_back(site):
     with site.no_loss(SECOND):
         site.power_on(SERVER)
         site.wait_stopped(SERVER, "bgplb-orchestrator", "bgplb-edge-agent", "bgplb-server")
-    site.enter(SERVER, "systemctl start etcd; bgplb token create", ExitCode.REFUSED)
-    assert not site[SERVER].main_pid("etcd")
+    site.enter(SERVER, "systemctl start bgplb-etcd; bgplb token create", ExitCode.REFUSED)
+    assert not site[SERVER].main_pid("bgplb-etcd")
     site.enter(GATEWAYS[0], "bgplb renew --force; systemctl restart bgplb-node-agent")
     site.wait_healthy()
     site.enter(GATEWAYS[0], "bgplb doctor")

@@ -1,7 +1,6 @@
 """A site that a release installed from its packages is upgraded to these. The tests run in order."""
 
 import json
-import subprocess
 import time
 
 import pytest
@@ -9,24 +8,16 @@ import yaml
 
 from fsm.pool.affinity import REJOIN_AFTER_S
 from orchestrator.version import build_version
-from tests.compat.releases import PREVIOUS, RELEASES, REPOSITORY, unpack
-from tests.packages.built import build
+from tests.compat.releases import PREVIOUS
 from tests.packages.home_site import GATEWAYS, SERVER, SERVICE
 from tests.packages.quick_start import COMMANDS, QuickStart
+from tests.packages.upgrading import released_packages
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 PORTS = 443, 8443
 WITHOUT_AFFINITY = "0.4.0"
 """The last release that moves the pools of one backend separately, and whose `init` sets no `maxMtu`."""
-
-
-def released_packages(release, folder):
-    """Build the release's packages, and return their folder. The build takes its version from git."""
-    unpack(release, folder)
-    for command in (["init"], ["fetch", str(REPOSITORY)], ["reset", RELEASES.get(release, release)]):
-        subprocess.run(["git", "-C", str(folder), *command, "--quiet"], check=True)
-    return build(folder)[0].parent
 
 
 @pytest.fixture(scope="module", params=sorted({WITHOUT_AFFINITY, PREVIOUS}))
@@ -37,7 +28,7 @@ def release(request):
 @pytest.fixture(scope="module")
 def site(release, tmp_path_factory):
     """Two ports of one backend, on different gateways unless the release keeps them together."""
-    released = released_packages(release, tmp_path_factory.mktemp("release"))
+    released = released_packages(release, tmp_path_factory.getbasetemp())
     with QuickStart(tmp_path_factory.mktemp("upgrade")) as site:
         site.install_packages(released)
         site.play([*COMMANDS[:-1], (SERVER, f"bgplb expose {PORTS[1]}/tcp --to {SERVICE}:443")])
@@ -66,12 +57,14 @@ def last_moves(site):
 
 def test_upgrading_the_server_moves_no_pool_and_notes_the_split(site, release):
     before = last_moves(site)
-    site.in_parallel(lambda host: host.type("rm /root/*/*.deb"))
     site.install_packages()
     assert build_version() in site.enter(SERVER, "bgplb version")
-    for unit in ("bgplb-orchestrator", "bgplb-edge-agent"):
-        site.enter(SERVER, f"systemctl restart {unit}")
-        site.wait_healthy()
+    if release == WITHOUT_AFFINITY:
+        site.enter(SERVER, "bgplb upgrade")
+    else:  # by hand, which leaves the site on the distribution's etcd
+        for unit in ("etcd", "bgplb-orchestrator", "bgplb-edge-agent"):
+            site.enter(SERVER, f"systemctl restart {unit}")
+            site.wait_healthy()
     deadline = time.monotonic() + REJOIN_AFTER_S + 10
     while time.monotonic() < deadline:
         assert len(sources(site)) == (2 if release == WITHOUT_AFFINITY else 1)
@@ -83,7 +76,7 @@ def test_upgrading_the_server_moves_no_pool_and_notes_the_split(site, release):
 def test_upgrading_the_gateways_ends_the_split_and_keeps_the_mtu(site, release):
     for name in GATEWAYS:
         mtu = tunnel_mtu(site, name)
-        site.enter(name, "systemctl restart bgplb-node-agent")
+        site.enter(name, "bgplb upgrade")
         site.wait_healthy()
         assert len(sources(site)) == 1
         assert tunnel_mtu(site, name) == (1280 if release == WITHOUT_AFFINITY else mtu)

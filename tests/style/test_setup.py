@@ -219,3 +219,36 @@ def test_setup_refuses_to_remove_a_conflicting_package(tmp_path: Path, monkeypat
     module = script("packages")
     with pytest.raises(module.SetupError, match="that would remove bird: "):
         module.install_packages(["bird2"], tmp_path / "log")
+
+
+def test_a_host_with_an_old_python_is_refused_before_anything_is_installed(tmp_path, monkeypatch) -> None:
+    setup = script("setup")
+    (python := tmp_path / "python3").symlink_to("python3.10")
+    monkeypatch.setattr(setup, "find_interpreter", lambda _: None)
+    monkeypatch.setattr(setup, "distribution_version", lambda: script("interpreter").distribution_version(python))
+    monkeypatch.setattr(setup, "missing_packages", pytest.fail)
+    with pytest.raises(setup.SetupError, match=r"has Python 3\.10"):
+        setup.set_up(False, [])
+
+
+def test_a_build_host_needs_apt_and_takes_its_mirror_as_an_option(tmp_path, monkeypatch) -> None:
+    archive = script("debian_archive")
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(archive, "KEYRING", tmp_path)
+    for option in archive.MIRROR_OPTIONS.values():
+        monkeypatch.delenv(option, raising=False)
+    with pytest.raises(archive.SetupError, match="build on Debian or Ubuntu"):
+        archive.check_build_host()
+    for name in ("apt-get", "dpkg-deb"):
+        write_program(tmp_path / name, "#!/bin/sh\n")
+    with pytest.raises(archive.SetupError, match="DEBIAN_MIRROR=URL"):
+        archive.check_build_host()
+    monkeypatch.setenv("DEBIAN_MIRROR", "mirror.example.net")
+    with pytest.raises(archive.SetupError, match="must be an http"):
+        archive.check_build_host()
+    monkeypatch.setenv("DEBIAN_MIRROR", "https://mirror.example.net/debian/")
+    archive.DebianArchive("13", tmp_path, tmp_path, tmp_path / "log").files(["bird2"])
+    assert (
+        "https://mirror.example.net/debian-security trixie-security"
+        in next(tmp_path.glob("*/sources.list")).read_text()
+    )

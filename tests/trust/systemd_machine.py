@@ -31,7 +31,8 @@ main()
 """
 LIBRARIES = "/opt/python/lib"
 """The interpreter may come with a library of its own beside it."""
-PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/usr/lib/bgplb/bin"
+"""The last folder lets tests inspect a host that has no nft or birdc of its own. bgplb ignores PATH."""
 NAMESPACES = ("--mount", "--pid", "--net", "--uts", "--ipc", "--cgroup", "--fork", "--kill-child")
 BOOT = str(Path(__file__).with_name("boot.py"))
 BOOT_S = 30.0
@@ -128,11 +129,11 @@ class SystemdMachine:
                 return True
         return False
 
-    def ask(self, *command: str) -> subprocess.CompletedProcess[str]:
+    def ask(self, *command: str, timeout_s: float = COMMAND_S) -> subprocess.CompletedProcess[str]:
         """Run a program on the host without checking its exit code."""
         enter = ["nsenter", f"--target={self.pid}", "--all", "--", *command]
         environment = {"PATH": PATH, "LC_ALL": "C.UTF-8", "HOME": "/root", "LD_LIBRARY_PATH": LIBRARIES}
-        return subprocess.run(enter, capture_output=True, text=True, timeout=COMMAND_S, check=False, env=environment)
+        return subprocess.run(enter, capture_output=True, text=True, timeout=timeout_s, check=False, env=environment)
 
     def type(self, script: str, folder: str = "/root") -> str:
         """Run shell commands as root and return their output. Raises AssertionError at the first failure."""

@@ -139,7 +139,7 @@ def test_growing_etcd_to_three_members_loses_no_packet(hosts: Hosts) -> None:
             60,
         )
         assert hosts.warnings("gw-a") == [False, False]
-        hosts.enter(EDGE, "systemctl stop bgplb-orchestrator etcd")
+        hosts.enter(EDGE, "systemctl stop bgplb-orchestrator bgplb-etcd")
         # A planned move needs a leader, and both gateways connected to the remaining members.
         hosts.wait(lambda: hosts.leader() in ORCHESTRATORS and hosts.settled(), "a new leader and a ready standby")
         owner = hosts.pool()["owner"]

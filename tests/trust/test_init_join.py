@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.client.errors import ExitCode
-from tests.pinned import pinned
+from tests.pinned import bundled_etcd
 from tests.trust.small_internet import NetworkNamespace
 from tests.trust.systemd_machine import SystemdMachine
 from tests.wiring.box import REPOSITORY
@@ -164,7 +164,7 @@ def test_site_survives_interrupted_setup_renewal_removal_and_reset(hosts: dict[s
 
 def test_documented_commands_replace_debians_etcd_under_a_running_site(hosts: dict[str, Host]) -> None:
     server, first, second = hosts.values()
-    server.receive([fixed := Path(pinned("etcd35"))], "/root")
+    server.receive([fixed := Path(bundled_etcd())], "/root")
     server.type(f"""mv {fixed.name} etcd; mkdir -p /var/bin /var/bin-work /var/lib/dpkg/updates
         touch /var/lib/dpkg/status
         mount -t overlay -o lowerdir=/usr/bin,upperdir=/var/bin,workdir=/var/bin-work bin /usr/bin""")
@@ -178,7 +178,7 @@ def test_documented_commands_replace_debians_etcd_under_a_running_site(hosts: di
     (commands,) = re.findall(r"(?s)```sh\n(.*?)```", (REPOSITORY / "docs/etcd.md").read_text())
     server.type(commands)
     server.wait(lambda: "OK: 1 of 1" in server.ask("bgplb", "status").stdout, "a served pool", 90)
-    assert "etcd 3.5.33 has the security fixes" in server.bgplb("doctor")
+    assert "etcd 3.5.36 has the security fixes" in server.bgplb("doctor")
     assert owner(server) == before
     assert "its access revoked" in server.bgplb(f"gateway remove {before}")
     assert hosts[before].type(ASK_ETCD).strip() == "refused"

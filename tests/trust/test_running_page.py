@@ -206,10 +206,8 @@ def test_stopping_the_leaders_orchestrator_unit_hands_over_leadership_without_pa
 @pytest.mark.chaos
 def test_documented_etcd_restore_procedure_works(installed: Installation, owner: str) -> None:
     page = read_page("docs/operations.md").section("Backup and restore")
-    client, save, stop, restore, accept = page.blocks("sh")
+    save, stop, restore, accept = page.blocks("sh")
     first = installed["orch-1"]
-    for name in ORCHESTRATORS:
-        installed[name].type(client)
     first.type(save)
     first.run("bgplb", "gateway", "drain", owner, "--reason", "after the snapshot")
     with no_packet_lost(installed):

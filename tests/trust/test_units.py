@@ -30,7 +30,12 @@ def test_systemd_analyze_accepts_each_unit(unit: Path, tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         unavailable("needs systemd-analyze")
     for each in FOLDER.glob("bgplb-*"):  # the programs may not be installed here
-        text = re.sub(r"^ExecStart=\S+", "ExecStart=/bin/true", each.read_text(), flags=re.M)
+        text = re.sub(
+            r"^ExecStart(=\S+|Pre=bgplb)",
+            lambda found: found[0].split("=")[0] + "=/bin/true",
+            each.read_text(),
+            flags=re.M,
+        )
         (tmp_path / each.name).write_text(text)
     done = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", str(tmp_path / unit.name)],
@@ -57,6 +62,8 @@ def test_systemd_unit_restarts_promptly_and_disables_core_dumps(unit: Path) -> N
         del wanted["RestartSec"]
     if unit.stem == "bgplb-isolation":  # it runs once
         del wanted["Restart"], wanted["RestartSec"]
+    if unit.stem == "bgplb-etcd":  # a removed member ends
+        wanted |= {"Restart": "on-failure", "RestartSec": "3"}
     if unit.stem == "bgplb-server":  # it ends on a single server
         wanted |= {"Restart": "on-failure", "RestartSec": "5"}
     assert {name: setting(text, name) for name in wanted} == {name: [value] for name, value in wanted.items()}
@@ -82,7 +89,7 @@ def test_data_path_units_have_high_cpu_priority(unit: str) -> None:
     [
         ("node-agent", "bgplb-bird.service etcd.service bgplb-orchestrator.service nftables.service"),
         ("edge-agent", "bgplb-bird.service nftables.service"),
-        ("orchestrator", "etcd.service"),
+        ("orchestrator", "etcd.service bgplb-etcd.service"),
     ],
 )
 def test_systemd_units_are_ordered_to_stop_before_their_dependencies(role: str, needed: str) -> None:

@@ -1,0 +1,91 @@
+"""Rearranges the image's layers into one folder that needs no program or library of the host."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+
+import contents
+from contents import IMAGE_PYTHON, Component
+from debian_archive import DebianArchive, unpacked_command
+from parts import Parts, unpack
+from pinned import CACHE
+from repository import output
+
+PROGRAMS = {
+    "python3": f"bin/python{IMAGE_PYTHON}",
+    "bird": "sbin/bird",
+    "birdc": "sbin/birdc",
+    "nft": "sbin/nft",
+    "ip": "bin/ip",
+}
+PATCHELF_RELEASE = "12"
+"""Debian 13's patchelf 0.18 gives Python overlapping segments, and it then crashes at its start."""
+UNUSED = ("test", "pydoc_data", "sitecustomize.*", "_test*", "_dbm.*")
+NSS_SUPPORT = ("libdl.so.2", "libpthread.so.0", "libresolv.so.2", "librt.so.1", "libnss_compat.so.2")
+"""The host's NSS modules may load these, and they work only with the glibc that they came with."""
+
+
+class Runtime:
+    """Python with bgplb and its libraries, BIRD, nft and ip, in `home`. Methods raise SetupError."""
+
+    def __init__(self, home: Path, parts: Parts) -> None:
+        self._home, self._parts, self._system = home, parts, parts.system_root
+        self._libraries = next(self._system.glob("usr/lib/*-linux-gnu"))
+        self._loader = next(self._libraries.glob("ld-linux*")).name
+        self._taken: set[str] = set()
+        tools = parts.folder / "patchelf"
+        DebianArchive(PATCHELF_RELEASE, CACHE, tools, contents.LOG).unpack(["patchelf"], tools / "root")
+        self._patchelf = unpacked_command(tools / "root", "usr/bin/patchelf")
+
+    def install(self, licences: Path) -> list[Component]:
+        """Copy the files, and the copyright notices of the Debian packages that they come from."""
+        components = self._parts.install_product(staged := self._parts.folder / "modules")
+        unpack(self._parts.libraries, staged)
+        self._home.parent.mkdir(parents=True)
+        (staged / "usr").rename(self._home)
+        for folder in (self._system / f"usr/lib/python{IMAGE_PYTHON}", self._libraries / "xtables"):
+            ignore = shutil.ignore_patterns(*UNUSED)
+            shutil.copytree(folder, self._home / "lib" / folder.name, True, ignore, self._take)
+        (self._home / "bin").mkdir()
+        for name, source in PROGRAMS.items():
+            self._take(self._system / "usr" / source, self._home / "bin" / name)
+        linked = [*self._home.glob("bin/*"), *self._home.rglob("*.so")]
+        for name in {*self._needed(linked), *NSS_SUPPORT, self._loader}:
+            self._take(self._libraries / name, self._home / "lib" / name)
+        system, *packages = self._parts.system[1]
+        used = [each for each in packages if self._has_files_of(each["name"])]
+        shutil.copytree(self._system / "usr/share/common-licenses", licences / "common-licenses", symlinks=True)
+        for name in (each["name"] for each in used):
+            shutil.copyfile(self._system / "usr/share/doc" / name / "copyright", licences / name)
+        return [system, *used, *self._parts.libraries[1], *components]
+
+    def digest(self, program: str) -> str:
+        """Return a hash that changes only with the program or one of its libraries."""
+        files = [path := self._system / "usr" / PROGRAMS[program], *(self._libraries / x for x in self._needed([path]))]
+        return hashlib.sha256(b"".join(map(Path.read_bytes, sorted(files)))).hexdigest()
+
+    def relocate(self, prefix: Path) -> None:
+        """Make the programs use the loader and the libraries of this folder, once it is at `prefix`."""
+        # DT_RPATH, unlike DT_RUNPATH, also applies to libraries and Python extensions.
+        paths = ["--set-interpreter", f"{prefix}/lib/{self._loader}", "--force-rpath", "--set-rpath", f"{prefix}/lib"]
+        output(*self._patchelf, *paths, *(str(self._home / "bin" / name) for name in PROGRAMS))
+        (self._home / "lib" / self._loader).chmod(0o755)
+
+    def _take(self, source: str | Path, target: str | Path) -> None:
+        self._taken.add(str(Path(source).resolve().relative_to(self._system.resolve())))
+        shutil.copy(source, target)
+
+    def _has_files_of(self, package: str) -> bool:
+        return not self._taken.isdisjoint((self._system / f"var/lib/dpkg/info/{package}.md5sums").read_text().split())
+
+    def _needed(self, files: Iterable[Path]) -> set[str]:
+        """Return the names of the libraries that these files load, directly or not."""
+        found: set[str] = set()
+        while names := [*map(str, files)]:
+            new = set(output(*self._patchelf, "--print-needed", *names).decode().split()) - found
+            found |= new
+            files = [self._libraries / name for name in new]
+        return found

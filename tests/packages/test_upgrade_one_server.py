@@ -1,0 +1,166 @@
+"""`bgplb upgrade` on a site of 0.5.0 with one server, and the way back. The tests run in order."""
+
+import math
+import subprocess
+
+import pytest
+
+from orchestrator.client.errors import ExitCode
+from tests.packages.built import build
+from tests.packages.home_site import GATEWAYS, SERVER
+from tests.packages.upgrading import WITH_HOST_ETCD, UpgradedSite, released_packages
+from tests.style.sources import REPOSITORY
+
+pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+
+DIE_AFTER = """
+import os, sys
+from orchestrator.cli.main import main
+from orchestrator.site._upgrade import etcd_move
+step = getattr(etcd_move, name := sys.argv.pop(1))
+async def then_die(*arguments):
+    await step(*arguments)
+    os._exit(99)
+setattr(etcd_move, name, then_die)
+main()
+"""
+NEW_PYTHON = "$(dirname $(readlink -f /usr/bin/bgplb))/python3"
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    return released_packages(WITH_HOST_ETCD, tmp_path_factory.getbasetemp())
+
+
+@pytest.fixture(scope="module")
+def site(released, tmp_path_factory):
+    with UpgradedSite(tmp_path_factory.mktemp("one")) as site:
+        site.install_packages(released)
+        site.set_up_first()
+        site.enter(SERVER, "echo ETCD_QUOTA_BACKEND_BYTES=123456789 >>/etc/default/etcd; bgplb backup old.backup")
+        site.keys = site.lasting_keys()
+        assert any(value for _, _, value in site.keys)
+        yield site
+
+
+def test_installing_takes_nothing_from_the_running_daemons(site):
+    pids = "systemctl show -p MainPID etcd bgplb-orchestrator bgplb-bird bgplb-edge-agent bgplb-node-agent"
+    before = [host.type(pids) for host in site.hosts.values()]
+    with site.no_loss(SERVER):
+        site.install_packages()
+        site.in_parallel(lambda host: host.type("apt-get autoremove --purge"))
+    assert [host.type(pids) for host in site.hosts.values()] == before
+    old = "/usr/lib/bgplb/bin/python3 -Ic 'from orchestrator.version import RELEASE; print(RELEASE)'"
+    assert site.enter(SERVER, old).startswith(WITH_HOST_ETCD)
+    assert "would move etcd's data" in site.enter(SERVER, "bgplb upgrade --dry-run")
+    assert "orchestrators first" in site.enter("gw-a", "bgplb upgrade --timeout 1", ExitCode.TIMED_OUT)
+    assert [host.type(pids) for host in site.hosts.values()] == before
+
+
+def test_upgrading_the_server_loses_no_packet_or_key_and_moves_no_pool(site):
+    before = site.epochs()
+    with site.no_loss(SERVER):
+        site.enter(SERVER, "bgplb upgrade")
+    assert (site.epochs(), site.etcd_units()) == (before, ["bgplb-etcd"])
+    assert site.keys <= site.lasting_keys()
+    assert "123456789" in (log := site[SERVER].journal("bgplb-etcd"))
+    assert "unrecognized environment" not in log
+    assert "lacks security fixes" not in site.enter(SERVER, "bgplb doctor")
+    for path in ("/usr/lib/bgplb/lib", "/var/lib/etcd/bgplb", "/etc/systemd/system/etcd.service.d"):
+        site.enter(SERVER, f"test ! -e {path}")
+    assert site.enter(SERVER, "bgplb upgrade --dry-run") == "nothing to restart\n"
+    pid = site[SERVER].main_pid("bgplb-etcd")
+    assert "modified locally" not in site.enter(SERVER, "bgplb init")
+    assert site[SERVER].main_pid("bgplb-etcd") == pid
+
+
+def test_gateways_that_start_together_take_turns(site):
+    owner = site.owner()
+    with site.no_loss(SERVER):
+        site.in_parallel(lambda host: site.enter(host.name, "bgplb upgrade; test ! -e /usr/lib/bgplb/lib"), GATEWAYS)
+    assert site.owner() != owner, "the standby goes first, so that the pools move only once"
+    site.enter(SERVER, "bgplb status; bgplb doctor --all")
+
+
+def test_the_way_back_keeps_what_was_written_since(site, released):
+    site.keys = site.lasting_keys()
+    with site.no_loss(SERVER):
+        site[SERVER].receive((released / "server").iterdir(), "/root/old")
+        site.enter(SERVER, "apt-get install -qq --allow-downgrades ./old/*.deb")
+        site.enter(SERVER, "systemctl restart etcd bgplb-orchestrator bgplb-edge-agent")
+        site.wait_healthy()
+    assert WITH_HOST_ETCD in site.enter(SERVER, "bgplb version")
+    assert site.etcd_units() == ["etcd"]
+    assert site.keys <= site.lasting_keys()
+    site.install_packages(names=[SERVER])
+
+
+@pytest.mark.parametrize("step", ["_prepare", "_take_snapshot", "_copy", "adapt"])
+def test_a_power_cut_during_the_move_loses_nothing(site, step):
+    site.etcdctl(SERVER, f"put /written-before/{step} 1")
+    keys = site.lasting_keys()
+    site[SERVER].write("/root/die.py", DIE_AFTER)
+    site.enter(SERVER, f"bgplb upgrade --keep-etcd --force; {NEW_PYTHON} die.py {step} upgrade --force", 99)
+    site.power_off(SERVER)
+    site.power_on(SERVER)
+    site.wait_healthy()
+    assert site.etcd_units() == ["bgplb-etcd" if step == "adapt" else "etcd"]
+    assert keys <= site.lasting_keys()
+
+
+def test_repeating_the_command_ends_a_move_that_left_etcd_stopped(site):
+    keys = site.lasting_keys()
+    with site.no_loss(SERVER):
+        site.enter(SERVER, f"{NEW_PYTHON} die.py _copy upgrade --revert-etcd --force", 99)
+        assert site.etcd_units() == []
+        site.enter(SERVER, "bgplb upgrade; apt-get purge etcd-server etcd-client bird2; systemctl restart bgplb-etcd")
+        site.wait_healthy()
+    assert keys <= site.lasting_keys()
+
+
+def test_a_rebuild_restarts_neither_bird_nor_etcd(site, tmp_path):
+    subprocess.run(["git", "clone", "--quiet", REPOSITORY, tmp_path], check=True)
+    author = "-c", "user.name=test", "-c", "user.email=test@example.net"
+    subprocess.run(["git", "-C", tmp_path, *author, "commit", "--quiet", "--allow-empty", "-mrebuild"], check=True)
+    site.install_packages(build(tmp_path)[0].parent, [SERVER])
+    assert "bgplb upgrade" in site.enter(SERVER, "bgplb doctor")
+    with site.no_loss(SERVER):
+        printed = site.enter(SERVER, "bgplb upgrade")
+    assert "bgplb-edge-agent" in printed
+    assert "bird" not in printed and "etcd" not in printed
+    assert len(site[SERVER].run("ls", "/usr/lib/bgplb/builds").split()) == 2
+
+
+@pytest.mark.parametrize("name", [*GATEWAYS, SERVER])
+def test_a_new_wireguard_go_interrupts_only_a_server(site, name):
+    before = site.epochs()
+    site.enter(name, "cd /usr/local/bin; cp /usr/lib/bgplb/libexec/wireguard-go .; echo >>wireguard-go")
+    with site.no_loss(SERVER, allowed=math.inf if name == SERVER else 0):
+        assert "wireguard-go" in site.enter(name, "bgplb upgrade")
+    assert site.served()
+    assert name != SERVER or site.epochs() == before
+
+
+def test_old_files_go_with_their_last_process(site):
+    site.enter(SERVER, "systemctl restart bgplb-bird; bgplb upgrade")
+    assert len(site[SERVER].run("ls", "/usr/lib/bgplb/builds").split()) == 1
+
+
+def test_a_gateway_without_its_standby_waits(site):
+    (standby,) = set(GATEWAYS) - {owner := site.owner()}
+    site.power_off(standby)
+    site.enter(owner, "rm /usr/local/bin/wireguard-go")
+    pid = site[owner].main_pid("bgplb-node-agent")
+    site.wait(lambda: site[SERVER].ask("bgplb", "status").returncode, "the loss to show")
+    assert "DEGRADED" in site.enter(owner, "bgplb upgrade --timeout 5", ExitCode.TIMED_OUT)
+    assert site[owner].main_pid("bgplb-node-agent") == pid
+    with site.no_loss(SERVER):  # as on a site with one gateway
+        site.enter(owner, "systemctl try-restart bgplb-node-agent bgplb-bird; sleep 10")
+    site.power_on(standby)
+
+
+def test_the_backup_of_the_release_restores_into_the_bundled_etcd(site):
+    site.enter(SERVER, "bgplb restore --force old.backup")
+    site.wait_healthy()
+    assert site.etcd_units() == ["bgplb-etcd"]
+    assert site.served()

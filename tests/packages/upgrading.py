@@ -1,0 +1,50 @@
+"""A site that the last release has set up from its packages, on the distribution's etcd."""
+
+import os
+import shutil
+import subprocess
+import sys
+from base64 import b64decode
+from pathlib import Path
+
+from tests.compat.releases import RELEASES, REPOSITORY, unpack
+from tests.packages.built import build, debian
+from tests.packages.home_site import SERVER
+from tests.packages.several_servers import SeveralServers
+
+WITH_HOST_ETCD = "0.5.0"
+
+
+def released_packages(release, parent):
+    """Return the cached folder of the release's packages. Their build takes its version from git."""
+    commit = RELEASES.get(release, release)
+    cached = Path(debian()).with_name(f"packages-{commit[:7]}-{sys.implementation.cache_tag}")
+    if not cached.exists():
+        (folder := parent / f"release-{release}").mkdir()
+        unpack(release, folder)
+        for command in (["init"], ["fetch", str(REPOSITORY)], ["reset", commit]):
+            subprocess.run(["git", "-C", str(folder), *command, "--quiet"], check=True)
+        Path(shutil.copytree(build(folder)[0].parent, cached.with_suffix(f".{os.getpid()}"))).rename(cached)
+    return cached
+
+
+class UpgradedSite(SeveralServers):
+    command_s = 600
+
+    def lasting_keys(self):
+        """The revision at which each key without a lease was created, and the value of each history entry."""
+        items = {
+            b64decode(x["key"]).decode(): x for x in self.etcdctl(SERVER, "get --prefix /")["kvs"] if "lease" not in x
+        }
+        return {
+            (key, item["create_revision"], item["value"] if "/history/pool/" in key else "")
+            for key, item in items.items()
+            if "/desired/" not in key and "/requests/" not in key
+        }
+
+    def etcd_units(self, name=SERVER):
+        """Those that run."""
+        return [unit for unit in ("etcd", "bgplb-etcd") if self[name].main_pid(unit)]
+
+    def epochs(self):
+        return [(pool["owner"], pool["last_move"]["epoch"]) for pool in self.status()["pools"]]
