@@ -73,3 +73,7 @@ revert_etcd_for_downgrade() {
     echo "warning: bgplb $2 cannot start this host's etcd, whose data stays in /var/lib/bgplb-etcd." >&2
     echo "Install the newer packages again before a reboot, and see docs/etcd.md#the-way-back" >&2
 }
+
+forget_boot_activation() {
+    rm -f /etc/systemd/system/bgplb-activate.service /etc/systemd/system/sysinit.target.wants/bgplb-activate.service
+}

@@ -34,7 +34,7 @@ def example(role: str) -> str:
 
 
 def build_path(version: str) -> Path:
-    """The folder from which this build runs. bgplb.postinst links the package's files there."""
+    """The folder from which this build runs. activate.sh links the package's files there."""
     digest = hashlib.sha256(f"{version} {build_version(ROOT)}".encode()).hexdigest()
     return "/" / INSTALL_DIR / "builds" / f"{RELEASE}-{digest[:10]}"
 
@@ -54,6 +54,9 @@ def install(root: Path, parts: Parts, version: str, etcd: list[Component]) -> li
         (path := home / "bin" / name).write_text(LAUNCHER.format(build_path(version)))
         path.chmod(0o755)
         ensure_parent(root / "usr/bin" / name).symlink_to(Path("..") / INSTALL_DIR.relative_to("usr") / "bin" / name)
+    script = Path(__file__).with_name("activate.sh").read_text()
+    (path := home / "bin/activate").write_text(script.replace("@build@", str(build_path(version))))
+    path.chmod(0o755)
     parts.describe(home, components, package=version, bird_digest=runtime.digest("bird"))
     (documents / "sbom.cdx.json").write_text(contents.sbom(components))
     (root / "etc/bgplb").mkdir(parents=True)

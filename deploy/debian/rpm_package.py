@@ -12,10 +12,14 @@ import contents
 from debian_archive import MACHINES
 from steps import run_logged
 
-SCRIPTLETS = {"postinst": ("post", "set -- configure"), "prerm": ("preun", '[ "$1" = 0 ] || exit 0\nset -- remove')}
+SCRIPTLETS = {
+    "postinst": ("posttrans", "set -- configure"),
+    "prerm": ("preun", '[ "$1" = 0 ] || exit 0\nset -- remove'),
+}
 """rpm's name for each script, and the lines that give it dpkg's arguments.
 
-The others are not needed: rpm has no purge, and preinst serves releases that had no .rpm.
+In %post, the old version's files would still be there.
+The other scripts are not needed: rpm has no purge, and preinst serves releases that had no .rpm.
 """
 REQUIRED = {"netbase": "/etc/protocols, findutils, grep", "systemd | systemd-sysusers": "systemd"}
 MACROS = {
@@ -57,10 +61,13 @@ def pack(root: Path, stanza: str, version: str, scripts: dict[str, str], out: Pa
     }
     lines = [*(f"{tag}: {value}" for tag, value in tags.items()), "%description", textwrap.dedent(description)]
     lines += ["%install", 'mkdir -p "%{buildroot}"', f'cp --archive --link {shlex.quote(str(root))}/. "%{{buildroot}}"']
+    # rpm would reset the owner and mode of a folder that it owns, which setup changes.
+    if folders := sorted(f"/{path.relative_to(root)}" for path in root.glob("etc/*/**")):
+        lines += ["%post", f"mkdir -p {' '.join(folders)}"]
     for script, (section, arguments) in SCRIPTLETS.items():
         if script in scripts:
             lines += [f"%{section}", arguments, scripts[script].replace("%", "%%")]
-    (spec := root.with_suffix(".spec")).write_text("\n".join([*lines, "%files", *_owned(root, root), ""]))
+    (spec := root.with_suffix(".spec")).write_text("\n".join([*lines, "%files", *_owned(root / "usr", root), ""]))
     macros = MACROS | {"_topdir": root.with_suffix(".rpmbuild"), "_rpmdir": out}
     options = [f"--target={arch}-linux", *(f"--define={key} {value}" for key, value in macros.items())]
     run_logged(["rpmbuild", "-bb", "--nodeps", *options, str(spec)], contents.LOG, f"cannot pack {name}")

@@ -24,6 +24,8 @@ PROGRAMS = {
 PATCHELF_RELEASE = "12"
 """Debian 13's patchelf 0.18 gives Python overlapping segments, and it then crashes at its start."""
 UNUSED = ("test", "pydoc_data", "sitecustomize.*", "_test*", "_dbm.*")
+SITECUSTOMIZE = 'import os\n\nos.environ["OPENSSL_CONF"] = os.devnull\n'
+"""The host's openssl.cnf is for its own OpenSSL, and may name providers that ours lacks."""
 NSS_SUPPORT = ("libdl.so.2", "libpthread.so.0", "libresolv.so.2", "librt.so.1", "libnss_compat.so.2")
 """The host's NSS modules may load these, and they work only with the glibc that they came with."""
 
@@ -49,6 +51,7 @@ class Runtime:
         for folder in (self._system / f"usr/lib/python{IMAGE_PYTHON}", self._libraries / "xtables"):
             ignore = shutil.ignore_patterns(*UNUSED)
             shutil.copytree(folder, self._home / "lib" / folder.name, True, ignore, self._take)
+        (self._home / f"lib/python{IMAGE_PYTHON}/sitecustomize.py").write_text(SITECUSTOMIZE)
         (self._home / "bin").mkdir()
         for name, source in PROGRAMS.items():
             self._take(self._system / "usr" / source, self._home / "bin" / name)

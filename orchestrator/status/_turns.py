@@ -15,7 +15,7 @@ from orchestrator.store.port import KeyValue
 from orchestrator.store.schema.keys import Keys
 
 ORDER = ("orchestrator", "edge", "node")
-ANSWER_NAME = "upgrade"
+ANSWER_NAME, BUSY = "upgrade", "is being upgraded"
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ def answer(keys: Keys, ticket: KeyValue, stored: Iterable[KeyValue], status: Sta
     if ticket.value and (first := _predecessors(role, name, ticket.value, queue.values(), status)):
         return Answer(query, f"{name_list(sorted(first))} must be upgraded first", yields=True)
     if queue and min(queue) < ticket.create_revision:
-        return Answer(query, f"{printable(queue[min(queue)])} is being upgraded")
+        return Answer(query, f"{printable(queue[min(queue)])} {BUSY}")
     if (verdict := status["verdict"])["word"] != "OK":
         detail = verdict["text"] if role == ORDER[0] else "'bgplb status' on a server says why"
         return Answer(query, f"the site is {verdict['word']}: {detail}")

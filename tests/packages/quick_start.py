@@ -39,7 +39,9 @@ class QuickStart(HomeSite):
             kind = "gateway" if host.name in GATEWAYS else "server"
             host.run("rm", "-rf", f"/root/{kind}")
             host.receive((built / kind).glob("*.deb"), f"/root/{kind}")
-            host.type(dict(INSTALL)[host.name if host.name in GATEWAYS else SERVER])
+            command = dict(INSTALL)[host.name if host.name in GATEWAYS else SERVER]
+            done = host.ask("sh", "-ec", f"cd; {command}", timeout_s=self.command_s)
+            assert done.returncode == 0, done.stdout + done.stderr
 
         self.in_parallel(install, names)
 

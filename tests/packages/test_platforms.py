@@ -80,7 +80,8 @@ def test_the_rpm_serves_behind_firewalld_and_erasing_it_leaves_nothing_running(t
         play_and_cut_power(site)
         site.enter(SERVER, "firewall-cmd --query-port=8022/tcp")
         pid = site[SERVER].main_pid("bgplb-etcd")
-        site.enter(SERVER, "rpm --reinstall --nodeps ./*.rpm; rpm --verify --all --nodeps bgplb; bgplb upgrade")
+        site.enter(SERVER, "rpm --reinstall --nodeps ./*.rpm; rpm --verify --all --nodeps; bgplb upgrade")
+        assert site[SERVER].type("stat --format=%G /etc/bgplb/manifests") == "bgplb-join\n"
         assert site[SERVER].main_pid("bgplb-etcd") == pid
         for name in (*GATEWAYS, SERVER):
             assert site[name].type(OUR_PROCESSES)

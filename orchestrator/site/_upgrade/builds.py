@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from orchestrator._build import read_build
+
 HOME, PROC = Path("/usr/lib/bgplb"), Path("/proc")
 PROGRAMS = ("bird", "birdc", "ip", "nft", "kubectl-bgplb", "bgplb")
 _VENV = ("lib", "bin/python3", "pyvenv.cfg")
@@ -19,6 +21,11 @@ _VENV = ("lib", "bin/python3", "pyvenv.cfg")
 def installed() -> Path:
     """The folder of the build that services start from."""
     return (HOME / "bin/bgplb").resolve().parents[1]
+
+
+def is_unpacked(build: Path) -> bool:
+    """Whether this is the build that the package manager has, which it may not have activated yet."""
+    return (found := read_build(build)) is not None and found == read_build(HOME / "package")
 
 
 def processes() -> Iterator[tuple[int, list[str]]]:
@@ -58,7 +65,7 @@ def prune(*kept: Path) -> list[Path]:
         shutil.rmtree(HOME / "lib", ignore_errors=True)
         (HOME / "pyvenv.cfg").unlink(missing_ok=True)
         _link(HOME / "bin/python3", installed())
-    outdated = set(HOME.glob("builds/*")) - {installed(), *kept}
+    outdated = {each for each in HOME.glob("builds/*") if not is_unpacked(each)} - {installed(), *kept}
     for build in (unused := outdated - {build for build, _ in running}):
         shutil.rmtree(build)
     return sorted(outdated - unused)

@@ -53,6 +53,7 @@ def check_space(source: EtcdService, target: EtcdService) -> None:
 async def move(env: SetupEnv, source: EtcdService, target: EtcdService, *, convert: bool = False) -> None:
     """Stop the member, copy its data and start it under `target`. `convert` is for a sole member's downgrade."""
     with setup_lock(env):
+        check_space(source, target)
         try:
             await _prepare(env, source, target)
             await systemd.systemctl("stop", target.unit, source.unit)
@@ -68,11 +69,13 @@ async def move(env: SetupEnv, source: EtcdService, target: EtcdService, *, conve
 async def finish(env: SetupEnv) -> None:
     """Start the service that etcd.env names. Only once it serves, remove what the other one has of the site."""
     other = HOST if (current := etcd_service()) == BUNDLED else BUNDLED
+    shutil.rmtree(restored_dir(other.data_dir), ignore_errors=True)  # first: a failed copy may have filled the disk
+    snapshot_path(other).with_suffix(".new").unlink(missing_ok=True)
     await start(env, "start")
     if await systemd.loaded_units([other.unit]):
         await systemd.systemctl("disable", "--quiet", other.unit)
     _give_key(env, current, current)
-    for folder in (other.data_dir, previous_dir(other.data_dir), restored_dir(other.data_dir)):
+    for folder in (other.data_dir, previous_dir(other.data_dir)):
         shutil.rmtree(folder, ignore_errors=True)
     for path in (*[HOST_DROP_IN] * (other == HOST), *(systemd.UNIT_FOLDER / _guard(x) for x in (HOST, BUNDLED))):
         path.unlink(missing_ok=True)
@@ -102,6 +105,8 @@ async def _prepare(env: SetupEnv, source: EtcdService, target: EtcdService) -> N
     await systemd.systemctl("enable", "--quiet", target.unit)
     if target == BUNDLED and read_settings(source.defaults) and not target.defaults.exists():
         shutil.copy(source.defaults, target.defaults)
+    if not read_settings(source.defaults).items() <= read_settings(target.defaults).items():
+        env.report(f"note: {source.defaults} has settings that {target.defaults} lacks")
     _give_key(env, source, target)
     os.sync()  # before the commit, and while etcd still serves
 
@@ -131,6 +136,8 @@ async def _copy(env: SetupEnv, source: EtcdService, target: EtcdService, convert
     else:
         shutil.copytree(source.data_dir, staged, symlinks=True, ignore=shutil.ignore_patterns("*.tmp"))
         hand_over(staged, target)
-    shutil.rmtree(target.data_dir, ignore_errors=True)
+    if target.data_dir.exists():  # the move from there did not finish, so this is the last copy that has served
+        shutil.rmtree(previous_dir(target.data_dir), ignore_errors=True)
+        target.data_dir.rename(previous_dir(target.data_dir))
     staged.rename(target.data_dir)
     flush(target.data_dir.parent)

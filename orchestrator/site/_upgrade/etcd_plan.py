@@ -24,7 +24,10 @@ from orchestrator.store.etcd.ports import server_version, tls_context
 async def upgrade_steps(env: SetupEnv, *, keep_service: bool) -> list[Step]:
     """Move the member to the packages' etcd, or restart it if its program was replaced."""
     service = etcd_service()
-    if not (env.etc / ENV_FILE).exists() or not (pid := await main_pid(service.unit)):
+    if not (env.etc / ENV_FILE).exists():
+        return []
+    if not (pid := await main_pid(service.unit)):
+        env.report(f"{service.unit} has no running member, and is left as it is")
         return []
     if service == HOST and not keep_service:
         version = await installed(BUNDLED.name)

@@ -11,7 +11,7 @@ from orchestrator.client.sources import read_keys
 from orchestrator.client.status import fetch_status
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.waiting import wait_until
-from orchestrator.status._turns import Answer, answer, answer_key, ticket_key
+from orchestrator.status._turns import BUSY, Answer, answer, answer_key, ticket_key
 from orchestrator.store.port import LeaseLost, Store, StoreError
 from orchestrator.store.schema.keys import Keys
 from orchestrator.version import RELEASE
@@ -36,11 +36,15 @@ class Turn:
         while (obstacle := await self._obstacle()) or clock.now() - clear_s < STABLE_S:
             if obstacle:
                 clear_s = clock.now()
+                if obstacle.endswith(BUSY) and obstacle not in shown:  # a long queue is no fault while it moves
+                    began_s = clear_s
                 if clear_s - began_s >= timeout_s:
                     done = "run this again to continue" if self._has_begun else "nothing was restarted"
                     text = f"{obstacle}; gave up after {timeout_s:.0f} s, and {done}. --force does not wait"
                     raise BgplbError(ExitCode.TIMED_OUT, text)
-                if obstacle not in shown and (not self._has_begun or clear_s - began_s > ANSWER_S):
+                if obstacle not in shown and (
+                    not self._has_begun or obstacle.endswith(BUSY) or clear_s - began_s > ANSWER_S
+                ):
                     shown.add(obstacle)
                     self._env.progress(f"waiting: {obstacle}")
             await clock.sleep(POLL_S)

@@ -41,8 +41,10 @@ async def upgrade_host(env: SetupEnv, options: Options) -> None:
         text = "this needs bgplb's .deb or .rpm packages, under systemd; see docs/upgrades.md#without-the-packages"
         raise BgplbError(ExitCode.PREREQUISITE, text)
     with locked_folder(builds.HOME):
-        if Path(sys.prefix) != builds.installed():
-            raise BgplbError(ExitCode.REFUSED, "another version was installed meanwhile; run this again")
+        if Path(sys.prefix) != builds.installed() or not builds.is_unpacked(builds.installed()):
+            raise BgplbError(
+                ExitCode.REFUSED, "another version is being installed; let that finish, and run this again"
+            )
         # A daemon that rejects its configuration would not come back.
         configs = {
             USERS[role]: load(x, DAEMON_MODELS[role]) for role in USERS if (x := env.etc / f"{role}.yaml").exists()
