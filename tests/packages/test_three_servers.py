@@ -128,6 +128,7 @@ def test_the_dead_server_is_removed_before_a_running_one(site):
 
 
 def test_no_command_or_service_printed_a_private_key(site):
+    site.enter(THIRD, "bgplb upgrade")
     keys = site[THIRD].type("grep -hv '^---' ca.key root.key", "/etc/bgplb/site/pki").split()
     output = site.printed + "".join(host.type("journalctl -o cat") for host in site.hosts.values() if host.pid)
     assert keys and "etcd members:" in output

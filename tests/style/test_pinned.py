@@ -65,6 +65,7 @@ def test_missing_go_toolchain_fails_only_in_ci(
     monkeypatch.setenv("CI", ci)
     monkeypatch.setattr(module, "find_go", lambda: None)
     monkeypatch.setattr(module, "PROGRAMS", {"etcd": module.PROGRAMS["etcd"]})
+    monkeypatch.setattr(module, "ON_DEMAND", ())
     assert module.prepare_all() == code
     last = "".join(capfd.readouterr()).splitlines()[-1]
     assert re.search(r"no etcd 3\.\S+, and no Go to build it", last)

@@ -92,7 +92,7 @@ IN_PODS = tuple(
     f"node-agent pod {verb}" for verb in ("run", "bird", "purge", "stop-all", "await-purge", "outbound", "prepare")
 )
 """`test_pod.py` and `test_pod_prepare.py` search the output of `run`, `purge` and `prepare`; the rest read no key."""
-FIREWALL = ("firewall close", "firewall open", "firewall watch")
+FIREWALL = ("firewall close", "firewall open", "firewall reload", "firewall watch")
 """They read no key, and no file but the list of added rules."""
 HOST_SETUP = (
     "init",
@@ -109,8 +109,8 @@ HOST_SETUP = (
     "token revoke",
 )
 """They change their host, so `test_init_join.py`, `test_restore.py` and `test_lab_container.py` search their output."""
-SERVERS = ("server follow", "server list", "server remove", "site sync")
-"""They need several servers, so `test_three_servers.py` searches their output."""
+SERVERS = ("server follow", "server list", "server remove", "site sync", "upgrade")
+"""They need several servers or the packages, so `test_three_servers.py` searches their output."""
 WRONG_USAGE = 2
 METRICS = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
 

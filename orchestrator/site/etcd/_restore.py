@@ -1,16 +1,15 @@
 """Builds a cluster of one member from a stopped member's database, and proves that it serves."""
 
-import asyncio
 import os
 import pwd
 import shutil
-import socket
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
 from dataplane.errors import ProgramMissing
-from dataplane.host.programs import Program, run, start_as
+from dataplane.host._readiness import becomes_ready
+from dataplane.host.programs import Program, run
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config._etcd_service import EtcdService
 from orchestrator.site.etcd import _versions
@@ -53,7 +52,9 @@ async def restore(source: Path, target: Path, service: EtcdService, settings: Ma
         deadline_s=RESTORE_TIMEOUT_S,
     )
     hand_over(target, service)
-    if not await _serves(service, {**settings, "ETCD_DATA_DIR": str(target)}):
+    unknown_ports = dict.fromkeys(("ETCD_LISTEN_CLIENT_URLS", "ETCD_LISTEN_PEER_URLS"), url(service.loopback, 0))
+    trial = {**settings, **unknown_ports, "ETCD_DATA_DIR": str(target)}
+    if not await becomes_ready(service.name, service.name, trial, TRIAL_TIMEOUT_S):
         text = f"{service.name} does not serve the data that {tool} has restored; {source} is unchanged"
         raise BgplbError(ExitCode.CHECK_FAILED, f"{text}. See {_versions.GUIDE}")
 
@@ -71,22 +72,3 @@ def flush(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
-
-
-async def _serves(service: EtcdService, settings: Mapping[str, str]) -> bool:
-    """Run etcd on ports that no client knows, until it sends the message that systemd would wait for."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as notify:
-        notify.bind("")
-        private = dict.fromkeys(("ETCD_LISTEN_CLIENT_URLS", "ETCD_LISTEN_PEER_URLS"), url(service.loopback, 0))
-        private["NOTIFY_SOCKET"] = f"@{notify.getsockname()[1:].decode()}"
-        process = await start_as(service.name, service.name, {**settings, **private})
-        try:
-            return b"READY=1" in await asyncio.wait_for(
-                asyncio.get_running_loop().sock_recv(notify, 99), TRIAL_TIMEOUT_S
-            )
-        except TimeoutError:
-            return False
-        finally:
-            with suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
