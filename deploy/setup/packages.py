@@ -32,7 +32,9 @@ NEEDED = {
 NEEDED_FOR_VM = {
     "busybox-static": "the virtual machine's early user space",
     "ipvsadm": "IPVS services",
+    "kmod": "indexing the arm64 kernel's modules",
     "linux-image-amd64": "the stock kernel; it is booted in the virtual machine only",
+    "qemu-system-arm": "the virtual machine for the arm64 packages",
     "qemu-system-x86": "the virtual machine",
     "udev": "loading modules for devices in the virtual machine",
 }
