@@ -198,4 +198,4 @@ def test_reset_and_cleanup_remove_the_drop_ins(site):
         assert site[name].type(DROP_INS)
         site[name].type(command)
         assert not site[name].type(DROP_INS)
-    assert not any(map(site[GATEWAY].type(FIREWALL).count, ("bgplb", "3780")))
+    assert [line for line in site[GATEWAY].type(FIREWALL).splitlines() if "bgplb" in line or "3780" in line] == []

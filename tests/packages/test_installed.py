@@ -19,6 +19,14 @@ NOT_OURS = ("/dev", "/proc", "/run", "/sys", "/tmp", "/root", "/var/cache", "/va
 NEEDED = ("etcd-server", "netbase", "nftables")
 """The packages' dependency, the agent's etcd, and the tool of `system_snapshot`."""
 CONFIG = 'name: edge-1\netcd: {endpoints: ["http://127.0.0.1:2379"]}\n'
+HTTPS = """import http.server, os, requests, ssl, sys, threading
+os.chdir("/root/tls")
+server, tls = http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler), ssl.SSLContext()
+tls.load_cert_chain("web.pem", "web.key")
+server.socket = tls.wrap_socket(server.socket, server_side=True)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+requests.get(f"https://localhost:{server.server_port}", verify=sys.argv[1])
+"""
 COMPLETE = """\
 . /usr/share/bash-completion/completions/bgplb
 COMP_WORDS=(bgplb gateway dr) COMP_CWORD=2
@@ -84,6 +92,22 @@ def test_packaged_bgplb_command_runs_with_its_own_python(machine: SystemdMachine
     assert machine.run("bash", "-c", COMPLETE) == "drain\n"
     for package, role in (("orchestrator", "orchestrator"), ("edge", "edge-agent"), ("gateway", "node-agent")):
         machine.run("bgplb", "config", "check", role, f"/usr/share/doc/bgplb-{package}/examples/{role}.yaml")
+
+
+def test_a_private_ca_that_python_311_accepted_still_verifies(machine: SystemdMachine, tmp_path: Path) -> None:
+    new = "openssl req -x509 -nodes -newkey rsa:2048 -keyout {0}.key -out {0}.pem -subj /CN={0} "
+    signed = "-CA ca.pem -CAkey ca.key -addext subjectAltName=DNS:localhost"
+    for command in (new.format("ca"), new.format("other"), new.format("web") + signed):
+        subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
+    machine.receive(tmp_path.iterdir(), "/root/tls")
+    machine.run("/usr/lib/bgplb/bin/python3", "-c", HTTPS, "ca.pem")
+    assert "CERTIFICATE_VERIFY_FAILED" in machine.ask("/usr/lib/bgplb/bin/python3", "-c", HTTPS, "other.pem").stderr
+
+
+def test_a_released_tuple_unpacks_at_both_lengths_on_the_packaged_python(machine: SystemdMachine) -> None:
+    """That depends on the interpreter's bytecode, which it specialises in a loop."""
+    loop = "for _ in range(999):\n  a, b, c, d = File('')\n  a, b, c, d, e = File('')"
+    machine.run("/usr/lib/bgplb/bin/python3", "-c", f"from orchestrator.site.host_bundle import File\n{loop}")
 
 
 def test_the_kubernetes_client_loads_without_its_generated_models(machine: SystemdMachine) -> None:
