@@ -91,7 +91,7 @@ $(BUILD)/mutants/tool: tests/mutants/requirements.lock | setup
 sim: setup ## simulate faults on virtual time (SEEDS=10000: number of runs; SEED=25: replay one with its log)
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED) $(if $(ONLY),--only $(ONLY)),--seeds $(or $(SEEDS),1000) --beside $$(nproc))
 
-vm: setup ## test WireGuard, IPVS and a failover on Debian's stock kernel in a VM (root; minutes)
+vm: setup ## test WireGuard, IPVS and a failover on Debian's stock kernel, and the arm64 packages, in VMs (root; an hour)
 	@$(PYTHON) deploy/setup/setup.py --vm
 	$(BIN)/pytest tests/vm -m vm
 
