@@ -63,6 +63,7 @@ test-smoke: setup-system site ## each real path once: packages, chart, egress, u
 	$(PYTEST) -n auto --exitfirst --durations=15 -m smoke tests
 
 test-system: setup-system $(if $(filter-out tooling,$(AREA)),,site) ## long sweeps, the manual, daemons, labs, packages, real nodes, egress (root; AREA=...: one area of CONTRIBUTING.md)
+	@$(PYTHON) deploy/setup/setup.py --rpm || [ "$$CI" != true ]
 	$(PYTEST) -n auto --durations=15 -m system $(IN_AREA) tests
 
 test-debian13: setup ## setup, demo, BIRD 2 and 3, etcd and packages inside a fresh Debian 13 (root; STEPS=...: only these)
@@ -75,7 +76,7 @@ every: setup ## the tests of 'test', without lint
 	$(PYTEST) -n auto --durations=15 -m "not system and not chaos and not benchmark and not vm and not containers" tests
 
 chaos: setup-system ## the full fault injection suite, with packet counts; needs an idle machine (root; AREA=...: one area)
-	@$(PYTHON) deploy/setup/setup.py --rivals --traffic || [ "$$CI" != true ] # some tests run the benchmarks' labs
+	@$(PYTHON) deploy/setup/setup.py --rivals --traffic --rpm || [ "$$CI" != true ] # some tests run the benchmarks' labs
 	$(PYTEST) -m "chaos and not benchmark" $(IN_AREA) tests
 
 fuzz: setup ## fuzz etcd for ten minutes as compromised agents and operators; other pools must be unaffected (root)

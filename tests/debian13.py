@@ -26,7 +26,7 @@ STEPS = {
     "demo-bird2": f"{INSTALL} bird2; make demo",
     "etcd": ".venv/bin/pytest -q -m 'not system and not chaos' tests/contract/store tests/contract/auth",
     "etcd-setup": ".venv/bin/pytest -q tests/contract/site",
-    "packages": f"{COMMIT}; .venv/bin/pytest -q tests/packages",
+    "packages": f"{COMMIT}; .venv/bin/pytest -q tests/packages --ignore=tests/packages/test_platforms.py",
     "quick-start": f"{COMMIT}; .venv/bin/pytest -q tests/lab/test_lab_quick_start.py",
 }
 CLONE = "root/bgplb"

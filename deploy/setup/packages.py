@@ -55,6 +55,8 @@ NEEDED_FOR_BROWSER = {"chromium-headless-shell": "the live page in a real browse
 NEEDED_FOR_FIREWALLS = {"iptables": "the back end of ufw", "ufw": "a default-deny host firewall"}
 # For the test area `cni`.
 NEEDED_FOR_EBPF = {"clang": "compiling the stand-ins for CNI plugins", "libbpf-dev": "their headers and loader"}
+# For the test areas `platforms` and `publishing`.
+NEEDED_FOR_RPM = {"createrepo-c": "a dnf repository", "rpm": "building and signing .rpm files"}
 NEEDED_FOR_KERNEL = {
     "bc": "its build",
     "bison": "its build",

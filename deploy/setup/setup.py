@@ -1,7 +1,7 @@
 """Make this machine ready to run bgplb from its repository: system packages and `.venv`.
 
     python3 deploy/setup/setup.py [--check] [--browser] [--firewalls] [--vm] [--containers] [--rivals] [--traffic]
-                                  [--ebpf]
+                                  [--ebpf] [--rpm]
     python3 deploy/setup/setup.py [--check] --venv-only
 
 It lists what is missing before it installs any of it, does nothing when nothing is missing,
@@ -30,6 +30,7 @@ from packages import (
     NEEDED_FOR_EBPF,
     NEEDED_FOR_FIREWALLS,
     NEEDED_FOR_RIVALS,
+    NEEDED_FOR_RPM,
     NEEDED_FOR_TRAFFIC,
     NEEDED_FOR_VM,
     install_packages,
@@ -106,6 +107,7 @@ def main() -> int:
     )
     parser.add_argument("--containers", action="store_true", help="also what the tests in containers need: an engine")
     parser.add_argument("--rivals", action="store_true", help="also what bgplb is measured beside: keepalived")
+    parser.add_argument("--rpm", action="store_true", help="also what builds .rpm files and their repository")
     parser.add_argument("--traffic", action="store_true", help="also what the benchmarks under traffic need")
     parser.add_argument("--venv-only", action="store_true", help="only what a build host needs: .venv")
     arguments = parser.parse_args()
@@ -116,6 +118,7 @@ def main() -> int:
         "vm": NEEDED_FOR_VM,
         "containers": NEEDED_FOR_CONTAINERS,
         "rivals": NEEDED_FOR_RIVALS,
+        "rpm": NEEDED_FOR_RPM,
         "traffic": NEEDED_FOR_TRAFFIC,
     }
     more = [name for option, packages in asked.items() if getattr(arguments, option) for name in packages]

@@ -64,3 +64,12 @@ async def test_the_used_token_of_a_gateway_or_of_another_server_repeats_no_join(
     site.records.tokens[TOKEN.id].used_by.append(used_by)
     with pytest.raises(Denied):
         await site.admit()
+
+
+async def test_an_etcd_that_the_cluster_would_refuse_spends_no_token(site, monkeypatch):
+    monkeypatch.setattr("orchestrator.site.etcd._versions.running", running := AsyncMock(return_value=[(3, 5, 36)]))
+    with pytest.raises(Denied, match=r"not 3\.4\.23"):
+        await site.admit(etcd="3.4.23")
+    running.assert_awaited_once_with(site.access.endpoints, site.access.clock, site.access.tls)
+    assert site.records.tokens[TOKEN.id].used_by == []
+    assert (await site.admit(etcd="3.5.16")).find("new")

@@ -35,7 +35,7 @@ GROUPS = {
         {"orchestrator/site/servers/admission.py": ("admit_server",)}, ("tests/cli/test_server_admission.py",)
     ),
     "quorum": Group(
-        {"orchestrator/site/servers/quorum.py": ("Seat", "voter_count", "next_step")},
+        {"orchestrator/site/servers/quorum.py": ("Seat", "voter_count", "next_step", "_demotion")},
         ("tests/contract/site/test_quorum.py",),
     ),
     "allow-lists": Group(

@@ -157,7 +157,7 @@ def test_interrupted_forced_restore_can_be_repeated(site: Site) -> None:
     site.enter(SERVER, "bgplb expose 444/tcp --to 192.168.1.20:443")
     site[SERVER].type(f"""bgplb restore {FILE} --force &
         while kill -0 $! && ! grep -qs services /etc/bgplb/site/restore.json; do sleep 0.05; done
-        while kill -0 $! && ! test -e /var/lib/etcd/bgplb; do sleep 0.05; done; kill -9 $!""")
+        while kill -0 $! && ! test -e /var/lib/bgplb-etcd/data; do sleep 0.05; done; kill -9 $!""")
     for command in ("bgplb init", f"bgplb backup {FILE}"):
         assert "a restore was interrupted" in site.enter(SERVER, command, ExitCode.REFUSED)
     assert "add the firewall rules" in site.enter(SERVER, f"bgplb restore {FILE}", ExitCode.CHECK_FAILED)
