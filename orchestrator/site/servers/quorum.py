@@ -66,5 +66,5 @@ def _demotion(seats: Sequence[Seat], followers: Sequence[Seat]) -> Step:
     The only one with the oldest version must stay. Without it etcd would raise the cluster's version, and refuse it.
     """
     newest = max(followers, key=lambda each: each.version)
-    others = (each.version for each in seats if each.role in ("leader", "voter") and each != newest)
-    return Step("lead" if () < newest.version < min(others, default=()) else "remove", newest.name)
+    is_oldest = any(() < newest.version < each.version for each in seats if each.role == "leader")
+    return Step("lead" if is_oldest and len(followers) == 1 else "remove", newest.name)

@@ -104,3 +104,9 @@ def test_the_only_voter_with_the_oldest_etcd_is_not_demoted(size, oldest):
 def test_an_equal_or_unknown_version_moves_no_leadership(version):
     seats = [Seat("0", "leader", version=(3, 5)), Seat("1", "voter", version=version)]
     assert next_step(seats) == Step("remove", "1")
+
+
+def test_of_several_older_followers_the_dead_one_goes_or_else_any():
+    leader, *followers = (replace(each, version=(3, 4 + (each.role == "leader"))) for each in site(5)[:4])
+    assert next_step([leader, *followers]) == Step("remove", "3")
+    assert next_step([leader, Seat("dead", "voter", "down"), *followers[1:]]) == Step("remove", "dead")
