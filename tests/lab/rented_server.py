@@ -26,6 +26,8 @@ from tests.trust.systemd_machine import SystemdMachine
 SITE = addresses.SITES[0]
 NETWORK = Conditions(rtt_ms=100, shared_nat=True)
 CLUSTER_FIREWALL = firewalls.render(firewalls.CLUSTER_RULES).replace("host_firewall", "filter")
+TOOLS = "ufw nftables wireguard-tools"
+"""The firewall, and what the lab inspects the server with."""
 FOOTPRINT = """find /etc /var/lib /run -path '*bgplb*' | sort; cat /etc/ufw/user.rules /etc/ufw/user6.rules
 systemctl list-units --all --quiet 'bgplb*' etcd.service --state=active,failed; ss -Hlntu; nft list tables
 ip -o link | grep bgplb || true; for v in 4 6; do ip -$v rule; ip -$v route show table all proto 77; done"""
@@ -100,7 +102,7 @@ class RentedServerLab(Lab):
     def __init__(self, lab_id: str, folder: Path, mode: ProxyMode, network: Conditions = NETWORK) -> None:
         super().__init__(lab_id, print, topology(mode, network))
         self.debs = sorted((packages()[0].parent / "server").glob("*.deb"))
-        self.ufw = download(debian(), folder / "archives", "ufw")
+        self.tools = download(debian(), folder / "archives", *TOOLS.split())
         self.server = Server(folder, EDGE, debian())
         self.server.run("ip", "link", "set", "lo", "up")
 
@@ -116,8 +118,8 @@ class RentedServerLab(Lab):
 
     def install_chart(self) -> None:
         self.server.receive(self.debs, "/root/server")
-        self.server.receive(self.ufw, "/var/cache/apt/archives")
-        self.server.type("DEBIAN_FRONTEND=noninteractive apt-get install --no-install-recommends ufw")
+        self.server.receive(self.tools, "/var/cache/apt/archives")
+        self.server.type(f"DEBIAN_FRONTEND=noninteractive apt-get install --no-install-recommends {TOOLS}")
         self.server.type("ufw allow 22/tcp; ufw --force enable; apt-get install ./server/*.deb")
         self.before_init = self.server.type(FOOTPRINT)
         printed = self.server.run("bgplb", "init", "--kubernetes", "--open-firewall")
