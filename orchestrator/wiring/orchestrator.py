@@ -38,7 +38,6 @@ from orchestrator.status.mute import MAX_MUTE_S
 from orchestrator.status.verdict import STALE_CACHE_MS
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.connect import open_store
-from orchestrator.store.discovery import voter_names
 from orchestrator.store.port import Refused, Store, StoreChanged
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE
@@ -119,11 +118,7 @@ class ReplicaSupervisor:
 
     async def etcd(self, _request: Mapping[str, Any]) -> EtcdStatus:
         """Count etcd's members and name the silent ones. Not part of `status`: detecting a dead member takes 0.7 s."""
-        store, members = self.serving.store, len(self.serving.config.etcd.endpoints)
-        if not self.serving.sees_several_servers():
-            return {"members": members, "silent": list(await store.silent_members())}
-        silent, voters = await asyncio.gather(store.silent_members(), voter_names(store))
-        return {"members": members, "silent": list(silent), "voters": voters}
+        return await self.serving.etcd_status()
 
     async def version(self, _request: Mapping[str, Any]) -> object:
         return {"schema": SCHEMA, "version": VERSION, "role": ROLE, "name": self.serving.config.name} | package_field()

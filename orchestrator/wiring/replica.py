@@ -35,6 +35,7 @@ from orchestrator.status.records import Reader
 from orchestrator.status.verdict import with_verdict
 from orchestrator.store.cache import Job, StoreCache
 from orchestrator.store.connect import certificate_expiry_ms, slow_watch
+from orchestrator.store.discovery import voter_names
 from orchestrator.store.identity.bootstrap import StoreInitialiser
 from orchestrator.store.identity.generation import FORMAT, REPLACED, Meta, StoreIdentity
 from orchestrator.store.identity.migrations import Migrator
@@ -193,8 +194,7 @@ class Replica:
 
     def _turn_responder(self) -> TurnResponder:
         async def status() -> Status:
-            silent = list(await self.store.silent_members())
-            return await self.status_with_verdict("", {"members": len(self.config.etcd.endpoints), "silent": silent})
+            return await self.status_with_verdict("", await self.etcd_status())
 
         return TurnResponder(
             store=self.store,
@@ -425,6 +425,14 @@ class Replica:
         await self.loop.catch_up_fully()
         build_status = self._status_builder(problem)
         return await asyncio.to_thread(lambda: with_verdict(build_status() | {"etcd": etcd}))
+
+    async def etcd_status(self) -> EtcdStatus:
+        """Ask etcd's members which of them answer and, with several servers, which of them vote."""
+        members = len(self.config.etcd.endpoints)
+        if not self.sees_several_servers():
+            return {"members": members, "silent": list(await self.store.silent_members())}
+        silent, voters = await asyncio.gather(self.store.silent_members(), voter_names(self.store))
+        return {"members": members, "silent": list(silent), "voters": voters}
 
     def idle_version(self) -> tuple[int, int]:
         """Return a value that changes whenever an idle site's status may have, and at least with each own heartbeat."""
