@@ -5,6 +5,8 @@ import os
 from contextlib import aclosing
 from dataclasses import replace
 from datetime import UTC, date, datetime
+from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -24,7 +26,7 @@ from orchestrator.site.etcd.settings import member_environment
 from orchestrator.site.host_bundle import File
 from orchestrator.status._turns import answer, answer_key, ticket_key
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.port import Change, CreatedAt, KeyValue
+from orchestrator.store.port import Change, CreatedAt, KeyValue, Unavailable
 from orchestrator.store.schema.keys import Keys
 from tests.contract.store.fake import FakeEtcd
 
@@ -100,9 +102,9 @@ class LeaderClock:
         self.responder.on_changes(change for _, changes in self.etcd.log for change in changes)
         await self.responder.run_pass()
 
-    def turn(self, name):
+    def turn(self, name, role="node", socket=Path("/nonexistent")):
         env = SetupEnv(clock=self, report=print, progress=print)
-        return aclosing(Turn(env, self.etcd.client(), KEYS, "node", name))
+        return aclosing(Turn(env, self.etcd.client(), KEYS, role, name, socket))
 
 
 async def test_a_gateway_waits_until_the_one_before_it_leaves_the_queue():
@@ -125,6 +127,30 @@ async def test_a_gateway_that_gets_no_answer_does_not_block_the_servers():
         with pytest.raises(BgplbError, match="orchestrators first"):
             await turn.wait(1)
         assert not clock.etcd.items
+
+
+async def test_an_agent_that_does_not_come_back_fails_the_upgrade_of_a_healthy_site(tmp_path):
+    (socket := tmp_path / "agent.sock").touch()
+    async with LeaderClock().turn("node-1", socket=socket) as turn:
+        await turn.wait(1)
+        socket.unlink()
+        with pytest.raises(BgplbError, match=r"node daemon is not ready.*run this again"):
+            await turn.wait(1)
+
+
+async def test_an_orchestrators_host_needs_its_own_orchestrator():
+    async with LeaderClock().turn("orch-1", "orchestrator") as turn:
+        with pytest.raises(BgplbError, match="orchestrator daemon is not ready"):
+            await turn.wait(1)
+
+
+async def test_an_outage_of_etcd_is_printed_once(capsys, monkeypatch):
+    clock, errors = LeaderClock(), (Unavailable(f"attempt {number}") for number in range(9))
+    monkeypatch.setattr(type(clock.etcd.client()), "put", AsyncMock(side_effect=errors))
+    async with clock.turn("gw-a") as turn:
+        with pytest.raises(BgplbError, match="attempt 4"):
+            await turn.wait(2)
+    assert capsys.readouterr().out == "waiting: cannot use etcd: attempt 0\n"
 
 
 @pytest.mark.parametrize(("minor", "fits"), [(4, False), (5, True), (6, True), (7, False)])

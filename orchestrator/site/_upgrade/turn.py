@@ -3,15 +3,20 @@
 import asyncio
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
+from typing import cast
 
 import msgspec
 
+from orchestrator.client.environment import query_daemon
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.sources import read_keys
 from orchestrator.client.status import fetch_status
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.waiting import wait_until
 from orchestrator.status._turns import BUSY, Answer, answer, answer_key, ticket_key
+from orchestrator.status.document import EtcdStatus, Status
+from orchestrator.status.verdict import with_verdict
 from orchestrator.store.port import LeaseLost, Store, StoreError
 from orchestrator.store.schema.keys import Keys
 from orchestrator.version import RELEASE
@@ -22,10 +27,11 @@ POLL_S, ANSWER_S, STABLE_S = 0.5, 10.0, 3.0
 
 
 class Turn:
-    """The ticket of the host whose daemon `role` is called `name`. Close it to leave the queue."""
+    """The ticket of the host whose daemon `role` is called `name` and has `socket`. Close it to leave the queue."""
 
-    def __init__(self, env: SetupEnv, store: Store, keys: Keys, role: str, name: str) -> None:
+    def __init__(self, env: SetupEnv, store: Store, keys: Keys, role: str, name: str, socket: Path) -> None:
         self._env, self._store, self._keys, self._role, self._name = env, store, keys, role, name
+        self._socket, self._was_running = socket, socket.exists()
         self._key, self._lease, self._has_begun = ticket_key(keys, role, name), 0, False
         self._renewals = asyncio.create_task(self._renew())
 
@@ -36,16 +42,16 @@ class Turn:
         while (obstacle := await self._obstacle()) or clock.now() - clear_s < STABLE_S:
             if obstacle:
                 clear_s = clock.now()
-                if obstacle.endswith(BUSY) and obstacle not in shown:  # a long queue is no fault while it moves
+                topic = obstacle.partition(":")[0]  # the details of a fault change with each attempt
+                is_new, is_queued = topic not in shown, obstacle.endswith(BUSY)
+                if is_new and is_queued:  # a long queue is no fault while it moves
                     began_s = clear_s
                 if clear_s - began_s >= timeout_s:
                     done = "run this again to continue" if self._has_begun else "nothing was restarted"
                     text = f"{obstacle}; gave up after {timeout_s:.0f} s, and {done}. --force does not wait"
                     raise BgplbError(ExitCode.TIMED_OUT, text)
-                if obstacle not in shown and (
-                    not self._has_begun or obstacle.endswith(BUSY) or clear_s - began_s > ANSWER_S
-                ):
-                    shown.add(obstacle)
+                if is_new and (is_queued or not self._has_begun or clear_s - began_s > ANSWER_S):
+                    shown.add(topic)
                     self._env.progress(f"waiting: {obstacle}")
             await clock.sleep(POLL_S)
         self._has_begun = True
@@ -63,21 +69,32 @@ class Turn:
             found = await (self._decide() if self._role == "orchestrator" else self._ask_leader(revision))
             if found.yields and not self._has_begun:
                 await self._store.delete(self._key)
-        except (StoreError, BgplbError) as error:
+        except StoreError as error:
             if isinstance(error, LeaseLost):
                 self._lease = 0
-            return str(error)
+            return f"cannot use etcd: {error}"
+        except BgplbError as error:
+            return f"this host's {self._role} daemon is not ready: {error}"
         return found.missing
 
     async def _decide(self) -> Answer:
         """An orchestrator's host needs no answer, so it can go first while the leader is of an earlier release."""
         stored = await read_keys(self._store, self._keys.specs_prefix, self._keys.observed_all_prefix)
-        status = await asyncio.to_thread(fetch_status, self._env, None, None, None)
-        if self._key not in stored or "machine" in status:
-            return Answer("", "etcd does not answer")
+        status = await asyncio.to_thread(self._read_status)
+        if self._key not in stored:
+            return Answer("", "this host's place in the queue has expired")
         return answer(self._keys, stored[self._key], stored.values(), status)
 
+    def _read_status(self) -> Status:
+        """Ask only the local orchestrator, because the site can be OK although it has not come back."""
+        members = cast(EtcdStatus, query_daemon(self._socket, {"cmd": "etcd"}))
+        status = fetch_status(self._env, None, None, self._socket)
+        status["etcd"] = members
+        return with_verdict(status)
+
     async def _ask_leader(self, revision: int) -> Answer:
+        if self._has_begun and self._was_running:  # the site need not miss a compute node
+            await asyncio.to_thread(query_daemon, self._socket, {"cmd": "version"})
         found = await wait_until(self._env.clock, partial(self._read_answer, revision), bool, ANSWER_S, POLL_S)
         return found or Answer("", "no leader answers; upgrade the orchestrators first", yields=True)
 

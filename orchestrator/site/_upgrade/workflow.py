@@ -12,7 +12,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config._etcd_service import HOST, etcd_service
 from orchestrator.config.files import load
 from orchestrator.config.roles import DAEMON_MODELS
-from orchestrator.config.sections import DaemonConfig
+from orchestrator.config.sections import AgentConfig, DaemonConfig
 from orchestrator.daemon._network_managers import install_drop_ins
 from orchestrator.site import systemd
 from orchestrator.site._upgrade import builds, etcd_move, etcd_plan, services
@@ -99,9 +99,10 @@ async def _queue(env: SetupEnv, configs: dict[str, DaemonConfig]) -> AsyncIterat
     role, config = next(iter(configs.items()))
     if (etcd := config.etcd).discover:
         etcd = etcd.model_copy(update={"endpoints": KnownMembers.read(config.state_dir).endpoints(etcd.endpoints)})
+    socket = config.agent_socket if isinstance(config, AgentConfig) else config.admin_socket
     store = env.open_store(etcd, env.clock)
     try:
-        async with aclosing(Turn(env, store, Keys(etcd.prefix), role, config.name)) as turn:
+        async with aclosing(Turn(env, store, Keys(etcd.prefix), role, config.name, socket)) as turn:
             yield turn
     finally:
         await store.close()
