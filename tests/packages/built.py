@@ -22,6 +22,15 @@ def build(repository: Path, *options: str) -> list[Path]:
     return sorted((repository / "build/packages").glob("*.deb"))
 
 
+def rebuild(folder: Path, *options: str) -> Path:
+    """Build the committed source with a higher version in `folder`, and return the packages' folder."""
+    subprocess.run(["git", "clone", "--quiet", REPOSITORY, folder], check=True)
+    author = "-c", "user.name=test", "-c", "user.email=test@example.net"
+    subprocess.run(["git", "-C", folder, *author, "commit", "--quiet", "--allow-empty", "-mrebuild"], check=True)
+    build(folder, *options)
+    return folder / "build/packages"
+
+
 @functools.cache
 def packages() -> list[Path]:
     """This checkout's packages, built once per test run: a second build would delete them under another worker."""

@@ -1,15 +1,11 @@
 """`bgplb upgrade` on a site of 0.5.0 with one server, and the way back. The tests run in order."""
 
-import math
-import subprocess
-
 import pytest
 
 from orchestrator.client.errors import ExitCode
-from tests.packages.built import build
-from tests.packages.home_site import GATEWAYS, SERVER
+from tests.packages.built import rebuild
+from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER
 from tests.packages.upgrading import WITH_HOST_ETCD, UpgradedSite, released_packages
-from tests.style.sources import REPOSITORY
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
 
@@ -24,6 +20,14 @@ async def then_die(*arguments):
 setattr(etcd_move, name, then_die)
 main()
 """
+ONE_HANDSHAKE = 250
+"""The datagrams of 5 s, after which WireGuard repeats a handshake. The first one must restore the tunnel."""
+STALL_A_WATCHER = f"""pki=/etc/bgplb/site/pki
+ctl="bgplb-etcdctl --endpoints https://{PUBLIC}:2379 --cacert $pki/ca.pem --cert $pki/root.pem --key $pki/root.key"
+: >events; $ctl watch stall >events 2>&1 &
+until [ -s events ]; do $ctl put stall small; done; kill -STOP $!
+for each in 1 2 3; do yes | head -c 1000000 | $ctl put stall; done"""
+"""etcd then waits to send, as it does to a host that has lost its link."""
 NEW_PYTHON = "$(dirname $(readlink -f /usr/bin/bgplb))/python3"
 
 
@@ -119,10 +123,7 @@ def test_repeating_the_command_ends_a_move_that_left_etcd_stopped(site):
 
 
 def test_a_rebuild_restarts_neither_bird_nor_etcd(site, tmp_path):
-    subprocess.run(["git", "clone", "--quiet", REPOSITORY, tmp_path], check=True)
-    author = "-c", "user.name=test", "-c", "user.email=test@example.net"
-    subprocess.run(["git", "-C", tmp_path, *author, "commit", "--quiet", "--allow-empty", "-mrebuild"], check=True)
-    site.install_packages(build(tmp_path)[0].parent, [SERVER])
+    site.install_packages(rebuild(tmp_path), [SERVER])
     assert "bgplb upgrade" in site.enter(SERVER, "bgplb doctor")
     with site.no_loss(SERVER):
         printed = site.enter(SERVER, "bgplb upgrade")
@@ -135,7 +136,7 @@ def test_a_rebuild_restarts_neither_bird_nor_etcd(site, tmp_path):
 def test_a_new_wireguard_go_interrupts_only_a_server(site, name):
     before = site.epochs()
     site.enter(name, "cd /usr/local/bin; cp /usr/lib/bgplb/libexec/wireguard-go .; echo >>wireguard-go")
-    with site.no_loss(SERVER, allowed=math.inf if name == SERVER else 0):
+    with site.no_loss(SERVER, allowed=ONE_HANDSHAKE if name == SERVER else 0):
         assert "wireguard-go" in site.enter(name, "bgplb upgrade")
     assert site.served()
     assert name != SERVER or site.epochs() == before
@@ -164,3 +165,14 @@ def test_the_backup_of_the_release_restores_into_the_bundled_etcd(site):
     site.wait_healthy()
     assert site.etcd_units() == ["bgplb-etcd"]
     assert site.served()
+
+
+def test_a_watcher_that_stopped_reading_blocks_neither_a_restart_nor_a_reset(site):
+    site.enter(SERVER, STALL_A_WATCHER)
+    keys = site.lasting_keys()
+    with site.no_loss(SERVER):
+        site.enter(SERVER, "systemctl restart bgplb-etcd")
+        site.wait_healthy()
+    assert keys <= site.lasting_keys()
+    site.enter(SERVER, f"{STALL_A_WATCHER}; bgplb reset --yes")
+    assert site[SERVER].property("bgplb-etcd", "ActiveState") == "inactive"

@@ -85,6 +85,8 @@ async def _stop(env: SetupEnv, has_etcd: bool, cleanup: Cleanup) -> None:
     loaded = await systemd.loaded_units(units)
     for unit in loaded:  # in order: a node agent needs BIRD and etcd to hand its pools over
         await systemd.systemctl("stop", unit)
+        if await systemd.show(unit, "ActiveState") == "failed":  # as after a stop that timed out
+            await systemd.systemctl("reset-failed", unit)
     if loaded:
         await systemd.systemctl("disable", "--quiet", *loaded)
     log.configure("warning", "console", role="reset", name="")
