@@ -12,8 +12,10 @@ from typing import Any
 import pytest
 import yaml
 
+from orchestrator.client.errors import ExitCode
 from tests.compat import releases
 from tests.docs.pages import read_page
+from tests.pinned import pinned
 from tests.trust.installation import EDGE, GATEWAYS, ORCHESTRATORS, PORT, SERVICE, Installation, blocks
 from tests.trust.small_internet import SmallInternet
 from tests.trust.systemd_machine import SystemdMachine
@@ -112,6 +114,15 @@ def test_etcd_security_migration_loses_no_packet(hosts: Hosts, tmp_path: Path) -
     hosts.enter("orch-1", "bgplb status --wait 60")
 
 
+def refuse_an_etcd_that_skips_a_version(host: SystemdMachine, join_file: str) -> None:
+    host.write("/root/join.yaml", join_file, 0o600)
+    host.receive([newer := Path(pinned("etcd"))], "/root")
+    script = f"mount --bind /root/{newer.name} /usr/bin/etcd; bgplb site join /root/join.yaml"
+    done = host.ask("unshare", "--mount", "sh", "-ec", script)
+    assert (done.returncode, "not 3.7" in done.stderr) == (ExitCode.REFUSED, True), done.stderr
+    host.run("test", "!", "-e", "/etc/bgplb/etcd.env")
+
+
 def test_growing_etcd_to_three_members_loses_no_packet(hosts: Hosts) -> None:
     page, folder = read_page("docs/operations.md").section("Growing to three members"), "/etc/bgplb/site"
     prepare, _, finish = page.blocks("sh")
@@ -130,6 +141,7 @@ def test_growing_etcd_to_three_members_loses_no_packet(hosts: Hosts) -> None:
 
     with no_packet_lost(hosts):
         hosts.enter(EDGE, prepare)
+        refuse_an_etcd_that_skips_a_version(hosts["orch-2"], server.read(f"{folder}/machines/orch-2.yaml"))
         for name in ("orch-2", "orch-3"):
             hosts.join(name, EDGE, folder)
         assert "etcd: 3 voting members" in hosts.enter(EDGE, finish)
@@ -139,7 +151,8 @@ def test_growing_etcd_to_three_members_loses_no_packet(hosts: Hosts) -> None:
             60,
         )
         assert hosts.warnings("gw-a") == [False, False]
-        hosts.enter(EDGE, "systemctl stop bgplb-orchestrator bgplb-etcd")
+        hosts.enter(EDGE, "systemctl stop bgplb-orchestrator etcd")
+        assert ":2379 " not in server.run("ss", "-Hltn")
         # A planned move needs a leader, and both gateways connected to the remaining members.
         hosts.wait(lambda: hosts.leader() in ORCHESTRATORS and hosts.settled(), "a new leader and a ready standby")
         owner = hosts.pool()["owner"]
