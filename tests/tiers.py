@@ -123,7 +123,7 @@ AREAS = {
     "servers": _files("packages", "dns three_servers"),
     "two-servers": _files("packages", "two_servers"),
     "upgrades": (*_labs("upgrade"), *_files("packages", "upgrade")),
-    "upgrade-command": _files("packages", "upgrade_one_server upgrade_three_servers"),
+    "upgrade-command": _files("packages", "upgrade_one_server upgrade_separate_hosts upgrade_three_servers"),
     "releases": _files("compat", "released_suite shards"),
     "older-releases": _files("compat", "older_suites"),
     "tooling": (*_folders("docs style"), *_labs("cli demos evidence itself rivals soak tutorial")),

@@ -50,6 +50,8 @@ server = socket.create_server(("", 443), family=socket.AF_INET6, dualstack_ipv6=
 while True:
     threading.Thread(target=serve, args=server.accept()).start()
 """
+AGE_BUILD = """python=$(readlink /proc/$(systemctl show --value --property=MainPID bgplb-node-agent)/exe)
+old=/usr/lib/bgplb/builds/old/bin; mkdir -p $old; mv $python $old/python3; cp $old/python3 $python"""
 METRICS = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:9179/metrics').read().decode())"
 CALLER = """
 import socket, sys
@@ -233,6 +235,18 @@ def check_compute_node(site: Site) -> None:
     assert node.read(certificate) != before
 
 
+def upgrade_compute_node(site: Site) -> None:
+    """The agent counts as outdated once its program is not in the installed build's folder."""
+    node = site.hosts[NODE]
+    site.enter(NODE, AGE_BUILD)
+    pid = node.main_pid("bgplb-node-agent")
+    assert site.call("upgrade") == PUBLIC
+    assert "the site is OK" in site.enter(NODE, "bgplb upgrade --timeout 40; test ! -e /usr/lib/bgplb/builds/old")
+    assert node.main_pid("bgplb-node-agent") not in (0, pid)
+    assert node.property("bgplb-bird", "ActiveState") == "inactive"
+    assert site.call("upgrade") == site.call() == PUBLIC
+
+
 def enable_translation_log(site: Site) -> None:
     file, (settings,) = "/etc/bgplb/node-agent.yaml", ABUSE.blocks("yaml")
     for name in GATEWAYS:
@@ -305,6 +319,7 @@ def main(systems: Path) -> None:
             site.build()
             pristine = set_up(site)
             check_compute_node(site)
+            upgrade_compute_node(site)
             fail_over(site)
             answer_abuse_report(site)
             reboot_compute_node(site)

@@ -10,14 +10,17 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from bgplb_lab import addresses, kubectl
+from bgplb_lab import addresses, kubectl, observe
 from bgplb_lab.pods import chart, events
+from bgplb_lab.probes import Prober
 from bgplb_lab.topology import ProxyMode
 
 from tests.compat.releases import unpack
 from tests.docs.pages import read_page
 from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import RentedServerLab
+from tests.packages.built import packages
+from tests.packages.upgrading import WITH_HOST_ETCD, released_packages
 from tests.pinned import outside_time_limit
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
@@ -27,10 +30,14 @@ SMALL = "--set=orchestrators=1"
 
 
 class ReleasedChartLab(RentedServerLab):
-    """Starts with the chart and the image of 0.4.0, the last release to keep certificates in /etc."""
+    """Starts with the chart and the image of 0.4.0, the last release to keep certificates in /etc.
+
+    The server starts with the distribution's etcd.
+    """
 
     def __init__(self, lab_id: str, folder: Path) -> None:
         super().__init__(lab_id, folder, ProxyMode.IPTABLES)
+        self.debs = sorted((released_packages(WITH_HOST_ETCD, folder) / "server").glob("*.deb"))
         self.release = folder / "release"
         unpack("0.4.0", self.release)
         with outside_time_limit():
@@ -78,6 +85,22 @@ def test_gateways_keep_their_keys_through_an_upgrade_and_a_rollback(lab: RentedS
         chart.helm(lab, *command)
         wait_ok(lab)
         assert keys(lab, folder) == before, command[0]
+
+
+def test_upgrading_the_server_moves_etcd_and_loses_no_packet(lab: RentedServerLab) -> None:
+    lab.server.receive((packages()[0].parent / "server").glob("*.deb"), "/root/new")
+    lab.server.type("apt-get install ./new/*.deb")
+    wait_ok(lab)
+    epoch = observe.pool(lab)["epoch"]
+    with Prober(lab, interval_us=events.PROBE_INTERVAL_US) as prober:
+        prober.wait_until(100)
+        done = lab.server.ask("sh", "-c", "bgplb upgrade --timeout=90 2>&1", timeout_s=chart.TIMEOUT_S)
+    print(done.stdout)
+    assert done.returncode == 0
+    assert prober.stop().counts.lost == 0
+    assert observe.pool(lab)["epoch"] == epoch
+    assert lab.server.main_pid("bgplb-etcd")
+    assert not lab.server.main_pid("etcd")
 
 
 def test_helm_uninstall_removes_the_keys_of_both_releases(lab: RentedServerLab) -> None:

@@ -117,9 +117,12 @@ class SeveralServers(QuickStart):
         return self.wait(lambda: all(map(answers, servers)), f"an answer through {servers}", 30)
 
     def etcdctl(self, voter: str, words: str) -> dict[str, Any]:
+        return json.loads(self.run_etcdctl(voter, f"{words} -w json"))
+
+    def run_etcdctl(self, voter: str, words: str) -> str:
         login = f"--endpoints https://{self.addresses[voter]}:2379 --cacert ca.pem --cert root.pem --key root.key"
         program = "$(command -v bgplb-etcdctl || echo etcdctl)"
-        return json.loads(self[voter].type(f"{program} {login} {words} -w json", "/etc/bgplb/site/pki"))
+        return self[voter].type(f"{program} {login} {words}", "/etc/bgplb/site/pki")
 
     def members(self, voter: str) -> tuple[int, int]:
         """Return the numbers of voters and learners, as etcd itself lists them."""

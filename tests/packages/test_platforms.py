@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from tests.packages.built import build
+from tests.packages.built import build, rebuild
 from tests.packages.home_site import GATEWAYS, SERVER
 from tests.packages.quick_start import QuickStart
 from tests.pinned import pinned
@@ -69,6 +69,7 @@ def test_the_same_deb_serves_on_three_debian_releases(tmp_path, systems):
 def test_the_rpm_serves_behind_firewalld_and_erasing_it_leaves_nothing_running(tmp_path):
     need("rpmbuild", "createrepo_c")
     build(REPOSITORY, "--format=rpm", str(built := tmp_path / "rpm"))
+    newer = rebuild(tmp_path / "newer", "--format=rpm")
 
     def install(host):
         host.type("systemctl unmask dbus.socket; systemctl start dbus firewalld; firewall-cmd --add-port=8022/tcp")
@@ -81,6 +82,9 @@ def test_the_rpm_serves_behind_firewalld_and_erasing_it_leaves_nothing_running(t
         site.enter(SERVER, "firewall-cmd --query-port=8022/tcp")
         pid = site[SERVER].main_pid("bgplb-etcd")
         site.enter(SERVER, "rpm --reinstall --nodeps ./*.rpm; rpm --verify --all --nodeps; bgplb upgrade")
+        site[SERVER].receive((newer / "server").iterdir(), "/root/newer")
+        assert "restart bgplb-edge-agent" in site.enter(SERVER, "rpm --upgrade --nodeps newer/*.rpm; bgplb upgrade")
+        assert site.served()
         assert site[SERVER].type("stat --format=%G /etc/bgplb/manifests") == "bgplb-join\n"
         assert site[SERVER].main_pid("bgplb-etcd") == pid
         for name in (*GATEWAYS, SERVER):

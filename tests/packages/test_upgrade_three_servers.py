@@ -1,5 +1,6 @@
 """`bgplb upgrade` on three servers of 0.5.0, and etcd's versions in a removal, a join and a takeover. In order."""
 
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -16,8 +17,9 @@ SERVERS = SERVER, SECOND, THIRD
 DIVERT = "dpkg-divert --local --rename --divert /usr/bin/etcd.debian --add /usr/bin/etcd"
 
 
-@pytest.fixture(scope="module")
-def site(tmp_path_factory):
+@contextmanager
+def three_servers(tmp_path_factory):
+    """A site that runs the release, and has this checkout's packages installed."""
     released = released_packages(WITH_HOST_ETCD, tmp_path_factory.getbasetemp())
     with UpgradedSite(tmp_path_factory.mktemp("three")) as site:
         if "Version: 3.4" not in site[SERVER].run("apt-cache", "show", "etcd-server"):
@@ -29,6 +31,33 @@ def site(tmp_path_factory):
         site.keys = site.lasting_keys()
         site.install_packages()
         yield site
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with three_servers(tmp_path_factory) as site:
+        yield site
+
+
+def member(site, name):
+    return site.etcdctl(name, "endpoint status")[0]["Status"]
+
+
+def test_a_removal_leaves_the_vote_with_the_oldest_etcd_and_two_servers_upgrade(tmp_path_factory):
+    with three_servers(tmp_path_factory) as site:
+        site.in_parallel(lambda host: site.enter(host.name, "bgplb upgrade --keep-etcd"), SERVERS)
+        site.enter(SERVER, "bgplb upgrade")
+        ids = {name: member(site, name)["header"]["member_id"] for name in SERVERS}
+        (leader,) = (name for name in SERVERS if ids[name] == member(site, SERVER)["leader"])
+        if leader != SERVER:  # with equal versions, the leader keeps its vote
+            site.run_etcdctl(leader, f"move-leader {ids[SERVER]:x}")
+        with site.no_loss(SERVER, SECOND):
+            site.enter(SERVER, f"bgplb server remove {THIRD}")
+            site.wait(lambda: site.members(SECOND) == (1, 1), "the newer member's return as a learner", 90)
+            site.wait_healthy()
+            assert member(site, SECOND)["leader"] == ids[SECOND]
+            site.enter(SECOND, "bgplb upgrade")
+        assert (site.etcd_units(SECOND), site.members(SECOND)) == (["bgplb-etcd"], (1, 1))
 
 
 def test_a_server_can_go_back_while_another_has_the_old_etcd(site):
@@ -72,7 +101,7 @@ def test_a_join_with_an_older_etcd_is_refused_before_its_token_is_spent(site):
 
 
 def test_a_takeover_whose_member_does_not_serve_keeps_the_data(site):
-    (voter,) = (x for x in (SERVER, SECOND) if not site.etcdctl(x, "endpoint status")[0]["Status"].get("isLearner"))
+    (voter,) = (x for x in (SERVER, SECOND) if not member(site, x).get("isLearner"))
     (site.asked,) = {SERVER, SECOND} - {voter}
     host, inode = site[site.asked], "stat --format=%i /var/lib/bgplb-etcd/data/member/snap/db"
     site.power_off(voter)

@@ -57,9 +57,9 @@ class Installation:
             machine.close()
         self.net.close()
 
-    def install(self) -> None:
+    def install(self, released: Path | None = None) -> None:
         """Follow the page until the pool is served."""
-        self.programs()
+        self.programs(released)
         self._describe()
         for name in self.machines:  # in the order that the page says
             (join, _) = blocks("3. Join each host", "sh")
@@ -78,12 +78,15 @@ class Installation:
         self.typed += [f"{name}: {line}" for line in script.splitlines()]
         return self[name].type(script, folder)
 
-    def programs(self) -> None:
-        """Install the packages, on all machines at a time."""
+    def programs(self, released: Path | None = None) -> None:
+        """Install this checkout's packages, or those in the folder `released`, on all machines at a time."""
         deciding, edge, gateway = blocks("1. Install the packages", "sh")
-        files = packages()
+        files = sorted(released.glob("*.deb")) if released else packages()
+        if released:
+            deciding = f"{deciding.rstrip()} etcd-server etcd-client"
 
         def install(name: str) -> None:
+            self[name].type(f"rm -f {ARRIVED}/*.deb")
             self[name].receive(files, ARRIVED)
             self.type(name, deciding if name in ORCHESTRATORS else edge if name == EDGE else gateway, ARRIVED)
 

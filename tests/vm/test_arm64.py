@@ -136,6 +136,8 @@ def test_a_client_is_served_before_and_after_a_power_cut_of_the_owner(site):
     assert site.on("client", FETCH) == f"service {ADDRESSES[owner]}"
     site.run(f"ip link delete {owner}; echo 1 >/sys/fs/cgroup/{owner}/cgroup.kill")
     assert site.on("client", retry(FETCH)) == f"service {ADDRESSES[standby]}"
-    after = site.pool()
+    for _ in range(20):  # the edge moves the traffic before the leader records it
+        if (after := site.pool())["owner"] == standby:
+            break
     assert after["owner"] == standby
     assert after["epoch"] > before["epoch"]

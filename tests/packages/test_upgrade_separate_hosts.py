@@ -1,0 +1,61 @@
+"""`bgplb upgrade` on six hosts that 0.5.0 has set up from a site file. The tests run in order."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+
+from tests.packages.upgrading import WITH_HOST_ETCD, released_packages
+from tests.trust.installation import ORCHESTRATORS, Installation
+from tests.trust.test_running_page import no_packet_lost
+from tests.wiring.box import need
+
+pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(1200)]
+
+RELEASED_SNAPSHOT = (
+    "ETCDCTL_API=3 etcdctl --endpoints https://10.99.0.11:2379 --cacert /root/pki/ca.pem --cert /root/pki/root.pem"
+    " --key /root/pki/root.key snapshot save /root/etcd.snapshot"
+)
+"""The backup command in the manual of 0.5.0."""
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    need("nft", "sysctl")
+    released = released_packages(WITH_HOST_ETCD, tmp_path_factory.getbasetemp())
+    with closing(Installation(tmp_path_factory.mktemp("hosts"))) as site:
+        site.install(released)
+        site.programs()
+        site["orch-1"].type("bgplb status --wait 100")
+        yield site
+
+
+def members(site, unit="bgplb-etcd"):
+    return [site[name].main_pid(unit) for name in ORCHESTRATORS]
+
+
+def test_all_hosts_upgrade_at_once_without_losing_a_packet(site):
+    def upgrade(host):
+        done = host.ask("bgplb", "upgrade", "--timeout=120", timeout_s=600)
+        print(f"{host.name}# bgplb upgrade\n{done.stderr}{done.stdout}", flush=True)
+        assert "Traceback" not in done.stderr
+        return done.returncode
+
+    assert all(members(site, "etcd"))
+    with no_packet_lost(site), ThreadPoolExecutor(len(site.machines)) as pool:
+        assert set(pool.map(upgrade, site.machines.values())) == {0}
+    assert all(members(site))
+    assert not any(members(site, "etcd"))
+    site["orch-1"].type("bgplb status; bgplb doctor --all")
+
+
+def test_a_backup_script_for_the_release_still_works(site):
+    site["orch-1"].type(f"{RELEASED_SNAPSHOT}; bgplb-etcdutl snapshot status /root/etcd.snapshot")
+
+
+def test_new_join_files_leave_the_moved_members_alone(site):
+    before = members(site)
+    site.change_pool("  autoAssign: true\n")
+    site["orch-1"].type("bgplb status --wait 60")
+    assert members(site) == before
+    assert not any(members(site, "etcd"))
