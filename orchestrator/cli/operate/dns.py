@@ -35,7 +35,7 @@ app = command_group(
 KUBERNETES_HINT = "put dns.yaml into the Secret that the chart's value notificationsSecret names"
 NOT_RUNNING = "the orchestrator is not running, so this host updates no records"
 MAX_KEY_FILE_BYTES = 8192
-_ARGUMENTS = {"name": "NAME", "server": "--server", "group": "--group"}
+_ARGUMENTS = {"name": "NAME", "server": "--server", "group": "--group", "ports": "--serves"}
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name that clients look up.")]
 
 
@@ -66,6 +66,12 @@ def set_name(
         str | None, typer.Option("--group", metavar="NAME", help="The EdgeGateway, if there are several.")
     ] = None,
     config: OrchestratorOption = None,
+    serves: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--serves", metavar="PORTS", help="Exposed ports that the name's clients use; all by default. Repeatable."
+        ),
+    ] = None,
 ) -> None:
     """Add a name, or replace its settings. Nothing is saved unless the name server accepts the key.
 
@@ -76,7 +82,9 @@ def set_name(
     """
     with local_orchestrator(environment(ctx), config, KUBERNETES_HINT) as local:
         fields = {"name": _canonical(name), "server": _canonical(server), "port": port, "ttl_s": ttl, "group": group}
-        added = _settings({**fields, "key": _read_key(key_file), "addresses": _addresses(address or ())})
+        added = _settings(
+            {**fields, "ports": serves or (), "key": _read_key(key_file), "addresses": _addresses(address or ())}
+        )
         _check_site(local, added)
         _check_name_server(added)
         with local.locked():
@@ -164,7 +172,9 @@ def _show(local: LocalOrchestrator, output: Format) -> bool:
     warnings = [f"{each['detail']}; {each['fix']}" for each in report.get("warnings", ())]
     if not print_structured({"schema": 1, "names": names, "warnings": warnings}, output):
         rows = [_row(each["name"], record) for each in names for record in each["records"] or [{}]]
-        table(["NAME", "ADDRESS", "SERVER", "STATE", "IN DNS"], rows, "no names; add one with 'bgplb dns set'")
+        table(
+            ["NAME", "ADDRESS", "SERVER", "STATE", "IN DNS", "REASON"], rows, "no names; add one with 'bgplb dns set'"
+        )
         for text in [f"{each['name']}: {each['error']}" for each in names if each["error"]] or warnings:
             print(f"warning: {text}", file=sys.stderr)
     return not any(each["error"] for each in names)
@@ -172,7 +182,14 @@ def _show(local: LocalOrchestrator, output: Format) -> bool:
 
 def _row(name: str, record: dict[str, Any]) -> list[object]:
     in_dns = {True: "yes", False: "no", None: None}[record.get("in_dns")]
-    return [name, record.get("address"), record.get("server"), record.get("state"), in_dns]
+    return [
+        name,
+        record.get("address"),
+        record.get("server"),
+        record.get("state"),
+        in_dns,
+        record.get("reason") or None,
+    ]
 
 
 @app.command()

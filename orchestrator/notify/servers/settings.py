@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Annotated, Literal, Self, get_args
 
 import yaml
-from pydantic import Field, ValidationError, model_validator
+from pydantic import Field, ValidationError, field_validator, model_validator
 
 from orchestrator.config.problems import ConfigError, Problem, problems_of, raise_if_invalid, ranged, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, IpAddress, Section
+from orchestrator.intent.exposures import parse_port_list
 from orchestrator.intent.fields import ENDPOINT_RULE, Endpoint
 from orchestrator.notify.receivers import secret_document
 
@@ -24,6 +25,7 @@ _LABEL = "[-a-z0-9_]{1,63}"
 _BASE64 = "^([A-Za-z0-9+/]{4})+([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
 _MAYBE_SECRET = re.compile(r"[A-Za-z0-9+/]{20,}=*|[A-Za-z0-9+/]+(?=\.\.\.)")
 """A long word, or one that was cut off."""
+_PORTS_RULE = "exposed ports such as 443/tcp, 5000-5010/udp or 53/tcp+udp"
 _HEADER = "# Changed by 'bgplb dns'. Edits apply at once. The keys are secrets.\n"
 
 
@@ -56,6 +58,17 @@ class DnsName(Section):
         {}, "Addresses that replace a server's endpoint in their family", allowed="lists of addresses by server name"
     )
     retired: Addresses = setting((), "Former addresses, whose records are removed", allowed="a list of addresses")
+    ports: tuple[str, ...] = setting((), "The ports that its clients use; all if empty", allowed=_PORTS_RULE)
+
+    @field_validator("ports", mode="before")
+    @classmethod
+    def _normalise_ports(cls, value: object) -> tuple[str, ...]:
+        """Accept what `bgplb expose` does, and return sorted labels that each have one range and one protocol."""
+        entries = value if isinstance(value, list | tuple) else [value]
+        try:
+            return tuple(sorted({ports.label for entry in entries for ports in parse_port_list(str(entry))}))
+        except ValueError:
+            raise ValueError(_PORTS_RULE) from None
 
 
 class DnsFile(Section):
@@ -106,4 +119,5 @@ def as_text(names: Sequence[DnsName]) -> str:
 def digest(names: Sequence[DnsName]) -> str:
     """Identify the settings on which all orchestrators must agree. Nothing of a key goes into the result."""
     agreed = sorted((each.name, each.ttl_s, each.group, sorted(each.addresses.items())) for each in names)
-    return sha256(repr(agreed).encode()).hexdigest()[:12]
+    ports = sorted((each.name, each.ports) for each in names if each.ports)
+    return sha256(repr([*agreed, *ports]).encode()).hexdigest()[:12]
