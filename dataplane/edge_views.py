@@ -10,7 +10,7 @@ from fsm.records.reports import EdgeView
 
 PORT = 3778
 INTERVAL_S = 1.0
-"""A gateway repeats its view this often, and sends it at once when it changes."""
+"""A gateway repeats its view this often unless the site is idle, and sends it at once when it changes."""
 _MAGIC = b"bgv1"
 
 

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from math import inf
 
 from fsm.ports import Clock
-from fsm.records import EdgeGatewaySpec
-from fsm.types import SETTLED, Heartbeat
+from fsm.records import EdgeGatewaySpec, EdgeReport, NodeReport
+from fsm.types import SETTLED, Heartbeat, Session
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.idle import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
+from orchestrator.store.idle import _SEVERAL_EDGES_CAPABILITY, IDLE_AFTER_S, IDLE_CAPABILITY, Pace
 from orchestrator.store.port import MAX_TXN_OPS, Change, Delete, Guard, Op, Put, Store, StoreError
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE
@@ -30,7 +30,8 @@ PASS_S = 0.05
 class IdleCoordinator:
     """Runs in every replica, and writes while it `leads`. `is_well` covers the gateways and the replica's etcd session.
 
-    `pace` is the orchestrator's own. It slows down only if there is no other, which would take over.
+    `pace` is the orchestrator's own. It slows down only if there is no other, which would take over, and only
+    one edge. With several, a gap in its own heartbeats tells it that they may have acted in its absence.
     """
 
     store: Store
@@ -94,7 +95,7 @@ class IdleCoordinator:
         if now - self._calm_since_s < IDLE_AFTER_S:
             return set()
         permits = {self.keys.idle_permit(role, name) for role, name in self.cache.agents if role != ROLE}
-        if len(self.cache.agents) - len(permits) == 1:
+        if len(self.cache.agents) - len(permits) == 1 and not self._independent_groups():
             self.pace.slow_down()
         return permits
 
@@ -110,8 +111,24 @@ class IdleCoordinator:
             and all(IDLE_CAPABILITY in agent.capabilities for agent in cache.agents.values())
             and all(cache.liveness(role, name, now).heartbeat is Heartbeat.FRESH for role, name in cache.agents)
             and all(record.state in SETTLED for record in cache.timed.values())
+            and all(self._edges_are_calm(group) for group in self._independent_groups())
             and self.session.late_in_s() > 0
             and self.is_well()
+        )
+
+    def _independent_groups(self) -> list[EdgeGatewaySpec]:
+        return [group for group in self.cache.groups().values() if group.independent_edges]
+
+    def _edges_are_calm(self, group: EdgeGatewaySpec) -> bool:
+        """Whether every tunnel of the group works, as seen from both ends, and all daemons can idle with several edges.
+
+        `is_well` misses a dead or isolated edge, because the gateways stay ready through the others.
+        """
+        cache = self.cache
+        return (
+            all(_SEVERAL_EDGES_CAPABILITY in agent.capabilities for agent in cache.agents.values())
+            and all(_has_all_sessions(cache.reports.get(("edge", edge.name))) for edge in group.edges)
+            and all(_hears_all_edges(cache.reports.get(("node", gateway))) for gateway in group.gateways)
         )
 
     async def _write(self, wanted: set[str]) -> None:
@@ -124,5 +141,17 @@ class IdleCoordinator:
 
 
 def _may_idle(group: EdgeGatewaySpec) -> bool:
-    """Whether the group has chosen slow timers, and none of its moves waits for a heartbeat to become stale."""
-    return group.profile == "wan" and len(group.edges) == 1 and group.suspect_action != "move"
+    """Whether the group has chosen slow timers, and none of its failovers waits for a heartbeat to become stale.
+
+    A leader that decides for several edges needs all to agree, and would wait for a dead one.
+    """
+    edges_decide = len(group.edges) == 1 or group.independent_edges
+    return group.profile == "wan" and edges_decide and group.suspect_action != "move"
+
+
+def _has_all_sessions(report: EdgeReport | NodeReport | None) -> bool:
+    return isinstance(report, EdgeReport) and all(each.session == Session.UP for each in report.gateways.values())
+
+
+def _hears_all_edges(report: EdgeReport | NodeReport | None) -> bool:
+    return isinstance(report, NodeReport) and not report.silent_edges

@@ -182,8 +182,8 @@ class ViewBuilder:
         return replace(view, affinity=affinity, affinity_ready_s=ready_s)
 
     def _in_contact_s(self, group: EdgeGatewaySpec, now: float) -> float:
-        nodes = (self._cache.liveness("node", name, self._synced_s) for name in group.gateways)
-        return now - min((each.fresh_since_s for each in nodes if each.heartbeat is Heartbeat.FRESH), default=now)
+        since_s = (self._cache.contact_since_s("node", name, self._synced_s) for name in group.gateways)
+        return now - min((each for each in since_s if each is not None), default=now)
 
     def _edge_reports(self, machine: MachineId, edges: Sequence[str], now: float) -> dict[str, EdgePoolReport]:
         """Return each edge's report on a pool, omitting reports with epochs that were never allocated.

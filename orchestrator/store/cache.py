@@ -151,6 +151,9 @@ class StoreCache:
         self._idle_until_s: dict[tuple[str, str], float] = {}
         """For each agent whose last heartbeat was an idle one, when it becomes stale."""
         self._fresh_since_s: dict[tuple[str, str], float] = {}
+        self._contact_since_s: dict[tuple[str, str], float] = {}
+        self._last_beat_s = float("-inf")
+        """When the last heartbeat of any daemon arrived."""
         self._leases: dict[str, int] = {}
         """The lease of each heartbeat, host report and pool report that has one."""
         self._lease_counts: dict[tuple[str, str], Counter[int]] = {}
@@ -240,7 +243,13 @@ class StoreCache:
         was_idle = self._idle_until_s.pop(agent_id, None) is not None
         if value is None:
             self._last_seen_s.pop(agent_id, None)
+            self._contact_since_s.pop(agent_id, None)
             return
+        if self._is_cut_off(now_s):
+            self._contact_since_s = dict.fromkeys(self._last_seen_s, now_s)
+        self._last_beat_s = now_s
+        if not was_fresh:
+            self._contact_since_s[agent_id] = now_s
         if was_idle or not was_fresh:
             self._fresh_since_s[agent_id] = now_s
         self._last_seen_s[agent_id] = now_s
@@ -251,6 +260,9 @@ class StoreCache:
         """Expect a heartbeat from each idle agent, as if it had sent an ordinary one at `now_s`."""
         due_s = now_s + self._stale_after_s
         self._idle_until_s = {agent_id: min(until_s, due_s) for agent_id, until_s in self._idle_until_s.items()}
+
+    def _is_cut_off(self, now_s: float) -> bool:
+        return now_s - self._last_beat_s >= self._stale_after_s
 
     def _is_fresh(self, agent_id: tuple[str, str], now_s: float) -> bool:
         if agent_id in self._idle_until_s:
@@ -498,6 +510,15 @@ class StoreCache:
         age_s = max(0.0, now_s - last_seen_s)
         state = Heartbeat.FRESH if self._is_fresh(agent_id, now_s) else Heartbeat.STALE
         return Liveness(state, age_s, self._fresh_since_s.get(agent_id, 0.0), record, agent_id in self._idle_until_s)
+
+    def contact_since_s(self, role: str, name: str, now_s: float) -> float | None:
+        """Return since when an agent has been heard without a break, or None if it is not heard at `now_s`.
+
+        An idle agent's rest is no break as long as other heartbeats arrive, such as this orchestrator's own.
+        """
+        if self._is_cut_off(now_s) or self.liveness(role, name, now_s).heartbeat is not Heartbeat.FRESH:
+            return None
+        return self._contact_since_s[role, name]
 
     def has_outdated_reports(self, role: str, name: str) -> bool:
         """Return whether an agent has restarted, and etcd still has keys under the lease of its previous process."""

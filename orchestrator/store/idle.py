@@ -6,6 +6,8 @@ from orchestrator.store.tasks import wait_for_event
 
 IDLE_CAPABILITY = "idle"
 """In a registration: the daemon understands idle heartbeats, and has the default timers."""
+_SEVERAL_EDGES_CAPABILITY = "idle-edges"
+"""It can also be idle on a site with several edges."""
 IDLE_AFTER_S = 30.0
 """How long all must have been well."""
 IDLE_HEARTBEAT_S = 30.0

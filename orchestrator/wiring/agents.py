@@ -145,7 +145,15 @@ def attach_store_session(
     role = describe().role
     keys = Keys(config.etcd.prefix)
     lease = config.lease
-    session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, lambda: runtime.progress, pace=pace)
+    session = LeaseSession(
+        store,
+        clock,
+        lease.ttl_ms,
+        lease.renew_every_ms,
+        lambda: runtime.progress,
+        pace=pace,
+        can_fail_over=lambda: isinstance(store, EtcdStore) and store.can_fail_over,
+    )
     key = keys.heartbeat(role, config.name)
     heartbeat = HeartbeatWriter(
         store, key, clock, lease.heartbeat_every_ms, session, lambda: runtime.progress, pace=pace

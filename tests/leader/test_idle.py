@@ -6,14 +6,14 @@ from types import SimpleNamespace
 import pytest
 
 from fsm.health.gateway import GatewayView, HealthSnapshot, Liveness
-from fsm.records import AgentRecord, EdgeGatewaySpec, EdgeSpec, NodeReport
+from fsm.records import AgentRecord, EdgeGatewaySpec, EdgeReport, EdgeSpec, GatewayObservation, NodeReport
 from fsm.types import Health, Heartbeat, NotReady
 from orchestrator.config.sections import Lease
 from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.shared_faults import SharedFaults
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.idle import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
-from orchestrator.store.port import CreatedAt, Put
+from orchestrator.store.idle import _SEVERAL_EDGES_CAPABILITY, IDLE_AFTER_S, IDLE_CAPABILITY, Pace
+from orchestrator.store.port import CreatedAt, Delete, Put
 from orchestrator.store.schema.records import encode
 from tests.cli.fakes import KEYS, InstantClock
 from tests.contract.store.fake import FakeEtcd
@@ -91,6 +91,53 @@ OBSTACLES = {
 async def test_site_wakes_and_stays_awake_with(idle, obstacle):
     OBSTACLES[obstacle](idle)
     assert (await idle.permits_after(1), await idle.permits_after(60), idle.pace.is_idle) == ([], [], False)
+
+
+def report_session(site, edge, session):
+    site.put(KEYS.host_report("edge", edge), encode(EdgeReport("i", {"gw-a": GatewayObservation(session)})))
+
+
+def report_silence(site, *edges):
+    site.put(KEYS.host_report("node", "gw-a"), encode(NodeReport("i", True, silent_edges=edges)))
+
+
+EDGE_OBSTACLES = {
+    "a daemon of 0.5.0": lambda site: site.register("node", "gw-a", IDLE_CAPABILITY),
+    "a silent edge": lambda site: report_silence(site, "other"),
+    "an isolated edge": lambda site: report_session(site, "other", "down"),
+    "an edge without agent": lambda site: site.etcd.commit([Delete(KEYS.host_report("edge", "other"))]),
+}
+
+
+@pytest.mark.parametrize("obstacle", EDGE_OBSTACLES)
+async def test_agents_of_independent_edges_are_idle_until_there_is(obstacle):
+    site = Site()
+    site.set_group(edges=(EDGE, EdgeSpec("other", "203.0.113.2", 64512)), decided_by="edges")
+    for agent in (*site.cache.agents, ("edge", "other")):
+        site.register(*agent, IDLE_CAPABILITY, _SEVERAL_EDGES_CAPABILITY)
+    for edge in ("vps", "other"):
+        report_session(site, edge, "up")
+    report_silence(site)
+    assert (await site.permits_after(IDLE_AFTER_S + 1), site.pace.is_idle) == ([LEASE] * 3, False)
+    EDGE_OBSTACLES[obstacle](site)
+    assert (await site.permits_after(1), await site.permits_after(60)) == ([], [])
+
+
+def test_contact_with_an_idle_agent_breaks_only_when_no_heartbeat_arrives_at_all():
+    site = Site()
+
+    def contact_after(seconds, *beating):
+        site.clock.seconds += seconds
+        if beating:
+            site.put(KEYS.heartbeat(*beating), IDLE_BEAT)
+        return site.cache.contact_since_s("node", "gw-a", site.clock.now())
+
+    began_s = site.clock.now()
+    for _ in range(2):
+        assert contact_after(0, "node", "gw-a") == began_s
+        assert {contact_after(0.5, "orchestrator", "vps") for _ in range(20)} == {began_s}
+    assert contact_after(2) is None
+    assert contact_after(0, "orchestrator", "vps") == site.clock.now()
 
 
 async def test_leader_wakes_at_once_for_a_second_orchestrator_and_then_slows_only_the_agents(idle):

@@ -18,9 +18,13 @@ from tests.sim.trial import Task
 
 IDLE_WITHIN_S = 150
 MAX_WRITES_PER_MINUTE = 15
+FIRST_SERVERS_SEED = 1000
+"""From here on, the seeds are those of `tests.sim.idle_servers`."""
 
 
 def idle_task(seed):
+    if seed >= FIRST_SERVERS_SEED:
+        return Task(seed, idle=True, edges=3 - seed % 2, rtt_ms=(1, 30, 160)[seed % 3])
     return Task(seed, idle=True, rtt_ms=(1, 30, 160)[seed % 3])
 
 

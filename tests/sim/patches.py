@@ -52,7 +52,12 @@ class SimGatewayController(GatewayPoolController):
 
 
 class SimLeaderLoop(LeaderLoop):
-    """A leader loop that may get stuck."""
+    """A leader loop that may get stuck, registered with its simulated host."""
+
+    def __init__(self, **parts: Any) -> None:
+        super().__init__(**parts)
+        current_host().leader_loop = self
+        current_host().cache = parts["cache"]
 
     async def run_pass(self) -> bool:
         while current_host().stuck:

@@ -31,6 +31,7 @@ from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.leader import gateway_health, shared_faults, transactions
+from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.transactions import TransactionWriter
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.identity import generation
@@ -61,6 +62,8 @@ class Planted:
     """The phases of `tests.sim.shared_faults` that expose it."""
     cause: str = ""
     """The trial of `tests.sim.moves` that exposes it."""
+    idle_servers: tuple[int, ...] = ()
+    """The phases of `tests.sim.idle_servers` that expose it."""
 
 
 def _patch(owner: Any, name: str, value: object) -> Callable[[], None]:
@@ -342,6 +345,14 @@ PLANTED: dict[str, Planted] = {
     "affinity undoes preemption": Planted(
         _cause(MoveReason.AFFINITY, vetoes=()), ("O1",), (Step("toggle_service", victim="owner"), Step("drain")),
         cause=MoveReason.PREEMPTION,
+    ),
+    "an idle agent's rest counts as the leader's absence": Planted(
+        _patch(StoreCache, "contact_since_s", lambda cache, *agent: cache.liveness(*agent).fresh_since_s), ("I4",),
+        idle_servers=(2,),
+    ),
+    "idle agents hide the leader's absence": Planted(_returns(StoreCache, "_is_cut_off"), ("I4",), idle_servers=(6,)),
+    "a site falls idle with an isolated edge": Planted(
+        _patch(IdleCoordinator, "_edges_are_calm", lambda *_: True), ("I2",), idle_servers=(5,)
     ),
     "balance undoes affinity": Planted(
         _cause(MoveReason.BALANCE, vetoes=()), ("O1",), (Step("drain"),), cause=MoveReason.BALANCE

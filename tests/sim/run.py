@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from types import FrameType
 
 from tests.sim.idle import IdleTrial
+from tests.sim.idle_servers import IdleServersTrial
 from tests.sim.moves import MoveTrial
 from tests.sim.partitions import PartitionTrial
 from tests.sim.planted import PLANTED
@@ -60,7 +61,9 @@ def start(task: Task) -> RunningTrial:
             PLANTED[task.plant].plant()
         trial = PartitionTrial if task.partitions else SharedFaultTrial if task.shared_faults else Trial
         trial = MoveTrial if task.causes else trial
-        verdict = (IdleTrial if task.idle else ShardTrial if task.shards else trial)(task).run()
+        if task.idle:
+            trial = IdleServersTrial if task.edges > 1 else IdleTrial
+        verdict = (ShardTrial if task.shards else trial)(task).run()
     except BaseException:  # noqa: BLE001 - a fault of the simulation itself is reported, too
         verdict = TrialResult(task.seed, [], [f"simulation: {traceback.format_exc()[-1500:]}"])
     with os.fdopen(write, "wb") as stream:

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.sim.batches import run
+from tests.sim.idle import FIRST_SERVERS_SEED
 
 
 @pytest.mark.many
@@ -23,4 +24,14 @@ def test_a_pool_moves_only_if_that_helps(first, seeds):
 )
 def test_an_idle_site_wakes_up_for_every_fault(first, seeds):
     answer = run("--idle", "--first", str(first), "--seeds", str(seeds))
+    assert answer.returncode == 0, answer.stdout + answer.stderr
+
+
+@pytest.mark.many
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("first", "seeds"), [pytest.param(0, 1, marks=pytest.mark.system), pytest.param(1, 5, marks=pytest.mark.chaos)]
+)
+def test_an_idle_site_with_several_servers_fails_over_in_time_and_only_if_needed(first, seeds):
+    answer = run("--idle", "--first", str(FIRST_SERVERS_SEED + first), "--seeds", str(seeds))
     assert answer.returncode == 0, answer.stdout + answer.stderr

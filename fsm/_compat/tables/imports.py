@@ -325,7 +325,7 @@ IMPORTS: dict[str, str] = {
     "orchestrator.store.etcd": "orchestrator.store.etcd.login:Login,ReadAgain orchestrator.store.etcd.members:AnswerTooLarge,Members orchestrator.store.schema.key_text:value_kept",
     "orchestrator.store.etcd.auth": "orchestrator.store.auth:Allow,Disallow,Found,GiveRole,OWN,TakeRole orchestrator.store.etcd.login:Login orchestrator.store.etcd.members:Members",
     "orchestrator.store.etcd.cluster": "orchestrator.store.etcd.login:Login orchestrator.store.etcd.members:Member,Members,Metadata",
-    "orchestrator.store.etcd.keepalive": "orchestrator.store.etcd.members:Members,wants_new_token",
+    "orchestrator.store.etcd.keepalive": "orchestrator.store.etcd.members:Member,Members,wants_new_token",
     "orchestrator.store.etcd.members": "orchestrator.store.etcd.login:LONGEST_S,LogIn,LogInUnderWay,Login,ReadAgain",
     "orchestrator.store.etcd.watch": "orchestrator.store.etcd.members:Members,wants_new_token orchestrator.store.schema.key_text:value_kept",
     "orchestrator.store.identity.bootstrap": "orchestrator.store.identity.generation:Recollection",

@@ -9,19 +9,23 @@ from fsm.records.reports import EdgeView
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.node.tunnels import POLL_INTERVAL_S, Tunnels
 from orchestrator.store._periodic import Periodic
+from orchestrator.store.idle import Pace
 
 ONE_EDGE_INTERVAL_S = 2.0
+_IDLE_INTERVAL_S = 2.5 * INTERVAL_S
+"""Just often enough for the view not to expire. A loss does no harm: on an idle site, servers have it from etcd too."""
 
 
 class EdgeViews(Controller):
     """Does nothing while there is only one edge. `on_change` publishes the gateway's report."""
 
-    def __init__(self, clock: Clock, tunnels: Tunnels, on_change: Callable[[], None]) -> None:
+    def __init__(self, clock: Clock, tunnels: Tunnels, on_change: Callable[[], None], pace: Pace | None = None) -> None:
         self._clock, self._tunnels, self._on_change = clock, tunnels, on_change
         self._witness = Witness()
         self._view: EdgeView | None = None
         self._channels: dict[tuple[str, str, str], ViewChannel] = {}
-        self._due_s = 0.0
+        self._pace = pace or Pace()
+        self._sent_s = float("-inf")
 
     async def run(self) -> None:
         async for job in Periodic(self._clock, POLL_INTERVAL_S):
@@ -31,8 +35,9 @@ class EdgeViews(Controller):
     def _update(self, now_s: float) -> None:
         edges, before = {tunnel.name for tunnel in self._tunnels.by_device().values()}, self._view
         self._view = self._witness.update(edges, self._tunnels.silent, now_s) if len(edges) > 1 else None
-        if self._view != before or now_s >= self._due_s:
-            self._due_s = now_s + INTERVAL_S
+        interval_s = _IDLE_INTERVAL_S if self._pace.is_idle else INTERVAL_S
+        if self._view != before or now_s >= self._sent_s + interval_s:
+            self._sent_s = now_s
             self._send()
         if self._view != before:
             self._on_change()

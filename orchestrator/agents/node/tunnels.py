@@ -67,7 +67,9 @@ class Tunnels:
 
     async def run(self, on_change: Callable[[], None]) -> None:
         """Periodically reset tunnels that receive nothing, as after an edge reboot. Reports changes of `silent`."""
-        async for _ in Periodic(self._runtime.clock, POLL_INTERVAL_S, self._runtime.pace, IDLE_TICK_S, at_once=False):
+        async for job in Periodic(self._runtime.clock, POLL_INTERVAL_S, self._runtime.pace, at_once=False):
+            # With several edges, clients are sent away from a dead one only once its silence is noticed.
+            job.idle_s = 0.0 if len(self._persisted.state.base.tunnels) > 1 else IDLE_TICK_S
             with self._runtime.problems.capture("silent tunnels"):
                 if (silent := await self._reset_silent()) != self.silent:
                     self._runtime.log("silent edges changed", silent=sorted(silent), of=len(self.by_device()))

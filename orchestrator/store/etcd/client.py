@@ -74,6 +74,11 @@ class EtcdStore:
         self.watch_paces: dict[str, Pace] = {}
         """By prefix, the watches that ask for progress less often while their daemon is idle."""
 
+    @property
+    def can_fail_over(self) -> bool:
+        """Whether several members are known."""
+        return self._members.size > 1
+
     def add_endpoint(self, endpoint: str) -> None:
         """Also fail over to this member. Raises ValueError if the endpoint is invalid."""
         self._members.add(endpoint)

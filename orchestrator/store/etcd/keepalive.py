@@ -7,7 +7,7 @@ import grpc
 import grpc.aio
 
 from orchestrator.store.etcd.login import NotConnected
-from orchestrator.store.etcd.members import Member, MemberPool, needs_new_token
+from orchestrator.store.etcd.members import MemberPool, _LeaseStream, needs_new_token
 from orchestrator.store.port import LeaseLost, Refused, StoreError, Unavailable
 from orchestrator.store.stubs import etcd_pb2 as pb
 
@@ -20,7 +20,6 @@ class EtcdKeepalive:
     def __init__(self, members: MemberPool) -> None:
         self._members = members
         self._call: Call | None = None
-        self._member: Member | None = None
         self._reader: asyncio.Task[None] | None = None
         self._waiting: dict[int, deque[asyncio.Future[int]]] = {}
         self._open_lock = asyncio.Lock()
@@ -77,7 +76,7 @@ class EtcdKeepalive:
                     self._members.rotate(member)
                     raise
                 self.opened += 1
-                self._member = member
+                self._members.lease_stream = _LeaseStream(member)
                 self._call = member.lease.LeaseKeepAlive(metadata=metadata)
                 self._reader = asyncio.create_task(self._read(self._call), name="keepalive answers")
             return self._call
@@ -107,8 +106,10 @@ class EtcdKeepalive:
         if self._call is not call:
             return
         self._call = None
-        if self._member is not None:
-            self._members.rotate(self._member)
+        if (stream := self._members.lease_stream) is not None:
+            self._members.lease_stream = None
+            self._members.rotate(stream.member)
+            stream.ended.set()
         call.cancel()
         waiting, self._waiting = self._waiting, {}
         for replies in waiting.values():

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 import grpc
@@ -122,6 +123,14 @@ class Member:
             raise NotConnected(f"{self.endpoint}: no connection after {timeout_s:.1f} s") from error
 
 
+@dataclass(frozen=True)
+class _LeaseStream:
+    """A stream of lease renewals. It ends as soon as `member` fails to answer one."""
+
+    member: Member
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
 def _target(endpoint: str) -> str:
     return endpoint.rpartition("://")[2].rstrip("/")
 
@@ -193,6 +202,7 @@ class MemberPool:
         self._dropped: dict[str, Member] = {}
         """Their channels stay open, because closing one would cancel the tasks that use it."""
         self._current = 0
+        self.lease_stream: _LeaseStream | None = None
         self._authenticator = Authenticator(credentials, clock, attempt_timeout_s, reload)
 
     @property

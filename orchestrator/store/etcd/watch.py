@@ -2,12 +2,13 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Any
 
 import grpc
 import grpc.aio
 
 from orchestrator.store.etcd.login import NotConnected
-from orchestrator.store.etcd.members import Member, MemberPool, needs_new_token
+from orchestrator.store.etcd.members import Member, MemberPool, _LeaseStream, needs_new_token
 from orchestrator.store.idle import IDLE_REREAD_S, Pace
 from orchestrator.store.port import Change, Compacted, Refused, StoreChanged, Unavailable
 from orchestrator.store.schema.key_text import capped_value, key_text
@@ -28,6 +29,13 @@ Head = tuple[int, int]
 
 class _StreamEnded(Exception):
     """The gRPC watch stream was closed or cancelled, and a new one must be opened."""
+
+
+class _Move(Exception):
+    """The watch works, but should continue at `member`."""
+
+    def __init__(self, member: Member) -> None:
+        self.member = member
 
 
 class EtcdWatch:
@@ -55,12 +63,14 @@ class EtcdWatch:
         self._call: Call | None = None
         self._fragments: list[Change] = []
         """Changes from the fragments of a response that is still incomplete."""
+        self._followed: _LeaseStream | None = None
+        """The stream to whose member the watch has tried to move, without having rested there since."""
 
     async def changes(self) -> AsyncGenerator[tuple[Change, ...], None]:
         """Yield the key changes of each etcd watch response. Raises `Compacted`, `StoreChanged`, `Refused`."""
         pause_s = _MIN_BACKOFF_S
+        member = self._members.current
         while True:
-            member = self._members.current
             try:
                 response = await self._open(member)
                 while True:
@@ -68,7 +78,10 @@ class EtcdWatch:
                     if not response.created and not response.fragment:
                         pause_s = _MIN_BACKOFF_S
                         yield self._new_changes()
-                    response = await self._next_response()
+                    response = await self._next_response(member)
+            except _Move as move:
+                member = move.member
+                continue
             except (NotConnected, _StreamEnded, TimeoutError, Unavailable):
                 pass
             except grpc.aio.AioRpcError as error:
@@ -80,6 +93,7 @@ class EtcdWatch:
             self._members.rotate(member)
             await self._members.clock.sleep(pause_s)
             pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
+            member = self._members.current
 
     async def _open(self, member: Member) -> pb.WatchResponse:
         """Open an etcd watch stream to `member`, resuming after the last event if any; return its first response."""
@@ -110,7 +124,7 @@ class EtcdWatch:
                 f"{self._cluster_id:x} at {self._next_revision - 1}; if that is intended, run 'bgplb store accept'"
             )
 
-    async def _next_response(self) -> pb.WatchResponse:
+    async def _next_response(self, member: Member) -> pb.WatchResponse:
         """Read the next response, requesting a progress notification when idle. Raises TimeoutError.
 
         A read must not be cancelled while the stream is to be kept: gRPC then ends the stream. So it runs as a task.
@@ -120,9 +134,8 @@ class EtcdWatch:
         read = asyncio.ensure_future(call.read())
         try:
             done, _ = await asyncio.wait({read}, timeout=_IDLE_S)
-            # If the only member hangs, the lease's renewal is late, and that ends the rest.
-            if not done and self._pace.is_idle and self._members.size == 1:
-                await run_until_first_exit({"read": asyncio.wait({read}), "rest": self._pace.rest(IDLE_REREAD_S)})
+            if not done and self._pace.is_idle:
+                await self._rest(member, read)
             if not read.done():
                 async with asyncio.timeout(_PROGRESS_TIMEOUT_S * self._members.timeout_scale):
                     await _write(call, pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
@@ -133,6 +146,29 @@ class EtcdWatch:
                 read.cancel()
                 await asyncio.gather(read, return_exceptions=True)
         return self._check(response)
+
+    async def _rest(self, member: Member, read: asyncio.Future[Any]) -> None:
+        """Wait for `read` without asking for progress, as long as the lease's renewals would show that `member` hangs.
+
+        Raises `_Move` if they go to another member, and `_StreamEnded` if they fail.
+        """
+        if self._members.size == 1:  # a late renewal wakes the daemon
+            await self._wait_while_idle(read)
+            return
+        stream = self._members.lease_stream
+        if stream is None:
+            return
+        if stream.member is member:
+            self._followed = None
+            await run_until_first_exit({"watch": self._wait_while_idle(read), "lease": stream.ended.wait()})
+            if stream.ended.is_set():
+                raise _StreamEnded
+        elif stream is not self._followed:  # only once, in case that member cannot serve the watch
+            self._followed = stream
+            raise _Move(stream.member)
+
+    async def _wait_while_idle(self, read: asyncio.Future[Any]) -> None:
+        await run_until_first_exit({"read": asyncio.wait({read}), "rest": self._pace.rest(IDLE_REREAD_S)})
 
     def _check(self, response: object) -> pb.WatchResponse:
         if not isinstance(response, pb.WatchResponse):

@@ -41,8 +41,12 @@ class LeaseSession:
         progress: Callable[[], int],
         on_renewed: Callable[[float], None] | None = None,
         pace: Pace | None = None,
+        can_fail_over: Callable[[], bool] = lambda: False,
     ) -> None:
-        """``ttl_ms`` is rounded up to seconds. ``on_renewed`` gets the seconds left after each grant and renewal."""
+        """``ttl_ms`` is rounded up to seconds. ``on_renewed`` gets the seconds left after each grant and renewal.
+
+        ``can_fail_over`` returns whether etcd has several members.
+        """
         if not 0 < renew_interval_ms * 3 <= ttl_ms:
             raise ValueError(f"renewal every {renew_interval_ms} ms must be at most a third of the lease's {ttl_ms} ms")
         self._store = store
@@ -51,6 +55,7 @@ class LeaseSession:
         self._renew_interval_s = renew_interval_ms / 1000
         self._progress = progress
         self._on_renewed = on_renewed
+        self._can_fail_over = can_fail_over
         self._valid_until = -math.inf
         self._renewed_progress = 0
         self.lost = asyncio.Event()
@@ -69,8 +74,12 @@ class LeaseSession:
     def late_in_s(self) -> float:
         """Return the seconds until the next renewal is late; zero or less if it is."""
         renewed_s = self._valid_until - self.granted_ttl_s
-        intervals = _LATE_AFTER + _IDLE_EXTRA * self._pace.is_idle
+        intervals = _LATE_AFTER + _IDLE_EXTRA * self._may_rest()
         return round(renewed_s + intervals * self._renew_interval_s - self._clock.now(), 2)
+
+    def _may_rest(self) -> bool:
+        """Half the TTL is too short to give up on a dead member and connect to a distant one."""
+        return self._pace.is_idle and not self._can_fail_over()
 
     async def open(self) -> int:
         """Obtain a new lease from etcd and return its id. Raises as `Store.grant` does."""
@@ -91,7 +100,7 @@ class LeaseSession:
             await self._clock.sleep(delay_s)
             due = self._clock.now() + self._renew_interval_s  # a long round trip must not stretch the period
             ok = await self.renew()
-            if ok and self._pace.is_idle:
+            if ok and self._may_rest():
                 await self._pace.rest(due + _IDLE_EXTRA * self._renew_interval_s - self._clock.now())
             delay_s = max(due - self._clock.now(), 0.0) if ok else self._renew_interval_s * _RETRY_FRACTION
 

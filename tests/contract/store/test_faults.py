@@ -317,3 +317,28 @@ async def test_idle_watch_delivers_changes_but_asks_for_progress_only_once_awake
             assert [change.key for change in await response] == [prefix + "b"]
             pace.wake()
             assert await anext(stream) == ()
+
+
+@pytest.mark.system  # it waits for real timeouts
+@pytest.mark.parametrize("begins_elsewhere", [False, True])
+async def test_idle_watch_rests_at_the_member_that_renews_the_lease_and_leaves_with_it(
+    fault_cluster: EtcdCluster, prefix: str, begins_elsewhere: bool
+) -> None:
+    renewing, other = (index for index in range(3) if index != fault_cluster.leader())
+    endpoints = [fault_cluster.endpoints[index] for index in (renewing, other)]
+    async with client(endpoints) as store, client(endpoints[1:]) as writer, asyncio.timeout(LIMIT_S):
+        pace = store.watch_paces[prefix] = Pace()
+        pace.slow_down()
+        lease_id = (await store.grant(60)).lease_id
+        await store.keepalive(lease_id)
+        if begins_elsewhere:  # as after a request that timed out
+            store._members.rotate(store._members.current)
+        async with aclosing(store.watch(prefix, await writer.put(prefix + "a", b""))) as stream:
+            await anext(stream)
+            response = asyncio.ensure_future(anext(stream))
+            await asyncio.wait({response}, timeout=2)
+            assert not response.done(), "it asked for progress"
+            fault_cluster.freeze(renewing)
+            await eventually_put(writer, prefix + "b", b"")
+            await store.keepalive(lease_id)
+            assert [change.key for change in await response] == [prefix + "b"]
