@@ -47,6 +47,7 @@ MEASUREMENTS = {
     "quick-start": "pytest -q -s -m system tests/lab/test_lab_quick_start.py",
     "dns": f"{TEST} tests/packages/test_dns.py",
     "one-server": "python -m tests.packages.figures --seconds 90",
+    "three-servers": "python -m tests.packages.figures --servers 3 --seconds 320",
     "restore": "pytest -q -s -m system tests/packages/test_restore.py",
     "notifications": f"{TEST} tests/lab/test_lab_notify.py",
     "services": "python -m tests.kubernetes.figures",
