@@ -6,20 +6,28 @@ from pathlib import Path
 
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
-from orchestrator.notify.servers.settings import FILE, DnsName, as_text, parse
+from orchestrator.notify.servers.settings import FILE, DnsFile, DnsName, _parse_file, as_text, parse
 from orchestrator.site.receivers import write_secret
 
 
 def read(folder: Path) -> tuple[DnsName, ...]:
+    return _read_file(folder).names
+
+
+def _read_file(folder: Path) -> DnsFile:
     try:
-        return parse((folder / FILE).read_bytes(), folder / FILE)
+        return _parse_file((folder / FILE).read_bytes(), folder / FILE)
     except FileNotFoundError:
-        return ()
+        return DnsFile()
 
 
 def write(folder: Path, names: Sequence[DnsName], config: OrchestratorConfig) -> None:
-    """Replace the file, or remove it if there are no names."""
-    text = as_text(names) if names else ""
+    """Replace the names, and keep the rest of the file. Remove it if nothing is left."""
+    try:
+        previous = _read_file(folder)
+    except ConfigError:
+        previous = DnsFile()
+    text = as_text(names, previous) if names or previous.model_extra else ""
     parse(text.encode(), folder / FILE)
     write_secret(folder / FILE, text, config)
 
@@ -28,5 +36,5 @@ def after_move(folder: Path, old_endpoint: str) -> dict[Path, str]:
     """Return the file's new text for a server that has left an address, whose record a restored one would not know."""
     with suppress(ConfigError):  # the endpoint is a host name, or the orchestrator already reports the file
         if names := [each.model_copy(update={"retired": (*each.retired, old_endpoint)}) for each in read(folder)]:
-            return {folder / FILE: as_text(parse(as_text(names).encode(), folder / FILE))}
+            return {folder / FILE: as_text(parse(as_text(names).encode(), folder / FILE), _read_file(folder))}
     return {}

@@ -18,11 +18,19 @@ from orchestrator.cli.output import Format, OutputOption, print_structured, tabl
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import ConfigError, problems_of
 from orchestrator.config.yaml_text import decode
-from orchestrator.notify.servers.settings import DEFAULT_PORT, DEFAULT_TTL_S, DnsName, Key, parse_key
+from orchestrator.notify.servers.settings import (
+    DEFAULT_PORT,
+    DEFAULT_TTL_S,
+    DnsName,
+    Key,
+    _canonical,
+    _unknown_fields,
+    parse_key,
+)
 from orchestrator.site import dns_names
 
 app = command_group(
-    """Keep the A and AAAA records of a name pointing at the live servers, by dynamic updates (RFC 2136).
+    """Keep the A and AAAA records of a name pointing at the live servers.
 
     Run these commands on a server. They change dns.yaml beside the orchestrator's configuration, and apply at once.
 
@@ -34,8 +42,13 @@ app = command_group(
 )
 KUBERNETES_HINT = "put dns.yaml into the Secret that the chart's value notificationsSecret names"
 NOT_RUNNING = "the orchestrator is not running, so this host updates no records"
-MAX_KEY_FILE_BYTES = 8192
-_ARGUMENTS = {"name": "NAME", "server": "--server", "group": "--group", "ports": "--serves"}
+MAX_KEY_FILE_BYTES = 65_536
+_ARGUMENTS = {
+    "name": "NAME",
+    "ports": "--serves",
+    **dict.fromkeys(("key", "token"), "--key-file"),
+    **{field: f"--{field}" for field in ("server", "port", "group", "provider", "hook")},
+}
 NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name that clients look up.")]
 
 
@@ -43,13 +56,15 @@ NameArgument = Annotated[str, typer.Argument(metavar="NAME", help="The name that
 def set_name(
     ctx: typer.Context,
     name: NameArgument,
-    server: Annotated[str, typer.Option("--server", metavar="HOST", help="The zone's primary name server.")],
+    server: Annotated[
+        str | None, typer.Option("--server", metavar="HOST", help="The zone's primary name server, for RFC 2136.")
+    ] = None,
     key_file: Annotated[
-        Path,
+        Path | None,
         typer.Option(
-            "--key-file", metavar="FILE", help="The TSIG key, from tsig-keygen or 'keymgr -t'; '-' is standard input."
+            "--key-file", metavar="FILE", help="The TSIG key, API token or hook's credentials; '-' is standard input."
         ),
-    ],
+    ] = None,
     port: Annotated[
         int, typer.Option("--port", metavar="PORT", min=1, max=65535, help="The name server's TCP port.")
     ] = DEFAULT_PORT,
@@ -72,6 +87,13 @@ def set_name(
             "--serves", metavar="PORTS", help="Exposed ports that the name's clients use; all by default. Repeatable."
         ),
     ] = None,
+    provider: Annotated[
+        str | None, typer.Option("--provider", metavar="NAME", help="Instead of --server: cloudflare.")
+    ] = None,
+    hook: Annotated[
+        str | None,
+        typer.Option("--hook", metavar="NAME", help="Instead of --server: a program in /usr/local/libexec/bgplb-dns."),
+    ] = None,
 ) -> None:
     """Add a name, or replace its settings. Nothing is saved unless the name server accepts the key.
 
@@ -79,32 +101,40 @@ def set_name(
     Examples:
       bgplb dns set www.example.net --server ns1.example.net --key-file bgplb.key
       bgplb dns set example.net --server 192.0.2.53 --key-file bgplb.key --address vps=2001:db8::10
+      bgplb dns set www.example.net --provider cloudflare --key-file cloudflare.token
     """
+    if sum(map(bool, (server, provider, hook))) != 1:
+        ctx.fail("Give one of '--server', '--provider' and '--hook'.")
+    if key_file is None and not hook:
+        ctx.fail("Missing option '--key-file'.")
     with local_orchestrator(environment(ctx), config, KUBERNETES_HINT) as local:
-        fields = {"name": _canonical(name), "server": _canonical(server), "port": port, "ttl_s": ttl, "group": group}
-        added = _settings(
-            {**fields, "ports": serves or (), "key": _read_key(key_file), "addresses": _addresses(address or ())}
-        )
+        fields: dict[str, object] = {"name": name, "server": server, "port": port, "provider": provider, "hook": hook}
+        fields |= {"ttl_s": ttl, "group": group, "ports": serves, "addresses": _addresses(address or ())}
+        if key_file:
+            fields |= {"key": _read_key(key_file)} if server else {"token": _read_text(key_file)}
+        added = _settings(fields)
         _check_site(local, added)
         _check_name_server(added)
         with local.locked():
-            others = [each for each in dns_names.read(local.folder) if each.name != added.name]
-            dns_names.write(local.folder, [*others, added], local.config)
+            names = {each.name: each for each in dns_names.read(local.folder)}
+            if replaced := names.pop(added.name, None):
+                added = added.model_copy(update=replaced.model_extra)
+            dns_names.write(local.folder, [*names.values(), added], local.config)
         print(f"{added.name} now follows the live servers")
         local.note_other_hosts()
         _show(local, Format.TABLE)
 
 
-def _canonical(name: str) -> str:
-    return name.lower().removesuffix(".")
-
-
 def _read_key(file: Path) -> Key:
+    return parse_key(_read_text(file), "standard input" if str(file) == "-" else str(file))
+
+
+def _read_text(file: Path) -> str:
     if str(file) == "-":
-        return parse_key(decode(sys.stdin.buffer.read(MAX_KEY_FILE_BYTES), "replace"), "standard input")
+        return decode(sys.stdin.buffer.read(MAX_KEY_FILE_BYTES), "replace")
     try:
         with file.open("rb") as stream:
-            return parse_key(decode(stream.read(MAX_KEY_FILE_BYTES), "replace"), str(file))
+            return decode(stream.read(MAX_KEY_FILE_BYTES), "replace")
     except OSError as error:  # the path is not repeated, because it may be the key itself
         raise BgplbError(ExitCode.BAD_INPUT, f"--key-file cannot be read: {error.strerror}") from None
 
@@ -123,7 +153,9 @@ def _settings(fields: dict[str, object]) -> DnsName:
         return DnsName.model_validate(fields)
     except ValidationError as error:
         first = problems_of(error, DnsName, "")[0]
-        raise ConfigError([replace(first, field=_ARGUMENTS.get(first.field, "--address"))]) from None
+        if first.field == "token":
+            first = replace(first, value="value hidden")
+        raise ConfigError([replace(first, field=_ARGUMENTS.get(first.field.partition("[")[0], "--address"))]) from None
 
 
 def _check_site(local: LocalOrchestrator, settings: DnsName) -> None:
@@ -139,9 +171,10 @@ def _check_site(local: LocalOrchestrator, settings: DnsName) -> None:
 
 
 def _check_name_server(settings: DnsName) -> None:
-    from orchestrator.notify.servers.rfc2136 import DnsError, NameServer
+    from orchestrator.daemon.clock import BootClock
+    from orchestrator.notify.servers._providers import DnsError, new_client
 
-    client = NameServer(settings)
+    client = new_client(settings, BootClock())
     try:
         asyncio.run(client.read())
         asyncio.run(client.check())
@@ -165,17 +198,22 @@ def show(ctx: typer.Context, output: OutputOption = Format.TABLE, config: Orches
 
 def _show(local: LocalOrchestrator, output: Format) -> bool:
     """Print the names, and return whether all can be updated."""
-    configured, report = dns_names.read(local.folder), local.query({"cmd": "dns", "wait": True}) or {}
+    file = dns_names._read_file(local.folder)
+    report = local.query({"cmd": "dns", "wait": True}) or {}
     found = {each["name"]: each for each in report.get("names", ())}
     missing = {"records": [], "error": "the orchestrator has not loaded it" if report else NOT_RUNNING}
-    names = [each.model_dump(mode="json", exclude={"key"}) | found.get(each.name, missing) for each in configured]
+    public = DnsName.model_fields.keys() - {"key", "token"}
+    names = [each.model_dump(mode="json", include=public) | found.get(each.name, missing) for each in file.names]
     warnings = [f"{each['detail']}; {each['fix']}" for each in report.get("warnings", ())]
-    if not print_structured({"schema": 1, "names": names, "warnings": warnings}, output):
+    sections = (file,) if report else (file, *file.names)  # a running orchestrator reports those of the names
+    unknown = list(filter(None, map(_unknown_fields, sections)))
+    if not print_structured({"schema": 1, "names": names, "warnings": warnings + unknown}, output):
         rows = [_row(each["name"], record) for each in names for record in each["records"] or [{}]]
         table(
             ["NAME", "ADDRESS", "SERVER", "STATE", "IN DNS", "REASON"], rows, "no names; add one with 'bgplb dns set'"
         )
-        for text in [f"{each['name']}: {each['error']}" for each in names if each["error"]] or warnings:
+        errors = [f"{each['name']}: {each['error']}" for each in names if each["error"]]
+        for text in (errors or warnings) + unknown:
             print(f"warning: {text}", file=sys.stderr)
     return not any(each["error"] for each in names)
 

@@ -2,8 +2,8 @@
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence, Set
-from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from math import inf
+from typing import Any
 
 import structlog
 
@@ -11,11 +11,10 @@ from fsm.health.servers import ServerState, next_records
 from fsm.ports import Clock
 from fsm.records.host import HostWarning
 from fsm.text import name_list
+from orchestrator.notify.servers._providers import CLOUDFLARE_MIN_TTL_S, Client, DnsError, new_client
+from orchestrator.notify.servers._providers.hosted import HostedClient
 from orchestrator.notify.servers.evidence import Server
-from orchestrator.notify.servers.settings import DnsName
-
-if TYPE_CHECKING:
-    from orchestrator.notify.servers.rfc2136 import NameServer
+from orchestrator.notify.servers.settings import DnsName, _unknown_fields
 
 REPAIR_INTERVAL_S, CHECK_INTERVAL_S = 30.0, 3600.0
 """How often the records are read, and how often the permission to change them is tested."""
@@ -48,14 +47,25 @@ class RecordKeeper:
     def __init__(self, settings: DnsName, own: Collection[str], clock: Clock) -> None:
         self.settings, self.own, self._clock = settings, {*own, *settings.retired}, clock
         self._log = structlog.get_logger().bind(dns_name=settings.name)
-        self._client: NameServer | None = None
+        self._client: Client | None = None
         self._servers: dict[str, str] = {}
         self._states: dict[str, ServerState] = {}
         """Both by address."""
         self._present: Set[str] | None = None
         self._error = self._mismatch = ""
         self._failures, self._due_s, self._check_due_s = 0, 0.0, 0.0
+        self._routine_s = 0.0
+        """When the next read or retry is due, if no server changes its state."""
+        self._unwanted: Set[str] = set()
+        self._cached_until_s: dict[int, float] = {}
+        """By TTL, until when a resolver may hold a record that has it."""
         self.busy = False
+
+    @property
+    def ttl_s(self) -> int:
+        """How long resolvers may keep a record after its removal. It may have had a longer TTL than ours."""
+        cached = (ttl_s for ttl_s, until_s in self._cached_until_s.items() if self._clock.now() < until_s)
+        return max(self.settings.ttl_s, CLOUDFLARE_MIN_TTL_S if self.settings.provider else 0, *cached)
 
     def observe(self, servers: Sequence[Server], states: Mapping[str, ServerState]) -> bool:
         """Take the servers' states, and return whether `reconcile` is due."""
@@ -71,25 +81,54 @@ class RecordKeeper:
 
     async def reconcile(self) -> None:
         """Read the records, and correct them."""
-        self.busy, self._due_s = True, self._clock.now() + REPAIR_INTERVAL_S
+        if not self._take_news() and isinstance(self._client, HostedClient) and self._clock.now() < self._routine_s:
+            self._due_s = self._routine_s
+            return
+        self.busy = True
+        self._due_s = inf
+        error = ""
         try:
             error = await self._converge()
         finally:
             self.busy = False
-        if error:
-            delay_s = min(RETRY_S * 2 ** min(self._failures, 10), MAX_RETRY_S)
-            self._due_s = min(self._due_s, self._clock.now() + delay_s)
-            if error != self._error:
-                self._log.warning("DNS update failed; retrying", reason=error)
+            self._routine_s = self._clock.now() + self._delay_s(has_failed=bool(error))
+            self._due_s = min(self._due_s, self._routine_s)
+        if error and error != self._error:
+            self._log.warning("DNS update failed; retrying", reason=error)
         self._error, self._failures = error, self._failures + 1 if error else 0
 
-    async def _converge(self) -> str:
-        await asyncio.to_thread(import_module, f"{__package__}.rfc2136")  # too slow for the leader's event loop
-        from orchestrator.notify.servers.rfc2136 import DnsError, NameServer
+    def _take_news(self) -> bool:
+        """Return whether the states call for a change. A flapping home line must not use up a provider's rate limit.
 
-        self._client = self._client or NameServer(self.settings)
+        A server that has just failed always does, because another may have added its record since the last read.
+        """
+        before = self._unwanted
+        self._unwanted = self.own - next_records(self.own, self._states, self.own)
+        return bool(self._unwanted - before) or not self._is_right()
+
+    def _is_right(self) -> bool:
+        return self._present is not None and next_records(self._present, self._states, self.own) == self._present
+
+    def _delay_s(self, *, has_failed: bool) -> float:
+        delay_s = min(RETRY_S * 2.0 ** min(self._failures, 10), MAX_RETRY_S) if has_failed else REPAIR_INTERVAL_S
+        if not isinstance(self._client, HostedClient) or (has_failed and not self._failures):
+            return delay_s
+        least_s = self._client.retry_delay_s if has_failed else self._client.read_interval_s
+        return max(delay_s, least_s(len(set(self._servers.values()))))
+
+    def _note_ttls(self, seen_s: Set[int]) -> None:
+        """A TTL that is no longer seen may have been handed out until this moment."""
+        now_s = self._clock.now()
+        earlier = {ttl_s: min(until_s, now_s + ttl_s) for ttl_s, until_s in self._cached_until_s.items()}
+        self._cached_until_s = {ttl_s: until_s for ttl_s, until_s in earlier.items() if now_s < until_s}
+        self._cached_until_s |= dict.fromkeys(seen_s, inf)
+
+    async def _converge(self) -> str:
+        if self._client is None:
+            self._client = await asyncio.to_thread(new_client, self.settings, self._clock)
         try:
             old, new = await self._client.converge(self._decide, self._states.keys())
+            self._note_ttls(self._client.seen_ttls_s)
             self._present, self.own = new, self.own & {*new, *self._states}
             if old != new:
                 self._log.info("DNS records changed", added=sorted(new - old), removed=sorted(old - new))
@@ -97,6 +136,7 @@ class RecordKeeper:
                 await self._client.check()
                 self._check_due_s = self._clock.now() + CHECK_INTERVAL_S
         except DnsError as error:
+            self._cached_until_s |= dict.fromkeys(self._client.seen_ttls_s, inf)
             return str(error)
         return ""
 
@@ -106,12 +146,13 @@ class RecordKeeper:
 
     def warning(self) -> HostWarning | None:
         """Return the warning about a lasting failure. It is urgent unless the records were right when last read."""
-        if not self._mismatch and self._failures < WARN_AFTER:
-            return None
-        is_right = self._present is not None and next_records(self._present, self._states, self.own) == self._present
+        limit = WARN_AFTER if self.settings.server else WARN_AFTER - 1  # a provider's third attempt may be minutes away
+        if not self._mismatch and self._failures < limit:
+            unknown = _unknown_fields(self.settings)
+            return HostWarning("dns", unknown, "correct the file, or upgrade this host", False) if unknown else None
         detail = f"the DNS records of {self.settings.name} cannot be updated: {self._mismatch or self._error}"
         return HostWarning(
-            "dns", detail, "correct that, or repeat 'bgplb dns set'", bool(self._mismatch) or not is_right
+            "dns", detail, "correct that, or repeat 'bgplb dns set'", bool(self._mismatch) or not self._is_right()
         )
 
     def report(self) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from dns.rdatatype import RdataType
 from dns.update import UpdateMessage
 
 from dataplane.wireguard.resolver import addresses_of
+from orchestrator.notify.servers._providers import DnsError
 from orchestrator.notify.servers.settings import DnsName
 
 TIMEOUT_S = 3.0
@@ -25,10 +26,6 @@ ATTEMPTS = 4
 _TYPES = (RdataType.A, RdataType.AAAA)
 _FAILED_PREREQUISITES = (Rcode.NXRRSET, Rcode.YXRRSET, Rcode.YXDOMAIN)
 _NO_ADDRESS = "0.0.0.0"  # noqa: S104 - no record has it
-
-
-class DnsError(Exception):
-    """The name server did not do what was asked. The text has no secret, and is the same for the same cause."""
 
 
 class Records(NamedTuple):
@@ -40,6 +37,10 @@ class NameServer:
     """The client for one name. All methods raise DnsError."""
 
     def __init__(self, settings: DnsName) -> None:
+        assert settings.key is not None
+        assert settings.server is not None
+        self._server = settings.server
+        self.seen_ttls_s: set[int] = set()
         self.settings, self._name = settings, dns.name.from_text(settings.name)
         self._key = dns.tsig.Key(settings.key.name, settings.key.secret, settings.key.algorithm)
         self._zone: dns.name.Name | None = None
@@ -64,6 +65,7 @@ class NameServer:
 
     async def converge(self, decide: Callable[[Set[str]], Set[str]], own: Set[str]) -> tuple[Set[str], Set[str]]:
         """Replace the name's addresses with `decide(addresses)`, and repair the TTL of `own`. Returns (old, new)."""
+        self.seen_ttls_s = set()
         for attempt in range(ATTEMPTS):
             # The answer for an unused name may come from a wildcard, and then fails as a prerequisite.
             records = Records() if attempt and await self._is_unused() else await self.read()
@@ -84,6 +86,7 @@ class NameServer:
                     raise DnsError("the name is an alias (CNAME); use the name that it points to")
                 if rrset.rdtype == type_:
                     ttls |= {record.to_text(): rrset.ttl for record in rrset}
+        self.seen_ttls_s.update(ttls.values())
         return Records(frozenset(ttls), frozenset(each for each, ttl in ttls.items() if ttl != self.settings.ttl_s))
 
     async def swap(self, expected: Set[str], add: Set[str], remove: Set[str], extra_ttl_s: int = 0) -> bool:
@@ -154,7 +157,7 @@ class NameServer:
 
     async def _send(self, request: dns.message.Message) -> dns.message.Message:
         async with asyncio.timeout(TIMEOUT_S):
-            candidates = [self._address] if self._address else await addresses_of(self.settings.server)
+            candidates = [self._address] if self._address else await addresses_of(self._server)
         for address in candidates:
             self._address = address
             try:
