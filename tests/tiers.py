@@ -34,7 +34,7 @@ SYSTEM = (
     *_files("kubernetes", "egress_pods install local_and_shared metallb platform_settings plugin pod_checks rights"),
     "tests/lab/test_lab_",
     *_files("monitoring", "alerts"),
-    *_files("notify", "sender"),
+    *_files("notify", "dns_providers sender"),
     "tests/packages/",
     *_files("style", "apt_lists areas audit evidence fresh_setup tiers"),
     "tests/trust/",

@@ -20,7 +20,7 @@ from orchestrator.notify.servers.evidence import Server
 from orchestrator.notify.servers.records import RecordKeeper
 from orchestrator.notify.servers.settings import MAX_NAMES, DnsName
 from orchestrator.site import dns_names
-from tests.name_server import NAME
+from tests.name_server import NAME, SECRET, Knot
 from tests.notify.cloudflare_api import LIMIT, READ_ONLY_TOKEN, TOKEN, CloudflareApi
 
 pytestmark = pytest.mark.servers
@@ -120,6 +120,15 @@ async def test_a_longer_ttl_counts_until_resolvers_have_dropped_it(api, keeper, 
     for after_s, ttl_s in ((0, 3600), (30, 3600), (3500, 3600), (100, 60)):
         await time.run([keeper], after_s, a="down")
         assert keeper.ttl_s == ttl_s
+
+
+async def test_the_ttl_of_a_record_removed_by_rfc_2136_counts_too(tmp_path, time):
+    with Knot(tmp_path) as knot:
+        knot.edit(f"set www 900 A {A}")
+        settings = DnsName(name=NAME, server=knot.address, port=knot.port, key={"name": "bgplb", "secret": SECRET})
+        keeper = RecordKeeper(settings, (), time)
+        await time.run([keeper], a="down")
+        assert knot.ttls() == {B: 30} and keeper.ttl_s == 900
 
 
 async def test_servers_that_disagree_never_empty_the_name(api, time):
