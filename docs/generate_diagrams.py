@@ -13,6 +13,8 @@ from math import hypot
 from pathlib import Path
 from typing import Any
 
+from fsm._server.states import Phase
+from fsm._server.table import SERVER
 from fsm.diagram import arrows, dot, mermaid, ordered_arrows
 from fsm.policy.table import POLICY
 from fsm.policy.table import PolicyState as P
@@ -321,12 +323,41 @@ POLICY_PATHS = (
 )
 
 
-def policy_overview() -> str:
-    """The policy table's main paths; all of its arrows would be unreadable. Raises KeyError if it lacks a step."""
-    events, overview = arrows(POLICY), copy(POLICY)
-    steps = (step for path in POLICY_PATHS for step in pairwise(path.split()))
-    overview.rows = tuple(Row(event, (source,), dest, "") for source, dest in steps for event in events[source, dest])
-    return svg(overview, POLICY_LAYOUT)
+SERVER_LAYOUT = Layout(
+    width=1060,
+    height=660,
+    places={
+        Phase.UNKNOWN: (530, 50),
+        Phase.BLOCKED: (940, 50),
+        Phase.PROVING: (120, 250),
+        Phase.SERVING: (940, 250),
+        Phase.FAULTY: (530, 360),
+        Phase.DRAINED: (530, 480),
+        Phase.DOWN: (530, 610),
+    },
+    anywhere=(0, 0),
+    bends={pair: Bend(45) for pair in permutations((Phase.SERVING, Phase.BLOCKED))}
+    | {pair: Bend(24) for pair in permutations((Phase.SERVING, Phase.UNKNOWN))}
+    | {(Phase.SERVING, Phase.DOWN): Bend(50), (Phase.DOWN, Phase.PROVING): Bend(50)},
+    colours={"Proved": CONFIRMED, "Passing": CONFIRMED, "DrainWanted": ORDERED, "Lost": TROUBLE, "OwnFault": TROUBLE},
+)
+SERVER_PATHS = (
+    "Unknown Proving Serving Unknown Serving Blocked Serving",
+    "Serving Faulty Proving",
+    "Serving Drained Proving",
+    "Serving Down Proving",
+)
+
+
+def overview(table: Table[Any], layout: Layout, paths: tuple[str, ...], omitted: tuple[str, ...] = ()) -> str:
+    """A table's main paths; all of its arrows would be unreadable. Raises KeyError if it lacks a step."""
+    events, reduced = arrows(table), copy(table)
+    steps = (step for path in paths for step in pairwise(path.split()))
+    rows: Iterable[Row[Any]] = (
+        Row(event, (source,), dest, "") for source, dest in steps for event in events[source, dest]
+    )
+    reduced.rows = tuple(row for row in rows if row.event not in omitted)
+    return svg(reduced, layout)
 
 
 def generated() -> dict[Path, str]:
@@ -338,7 +369,8 @@ def generated() -> dict[Path, str]:
         DOCS / "diagrams" / "failover.svg": failover(),
         DOCS / "diagrams" / "egress-policy.mmd": mermaid(POLICY),
         DOCS / "diagrams" / "egress-policy.dot": dot(POLICY),
-        DOCS / "diagrams" / "egress-policy.svg": policy_overview(),
+        DOCS / "diagrams" / "egress-policy.svg": overview(POLICY, POLICY_LAYOUT, POLICY_PATHS),
+        DOCS / "diagrams" / "server.svg": overview(SERVER, SERVER_LAYOUT, SERVER_PATHS, ("Rebooted", "Doubted")),
     }
 
 

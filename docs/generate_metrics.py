@@ -11,6 +11,7 @@ from fsm.ports import Clock
 from orchestrator.agents.metrics import EdgeSnapshot, NodeSnapshot, edge_metrics, node_metrics
 from orchestrator.daemon.registry import common_metrics, conntrack_metrics
 from orchestrator.leader.metrics import InstrumentedWriter, ReplicaSnapshot, replica_metrics
+from orchestrator.notify.servers._metrics import server_metrics
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import Keys
 
@@ -34,7 +35,7 @@ def families() -> dict[str, list[Metric]]:
     InstrumentedWriter(cast("Store", None), Keys(), cast("Clock", None), registry)
     return {
         "Every daemon": list(common_metrics()),
-        "Orchestrator": [*replica_metrics(ReplicaSnapshot()), *registry.collect()],
+        "Orchestrator": [*replica_metrics(ReplicaSnapshot()), *server_metrics(), *registry.collect()],
         "Edge agent": [*edge_metrics(EdgeSnapshot()), *conntrack_metrics()],
         "Node agent": [*node_metrics(NodeSnapshot()), *conntrack_metrics()],
     }

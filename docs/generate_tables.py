@@ -8,6 +8,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+from fsm._server.table import SERVER
 from fsm.policy.table import POLICY
 from fsm.pool._move_causes import CAUSES
 from fsm.pool.table import POOL
@@ -118,7 +119,7 @@ def _markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def generated() -> dict[Path, str]:
     """Each generated file with the text that it must have."""
-    return {REFERENCE / f"{table.name}-table.md": page(table) for table in (POOL, POLICY)}
+    return {REFERENCE / f"{table.name}-table.md": page(table) for table in (POOL, POLICY, SERVER)}
 
 
 def main() -> None:

@@ -122,6 +122,24 @@ REASONS = {
     "HostWarning": Problem("A host is about to fail, for example because its disk is full.", layer=Layer.CONFIGURATION),
     "EdgeNotReporting": _silent_edge("An edge's agent sends no heartbeats.", text="edge {host}: its agent is {state}"),
     "EdgeNotReporting/dead": _silent_edge("A whole server is down.", text="server {host} is down: no gateway hears it"),
+    "ServerDown": Problem(
+        "A server is Down. If etcd also shows its agent's silence, the code is EdgeNotReporting.",
+        "check the power and uplink of {host}",
+        layer=Layer.EDGE,
+        text="{brief}; {detail}",
+        brief="server {host} is down: no gateway hears it",
+        breaks=(Part.ALL_TUNNELS,),
+    ),
+    "ServerFaulty": Problem(
+        "A server fails a port that another serves.", layer=Layer.PROBE, text="server {host}: {detail}"
+    ),
+    "ServerFaulty/closed": Problem(
+        "A port answers at another server's public address, but not at this one's.",
+        "open it in the provider's firewall; if clients do reach it: bgplb server accept {host} --reason TEXT",
+        layer=Layer.PROBE,
+        text="{brief}, but does at another server's; check its provider's firewall",
+        brief="{detail} does not answer at the address of server {host}",
+    ),
     "EdgeProblem": Problem(
         "An edge's agent reports an error.",
         layer=Layer.EDGE,
@@ -170,6 +188,12 @@ REASONS = {
     ),
     "StoreStale": _doubt("The daemon has no current data from etcd.", layer=Layer.ETCD, text="etcd does not answer"),
     "StoreStale/unread": _doubt("It has no data yet.", layer=Layer.ETCD, text="etcd has not been read since startup"),
+    "StoreStale/alone": Problem(
+        "One of several servers shows what its own edge sees.",
+        layer=Layer.ETCD,
+        text="{brief}, so nothing can be changed, and this is the view of {host} alone",
+        brief="etcd does not answer",
+    ),
     "StoreStale/refused": Problem(
         "etcd answers with the error in `store.refusal`, such as a full database.",
         layer=Layer.CONFIGURATION,

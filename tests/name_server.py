@@ -89,6 +89,10 @@ class Knot:
     def addresses(self, name: str = NAME) -> set[str]:
         return set(self.ttls(name))
 
+    def serial(self) -> int:
+        """Return the zone's serial, which every change raises."""
+        return int(self._control("zone-read", ZONE, "@", "SOA").split()[-5])
+
     def edit(self, *changes: str) -> None:
         """Change the zone as its administrator: `set www 30 A 192.0.2.1`, or `unset www A 192.0.2.1`."""
         for verb, *words in map(str.split, ("begin", *changes, "commit")):

@@ -121,6 +121,7 @@ AREAS = {
     "restore": _files("packages", "restore"),
     "reboot": _files("packages", "reboot"),
     "servers": _files("packages", "dns three_servers"),
+    "server-states": _files("packages", "server_states"),
     "two-servers": _files("packages", "two_servers"),
     "upgrades": (*_labs("upgrade"), *_files("packages", "upgrade")),
     "upgrade-command": _files("packages", "upgrade_one_server upgrade_separate_hosts upgrade_three_servers"),

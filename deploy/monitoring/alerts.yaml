@@ -34,6 +34,21 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "No edge agent is reachable: the edges are down, or nothing can fail over"
+      - alert: BgplbServerFailed
+        # Each orchestrator judges the servers by itself, so this needs no etcd.
+        expr: >-
+          max by (server, state) (bgplb_server_state{state=~"Down|Faulty"}) == 1
+          unless on (server) (bgplb_server_drained == 1)
+        for: 30s
+        labels: {severity: ticket}
+        annotations:
+          summary: "Server {{ $labels.server }} is {{ $labels.state }}: its clients must use another"
+      - alert: BgplbServerPortClosed
+        expr: max by (server) (bgplb_server_closed_ports) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "An exposed port does not answer at the address of {{ $labels.server }}"
       - alert: BgplbServiceDegraded
         expr: max by (pool) (bgplb_pool_condition{type="ServiceDegraded"}) == 1
         for: 5m

@@ -208,6 +208,8 @@ class EdgeView:
 
     reached: tuple[str, ...] = ()
     lost: tuple[str, ...] = ()
+    down_services: tuple[str, ...] = ()
+    """The pools whose health check fails on it. They are sent only through the tunnels, for a server without etcd."""
 
 
 @dataclass(frozen=True, slots=True)

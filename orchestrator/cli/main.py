@@ -80,7 +80,7 @@ SHORT_HELP = {
     "etcd": "Create users and roles in etcd.",
     "site": "Set up all hosts from one site file.",
     "token": "Create, list and revoke join tokens.",
-    "server": "List and remove servers.",
+    "server": "List, drain and remove servers.",
     "cluster": "Connect or cut off a Kubernetes cluster.",
     "renew": "Renew this host's certificates.",
     "upgrade": "Put newly installed packages into service.",

@@ -57,7 +57,12 @@ def send_request(
 
 
 async def _check_names(store: Store, keys: Keys, verb: str, subject: str, target: str | None) -> None:
-    """Raise BgplbError if an operator request names a pool or gateway that is not in etcd. Needs no leader."""
+    """Raise BgplbError if an operator request names a pool or host that is not in etcd. Needs no leader."""
+    if verb.startswith("server-"):
+        stored = (await store.list(f"{keys.specs_prefix}{EDGE_GATEWAY_KIND}/")).items
+        _require_known(
+            subject, {x.name for kv in stored for x in decode(kv.value, EdgeGatewaySpec, kv.key).edges}, "server"
+        )
     if verb not in (*POOL_VERBS, *GATEWAY_VERBS):
         return  # validated by the leader
     gateways: set[str] = set()

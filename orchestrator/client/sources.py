@@ -80,15 +80,17 @@ def _any_local_daemon(env: Environment, request: Json, etcd_error: BgplbError) -
     errors = [etcd_error]
     for path in sorted(path for folder in _run_folders(env) for path in folder.glob("*.sock")):
         try:
-            document = _require_data(_query_socket(path, request), path)
+            document = _require_data(_query_socket(path, request | {"ask_edge": True}), path)
         except BgplbError as error:
             errors.append(error)
         else:
             stale = _age_ms(document) > STALE_CACHE_MS or bool(document.get("unrenewed"))
-            responses.append((stale, "machine" in document, path, document))
+            responses.append((stale, "machine" in document and "servers" not in document, path, document))
     if not responses:
         raise BgplbError(ExitCode.UNREACHABLE, "\n".join(map(str, errors)))
     stale, _, path, document = min(responses, key=lambda response: response[:3])
+    for *_, other in responses:  # an orchestrator knows the servers' states without etcd
+        document |= {"servers": other["servers"]} if "servers" in other else {}
     hint = "; on an edge 'bgplb status' shows the current state" if stale else ""
     return {**document, "instead": f"{_reason(etcd_error)}; source: {path}{hint}"}
 

@@ -17,7 +17,7 @@ from fsm.records import FailureDrill, GatewayDrain, PoolRecord, Request
 from fsm.shards import machine_name, pool_name, shard_label
 from fsm.text import name_list
 from fsm.types import MANUAL, POOL_VERBS, STABLE, PoolState, Probe
-from orchestrator.leader import egress
+from orchestrator.leader import _server_requests, egress
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import DRAIN_KIND
 
@@ -53,6 +53,9 @@ def refuse(answer: str) -> Decision:
 def decide(request: Request, cache: StoreCache, views: Mapping[MachineId, PoolView]) -> Decision:
     if request.verb in ("gateway-drain", "gateway-undrain"):
         return _drain_or_undrain(request, cache, views)
+    if request.verb in _server_requests.VERBS:
+        answer, write = _server_requests.decide_server(request, _cause(request), cache)
+        return Decision(True, answer, writes=(write,)) if write else refuse(answer)
     if request.verb == "gateway-silence":
         return _drill(request, cache)
     if request.verb == "egress-reassign":

@@ -7,6 +7,7 @@ from math import inf
 from fsm._problems import NOT_READY, UNLISTED, condition_problem
 from fsm.shards import machine_name, pool_name
 from fsm.types import Health, PoolState
+from orchestrator.status._servers import FAILED, in_state, is_undecided
 from orchestrator.status.document import Status
 from orchestrator.status.labels import labels_of, whole_pools
 from orchestrator.status.shards import by_shard
@@ -40,6 +41,7 @@ class Snapshot:
     """Pools, and the shards of those that are partly served."""
     failed_gateways: tuple[str, ...] = ()
     store_down: bool = False
+    failed_servers: tuple[str, ...] = ()
 
     def moves_since(self, before: "Snapshot") -> dict[str, tuple[str, str]]:
         """Map each pool that has another owner than in `before` to (old, new). A new or deleted pool has not moved."""
@@ -61,7 +63,8 @@ class Snapshot:
     @property
     def severity(self) -> tuple[int, int, int]:
         """A sort key, from best to worst."""
-        return _RANK.get(self.verdict, 0), len(set(map(pool_name, self.unserved))), len(self.failed_gateways)
+        failed_hosts = len(self.failed_gateways) + len(self.failed_servers)
+        return _RANK.get(self.verdict, 0), len(set(map(pool_name, self.unserved))), failed_hosts
 
 
 _RANK = {str(level): rank for rank, level in enumerate(Level)}
@@ -79,15 +82,16 @@ class Observation:
 def observe(status: Status, reported: Snapshot, at_ms: int) -> Observation:
     """Reduce the status JSON to a snapshot. Stale data shows nothing new, so it keeps the facts last `reported`."""
     level = status["verdict"]["word"]
+    servers = () if level == Level.OK else tuple(in_state(status, *FAILED))
     if not 0 <= status["store"]["age_ms"] <= STALE_CACHE_MS:
-        return Observation(replace(reported, verdict=level, store_down=True), status, at_ms)
+        return Observation(replace(reported, verdict=level, store_down=True, failed_servers=servers), status, at_ms)
     if status.get("unrenewed"):
         return Observation(replace(reported, verdict=level), status, at_ms)
     failed = () if level == Level.OK else sorted({each["name"] for each in status["gateways"] if gateway_problem(each)})
     pools = (pool for pool in by_shard(status["pools"]) if pool["state"] != PoolState.TERMINATING)
     owners = {machine_name(pool["name"]): pool["owner"] for pool in pools if pool["owner"]}
     unserved = tuple(sorted(whole_pools(unserved_pools(status), labels_of(status))))
-    return Observation(Snapshot(level, owners, unserved, tuple(failed)), status, at_ms)
+    return Observation(Snapshot(level, owners, unserved, tuple(failed), failed_servers=servers), status, at_ms)
 
 
 def hold_down_s(sent_ms: Sequence[int], now_ms: int) -> float:
@@ -117,10 +121,11 @@ class _Grace:
 
     def update(self, observation: Observation, now_s: float) -> None:
         current = observation.snapshot
-        if self._store_down and not current.store_down:
+        store_down = current.store_down or observation.status.get("without_etcd", False)
+        if self._store_down and not store_down:
             self._start_until_s = now_s + GRACE_S
-        self._store_down = current.store_down
-        if current.store_down:
+        self._store_down = store_down
+        if store_down:
             return
         if observation.status.get("unrenewed"):
             stalled_s = 0.0 if self._live_s is None else now_s - self._live_s
@@ -143,7 +148,7 @@ class _Grace:
             now_s -= RECOVERY_GRACE_S
         if now_s < self._start_until_s:
             return True
-        if current.store_down:
+        if self._store_down:
             return False
         joining = {name for name, until_s in self._joining_until_s.items() if now_s < until_s}
         failed = set(current.failed_gateways).difference(reported.failed_gateways, joining)
@@ -218,6 +223,8 @@ def _settle_s(observation: Observation, reported: Snapshot) -> float:
         return SLOW_SETTLE_S
     if current.verdict != Level.DEGRADED or set(current.failed_gateways) - set(reported.failed_gateways):
         return SETTLE_S
+    if current.failed_servers == reported.failed_servers and is_undecided(observation.status):
+        return SLOW_SETTLE_S
     conditions = (condition["type"] for pool in observation.status["pools"] for condition in pool["conditions"])
     transient = any(condition_problem(kind).transient for kind in conditions)
     return SLOW_SETTLE_S if current.severity < reported.severity or transient else SETTLE_S

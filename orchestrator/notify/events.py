@@ -11,6 +11,7 @@ from fsm.shards import machine_name, pool_name
 from fsm.text import name_list, printable
 from orchestrator.daemon.clock import iso
 from orchestrator.notify.changes import Observation, Snapshot
+from orchestrator.status._servers import WORKING, in_state, with_server_reasons
 from orchestrator.status.document import MoveStatus
 from orchestrator.status.history import format_reason
 from orchestrator.status.labels import full_names, labels_of, short_names, title_of
@@ -73,6 +74,8 @@ class Event:
     """The longest outage of the `recovered_pools`, if the leader has recorded one."""
     unserved_shards: tuple[str, ...] = ()
     """The unserved shards of those `unserved_pools` that are partly served."""
+    failed_servers: tuple[str, ...] = ()
+    recovered_servers: tuple[str, ...] = ()
 
 
 def _pools(subjects: Iterable[str]) -> tuple[str, ...]:
@@ -87,7 +90,8 @@ def change_event(observation: Observation, before: Snapshot, id_: str, orchestra
     """Return the event for the change from `before` to `observation`."""
     now, verdict = observation.snapshot, observation.status["verdict"]
     store_silent = now.store_down and verdict.get("cause") != REFUSED
-    reasons = [STORE_DOWN_MESSAGE] if store_silent else verdict["reasons"]
+    servers = with_server_reasons(observation.status, ())
+    reasons = [*(each.text for each in servers), STORE_DOWN_MESSAGE] if store_silent else verdict["reasons"]
     more = [f"and {len(reasons) - MAX_REASONS} more: 'bgplb status -o wide'"] * (len(reasons) > MAX_REASONS)
     machines = {machine_name(each["name"]): each for each in by_shard(observation.status["pools"])}
     groups: dict[tuple[str, str], list[str]] = {}
@@ -122,6 +126,8 @@ def change_event(observation: Observation, before: Snapshot, id_: str, orchestra
         consequences=tuple(printable(text) for text in reasons[:MAX_REASONS] if text in consequences),
         labels={pool: label for pool, label in labels_of(observation.status).items() if pool in named},
         outage_ms=max(outages_ms, default=0) or None,
+        failed_servers=now.failed_servers,
+        recovered_servers=tuple(x for x in in_state(observation.status, *WORKING) if x in before.failed_servers),
     )
 
 
@@ -159,7 +165,7 @@ def message(event: Event) -> dict[str, Any]:
 def _recoveries(event: Event) -> list[str]:
     pools = tuple({event.labels.get(pool, pool) for pool in event.recovered_pools})
     after = f" after {'up to ' * (len(pools) > 1)}{duration(event.outage_ms)}" if event.outage_ms else ""
-    kinds = {f"served again{after}": pools, "ready again": event.recovered_gateways}
+    kinds = {f"served again{after}": pools, "ready again": event.recovered_gateways, "back": event.recovered_servers}
     return [f"{name_list(names)} {'is' if len(names) == 1 else 'are'} {what}" for what, names in kinds.items() if names]
 
 

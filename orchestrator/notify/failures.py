@@ -1,5 +1,6 @@
 """Finds out why a delivery failed, in words that contain no part of the URL. Only the sender process imports it."""
 
+import errno
 import logging
 import os
 import re
@@ -12,8 +13,11 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from orchestrator.notify.jobs import _LOCAL
+
 REJECTION_STATUSES = (400, 413, 422)
 """HTTP statuses that blame the request's content."""
+_LOCAL_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EPERM)
 _SMTP_LOGIN_REQUIRED = 530
 _SMTP_REFUSALS = {
     smtplib.SMTPAuthenticationError: "the login",
@@ -56,6 +60,8 @@ def describe_error(error: BaseException) -> str:
             return f"SMTP status {error.smtp_code}"
         if isinstance(error, TimeoutError):
             return "timed out"
+        if isinstance(error, OSError) and error.errno in _LOCAL_ERRORS:
+            return f"{os.strerror(error.errno)}; {_LOCAL}"
         if isinstance(error, OSError) and isinstance(error.errno, int):
             return os.strerror(error.errno) if error.errno > 0 else "the host name does not resolve"
         if (cause := error.__cause__ or error.__context__) is None:

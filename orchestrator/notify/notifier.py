@@ -1,7 +1,7 @@
 """Watches the verdict, logs its settled changes, and delivers them and the heartbeats to the receivers.
 
 The leader reports. While there is none, as when etcd is down, the orchestrator that reported last carries on,
-or the first live server if that one is down.
+or the first live server if that one may be down. Without etcd, a server reports what its own edge sees.
 """
 
 import asyncio
@@ -118,7 +118,9 @@ class Notifier:
         self._leader_seen_s = self._next_poll_s = clock.now()
         self._healthy = self._stopping = False
         self.succeeds: Callable[[str], bool] = lambda _sender: False
-        """Returns whether an orchestrator's server is down, and this one is to report in its place."""
+        """Returns whether this orchestrator is to report in place of another, whose server may be down."""
+        self._may_be_cut_off = False
+        """It has taken over without proof that the sender is down, and has reached no receiver since."""
         self._batches: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
@@ -147,7 +149,8 @@ class Notifier:
         """Examine the site if this orchestrator reports, and start the deliveries that are due."""
         self._reload()
         if self._site.store_is_current():
-            self._state.refresh()
+            self._state.refresh(discard_own=self._may_be_cut_off)
+            self._may_be_cut_off = False
         if is_reporter := self._is_reporter():
             await self._poll_site()
         else:
@@ -189,6 +192,8 @@ class Notifier:
             status = await self._site.assessed()
             observation = observe(status, self._state.value.reported, self._wall_ms())
             self._next_poll_s = self._clock.now() + self._poll_delay_s(observation)
+            if self._state.value.sender != self._name and not self._site.leads():
+                self._may_be_cut_off = self._state.value.sender not in observation.snapshot.failed_servers
             self._healthy = observation.snapshot.verdict == Level.OK
         state, now_ms = replace(self._state.value, sender=self._name), self._wall_ms()
         names = tuple(receiver.name for receiver in self.message_receivers())
@@ -304,6 +309,7 @@ class Notifier:
         elif job.action == "ping":
             progress.ping = replace(progress.ping, error=error) if error else Delivery(self._wall_ms())
         elif progress.recipients:
+            self._may_be_cut_off &= bool(error)
             finished = () if retry else attempt.event_ids
             if result.rejected:  # the older events may be to blame, so the newest gets an attempt of its own
                 finished = finished[:-1] or finished

@@ -17,7 +17,7 @@ import requests
 
 from dataplane.host.trust import DEBIAN_BUNDLE, ca_bundle
 from orchestrator.notify.failures import Failure, apprise_log, describe_error, http_failure
-from orchestrator.notify.jobs import HTTP_TIMEOUT_S, Job, Result, describe_errors
+from orchestrator.notify.jobs import _SAY_READY, HTTP_TIMEOUT_S, Job, Result, describe_errors
 
 if TYPE_CHECKING:
     from orchestrator.notify.services import Plugin
@@ -137,6 +137,11 @@ def _choose_certificates() -> None:
 def main() -> None:
     _choose_certificates()
     jobs = msgspec.json.decode(sys.stdin.buffer.read(), type=list[Job])
+    if _SAY_READY in os.environ:
+        for job in (each for each in jobs if each.action != "ping"):
+            run(replace(job, action="check"))  # loads Apprise and its plugins
+        sys.stdout.buffer.write(b"\n")
+        sys.stdout.buffer.flush()
     with ThreadPoolExecutor(len(jobs)) as threads:
         for done in as_completed([threads.submit(run, job) for job in jobs]):
             sys.stdout.buffer.write(msgspec.json.encode(done.result()) + b"\n")

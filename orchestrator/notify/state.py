@@ -133,17 +133,20 @@ class SharedState:
             self.value = State()
         self._saved = self.value.version, self.value.mute
 
-    def refresh(self) -> None:
-        """Adopt etcd's copy if it has changed and is at least as new. An unreadable one is overwritten later."""
+    def refresh(self, *, discard_own: bool = False) -> None:
+        """Adopt etcd's copy if it has changed and is at least as new. An unreadable one is overwritten later.
+
+        With `discard_own`, it is adopted in any case.
+        """
         stored = self._cached()
         if stored is None:
             self._revision, self._stored_version, self._stored_mute = 0, 0, Mute()
-        elif stored.mod_revision != self._revision:
+        elif stored.mod_revision != self._revision or discard_own:
             self._revision, self._stored_version, self._stored_mute = stored.mod_revision, 0, Mute()
             with suppress(RecordError):
                 remote = decode(stored.value, State, self._key)
                 self._stored_version, self._stored_mute = remote.version, remote.mute
-                newer = remote if remote.version >= self.value.version else self.value
+                newer = remote if remote.version >= self.value.version or discard_own else self.value
                 self.value = replace(newer, mute=max(remote.mute, self.value.mute))
 
     def update(self, state: State, *, durable: bool = True) -> None:

@@ -16,6 +16,8 @@ class ReasonCode(StrEnum):
     PROBLEM = "Problem"
     HOST_WARNING = "HostWarning"
     EDGE_NOT_REPORTING = "EdgeNotReporting"
+    SERVER_DOWN = "ServerDown"
+    SERVER_FAULTY = "ServerFaulty"
     EDGE_PROBLEM = "EdgeProblem"
     PATH_FAULT = "PathFault"
     PATH_UNPROVEN = "PathUnproven"
@@ -282,10 +284,25 @@ class EdgeStatus(HostStatus):
     independent: NotRequired[bool]
     """It is one of several edges that each fail over by themselves."""
     dead: NotRequired[bool]
-    """With `independent`: it sends no heartbeat, and no gateway hears it."""
+    """With `independent`: it sends no heartbeat and its tunnels are silent, so the leader does not wait for it."""
     gateways: dict[str, ObservationStatus]
     problems: list[str]
     tunnels: NotRequired[dict[str, TunnelStatus]]
+
+
+class ServerStatus(TypedDict):
+    """A `ServerRecord`."""
+
+    name: str
+    group: str
+    state: str
+    since: str | None
+    cause: str
+    faults: list[str]
+    closed: list[str]
+    drained: bool
+    listed_in: list[str]
+    ttl_s: int
 
 
 class DaemonStatus(TypedDict):
@@ -379,6 +396,9 @@ class RawStatus(TypedDict):
     notes: NotRequired[list[str]]
     etcd: NotRequired[EtcdStatus]
     instead: NotRequired[str]
+    servers: NotRequired[list[ServerStatus]]
+    without_etcd: NotRequired[bool]
+    """It is the status of the edge in `machine`, to which the orchestrator on that host has added the `servers`."""
 
 
 class IncidentStatus(TypedDict):

@@ -20,9 +20,11 @@ import msgspec
 from fsm.keys import MachineId
 from fsm.ports import Clock
 from fsm.records import PoolRecord
+from fsm.records._servers import ServerRecord
 from orchestrator.daemon.clock import iso
 from orchestrator.daemon.http import TEXT, Reply
 from orchestrator.daemon.response_cache import ResponseCache
+from orchestrator.status._servers import dump_servers, server_stories
 from orchestrator.status.document import RawStatus
 from orchestrator.status.exposures import exposures
 from orchestrator.status.history import summaries, with_outages, with_shard_labels
@@ -109,7 +111,12 @@ def _order(entry: Json) -> tuple[int, str]:
 
 
 def encode_status(
-    status: RawStatus, episodes: list[Json], served_by: str, now_ms: int, availability: Sequence[Json] = ()
+    status: RawStatus,
+    episodes: list[Json],
+    served_by: str,
+    now_ms: int,
+    availability: Sequence[Json] = (),
+    servers: Sequence[ServerRecord] = (),
 ) -> bytes:
     """Encode the page's data as gzipped JSON: `bgplb status -o json` plus history and display hints.
 
@@ -119,6 +126,7 @@ def encode_status(
         **status,
         "verdict": verdict(status),
         "stories": episodes,
+        "server_stories": server_stories(dump_servers(servers, MAX_EPISODES))[-MAX_EPISODES:],
         "availability": availability,
         "states": displayed_states(status),
         "exposures": exposures(status),

@@ -6,6 +6,7 @@ A server is an independent edge. An orchestrator or etcd member of its name runs
 from collections.abc import Iterator
 
 from fsm.text import name_list
+from orchestrator.status._servers import out_of_service
 from orchestrator.status.document import EdgeStatus, PoolStatus, RawStatus, Survival
 from orchestrator.status.shards import by_shard
 
@@ -22,11 +23,12 @@ def survival(status: RawStatus, *, live: bool) -> Survival | None:
     if not live:
         text = "each running server serves and fails over by itself; 'bgplb status' there shows its pools"
         return _unknown(f"without etcd {text}")
-    up = [edge for edge in servers if edge["agent"] == "fresh"]
+    up = [edge for edge in servers if edge["agent"] == "fresh" and edge["name"] not in out_of_service(status)]
     serving = {pool["name"]: _serving(pool, up) for pool in status["pools"] if _is_on(pool, servers)}
     names = {edge["name"] for edge in up}
     for_traffic = names if len(names) < 2 else {only for each in serving.values() if len(each) == 1 for only in each}
-    for_changes = _needed_for_changes(status, {edge["name"] for edge in servers}, names)
+    running = {edge["name"] for edge in servers if edge["agent"] == "fresh"}
+    for_changes = _needed_for_changes(status, {edge["name"] for edge in servers}, running)
     if len(names) < 2 or not all(serving.values()):
         level, outlook = "nothing", "the site cannot afford to lose one"
     elif for_traffic:

@@ -13,6 +13,7 @@ from fsm.shards import pool_name
 from fsm.text import name_list
 from fsm.types import MANUAL, NOT_MAPPED, PATH_BLOCKED, SERVICE_UNREACHABLE, SINGLE_GATEWAY, PoolState, Probe, family_of
 from orchestrator.status._reasons import SITE, Scope, gateway_scope, reason_for
+from orchestrator.status._servers import may_be_cut_off, server_notes, with_server_reasons
 from orchestrator.status.document import EgressStatus, GatewayStatus, PoolStatus, RawStatus, ReasonCode, Status, Verdict
 from orchestrator.status.host_reasons import DOWN as DOWN
 from orchestrator.status.host_reasons import HEALTHY_SIGNALS as HEALTHY_SIGNALS
@@ -57,7 +58,7 @@ def verdict(status: RawStatus) -> Verdict:
     if status["store"]["age_ms"] < 0:
         level, text, notes = Level.UNKNOWN, f"No data yet: {NO_DATA}.", []
     else:
-        notes = [*status.get("notes", ()), *pool_notes(status)]
+        notes = [*status.get("notes", ()), *server_notes(status), *pool_notes(status)]
         at_least = Level.UNKNOWN if not is_live(status) else Level.DEGRADED if reasons else Level.OK
         level, text = _summary(status, at_least)
         text = f"{cause}; {text}" if cause else text
@@ -129,7 +130,9 @@ def _summary(status: RawStatus, level: Level) -> tuple[Level, str]:
     if unseen:
         level, text = Level.UNKNOWN, f"{text}, neither an edge nor the owner reports on {short_names(unseen, labels)}"
     if lost:
-        level, text = Level.OUTAGE, f"{text}, nobody serves {short_names(lost, labels)}"
+        level = Level.UNKNOWN if may_be_cut_off(status) else Level.OUTAGE
+        who = "nobody serves" if level is Level.OUTAGE else f"{status['machine']['name']} does not serve"
+        text = f"{text}, {who} {short_names(lost, labels)}"
     down = unseen | set(unconfirmed) | {pool["name"] for pool in pools if has_blocking_fault(pool)}
     outlook = _failover_outlook([pool for pool in pools if pool["name"] not in down], status)
     return level, ". ".join([text, *outlook, *_legacy_sync(status)]) + "."
@@ -186,8 +189,8 @@ def incidents(status: RawStatus) -> list[Incident]:
     lost = [pool for pool in _pools(status) if pool["name"] in unserved]
     if (unrenewed := status.get("unrenewed")) and not _is_stale(status) and "refusal" not in status["store"]:
         reasons.append(reason_for(ReasonCode.NOT_RENEWED, decisive=not reasons, detail=name_list(unrenewed)))
-    if is_live(status):  # otherwise every heartbeat looks overdue
-        reasons += host_reasons(status, lost)
+    hosts = host_reasons(status, lost) if is_live(status) else []  # otherwise every heartbeat looks overdue
+    reasons += with_server_reasons(status, hosts)
     reasons += [*_store_reasons(status), *_pool_reasons(status)]
     reasons += list(_unexplained_outages(status, lost, reasons))
     reasons += _doubts(status, decisive=not lost)
@@ -197,6 +200,8 @@ def incidents(status: RawStatus) -> list[Incident]:
 
 
 def _store_reasons(status: RawStatus) -> Iterator[Reason]:
+    if status.get("without_etcd"):
+        yield reason_for(ReasonCode.STORE_STALE, problem=REASONS["StoreStale/alone"], host=status["machine"]["name"])
     silent = status["etcd"]["silent"] if "etcd" in status else []
     for member in silent:
         yield reason_for(ReasonCode.ETCD_MEMBER_DOWN, decisive=_is_stale(status), member=member)

@@ -27,10 +27,12 @@ from fsm.records import (
     PoolSpec,
     Request,
 )
+from fsm.records._servers import CAPABILITY, STATE_KIND, ServerRecord
 from fsm.shards import outdated_edges, pool_name, selects, shard_index
 from fsm.text import limit_problems, name_list
 from fsm.types import GATEWAY_VERBS, PROFILES, SETTLED, STALE_AFTER_MS, PoolState
 from orchestrator.daemon.clock import iso
+from orchestrator.status._servers import dump_servers, server_status
 from orchestrator.status.availability import Availability
 from orchestrator.status.backends import session_address_notes, split_notes, uneven_spread_notes
 from orchestrator.status.document import (
@@ -44,6 +46,7 @@ from orchestrator.status.document import (
     PoolStatus,
     RawStatus,
     RouteStatus,
+    ServerStatus,
     SupersededPlan,
     Transition,
 )
@@ -115,6 +118,8 @@ def dump(
     revision = site_revision(reader.one(keys.meta, Meta), revision)
     dumped: Json = {"schema": SCHEMA, "revision": revision, "age_ms": age_ms, "machines": machines}
     dumped |= dump_egress(reader, pool, history)
+    if pool is None:
+        dumped |= dump_servers(reader.all(keys.prefix_of(SpecKey, STATE_KIND), ServerRecord).values(), history)
     if history:
         dumped["orders"] = _requests(reader, pool)[-history:]
         if deleted := list(_deleted_pools(reader, pool, history)):
@@ -311,6 +316,8 @@ def status(
         "edges": edges,
         "tenants": summary(cache),
     }
+    if servers := _servers(cache, document["leader"]):
+        document["servers"] = servers
     _mark_unrenewed(document, cache, unrenewed)
     _add_spread(nest_shards(document), cache)
     if refusal:
@@ -334,6 +341,13 @@ def status(
     if notes := [*mute_notes(items.get(keys.notifications)), *limit_problems(on_pools)]:
         document["notes"] = notes
     return add_host_warnings(document, ((name, agent.warnings) for (_, name), agent in sorted(cache.agents.items())))
+
+
+def _servers(cache: StoreCache, leader: Mapping[str, str | None] | None) -> list[ServerStatus]:
+    """Return the stored states of the servers, if a leader keeps them current. One of an earlier release does not."""
+    agent = cache.agents.get((ROLE, leader["name"] or "")) if leader else None
+    records = cache.server_records() if agent and CAPABILITY in agent.capabilities else {}
+    return [server_status(records[name]) for name in sorted(records)]
 
 
 def _add_spread(document: RawStatus, cache: StoreCache) -> None:

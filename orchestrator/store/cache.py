@@ -53,6 +53,7 @@ from fsm.records import (
     TunnelConfig,
 )
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
+from fsm.records._servers import PROBES_KIND, RECORD_TYPES, STATE_KIND, PortProbes, ServerMark, ServerRecord
 from fsm.shards import SHARDS_CAPABILITY, pool_name, shard_index, shard_names
 from fsm.types import Heartbeat
 from orchestrator.store.idle import IDLE_HEARTBEAT_S
@@ -309,8 +310,8 @@ class StoreCache:
         match key:
             case SpecKey(kind, name):
                 self._specs_by_kind.pop(kind, None)
-                if kind == LEADER_STATUS_KIND:
-                    return _put(self.specs, (kind, name), value, set())  # informational only
+                if kind == LEADER_STATUS_KIND or kind in RECORD_TYPES:
+                    return _put(self.specs, (kind, name), value, set())  # no pool depends on it
                 if kind in (NETWORK_GATEWAY_KIND, EGRESS_POLICY_KIND, DELETED_POOL_KIND):
                     return _put(self.specs, (kind, name), value, {Job.CONFIG})
                 self._shards = None
@@ -482,6 +483,16 @@ class StoreCache:
     def drains(self) -> Mapping[str, GatewayDrain]:
         """Return the drain record of each gateway that an operator has drained, by gateway name."""
         return self._specs(DRAIN_KIND, GatewayDrain)
+
+    def server_records(self) -> Mapping[str, ServerRecord]:
+        return self._specs(STATE_KIND, ServerRecord)
+
+    def server_marks(self, kind: str) -> Mapping[str, ServerMark]:
+        return self._specs(kind, ServerMark)
+
+    def port_probes(self) -> Mapping[str, PortProbes]:
+        """Return the results of each orchestrator's probes of the servers' public ports."""
+        return self._specs(PROBES_KIND, PortProbes)
 
     def leader_status(self) -> LeaderStatus:
         return next(iter(self._specs(LEADER_STATUS_KIND, LeaderStatus).values()), LeaderStatus())

@@ -35,6 +35,7 @@ from orchestrator.daemon.log import log_event
 from orchestrator.daemon.process import DONE, VERSION, shutdown_event
 from orchestrator.daemon.registry import registry_of
 from orchestrator.store.connect import certificate_expiry_ms, open_store
+from orchestrator.wiring._edge_snapshots import EdgeSnapshots
 from orchestrator.wiring.agents import (
     BIRD_TIMEOUT_S,
     EDGE_STATE,
@@ -76,7 +77,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     path_controller = PathController(runtime, inspector, lambda: pools.state, partial(layout.edge_layout, config))
     runtime.controllers = (pools, OwnerNotices(config, pools), PortMappings(config, pools), path_controller)
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
-    runtime.controllers += _edge_telemetry(config, pools)
+    runtime.controllers += (*_edge_telemetry(config, pools), EdgeSnapshots(config, pools))
     store = open_store(config.etcd, clock)
     host = HostMonitor(config, wall_ms, store.status, more=lambda: inspector.warnings)
 

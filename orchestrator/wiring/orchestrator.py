@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from prometheus_client.core import Metric
 
 from fsm.ports import Clock
 from fsm.records import AgentRecord
+from fsm.records._servers import CAPABILITY
 from fsm.records.host import MAX_WARNINGS, HostWarning
 from orchestrator._build import package_field
 from orchestrator.config import page
@@ -32,7 +34,10 @@ from orchestrator.daemon.store_identity import load_store_identity
 from orchestrator.leader.metrics import InstrumentedWriter
 from orchestrator.notify import receivers, state
 from orchestrator.notify.notifier import Notifier
+from orchestrator.notify.servers._metrics import server_metrics
+from orchestrator.notify.servers._stored import Publisher
 from orchestrator.notify.servers.watch import ServerWatch
+from orchestrator.status._server_views import ServerViews
 from orchestrator.status.document import SCHEMA, EtcdStatus, Status
 from orchestrator.status.mute import MAX_MUTE_S
 from orchestrator.status.verdict import STALE_CACHE_MS
@@ -107,7 +112,7 @@ class ReplicaSupervisor:
         return await self._readable().dump(request)
 
     async def status(self, request: Mapping[str, Any]) -> object:
-        return await self._readable().status(self.error)
+        return await self._readable().status(self.error, request.get("ask_edge") is True)
 
     async def page(self) -> bytes:
         """Return the encoded data for the live status web page: the cluster status and recent history."""
@@ -124,7 +129,7 @@ class ReplicaSupervisor:
         return {"schema": SCHEMA, "version": VERSION, "role": ROLE, "name": self.serving.config.name} | package_field()
 
     def metrics(self) -> Iterable[Metric]:
-        return self.serving.metrics()
+        return chain(self.serving.metrics(), server_metrics(self.serving.servers.records()))
 
 
 class _WatchedSite:
@@ -168,7 +173,7 @@ class _WatchedSite:
             silent = await replica.store.silent_members()
             self._members_due_s = 0.0 if silent else replica.clock.now() + MEMBERS_INTERVAL_S
         error = self._supervisor.error
-        inputs = replica.idle_version(), replica.unrenewed(), silent, error
+        inputs = replica.idle_version(), replica.unrenewed(), silent, error, replica.servers.records()
         if self._assessed and replica.pace.is_idle and self._assessed[0] == inputs:
             return self._assessed[1]
         status = await replica.status_with_verdict(error, {"members": members, "silent": list(silent)})
@@ -183,6 +188,18 @@ def _notifier(
     shared = state.SharedState(config.state_dir / state.FILE, store, key, lambda: supervisor.serving.mirror.get(key))
     site = _WatchedSite(supervisor)
     return Notifier(config.name, folder / receivers.FILE, site, shared, run_jobs, clock, wall_ms, new_id)
+
+
+def _server_watch(
+    config: OrchestratorConfig, folder: Path, supervisor: ReplicaSupervisor, notifier: Notifier
+) -> ServerWatch:
+    site, replica = _WatchedSite(supervisor), supervisor.serving
+    publisher = Publisher(
+        config.name, replica.store, replica.keys, site.leads, lambda: supervisor.serving.session.lease_id
+    )
+    servers = server_watch(config, folder, site.current_cache, site.registered, notifier, replica.clock, publisher)
+    notifier.succeeds = servers.succeeds
+    return servers
 
 
 async def _notify_command(notifier: Notifier, request: Mapping[str, Any]) -> object:
@@ -218,6 +235,7 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
     store_identity = load_store_identity(config.state_dir, keys, keys.meta)
     host = HostMonitor(config, wall_ms, store.status, forwards=False, more=sync_warnings)
     servers: ServerWatch | None = None
+    views = ServerViews(lambda: servers.records() if servers else (), lambda: servers.local_view() if servers else None)
 
     def warnings() -> tuple[HostWarning, ...]:
         return (*host.warnings, *(servers.warnings() if servers else ()))[:MAX_WARNINGS]
@@ -225,7 +243,8 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
     def new_replica() -> Replica:
         replica = Replica(config, store, clock, instance.id, interpreter, store_identity, folder)
         replica.registration.host_warnings = warnings
-        replica.registration.configured = lambda: servers.capabilities() if servers else ()
+        replica.registration.configured = lambda: (*servers.capabilities(), CAPABILITY) if servers else ()
+        replica.servers = views
         replica.loop.on_step_up = lambda cache: servers.learn_servers(cache) if servers else None
         return replica
 
@@ -241,9 +260,7 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
         "page": site.reload,
     }
     if folder is not None and notifier is not None:
-        watched = _WatchedSite(supervisor)
-        servers = server_watch(config, folder, watched.current_cache, watched.registered, notifier, clock)
-        notifier.succeeds = servers.succeeds
+        servers = _server_watch(config, folder, supervisor, notifier)
         handlers["dns"] = servers.report
         handlers["notify"] = partial(_notify_command, notifier)
         handlers["mute"] = partial(_mute_command, notifier)

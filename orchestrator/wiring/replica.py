@@ -28,11 +28,13 @@ from orchestrator.leader.loop import LeaderLoop
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.leader.transactions import TransactionWriter
 from orchestrator.status import page, view
+from orchestrator.status._server_views import ServerViews
+from orchestrator.status._servers import dump_servers
 from orchestrator.status.confirmation import confirmed_gateways
 from orchestrator.status.document import EtcdStatus, RawStatus, Status
 from orchestrator.status.egress import inner_addresses, policy_states
 from orchestrator.status.records import Reader
-from orchestrator.status.verdict import with_verdict
+from orchestrator.status.verdict import STALE_CACHE_MS, with_verdict
 from orchestrator.store.cache import Job, StoreCache
 from orchestrator.store.connect import certificate_expiry_ms, slow_watch
 from orchestrator.store.discovery import voter_names
@@ -102,6 +104,7 @@ class Replica:
         self._pools_in_folder = 0
         self.refusal = ""
         """The error with which etcd ended this replica, if it did."""
+        self.servers = ServerViews()
         self.manifests_digest = ""  # digest of the manifest folder, to detect replicas that disagree
         self.kubernetes = self._controller(config.kubernetes) if config.kubernetes is not None else None
         self.migrator = Migrator(store, self.keys, self.cache, self._is_leader, self.election.guard, log_event)
@@ -398,7 +401,7 @@ class Replica:
             history=requested_history(request),
             now_ms=wall_ms(),
         )
-        return await asyncio.to_thread(build)
+        return await asyncio.to_thread(build) | dump_servers(self.servers.records(), requested_history(request))
 
     async def addresses(self, request: Mapping[str, Any]) -> object:
         """Handle `{"cmd": "addresses", "pool": NAME}`: list the pool's address allocations."""
@@ -415,10 +418,10 @@ class Replica:
         except ApiError as error:
             raise CommandRefused(f"cannot query the API server: {error}") from None
 
-    async def status(self, problem: str) -> object:
+    async def status(self, problem: str, ask_edge: bool = False) -> object:
         """Return the cluster status for `bgplb status`. `problem` is an extra problem to include, or empty."""
         await self.loop.catch_up_fully()
-        return await asyncio.to_thread(self._status_builder(problem))
+        return await asyncio.to_thread(self._status_builder(problem, ask_edge))
 
     async def status_with_verdict(self, problem: str, etcd: EtcdStatus) -> Status:
         """Return the cluster status with its `verdict`. `etcd` is the answer to the admin command of that name."""
@@ -454,6 +457,7 @@ class Replica:
         await self.loop.catch_up_fully()
         build_status, items = self._status_builder(problem), self.mirror.snapshot()
         records = [record for records in self.cache.records.values() for record in records.values()]
+        servers = self.servers.records()
 
         def encode() -> bytes:
             now_ms = wall_ms()
@@ -464,14 +468,17 @@ class Replica:
             status = build_status()
             if etcd is not None:
                 status["etcd"] = etcd
-            return page.encode_status(status, events, self.config.name, now_ms, pools)
+            return page.encode_status(status, events, self.config.name, now_ms, pools, servers)
 
         return await asyncio.to_thread(encode)
 
-    def _status_builder(self, problem: str) -> Callable[[], RawStatus]:
-        """Snapshot the cached etcd state, and return a thread-safe function that builds the cluster status from it."""
+    def _status_builder(self, problem: str, ask_edge: bool = True) -> Callable[[], RawStatus]:
+        """Snapshot the cached etcd state, and return a thread-safe function that builds the cluster status from it.
+
+        With `ask_edge`, the view of the edge on this host replaces stale data.
+        """
         self.loop.catch_up()
-        return partial(
+        build = partial(
             view.status,
             self.mirror.snapshot(),
             self.keys,
@@ -487,6 +494,7 @@ class Replica:
                 *(self.kubernetes.problems() if self.kubernetes is not None else ()),
             ),
         )
+        return self.servers.completing(build, ask_edge and not problem and not 0 <= self._age_ms() <= STALE_CACHE_MS)
 
     def unready_reason(self) -> str:
         """Return why the replica is not ready, for /readyz, or an empty string if it is."""

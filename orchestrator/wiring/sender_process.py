@@ -9,17 +9,25 @@ import msgspec
 
 from dataplane.host.loop_thread import in_side_thread
 from dataplane.host.programs import start_module
-from orchestrator.notify.jobs import Job, Result
+from orchestrator.notify.jobs import _LOCAL, _SAY_READY, TIMEOUT_S, Job, Result
 
 NICE = 0
 """The orchestrator's raised priority is not inherited, so a delivery cannot take CPU time from a failover."""
+_TOTAL_S, _INTERACTIVE_TOTAL_S = 300.0, 9.0
+"""Limits that include the sender's start. The second applies to a short timeout, and is below the admin socket's."""
 _INHERITED = ("http_proxy", "https_proxy", "no_proxy", "ssl_cert_file", "ld_library_path", "tz")
 
 
 async def run_jobs(jobs: Sequence[Job], timeout_s: float) -> AsyncIterator[Result]:
-    """Yield exactly one result for each job, as it ends. Implements `Transport`."""
-    pending, error = [(job.receiver, job.recipient) for job in jobs], "the sender process ended unexpectedly"
-    deadline = asyncio.get_running_loop().time() + timeout_s
+    """Yield exactly one result for each job, as it ends. Implements `Transport`.
+
+    `timeout_s` begins when the sender has started, which can take long on an overloaded host.
+    """
+    pending = [(job.receiver, job.recipient) for job in jobs]
+    error = f"the sender process ended unexpectedly; {_LOCAL}"
+    now = asyncio.get_running_loop().time
+    deadline = now() + (_TOTAL_S if timeout_s >= TIMEOUT_S else max(timeout_s, _INTERACTIVE_TOTAL_S))
+    timeout_error = f"the sender process was too slow to start, as under overload; {_LOCAL}"
     process: asyncio.subprocess.Process | None = None
     if not jobs:
         return
@@ -29,13 +37,18 @@ async def run_jobs(jobs: Sequence[Job], timeout_s: float) -> AsyncIterator[Resul
         while pending:
             async with asyncio.timeout_at(deadline):
                 line = await in_side_thread(process.stdout.readline())
+            if line == b"\n":
+                deadline = min(deadline, now() + timeout_s)
+                if deadline - now() >= timeout_s / 2:  # otherwise the start is more to blame
+                    timeout_error = f"no answer within {timeout_s:.0f} s"
+                continue
             result = msgspec.json.decode(line, type=Result)
             pending.remove((result.receiver, result.recipient))
             yield result
     except TimeoutError:
-        error = f"no answer within {timeout_s:.0f} s"
+        error = timeout_error
     except OSError as failure:
-        error = f"cannot start the sender process: {failure.strerror}"
+        error = f"cannot start the sender process: {failure.strerror}; {_LOCAL}"
     except (ValueError, msgspec.MsgspecError):
         pass  # it ended without an answer
     finally:
@@ -48,7 +61,7 @@ async def run_jobs(jobs: Sequence[Job], timeout_s: float) -> AsyncIterator[Resul
 async def _start(jobs: Sequence[Job]) -> asyncio.subprocess.Process:
     """Start the sender. Its standard error is discarded, because a library's warning or traceback may show a URL."""
     environment = {name: value for name, value in os.environ.items() if name.lower() in _INHERITED}
-    process = await start_module("orchestrator.notify.sender", environment)
+    process = await start_module("orchestrator.notify.sender", environment | {_SAY_READY: "1"})
     with suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, process.pid, NICE)
     assert process.stdin is not None

@@ -1,4 +1,4 @@
-"""Assembles the part of the orchestrator that keeps DNS records and sends server events."""
+"""Assembles the part of the orchestrator that judges the servers, keeps DNS records and sends server events."""
 
 from collections.abc import Callable, Iterable
 from functools import cache, partial
@@ -9,12 +9,16 @@ from fsm.records import AgentRecord
 from orchestrator.config.files import load
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
-from orchestrator.daemon.clock import iso, wall_ms
+from orchestrator.daemon.clock import boot_id, iso, wall_ms
 from orchestrator.daemon.process import new_id
 from orchestrator.notify.events import Event
 from orchestrator.notify.notifier import Notifier
+from orchestrator.notify.servers._machines import Host
+from orchestrator.notify.servers._port_probes import knock
+from orchestrator.notify.servers._stored import Publisher
 from orchestrator.notify.servers.evidence import LocalEdge
 from orchestrator.notify.servers.watch import ServerWatch
+from orchestrator.status._edge_snapshot import snapshot_file
 from orchestrator.store.cache import StoreCache
 from orchestrator.wiring.sender_process import run_jobs
 
@@ -26,6 +30,7 @@ def server_watch(
     registered: Callable[[], Iterable[AgentRecord]],
     notifier: Notifier,
     clock: Clock,
+    publisher: Publisher | None = None,
 ) -> ServerWatch:
     return ServerWatch(
         name=config.name,
@@ -38,15 +43,18 @@ def server_watch(
         transport=run_jobs,
         clock=clock,
         new_event=lambda: Event(new_id(), "servers", iso(wall_ms()) or "", config.name, "", "", ""),
+        host=Host(publisher, wall_ms, boot_id(), knock),
     )
 
 
 def _local_edge(file: Path, host: str) -> LocalEdge:
-    """Return the edge that `file` configures. If it cannot be read, assume the host's name and the default prefix."""
+    """Return the edge that `file` configures. If it cannot be read, assume the host's name and the defaults."""
     from orchestrator.config.edge_agent import EdgeAgentConfig
 
     try:
         config = load(file, EdgeAgentConfig)
     except ConfigError:
-        return LocalEdge(host, EdgeAgentConfig.model_fields["wireguard"].default.interface_prefix)
-    return LocalEdge(config.name, config.wireguard.interface_prefix)
+        fields = EdgeAgentConfig.model_fields
+        prefix = fields["wireguard"].default.interface_prefix
+        return LocalEdge(host, prefix, snapshot_file(fields["run_dir"].default, host))
+    return LocalEdge(config.name, config.wireguard.interface_prefix, snapshot_file(config.run_dir, config.name))

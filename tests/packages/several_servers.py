@@ -90,9 +90,9 @@ class SeveralServers(QuickStart):
         """Start a TCP service on the LAN that answers each byte with its client's address."""
         self._start(self.service, "-c", TELL_SOURCE, str(port))
 
-    def connect(self, server: str, port: int) -> socket.socket:
+    def connect(self, server: str, port: int, timeout_s: float = 30) -> socket.socket:
         with in_namespace(f"/proc/{self.client.pid}/ns/net"):
-            return socket.create_connection((ADDRESSES[server], port), 30)
+            return socket.create_connection((ADDRESSES[server], port), timeout_s)
 
     def invitation(self, name: str) -> str:
         """Return the command that makes `name` a server."""

@@ -1,24 +1,31 @@
-"""`bgplb server`: list and remove the servers of a site."""
+"""`bgplb server`: list, drain and remove the servers of a site."""
 
 import asyncio
 import uuid
+from functools import partial
 from typing import Annotated
 
 import typer
 
-from orchestrator.cli.environment import command_group, environment
+from orchestrator.cli.environment import ConfigOption, command_group, environment
+from orchestrator.cli.operate.pool import ReasonOption
 from orchestrator.cli.output import Format, FormatOption, print_structured, table
 from orchestrator.cli.setup.common import as_root
+from orchestrator.client._server_drain import await_drained
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.requests import send_request
+from orchestrator.client.sources import _ask_local_orchestrator
 from orchestrator.site.join.protocol import NAME_RULE, is_name
 from orchestrator.site.setup.host import require_server
 
-app = command_group("List and remove servers. 'bgplb token create --role server' adds one.")
+app = command_group("List, drain and remove servers. 'bgplb token create --role server' adds one.")
+
+_Server = Annotated[str, typer.Argument(metavar="SERVER", help="Name of the server.")]
 
 
 @app.command("list")
 def list_servers(ctx: typer.Context, output: FormatOption = Format.TABLE) -> None:
-    """List the servers and their roles in etcd. It works without etcd; 'bgplb status' shows their health.
+    """List the servers, their roles in etcd and their states. It works without etcd.
 
     \b
     Example:
@@ -30,8 +37,68 @@ def list_servers(ctx: typer.Context, output: FormatOption = Format.TABLE) -> Non
         {"name": each.name, "address": each.public, "etcd": "voter" if each in server.etcd_hosts else "learner"}
         for each in sorted(server.all_hosts, key=lambda each: each.name)
     ]
+    status = _ask_local_orchestrator(env, None, {"cmd": "status"}) or {}
+    states = {each["name"]: each for each in status.get("servers", ())}
+    for row in rows:
+        row |= {key: states.get(row["name"], {}).get(key, "") for key in ("state", "cause")}
     if not print_structured({"servers": rows}, output):
-        table(["NAME", "ADDRESS", "ETCD"], [[*row.values()] for row in rows], "no servers")
+        table(["NAME", "ADDRESS", "ETCD", "STATE", "WHY"], [[*row.values()] for row in rows], "no servers")
+
+
+@app.command("drain")
+def _drain(
+    ctx: typer.Context,
+    server: _Server,
+    reason: ReasonOption,
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait out the TTL, or return at once.")] = True,
+    timeout_s: Annotated[
+        float,
+        typer.Option("--timeout", metavar="SECONDS", min=0, help="Maximum time to wait for the records' removal."),
+    ] = 60.0,
+    ttl_s: Annotated[
+        int, typer.Option("--ttl", metavar="SECONDS", min=0, help="The TTL of records that a webhook keeps.")
+    ] = 0,
+    config: ConfigOption = None,
+) -> None:
+    """Take a server out of DNS for maintenance, and wait until resolvers have forgotten it.
+
+    It keeps forwarding, so open connections last until you reboot it. It stays out until you undrain it, unless all
+    other servers fail. Exit code 6: no other server can take its clients. Exit code 7: a record could not be removed
+    in time; the drain continues.
+
+    \b
+    Example:
+      bgplb server drain server-2 --reason "new kernel" && ssh server-2 reboot
+    """
+    env = environment(ctx)
+    print(send_request(env, config, "server-drain", server, reason), flush=True)
+    if wait:
+        await_drained(env, config, server, timeout_s, ttl_s, partial(print, flush=True))
+        print(f"{server} gets no new clients: safe to reboot")
+
+
+@app.command("undrain")
+def _undrain(ctx: typer.Context, server: _Server, reason: ReasonOption, config: ConfigOption = None) -> None:
+    """Let a drained server back into DNS, once it has proved its ports.
+
+    \b
+    Example:
+      bgplb server undrain server-2 --reason "kernel is in"
+    """
+    print(send_request(environment(ctx), config, "server-undrain", server, reason))
+
+
+@app.command("accept")
+def _accept(ctx: typer.Context, server: _Server, reason: ReasonOption, config: ConfigOption = None) -> None:
+    """Let a server into DNS although the other hosts cannot connect to its exposed ports.
+
+    Use it if a firewall admits clients but not those hosts. It lasts until the server is removed.
+
+    \b
+    Example:
+      bgplb server accept server-2 --reason "only the CDN may connect"
+    """
+    print(send_request(environment(ctx), config, "server-accept", server, reason))
 
 
 @app.command()

@@ -1,4 +1,4 @@
-"""`bgplb fsm`: the state, history and transition tables of pools and egress policies."""
+"""`bgplb fsm`: the state, history and transition tables of pools, servers and egress policies."""
 
 import enum
 from pathlib import Path
@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from fsm import diagram
+from fsm._server.table import SERVER
 from fsm.policy.table import POLICY
 from fsm.pool.table import POOL
 from fsm.shards import selects, shard_label
@@ -14,20 +15,22 @@ from fsm.table import Table
 from orchestrator.cli.environment import ConfigOption, SocketOption, command_group, environment
 from orchestrator.cli.operate import egress
 from orchestrator.cli.output import edge_texts, format_age, print_structured, table
+from orchestrator.cli.show._servers import show_servers
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.history import MAX_HISTORY, fetch_dump
 from orchestrator.client.sources import require_readable
 from orchestrator.status.egress_history import merged_history
-from orchestrator.status.history import format_history, format_request
+from orchestrator.status.history import format_history, format_request, format_time
 from orchestrator.status.outbound_text import outbound_lines
 
-app = command_group("Show the state machines of pools and egress policies, their history, and their tables.")
+app = command_group("Show the state machines of pools, servers and egress policies, their history, and their tables.")
 
 
 class MachineKind(enum.StrEnum):
     POOL = "pool"
     EGRESS_POLICY = "egress-policy"
+    SERVER = "server"
 
 
 class DumpFormat(enum.StrEnum):
@@ -66,8 +69,8 @@ def dump(
     If etcd does not answer, the command asks the daemons on this host. The formats mermaid and dot draw all states,
     with the current ones filled.
 
-    NetworkGateways and egress policies are listed below the pools. NAMESPACE/NAME selects one policy, whose history
-    then includes the failovers of its pool.
+    Servers, NetworkGateways and egress policies are listed below the pools. NAMESPACE/NAME selects one policy, whose
+    history then includes the failovers of its pool.
 
     \b
     Examples:
@@ -85,6 +88,7 @@ def dump(
     document = require_readable(fetch_dump(env, history, pool, config, socket), pool)
     machines: list[dict[str, Any]] = document["machines"]
     if pool is not None:
+        document.pop("servers", None)
         machines = document["machines"] = [machine for machine in machines if selects(pool, machine["name"])]
         if "deleted" in document:
             document["deleted"] = [each for each in document["deleted"] if selects(pool, each["name"])]
@@ -115,6 +119,7 @@ def read_policy(
         raise BgplbError(ExitCode.UNREACHABLE, text)
     policy["history"] = merged_history(policy, document["machines"])[-limit:]
     document.pop("orders", None)
+    document.pop("servers", None)
     gateways = [each for each in document["ways_out"] if each["way_out"] == policy["way_out"]]
     return document | {"machines": [], "ways_out": gateways, "policies": [policy]}
 
@@ -133,7 +138,7 @@ def _dump_policy(document: dict[str, Any], output: DumpFormat) -> None:
 @app.command("table")
 def show_table(
     kind: Annotated[
-        MachineKind, typer.Option("--kind", metavar="KIND", help="pool or egress-policy.")
+        MachineKind, typer.Option("--kind", metavar="KIND", help="pool, server or egress-policy.")
     ] = MachineKind.POOL,
 ) -> None:
     """Print a state machine's states, deadlines, transitions and ignored events.
@@ -147,7 +152,8 @@ def show_table(
 
 
 def _table(kind: MachineKind) -> Table[Any]:
-    return POOL if kind is MachineKind.POOL else POLICY
+    tables: tuple[Table[Any], ...] = (POOL, POLICY, SERVER)
+    return next(each for each in tables if each.name == kind)
 
 
 def _draw(output: DumpFormat, kind: MachineKind, machines: list[dict[str, Any]]) -> None:
@@ -187,9 +193,18 @@ def _show(document: dict[str, Any], *, wide: bool) -> None:
     for machine in document["machines"]:
         for line in outbound_lines(machine["name"], machine.get("outbound", ())):
             print(f"  {line}")
+    if "servers" in document:
+        print()
+        show_servers(document["servers"])
     if document.get("ways_out") or document.get("policies"):
         print()
         egress.show(document, wide=wide)
+    _show_histories(document, wide=wide)
+    for problem in document.get("problems", []):
+        print(f"problem: {problem}")
+
+
+def _show_histories(document: dict[str, Any], *, wide: bool) -> None:
     for machine in document["machines"]:
         if machine["history"]:
             title = f"{machine['type']}/{_name(machine)}, times in UTC"
@@ -198,7 +213,8 @@ def _show(document: dict[str, Any], *, wide: bool) -> None:
         fate = "shard removed" if "shard" in pool else "deleted"
         title = f"pool/{pool['name']} ({fate}, history kept until {pool['kept_until'][:10]}), times in UTC"
         print("", title, *format_history(pool["history"], wide=wide, name=pool["name"]), sep="\n")
+    for server in (each for each in document.get("servers", ()) if each["history"]):
+        lines = (f"{format_time(x)}  {x['from']} -> {x['to']} ({x['event']}): {x['cause']}" for x in server["history"])
+        print(f"\nserver/{server['name']}, times in UTC", *lines, sep="\n")
     if document.get("orders"):
         print("\nrequests, times in UTC", *map(format_request, document["orders"]), sep="\n")
-    for problem in document.get("problems", []):
-        print(f"problem: {problem}")

@@ -1,6 +1,7 @@
 """`bgplb history`: list moves and outages, explain the last one, or check moves against the invariants."""
 
 import json
+import sys
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,10 +15,11 @@ from orchestrator.cli.operate.egress import show_history
 from orchestrator.cli.output import Format, OutputOption, print_structured, table
 from orchestrator.cli.show.fsm import read_policy
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.history import MAX_HISTORY, whole_history
+from orchestrator.client.history import MAX_HISTORY, fetch_dump, whole_history
 from orchestrator.client.status import fetch_status
 from orchestrator.config.problems import problems_of
 from orchestrator.status import history_check
+from orchestrator.status._servers import server_stories
 from orchestrator.status.history import format_time, outage_machine, summaries, with_outages, with_shard_labels
 from orchestrator.status.units import duration
 
@@ -42,7 +44,7 @@ def recent(
     """Show each pool's availability over 30 days, and list past moves and outages with their causes, the newest last.
 
     Time that no leader observed counts neither as served nor as down. A deleted pool stays in the list for 30 days,
-    with what deleted it.
+    with what deleted it. With several servers, their changes of state are listed too.
 
     \b
     Examples:
@@ -58,9 +60,16 @@ def recent(
         if not print_structured({"schema": 1, "policy": policy, "transitions": entries}, output):
             show_history(entries)
         return
-    dump = whole_history(environment(ctx), config)
+    dump = fetch_dump(environment(ctx), MAX_HISTORY, None, config)
+    if "machine" in dump:
+        if "servers" not in dump:
+            raise BgplbError(ExitCode.UNREACHABLE, f"{dump['instead']}; only etcd has the history")
+        print(f"{dump['instead']}; only the history of the servers is shown", file=sys.stderr)
     events, pools = _summaries(dump)[-newest:], dump.get("availability", [])
     result = {"schema": 1, "stories": events, "outages": dump.get("outages", []), "availability": pools}
+    if servers := server_stories(dump)[-newest:]:
+        result["server_stories"] = servers
+        events = sorted([*events, *servers], key=lambda each: each["at"] or "")[-newest:]
     if not print_structured(result, output):
         _show_availability(pools, max(newest, DEFAULT_ENTRIES))
         rows = [[format_time(e), e["machine"] or "all", e["what"], _outage(e["outage_ms"]), _why(e)] for e in events]

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from fsm.text import name_list
 from orchestrator.cli.output import edge_texts, format_age, format_ago, print_headline, table
+from orchestrator.cli.show._servers import show_servers
 from orchestrator.cli.show.status_telemetry import UNKNOWN, show_traffic, show_tunnels
 from orchestrator.status.document import (
     DaemonStatus,
@@ -37,6 +38,9 @@ def show(status: Status, now_ms: int, *, wide: bool) -> None:
     print()
     _print_gateways(status["gateways"], wide=wide)
     print()
+    if "servers" in status:
+        show_servers(status["servers"])
+        print()
     if wide:
         edges = [[edge["name"], edge["agent"], edge["bird"], edge["highest_epoch"]] for edge in status["edges"]]
         table(["EDGE", "AGENT", "BIRD", "HIGHEST EPOCH"], edges, "no edges")
@@ -118,7 +122,7 @@ def _pools_cell(gateway: GatewayStatus) -> str:
 
 def _print_members(status: Status) -> None:
     """Print a status line each for orchestrators, etcd members, edges, certificates, egress and the data's age."""
-    if "orchestrators" in status:
+    if "orchestrators" in status and "machine" not in status:
         leader = f"leader {status['leader']['name']}" if status["leader"] else "no leader"
         _print_count("orchestrators", status["orchestrators"], leader)
     if "etcd" in status:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import ip_address
+from pathlib import Path
 
 from dataplane.edge_views import INTERVAL_S, ViewChannel
 from dataplane.wireguard.resolver import Resolver, host_name, host_of
@@ -44,10 +45,11 @@ class LocalEdge:
 
     name: str
     interface_prefix: str
+    snapshot_file: Path | None = None
 
 
 class Evidence:
-    """Judges the servers of `layout`, which follows etcd. `local_edge` is needed only with several edges."""
+    """Judges the tunnels in `layout`, which follows etcd. `local_edge` is needed only with several edges."""
 
     def __init__(self, layout: Layout, local_edge: Callable[[], LocalEdge], clock: Clock) -> None:
         self.layout, self._local_edge, self._clock = layout, local_edge, clock
@@ -56,7 +58,7 @@ class Evidence:
         self._received: dict[str, tuple[float, EdgeView]] = {}
 
     def states(self, cache: StoreCache | None) -> dict[str, ServerState]:
-        """Return the state of each server. `cache` is None unless it is current."""
+        """Return whether the gateways hear each server. `cache` is None unless it is current."""
         now_s, reports = self._clock.now(), {}
         if cache is not None:
             self.layout = self.read_layout(cache)
@@ -99,11 +101,15 @@ class Evidence:
         """Return the views that have just arrived, and open the way for the missing ones."""
         for key in self._channels.keys() - self.layout.tunnels.items():
             self._channels.pop(key).close()
-        views = {gateway: view for gateway, (at_s, view) in self._received.items() if now_s - at_s < MAX_VIEW_AGE_S}
+        views = self.received_views(now_s)
         for gateway, ends in self.layout.tunnels.items():
             if gateway not in views:
                 self._channels.setdefault((gateway, ends), ViewChannel(*ends, partial(self._on_view, gateway))).send()
         return views
+
+    def received_views(self, now_s: float) -> dict[str, EdgeView]:
+        """Return the current views that have come through the tunnels, by gateway."""
+        return {gateway: view for gateway, (at_s, view) in self._received.items() if now_s - at_s < MAX_VIEW_AGE_S}
 
     def _on_view(self, gateway: str, view: EdgeView) -> None:
         self._received[gateway] = self._clock.now(), view

@@ -7,6 +7,7 @@ from typing import Any
 
 import structlog
 
+from fsm._server.listing import Listing
 from fsm.health.servers import ServerState, next_records
 from fsm.ports import Clock
 from fsm.records.host import HostWarning
@@ -50,7 +51,8 @@ class RecordKeeper:
         self._client: Client | None = None
         self._servers: dict[str, str] = {}
         self._states: dict[str, ServerState] = {}
-        """Both by address."""
+        self._reasons: dict[str, str] = {}
+        """All by address."""
         self._present: Set[str] | None = None
         self._error = self._mismatch = ""
         self._failures, self._due_s, self._check_due_s = 0, 0.0, 0.0
@@ -67,13 +69,26 @@ class RecordKeeper:
         cached = (ttl_s for ttl_s, until_s in self._cached_until_s.items() if self._clock.now() < until_s)
         return max(self.settings.ttl_s, CLOUDFLARE_MIN_TTL_S if self.settings.provider else 0, *cached)
 
-    def observe(self, servers: Sequence[Server], states: Mapping[str, ServerState]) -> bool:
-        """Take the servers' states, and return whether `reconcile` is due."""
+    def observe(
+        self,
+        servers: Sequence[Server],
+        states: Mapping[str, ServerState],
+        by_version: Mapping[int, Mapping[str, Listing]] | None = None,
+    ) -> bool:
+        """Take the servers' states, or their listings for each IP version, and return whether `reconcile` is due."""
         self._mismatch = mismatch(self.settings, servers)
         chosen = [each for each in servers if self.settings.group in (None, each.group) and not self._mismatch]
-        chosen.sort(key=lambda server: _WORST_FIRST.index(states[server.name]))  # a shared address gets the best state
-        self._servers = {address: each.name for each in chosen for address in addresses_for(self.settings, each)}
-        before, self._states = self._states, {address: states[name] for address, name in self._servers.items()}
+        plain = {name: Listing(state) for name, state in states.items()}
+        by_version = by_version or {4: plain, 6: plain}
+        found = [
+            (address, each.name, by_version[6 if ":" in address else 4][each.name])
+            for each in chosen
+            for address in addresses_for(self.settings, each)
+        ]
+        found.sort(key=lambda entry: _WORST_FIRST.index(entry[2].state))  # a shared address gets the best state
+        self._servers = {address: name for address, name, _ in found}
+        self._reasons = {address: listing.reason for address, _, listing in found}
+        before, self._states = self._states, {address: listing.state for address, _, listing in found}
         self.own.update(self._states)
         if self._states != before:
             self._due_s = 0.0
@@ -155,6 +170,11 @@ class RecordKeeper:
             "dns", detail, "correct that, or repeat 'bgplb dns set'", bool(self._mismatch) or not self._is_right()
         )
 
+    def may_list(self, server: str) -> bool:
+        """Return whether the name has one of a server's addresses, or has not been read yet."""
+        addresses = {address for address, name in self._servers.items() if name == server}
+        return bool(addresses if self._present is None else addresses & self._present)
+
     def report(self) -> dict[str, Any]:
         """Return the name's entry for `bgplb dns show`."""
         records = [
@@ -162,6 +182,7 @@ class RecordKeeper:
                 "address": address,
                 "server": self._servers.get(address),
                 "state": self._states.get(address, "removed" if address in self.own else "foreign"),
+                "reason": self._reasons.get(address, ""),
                 "in_dns": None if self._present is None else address in self._present,
             }
             for address in sorted({*self._states, *(self._present or ())})

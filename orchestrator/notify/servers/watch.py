@@ -1,18 +1,19 @@
-"""The loop that passes the servers' states to name servers and webhooks. Without either, it only looks for its file."""
+"""The loop that runs the server state machines, and passes their states to name servers and webhooks."""
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import structlog
 
-from fsm.health.servers import REACHED, ServerState
+from fsm.health.servers import ServerState
 from fsm.ports import Clock
 from fsm.records import AgentRecord
+from fsm.records._servers import ServerRecord
 from fsm.records.host import HostWarning
 from fsm.text import name_list
 from orchestrator.daemon import state_file
@@ -21,17 +22,22 @@ from orchestrator.notify.jobs import Transport
 from orchestrator.notify.receivers import Receiver
 from orchestrator.notify.secret_file import SecretFile
 from orchestrator.notify.servers import settings
+from orchestrator.notify.servers._machines import Host, Machines, SavedMachines, Work
 from orchestrator.notify.servers.evidence import Evidence, Layout, LocalEdge, Server
 from orchestrator.notify.servers.records import RecordKeeper, addresses_for
 from orchestrator.notify.servers.webhooks import ServerEvents
+from orchestrator.status._server_views import LocalView
+from orchestrator.status.document import RawStatus
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.session.election import ROLE
 
 STATE_FILE = "servers.json"
 TICK_S, SLOW_TICK_S = 0.5, 3.0
-"""The second applies with one server, or with nobody to tell."""
+"""The second applies with one server."""
 REPORT_WAIT_S = 4.0
+_SILENT_SENDER_S = 60.0
+"""After this long without etcd, a server whose tunnels answer is no longer trusted to send the notifications."""
 HAS_DNS, HAS_RECEIVERS = "dns:", "receivers"
 """Capabilities in an orchestrator's registration, by which the others notice what they lack."""
 _FIX = "if this lasts, run the same 'bgplb {}' on each host"
@@ -45,6 +51,7 @@ class Saved:
     own: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     announced: tuple[Server, ...] = ()
     schema: int = 1
+    machines: SavedMachines = field(default_factory=SavedMachines)
 
 
 class ServerWatch:
@@ -63,6 +70,7 @@ class ServerWatch:
         transport: Transport,
         clock: Clock,
         new_event: Callable[[], Event],
+        host: Host | None = None,
     ) -> None:
         self._name, self._cache, self._receivers, self._clock = name, cache, receivers, clock
         self._registered = registered
@@ -76,7 +84,8 @@ class ServerWatch:
         self._evidence = Evidence(self._saved.layout, local_edge, clock)
         self._events = ServerEvents(self._saved.announced, transport, clock, new_event)
         self._keepers: dict[str, RecordKeeper] = {}
-        self._states: dict[str, ServerState] = {}
+        self._machines = Machines(self._saved.machines, host or Host(), local_edge, clock)
+        self._etcd_seen_s = clock.now()
         self._tasks: set[asyncio.Task[None]] = set()
         self._lock = asyncio.Lock()
         self._last_error = ""
@@ -86,7 +95,7 @@ class ServerWatch:
         try:
             async for job in Periodic(self._clock, TICK_S):
                 await self._guarded(self.tick())
-                is_needed = self._is_used() and len(self._evidence.layout.servers) > 1
+                is_needed = self.records() or (self._is_used() and len(self._evidence.layout.servers) > 1)
                 job.interval_s = TICK_S if is_needed else SLOW_TICK_S
         finally:
             self._evidence.close()
@@ -114,19 +123,46 @@ class ServerWatch:
         """Judge the servers, and start the updates and deliveries that are due."""
         async with self._lock:
             self._reload()
-            if not self._is_used():
+            if (cache := self._cache()) is not None:
+                self._etcd_seen_s = self._clock.now()
+            if not (self._is_used() or self._machines.are_needed(cache)):
                 self._evidence.close()
                 return
-            states = self._states = self._evidence.states(self._cache())
+            tunnels = self._evidence.states(cache)
             servers = self._evidence.layout.servers
-            work = [keeper.reconcile() for keeper in self._keepers.values() if keeper.observe(servers, states)]
-            if due := self._events.observe(list(map(self._as_published, servers)), states, self._receivers()):
-                work.append(self._events.deliver(due))
-            for each in work:
+            probes = self._machines.step(servers, tunnels, cache)
+            for each in (*probes, *self._due_updates(servers), *self._machines.due_writes(cache)):
                 task = asyncio.create_task(self._guarded(each), name="servers")
                 self._tasks.add(task)
                 task.add_done_callback(self._tasks.discard)
             await self._save()
+
+    def _due_updates(self, servers: Sequence[Server]) -> Iterator[Work]:
+        """Pass the servers' listings to each name and to the webhooks, and yield the updates that follow."""
+        states = {name: listing.state for name, listing in self._machines.listings().items()}
+        keepers = self._keepers.values()
+        for keeper in keepers:
+            by_version = {version: self._machines.listings(keeper.settings.ports, version) for version in (4, 6)}
+            if keeper.observe(servers, states, by_version):
+                yield keeper.reconcile()
+        ttl_s = max((keeper.settings.ttl_s for keeper in keepers), default=0)
+        for name, machine in self._machines.by_name.items():
+            listed_in = tuple(keeper.settings.name for keeper in keepers if keeper.may_list(name))
+            machine.record = replace(machine.record, listed_in=listed_in, ttl_s=ttl_s)
+        if due := self._events.observe(list(map(self._as_published, servers)), states, self._receivers()):
+            yield self._events.deliver(due)
+
+    def records(self) -> list[ServerRecord]:
+        """Return the state of each server, if there are several."""
+        return sorted(self._machines.records(), key=lambda record: record.name)
+
+    def local_view(self) -> LocalView | None:
+        """Return the present status according to the edge on this host, if that has lost etcd."""
+        if (snapshot := self._machines.observer.local_snapshot()) is None:
+            return None
+        views = self._evidence.received_views(self._clock.now())
+        down_services = {gateway: view.down_services for gateway, view in views.items()}
+        return LocalView(cast(RawStatus, snapshot.status), down_services)
 
     def learn_servers(self, cache: StoreCache) -> None:
         """Learn the servers at once if none is known yet, as in a new pod, which has no state file.
@@ -159,7 +195,9 @@ class ServerWatch:
     async def _save(self) -> None:
         own = {name: tuple(sorted(keeper.own)) for name, keeper in self._keepers.items()}
         own = {**self._saved.own, **own} if self._file.problem else own
-        if (saved := Saved(self._evidence.layout, own, self._events.announced)) != self._saved:
+        if (
+            saved := Saved(self._evidence.layout, own, self._events.announced, machines=self._machines.saved())
+        ) != self._saved:
             self._saved = saved
             try:
                 await asyncio.to_thread(state_file.save, self._state_file, saved)
@@ -167,9 +205,18 @@ class ServerWatch:
                 self._log.warning("server state not saved", reason=str(error))
 
     def succeeds(self, server: str) -> bool:
-        """Return whether `server` is down, and this host is the first of the live ones."""
-        first = next((name for name, state in self._states.items() if state in REACHED), None)
-        return self._states.get(server) == ServerState.DOWN and first == self._name
+        """Return whether this host is to send notifications in place of `server`, while there is no leader.
+
+        The first of the other live servers does. If none is known to be live, each one does.
+        """
+        machines = self._machines.by_name
+        if server not in machines or self._name not in machines:
+            return False
+        if machines[server].is_reached and self._clock.now() - self._etcd_seen_s < _SILENT_SENDER_S:
+            return False
+        return self._name == next(
+            (name for name in machines if name != server and machines[name].is_reached), self._name
+        )
 
     def capabilities(self) -> tuple[str, ...]:
         names = (HAS_DNS + settings.digest(self._file.value),) if self._file.value else ()

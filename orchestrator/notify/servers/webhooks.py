@@ -20,6 +20,7 @@ from orchestrator.notify.receivers import Receiver
 from orchestrator.notify.servers.evidence import Server
 
 RETRY_S, MAX_RETRY_S = 1.0, 60.0
+_WEBHOOK_SCHEMES = ("http:", "https:", "json:", "jsons:")
 
 
 @dataclass(slots=True)
@@ -78,7 +79,8 @@ class ServerEvents:
             self.announced = self._live = tuple(servers)
             self._progress = {each: progress for each, progress in self._progress.items() if progress.event}
         self._update_live(servers, states)
-        self._progress = {each: self._progress.get(each) or _Progress(self.announced) for each in receivers}
+        webhooks = (each for each in receivers if each.url.lower().startswith(_WEBHOOK_SCHEMES))
+        self._progress = {each: self._progress.get(each) or _Progress(self.announced) for each in webhooks}
         # An attempt that seemed to fail may have arrived, so it needs a successor even if the change was undone.
         behind = {each: p for each, p in self._progress.items() if p.known != self._live or p.failures or p.busy}
         if not behind:
@@ -118,7 +120,7 @@ class ServerEvents:
                 progress.known, progress.failures = progress.sent, 0
 
     def warnings(self) -> list[HostWarning]:
-        fix = "correct the receiver, or remove it"
+        fix = "correct that cause; 'bgplb notify test' checks the result"
         return [
             HostWarning("notifications", f"receiver {each.name} has missed a change of the servers: {p.error}", fix)
             for each, p in self._progress.items()

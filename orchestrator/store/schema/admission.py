@@ -14,6 +14,7 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Any, TypeVar, cast
 
+from fsm._server.states import Phase
 from fsm.keys import AgentKey, Key, MachineKey, RequestKey
 from fsm.policy.srv6 import MAX_LOCATOR_BITS, locator
 from fsm.records import (
@@ -34,6 +35,7 @@ from fsm.records import (
     SyncReport,
 )
 from fsm.records._egress import MAX_UNANSWERED, PathResult
+from fsm.records._servers import ServerRecord, ServerTransition
 from fsm.records.checks import CheckBasis
 from fsm.records.cluster import MAX_PODS, ClusterReport
 from fsm.records.host import MAX_WARNINGS, HostWarning
@@ -352,7 +354,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "silent_edges": tuple_of(name, 64),
         "faults": tuple_of(nested(PathFault), 16),
     },
-    EdgeView: {"reached": tuple_of(name, 64), "lost": tuple_of(name, 64)},
+    EdgeView: {"reached": tuple_of(name, 64), "lost": tuple_of(name, 64), "down_services": tuple_of(name, 64)},
     ClusterReport: {
         "kube_proxy": unchecked,
         "reached": tuple_of(address, MAX_PODS),
@@ -410,6 +412,8 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
     Outage: {"cause": text, "start_ms": timestamp, "end_ms": timestamp, "duration_ms": number},
     Gaps: {"periods": tuple_of(nested(Outage), 1000)},
     Checkpoint: {"at_ms": timestamp, "latest_ms": timestamp},
+    ServerRecord: {"state": one_of(Phase), "since_ms": timestamp, "history": tuple_of(nested(ServerTransition), 1000)},
+    ServerTransition: {"at_ms": timestamp},
     PoolRecord: {"state": one_of(PoolState), "held_from": one_of(PoolState)},
 }
 """Validators by record type and field.

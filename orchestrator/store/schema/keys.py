@@ -23,6 +23,7 @@ from fsm.keys import (
     SpecKey,
 )
 from fsm.kinds import KINDS, machine_of
+from fsm.records._servers import RECORD_TYPES
 from fsm.records.outages import OUTAGE_TYPE, Outage
 
 POOL_KIND = "EIPPool"
@@ -65,6 +66,7 @@ LAYOUT: Mapping[type[Key], tuple[str, Mapping[str, type]]] = {
             IDENTITY_KIND: records.Identity,
             LEADER_STATUS_KIND: records.LeaderStatus,
             DELETED_POOL_KIND: records.DeletedPool,
+            **RECORD_TYPES,
         },
     ),
     MachineKey: ("machines/TYPE/NAME", {"": records.PoolRecord}),

@@ -1,0 +1,125 @@
+"""Shows the server state machines in the status, its verdict and the history. No I/O."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from fsm._problems import REASONS, Part
+from fsm._server.states import Phase
+from fsm.text import name_list
+from orchestrator.status._reasons import reason_for
+from orchestrator.status.document import RawStatus, ReasonCode, ServerStatus
+from orchestrator.status.incidents import Reason
+
+if TYPE_CHECKING:
+    from fsm.records._servers import ServerRecord
+
+FAILED = (Phase.DOWN, Phase.FAULTY)
+WORKING = (Phase.SERVING, Phase.PROVING, Phase.DRAINED)
+
+
+def server_status(record: "ServerRecord") -> ServerStatus:
+    from orchestrator.daemon.clock import iso
+
+    return {
+        "name": record.name,
+        "group": record.group,
+        "state": record.state,
+        "since": iso(record.since_ms),
+        "cause": record.cause,
+        "faults": list(record.faults),
+        "closed": list(record.closed),
+        "drained": bool(record.drain),
+        "listed_in": list(record.listed_in),
+        "ttl_s": record.ttl_s,
+    }
+
+
+def dump_servers(records: Iterable["ServerRecord"], limit: int) -> dict[str, Any]:
+    """Return the servers' part of `fsm dump`, with the last `limit` transitions of each."""
+    from orchestrator.daemon.clock import iso
+
+    servers = []
+    for record in sorted(records, key=lambda each: each.name):
+        history = [
+            {"at": iso(x.at_ms), "from": x.from_state, "to": x.to_state, "event": x.event, "cause": x.cause}
+            for x in (record.history[-limit:] if limit else ())
+        ]
+        servers.append({**server_status(record), "history": history})
+    return {"servers": servers} if servers else {}
+
+
+def server_stories(dump: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the transitions in a `dump_servers` as rows like those of the pools' history."""
+    rows = (
+        {"at": x["at"], "machine": f"server {each['name']}", "what": x["to"], "why": x["cause"], "outage_ms": None}
+        for each in dump.get("servers", ())
+        for x in each["history"]
+    )
+    return sorted(rows, key=lambda row: row["at"] or "")
+
+
+def in_state(status: RawStatus, *states: str) -> list[str]:
+    return [each["name"] for each in status.get("servers", ()) if each["state"] in states]
+
+
+def out_of_service(status: RawStatus) -> set[str]:
+    """Return the servers that could not take over another's clients."""
+    closed = (each["name"] for each in status.get("servers", ()) if each["closed"])
+    return {*in_state(status, *FAILED, Phase.BLOCKED, Phase.DRAINED), *closed}
+
+
+def may_be_cut_off(status: RawStatus) -> bool:
+    """Return whether this is the view of one server without etcd, while another may still serve."""
+    others = (each for each in status.get("servers", ()) if each["name"] != status["machine"]["name"])
+    return status.get("without_etcd", False) and any(each["state"] != Phase.DOWN for each in others)
+
+
+def is_undecided(status: RawStatus) -> bool:
+    """Return whether a server shows a symptom that its state machine may be about to confirm."""
+    working = in_state(status, *WORKING)
+    edges = [edge for edge in status["edges"] if edge["name"] in working] if working else []
+    return any(
+        edge["agent"] != "fresh" or any(x["kind"] != "no-family" for x in edge.get("faults", ())) for edge in edges
+    )
+
+
+def with_server_reasons(status: RawStatus, reasons: Sequence[Reason]) -> list[Reason]:
+    """Add to the hosts' `reasons` what the servers' states say. A server's death replaces its agent's silence."""
+    found = list(reasons)
+    for name in in_state(status, Phase.DOWN):
+        down = reason_for(ReasonCode.SERVER_DOWN, {Part.ALL_TUNNELS: [name]}, host=name, detail=_advice(status, name))
+        for silent in [x for x in found if (x.code, x.host) == (ReasonCode.EDGE_NOT_REPORTING, name)]:
+            found.remove(silent)
+            down = silent._replace(text=down.text, brief=down.brief, fix=down.fix)
+        found.insert(0, down)
+    for server in status.get("servers", ()):
+        name = server["name"]
+        is_reported = any(x["detail"] == server["cause"] for edge in status["edges"] for x in edge.get("faults", ()))
+        if server["state"] == Phase.FAULTY and not is_reported:
+            found.append(reason_for(ReasonCode.SERVER_FAULTY, host=name, detail=server["cause"]))
+        if server["closed"] and server["state"] != Phase.DOWN:
+            problem = REASONS["ServerFaulty/closed"]
+            found.append(
+                reason_for(ReasonCode.SERVER_FAULTY, problem=problem, host=name, detail=name_list(server["closed"]))
+            )
+    return found
+
+
+def _advice(status: RawStatus, name: str) -> str:
+    """Say what is left after a server's death, and what to do if it does not return."""
+    hosts = {each["name"] for each in status.get("orchestrators", ())}
+    if not status.get("without_etcd") and hosts.isdisjoint(each["name"] for each in status["servers"]):
+        return "if it is gone for good, remove it from the EdgeGateway"
+    # Without etcd's quorum, all lost servers must be named at once.
+    lost = in_state(status, Phase.DOWN) if status.get("without_etcd") else [name]
+    left = next((each["name"] for each in status["servers"] if each["state"] != Phase.DOWN), "another server")
+    return f"if it is gone for good, run on {left}: bgplb server remove {' '.join(lost)}"
+
+
+def server_notes(status: RawStatus) -> Iterator[str]:
+    for server in status.get("servers", ()):
+        name = server["name"]
+        if server["drained"]:
+            yield f"server {name} is drained; 'bgplb server undrain {name} --reason TEXT' ends that"
+        elif server["state"] == Phase.FAULTY and server["ttl_s"]:
+            yield f"server {name} leaves the DNS names that need {name_list(server['faults'])}"
