@@ -23,7 +23,8 @@ class ViewChannel(TunnelSocket):
 
     def send(self, view: EdgeView | None = None) -> None:
         """Send a view, or a keepalive that opens this host's stateful firewall."""
-        self._send([_MAGIC + (msgspec.json.encode(view) if view else b"")])
+        fields = {key: names for key, names in msgspec.to_builtins(view).items() if names} if view else None
+        self._send([_MAGIC + (b"" if fields is None else msgspec.json.encode(fields))])
 
     def _receive(self, data: bytes) -> None:
         if self._on_view and data.startswith(_MAGIC):

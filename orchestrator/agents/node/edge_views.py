@@ -1,6 +1,8 @@
 """Reports which of several edges this gateway reaches: in etcd, and through each tunnel for when etcd is down."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from itertools import islice
 
 from dataplane.edge_views import INTERVAL_S, ViewChannel
 from fsm.health.servers import Witness
@@ -11,6 +13,8 @@ from orchestrator.agents.node.tunnels import POLL_INTERVAL_S, Tunnels
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.idle import Pace
 
+_MAX_SERVICES = 12
+"""So that a view fits into one packet."""
 ONE_EDGE_INTERVAL_S = 2.0
 _IDLE_INTERVAL_S = 2.5 * INTERVAL_S
 """Just often enough for the view not to expire. A loss does no harm: on an idle site, servers have it from etcd too."""
@@ -19,7 +23,15 @@ _IDLE_INTERVAL_S = 2.5 * INTERVAL_S
 class EdgeViews(Controller):
     """Does nothing while there is only one edge. `on_change` publishes the gateway's report."""
 
-    def __init__(self, clock: Clock, tunnels: Tunnels, on_change: Callable[[], None], pace: Pace | None = None) -> None:
+    def __init__(
+        self,
+        clock: Clock,
+        tunnels: Tunnels,
+        on_change: Callable[[], None],
+        pace: Pace | None = None,
+        down_services: Callable[[], Iterable[str]] = tuple,
+    ) -> None:
+        self._down_services = down_services
         self._clock, self._tunnels, self._on_change = clock, tunnels, on_change
         self._witness = Witness()
         self._view: EdgeView | None = None
@@ -47,8 +59,9 @@ class EdgeViews(Controller):
         wanted = {(device, tunnel.gateway_ipv4, tunnel.edge_ipv4) for device, tunnel in tunnels.items()}
         for ends in self._channels.keys() - wanted:
             self._channels.pop(ends).close()
+        view = self._view and replace(self._view, down_services=tuple(islice(self._down_services(), _MAX_SERVICES)))
         for ends in wanted:
-            self._channels.setdefault(ends, ViewChannel(*ends)).send(self._view)
+            self._channels.setdefault(ends, ViewChannel(*ends)).send(view)
 
     def report_sections(self) -> Sequence[object]:
         return (self._view,) if self._view else ()

@@ -77,6 +77,7 @@ class PoolReports:
         """What each pool's report was built from."""
         self._families: frozenset[str] = frozenset()
         self._forwards: dict[str, tuple[str, tuple[str, str], CheckBasis]] = {}
+        self._failing: set[str] = set()
 
     def is_stale(self, preconditions: Iterable[Precondition]) -> bool:
         """Return whether the address families with working reply routing have changed since the last `publish`."""
@@ -124,7 +125,12 @@ class PoolReports:
             report = replace(
                 report, service=service, service_error=error, service_basis=None if basis == PLAIN else basis
             )
+        (self._failing.add if report.service == Probe.FAILING else self._failing.discard)(name)
         self._runtime.publish(report, "pool", name)
+
+    def down_services(self) -> list[str]:
+        """Return the pools whose health check fails here, first those that this gateway announces."""
+        return sorted(self._failing, key=lambda name: (not self._reports[name].announcing, name))
 
     def on_forwards_checked(self, name: str, digest: str, result: str, error: str, basis: CheckBasis = PLAIN) -> None:
         """Publish the health check result of a pool's forwarded ports. `digest` identifies the rules checked."""
@@ -138,6 +144,7 @@ class PoolReports:
     def delete(self, name: str) -> None:
         self._reports.pop(name, None)
         self._inputs.pop(name, None)
+        self._failing.discard(name)
         self._forwards.pop(name, None)
         self._runtime.publish(None, "pool", name)
 
