@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from fsm._hold_down import HoldDown
-from fsm._server.services import NO_FAMILY, Service
+from fsm._server.services import KEPT_PORT, NO_FAMILY, Service
 from fsm._server.states import Phase
 from fsm._server.table import SERVER, Draft, ServerEvent
 from fsm.health.servers import LOST_AFTER_S, REACHED, RETURN_AFTER_S, ServerState
@@ -69,7 +69,7 @@ class Machine:
         self.faults: dict[str, str] = {}
         """The doubts that have lasted. Each stays until the service passes, even if the others lose it too."""
         self.lacking: set[str] = set()
-        """The services of an IP version that it does not have. They cost it only the records of that version."""
+        """The services of an IP version that it does not have."""
         self._last_report: Report | None = None
         self._doubted = HoldDown[str]()
         self._gap = HoldDown[ServerEvent]()
@@ -159,17 +159,18 @@ class Machine:
             return ServerEvent.UNHEARD, "no gateway reports on it"
         if seen.report is None:
             return ServerEvent.UNREPORTED, "its tunnels answer, but there is no report from its agent"
-        return self._service_event(seen.report, [name for name in services if name not in self.lacking])
+        return self._service_event(seen.report, services)
 
     def _service_event(self, report: Report, services: Collection[str]) -> tuple[ServerEvent, str]:
-        # A server that lacks the only family in use is faulty after all.
-        excused = self.lacking if services else set()
+        # What it leaves to the others on purpose costs it records, but is no fault unless that leaves it nothing.
+        skipped = {name for name, fault in report.failing.items() if fault.kind in (NO_FAMILY, KEPT_PORT)}
+        expected = set(services) - skipped or set(services)
         for event, found in ((ServerEvent.OWN_FAULT, self.faults), (ServerEvent.DOUBTED, self.doubts)):
-            if names := found.keys() - excused:
+            if names := found.keys() & expected:
                 return event, found[min(names)]
         if not any(map(report.passes, services)):
             return ServerEvent.SHARED_FAULT, min(report.reasons().values())
-        if self.has_proved(services):
+        if self.has_proved(expected):
             return ServerEvent.PROVED, "it has proved its ports"
         return ServerEvent.PASSING, f"its ports pass, but not yet for {RETURN_AFTER_S:.0f} s"
 

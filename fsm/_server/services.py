@@ -10,6 +10,7 @@ from fsm.records.forwarding import digest
 from fsm.types import Probe
 
 NO_FAMILY = "no-family"
+KEPT_PORT = "kept-port"
 _WHOLE_FAMILY = {4: "0.0.0.0/0", 6: "::/0"}
 
 

@@ -59,7 +59,7 @@ _WITHDRAW = (require_proof,)
 STATES = (
     State(S.UNKNOWN, "Nothing shows whether it serves. Its records stay as they are."),
     State(S.PROVING, "It is reached, but has yet to serve every port for 30 s. Its records stay as they are."),
-    State(S.SERVING, "It serves every port that another server does, and gets its records."),
+    State(S.SERVING, "It has proved its ports, and enters the names that need no others."),
     State(S.FAULTY, "It fails a port that another server serves, and leaves the names that need this port."),
     State(S.BLOCKED, "It serves nothing, but neither does any other server. Its records stay as they are."),
     State(S.DRAINED, "It still forwards, but leaves all names."),

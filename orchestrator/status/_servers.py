@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 FAILED = (Phase.DOWN, Phase.FAULTY)
 WORKING = (Phase.SERVING, Phase.PROVING, Phase.DRAINED)
+_SKIPS = ("no-family", "kept-port")
 
 
 def server_status(record: "ServerRecord") -> ServerStatus:
@@ -79,7 +80,7 @@ def is_undecided(status: RawStatus) -> bool:
     working = in_state(status, *WORKING)
     edges = [edge for edge in status["edges"] if edge["name"] in working] if working else []
     return any(
-        edge["agent"] != "fresh" or any(x["kind"] != "no-family" for x in edge.get("faults", ())) for edge in edges
+        edge["agent"] != "fresh" or any(x["kind"] not in _SKIPS for x in edge.get("faults", ())) for edge in edges
     )
 
 
@@ -121,5 +122,5 @@ def server_notes(status: RawStatus) -> Iterator[str]:
         name = server["name"]
         if server["drained"]:
             yield f"server {name} is drained; 'bgplb server undrain {name} --reason TEXT' ends that"
-        elif server["state"] == Phase.FAULTY and server["ttl_s"]:
-            yield f"server {name} leaves the DNS names that need {name_list(server['faults'])}"
+        elif server["faults"] and server["ttl_s"] and server["state"] != Phase.DOWN:
+            yield f"the DNS names whose clients use {name_list(server['faults'])} avoid server {name}"

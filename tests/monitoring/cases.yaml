@@ -150,6 +150,21 @@ BgplbNoEdge:
   quiet:
     'up{job="bgplb-edge",instance="edge-1"}': '0x10'
     'up{job="bgplb-edge",instance="edge-2"}': '1x10'
+BgplbServerFailed:
+  at: 2m
+  fires:
+    'bgplb_server_state{server="a",state="Faulty"}': '1x10'
+    'bgplb_server_drained{server="a"}': '0x10'
+  quiet:
+    'bgplb_server_state{server="a",state="Down"}': '1x10'
+    'bgplb_server_drained{server="a"}': '1x10'
+    'bgplb_server_state{server="b",state="Proving"}': '1x10'
+BgplbServerPortClosed:
+  at: 3m
+  fires:
+    'bgplb_server_closed_ports{server="a"}': '1x10'
+  quiet:
+    'bgplb_server_closed_ports{server="a"}': '0x10'
 BgplbServiceDegraded:
   at: 7m
   fires:

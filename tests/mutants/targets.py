@@ -93,6 +93,10 @@ GROUPS = {
         {"fsm/policy/table.py": (), "fsm/policy/failover.py": (), "fsm/policy/core.py": (), "fsm/policy/view.py": ()},
         ("tests/fsm/test_policy_table.py", "tests/fsm/test_policy_reconcile.py", "tests/fsm/test_policy_paths.py"),
     ),
+    "servers": Group(
+        {f"fsm/_server/{name}.py": () for name in ("table", "core", "services", "listing", "history")},
+        ("tests/fsm/test_server_machine.py",),
+    ),
     "timers": Group(
         {"fsm/_hold_down.py": (), "orchestrator/store/_periodic.py": ()},
         ("tests/fsm/test_hold_down.py", "tests/agents/test_periodic.py"),

@@ -3,6 +3,7 @@
 import asyncio
 import html
 import re
+import signal
 import socket
 import ssl
 from dataclasses import replace
@@ -14,6 +15,7 @@ import trustme
 from orchestrator.notify import sender, services
 from orchestrator.notify.events import Event, Move, message
 from orchestrator.notify.jobs import Job
+from orchestrator.wiring import sender_process
 from orchestrator.wiring.sender_process import run_jobs
 from tests.contract.store.cluster import free_ports
 from tests.notify.mail_server import SmtpReceiver
@@ -161,6 +163,23 @@ async def test_notification_sender_delivers_in_parallel_and_keeps_urls_out_of_ar
     assert "hunter2" not in repr([child.cmdline(), child.environ()])
     await results.aclose()
     assert not child.is_running()
+
+
+@pytest.mark.parametrize(("total_s", "error"), [(60, ""), (1, "the cause is on this host")])
+async def test_a_slow_start_of_the_sender_is_not_charged_to_the_receiver(web, monkeypatch, total_s, error):
+    start = sender_process._start
+
+    async def starved(jobs):
+        process = await start(jobs)
+        process.send_signal(signal.SIGSTOP)
+        if not error:
+            asyncio.get_running_loop().call_later(2.1, process.send_signal, signal.SIGCONT)
+        return process
+
+    monkeypatch.setattr(sender_process, "_start", starved)
+    monkeypatch.setattr(sender_process, "_INTERACTIVE_TOTAL_S", total_s)
+    (found,) = (await errors({"fast": web.url}, timeout_s=min(2, total_s))).values()
+    assert error in found and bool(found) == bool(error)
 
 
 async def test_notification_to_an_unresponsive_receiver_times_out(web):

@@ -16,3 +16,13 @@ def test_a_site_with_several_servers_makes_no_needless_move(tmp_path, story):
     command = [sys.executable, "-m", "tests.sim.servers", str(tmp_path), story]
     done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr.partition("Exception ignored")[0]
+
+
+@pytest.mark.many
+@pytest.mark.system
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("servers", ["2", "3"])
+def test_dns_and_messages_follow_the_servers_states(tmp_path, servers):
+    command = [sys.executable, "-m", "tests.sim.server_states", str(tmp_path), servers, "1"]
+    done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr.partition("Exception ignored")[0]

@@ -130,7 +130,7 @@ class ServerWatch:
                 return
             tunnels = self._evidence.states(cache)
             servers = self._evidence.layout.servers
-            probes = self._machines.step(servers, tunnels, cache)
+            probes = self._machines.step(list(map(self._as_published, servers)), tunnels, cache)
             for each in (*probes, *self._due_updates(servers), *self._machines.due_writes(cache)):
                 task = asyncio.create_task(self._guarded(each), name="servers")
                 self._tasks.add(task)

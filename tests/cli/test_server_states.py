@@ -1,0 +1,126 @@
+"""The servers' states in the commands, and the leader's answers to `bgplb server drain`."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from fsm.records import AgentRecord, Request
+from fsm.records._servers import CAPABILITY, DRAIN_KIND, STATE_KIND, ServerMark, ServerRecord, ServerTransition
+from orchestrator.client.errors import ExitCode
+from orchestrator.leader.requests import decide
+from orchestrator.status._server_views import LocalView, ServerViews
+from orchestrator.status.verdict import verdict
+from orchestrator.status.view import cache_from_snapshots
+from tests.cli.fakes import KEYS, NOON_MS
+from tests.cli.test_verdict_rules import DEAD_A, ON_EDGE, pool, site
+
+FIRST = ServerRecord("edge-1", "edge-gateway", "Serving", NOON_MS, listed_in=("www.example.net",), ttl_s=60)
+SECOND = replace(FIRST, name="edge-2")
+OUT = replace(FIRST, state="Drained", drain="why", listed_in=())
+DRAIN = "server", "drain", "edge-1", "--reason", "new kernel"
+
+
+@pytest.fixture
+def store(cli_site):
+    def put(*records, capabilities=(CAPABILITY,)):
+        leader = AgentRecord("orch-1", "orchestrator", "i", "1", capabilities=capabilities)
+        cli_site.put(KEYS.agent("orchestrator", "orch-1"), leader)
+        for record in records:
+            cli_site.put(KEYS.spec(STATE_KIND, record.name), record)
+
+    put(FIRST, SECOND)
+    return put
+
+
+@pytest.mark.parametrize(
+    ("fields", "word", "text"),
+    [
+        ({"state": "Proving"}, "OK", "Proving"),
+        ({"state": "Drained", "drain": "why"}, "OK", "bgplb server undrain edge-2"),
+        ({"state": "Down"}, "DEGRADED", "server edge-2 is down: no gateway hears it; if it is gone for good"),
+        ({"state": "Faulty", "cause": "it has no route"}, "DEGRADED", "server edge-2: it has no route"),
+        ({"closed": ("443/tcp",)}, "DEGRADED", "443/tcp does not answer at the address of server edge-2"),
+    ],
+)
+def test_status_follows_a_servers_state_unless_the_leader_is_too_old_to_keep_it(bgplb, store, fields, word, text):
+    store(replace(SECOND, **fields))
+    shown = " ".join(bgplb("status").output.split())
+    assert shown.startswith(word) and text in shown
+    store(capabilities=())
+    assert "edge-2" not in bgplb("status").output
+
+
+def test_the_dump_and_the_history_have_the_servers_transitions(bgplb, store):
+    store(replace(SECOND, history=(ServerTransition(NOON_MS, "Serving", "Down", "Lost", "no gateway hears it"),)))
+    assert "Serving -> Down (Lost): no gateway hears it" in bgplb("fsm", "dump", "--history", "1").output
+    assert "server edge-2" in bgplb("history").output
+    assert [each["history"] for each in json.loads(bgplb("fsm", "dump", "-o", "json").output)["servers"]] == [[], []]
+    assert "`OwnFault`" in bgplb("fsm", "table", "--kind", "server").output
+
+
+@pytest.mark.parametrize(
+    ("other", "gateway", "down_services", "word"),
+    [
+        ("Down", None, {"gw-b": ["web"]}, "DEGRADED"),
+        ("Down", None, {"gw-a": ["web"]}, "OUTAGE"),
+        ("Down", DEAD_A, {}, "OUTAGE"),
+        ("Unknown", DEAD_A, {}, "UNKNOWN"),
+    ],
+)
+def test_without_etcd_a_servers_own_view_proves_an_outage_only_if_it_is_the_last(other, gateway, down_services, word):
+    local = LocalView(site(a=gateway, machine=ON_EDGE), down_services)
+    views = ServerViews(lambda: [FIRST, replace(SECOND, state=other)], lambda: local)
+    status = views.completing(lambda: site(pool(label="Shop"), age_ms=9000), is_stale=True)()
+    found = verdict(status)
+    assert (found["word"], status["pools"][0]["label"]) == (word, "Shop")
+    assert "the view of edge-1 alone" in str(found["reasons"])
+    assert ("run on edge-1: bgplb server remove edge-2" in str(found["reasons"])) == (other == "Down")
+
+
+@pytest.mark.parametrize(
+    ("changes", "exit_code", "took_s"),
+    [
+        ({3: OUT}, 0, 68),
+        ({3: OUT, 20: FIRST, 30: OUT}, 0, 95),
+        ({3: replace(FIRST, drain="why")}, ExitCode.TIMED_OUT, 60),
+    ],
+    ids=["removed", "put back meanwhile", "never removed"],
+)
+def test_drain_waits_out_the_ttl_from_the_last_removal(bgplb, cli_site, store, monkeypatch, changes, exit_code, took_s):
+    clock, sleep, began_s = cli_site.clock, cli_site.clock.sleep, cli_site.clock.now()
+
+    async def passing(seconds):
+        await sleep(seconds)
+        store(*(record for at_s, record in changes.items() if at_s <= clock.now() - began_s))
+
+    monkeypatch.setattr(clock, "sleep", passing)
+    done = bgplb(*DRAIN)
+    assert done.exit_code == exit_code and took_s <= clock.now() - began_s < took_s + 3
+    assert ("still in www.example.net" if exit_code else "safe to reboot") in done.output
+
+
+def test_an_unknown_server_is_not_sent_to_the_leader(bgplb, cli_site):
+    assert bgplb("server", "undrain", "x", "--reason", "r").exit_code == ExitCode.NOT_FOUND
+    assert not cli_site.leader.requests
+
+
+def answer(cli_site, verb="server-drain", subject="edge-1"):
+    cache = cache_from_snapshots({}, cli_site.server.items, KEYS)
+    decision = decide(Request("r", verb, subject, reason="r"), cache, {})
+    assert decision.accepted == bool(decision.writes)
+    return "" if decision.accepted else decision.answer
+
+
+def test_the_leader_drains_a_server_only_if_another_can_take_all_its_clients(cli_site, store):
+    assert not answer(cli_site) and "not drained" in answer(cli_site, "server-undrain")
+    store(replace(SECOND, state="Proving"))
+    assert "edge-2 is Proving" in answer(cli_site)
+    store(replace(SECOND, closed=("443/tcp",)))
+    assert "no other server serves 443/tcp" in answer(cli_site)
+    assert "no port" in answer(cli_site, "server-accept") and not answer(cli_site, "server-accept", "edge-2")
+    store(SECOND, capabilities=())
+    assert "finish the upgrade" in answer(cli_site)
+    store()
+    cli_site.put(KEYS.spec(DRAIN_KIND, "edge-2"), ServerMark("a moment ago"))
+    assert "edge-2 is Drained" in answer(cli_site) and not answer(cli_site, "server-undrain", "edge-2")
