@@ -244,7 +244,7 @@ class InvariantChecker:
             if kv.key.startswith(KEYS.machines_prefix) and isinstance(key := KEYS.parse(kv.key), MachineKey)
         }
         found = [f"L1: pool {name} was deleted, and is {r.state}" for name, r in records.items() if name not in specs]
-        agents = (KEYS.agent(host.role, name) for name, host in world.hosts.items() if host.powered)
+        agents = (KEYS.agent(host.role, host.name) for host in world.hosts.values() if host.powered)
         found += [f"L1: {key} is not registered" for key in agents if key not in world.etcd.items]
         for name, spec in specs.items():
             record = records.get(name)
