@@ -12,6 +12,8 @@ from fsm.ports import Clock
 from orchestrator.client.errors import BgplbError, ExitCode
 
 if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
     from orchestrator.config.cli import CliConfig
     from orchestrator.config.sections import Etcd
     from orchestrator.store.port import Store
@@ -111,6 +113,12 @@ def cli_config(env: Environment, path: Path | None) -> "CliConfig":
         raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
 
 
+def _ignore_late_grpc_events(loop: "AbstractEventLoop", context: dict[str, Any]) -> None:
+    """gRPC gives the end of a connection attempt that timed out to the next loop, and fails to wake the closed one."""
+    if not (isinstance(context.get("exception"), RuntimeError) and "PollerCompletionQueue" in context["message"]):
+        loop.default_exception_handler(context)
+
+
 def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a private event loop, leaving the caller's loop alone, whether or not it is running."""
     import asyncio
@@ -118,6 +126,7 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
 
     def run() -> T:
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # asyncio.run unsets the thread's loop
+            runner.get_loop().set_exception_handler(_ignore_late_grpc_events)
             return runner.run(coroutine)
 
     try:

@@ -141,7 +141,7 @@ def test_the_voter_is_drained_rebooted_and_returns_without_a_failed_connection(s
             site.power_off(SERVER)
             site.wait(lambda: states(site, SECOND)[SERVER] == "Down", "the reboot to show")
             site.power_on(SERVER)
-            site.enter(SECOND, "bgplb status --wait 100")
+            assert "Traceback" not in site.enter(SECOND, "bgplb status --wait 100")
         site.enter(SERVER, f"bgplb server undrain {SERVER} --reason done")
         wait_listed(site, *SERVERS)
         time.sleep(3)
