@@ -282,6 +282,7 @@ IMPORTS: dict[str, str] = {
     "orchestrator.notify.notifier": "orchestrator.config.problems:ConfigError orchestrator.config.yaml_text:MAX_BYTES orchestrator.store.secret_files:read_secret",
     "orchestrator.notify.sender": "orchestrator.notify.jobs:is_http",
     "orchestrator.notify.servers.settings": "orchestrator.intent.fields:ENDPOINT_RULE",
+    "orchestrator.notify.servers.watch": "fsm.health.servers:REACHED",
     "orchestrator.site.description": "orchestrator.config.problems:refuse",
     "orchestrator.site.etcd.growth": "orchestrator.site.description:Decider orchestrator.store.etcd.cluster:serves orchestrator.store.etcd.login:Login",
     "orchestrator.site.etcd.members": "orchestrator.site.etcd.settings:DATA_DIR",

@@ -145,7 +145,7 @@ class ServerWatch:
             by_version = {version: self._machines.listings(keeper.settings.ports, version) for version in (4, 6)}
             if keeper.observe(servers, states, by_version):
                 yield keeper.reconcile()
-        ttl_s = max((keeper.settings.ttl_s for keeper in keepers), default=0)
+        ttl_s = max((keeper.ttl_s for keeper in keepers), default=0)
         for name, machine in self._machines.by_name.items():
             listed_in = tuple(keeper.settings.name for keeper in keepers if keeper.may_list(name))
             machine.record = replace(machine.record, listed_in=listed_in, ttl_s=ttl_s)
