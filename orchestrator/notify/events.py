@@ -178,6 +178,8 @@ def _headline(event: Event) -> str:
 def _effect(event: Event) -> str:
     if event.unserved_pools:
         return f"nobody serves {short_names(with_shards(event.unserved_pools, event.unserved_shards), event.labels)}"
+    if event.failed_servers and event.recovered_pools:  # the cause is old news
+        return _recoveries(event)[0]
     if not event.moves:
         return ""
     pools = [pool for move in event.moves for pool in move.subjects]
