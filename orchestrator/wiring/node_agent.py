@@ -110,7 +110,11 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     runtime.controllers = (pools, *_extra_controllers(config, runtime, pools, parts.bird, sync, log), standby)
     runtime.controllers += (ClusterChecks(runtime, KubeProxy(), PodProbe(clock), pools.report),)
     runtime.controllers += (_gateway_telemetry(config, pools), OneWayTunnels(runtime, pools.tunnels, parts.bird))
-    runtime.controllers += (EdgeViews(clock, pools.tunnels, pools.report, runtime.pace, pools.reports.down_services),)
+    runtime.controllers += (
+        EdgeViews(
+            clock, pools.tunnels, pools.report, runtime.pace, lambda: pools.reports.down_services(pools.state.pools)
+        ),
+    )
     store = open_store(config.etcd, clock)
     host = HostMonitor(config, wall_ms, store.status)
 

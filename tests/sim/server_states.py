@@ -15,7 +15,7 @@ from dataplane.edge_views import ViewChannel
 from fsm.keys import SpecKey
 from fsm.records import PathFault
 from fsm.records._servers import PROBES_KIND, STATE_KIND, ServerRecord
-from fsm.records.forwarding import PortMapping
+from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.controller import Controller
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.notify.jobs import Result
@@ -32,6 +32,13 @@ from tests.sim.installation import Installation, pool
 from tests.sim.patches import install_patches
 from tests.sim.virtual_time import current_host
 
+POOL_ADDRESS = "192.0.2.1"
+WEB = pool(
+    "web",
+    f"{POOL_ADDRESS}/32",
+    port_mappings=(PortMapping("", "tcp", 443, 443, POOL_ADDRESS),),
+    forwards=(Forward(POOL_ADDRESS, "tcp", 443, 443, "10.10.0.20", 443),),
+)
 DROP = PathFault("dropped", "requests are dropped")
 FILES = {
     "dns.yaml": as_text([DnsName(name=NAME, server="192.0.2.53", key=Key(name="bgplb", secret=SECRET))]),
@@ -73,9 +80,7 @@ class Site(Installation):
         self.zone, self.dns_changes, self.messages = set(), 0, []
         self.faults, self.closed, self.isolated, self.listeners = {}, set(), set(), {}
         self.boots = dict.fromkeys(self.edges, 0)
-        self.change(
-            {"web": pool("web", "192.0.2.1/32", port_mappings=(PortMapping("", "tcp", 443, 443, "192.0.2.1"),))}
-        )
+        self.change({"web": WEB})
         for edge in self.edges.values():
             (edge.folder / "run").mkdir()
 
@@ -268,6 +273,7 @@ def home_line_fails(site):
 
 
 def first_server_and_then_the_gateways_die(site):
+    """Later the service fails too, behind gateways that have booted without that server."""
     with site.switched_off("edge-1"):
         site.until_listed(site.all - {"edge-1"}, 10)
         site.run(20)
@@ -276,8 +282,12 @@ def first_server_and_then_the_gateways_die(site):
             site.run(30)
             assert site.verdicts() == ["DEGRADED", "OUTAGE"]
         site.run(40)
+        for failing in ({POOL_ADDRESS}, set()):
+            for gateway in site.gateways.values():
+                gateway.failing_services = failing
+            site.run(35)
     site.until_listed(site.all, 60)
-    assert site.verdicts() == ["DEGRADED", "OUTAGE", "DEGRADED", "OK"]
+    assert site.verdicts() == ["DEGRADED", "OUTAGE", "DEGRADED", "OUTAGE", "DEGRADED", "OK"]
     assert "Down" in [each.to_state for each in site.stored("edge-1").history[-4:]]
 
 

@@ -77,7 +77,7 @@ class PoolReports:
         """What each pool's report was built from."""
         self._families: frozenset[str] = frozenset()
         self._forwards: dict[str, tuple[str, tuple[str, str], CheckBasis]] = {}
-        self._failing: set[str] = set()
+        self._failing_forwards: set[str] = set()
 
     def is_stale(self, preconditions: Iterable[Precondition]) -> bool:
         """Return whether the address families with working reply routing have changed since the last `publish`."""
@@ -125,15 +125,18 @@ class PoolReports:
             report = replace(
                 report, service=service, service_error=error, service_basis=None if basis == PLAIN else basis
             )
-        (self._failing.add if report.service == Probe.FAILING else self._failing.discard)(name)
         self._runtime.publish(report, "pool", name)
 
-    def down_services(self) -> list[str]:
-        """Return the pools whose health check fails here, first those that this gateway announces."""
-        return sorted(self._failing, key=lambda name: (not self._reports[name].announcing, name))
+    def down_services(self, saved: Mapping[str, NodePool]) -> list[str]:
+        """Return the `saved` pools whose health check fails. After a start without etcd they have no reports."""
+        checked = (name for name, pool in saved.items() if pool.health_check)
+        failing = {name for name in checked if self._services.result(name)[0] == Probe.FAILING}
+        failing.update(name for name in self._failing_forwards if name in saved and saved[name].forwards)
+        return sorted(failing, key=lambda name: (not saved[name].announce, name))
 
     def on_forwards_checked(self, name: str, digest: str, result: str, error: str, basis: CheckBasis = PLAIN) -> None:
         """Publish the health check result of a pool's forwarded ports. `digest` identifies the rules checked."""
+        (self._failing_forwards.add if result == Probe.FAILING else self._failing_forwards.discard)(name)
         before, now = self._forwards.get(name), (digest, (result, error), basis)
         if name in self._pools and before != now:
             if before is None or before[:2] != now[:2]:
@@ -144,7 +147,7 @@ class PoolReports:
     def delete(self, name: str) -> None:
         self._reports.pop(name, None)
         self._inputs.pop(name, None)
-        self._failing.discard(name)
+        self._failing_forwards.discard(name)
         self._forwards.pop(name, None)
         self._runtime.publish(None, "pool", name)
 
