@@ -77,7 +77,7 @@ SHORT_HELP = {
     "manifests": "Check or apply a folder of manifests.",
     "config": "Check a configuration file, or print an example.",
     "store": "Accept an etcd that was emptied, restored or replaced.",
-    "etcd": "Create users and roles in etcd.",
+    "etcd": "Create etcd's users, or recover its data.",
     "site": "Set up all hosts from one site file.",
     "token": "Create, list and revoke join tokens.",
     "server": "List, drain and remove servers.",

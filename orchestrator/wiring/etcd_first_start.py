@@ -31,6 +31,10 @@ LOOPBACK = "127.0.0.1"
 RETRY_S = 0.25
 CA_DAYS = 3650
 """A member may wait for the others indefinitely."""
+_LOST_DATA = (
+    "this member has lost its data, and the other servers replace it if they have a quorum. "
+    "If they have none, run this on the server that still has its data: bgplb etcd recover"
+)
 
 
 class EtcdExited(Exception):
@@ -133,9 +137,10 @@ class FirstStart:
             while True:
                 members = await self._members()
                 own = next((each for each in members if self._peer_url in each.peer_urls), None)
+                is_lost = own is not None and joining and self._has_lost_data(own)
+                if is_lost:  # etcd would panic, or form an empty cluster
+                    own = None
                 founder = own is not None and own.name and not own.learner  # an added member has no name yet
-                if founder and joining and "BGPLB_SERVERS" in self._settings:  # the member that it was before
-                    founder, own = False, None
                 if founder or not (joining or members):
                     return {"ETCD_INITIAL_CLUSTER_STATE": "new"}
                 if own is not None:
@@ -148,11 +153,20 @@ class FirstStart:
                         stack.callback(server.close)
                     adder = "another server" if is_server else "'bgplb site apply'"
                     self._print_line(f"waiting for {adder} to add this member to the cluster")
+                    if is_lost:
+                        self._print_line(_LOST_DATA)
                     joining = announced = True
                 await self._clock.sleep(RETRY_S)
         names = {each.id: each.name or f"{each.id:x}" for each in members} | {own.id: self._settings["ETCD_NAME"]}
         cluster = ",".join(f"{names[each.id]}={url}" for each in members for url in each.peer_urls)
         return {"ETCD_INITIAL_CLUSTER": cluster, "ETCD_INITIAL_CLUSTER_STATE": "existing"}
+
+    def _has_lost_data(self, own: ClusterMember) -> bool:
+        """Whether this is one of several servers, and the cluster still lists the member that it was before."""
+        if "BGPLB_SERVERS" not in self._settings or not own.name:
+            return False
+        is_interrupted = own.learner and any(Path(self._settings["ETCD_DATA_DIR"]).glob("member/wal/*.wal"))
+        return not is_interrupted
 
     async def _members(self) -> list[ClusterMember]:
         """Return the longest member list that another member reports; empty if none answers."""

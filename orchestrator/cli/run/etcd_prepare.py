@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import typer
@@ -9,6 +10,7 @@ import typer
 from orchestrator.cli.environment import environment
 from orchestrator.cli.setup.common import reporting
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.site.etcd._damage import set_remains_aside
 from orchestrator.site.etcd.data_dir import is_prepared, scratch_dir
 
 
@@ -23,9 +25,13 @@ def prepare(ctx: typer.Context) -> None:
       bgplb etcd prepare
     """
     users, data_dir = os.environ.get("BGPLB_ETCD_USERS"), Path(os.environ.get("ETCD_DATA_DIR", "default.etcd"))
+    env = reporting(environment(ctx))
+    if "BGPLB_SERVERS" in os.environ and os.environ.get("ETCD_INITIAL_CLUSTER_STATE") == "existing":
+        with suppress(OSError):  # etcd names a folder that it cannot use
+            if remains := set_remains_aside(data_dir):
+                env.report(f"this member's data is incomplete; what remains of it is in {remains}")
     if users is None or is_prepared(data_dir):
         return
-    env = reporting(environment(ctx))
     from dataplane.errors import ProgramMissing
     from orchestrator.wiring.etcd_first_start import EtcdExited, FirstStart
 

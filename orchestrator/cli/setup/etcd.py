@@ -1,6 +1,7 @@
 """`bgplb etcd`: create etcd users and roles that restrict each daemon to its own keys."""
 
 import asyncio
+import uuid
 from pathlib import Path
 from typing import Annotated
 
@@ -9,11 +10,12 @@ import typer
 from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.run.enrolment import enroller
 from orchestrator.cli.run.etcd_prepare import prepare
+from orchestrator.cli.setup.common import as_root
 from orchestrator.client.environment import cli_config, silence_grpc
 from orchestrator.site.etcd.principals import PrincipalNames, principals, read_passwords
 from orchestrator.status.units import count
 
-app = command_group("Create users and roles in etcd, so that each daemon may write only its own data.")
+app = command_group("Create etcd's users and roles, and recover its data from another server.")
 
 
 def names_option(option: str, description: str) -> typer.models.OptionInfo:
@@ -69,3 +71,20 @@ def bootstrap_auth(
 
 app.command("enroller")(enroller)
 app.command("prepare")(prepare)
+
+
+@app.command("recover")
+def _recover(ctx: typer.Context) -> None:
+    """Rebuild etcd from this server's copy, after all other servers have lost their data. Traffic continues.
+
+    The others must be running, and rejoin by themselves. Changes that had not reached this copy are lost, except those
+    of manifests, tokens, receivers and DNS names. Running this again completes an interrupted run.
+
+    \b
+    Example:
+      bgplb etcd recover
+    """
+    with as_root(environment(ctx)) as env:
+        from orchestrator.site.servers._recovery import recover
+
+        recover(env, str(uuid.uuid4()))

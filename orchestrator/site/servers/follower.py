@@ -8,7 +8,7 @@ from orchestrator.site import systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd.settings import PEER_PORT, url
-from orchestrator.site.servers import local
+from orchestrator.site.servers import _emptied, local
 from orchestrator.site.servers.members import MemberReconciler
 from orchestrator.site.servers.roster import Roster
 from orchestrator.site.servers.survey import Leader, Surveyor
@@ -57,6 +57,8 @@ class Follower:
             self._env.report(f"{name} was removed from the site and stops its services; 'bgplb reset' cleans it up")
             await local.stop_for_good(self._env)
             return None
+        if had_data and not survey.leaders and await _emptied.voters_are_lost(name, servers):
+            raise Refused(_emptied.ONLY_COPY)
         if len(survey.leaders) != 1 or (leader := survey.leaders[0]).cluster_id != leader.roster.cluster_id:
             return INTERVAL_S
         if any(each not in [leader.member(x.name) for x in leader.roster.servers] for each in leader.members):

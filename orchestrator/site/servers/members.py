@@ -5,11 +5,10 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
 from fsm.ports import Clock
-from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT
-from orchestrator.site.local_network import closes_connections
+from orchestrator.site.servers import _emptied
 from orchestrator.site.servers.quorum import Seat, State, Step, next_step
 from orchestrator.site.servers.roster import Entry, Roster
-from orchestrator.site.servers.survey import CALL_S, Leader
+from orchestrator.site.servers.survey import Leader
 
 START_S = 60.0
 """How long a learner may be silent before the cluster goes on without it."""
@@ -31,7 +30,7 @@ class MemberReconciler:
         """Change a member and return True, or else record the voters. Raises StoreError."""
         seats = await asyncio.gather(*(self._seat(each, leader, up) for each in leader.roster.servers))
         if step := next_step(seats):
-            await self._apply(step, leader)
+            await self._apply(step, leader, next(each for each in seats if each.name == step.name))
             self._log(f"etcd members: {step.action} {step.name}")
         elif sum(each.role == "voter" for each in seats) % 2 == 0:
             await leader.stored.change(partial(_record, seats))
@@ -41,19 +40,20 @@ class MemberReconciler:
         now, name = self._clock.now(), entry.name
         if (member := leader.member(name)) is None:
             may_try = now >= self._retry_s.get(entry.key, now) or not any(each.learner for each in leader.members)
-            is_waiting = may_try and not entry.leaving and await _is_waiting(entry)
+            is_waiting = may_try and not entry.leaving and await _emptied.is_waiting(entry.public)
             return Seat(name, "none", "waiting" if is_waiting else "down", entry.leaving)
         if name in up or member.id not in self._seen_s:
             self._seen_s[member.id] = now
         state: State = "up" if name in up else "starting" if now - self._seen_s[member.id] < START_S else "down"
-        if name not in up and not (member.learner or entry.leaving) and await _is_waiting(entry):
+        # A member has a name once it has run. Before that, its server waits only until it sees that it was added.
+        if name not in up and member.name and not entry.leaving and await _emptied.is_waiting(entry.public):
             state = "waiting"
         if member.learner:
             return Seat(name, "learner", state, entry.leaving)
         version = leader.versions.get(name, ())[:2]
         return Seat(name, "leader" if name == leader.name else "voter", state, entry.leaving, version)
 
-    async def _apply(self, step: Step, leader: Leader) -> None:
+    async def _apply(self, step: Step, leader: Leader, seat: Seat) -> None:
         cluster, entry, member = leader.store.cluster, leader.roster.find(step.name), leader.member(step.name)
         assert entry is not None
         if member is None:
@@ -64,7 +64,7 @@ class MemberReconciler:
             await cluster.move_leader(member)
         else:
             await cluster.remove(member)
-            if member.learner:
+            if member.learner and seat.state != "waiting":
                 self._retry_s[entry.key] = self._clock.now() + RETRY_S
 
 
@@ -73,10 +73,3 @@ def _record(seats: Sequence[Seat], roster: Roster) -> None:
     roster.servers = [each for each in roster.servers if each.name not in gone]
     for entry in roster.servers:
         entry.voter = any(each.name == entry.name and each.role in ("leader", "voter") for each in seats)
-
-
-async def _is_waiting(entry: Entry) -> bool:
-    """Whether `bgplb etcd prepare` waits on the server. Unlike etcd, it closes connections to both ports at once."""
-    return all(
-        await asyncio.gather(*(closes_connections(entry.public, port, CALL_S) for port in (CLIENT_PORT, PEER_PORT)))
-    )

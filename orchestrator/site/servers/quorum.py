@@ -45,8 +45,8 @@ def next_step(seats: Sequence[Seat]) -> Step | None:
 
     if gone := next((each for each in (learner, *followers) if each and each.leaving), None):
         return Step("remove", gone.name)
-    if emptied := next((each for each in followers if each.state == "waiting"), None):  # it has lost its data
-        return Step("remove", emptied.name)
+    if emptied := next((each for each in (*followers, learner) if each and each.state == "waiting"), None):
+        return Step("remove", emptied.name)  # it has lost its data
     if leader_leaves and followers:
         return Step("lead", followers[-1].name)
     if learner is None and waiting and all_up:  # etcd adds no member while a voter is down

@@ -5,6 +5,8 @@ etcd cannot force a learner to form a cluster, so the copy is restored as a new 
 
 from dataclasses import replace
 
+from msgspec import structs
+
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config._etcd_service import ETC, etcd_service
 from orchestrator.site import systemd
@@ -52,14 +54,20 @@ async def rebuild_member(server: Server, generation: str) -> None:
     await systemd.systemctl("start", "etcd")
 
 
-async def adopt_cluster(env: SetupEnv, server: Server, leader: Leader, generation: str) -> None:
+async def adopt_cluster(
+    env: SetupEnv, server: Server, leader: Leader, generation: str, *, keep_others: bool = False
+) -> None:
     """Give the new cluster an identity that the daemons accept, and that makes them reject the old cluster.
 
-    The copy may lack the last changes, so epochs are skipped as after a restore.
+    The copy may lack the last changes, so epochs are skipped as after a restore. With `keep_others`, the other
+    servers stay in the site, and get new members.
     """
     store, revoked = leader.store, leader.roster.revoked
     own = Entry(server.name, server.address, server.endpoint, voter=True, revocations=len(revoked))
-    puts = [leader.stored.put(Roster([own], revoked, leader.cluster_id))]
+    servers = [own]
+    if keep_others:
+        servers = [structs.replace(each, voter=each.name == server.name) for each in leader.roster.servers]
+    puts = [leader.stored.put(Roster(servers, revoked, leader.cluster_id))]
     if (state := await read_state(store, KEYS)).meta is not None:
         meta = state.next_meta(generation, f"{utc_now(env):%Y-%m-%dT%H:%M:%SZ}")
         meta = replace(meta, restored_ms=max(env.wall_ms(), meta.restored_ms + 1))

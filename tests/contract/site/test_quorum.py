@@ -68,6 +68,13 @@ def test_a_voter_that_lost_its_data_is_replaced():
     assert settle(seats)["empty"] == "voter"
 
 
+@pytest.mark.parametrize("size", [2, 4])
+def test_a_learner_that_lost_its_data_is_replaced(size):
+    seats = [*site(size - 1), Seat("empty", "learner", "waiting")]
+    assert next_step(seats) == Step("remove", "empty")
+    assert settle(seats)["empty"] == "learner"
+
+
 @pytest.mark.parametrize("dead", "123")
 def test_of_an_even_number_of_voters_the_dead_one_goes_or_else_the_newest(dead):
     seats = site(5)[:4]
