@@ -123,6 +123,7 @@ AREAS = {
     "servers": _files("packages", "dns three_servers"),
     "server-states": _files("packages", "server_states"),
     "two-servers": _files("packages", "two_servers"),
+    "lost-data": (*_files("packages", "lost_data"), *_files("compat", "mixed_sharing shared_formats")),
     "upgrades": (*_labs("upgrade"), *_files("packages", "upgrade")),
     "upgrade-command": _files("packages", "upgrade_one_server upgrade_separate_hosts upgrade_three_servers"),
     "releases": _files("compat", "released_suite shards"),

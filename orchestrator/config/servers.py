@@ -1,12 +1,15 @@
 """The list of a site's servers, which each of them keeps in its configuration directory."""
 
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
-from pydantic import Field
+from pydantic import Field, ValidationError
 
+from orchestrator.config import _schema
 from orchestrator.config.files import load, parse
-from orchestrator.config.problems import setting
+from orchestrator.config.problems import ConfigError, problems_of, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, IpAddress, Section
 
 FILE = "servers.yaml"
@@ -23,17 +26,52 @@ class ListedServer(Section):
     voter: bool = setting(False, "Its etcd member votes, instead of only keeping a copy", allowed="true or false")
 
 
-class _ServersFile(Section):
-    servers: Annotated[tuple[ListedServer, ...], Field(strict=False)] = setting(
+class _StoredServer(ListedServer, extra="ignore"):
+    pass
+
+
+class _ServersFile(Section, extra="ignore"):
+    servers: Annotated[tuple[_StoredServer, ...], Field(strict=False)] = setting(
         ..., "All servers, in the order in which they joined", allowed="a list of servers", min_length=1
     )
 
 
+class _Document(Section, extra="allow"):
+    """Any mapping."""
+
+
 def read_servers(etc: Path) -> tuple[ListedServer, ...]:
     """Return all servers, including this one; none before the site's first server token. Raises ConfigError."""
-    return load(etc / FILE, _ServersFile).servers if (etc / FILE).exists() else ()
+    return _servers_in(load(etc / FILE, _Document).model_extra, str(etc / FILE)) if (etc / FILE).exists() else ()
 
 
 def parse_servers(data: bytes) -> tuple[ListedServer, ...]:
     """Like `read_servers`, for the file's content."""
-    return parse(data, _ServersFile, FILE).servers
+    return _servers_in(parse(data, _Document, FILE).model_extra, FILE)
+
+
+def _servers_in(document: object, file: str) -> tuple[ListedServer, ...]:
+    """Only bgplb writes the file, so an unknown field is a later release's and no typing error."""
+    try:
+        content = _schema.content_of(document, file)
+        listed = _ServersFile.model_validate(content).servers
+    except ValidationError as error:
+        raise ConfigError(problems_of(error, _ServersFile, file)) from error
+    return tuple(ListedServer(**each.model_dump()) for each in listed)
+
+
+def _next_content(etc: Path, servers: Sequence[ListedServer]) -> Any:
+    """Return the file's content for `servers`, with its unknown fields. Raises ConfigError for a later schema.
+
+    Schema 1 is left unstated, because 0.5.0 refuses a file with any other field.
+    """
+    stored = None
+    understood = None
+    with suppress(ConfigError):  # a damaged file is replaced
+        stored = load(etc / FILE, _Document).model_extra
+        understood = _content(_servers_in(stored, FILE))
+    return _schema.with_unknown(_content(servers), _schema.content_of(stored, str(etc / FILE)), understood)
+
+
+def _content(servers: Sequence[ListedServer]) -> dict[str, Any]:
+    return {"servers": [each.model_dump() for each in servers]}

@@ -6,15 +6,18 @@
 import os
 import re
 import zlib
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
+from orchestrator.config import _schema
 from orchestrator.config.problems import quoted
 
 ENABLED_FILE = "sync.enabled"
 """Exists in the configuration directory while the server shares its files."""
 WARNINGS_FILE = Path("/run/bgplb-sync/warnings.json")
+_SECRET_WARNINGS_FILE = Path("/run/bgplb-server/warnings.json")
 MANIFESTS, RECORDS = "manifests", "join"
 """The shared folders, within the configuration directory."""
 SIGNATURE_BYTES = 32
@@ -32,6 +35,8 @@ class SharedFile(msgspec.Struct, frozen=True):
 
     data: bytes
     change: ChangeId
+    created: ChangeId | None = None
+    """The change that created it, if that is an earlier one. Whoever knows that and lacks the file has deleted it."""
 
 
 class Snapshot(msgspec.Struct, frozen=True):
@@ -51,9 +56,13 @@ def is_enabled(etc: Path) -> bool:
     return os.access(etc / ENABLED_FILE, os.F_OK)
 
 
-def pack(snapshot: Snapshot) -> bytes:
-    """Return the part of the value that follows the signature. Raises ValueError if it is too large."""
-    packed = zlib.compress(plain := msgspec.msgpack.encode(snapshot, order="deterministic"))
+def pack(snapshot: Snapshot, replaces: Sequence[bytes] = ()) -> bytes:
+    """Return the part of the value that follows the signature. Raises ValueError if it is too large.
+
+    It keeps the unknown fields of the valid values that it `replaces`.
+    """
+    document = _schema.rewritten(snapshot, *map(_decompressed, replaces), decoder=msgspec.msgpack.decode)
+    packed = zlib.compress(plain := msgspec.msgpack.encode(document, order="deterministic"))
     if len(plain) > MAX_UNPACKED_BYTES or len(packed) > MAX_PACKED_BYTES:
         limits = f"{MAX_UNPACKED_BYTES >> 20} MiB, and {MAX_PACKED_BYTES >> 20} MiB when compressed"
         raise ValueError(f"the files are too large: servers can share {limits}")
@@ -63,11 +72,14 @@ def pack(snapshot: Snapshot) -> bytes:
 def unpack(value: bytes) -> Snapshot:
     """Decode a whole value without checking its signature. Raises ValueError."""
     try:
-        plain = zlib.decompressobj().decompress(value[SIGNATURE_BYTES:], MAX_UNPACKED_BYTES)
-        snapshot = msgspec.msgpack.decode(plain, type=Snapshot)
+        snapshot = _schema.decode(_decompressed(value), Snapshot, msgspec.msgpack.decode)
     except (zlib.error, msgspec.DecodeError, RecursionError) as error:
         raise ValueError(f"cannot be decoded: {error}") from None
     for path in snapshot.files:
         if not PATH.fullmatch(path):
             raise ValueError(f"{quoted(path)}: must be a plain file name in {MANIFESTS}/ or {RECORDS}/")
     return snapshot
+
+
+def _decompressed(value: bytes) -> bytes:
+    return zlib.decompressobj().decompress(value[SIGNATURE_BYTES:], MAX_UNPACKED_BYTES)

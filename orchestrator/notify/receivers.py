@@ -2,12 +2,14 @@
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Self
 
 import yaml
 from pydantic import Field, ValidationError, field_validator, model_validator
 
+from orchestrator.config import _schema
 from orchestrator.config.problems import ConfigError, Problem, raise_if_invalid, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, Section
 from orchestrator.config.yaml_text import YamlError, documents
@@ -76,7 +78,17 @@ class ReceiversFile(Section):
 
 def parse(data: bytes, file: Path) -> tuple[Receiver, ...]:
     """Parse the receivers file. Raises ConfigError, which quotes nothing from it: a URL may be in any field."""
-    return validate(secret_document(data, file), file)
+    document = secret_document(data, file)
+    content = _schema.content_of(document, str(file))
+    if isinstance(content, dict) and content != document:
+        # A later release states the schema when it adds fields. In any other file, they are typing errors.
+        listed = content.get("receivers")
+        content = {"receivers": [*map(_known_fields, listed)] if isinstance(listed, list) else listed}
+    return validate(content, file)
+
+
+def _known_fields(entry: object) -> object:
+    return {key: entry[key] for key in Receiver.model_fields if key in entry} if isinstance(entry, dict) else entry
 
 
 def secret_document(data: bytes, file: Path) -> object:
@@ -122,5 +134,20 @@ def _is_safe(part: str | int) -> bool:
 
 
 def as_text(receivers: Sequence[Receiver]) -> str:
-    entries = [receiver.model_dump(exclude_defaults=True) for receiver in receivers]
-    return _HEADER + yaml.safe_dump({"receivers": entries}, sort_keys=False, width=2 * MAX_URL_LENGTH)
+    return _text_of(_content_after(b"", receivers, Path(FILE)))
+
+
+def _content_after(before: bytes, receivers: Sequence[Receiver], file: Path) -> object:
+    """Return the file's next content, with the schema and unknown fields of `before`. Raises ConfigError."""
+    content = {"receivers": [receiver.model_dump(exclude_defaults=True) for receiver in receivers]}
+    stored = None
+    understood = None
+    with suppress(ConfigError):  # only a later schema protects a file from being replaced
+        stored = secret_document(before, file)
+        understood = {"receivers": [receiver.model_dump() for receiver in parse(before, file)]}
+    _schema.content_of(stored, str(file))
+    return _schema.with_unknown(content, stored, understood)
+
+
+def _text_of(content: object) -> str:
+    return _HEADER + yaml.safe_dump(content, sort_keys=False, width=2 * MAX_URL_LENGTH)

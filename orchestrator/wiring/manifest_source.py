@@ -5,12 +5,14 @@ A server that was away has an outdated folder, with which it would undo the othe
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from dataplane.host import atomic_file
 from fsm.records.host import HostWarning
+from orchestrator.config._schema import UnknownSchema
 from orchestrator.config.problems import Problem
 from orchestrator.daemon.process import wait_first
 from orchestrator.intent import shared
@@ -84,6 +86,8 @@ def _parse(value: bytes | None, lease_ttl_ms: int, cache: ParseCache) -> Intent:
         return _unusable("are missing")
     try:
         files = shared.unpack(value).folder(shared.MANIFESTS)
+    except UnknownSchema as error:
+        return Intent(problems=(Problem(SOURCE, "", "", "", str(error)),))
     except ValueError as error:
         return _unusable(str(error))
     return read_intent(files, SOURCE, lease_ttl_ms, cache=cache)
@@ -94,8 +98,9 @@ def _unusable(reason: str) -> Intent:
 
 
 def sync_warnings() -> list[HostWarning]:
-    """Return what this host's bgplb-sync.service asks the operator to correct."""
-    try:
-        return msgspec.json.decode(atomic_file.read(shared.WARNINGS_FILE), type=list[HostWarning])
-    except (OSError, msgspec.DecodeError):
-        return []
+    """Return what this host's bgplb-sync.service and bgplb-server.service ask the operator to correct."""
+    warnings = []
+    for file in (shared.WARNINGS_FILE, shared._SECRET_WARNINGS_FILE):
+        with suppress(OSError, msgspec.DecodeError):
+            warnings += msgspec.json.decode(atomic_file.read(file), type=list[HostWarning])
+    return warnings

@@ -22,6 +22,7 @@ from orchestrator.site.setup.tokens import create_token, has_cluster, revoke_tok
 DEFAULT_TTL, MAX_TTL = "24h", timedelta(days=365)
 HAS_CLUSTER = "a cluster has joined, and needs no further token; to replace it, run 'bgplb cluster remove' first"
 HELM = "helm install bgplb deploy/kubernetes/chart --namespace bgplb-system --create-namespace --set image=IMAGE"
+_SERVER_WARNING = "whoever has this token can get the key of the site's CA, and so control the site for good."
 
 app = command_group("Create, list and revoke join tokens.")
 
@@ -55,6 +56,7 @@ def create(
             only = "" if name is None else host_name(name)
             token = invite_server(replace(env, report=env.progress), parse_ttl(ttl), uses or 1, only)
             print(_command_line(require_server(env), token, only), "--role server")
+            env.progress(f"warning: {_SERVER_WARNING} If it leaks before it is used: bgplb token revoke {token.id}")
             return
         if role is Role.COMPUTE:
             only = "" if name is None else host_name(name)

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import msgspec
 
+from orchestrator.config import _schema
 from orchestrator.config.servers import ListedServer
 from orchestrator.site.description import host_of
 from orchestrator.site.etcd.settings import PEER_PORT, url
@@ -14,6 +15,10 @@ from orchestrator.store.port import Indeterminate, KeyValue, ModifiedAt, Put, Re
 KEY = "/bgplb/servers"
 """Outside the daemons' prefix, so that only etcd's root user has access."""
 _ATTEMPTS, _MAC_BYTES = 10, 32
+
+
+class _LaterRoster(Refused):
+    """The roster has the format of a later release."""
 
 
 class Entry(msgspec.Struct):
@@ -63,9 +68,11 @@ class StoredRoster:
 
     def __init__(self, store: Store, ca_key: bytes) -> None:
         self._store, self._secret = store, hmac.digest(b"".join(ca_key.split()), KEY.encode(), "sha256")
+        self._last_read = b""
 
     def put(self, roster: Roster) -> Put:
-        data = msgspec.json.encode(roster)
+        """Return the write of `roster`, with the unknown fields of the one that was last read."""
+        data = msgspec.json.encode(_schema.rewritten(roster, self._last_read))
         return Put(KEY, hmac.digest(self._secret, data, "sha256") + data)
 
     async def read(self) -> Roster:
@@ -88,6 +95,10 @@ class StoredRoster:
         if not hmac.compare_digest(mac, hmac.digest(self._secret, data, "sha256")):
             return Roster()
         try:
-            return msgspec.json.decode(data, type=Roster)
+            roster = _schema.decode(data, Roster)
+        except _schema.UnknownSchema as error:
+            raise _LaterRoster(f"etcd's key {KEY}: {error}") from error
         except msgspec.DecodeError as error:
             raise Refused(f"etcd's key {KEY}: {error}; install the other servers' version of bgplb") from error
+        self._last_read = data
+        return roster

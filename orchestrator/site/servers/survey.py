@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -14,7 +13,7 @@ from orchestrator.site.etcd._versions import Version, parse
 from orchestrator.site.etcd.settings import endpoints_from
 from orchestrator.site.etcd.users import root_access
 from orchestrator.site.server import PKI
-from orchestrator.site.servers.roster import Entry, Roster, StoredRoster
+from orchestrator.site.servers.roster import Entry, Roster, StoredRoster, _LaterRoster
 from orchestrator.site.shared.transaction import read_ca_key
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.cluster import ClusterMember
@@ -73,7 +72,7 @@ class Surveyor:
         await asyncio.gather(*(each.close() for each in self._stores.values()))
 
     async def _ask(self, name: str, store: EtcdStore, found: Survey) -> None:
-        with suppress(StoreError):
+        try:
             status, stored = await store.status(), StoredRoster(store, self._ca_key)
             found.up.add(name)
             found.versions[name] = parse(status.version)
@@ -89,6 +88,10 @@ class Surveyor:
                         name, store, stored, status.cluster_id, roster, await store.cluster.members(), found.versions
                     )
                 )
+        except _LaterRoster:
+            raise  # the caller would otherwise conclude that etcd has no quorum
+        except StoreError:
+            return
 
     def _repair(self, cluster_id: int, roster: Roster) -> None:
         """Replace a roster that was deleted or overwritten with this server's copy."""

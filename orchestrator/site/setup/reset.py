@@ -28,6 +28,7 @@ from orchestrator.site.etcd.settings import DATA_DIR
 from orchestrator.site.host_bundle import MANIFESTS
 from orchestrator.site.server import REGISTRY_DIR, SITE_FILE, read_server
 from orchestrator.site.setup.host import setup_lock
+from orchestrator.site.shared import _conflicts
 from orchestrator.site.shared.secret_files import VERSIONS_FILE
 
 STATE_DIRS = tuple(Path(parent, name) for parent in ("/var/lib", "/run") for name in ("bgplb", "bgplb-orchestrator"))
@@ -116,6 +117,6 @@ def _delete(env: SetupEnv, has_etcd: bool, is_server: bool) -> None:
         with suppress(FileNotFoundError):
             shutil.rmtree(folder)
     names = VERSIONS_FILE, receivers.FILE, dns_settings.FILE, page.FILE, servers.FILE, ENABLED_FILE
-    for file in (LOCK_FILE, *(env.etc / name for name in names)):
+    for file in (LOCK_FILE, *(env.etc / name for name in names), *env.etc.glob(_conflicts.COPIES)):
         file.unlink(missing_ok=True)
     install.uninstall(env.etc)

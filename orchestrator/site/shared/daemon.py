@@ -10,20 +10,18 @@ import structlog
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
 from fsm.records.host import HostWarning
-from fsm.text import name_list, printable
 from orchestrator.client.environment import Environment
 from orchestrator.config.problems import ConfigError
 from orchestrator.intent.folder import DEBOUNCE_MS, POLL_MS, FolderUnreadable, fingerprint
 from orchestrator.intent.shared import MANIFESTS, RECORDS
 from orchestrator.site.join.access import KEYS
-from orchestrator.site.shared import replicator
-from orchestrator.site.shared.folders import CONFLICTS
+from orchestrator.site.shared import _conflicts, replicator
 from orchestrator.site.shared.replicator import Overtaken, Replicator
 from orchestrator.store.port import CreatedAt, Indeterminate, ModifiedAt, StoreError, Unavailable
 
 RECONNECT_S = 300.0
 """A new connection has a new certificate and the current members, and begins with a full comparison."""
-KIND = "shared-files"
+KIND = _conflicts.KIND
 
 
 class SyncDaemon:
@@ -47,7 +45,7 @@ class SyncDaemon:
                 self._reachable = False
             except (StoreError, ConfigError, OSError, ValueError) as error:
                 fix = "correct that; see docs/server-files.md"
-                self._report([_warning(f"the shared files are not kept up to date: {error}", fix)])
+                self._report([_conflicts.warning(f"the shared files are not kept up to date: {error}", fix)])
             await self._env.clock.sleep(POLL_MS / 1000)
 
     def _inodes(self) -> list[int]:
@@ -109,11 +107,6 @@ class SyncDaemon:
 def _warnings_of(files: Replicator) -> Iterator[HostWarning]:
     for folder in files.folders:
         if problem := files.problems.get(folder.name):
-            yield _warning(f"the edits in {folder.path} are not applied: {problem}", "see docs/server-files.md")
-        if copies := sorted(path.name for path in folder.path.glob(CONFLICTS)):
-            detail = f"edits in {folder.path} conflicted with the other servers' and are kept in {name_list(copies)}"
-            yield _warning(detail, "copy what you need to the current files, then delete these")
-
-
-def _warning(detail: str, fix: str) -> HostWarning:
-    return HostWarning(KIND, printable(detail), fix, urgent=True)
+            detail = f"the edits in {folder.path} are not applied: {problem}"
+            yield _conflicts.warning(detail, "see docs/server-files.md")
+        yield from _conflicts.warnings_of(folder.path)

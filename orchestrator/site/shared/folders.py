@@ -3,33 +3,39 @@
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from dataplane.host import atomic_file
+from orchestrator.config import _schema
 from orchestrator.intent import skipped
 from orchestrator.intent.folder import read_files
 from orchestrator.intent.loader import Intent, ParseCache, read_intent
 from orchestrator.intent.objects import is_foreign
 from orchestrator.intent.shared import MANIFESTS, PATH, RECORDS
 from orchestrator.site.join.records import FILE, Records
-from orchestrator.site.shared.history import united_records
+from orchestrator.site.shared import _conflicts
+from orchestrator.site.shared.history import _after_conflict
 
 BASE_FILE = "..shared"
 """The digests of the shared files that the folder last had. A file that differs from its digest was edited here.
 
 It is within the folder, so that an old copy of the folder is recognised as old. The loader ignores names like it.
 """
-CONFLICTS = "*.conflict-*.orig"
+CONFLICTS = _conflicts.COPIES
 
 Files = Mapping[str, bytes]
 
 
 def _digest(data: bytes | None) -> str:
     return "" if data is None else sha256(data).hexdigest()
+
+
+def _side(data: bytes | None, base_digest: str) -> _conflicts.Side[bytes]:
+    return _conflicts.Side(data, is_new=_digest(data) != base_digest)
 
 
 class SharedFolder(ABC):
@@ -65,35 +71,45 @@ class SharedFolder(ABC):
         """Apply the other servers' changes, and leave local edits of other files in place. It can be repeated."""
         files = self.read()
         relevant = [name for name, data in files.items() if self._has_site_data(name, data)]
-        base = self._read_base() if relevant or not agreed else None
-        if base is None:  # of unknown age, so a file that the others lack may be one that they have deleted
+        base = self._read_base()
+        if base is None or (agreed and not relevant):
+            # The folder is of unknown age, so a file that the others lack may be one that they have deleted.
             base = dict.fromkeys(relevant, "unknown")
         for name in sorted({*agreed, *base}):
-            ours, new = files.get(name), agreed.get(name)
-            if ours == new or base.get(name, "") == _digest(new):
-                continue
-            if ours is not None and _digest(ours) != base.get(name):
-                new = self._resolve(name, ours, new)
-            self.put(name, new)
+            here = _side(files.get(name), base.get(name, ""))
+            winner, loser = _conflicts.settle(_side(agreed.get(name), base.get(name, "")), here)
+            data = winner.value
+            if loser is not None:
+                data, kept = _after_conflict(f"{self.name}/{name}", loser.value, winner.value)
+                if kept is not None:
+                    self.set_aside(name, kept)
+            if data != here.value:
+                self.put(name, data)
         self.set_base(agreed)
-
-    def _resolve(self, name: str, ours: bytes, theirs: bytes | None) -> bytes | None:
-        """Return the content of a file that was changed both here and elsewhere."""
-        self.set_aside(name, ours)
-        return theirs
 
     def set_aside(self, name: str, data: bytes) -> None:
         """Keep the losing version of a file under a name that is neither applied nor shared."""
-        atomic_file.write(self.path / f"{name}.conflict-{_digest(data)[:8]}.orig", data)
+        _conflicts.keep(self.path / name, data)
 
-    def _read_base(self) -> dict[str, str] | None:
-        with suppress(FileNotFoundError, msgspec.DecodeError):
-            return msgspec.json.decode(atomic_file.read(self.path / BASE_FILE), type=dict[str, str])
-        return None
+    def _read_base(self) -> dict[str, Any] | None:
+        """Return the digests by file name, beside which the file has its other fields. Raises UnknownSchema."""
+        try:
+            return _schema.decode(atomic_file.read(self.path / BASE_FILE), dict[str, Any])
+        except (FileNotFoundError, msgspec.DecodeError):
+            return None
+        except _schema.UnknownSchema as error:
+            raise _schema.UnknownSchema(f"{BASE_FILE}: {error}") from None
+
+    def _is_file_name(self, name: str) -> bool:
+        return PATH.fullmatch(f"{self.name}/{name}") is not None
 
     def set_base(self, agreed: Files) -> None:
         """Record that the folder has received, or supplied, these files."""
-        if (base := {name: _digest(data) for name, data in agreed.items()}) != self._read_base():
+        before = self._read_base() or {}
+        base = {field: value for field, value in before.items() if not self._is_file_name(field)}
+        base[_schema.FIELD] = str(_schema.SCHEMA)  # as text: 0.5.0 takes it for the digest of a deleted file
+        base |= {name: _digest(data) for name, data in agreed.items()}
+        if base != before:
             self.write(BASE_FILE, msgspec.json.encode(base))
 
 
@@ -119,7 +135,7 @@ class ManifestFolder(SharedFolder):
             raise ValueError(str(intent.problems[0]))
         applied = {name: files[name] for name in sorted(set(intent.origins.values()))}
         for name in applied:
-            if not PATH.fullmatch(f"{self.name}/{name}"):
+            if not self._is_file_name(name):
                 raise ValueError(f"{name}: the name must consist of letters, digits, '-', '_' and '.'")
             for document in cache.files[name][1]:
                 if isinstance(document.value, dict) and is_foreign(document.value):
@@ -145,7 +161,7 @@ class RecordFolder(SharedFolder):
         super().__init__(etc / RECORDS)
 
     def read(self) -> dict[str, bytes]:
-        paths = (path for path in self.path.iterdir() if PATH.fullmatch(f"{self.name}/{path.name}"))
+        paths = (path for path in self.path.iterdir() if self._is_file_name(path.name))
         return {path.name: atomic_file.read(path) for path in paths}
 
     def write(self, name: str, data: bytes) -> None:
@@ -154,11 +170,6 @@ class RecordFolder(SharedFolder):
 
     def _has_site_data(self, name: str, data: bytes) -> bool:
         return name == FILE
-
-    def _resolve(self, name: str, ours: bytes, theirs: bytes | None) -> bytes | None:
-        if name == FILE and theirs is not None and not _damage(ours):
-            return united_records(ours, theirs)
-        return super()._resolve(name, ours, theirs)
 
     def shareable(self, files: Files, agreed: Files) -> Files:
         if damage := _damage(files.get(FILE, b"{}")):
@@ -171,7 +182,7 @@ class RecordFolder(SharedFolder):
 
 def _damage(registry: bytes) -> str:
     try:
-        msgspec.json.decode(registry, type=Records)
+        _schema.decode(registry, Records)
     except (msgspec.DecodeError, UnicodeError) as error:
         return str(error)
     return ""

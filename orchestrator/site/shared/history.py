@@ -9,8 +9,10 @@ from typing import Any
 
 import msgspec
 
+from orchestrator.config import _schema
 from orchestrator.intent.shared import RECORDS, ChangeId, SharedFile, Snapshot
-from orchestrator.site.join.records import FILE
+from orchestrator.site.join.records import FILE, Records
+from orchestrator.site.shared._conflicts import Side, lost_deletion, settle
 
 REGISTRY = f"{RECORDS}/{FILE}"
 MAX_HISTORY = 1000
@@ -24,8 +26,15 @@ def changed(before: Snapshot, contents: Mapping[str, bytes]) -> Snapshot:
         return before
     digest = sha256(msgspec.msgpack.encode((before.history, sorted(contents.items())))).hexdigest()[:12]
     change = (before.history[-1][0] + 1 if before.history else 1, digest)
-    files = {path: kept.get(path) or SharedFile(data, change) for path, data in contents.items()}
+    files = {
+        path: kept.get(path) or SharedFile(data, change, _creation(before, path)) for path, data in contents.items()
+    }
     return Snapshot(files, (*before.history, change)[-MAX_HISTORY:])
+
+
+def _creation(snapshot: Snapshot, path: str) -> ChangeId | None:
+    file = snapshot.files.get(path)
+    return (file.created or file.change) if file else None
 
 
 def _includes(snapshot: Snapshot, change: ChangeId) -> bool:
@@ -40,18 +49,48 @@ def merged(ours: Snapshot, theirs: Snapshot) -> tuple[Snapshot, dict[str, bytes]
     for newer, older in ((theirs, ours), (ours, theirs)):
         if not older.history or _includes(newer, older.history[-1]):
             return newer, {}
-    our_news, their_news = _unknown_to(theirs, ours), _unknown_to(ours, theirs)
-    files = {path: file for path, file in theirs.files.items() if path in ours.files} | our_news | their_news
-    lost = {path: file.data for path, file in our_news.items() if file.data != files[path].data}
     history = sorted({*ours.history, *theirs.history})
     change = (history[-1][0] + 1, sha256(msgspec.msgpack.encode(history)).hexdigest()[:12])
-    if REGISTRY in lost:
-        files[REGISTRY] = SharedFile(united_records(lost.pop(REGISTRY), files[REGISTRY].data), change)
+    files = {}
+    lost = {}
+    for path in ours.files | theirs.files:
+        there = _side(theirs, ours, path)
+        winner, loser = settle(there, _side(ours, theirs, path))
+        if winner.value is not None:
+            files[path] = (theirs if winner is there else ours).files[path]
+        if loser is not None:
+            data, kept = _after_conflict(path, loser.value, winner.value)
+            if data is not None and data != winner.value:
+                files[path] = SharedFile(data, change, _creation(theirs, path))
+            if kept is not None:
+                lost[path] = kept
     return Snapshot(files, (*history, change)[-MAX_HISTORY:]), lost
 
 
-def _unknown_to(reader: Snapshot, source: Snapshot) -> dict[str, SharedFile]:
-    return {path: file for path, file in source.files.items() if not _includes(reader, file.change)}
+def _side(source: Snapshot, reader: Snapshot, path: str) -> Side[bytes]:
+    if file := source.files.get(path):
+        return Side(file.data, not _includes(reader, file.change))
+    created = _creation(reader, path)
+    return Side(None, created is not None and _includes(source, created))
+
+
+def _after_conflict(path: str, loser: bytes | None, winner: bytes | None) -> tuple[bytes | None, bytes | None]:
+    """Return a file's content, and what to keep of the loser. Raises UnknownSchema.
+
+    The registry holds many things, which conflict only if two hosts have joined under one name.
+    """
+    if loser is None:
+        return winner, None if path == REGISTRY else lost_deletion(path).encode()
+    if path != REGISTRY or winner is None:
+        return winner, loser
+    try:
+        joined = {each.key for each in _schema.decode(loser, Records).gateways.values()}
+    except (msgspec.DecodeError, UnicodeError):
+        return winner, loser
+    _schema.decode(winner, Records)
+    records = _schema.decode(united := united_records(loser, winner), Records)
+    is_whole = joined <= {*records.revoked, *(each.key for each in records.gateways.values())}
+    return united, None if is_whole else loser
 
 
 def united_records(ours: bytes, theirs: bytes) -> bytes:

@@ -11,6 +11,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from dataplane.host import atomic_file
 from orchestrator.client.environment import Environment
+from orchestrator.config._schema import UnknownSchema
 from orchestrator.intent.folder import FolderUnreadable
 from orchestrator.intent.shared import SIGNATURE_BYTES, Snapshot, pack, unpack
 from orchestrator.pki.authority import CA, Authority
@@ -59,9 +60,9 @@ class Signer:
     def __init__(self, ca_key: bytes) -> None:
         self._key = derived_key(ca_key, b"bgplb shared files")
 
-    def sign(self, snapshot: Snapshot) -> bytes:
-        """Return the value for etcd. Raises ValueError if it is too large."""
-        return hmac.digest(self._key, packed := pack(snapshot), "sha256") + packed
+    def sign(self, snapshot: Snapshot, replaces: Sequence[bytes] = ()) -> bytes:
+        """Return the value for etcd; see `pack`. Raises ValueError if it is too large."""
+        return hmac.digest(self._key, packed := pack(snapshot, replaces), "sha256") + packed
 
     def verified(self, value: bytes) -> Snapshot:
         """Return a value's snapshot, or an empty one if no server has signed it. Raises Refused."""
@@ -69,6 +70,8 @@ class Signer:
             return Snapshot()
         try:
             return unpack(value)
+        except UnknownSchema as error:
+            raise Refused(f"the shared files: {error}") from None
         except ValueError as error:
             raise Refused(f"the shared files: {error}; install the other servers' version of bgplb") from None
 
@@ -81,6 +84,8 @@ class Replicator:
         self._records = RecordFolder(etc)
         self.folders = ManifestFolder(etc), self._records
         self.agreed = Snapshot()
+        self._sources: list[bytes] = []
+        """The values from which `agreed` stems."""
         self.revision = 0
         """The revision at which etcd got `agreed`."""
         self.repaired = False
@@ -104,14 +109,19 @@ class Replicator:
     async def peek(self) -> Snapshot:
         """Return the snapshot that `fetch` would arrive at. It writes nothing, and needs no lock."""
         stored = await self.store.get(KEYS.shared_files)
-        return history.merged(self._saved(), self._signer.verified(stored.value if stored else b""))[0]
+        return _merged(self._signer.verified(self._saved()), self._signer.verified(stored.value if stored else b""))[0]
 
     async def fetch(self, guards: Sequence[Guard] = ()) -> None:
         """Read etcd's snapshot, and write back the changes that it has lost."""
         stored = await self.store.get(KEYS.shared_files)
         value, self.revision = (stored.value, stored.mod_revision) if stored else (b"", 0)
-        ours, theirs = self._saved(), self._signer.verified(value)
-        self.agreed, lost = history.merged(ours, theirs)
+        ours = self._signer.verified(saved := self._saved())
+        theirs = self._signer.verified(value)
+        self.agreed, lost = _merged(ours, theirs)
+        if self.agreed == theirs:
+            self._sources = [value] if theirs.history else []
+        else:
+            self._sources = [saved] if self.agreed == ours else [value, saved]
         for folder in self.folders:
             for path in (Path(each) for each in lost if each.startswith(f"{folder.name}/")):
                 folder.set_aside(path.name, lost[str(path)])
@@ -127,6 +137,7 @@ class Replicator:
         for folder in self.folders:
             shared = self.agreed.folder(folder.name)
             if contents.get(folder.name, shared) != shared:
+                folder._read_base()  # with a later release's, the folder was not updated and would undo changes
                 shared = dict(folder.shareable(contents[folder.name], shared))
             files |= {f"{folder.name}/{name}": data for name, data in shared.items()}
         if (snapshot := history.changed(self.agreed, files)) is not self.agreed:
@@ -135,19 +146,27 @@ class Replicator:
             if folder.name in contents:
                 folder.set_base(snapshot.folder(folder.name))
 
-    def _saved(self) -> Snapshot:
+    def _saved(self) -> bytes:
         with suppress(FileNotFoundError):
-            return self._signer.verified(atomic_file.read(self._records.path / SNAPSHOT_FILE))
-        return Snapshot()
+            return atomic_file.read(self._records.path / SNAPSHOT_FILE)
+        return b""
 
     async def _swap(self, snapshot: Snapshot, guards: Sequence[Guard]) -> bytes:
         """Replace the value that was last read, and return the new one."""
-        key, value = KEYS.shared_files, self._signer.sign(snapshot)
+        key, value = KEYS.shared_files, self._signer.sign(snapshot, self._sources)
         revision = await put_if(self.store, [ModifiedAt(key, self.revision), *guards], Put(key, value))
         if not revision:
             raise Overtaken("another server has changed the shared files meanwhile")
         self.agreed, self.revision = snapshot, revision
+        self._sources = [value]
         return value
+
+
+def _merged(ours: Snapshot, theirs: Snapshot) -> tuple[Snapshot, dict[str, bytes]]:
+    try:
+        return history.merged(ours, theirs)
+    except UnknownSchema as error:
+        raise Refused(f"{history.REGISTRY}: {error}") from None
 
 
 async def put_if(store: Store, guards: Sequence[Guard], put: Put) -> int:

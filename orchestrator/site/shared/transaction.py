@@ -11,11 +11,10 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
 from orchestrator.client.environment import Environment
+from orchestrator.config import _schema
 from orchestrator.config.problems import ConfigError, Problem
 from orchestrator.intent.folder import FolderUnreadable
 from orchestrator.site.join.access import KEYS
@@ -24,7 +23,7 @@ from orchestrator.site.server import PKI, REGISTRY_DIR
 from orchestrator.site.shared import replicator
 from orchestrator.site.shared.folders import Files
 from orchestrator.site.shared.history import REGISTRY
-from orchestrator.store.port import CreatedAt, Indeterminate, Put, StoreError, Unavailable
+from orchestrator.store.port import CreatedAt, Indeterminate, Put, Refused, StoreError, Unavailable
 
 LOCK_TTL_S, LOCK_WAIT_S, LOCK_POLL_S = 15, 25.0, 0.1
 NO_QUORUM = "nothing was changed, because etcd has no quorum or cannot be reached; 'bgplb status' shows the servers"
@@ -43,7 +42,10 @@ async def latest_records(etc: Path, ca_key: bytes) -> Records:
         file = (await replicator.Replicator(etc, store, ca_key).peek()).files.get(REGISTRY)
     finally:
         await store.close()
-    return msgspec.json.decode(file.data, type=Records) if file else Records()
+    try:
+        return _schema.decode(file.data, Records) if file else Records()
+    except _schema.UnknownSchema as error:
+        raise Refused(f"{REGISTRY}: {error}") from error
 
 
 @contextmanager

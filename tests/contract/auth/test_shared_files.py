@@ -30,6 +30,7 @@ from orchestrator.site.join.protocol import Denied, JoinRequest, Token, make_csr
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.setup.tokens import create_token, revoke_token
 from orchestrator.site.shared import history, replicator, service
+from orchestrator.site.shared._conflicts import lost_deletion
 from orchestrator.site.shared.daemon import SyncDaemon
 from orchestrator.site.shared.folders import CONFLICTS
 from orchestrator.site.shared.transaction import read_ca_key
@@ -242,7 +243,8 @@ def test_conflicting_edits_keep_both_versions(servers: Servers) -> None:
     b.edit("web", 3)
     (c.manifests / "web.yaml").unlink()
     assert settle(*servers) == {"web": 2}
-    assert [each.conflicts() for each in servers] == [[], [pool("web", 3)], []]
+    assert [each.conflicts() for each in servers] == [[], [pool("web", 3)], [lost_deletion("manifests/web.yaml")]]
+    next(c.manifests.glob(CONFLICTS)).unlink()
     (a.manifests / "web.yaml").unlink()
     c.edit("web", 4)
     assert settle(*servers) == {}
