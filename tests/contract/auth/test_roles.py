@@ -93,6 +93,14 @@ async def test_agent_role_cannot_write_foreign_keys(client: Client, key: str) ->
     assert await refused(client(EDGE), key)
 
 
+async def test_of_what_steers_dns_a_gateway_writes_only_its_own_reports(client: Client) -> None:
+    gateway = client("bgplb-node-gw-a")
+    assert not await refused(gateway, KEYS.host_report("node", "gw-a"))
+    reports = KEYS.host_report("node", "gw-b"), KEYS.host_report("edge", "edge-1"), KEYS.agent("orchestrator", "orch-1")
+    for key in (*reports, *LEADER_KEYS, KEYS.spec("EdgeGateway", "default"), KEYS.shared_files, "/bgplb/servers"):
+        assert await refused(gateway, key), key
+
+
 @pytest.mark.parametrize(
     "prefix", [KEYS.prefix, KEYS.machines_prefix, KEYS.agents_prefix, KEYS.desired_prefix("edge", "edge-2")]
 )
