@@ -118,6 +118,8 @@ def _advice(status: RawStatus, name: str) -> str:
 
 
 def server_notes(status: RawStatus) -> Iterator[str]:
+    if status.get("without_etcd") and not in_state(status, Phase.DOWN):
+        yield "if the other servers run but have lost etcd's data, run here: bgplb etcd recover"
     for server in status.get("servers", ()):
         name = server["name"]
         if server["drained"]:
