@@ -340,7 +340,12 @@ FAULTS = {
         "The edge has no route to clients, no carrier, or a router that ignores ARP or NDP.", breaks=(Part.ALL_TUNNELS,)
     ),
     "own-address": _outage("A pool contains an address of the edge. To share that address, expose single ports."),
-    "in-use": _outage("A mapping names the edge's listening port, its router, or its public address behind 1:1 NAT."),
+    "in-use": _outage(
+        "A mapping names a port or network that the edge uses, its router, or its public address behind 1:1 NAT."
+    ),
+    "kept-port": _outage("A server keeps an exposed port for itself. It is a note while another server serves it."),
+    "no-family": _outage("An edge lacks IPv6 or IPv4. It is a note while another server serves those pools."),
+    "forwarding-off": _outage("IP forwarding is off on an edge's uplink or tunnel."),
     "on-link": Problem("A pool in the uplink's subnet needs `proxyNeighbors`, so that the edge answers ARP or NDP."),
     "lost": Problem("Replies, or requests to a service that replied in the last hour, enter the host and none leaves."),
     "too-big": _note("UDP datagrams exceed the tunnel's MTU. Only the notes show this."),

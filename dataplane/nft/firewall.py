@@ -8,9 +8,11 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
+from itertools import pairwise, product
 
 from dataplane.nft.listing import Chain, FilterRule, Match, base_chains, port_redirects
 from fsm.overlap import Span, intersects, span
+from fsm.records._usage import PortUse
 from fsm.records.forwarding import PortMapping
 
 _PRIVATE = tuple(map(span, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")))
@@ -125,6 +127,20 @@ class Firewall:
         return self.redirected_port(
             [mapping.address] if mapping.address else same_family, mapping.protocol, mapping.ports
         )
+
+    def _redirected_ranges(self, address: str) -> Iterator[PortUse]:
+        """Yield all ports of a local address whose clients a foreign NAT rule may redirect."""
+        destination = span(address)
+        for where, rule in self._redirects:
+            values = (value for match in rule.matches if match.key.endswith("dport") for value in match.values)
+            ranges = [value.split("-") for value in values]
+            if not all(end.isdigit() for ends in ranges for end in ends):
+                continue  # a named set, which could have any port
+            bounds = sorted({1, 65536, *(int(ends[0]) for ends in ranges), *(int(ends[-1]) + 1 for ends in ranges)})
+            for protocol, (first, after) in product(("tcp", "udp"), pairwise(bounds)):
+                packets = Packets(destination[0], protocol, daddr=destination, dport=first, not_via="bgplb-")
+                if _Evaluator(packets, untracked=False).applies(rule) is not False:
+                    yield PortUse(protocol, first, after - 1, address, where)
 
     def distinct_ports(self, first: int, last: int) -> list[int]:
         """Split `first`..`last` into port ranges that the rules treat alike, and return the first port of each."""

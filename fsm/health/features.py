@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from fsm.health import cluster
+from fsm.health._skipped import lacking_versions
 from fsm.health.gateway import GatewayView, HealthSnapshot
 from fsm.records import NodeReport, PoolSpec
 from fsm.types import Feature, family_of
@@ -45,6 +46,9 @@ def filter_snapshot(snapshot: HealthSnapshot, required: Requirements) -> HealthS
         for edge, report in snapshot.edge_reports.items():
             observations = {name: seen.for_family(required.family) for name, seen in report.gateways.items()}
             edges[edge] = replace(report, gateways=observations)
+        version = 6 if required.family == Feature.IPV6 else 4
+        lacking = (edge for edge, report in edges.items() if version in lacking_versions(report.faults))
+        snapshot = replace(snapshot, abstaining=frozenset(lacking))
     nodes = {name: _filter_report(report, required) for name, report in snapshot.node_reports.items()}
     egress_faults = snapshot.egress_faults if required.egress else {}
     return replace(snapshot, edge_reports=edges, node_reports=nodes, egress_faults=egress_faults)

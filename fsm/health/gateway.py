@@ -55,6 +55,8 @@ class HealthSnapshot:
     drains: Mapping[str, GatewayDrain] = field(default_factory=dict)
     egress_faults: Mapping[str, EgressFault] = field(default_factory=dict)
     """The gateways that cannot carry tenants' traffic."""
+    abstaining: frozenset[str] = frozenset()
+    """The edges that lack the address family in question."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,12 +196,14 @@ def combine(verdicts: Sequence[Health]) -> Health:
 def voting_edges(group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> tuple[str, ...]:
     """Return the edges that decide gateway health: those with a fresh heartbeat, except isolated ones unless all are.
 
-    If an edge reaches no gateway while another edge does, the fault is that edge's and not the gateways'.
+    If an edge reaches no gateway while another edge does, the fault is that edge's and not the gateways'. An edge that
+    lacks the address family decides only if no other can.
     """
     fresh = tuple(e.name for e in group.edges if _heartbeat(snapshot.edges.get(e.name)) is Heartbeat.FRESH)
     if len(fresh) < 2:
         return fresh
-    return tuple(name for name in fresh if not _is_cut_off(snapshot.edge_reports.get(name), group.gateways)) or fresh
+    connected = tuple(name for name in fresh if not _is_cut_off(snapshot.edge_reports.get(name), group.gateways))
+    return tuple(name for name in connected if name not in snapshot.abstaining) or connected or fresh
 
 
 def _is_cut_off(report: EdgeReport | None, gateways: Iterable[str]) -> bool:

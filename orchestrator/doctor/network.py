@@ -19,6 +19,7 @@ from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from dataplane.wireguard.kernel import KernelWireGuard
 from dataplane.wireguard.userspace import UserspaceWireGuard
+from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from orchestrator.agents.node.marks import with_mask
 from orchestrator.agents.node.state import NODE_STATE, NodeState
 from orchestrator.agents.path.filters import closed_ports
@@ -28,7 +29,7 @@ from orchestrator.config.sections import AgentConfig, Etcd
 from orchestrator.daemon.state_file import StateFileError, load
 from orchestrator.doctor.finding import Finding, fail, skipped, warn
 from orchestrator.status.document import RawStatus
-from orchestrator.status.host_reasons import unused_ports
+from orchestrator.status.host_reasons import _left_to_others, unused_ports
 
 ETCD_PEER_PORT = 2380
 HANDSHAKE_VALID_S = 180
@@ -38,11 +39,14 @@ NETWORKD_SETTINGS = ("ManageForeignRoutes", "ManageForeignRoutingPolicyRules")
 
 def path_faults(status: RawStatus) -> Iterator[Finding]:
     """Yield a finding, with its fix, for each packet forwarding fault of an edge or gateway in the status JSON."""
-    unused = unused_ports(status)
+    unused = [*unused_ports(status), *_left_to_others(status)]
     for role, hosts in (("edge", status.get("edges", [])), ("gateway", status.get("gateways", []))):
         for host in hosts:
             for fault in (each for each in host.get("faults", ()) if (host["name"], each) not in unused):
-                yield fail(f"{role} {host['name']}", fault["detail"], fault["fix"] or "see docs/firewall.md")
+                # A server's own agent cannot tell whether the others serve what it skips.
+                is_skipped = "machine" in status and host.get("independent") and fault["kind"] in (KEPT_PORT, NO_FAMILY)
+                finding = warn if is_skipped else fail
+                yield finding(f"{role} {host['name']}", fault["detail"], fault["fix"] or "see docs/firewall.md")
 
 
 async def check_etcd_ports(etcd: Etcd, namespace: str | None = None) -> list[Finding]:

@@ -13,6 +13,7 @@ from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.sections import Tables
 from orchestrator.site.host_bundle import File, as_yaml
 from orchestrator.site.install import digest, read_record
+from orchestrator.site.server import read_server
 
 _LISTEN = {
     "orchestrator.yaml": OrchestratorConfig.LISTEN,
@@ -35,10 +36,17 @@ def with_local_settings(etc: Path, files: Mapping[str, File]) -> tuple[dict[str,
             chosen = _choose(name, messages)
         elif record is not None and current in (record.files.get(name), *record.coming.get(name, ())):
             chosen = {key: value for key, value in yaml.safe_load((etc / name).read_text()).items() if key in _SECTIONS}
+        if name == "edge-agent.yaml" and (kept := _kept_ports(etc)):
+            chosen["kept_ports"] = kept
         settings = yaml.safe_load(files[name].text)
         if extra := {key: value for key, value in chosen.items() if key not in settings}:
             result[name] = files[name]._replace(text=files[name].text + as_yaml(extra))
     return result, messages
+
+
+def _kept_ports(etc: Path) -> list[str]:
+    server = read_server(etc)
+    return list(server.site.join.kept_ports) if server and server.site.join else []
 
 
 def _choose(name: str, messages: list[str]) -> dict[str, Any]:

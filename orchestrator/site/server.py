@@ -88,7 +88,8 @@ def site_text(host: ControlHost, join: Join) -> str:
         "gateways": [],
         "operators": [{"name": "admin", "machine": host.name}],
         "manifests": f"../{MANIFESTS}",
-        "join": join.model_dump(include={"host", "port", "group"}) | join.model_dump(exclude_defaults=True),
+        "join": join.model_dump(include={"host", "port", "group"})
+        | join.model_dump(mode="json", exclude_defaults=True),
     }
     header = "# After a change, run 'bgplb init' again. Gateways that join by token are not listed here."
     return f"{header}\n{as_yaml(site)}"

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from fsm._problems import FAULTS, REASONS, UNLISTED
+from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, Shutdown
 from fsm.overlap import intersects, span
 from fsm.types import EDGE_DOWN, PATH_BLOCKED, SERVICE_ABSENT, UNSERVED_CONDITIONS, Health, NotReady, PoolState
@@ -143,13 +144,33 @@ def unused_ports(status: RawStatus) -> list[tuple[str, FaultStatus]]:
     ]
 
 
+def _left_to_others(status: RawStatus) -> list[tuple[str, FaultStatus]]:
+    """Return (server, fault) for each address family and kept port that a server skips, and that others serve."""
+    return [
+        (edge["name"], fault)
+        for edge in status.get("edges", ())
+        for fault in edge.get("faults", ())
+        if fault["kind"] in (NO_FAMILY, KEPT_PORT) and edge.get("independent")
+        if all(_is_served_without(edge["name"], pool, status) for pool in _affected(status, edge, fault))
+    ]
+
+
+def _is_served_without(server: str, pool: PoolStatus, status: RawStatus) -> bool:
+    """Whether other servers forward the pool. An address that is not known to be theirs may be that of `server`."""
+    blocked = {server, *pool.get("blocked_at", ())}
+    up = (edge for edge in status["edges"] if edge["group"] == pool["group"] and edge["agent"] == "fresh")
+    endpoints = {edge.get("endpoint") for edge in up if edge["name"] not in blocked}
+    return bool(endpoints) and all(each["address"] in ("", *endpoints) for each in pool.get("port_mappings", ()))
+
+
 def _is_absent(pool: PoolStatus, gateway: str) -> bool:
     return has_condition(pool, SERVICE_ABSENT) and gateway not in (pool["owner"], *pool.get("service_expected_on", ()))
 
 
 def _path_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield a reason for each forwarding fault of an edge or gateway, and each gateway probe that has not passed."""
-    unused, unserved = unused_ports(status), {pool["name"] for pool in lost}
+    unused = [*unused_ports(status), *_left_to_others(status)]
+    unserved = {pool["name"] for pool in lost}
     generic = REASONS[ReasonCode.PATH_FAULT]
     for role, hosts in (("edge", status["edges"]), ("gateway", status["gateways"])):
         for host in hosts:
@@ -181,7 +202,8 @@ def _cuts_off(fault: FaultStatus, pool: PoolStatus) -> bool:
 
 def _edge_fault_scope(status: RawStatus, edge: HostStatus, fault: FaultStatus) -> Scope:
     gateways = [each["name"] for each in status["gateways"] if each["group"] == edge["group"]]
-    return {} if fault.get("mapping") else {Part.ALL_TUNNELS: [edge["name"]], Part.SESSION: gateways}
+    spares_tunnels = fault.get("mapping") or fault["kind"] in (NO_FAMILY, KEPT_PORT)
+    return {} if spares_tunnels else {Part.ALL_TUNNELS: [edge["name"]], Part.SESSION: gateways}
 
 
 def _fault_scope(gateway: str, fault: FaultStatus, pools: Sequence[PoolStatus]) -> Scope:

@@ -5,12 +5,14 @@ from collections.abc import Iterable
 from fsm.records.host import HostWarning
 from fsm.text import limit_problems, name_list
 from orchestrator.status.document import RawStatus, ReasonCode, WarningStatus
+from orchestrator.status.host_reasons import _left_to_others
 
 
 def add_host_warnings(status: RawStatus, reported: Iterable[tuple[str, Iterable[HostWarning]]]) -> RawStatus:
     """Add `warnings` from pairs of host name and warnings, and their texts to `problems` if urgent, else to `notes`.
 
-    Two daemons on one host report the same warning; it is listed once. This also sets `problem_codes`.
+    Two daemons on one host report the same warning; it is listed once. This also sets `problem_codes`, and
+    notes what one server leaves to the others.
     """
     unique = list(dict.fromkeys((host, warning) for host, warnings in reported for warning in warnings))
     problems = dict.fromkeys(status.get("problems", ()), str(ReasonCode.PROBLEM))
@@ -18,7 +20,8 @@ def add_host_warnings(status: RawStatus, reported: Iterable[tuple[str, Iterable[
     problems |= dict.fromkeys(limit_problems(urgent), str(ReasonCode.HOST_WARNING))
     if problems:
         status["problems"], status["problem_codes"] = list(problems), list(problems.values())
-    if notes := _notes(unique):
+    skipped = [f"{server}: {fault['detail']}; another server serves it" for server, fault in _left_to_others(status)]
+    if notes := [*_notes(unique), *skipped]:
         status["notes"] = [*status.get("notes", ()), *notes]
     if unique:
         status["warnings"] = [

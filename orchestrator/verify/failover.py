@@ -5,6 +5,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.shards import pool_name
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError
@@ -88,7 +89,8 @@ class FailoverTest:
                 if service is None:
                     raise
             else:
-                if any(edge.get("faults") for edge in self.edges if edge["group"] == pool["group"]):
+                edges = (edge for edge in self.edges if edge["group"] == pool["group"])
+                if any(x.get("kind") not in (KEPT_PORT, NO_FAMILY) for edge in edges for x in edge.get("faults", ())):
                     return attempts, "an edge reports a fault, see 'bgplb status'"
                 return attempts, "" if on_uplink else "not through the uplink's rules"
         if service is None:

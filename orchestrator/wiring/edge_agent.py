@@ -74,8 +74,14 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         route_reader=reader,
     )
     inspector = Inspector(clock, edge=True)
-    path_controller = PathController(runtime, inspector, lambda: pools.state, partial(layout.edge_layout, config))
-    runtime.controllers = (pools, OwnerNotices(config, pools), PortMappings(config, pools), path_controller)
+    mappings = PortMappings(config, pools)
+    path_controller = PathController(
+        runtime,
+        inspector,
+        lambda: (pools.state, (*pools.faults(), *mappings.faults())),
+        partial(layout._served_layout, config),
+    )
+    runtime.controllers = (pools, OwnerNotices(config, pools), mappings, path_controller)
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
     runtime.controllers += (*_edge_telemetry(config, pools), EdgeSnapshots(config, pools))
     store = open_store(config.etcd, clock)

@@ -15,16 +15,17 @@ sessions are up. To revoke a gateway's prefix, it is *parked*: given to a dummy 
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 
 from birdctl.commands import Bird
 from dataplane.rtnetlink.events import RouteChange, RouteEvents
 from dataplane.wireguard.port import WireGuard
 from fsm.fence import spread_pools
 from fsm.keys import DesiredKey
-from fsm.records import EdgePool, TunnelConfig
+from fsm.records import EdgePool, PathFault, TunnelConfig
 from fsm.shards import shard_index
 from orchestrator.agents.controller import Controller, DesiredState
+from orchestrator.agents.edge import _ipv6, _precedence
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.commands import TICK_S, CommandQueue
 from orchestrator.agents.edge.failover import FailoverExecutor
@@ -127,6 +128,7 @@ class EdgePoolController(Controller):
         )
         self.check_new_pool: Callable[[EdgePool], None] = lambda pool: None
         """Raises ValueError for a pool that this host must not route."""
+        self._refusals: dict[str, PathFault] = {}
 
     @property
     def progress(self) -> int:
@@ -161,6 +163,7 @@ class EdgePoolController(Controller):
 
     def on_update(self, key: DesiredKey, change: Change) -> None:
         """Queue a pool command received from etcd, or record that the pool's etcd key was deleted."""
+        self._refusals.pop(key.name, None)
         if change.value is None:
             self._remover.on_key_deleted(key.name)
             return
@@ -169,7 +172,15 @@ class EdgePoolController(Controller):
         if command.shard != shard_index(key.name):
             raise ValueError(f"it is for shard {command.shard}, unlike its key")
         if key.name not in self.state.fence.pools:
-            self.check_new_pool(command)
+            try:
+                self.check_new_pool(command)
+            except ValueError as error:
+                self._refusals[key.name] = PathFault(
+                    "in-use", str(error), command.prefixes[:1], fix="give --pool-address"
+                )
+                raise
+        if (state := _precedence.with_new_ports(self.state, key.name, command)) is not self.state:
+            self.persisted.save_async(state)
         self.command_queue.add(key.name, command, change.mod_revision)
 
     async def _command_loop(self) -> None:
@@ -234,6 +245,10 @@ class EdgePoolController(Controller):
     def _report_all(self) -> None:
         self.observe()
         self.reporter.report_pools(self.state.fence.pools)
+
+    def faults(self) -> Sequence[PathFault]:
+        lacks_ipv6 = self.tunnels.ipv6_disabled and any(":" in prefix for prefix in self.state.base.accept)
+        return [*([_ipv6.DISABLED] if lacks_ipv6 else []), *self._refusals.values()]
 
     def readings(self) -> EdgeReadings:
         return EdgeReadings(self.state.fence, self.health.probes(self.tunnels.links), self.route_events.overruns)

@@ -35,23 +35,30 @@ from dataplane.rtnetlink.proxies import Proxy, ensure_proxies
 from dataplane.wireguard.resolver import Resolver, host_name
 from fsm._hold_down import HoldDown
 from fsm.fence import spread_pools
+from fsm.health._skipped import KEPT_PORT, no_family
 from fsm.health.causes import tunnel_conflict
 from fsm.overlap import intersects, span
 from fsm.records import EdgePool, PathFault
+from fsm.records._usage import PortUse, UsageReport, shared_ports
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 from fsm.text import name_list
 from orchestrator.agents.controller import Controller, DesiredState
+from orchestrator.agents.edge import _precedence
 from orchestrator.agents.edge import state as edge_state
+from orchestrator.agents.edge._usage import NatRules, read_usage
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.leak_guard import is_diverting, leak_guard
 from orchestrator.agents.edge.reset_guard import ResetGuard
 from orchestrator.agents.pod_routes import strict_devices
 from orchestrator.config.edge_agent import EdgeAgentConfig
+from orchestrator.store._periodic import Periodic
 
 PROXY_NDP = "net.ipv6.conf.all.proxy_ndp"
 LISTENER_AFTER_S = 60.0
 """A socket that appears in a mapped UDP range gets its port at once, but is a fault only if it stays this long."""
+_POLL_S = 3.0
+"""The kernel has no event for a new listener. This also applies on an idle site, since DNS follows the result."""
 _FALLBACK_METRIC = 4096
 """Lets another program's route to an extra address, such as a blackhole for BGP, stay in force."""
 
@@ -70,6 +77,7 @@ class _HostNetwork:
     tunnel_addresses: frozenset[str] = frozenset()
     ipv4_devices: Mapping[int, str] = field(default_factory=dict)
     """The interfaces that have an IPv4 address, by index."""
+    ipv6_disabled: bool = False
 
     @property
     def addresses(self) -> set[str]:
@@ -90,7 +98,8 @@ class _HostNetwork:
 class PortMappings(Controller):
     """Applies the `portMappings`, `proxyNeighbors` and source NAT of the pools in the edge's saved state.
 
-    A port on which the edge itself listens is never mapped, so that no manifest can lock out SSH.
+    A port on which the edge itself listens is never mapped, so that no manifest can lock out SSH. Nor is one that
+    another program's NAT rule had first, or one in `kept_ports`.
     """
 
     def __init__(self, config: EdgeAgentConfig, controller: EdgePoolController) -> None:
@@ -111,6 +120,12 @@ class PortMappings(Controller):
         self._guards_ipv4 = False
         self._resolver = Resolver(self._runtime.clock)
         self._elsewhere: set[str] = set()
+        self._stated: list[PortMapping] = []
+        self._kept = tuple(map(PortUse.parse, config.kept_ports))
+        self._nat_rules = NatRules(self._runtime.clock)
+        self._redirected: list[PortUse] = []
+        self._lacking: set[int] = set()
+        self._usage: UsageReport | None = None
         controller.check_new_pool = self._refuse_own_networks
 
     def _refuse_own_networks(self, pool: EdgePool) -> None:
@@ -143,6 +158,72 @@ class PortMappings(Controller):
         if self._proxied and not self._proxied.isdisjoint(self._other_edges()):
             self._runtime.reconcile_soon = True
 
+    async def run(self) -> None:
+        """Request a pass when another program takes or frees a mapped port, and tell other servers what is in use."""
+        async for _ in Periodic(self._runtime.clock, _POLL_S):
+            with suppress(DataplaneError, OSError):  # an interface may vanish meanwhile; a pass reports lasting errors
+                if self._stated and await self._has_port_changed():
+                    self._runtime.wake.set()
+                await self._publish_usage()
+
+    async def _has_port_changed(self) -> bool:
+        watched = [mapping for mapping in self._stated if not may_be_clients(mapping)]
+        protocols = {mapping.protocol for mapping in watched}
+        before = {each for each in self._host.listening if each.protocol in protocols}
+        changed = before.symmetric_difference(await asyncio.to_thread(listeners, protocols))
+        changed = {each for each in changed if each.address not in self._host.tunnel_addresses}
+        if changed and any(ports_in_use(mapping, changed) for mapping in watched):
+            return True
+        return await self._read_redirects() != self._redirected
+
+    async def _publish_usage(self) -> None:
+        usage = None
+        if self._controller.state.base.independent_edges:
+            usage = replace(await read_usage(self._nat_rules), kept=self._kept).truncated()
+        if usage != self._usage and (session := self._runtime.store_session) is not None:
+            session.reports.set(self._runtime.keys._usage(self._config.name), usage)
+            self._usage = usage
+
+    async def _read_redirects(self, *, at_once: bool = False) -> list[PortUse]:
+        """Return the ports of foreign NAT rules, if any of these could take precedence."""
+        state = self._controller.state
+        contested = (*state.new_ports, *state.yielded_ports)
+        if not contested:
+            return []
+        own = {address for address in self._host.addresses if _is_reachable(address, ip_address(address).version)}
+        return await self._nat_rules.read(own | {x.address for x in contested if x.address}, at_once=at_once)
+
+    async def _settle_precedence(self) -> None:
+        new_ports = self._controller.state.new_ports
+        self._redirected = await self._read_redirects(at_once=bool(new_ports))
+        state = self._controller.state
+        if state.new_ports or state.yielded_ports:
+            pending = (command for command, _ in self._controller.command_queue.pending.values())
+            stated = [x for each in (*edge_state.commands(state).values(), *pending) for x in each.port_mappings]
+            is_checked = self._nat_rules.is_current and state.new_ports == new_ports
+            has_booted = self._runtime.clock.now() >= _precedence.BOOT_S
+            after = _precedence.settled(state, stated, self._redirected, final=is_checked and has_booted)
+            if after != state:
+                self._controller.persisted.save_async(after)
+
+    def _find_lacking_versions(self) -> set[int]:
+        """Return the IP versions in which this edge serves nothing, and record a fault if it has no address.
+
+        With one server, each mapping reports the missing address instead.
+        """
+        host = self._host
+        state = self._controller.state
+        lacking = {6} if host.ipv6_disabled else set()  # the pool controller reports that
+        for version in {4, 6} - lacking if state.base.independent_edges else ():
+            if any(_is_reachable(address, version) for address in host.addresses):
+                continue
+            live = (each for each in edge_state.commands(state).values() if not each.deleted and not each.shard)
+            pools = [each for each in live if any(span(prefix)[0] == version for prefix in each.prefixes)]
+            if pools and not (version in host.uplinks and any(map(_has_routed_address, pools))):
+                lacking.add(version)
+                self._faults.append(no_family(version, "this host has no such address", "add one to its uplink"))
+        return lacking
+
     def _other_edges(self) -> set[str]:
         """Return the addresses of the other independent edges. Claiming one would cut this host off from it."""
         edges = self._controller.state.base.independent_edges
@@ -160,12 +241,15 @@ class PortMappings(Controller):
             return
         stated = [mapping for _, pool in sorted(pools.items()) for mapping in pool.port_mappings]
         host = self._host = await self._read_host({mapping.protocol for mapping in stated})
+        self._stated = stated
+        await self._settle_precedence()
         timed = host.listening if any(map(may_be_clients, stated)) else ()
         if timed:
             self._bound.track(timed, self._runtime.observed_clock.now())
         else:
             self._bound.clear()
         self._digests, self._faults, self._active = _digests(pools), [], []
+        self._lacking = self._find_lacking_versions()
         for mapping in sorted(stated, key=lambda each: not each.address):  # one address takes precedence over all
             self._active.extend(self._usable(mapping))
         self._elsewhere = self._other_edges() - host.addresses
@@ -174,6 +258,7 @@ class PortMappings(Controller):
         extra -= self._elsewhere
         prefixes = (ip_network(prefix) for pool in pools.values() if pool.proxy_neighbors for prefix in pool.prefixes)
         self._proxied = extra.union(str(address) for net in prefixes for address in net) - host.addresses - host.routers
+        self._proxied = {address for address in self._proxied if span(address)[0] not in self._lacking}
         reachable = [address for address in host.addresses if _is_reachable(address, ip_address(address).version)]
         guard_rules = await asyncio.to_thread(self._reset_guard.rules, self._active, reachable)
         prefix, connected = self._config.wireguard.interface_prefix, self._reset_guard.connected
@@ -232,6 +317,7 @@ class PortMappings(Controller):
             {version: default_source(version, stable=True) for version in REMOTE},
             frozenset(tunnel_addresses),
             {external[x.device]: x.device for x in addresses if x.device in external and ":" not in x.cidr},
+            self._controller.tunnels.ipv6_disabled,
         )
 
     def _unusable(self, address: str) -> tuple[str, str] | None:
@@ -246,11 +332,14 @@ class PortMappings(Controller):
         """Return `rule` with the public address to use. If there is none, `to` is empty and a fault is recorded."""
         if rule.to in self._elsewhere:
             return replace(rule, to="")  # no fault: the gateways send it here only while that edge is down
-        if rule.to:
+        is_lacking = rule.version in self._lacking
+        if is_lacking and any(x.name == self._config.name for x in self._controller.state.base.independent_edges[1:]):
+            return replace(rule, to="")  # likewise: they prefer the first edge
+        if rule.to and not is_lacking:
             if (problem := self._unusable(rule.to)) is None:
                 return rule
             kind, text, fix = "in-use", f"from {rule.to}: {problem[0]}", problem[1]
-        elif (own := self._host.sources.get(rule.version, "")) in self._host.addresses:
+        elif not is_lacking and (own := self._host.sources.get(rule.version, "")) in self._host.addresses:
             return replace(rule, to=own)
         else:
             kind, fix = "uplink", "add one to its uplink"
@@ -259,23 +348,34 @@ class PortMappings(Controller):
         return replace(rule, to="")
 
     def _usable(self, mapping: PortMapping) -> Iterator[PortMapping]:
-        """Yield the port ranges of `mapping` on which the edge itself does not listen, and record conflicts as faults.
+        """Yield the port ranges of `mapping` that no other program on the edge has, and record conflicts as faults.
 
         Yields nothing if the mapping's address is that of the edge's router, or the edge's public address behind NAT.
         """
         host = self._host
+        if mapping.version in self._lacking:
+            return
         if problem := self._unusable(mapping.address):
             self._fault(mapping, "in-use", *problem)
             return
         if not mapping.address and not any(_is_reachable(address, mapping.version) for address in host.addresses):
             self._fault(mapping, "uplink", f"the edge has no IPv{mapping.version} address", "add one to its uplink")
-        taken = ports_in_use(mapping, host.listening) if mapping.address in {"", *host.addresses} else []
+        is_local = mapping.address in {"", *host.addresses}
+        kept = shared_ports(self._kept, mapping) if is_local else set()
+        taken = [port for port in ports_in_use(mapping, host.listening) if port not in kept] if is_local else []
+        redirected = _precedence.older_rules(self._controller.state, mapping, self._redirected)
         if conflict := tunnel_conflict(mapping.protocol, taken, [x.port for x in self._controller.state.base.tunnels]):
             self._fault(mapping, "in-use", *conflict)
         elif lasting := self._lasting(mapping, taken):
             fix = f"choose another port, or stop the program that 'ss -lnp sport = {lasting[0]}' shows"
             self._fault(mapping, "in-use", f"the edge itself listens on port {name_list(map(str, lasting))}", fix)
-        for below, above in pairwise([mapping.port - 1, *taken, mapping.end_port + 1]):
+        elif port := min(redirected.keys() - kept, default=None):
+            fix = "choose another port, or remove that rule"
+            self._fault(mapping, "in-use", f"port {port} belongs to the older NAT rule {redirected[port]}", fix)
+        elif kept:
+            fix = "to forward it, see docs/reference/exposures.md#kept-ports"
+            self._fault(mapping, KEPT_PORT, f"this server keeps port {name_list(map(str, kept))} for itself", fix)
+        for below, above in pairwise([mapping.port - 1, *sorted({*taken, *kept, *redirected}), mapping.end_port + 1]):
             if above - below > 1:
                 yield replace(mapping, port=below + 1, end_port=above - 1)
 
@@ -339,6 +439,12 @@ class PortMappings(Controller):
 def _source_nat(pool: EdgePool) -> Iterator[SourceNat]:
     """Yield the pool's translations, except those of prefixes that another pool has taken over."""
     return (x for x in pool.source_nat if any(intersects(span(x.source), span(prefix)) for prefix in pool.prefixes))
+
+
+def _has_routed_address(pool: EdgePool) -> bool:
+    """Whether the pool has a public address of its own, for which a link-local uplink is enough."""
+    named = [*(each.address for each in pool.port_mappings), *(each.to for each in pool.source_nat)]
+    return not named or any(named)
 
 
 def _digests(pools: Mapping[str, EdgePool]) -> dict[str, str]:

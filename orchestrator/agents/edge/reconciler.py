@@ -7,6 +7,7 @@ from dataplane.rtnetlink.events import RouteEvents
 from fsm.records import TunnelConfig
 from fsm.shards import MAX_SPREAD, shard_index
 from orchestrator.agents.controller import DesiredState
+from orchestrator.agents.edge import _ipv6
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.commands import CommandQueue
@@ -75,6 +76,7 @@ class EdgeReconciler:
         tunnel_config = self.persisted.state.base
         self.remover.remove_missed()
         await self.tunnels.ensure(tunnel_config)
+        self._detect_ipv6()
         if self.tunnels.endpoints != self.persisted.state.endpoints:
             self.persisted.save_async(replace(self.persisted.state, endpoints=self.tunnels.endpoints))
         if silent := self.tunnels.silent(self.runtime.clock.now()):
@@ -93,6 +95,12 @@ class EdgeReconciler:
             await self.poller.poll()  # before the routes leave the signal table, and before the first reports
         self._applied_config = tunnel_config if tunnel_config.tunnels or self._synced else None
 
+    def _detect_ipv6(self) -> None:
+        disabled = _ipv6.is_disabled(self.runtime.kernel.sysctls, [x.device for x in self.tunnels.links.values()])
+        if disabled != self.tunnels.ipv6_disabled:
+            self.tunnels.ipv6_disabled = self.steering.ipv6_disabled = disabled
+            self._desired = edge_state.DesiredStateCache(self.config, ipv6=not disabled)
+
     def desired_state(self) -> DesiredState:
         """Return the kernel and BIRD configuration that the edge needs for its tunnels and current pool owners."""
         state = self.persisted.state
@@ -110,10 +118,11 @@ class EdgeReconciler:
         self._swept |= self._sweeping and not self.runtime.problems.has_retryable
         tunnel_config = self.persisted.state.base
         self.sessions.set_tunnels(tunnel_config.tunnels, self.route_events.routes)
-        self.health.configure(tunnel_config)
+        usable = self._desired._usable(tunnel_config)
+        self.health.configure(usable)
         if not edge_state.is_polled(tunnel_config):
             self.poller.set_gateways(())
-        dual_stack = (edge_state.device_name(self.config, t) for t in tunnel_config.tunnels if t.edge_ipv6)
+        dual_stack = (edge_state.device_name(self.config, t) for t in usable.tunnels if t.edge_ipv6)
         failed_checks = disabled_ipv6(self.runtime.kernel.sysctls, dual_stack)
         self.runtime.problems.set_or_clear("ipv6", "".join(check.detail for check in failed_checks))
 

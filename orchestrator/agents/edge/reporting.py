@@ -4,14 +4,15 @@ Reports and log lines yield to a running failover, and those of thousands of poo
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
 from birdctl.commands import Bird
 from dataplane.rtnetlink.events import RouteEvents
 from fsm.fence import AcceptedCommand, FenceState
-from fsm.records import EdgePool, EdgeReport, GatewayObservation
+from fsm.health._skipped import KEPT_PORT
+from fsm.records import EdgePool, EdgeReport, GatewayObservation, PathFault
 from fsm.records.service_probes import ServiceProbeResult
 from fsm.shards import pool_name
 from orchestrator.agents.edge.announcements import AnnouncementBatcher, announcers
@@ -30,6 +31,8 @@ FAILOVER_PAUSE_S = 0.02
 """Between steps of reports while a failover runs."""
 LOG_PAUSE_S = 0.05
 """Between steps of log lines, which can wait for the reports."""
+_MAX_PREFIXES = 64
+"""The leader rejects a fault with more."""
 
 
 @dataclass
@@ -67,7 +70,7 @@ class Reporter:
         runtime, highest = self.runtime, self._fence.highest_epoch
         bird = "up" if self.health.sessions.is_bird_up else "silent"
         gateways = {name: as_reported(observation) for name, observation in observations.items()}
-        problems, faults = runtime.problems.messages(), runtime.faults()[:MAX_FAULTS]
+        problems, faults = runtime.problems.messages(), _within_limit(runtime.faults())
         report = EdgeReport(runtime.instance, gateways, bird, highest, problems, faults=faults)
         runtime.publish(replace(report, path_mtus=self.health.path_mtus(), too_big=runtime.too_big))
 
@@ -115,11 +118,36 @@ class Reporter:
             accepted, entry = self._fence.pools.get(pool), self.moves.pools.get(pool)
             if entry is None or (accepted is None and entry.refused is None):
                 continue
-            report = entry.report(accepted, announcers(accepted.command.prefixes if accepted else (), of_prefix))
+            report = entry.report(accepted, self._announcers(accepted.command, of_prefix) if accepted else ())
             probe = self.service_probe(pool, accepted.command if accepted else None)
             if (mapped := self.mapped.get(pool_name(pool), "")) or probe:
                 report = replace(report, mapped=mapped, service_probe=probe)
             self.runtime.publish(report, "pool", pool)
+
+    def _announcers(self, command: EdgePool, of_prefix: Callable[[str], list[str]]) -> tuple[str, ...]:
+        if not self.tunnels.ipv6_disabled or command.deleted or not command.prefixes:
+            return announcers(command.prefixes, of_prefix)
+        if ipv4 := [prefix for prefix in command.prefixes if ":" not in prefix]:
+            return announcers(ipv4, of_prefix)
+        # No IPv6 announcement can arrive here, and the leader must not wait for one.
+        return tuple(sorted(name for name in self.tunnels.links if self.health.sessions.down_at_s(name) is None))
+
+
+def _within_limit(faults: Sequence[PathFault]) -> tuple[PathFault, ...]:
+    """Return at most MAX_FAULTS, which still name every pool that is certainly not served."""
+    if len(faults) <= MAX_FAULTS:
+        return tuple(faults)
+    ranked = sorted(faults, key=lambda fault: (fault.kind == KEPT_PORT, not fault.certain, bool(fault.mapping)))
+    shown = ranked[: MAX_FAULTS - 1]
+    rest = [fault for fault in ranked[MAX_FAULTS - 1 :] if fault.certain]
+    prefixes = {prefix for fault in rest for prefix in fault.prefixes}
+    prefixes -= {prefix for fault in shown if fault.certain for prefix in fault.prefixes}
+    if not prefixes:
+        return tuple(ranked[:MAX_FAULTS])
+    if len(prefixes) > _MAX_PREFIXES:
+        prefixes = {"::/0" if ":" in prefix else "0.0.0.0/0" for prefix in prefixes}
+    detail = f"{len(rest)} more ports or pools are not forwarded"
+    return *shown, PathFault(rest[0].kind, detail, tuple(sorted(prefixes)), subject="more")
 
 
 def _call_all(calls: Iterable[Callable[[], None]]) -> None:

@@ -19,6 +19,7 @@ from itertools import islice
 from dataplane.host.sockets import PortReservations, connected_ports, ephemeral_ports
 from dataplane.model import UNMATCHABLE_PORT, Rule, canonical
 from fsm._numbers import RulePriority
+from fsm.records._usage import runs
 from fsm.records.forwarding import PortMapping
 
 _ENTER, _SKIP, _LIST, _END = RulePriority.RESET_GUARD
@@ -67,5 +68,4 @@ class ResetGuard:
 def _blackhole_rules(address: str, ports: set[int]) -> Iterator[Rule]:
     """Yield one rule for each run of consecutive ports."""
     rule = Rule(canonical(address)[1], _LIST, 0, source=address, iif="lo", tcp=True, blackhole=True)
-    firsts, lasts = (sorted(port for port in ports if port + step not in ports) for step in (-1, 1))
-    return (replace(rule, source_ports=run) for run in zip(firsts, lasts, strict=True))
+    return (replace(rule, source_ports=run) for run in runs(ports))

@@ -29,6 +29,8 @@ class ClientSpreader(Controller):
     def desired_state(self) -> DesiredState:
         state, marks = self._pools.state, self._config.marks
         spread = spread_pools(state.fence)
+        if spread and self._pools.tunnels.ipv6_disabled:
+            spread = {prefix: count for prefix, count in spread.items() if ":" not in prefix}
         tunnels = [tunnel for tunnel in state.base.tunnels if spread and tunnel.name in self._pools.tunnels.links]
         if (spread, tunnels) != self._inputs:
             self._inputs, most = (spread, tunnels), (marks.mask >> marks.shift) + 1

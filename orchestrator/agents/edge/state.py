@@ -13,7 +13,9 @@ from dataplane.nft.rules import EdgeRules
 from fsm._numbers import RulePriority, edge_marks
 from fsm.fence import AcceptedCommand, FenceState, spread_pools
 from fsm.records import EdgePool, Tunnel, TunnelConfig
+from fsm.records.forwarding import PortRule
 from orchestrator.agents.controller import BirdFragment
+from orchestrator.agents.edge._ipv6 import without_ipv6
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
 MAX_SIGNALLED_PREFIXES = 100
@@ -45,6 +47,10 @@ class EdgeState:
     schema: int = 1
     saved_shards: Mapping[str, AcceptedCommand] = field(default_factory=dict)
     """Only in the file: the fence's shards other than 0, which an earlier release would take for competing pools."""
+    new_ports: tuple[PortRule, ...] = ()
+    """The mapped ports that have not been compared with other programs' NAT rules yet."""
+    yielded_ports: tuple[PortRule, ...] = ()
+    """The mapped ports that such a rule had first. It gets them whenever it exists."""
 
 
 def with_tunnel_config(state: EdgeState, tunnel_config: TunnelConfig, groups: frozenset[str]) -> EdgeState:
@@ -135,8 +141,9 @@ def _route(prefix: str, table: int, device: str, mtu: int) -> Route:
 class DesiredStateCache:
     """Builds the desired kernel and BIRD state, and returns the same objects while their inputs are unchanged."""
 
-    def __init__(self, config: EdgeAgentConfig) -> None:
+    def __init__(self, config: EdgeAgentConfig, ipv6: bool = True) -> None:
         self._config = config
+        self._ipv6 = ipv6
         self._kernel: tuple[TunnelConfig, FenceState, frozenset[str], KernelState] | None = None
         self._bird: tuple[TunnelConfig, tuple[BirdFragment, ...]] | None = None
 
@@ -145,7 +152,9 @@ class DesiredStateCache:
         cached = self._kernel
         if cached is None or cached[0] is not state.base or cached[1] is not state.fence or cached[2] != gateways:
             existing = replace(state.base, tunnels=tuple(t for t in state.base.tunnels if t.name in gateways))
-            desired = kernel_state(self._config, replace(state, base=existing), commands(state))
+            desired = kernel_state(self._config, replace(state, base=self._usable(existing)), commands(state))
+            if not self._ipv6:
+                desired = replace(desired, routes=frozenset(x for x in desired.routes if x.family == "ipv4"))
             desired = replace(desired, nft=nft_rules(self._config, state.base))
             cached = self._kernel = state.base, state.fence, gateways, desired
         return cached[3]
@@ -153,10 +162,13 @@ class DesiredStateCache:
     def bird(self, tunnel_config: TunnelConfig) -> tuple[BirdFragment, ...]:
         """Return BIRD's configuration; empty without a tunnel."""
         if self._bird is None or self._bird[0] is not tunnel_config:
-            config = bird_config(self._config, tunnel_config)
+            config = bird_config(self._config, self._usable(tunnel_config))
             peers = tuple(session.name for session in config.sessions) if config else ()
             self._bird = tunnel_config, (BirdFragment("pools", edge_text(config), peers),) if config else ()
         return self._bird[1]
+
+    def _usable(self, tunnel_config: TunnelConfig) -> TunnelConfig:
+        return tunnel_config if self._ipv6 else without_ipv6(tunnel_config)
 
 
 def kernel_state(config: EdgeAgentConfig, state: EdgeState, pools: Mapping[str, EdgePool]) -> KernelState:

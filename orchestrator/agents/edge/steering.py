@@ -78,6 +78,8 @@ class Steering:
         self.routes = PoolRoutes(netlink, table)
         self._shard_routes = {n: PoolRoutes(netlink, shard_table(n)) for n in range(1, MAX_SPREAD) if shard_table}
         self.shared = SharedPrefixes()
+        self.ipv6_disabled = False
+        """If set, IPv6 prefixes get no route, and are installed once their AllowedIPs are."""
         self._allowed: dict[str, set[str]] = {}
         """By tunnel interface, the pool prefixes in its gateway's AllowedIPs."""
         self._covered: dict[str, tuple[AbstractSet[str], AbstractSet[str]]] = {}
@@ -168,7 +170,12 @@ class Steering:
             device = links[command.owner or ""].device
             by_shard.setdefault(command.shard, {}).setdefault(device, set()).update(command.prefixes)
         for shard, targets in by_shard.items():
-            await self.routes_of(shard).steer(targets, mtu)
+            await self._steer(self.routes_of(shard), targets, mtu)
+
+    async def _steer(self, routes: PoolRoutes, targets: Targets, mtu: int) -> None:
+        if self.ipv6_disabled:
+            targets = {device: {each for each in prefixes if ":" not in each} for device, prefixes in targets.items()}
+        await routes.steer(targets, mtu)
 
     async def _switch(
         self,
@@ -190,7 +197,7 @@ class Steering:
             withdrawn = self._clock.now()
             for gateway, prefixes in targets.items():
                 await self._grant(links[gateway], prefixes, covers.get(gateway))
-            await routes.steer({links[gateway].device: prefixes for gateway, prefixes in targets.items()}, mtu)
+            await self._steer(routes, {links[gateway].device: prefixes for gateway, prefixes in targets.items()}, mtu)
             moved = self._clock.now()
             if not await_revocation and not revoke_task.done():
                 raise KernelTimeout("revoke AllowedIPs", REVOKE_TIMEOUT_S)
@@ -296,11 +303,11 @@ class Steering:
             found = exclusive.get(command.owner or "")
             if command.is_sharded:
                 own = {name: self.shared.allowed_for(command, name, prefixes) for name, prefixes in allowed.items()}
-                results.append(_read_back(command, links, by_shard[command.shard], own, phases))
+                results.append(_read_back(command, links, by_shard[command.shard], own, phases, self.ipv6_disabled))
             elif command.prefixes and found and found[0].issuperset(command.prefixes):
                 results.append(ForwardingState(found[1], found[2], withdrawn=True, installed=True, phases_ms=phases))
             else:
-                results.append(_read_back(command, links, routes, allowed, phases))
+                results.append(_read_back(command, links, routes, allowed, phases, self.ipv6_disabled))
         return results
 
 
@@ -325,9 +332,11 @@ def _read_back(
     routes: Mapping[str, Route],
     allowed: Mapping[str, frozenset[str]],
     phases_ms: Mapping[str, float],
+    ipv6_disabled: bool = False,
 ) -> ForwardingState:
     """Compare `routes` and each gateway's AllowedIPs (`allowed`) with `command`."""
-    sends_to = [routes.get(prefix) for prefix in command.prefixes]
+    sends_to = [routes.get(prefix) for prefix in command.prefixes if not (ipv6_disabled and ":" in prefix)]
+    needs_no_route = bool(command.prefixes) and not sends_to
     devices = frozenset(route.device or "" for route in sends_to if route is not None)
     accepts = frozenset(name for name, allowed_ips in allowed.items() if not allowed_ips.isdisjoint(command.prefixes))
     target = links.get(command.owner or "")
@@ -339,7 +348,7 @@ def _read_back(
         installed=target is not None
         and allowed[target.gateway].issuperset(command.prefixes)
         and (command.planned or accepts <= {command.owner})
-        and devices == desired
+        and (devices == desired or needs_no_route)
         and all(route is not None for route in sends_to),
         phases_ms=phases_ms,
     )

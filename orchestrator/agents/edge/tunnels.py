@@ -32,6 +32,7 @@ class Tunnels:
         self.endpoints: Mapping[str, str] = endpoints
         self.links: Mapping[str, TunnelLink] = {}
         self.problems: Mapping[str, str] = {}
+        self.ipv6_disabled = False
         self.handshakes: dict[str, float | None] = {}
         """The Unix time of each gateway's last handshake, as read in the latest reconcile pass."""
         self._rx_bytes: dict[TunnelLink, int] = {}

@@ -13,6 +13,8 @@ from orchestrator.store._periodic import Periodic
 
 INSPECT_INTERVAL_S = 1.5
 _IDLE_INTERVAL_S = 4.5
+_EDGE_IDLE_INTERVAL_S = 3.0
+"""With the round that confirms it, a fault takes 4.5 s to show. DNS waits for that."""
 
 T = TypeVar("T")
 
@@ -39,9 +41,10 @@ class PathController(Controller, Generic[T]):
 
     async def run(self) -> None:
         """Inspect the host every INSPECT_INTERVAL_S, and wake the agent when the faults change."""
+        idle_s = _EDGE_IDLE_INTERVAL_S if self._runtime.role == "edge" else _IDLE_INTERVAL_S
         async for job in Periodic(self._runtime.clock, INSPECT_INTERVAL_S, self._runtime.pace):
             faults = await in_side_thread(self._inspect(self._state()))
-            job.idle_s = 0.0 if faults or self._failed or self._inspector.has_suspicion() else _IDLE_INTERVAL_S
+            job.idle_s = 0.0 if faults or self._failed or self._inspector.has_suspicion() else idle_s
             if faults != self._faults:
                 self._faults = faults
                 self._runtime.too_big = next((fault.prefixes for fault in faults if fault.kind == TOO_BIG), ())

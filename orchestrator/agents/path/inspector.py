@@ -89,7 +89,7 @@ class Inspector:
             family.traffic.record(counters)
             static = [*await self._routing(family, host_routes), *await self._filtering(family, layout, links, version)]
             faults += static
-            if any(fault.kind in ("dropped", "misrouted", "uplink") for fault in static):
+            if any(fault.kind in ("dropped", "misrouted", "uplink", "forwarding-off") for fault in static):
                 family.traffic.requests.record(0, 1)  # the loss is explained, and must not outlast its cause
                 family.traffic.replies.record(0, 1)
             lost += await self._losses(family.traffic, host_routes)
@@ -111,7 +111,8 @@ class Inspector:
         return bool(self._previous_faults) or any(loss.packets for loss in losses)
 
     async def _check_nat(self, layout: Layout) -> None:
-        if self._nat_inputs != (inputs := (self._firewall, layout.mappings)):
+        applied = [mapping for mapping in layout.mappings if mapping not in layout.declined]
+        if self._nat_inputs != (inputs := (self._firewall, applied)):
             addresses = self._lookup.read_addresses(self._lookup.read_links()) if layout.mappings else ()
             found = filters.nat_conflicts(*inputs, sorted(each.cidr.partition("/")[0] for each in addresses))
             self.warnings = await asyncio.to_thread(lambda: tuple(islice(found, MAX_WARNINGS)))

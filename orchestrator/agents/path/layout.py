@@ -8,6 +8,7 @@ from dataplane.conntrack.control import GROUP as SYNC_GROUP
 from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.probe.responder import ProbeNamespace
 from fsm._numbers import Mark
+from fsm.health._skipped import lacking_versions
 from fsm.health.conntrack_sync import sync_peers
 from fsm.overlap import PrefixIndex, span
 from fsm.records import PathFault
@@ -64,6 +65,8 @@ class Layout:
     """On a gateway, the prefixes of those packets' sources, each with the addresses of its pool."""
     guard_mark: int = Mark.LEAK_GUARD
     """On an edge, the mark bit of the packets from and to a prefix that the leak guard covers."""
+    declined: frozenset[PortMapping] = frozenset()
+    """Those `mappings` that leave a port to another program."""
 
     def owners(self, prefix: str) -> set[str]:
         """Return the tunnels into which an edge sends the clients of a prefix."""
@@ -115,6 +118,19 @@ def edge_layout(config: EdgeAgentConfig, state: edge_state.EdgeState) -> Layout:
     egress, mtu = tuple(each for pool in pools if pool.egress for each in pool.prefixes), state.base.route_mtu
     layout = Layout(prefix, tunnels, prefixes, tuple(ports), mappings=mappings, mtu=mtu, shards=shards, egress=egress)
     return replace(layout, guard_mark=edge_state._guard_mark(config, state))
+
+
+def _served_layout(config: EdgeAgentConfig, edge: tuple[edge_state.EdgeState, tuple[PathFault, ...]]) -> Layout:
+    """Return the `edge_layout` of a state, without what the edge skips according to its other controllers' faults."""
+    state, faults = edge
+    layout = edge_layout(config, state)
+    lacking = lacking_versions(faults)
+    declined = {(fault.mapping, span(prefix)) for fault in faults for prefix in fault.prefixes}
+    return replace(
+        layout,
+        prefixes={prefix: tunnel for prefix, tunnel in layout.prefixes.items() if span(prefix)[0] not in lacking},
+        declined=frozenset(each for each in layout.mappings if (each.label, span(each.to)) in declined),
+    )
 
 
 def _shards(

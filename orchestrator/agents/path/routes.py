@@ -1,12 +1,12 @@
 """Faults in a host's routing, found by asking the kernel where a client's packets would go."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cached_property
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
 from itertools import islice
 
 from dataplane.host._distribution import shell_name
-from dataplane.host.sysctl import Sysctls
+from dataplane.host.sysctl import IPV4_FORWARDING, Sysctls
 from dataplane.model import TABLE_MAIN, Link, Rule
 from dataplane.rtnetlink.lookup import CLIENTS, Hop, RouteLookup
 from fsm.overlap import intersects, span
@@ -147,6 +147,14 @@ class EdgeRoutes:
         prefix = next((p for p in family if layout.prefixes[p] in routes.indexes and _sample(p) not in own), None)
         if prefix is None:
             return
+        owners = {layout.prefixes[each] for each in family} & routes.indexes.keys()
+        for owner in sorted(owners):
+            owned = (each for each in family if layout.prefixes[each] == owner)
+            if fault := self._forwarding_off(routes, [owner], family if routes.version == 6 else owned):
+                yield fault
+                owners.remove(owner)
+        if layout.prefixes[prefix] not in owners:
+            return
         source, tunnel = _sample(prefix), routes.indexes[layout.prefixes[prefix]]
         mark = routes._mark(source)
         found = {routes.lookup.route(source, client, tunnel, mark): client for client in CLIENTS[routes.version]}
@@ -164,6 +172,9 @@ class EdgeRoutes:
         if all(errors):
             yield routes.fault("uplink", f"uplink {errors[0]}", "check the link and the router", certain=True)
             return
+        if fault := self._forwarding_off(routes, self.uplinks, family):
+            yield fault
+            return
         hop, client = next(iter(hops.items()))
         self.detour = _detour(routes, hop, prefix)
         yield from self._steering(routes, client, hop.index)
@@ -171,6 +182,17 @@ class EdgeRoutes:
             # A router outside the subnet may route all of it to this host.
             if not reached or not hop.via or intersects(span(hop.via), span(subnet)):
                 yield from self._on_link(routes, hop, subnet, own)
+
+    def _forwarding_off(self, routes: Routes, devices: Iterable[str], prefixes: Iterable[str]) -> PathFault | None:
+        """Return a fault if the kernel forwards nothing that arrives on `devices`. IPv6 has one switch for all."""
+        scopes = devices if routes.version == 4 else ["all"]
+        names = [f"net.ipv{routes.version}.conf.{each.replace('.', '/')}.forwarding" for each in scopes]
+        if set(self._sysctls.read(names).values()) != {"0"}:
+            return None
+        if routes.version == 4 and self._sysctls.read([IPV4_FORWARDING]) == {IPV4_FORWARDING: "0"}:
+            names = [IPV4_FORWARDING]
+        detail = f"IPv{routes.version} forwarding is off: {names[0]} = 0"
+        return routes.layout.fault("forwarding-off", detail, prefixes, f"sysctl {names[0]}=1", certain=True)
 
     def _steering(self, routes: Routes, client: str, uplink: int) -> Iterator[PathFault]:
         """Yield a fault if the kernel would not route a client's requests for a pool prefix into a tunnel.

@@ -24,6 +24,7 @@ from orchestrator.client.status import fetch_status
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Ports
 from orchestrator.site.expose import adding, removal, selection, workflow
+from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import locate, locked, render
 from orchestrator.site.expose.progress import Outcome, State, outcome, poll_status
 
@@ -142,8 +143,8 @@ def add(
     """Forward ports to a service, and wait until its health check passes.
 
     Run it on the server. It writes one EIPPool manifest for each port or range, all or none; repeat it to change the
-    target. All other ports stay with the server, and a port in use there is refused (exit code 6). If the service is
-    down or a firewall is in the way, the manifests stay, the fix is printed, and the exit code is 1.
+    target. All other ports stay with the server, and a port in use on any server is refused (exit code 6). If the
+    service is down or a firewall is in the way, the manifests stay, the fix is printed, and the exit code is 1.
 
     \b
     Examples:
@@ -174,9 +175,15 @@ def add(
     if suggestion := exposures.bracketed_form(to):
         print(f"note: --to {to} is an address without a port; for a port, write {suggestion}", file=sys.stderr)
     options = adding.Options(keep_connections, keep_client_address, share_pool, sources, label, spread)
-    plan = partial(adding.plan_exposures, requested, adding.Addresses(version, public, private), options)
+    servers = Servers()
+    addresses = adding.Addresses(version, public, private)
+    plan = partial(adding.plan_exposures, requested, addresses, options, servers=servers)
     with user_input():
-        planned = workflow.apply(env, target, plan, dry_run=dry_run, open_firewall=open_firewall)
+        planned = workflow.apply(env, target, plan, dry_run=dry_run, open_firewall=open_firewall, servers=servers)
+    for note in servers.notes([mapping for change in planned.changes for mapping in change._new_mappings]):
+        print(f"note: {note}", file=sys.stderr)
+    if public and planned.group.independent_edges and not servers.mapping_address(public, planned.group, planned.own):
+        print(f"note: {public} is behind 1:1 NAT, so the ports are exposed on all servers", file=sys.stderr)
     print_warnings(planned, dry_run=dry_run)
     if dry_run:
         print("---\n".join(render(each.document) for each in planned.changes), end="")

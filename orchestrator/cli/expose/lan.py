@@ -15,6 +15,7 @@ from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures
 from orchestrator.intent.outbound import host_prefix
 from orchestrator.site.expose import adding, host_script, networks, outbound, removal, session_range, workflow
+from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import locate, locked, render
 from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.progress import poll_status
@@ -125,7 +126,9 @@ def outbound_(
         print(f"{source} is not listed. If it has bgplb's route, run on it what 'bgplb expose routes' now prints.")
         return
     with user_input():
-        planned = workflow.apply(env, target, partial(outbound.plan, prefix, public), dry_run=dry_run)
+        servers = Servers()
+        plan = partial(outbound.plan, prefix, public, servers=servers)
+        planned = workflow.apply(env, target, plan, dry_run=dry_run, servers=servers)
     if dry_run:
         print(render(planned.changes[0].document), end="")
         return

@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict, replace
 from ipaddress import ip_network
 
+from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping
 from fsm.records.return_routes import CHECK_SOURCES, OUTBOUND_ROUTE, RETURN_ROUTE, return_routes
@@ -58,7 +59,12 @@ def report(results: Sequence[tuple[PoolSpec, Outcome]], group: EdgeGatewaySpec, 
 
 
 def _print_fixes(results: Iterable[Outcome]) -> None:
-    fixes = ((host, x["kind"], x["fix"]) for result in results for host, x in result.faults if x["fix"])
+    fixes = (
+        (host, x["kind"], x["fix"])
+        for result in results
+        for host, x in result.faults
+        if x["fix"] and not (host in result.left_out and x["kind"] in (KEPT_PORT, NO_FAMILY))
+    )
     for host, kind, fix in dict.fromkeys(fixes):
         if kind not in (RETURN_ROUTE, OUTBOUND_ROUTE):  # their fix is for another host
             print(f"On {host}, run:\n    {fix}" if kind in ("dropped", "closed") else f"On {host}: {fix}")

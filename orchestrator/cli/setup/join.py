@@ -91,6 +91,9 @@ def join(
     fabric_mtu: Annotated[
         int | None, typer.Option(metavar="BYTES", help="The fabric's MTU. Default: that of its interface.")
     ] = None,
+    keep_used_ports: Annotated[
+        bool, typer.Option("--keep-used-ports", help="A server skips the exposed ports that its own programs use.")
+    ] = False,
 ) -> None:
     """Make this host a gateway of the server that printed this command, and wait until its tunnel is up.
 
@@ -98,7 +101,8 @@ def join(
     it again needs no token: that completes an interrupted run and fetches etcd's current members. 'bgplb reset' undoes
     it.
 
-    With --role server, this host becomes another server: it gets the site's CA, and serves every exposure.
+    With --role server, this host becomes another server: it gets the site's CA, and serves every exposure. If it
+    uses an exposed port itself, the join is refused (exit code 6) unless you give --keep-used-ports.
 
     With --role compute, it becomes a compute node, whose tenants reach the internet through the gateways. It gets no
     tunnel and no pool. It needs the options for egress, and so do those gateways. A later run keeps their values.
@@ -119,12 +123,14 @@ def join(
         raise BgplbError(ExitCode.BAD_INPUT, "--lan-address, --target and --allow-target are for gateways")
     if role is not Role.SERVER and (address or local_address):
         raise BgplbError(ExitCode.BAD_INPUT, "--address and --local-address need --role server")
+    if role is not Role.SERVER and keep_used_ports:
+        raise BgplbError(ExitCode.BAD_INPUT, "--keep-used-ports needs --role server")
     with as_root(environment(ctx)) as env:
         from orchestrator.site.setup.gateway import join_with_token
 
         options = parse_options(server, token, name, lan_address, targets, open_firewall, allowed_targets)
         if role is Role.SERVER:
-            _join_as_server(env, options, address and parse_endpoint(address), local_address)
+            _join_as_server(env, options, address and parse_endpoint(address), local_address, keep_used_ports)
             return
         options = replace(options, compute=role is Role.COMPUTE, egress=egress)
         name = join_with_token(env, options, partial(failed_checks, env))
@@ -137,14 +143,19 @@ def join(
     print(f"{name} has joined {options.server}. {step}")
 
 
-def _join_as_server(env: SetupEnv, given: "GatewayOptions", address: str | None, local_address: str | None) -> None:
+def _join_as_server(
+    env: SetupEnv, given: "GatewayOptions", address: str | None, local_address: str | None, keep_used_ports: bool
+) -> None:
     from orchestrator.site.servers.edges import cluster_commands
     from orchestrator.site.servers.joining import join_as_server
     from orchestrator.site.setup.server import ServerOptions
 
     options = ServerOptions(address, local_address, given.open_firewall, given.name)
-    done = join_as_server(env, given.server, given.token, options)
+    done = join_as_server(env, given.server, given.token, options, keep_used_ports)
     print(running_message(done.server, done.openings))
+    if done.server.site.join and (kept := ", ".join(done.server.site.join.kept_ports)):
+        print(f"This server keeps {kept} for its own programs, so send those exposures' clients to the other servers.")
+        print("To change that, see docs/reference/exposures.md#kept-ports")
     if done.server.kubernetes:
         print(cluster_commands(done.server, done.server.servers))
 

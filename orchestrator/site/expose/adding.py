@@ -13,7 +13,8 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Json, Ports
 from orchestrator.intent.loader import Intent
-from orchestrator.site.expose import networks, server, session_range
+from orchestrator.site.expose import networks, session_range
+from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import Folder, locked, render
 from orchestrator.site.expose.host_routes import conflict
 from orchestrator.status.document import FaultStatus
@@ -65,6 +66,11 @@ class Change:
     @property
     def adds_ports(self) -> bool:
         return self.before is None or len(self.spec.port_mappings) > len(self.before.port_mappings)
+
+    @property
+    def _new_mappings(self) -> list[PortMapping]:
+        known = {each.label for each in self.before.port_mappings} if self.before else set()
+        return [each for each in self.spec.port_mappings if each.label not in known]
 
     @property
     def summary(self) -> str:
@@ -122,6 +128,7 @@ def plan_exposures(
     group: EdgeGatewaySpec,
     own: set[str],
     site_networks: Callable[[], Sequence[networks.Network]],
+    servers: Servers | None = None,
 ) -> list[Change]:
     """Return a validated change for each exposure, without writing. `own` are this host's addresses if it is an edge.
 
@@ -140,7 +147,7 @@ def plan_exposures(
     if options.keep_client_address and options.keep_connections is False:
         raise ValueError("--keep-client-address needs a session address, so --no-keep-connections cannot be given")
     in_use = cache(lambda: [*site_networks(), *(networks.likely_networks(target, "the target") if target else ())])
-    planner = _Planner(folder, group, addresses, options, own, reserved, in_use)
+    planner = _Planner(folder, group, addresses, options, own, reserved, in_use, servers or Servers())
     for item in requests:
         planner.add(item)
     return changes(folder, planner.manifests.values())
@@ -177,11 +184,12 @@ class _Planner:
     own: set[str]
     reserved: list[str]
     in_use: Callable[[], Sequence[networks.Network]]
+    servers: Servers
     manifests: dict[str, Json] = field(default_factory=dict)
 
     def add(self, item: Exposure) -> None:
         ports, host = item.ports, item.target[0]
-        address = server.mapping_address(self.addresses.public, self.group, self.own)
+        address = self.servers.mapping_address(self.addresses.public, self.group, self.own)
         any_address = exposures.POOL_RANGES[self.addresses.version]
         mapping = PortMapping(address, ports.protocol, ports.first, ports.last, any_address)
         if existing := _existing(self.folder, self.group, mapping):
@@ -189,7 +197,8 @@ class _Planner:
             index = next(index for index, other in enumerate(existing.port_mappings) if mapping.overlaps(other))
         else:
             if self.own and mapping.address in {"", *self.own}:
-                server.require_free(mapping, self.own, [self.group])
+                self.servers.require_free_here(mapping, self.own, self.group)
+            self.servers.require_free(mapping, self.group)
             document, is_new = self._with_new_ports(mapping, host), True
             index = len(document["spec"]["forwards"]) - 1
         keep = self.options.keep_client_address
@@ -331,9 +340,14 @@ def save(folder: Folder, changes: Sequence[Change]) -> bool:
 def undo_if_in_use(path: Path, changes: Sequence[Change], faults: Sequence[Sequence[tuple[str, FaultStatus]]]) -> None:
     """Undo all changes and raise BgplbError if an edge reports that the port of a new exposure is in use.
 
-    `faults` has the (host, fault) pairs of each change. A remote edge's ports cannot be checked before saving.
+    `faults` has the (host, fault) pairs of each change. Not every remote edge can be checked before saving.
     """
-    of_new = (x for each, result in zip(changes, faults, strict=True) if each.adds_ports for x in result)
+    of_new = (
+        (host, fault)
+        for change, found in zip(changes, faults, strict=True)
+        for host, fault in found
+        if change.adds_ports and fault.get("mapping", "") in ("", *(each.label for each in change._new_mappings))
+    )
     if conflicts := [f"{host}: {x['detail']}; {x['fix']}" for host, x in of_new if x["kind"] == "in-use"]:
         with locked(path) as folder:
             written = [each for each in changes if each.spec != each.before and each.spec in folder.intent.pools]

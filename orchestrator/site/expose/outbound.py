@@ -7,7 +7,8 @@ from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
-from orchestrator.site.expose import adding, networks, server, session_range
+from orchestrator.site.expose import adding, networks, session_range
+from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.adding import Change
 from orchestrator.site.expose.folder import Folder
 
@@ -29,12 +30,14 @@ def plan(
     group: EdgeGatewaySpec,
     own: set[str],
     site_networks: Callable[[], Sequence[networks.Network]],
+    servers: Servers | None = None,
 ) -> list[Change]:
     """Return the change that has the prefix `source` leave from `public`, or from the edge's own address if empty."""
-    version, public = ip_network(source).version, server.mapping_address(public, group, own)
+    version = ip_network(source).version
     if group.independent_edges and public in {edge.endpoint for edge in group.edges[1:]}:
         text = f"outbound traffic leaves through the first server, {group.edges[0].name}, which does not have {public}"
         raise BgplbError(ExitCode.REFUSED, f"{text}; leave --address out")
+    public = (servers or Servers()).mapping_address(public, group, own)
     pools = folder.intent.pools_of(group)
     listed = listing_pool(folder, group, source)
     pool = next((x for x in ([listed] if listed else pools) if _leaves_from(x, version, public)), None)

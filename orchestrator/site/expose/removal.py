@@ -151,6 +151,9 @@ def _request(env: Environment, folder: Folder, selector: Selector) -> RemovalReq
     group, local_addresses = folder.group(selector.group), server.edge_addresses(env)
     edge_addresses = local_addresses | {edge.endpoint for edge in group.edges}
     address = server.mapping_address(selector.address, group, local_addresses)
+    named = {each.address for pool in folder.intent.pools_of(group) for each in pool.port_mappings}
+    if group.independent_edges and selector.address in named:  # seen from behind NAT, another server's address
+        address = selector.address
     return RemovalRequest(selector.ranges, group.name, address, selector.versions, edge_addresses)
 
 

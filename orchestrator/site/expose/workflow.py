@@ -9,6 +9,7 @@ from fsm.records import EdgeGatewaySpec, PoolSpec
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.expose import adding, server
+from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.adding import Change
 from orchestrator.site.expose.folder import Folder, locate, locked
 from orchestrator.site.expose.networks import Network, site_networks
@@ -48,17 +49,32 @@ class Planned:
 
 
 def apply(
-    env: SetupEnv, target: Target, plan: Planner, *, dry_run: bool = False, open_firewall: bool = False
+    env: SetupEnv,
+    target: Target,
+    plan: Planner,
+    *,
+    dry_run: bool = False,
+    open_firewall: bool = False,
+    servers: Servers | None = None,
 ) -> Planned:
-    """Plan the changes and, unless `dry_run`, save them. Raises BgplbError, and ValueError for bad input."""
+    """Plan the changes and, unless `dry_run`, save them. Raises BgplbError, and ValueError for bad input.
+
+    `servers` are asked before `plan` is called.
+    """
+    servers = servers or Servers()
     with locked(locate(env, target.manifests), read_only=dry_run) as folder:
         group, own = folder.group(target.group), server.edge_addresses(env)
         in_use = partial(site_networks, env, target.config, group.gateways, on_edge=bool(own))
-        planned = Planned(folder, group, own, plan(folder, group, own, in_use))
+        servers.ask(env, target.config, group)
+        planned = Planned(folder, group, own, plan(folder, group, own, lambda: [*in_use(), *servers.networks()]))
         if dry_run:
             return planned
         if open_firewall:
             server.open_firewall(env, on_edge=bool(own))
+            if group.independent_edges:
+                env.report(
+                    "note: --open-firewall changes only this server; 'bgplb status' names the rules that others lack"
+                )
         changed = adding.save(folder, planned.changes)
     for change in planned.changes:
         env.report(f"{folder.file_of(change.spec.name)}: {change.summary}")

@@ -35,6 +35,7 @@ from orchestrator.site.join.protocol import (
 from orchestrator.site.join.records import NEW_TOKEN_HINT, Member, Records
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import LABEL_COMMAND, REGISTRY_DIR, Server, read_server
+from orchestrator.site.servers._exposures import site_exposures
 from orchestrator.site.servers.admission import admit_server
 from orchestrator.site.shared.transaction import latest_records
 from orchestrator.store.auth import ROOT
@@ -76,9 +77,10 @@ class Admission:
         taken = {*nodes, *ORCHESTRATORS} if server.kubernetes else {*records.gateways, *_names_in_use(server)}
         roster = await admit_server(request, records, taken, self._access(server), self._ca[1], self._utc_now())
         servers = [each.model_dump() for each in roster.listed()]
-        join = server.site.model_dump()["join"]
+        join = server.site.model_dump(exclude={"join": {"kept_ports"}})["join"]
         if request.dry_run:
-            return JoinReply([], ranges=_ranges(server, ())[0], servers=servers, join=join)
+            exposures = await site_exposures(server, self._access(server)) if request.wants_exposures else None
+            return JoinReply([], ranges=_ranges(server, ())[0], servers=servers, join=join, exposures=exposures)
         self._registry.save(records)
         structlog.get_logger().info("server joined", server=request.server["name"])
         return JoinReply([], servers=servers, join=join, ca_key=self._ca[1].decode())

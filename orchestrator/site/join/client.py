@@ -40,6 +40,8 @@ from orchestrator.site.join.protocol import (
 CONNECT_TIMEOUT_S, REQUEST_TIMEOUT_S = 10.0, 60.0
 """Timeouts of the TCP connect, and of a whole request, which includes the start of the socket-activated server."""
 HEAD_START_S = 0.5
+_MAX_REPLY_BYTES = 4 << 20
+"""From a verified server, which may list thousands of exposures."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +94,7 @@ class JoinClient:
 
     async def _request(self, method: str, path: str, body: bytes | None, tls: ssl.SSLContext | bool) -> bytes:
         url, data = f"https://{self._authority}{path}", b""
+        limit = _MAX_REPLY_BYTES if tls else MAX_BODY_BYTES
         timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT_S)
         try:
             async with (
@@ -100,7 +103,7 @@ class JoinClient:
                     method, url, data=body, ssl=tls, server_hostname=SERVER_NAME, allow_redirects=False
                 ) as response,
             ):
-                while chunk := await response.content.read(MAX_BODY_BYTES - len(data)):
+                while chunk := await response.content.read(limit - len(data)):
                     data += chunk
         except aiohttp.ClientConnectorCertificateError as error:
             reason = getattr(error.certificate_error, "verify_message", "invalid")

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 from cryptography.x509.oid import NameOID
 
+from fsm.records.forwarding import PortMapping
 from orchestrator.config.sections import NODE_NAME
 from orchestrator.pki.keys import USER, node_csr
 
@@ -87,6 +88,15 @@ class JoinRequest(msgspec.Struct, frozen=True):
     """Whether a new host wants to be a compute node. The token must agree, and a member keeps its role."""
     etcd: str = ""
     """From a new server of 0.6.0 or later: the version of its etcd."""
+    wants_exposures: bool = False
+    """From a new server that can read a reply longer than MAX_BODY_BYTES."""
+
+
+class _Exposures(msgspec.Struct, frozen=True):
+    """The ports that every server forwards, and the private addresses that it routes, each with its pool's name."""
+
+    mappings: list[PortMapping] = []
+    pool_addresses: dict[str, str] = {}
 
 
 class JoinReply(msgspec.Struct, frozen=True):
@@ -108,6 +118,8 @@ class JoinReply(msgspec.Struct, frozen=True):
     """For a server, unless the request was a dry run."""
     compute: bool = False
     """Whether the host is a compute node. A server that does not know that role never sets it."""
+    exposures: _Exposures | None = None
+    """For a server's dry run that asks for them. None from a release before 0.6.0."""
 
 
 @dataclass(frozen=True, slots=True)

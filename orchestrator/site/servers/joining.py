@@ -10,6 +10,7 @@ from operator import not_
 from msgspec import structs
 
 from dataplane.host import atomic_file
+from orchestrator.agents.edge._usage import NatRules, read_usage
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
 from orchestrator.config._etcd_service import etcd_journal, etcd_service
@@ -28,6 +29,7 @@ from orchestrator.site.host_bundle import MANIFESTS, File
 from orchestrator.site.join.client import JoinClient, connect
 from orchestrator.site.join.protocol import SERVER, Denied, JoinReply, JoinRequest, Token, Unreachable
 from orchestrator.site.server import PKI, SITE_FILE, Server, read_server, site_text
+from orchestrator.site.servers._exposures import ports_to_keep
 from orchestrator.site.servers.edges import add_edge
 from orchestrator.site.servers.local import write_servers
 from orchestrator.site.servers.members import START_S
@@ -47,13 +49,16 @@ KEY_FILE = "joining.key"
 
 
 @expected_errors()
-def join_as_server(env: SetupEnv, client: JoinClient, token: Token | None, options: ServerOptions) -> RunningServer:
+def join_as_server(
+    env: SetupEnv, client: JoinClient, token: Token | None, options: ServerOptions, keep_used_ports: bool = False
+) -> RunningServer:
     """Get the site's CA, start this host's etcd member and daemons, and only then make it an edge."""
     if (server := read_server(env.etc)) is None:
         if token is None:
             raise BgplbError(ExitCode.BAD_INPUT, "--token is required: 'bgplb token create --role server' prints one")
         require_unconfigured(env)
-        asyncio.run(_enrol(env, client, token, describe_host(options.name, options.address, options.local_address)))
+        host = describe_host(options.name, options.address, options.local_address)
+        asyncio.run(_enrol(env, client, token, host, keep_used_ports))
     else:
         _check_repeat(env, server, token, options)
     with setup_lock(env):
@@ -80,7 +85,7 @@ def _check_repeat(env: SetupEnv, server: Server, token: Token | None, options: S
         raise BgplbError(ExitCode.REFUSED, f"{text}; for another site, name or address, run 'bgplb reset' first")
 
 
-async def _enrol(env: SetupEnv, client: JoinClient, token: Token, host: ControlHost) -> None:
+async def _enrol(env: SetupEnv, client: JoinClient, token: Token, host: ControlHost, keep_used_ports: bool) -> None:
     """Check this host and its paths to the servers, then redeem the token and save the reply, the site file last."""
     await connect(client.host, client.port)
     ca = await client.fetch_ca(token.pin)
@@ -89,7 +94,10 @@ async def _enrol(env: SetupEnv, client: JoinClient, token: Token, host: ControlH
         csr, fields = build_csr(SERVER, key).decode(), host.model_dump(exclude_defaults=True)
         version = _versions.shown(await _versions.installed(etcd_service().name))
         request = JoinRequest(csr, token.id, token.secret, server=fields, etcd=version)
-        await _check_host(env, host, await client.join(ca, structs.replace(request, dry_run=True)))
+        preview = await client.join(ca, structs.replace(request, dry_run=True, wants_exposures=True))
+        await _check_host(env, host, preview)
+        usage = await read_usage(NatRules(env.clock))
+        kept = ports_to_keep(preview.exposures, usage, env.report, keep=keep_used_ports)
         files = {f"{CA}.pem": File(ca), KEY_FILE: File(key.decode(), secret=True)}
         install.apply_change(env.etc, install.plan_change(env.etc, host.name, files))
         reply = await client.join(ca, request)
@@ -102,6 +110,7 @@ async def _enrol(env: SetupEnv, client: JoinClient, token: Token, host: ControlH
             atomic_file.write(pki / f"{CA}.key", reply.ca_key.encode(), mode=0o600)
             atomic_file.write(pki / f"{CA}.pem", ca.encode(), mode=0o644)
         write_servers(env, servers)
+        join = join.model_copy(update={"kept_ports": kept})
         atomic_file.write(env.etc / SITE_FILE, site_text(host, join).encode(), mode=0o644)
 
 

@@ -36,6 +36,7 @@ from fsm.records import (
 )
 from fsm.records._egress import MAX_UNANSWERED, PathResult
 from fsm.records._servers import ServerRecord, ServerTransition
+from fsm.records._usage import MAX_NETWORKS, MAX_USES, PortUse, UsageReport
 from fsm.records.checks import CheckBasis
 from fsm.records.cluster import MAX_PODS, ClusterReport
 from fsm.records.host import MAX_WARNINGS, HostWarning
@@ -273,6 +274,12 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "problems": first_texts(20),
         "faults": tuple_of(nested(PathFault), 16),
     },
+    UsageReport: {
+        **dict.fromkeys(("ports", "kept"), tuple_of(nested(PortUse), MAX_USES)),
+        **dict.fromkeys(("addresses", "networks", "routes"), tuple_of(prefix, MAX_NETWORKS)),
+        "complete": unchecked,
+    },
+    PortUse: {"protocol": name, "port": number, "end_port": number, "address": prefix, "rule": text},
     TunnelsReport: {"tunnels": mapping_of(nested(TunnelTelemetry), 255)},
     TunnelTelemetry: {
         "rtt_ms": number,
@@ -422,7 +429,13 @@ Records from agents and operators list every field. Records from the leader list
 agent (an identity) or that another version may fill with unknown values.
 """
 
-MAX_RECORD_BYTES = {AgentRecord: 16_384, EdgeReport: 262_144, EgressReport: 524_288, Request: 16_384}
+MAX_RECORD_BYTES = {
+    AgentRecord: 16_384,
+    EdgeReport: 262_144,
+    EgressReport: 524_288,
+    Request: 16_384,
+    UsageReport: 262_144,
+}
 """Size limits for the `UNTRUSTED_TYPES` record types; the default is 65,536 bytes."""
 
 UNTRUSTED_TYPES = (
@@ -436,6 +449,7 @@ UNTRUSTED_TYPES = (
     Request,
     TrafficReport,
     TunnelsReport,
+    UsageReport,
 )
 """Record types that agents and operators write, as opposed to the leader."""
 

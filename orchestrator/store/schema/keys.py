@@ -256,6 +256,10 @@ class Keys:
         """Key of an edge's `TunnelsReport`, which `parse` rejects too."""
         return f"{self.observed_prefix('edge', edge)}tunnels"
 
+    def _usage(self, edge: str) -> str:
+        """Key of an edge's `UsageReport`, which `parse` rejects too."""
+        return f"{self.observed_prefix('edge', edge)}usage"
+
     @property
     def notifications(self) -> str:
         """Key of the notifier's state. `parse` rejects it too; it is under `spec/`, which existing etcd roles allow."""

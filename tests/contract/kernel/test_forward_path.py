@@ -313,3 +313,13 @@ async def test_vpn_rule_that_takes_the_lan_is_a_fault_only_while_the_lan_is_sile
     site.run("gateway", fault.fix)
     await site.served()
     assert await site.faults("gateway") == ()
+
+
+@pytest.mark.parametrize("scope", ["ipv4.conf.all", "ipv4.conf.eth0", "ipv4.conf.bgplb-g0", "ipv6.conf.all"])
+async def test_forwarding_that_is_off_on_an_edge_is_certain_without_clients(site, scope):
+    site.run("edge", f"sysctl net.{scope}.forwarding=0")
+    (fault,) = await site.faults("edge", rounds=2)
+    assert (fault.kind, fault.certain, site.connect()) == ("forwarding-off", True, 1)
+    site.run("edge", fault.fix)
+    assert await site.faults("edge", rounds=1) == ()
+    await site.served()

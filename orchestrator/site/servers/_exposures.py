@@ -1,0 +1,66 @@
+"""Compares a site's exposures with the ports and networks of a host, before that joins as a server."""
+
+from collections.abc import Callable
+from contextlib import aclosing
+from dataclasses import replace
+
+from fsm.overlap import intersects, span
+from fsm.records import PoolSpec
+from fsm.records._usage import UsageReport
+from fsm.text import name_list
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.intent.folder import read_folder
+from orchestrator.site.expose._servers import in_use
+from orchestrator.site.expose.networks import _is_summary
+from orchestrator.site.join.access import KEYS, EtcdAccess
+from orchestrator.site.join.protocol import _Exposures
+from orchestrator.site.server import Server
+from orchestrator.store.schema.keys import POOL_KIND
+from orchestrator.store.schema.records import decode
+
+
+async def site_exposures(server: Server, access: EtcdAccess) -> _Exposures:
+    """Return what a new server would serve. Only etcd has the pools of a cluster. Raises StoreError."""
+    async with aclosing(access.store()) as store:
+        stored = await store.list(f"{KEYS.specs_prefix}{POOL_KIND}/")
+    pools = [decode(each.value, PoolSpec, each.key) for each in stored.items]
+    if not server.kubernetes:
+        pools += read_folder(server.manifests).pools
+    pools = [pool for pool in pools if pool.gateway_ref == server.group and not pool.deleted]
+    mappings = dict.fromkeys(replace(each, sources=()) for pool in pools for each in pool.port_mappings)
+    private = [pool for pool in pools if not pool.proxy_neighbors]
+    addresses = {each.to: pool.name for pool in private for each in pool.port_mappings}
+    addresses |= {each.source: pool.name for pool in private for each in pool.source_nat}
+    return _Exposures(list(mappings), addresses)
+
+
+def ports_to_keep(
+    exposures: _Exposures | None, usage: UsageReport, report: Callable[[str], None], *, keep: bool
+) -> tuple[str, ...]:
+    """Return the exposed ports that this host uses. Raises BgplbError if there are any, unless it may `keep` them."""
+    if exposures is None:
+        report("warning: the server runs an older version, so its exposures were not compared with this host's ports")
+        return ()
+    _check_networks(exposures, usage)
+    if not usage.complete:
+        raise BgplbError(ExitCode.PREREQUISITE, "cannot check this host's NAT rules; 'nft list ruleset' shows why")
+    used = {use.label: use for mapping in exposures.mappings for use in usage.conflicts(mapping)}
+    if used and not keep:
+        lines = [f"{in_use(use, 'this host')}, and the site exposes it" for use in used.values()]
+        fix = "free that, or add --keep-used-ports to leave those exposures to the other servers"
+        raise BgplbError(ExitCode.REFUSED, "\n".join([*lines, f"Nothing was changed: {fix}"]))
+    for version in (4, 6):
+        labels = [each.label for each in exposures.mappings if each.version == version and not each.address]
+        if labels and not usage.has_family(version):
+            report(f"note: this host has no IPv{version} address, and skips {name_list(labels)} over IPv{version}")
+    return tuple(used)
+
+
+def _check_networks(exposures: _Exposures, usage: UsageReport) -> None:
+    networks = [*usage.networks, *(each for each in usage.routes if not _is_summary(each))]
+    for address, pool in exposures.pool_addresses.items():
+        for network in networks:
+            if intersects(span(address), span(network)):
+                text = f"the address {address} of the pool {pool} lies in {network}, which this host uses"
+                fix = "remove that exposure, and add it again with another --pool-address"
+                raise BgplbError(ExitCode.REFUSED, f"{text}. Nothing was changed: {fix}")
