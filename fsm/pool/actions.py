@@ -72,7 +72,12 @@ def was_idle(draft: PoolDraft) -> bool:
 
 
 def start_move(draft: PoolDraft) -> None:
-    """Start moving the pool to the event's target gateway under a new epoch, and discard its failover plans."""
+    """Start moving the pool to the event's target gateway under a new epoch, and discard its failover plans.
+
+    Independent edges keep theirs, as the reserve, until they are told to switch. The new epoch supersedes them all.
+    """
+    if draft.record.reserve:
+        draft.update(reserve=plan_chain((*draft.record.plan, *draft.record.reserve), draft.record.epoch))
     draft.epoch_counter += 1
     draft.update(
         target=draft.event.target, base_epoch=draft.record.epoch, epoch=draft.epoch_counter, switched=False, plan=()
@@ -187,6 +192,8 @@ def update_prefixes(draft: PoolDraft) -> None:
 def switch_edges(draft: PoolDraft) -> None:
     """Mark a planned move as switched, so that the edges are told to route to the prepared target gateway."""
     draft.update(switched=True)
+    if draft.event.reserve:
+        arm_plans(draft)
 
 
 def promote_target(draft: PoolDraft) -> None:

@@ -29,7 +29,7 @@ from fsm.types import PROFILES, PoolState
 S = PoolState
 
 ARMED = (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED)
-"""States in which the edge is given the failover plans."""
+"""States in which the edge is given the failover plans. Independent edges also have them during a move."""
 
 EDGE, NODE = "edge", "node"
 AgentId = tuple[str, str]
@@ -119,8 +119,9 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
         command = edge_pool(record, spec)
         if len(group.edges) > 1 and not spec.may_split_in(group):
             command = replace(command, plan=())  # edges acting on their own could disagree
-        elif group.independent_edges and record.state in ARMED:
-            command = replace(command, plan=plan_chain((*record.plan, *record.reserve), record.epoch))
+        elif group.independent_edges and record.state not in (S.PENDING, S.HELD, S.TERMINATING):
+            # Also during a move: if the leader is lost now, these edges outlive it and get no further command.
+            command = replace(command, plan=plan_chain((*record.plan, *record.reserve), command.epoch))
         if spec.session_addresses and (len(group.edges) == 1 or group.independent_edges):
             command = replace(command, notify=True)
         for edge in group.edges:

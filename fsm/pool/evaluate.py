@@ -224,13 +224,27 @@ def _in_draining(record: PoolRecord, view: PoolView) -> Event | None:
     lost = target is None or target.health in FAILED
     if record.switched and (phases := view.install_phases(record, record.target)) is not None:
         return Event(E.NEW_PATH_INSTALLED, "confirmed", record.target, phases_ms=phases)
+    epoch, chosen = edge_epochs._reached_by_all(view)
+    plans = plan_chain((*record.plan, *record.reserve), record.epoch)
+    if record.switched and chosen in view.gateways and epoch in (plan.epoch for plan in plans):
+        return Event(E.TARGET_LOST, "the edges have failed over from the target", chosen)
     if failure := _owner_failure(record, view, other if lost else record.target):
         return failure
     if lost:
         return Event(E.TARGET_LOST, "target unfit", other, evidence=target.evidence if target else {})
     if not record.switched and view.is_prepared(record, record.target):
-        return Event(E.TARGET_PREPARED, "acknowledged", record.target)
+        return _target_prepared(record, view)
     return _deadline_passed(record, view, _retry_target(record, view, other) or record.target)
+
+
+def _target_prepared(record: PoolRecord, view: PoolView) -> Event:
+    """Return the event that switches the edges. Independent edges get the new owner's plans in the same command."""
+    event = Event(E.TARGET_PREPARED, "acknowledged", record.target)
+    if view.group is None or not view.group.independent_edges:
+        return event
+    moved = record.updated(owner=record.target, target=None)
+    targets = plan_targets(moved, view)
+    return replace(event, targets=targets, reserve=split.reserve_targets(moved, view, targets))
 
 
 def _in_held(record: PoolRecord, view: PoolView) -> Event | None:

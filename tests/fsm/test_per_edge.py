@@ -167,3 +167,22 @@ def test_leader_without_per_edge_support_revokes_plans_and_ends_the_split():
 @pytest.mark.parametrize("unsafe", [{"locator": "fd50::/48"}, {"session_addresses": ("10.10.0.200",)}])
 def test_pool_that_needs_a_single_owner_gets_no_per_edge_plans(unsafe):
     assert per_edge(**unsafe).armed == {}
+
+
+@pytest.mark.parametrize("steps", range(4))
+def test_independent_edges_fail_over_at_every_step_of_a_planned_move(steps):
+    world = ModelWorld(THREE, ("edge-1", "edge-2"))
+    world.group = replace(world.group, decided_by="edges")
+    world.run(1)
+    world.drain("gw-a")
+    for _ in range(steps + 1):
+        world.reconcile()
+        world.run_agents()
+    lost = world.edges["edge-2"].routed_to
+    world.power_cut(lost)
+    world.execute_plans()
+    chosen = world.edges["edge-2"].routed_to
+    assert chosen != lost
+    world.power_on(lost)
+    world.run(2)
+    assert (world.state, world.machine.owner) == (PoolState.ACTIVE_HEALTHY, chosen)

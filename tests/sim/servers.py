@@ -91,6 +91,35 @@ def etcd_server_loses_its_uplink(world):
     run_undisturbed(world, 40, second)
 
 
+def the_leader_is_lost_during_a_move(world):
+    """Whichever command was the last to arrive, the edges can still fail over."""
+    second = world.edges["edge-2"]
+    world.change({"p1": world.pools["p1"]}, edges=world.every_edge[:2])
+    world.start()
+
+    def kill_leaders():
+        for host in world.orchestrators.values():
+            host.kill()
+
+    def on_entry(_pool, entry):
+        if entry.event == last_event:
+            world.on_entry.remove(on_entry)
+            world.later(0, kill_leaders)
+
+    for last_event in ("MoveWanted", "TargetPrepared", "PlanExecuted"):
+        world.on_entry.append(on_entry)
+        if last_event == "PlanExecuted":
+            fail_over(world, second, 1)
+        else:
+            world.submit("move", "p1", world.record("p1").plan[0].target)
+            world.run(3)
+        assert world.record("p1").state != "ActiveHealthy", last_event
+        fail_over(world, second, 1)
+        for host in world.orchestrators.values():
+            host.start()
+        run_undisturbed(world, 30, second)
+
+
 def one_of_three_is_dead(world):
     """Nothing waits for it, and it catches up on its return."""
     first, second, third = world.edges.values()
@@ -143,6 +172,7 @@ def servers_come_and_go(world):
 STORIES = (
     etcd_server_loses_power,
     etcd_server_loses_its_uplink,
+    the_leader_is_lost_during_a_move,
     one_of_three_is_dead,
     only_an_agent_is_dead,
     servers_come_and_go,
