@@ -1,7 +1,7 @@
 """Compares a site's exposures with the ports and networks of a host, before that joins as a server."""
 
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 
 from fsm.overlap import intersects, span
@@ -16,14 +16,17 @@ from orchestrator.site.join.access import KEYS, EtcdAccess
 from orchestrator.site.join.protocol import _Exposures
 from orchestrator.site.server import Server
 from orchestrator.store.schema.keys import POOL_KIND
-from orchestrator.store.schema.records import decode
+from orchestrator.store.schema.records import RecordError, decode
 
 
 async def site_exposures(server: Server, access: EtcdAccess) -> _Exposures:
     """Return what a new server would serve. Only etcd has the pools of a cluster. Raises StoreError."""
     async with aclosing(access.store()) as store:
         stored = await store.list(f"{KEYS.specs_prefix}{POOL_KIND}/")
-    pools = [decode(each.value, PoolSpec, each.key) for each in stored.items]
+    pools: list[PoolSpec] = []
+    for item in stored.items:
+        with suppress(RecordError):  # the status reports it
+            pools.append(decode(item.value, PoolSpec, item.key))
     if not server.kubernetes:
         pools += read_folder(server.manifests).pools
     pools = [pool for pool in pools if pool.gateway_ref == server.group and not pool.deleted]
