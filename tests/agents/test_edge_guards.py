@@ -166,6 +166,7 @@ async def test_an_edge_with_ipv6_disabled_confirms_moves_and_catches_up_when_it_
         await eventually(lambda: "bgp" in world.applier.text and world.agent_report().faults, "the fault")
         assert (world.agent_report().faults, world.agent_report().problems) == ((_ipv6.DISABLED,), ())
         assert "::" not in f"{routed()} {world.kernel.state.addresses}" and routed() >= set(prefixes[:-1])
+        assert "ipv6 { import filter" in world.applier.text and prefixes[-1] not in world.applier.text
         disable("0")
         agent.runtime.wake.set()
         await eventually(lambda: routed() >= set(prefixes) and not world.agent_report().faults, "IPv6")

@@ -60,7 +60,7 @@ GROUPS = {
             "orchestrator/agents/edge/port_mappings.py": ("PortMappings._usable", "_is_reachable"),
             "dataplane/host/sockets.py": ("ports_in_use",),
         },
-        ("tests/leader/test_port_claims.py", "tests/agents/test_port_mappings.py"),
+        ("tests/leader/test_port_claims.py", "tests/agents/test_port_mappings.py", "tests/agents/test_edge_guards.py"),
     ),
     "deletion": Group({"orchestrator/leader/intent.py": ()}, ("tests/leader/test_intent_writes.py",)),
     "expose": Group(

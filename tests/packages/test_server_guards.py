@@ -2,10 +2,12 @@
 
 import json
 import sys
+from pathlib import Path
 
 import pytest
 
 from orchestrator.client.errors import ExitCode
+from orchestrator.daemon.admin_client import query_admin
 from tests.packages.home_site import FETCH, GATEWAYS, SERVER, SERVICE, ip
 from tests.packages.several_servers import ADDRESSES, SECOND, SeveralServers
 
@@ -49,8 +51,10 @@ def answer(client, address, port):
 def wait_faults(site, *kinds):
     """Wait until the second server reports exactly these certain faults, apart from its kept port."""
 
+    socket = Path(f"/proc/{site[SECOND].pid}/root/run/bgplb/{SECOND}.agent.sock")
+
     def reported():
-        (edge,) = (each for each in site.status()["edges"] if each["name"] == SECOND)
+        (edge,) = query_admin(socket, {"cmd": "status"}, 30)["edges"]
         return {fault["kind"] for fault in edge["faults"] if fault["certain"]}
 
     print(f"faults {kinds} after {site.wait(lambda: reported() == {'kept-port', *kinds}, str(kinds)):.1f} s")
@@ -78,6 +82,7 @@ def test_neither_a_command_nor_a_manifest_takes_the_port_of_a_nat_rule(site):
     # As at a boot, the agent starts before the rule returns.
     site.enter(SECOND, f"systemctl stop bgplb-edge-agent; iptables -D {PUBLISH}; systemctl start bgplb-edge-agent")
     site.wait_served(SERVER, SECOND, port=8443)
+    site.wait_healthy()
     wait_faults(site)
     site.enter(SECOND, f"iptables -A {PUBLISH}")
     wait_faults(site, "in-use")

@@ -201,7 +201,7 @@ class EdgePoolController(Controller):
         """Apply the queued pool routing commands and report the results. Returns False if any must be retried."""
         before = spread_pools(self.state.fence)
         pools, failed = await self.command_queue.apply()
-        if spread_pools(self.state.fence) != before:
+        if spread_pools(self.state.fence) != before or self.state.new_ports:
             self.runtime.wake.set()
         self.failovers.start_due(self.health.observations(self.tunnels.links))  # the new owner may be dead too
         self._on_moved(pools, ok=not failed)

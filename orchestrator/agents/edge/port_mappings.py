@@ -57,8 +57,9 @@ from orchestrator.store._periodic import Periodic
 PROXY_NDP = "net.ipv6.conf.all.proxy_ndp"
 LISTENER_AFTER_S = 60.0
 """A socket that appears in a mapped UDP range gets its port at once, but is a fault only if it stays this long."""
-_POLL_S = 3.0
-"""The kernel has no event for a new listener. This also applies on an idle site, since DNS follows the result."""
+_POLL_S = 1.5
+_IDLE_POLL_S = 3.0
+"""The kernel has no event for a new listener, and DNS waits for the result."""
 _FALLBACK_METRIC = 4096
 """Lets another program's route to an extra address, such as a blackhole for BGP, stay in force."""
 
@@ -160,7 +161,7 @@ class PortMappings(Controller):
 
     async def run(self) -> None:
         """Request a pass when another program takes or frees a mapped port, and tell other servers what is in use."""
-        async for _ in Periodic(self._runtime.clock, _POLL_S):
+        async for _ in Periodic(self._runtime.clock, _POLL_S, self._runtime.pace, _IDLE_POLL_S):
             with suppress(DataplaneError, OSError):  # an interface may vanish meanwhile; a pass reports lasting errors
                 if self._stated and await self._has_port_changed():
                     self._runtime.wake.set()

@@ -162,7 +162,9 @@ class DesiredStateCache:
     def bird(self, tunnel_config: TunnelConfig) -> tuple[BirdFragment, ...]:
         """Return BIRD's configuration; empty without a tunnel."""
         if self._bird is None or self._bird[0] is not tunnel_config:
-            config = bird_config(self._config, self._usable(tunnel_config))
+            # Without IPv6, only the import filter changes. The gateways expect the channel, and BIRD asks for their
+            # routes again when the filter changes back.
+            config = bird_config(self._config, replace(tunnel_config, accept=self._usable(tunnel_config).accept))
             peers = tuple(session.name for session in config.sessions) if config else ()
             self._bird = tunnel_config, (BirdFragment("pools", edge_text(config), peers),) if config else ()
         return self._bird[1]
