@@ -1,19 +1,23 @@
 """The faults by which a server leaves an address family or a port to the other servers."""
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
-from fsm.records import PathFault
+if TYPE_CHECKING:  # `bgplb status` needs the kinds, and starts without loading the records
+    from fsm.records import PathFault
 
 NO_FAMILY = "no-family"
 KEPT_PORT = "kept-port"
 _ALL_ADDRESSES = {4: "0.0.0.0/0", 6: "::/0"}
 
 
-def no_family(version: int, reason: str, fix: str) -> PathFault:
+def no_family(version: int, reason: str, fix: str) -> "PathFault":
+    from fsm.records import PathFault
+
     return PathFault(NO_FAMILY, f"IPv{version} is not served: {reason}", (_ALL_ADDRESSES[version],), fix=fix)
 
 
-def lacking_versions(faults: Iterable[PathFault]) -> frozenset[int]:
+def lacking_versions(faults: Iterable["PathFault"]) -> frozenset[int]:
     """Return the IP versions that the edge with these faults does not have."""
     prefixes = {prefix for fault in faults if fault.kind == NO_FAMILY for prefix in fault.prefixes}
     return frozenset(version for version, prefix in _ALL_ADDRESSES.items() if prefix in prefixes)
