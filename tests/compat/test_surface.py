@@ -14,6 +14,7 @@ from packaging.version import Version
 
 from orchestrator.daemon.clock import BootClock
 from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.port import Put
 from tests.compat.releases import REPOSITORY, install
 from tests.compat.stored import SITES
 from tests.contract.store.cluster import free_ports, need_etcd, running
@@ -25,6 +26,8 @@ async def restore(endpoints, sites):
     store = EtcdStore(endpoints, BootClock(), attempt_timeout_s=30, call_timeout_s=60)
     for name in sites:
         await store.txn([], SITES[name].puts(f"/{name}/", leased=True))
+    # The orchestrator waits for this agent, so its status has `unrenewed` for seconds instead of for one heartbeat.
+    await store.txn([], [Put("/empty/heartbeats/node/gw-a", b'{"schema": 1, "idle": true}')])
     await store.close()
 
 
