@@ -9,9 +9,10 @@ from dataclasses import dataclass, field, replace
 from math import inf
 
 from fsm._hold_down import HoldDown
-from fsm._server.services import KEPT_PORT, NO_FAMILY, Service
+from fsm._server.services import Service
 from fsm._server.states import Phase
 from fsm._server.table import SERVER, Draft, ServerEvent
+from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.health.servers import LOST_AFTER_S, REACHED, RETURN_AFTER_S, ServerState
 from fsm.records import PathFault
 from fsm.records._servers import ServerRecord

@@ -4,14 +4,11 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 
+from fsm.health._skipped import _ALL_ADDRESSES, NO_FAMILY
 from fsm.health.availability import blocks
 from fsm.records import EdgePoolReport, EdgeReport, PathFault, PoolSpec
 from fsm.records.forwarding import digest
 from fsm.types import Probe
-
-NO_FAMILY = "no-family"
-KEPT_PORT = "kept-port"
-_WHOLE_FAMILY = {4: "0.0.0.0/0", 6: "::/0"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +71,7 @@ def _stops(fault: PathFault, service: Service) -> bool:
         return False
     if service.ports:
         return blocks(fault, [service.pool_address])
-    return fault.certain and (not fault.prefixes or _WHOLE_FAMILY[service.version] in fault.prefixes)
+    return fault.certain and (not fault.prefixes or _ALL_ADDRESSES[service.version] in fault.prefixes)
 
 
 def unproved(services: Iterable[Service], edge: EdgeReport, pools: Mapping[str, EdgePoolReport]) -> dict[str, str]:

@@ -5,9 +5,10 @@ from typing import TYPE_CHECKING, Any
 
 from fsm._problems import REASONS, Part
 from fsm._server.states import Phase
+from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.text import name_list
 from orchestrator.status._reasons import reason_for
-from orchestrator.status.document import RawStatus, ReasonCode, ServerStatus
+from orchestrator.status.document import EdgeStatus, RawStatus, ReasonCode, ServerStatus
 from orchestrator.status.incidents import Reason
 
 if TYPE_CHECKING:
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 FAILED = (Phase.DOWN, Phase.FAULTY)
 WORKING = (Phase.SERVING, Phase.PROVING, Phase.DRAINED)
-_SKIPS = ("no-family", "kept-port")
+_SKIPS = (NO_FAMILY, KEPT_PORT)
 
 
 def server_status(record: "ServerRecord") -> ServerStatus:
@@ -61,6 +62,11 @@ def server_stories(dump: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 def in_state(status: RawStatus, *states: str) -> list[str]:
     return [each["name"] for each in status.get("servers", ()) if each["state"] in states]
+
+
+def is_down(status: RawStatus, edge: EdgeStatus) -> bool:
+    """Return whether a whole server is down. The status of an earlier release has no states, but the leader's view."""
+    return edge["name"] in in_state(status, Phase.DOWN) if "servers" in status else edge.get("dead", False)
 
 
 def out_of_service(status: RawStatus) -> set[str]:

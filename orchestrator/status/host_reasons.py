@@ -9,6 +9,7 @@ from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, Shutdown
 from fsm.overlap import intersects, span
 from fsm.types import EDGE_DOWN, PATH_BLOCKED, SERVICE_ABSENT, UNSERVED_CONDITIONS, Health, NotReady, PoolState
 from orchestrator.status._reasons import SITE, Scope, gateway_scope, reason_for
+from orchestrator.status._servers import is_down
 from orchestrator.status.document import FaultStatus, GatewayStatus, HostStatus, PoolStatus, RawStatus, ReasonCode
 from orchestrator.status.incidents import Layer, Part, Reason
 from orchestrator.status.shards import by_shard
@@ -226,13 +227,13 @@ def _daemon_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[R
             outages = [x["name"] for x in lost if x["group"] == edge["group"] and has_condition(x, EDGE_DOWN)]
             scope = {**SITE, **scope, Part.EDGE_AGENT: [edge["group"]], Part.SERVICE: outages}
             code = ReasonCode.EDGE_NOT_REPORTING
-            problem = REASONS["EdgeNotReporting/dead" if edge.get("dead") else code]
+            problem = REASONS["EdgeNotReporting/dead" if is_down(status, edge) else code]
             yield reason_for(code, scope, problem=problem, decisive=bool(outages), host=name, state=edge["agent"])
         for text in edge["problems"]:
             yield reason_for(ReasonCode.EDGE_PROBLEM, scope, host=name, detail=text)
     leader: Scope = {Part.LEADER: [None]} if status["leader"] is None and "machine" not in status else {}
     for name in (each["name"] for each in status.get("orchestrators", []) if each["agent"] != "fresh"):
-        dead = [edge["group"] for edge in status["edges"] if edge["name"] == name and edge.get("dead")]
+        dead = [edge["group"] for edge in status["edges"] if edge["name"] == name and is_down(status, edge)]
         scope = {Part.EDGE_AGENT: dead} if dead else {Part.HEARTBEATS: [None]}
         yield reason_for(ReasonCode.ORCHESTRATOR_NOT_REPORTING, {**scope, **leader}, name=name)
     if leader:
