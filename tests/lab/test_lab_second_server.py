@@ -11,6 +11,7 @@ import pytest
 import yaml
 from bgplb_lab import control, standard
 from bgplb_lab.addresses import CLIENT, SITES
+from bgplb_lab.control import wait_for
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.home import ROUTER, SERVICE_HOST
 from bgplb_lab.topology import Port
@@ -131,6 +132,7 @@ def test_commands_work_while_the_second_server_is_dead_and_it_catches_up(lab):
         faults.inject(lab, "power-cut", SECOND.name)
         assert f"not served on {SECOND.name}" in expose(lab, f"446/tcp --to {ECHO}")
         assert f"{SECOND.name} is down" in expose(lab, "remove 443/tcp")
+        wait_for("the state Down", lambda: lab.status()["servers"][1]["state"] == "Down" or None, 30)
         print(shown := lab.bgplb("status").stdout)
         assert shown.startswith(f"DEGRADED: server {SECOND.name} is down") and "1 of 2 servers up" in shown
         (owner,) = holders(lab)
