@@ -67,8 +67,10 @@ class Machine:
         self.seen = Observation(ServerState.UNKNOWN)
         self.doubts: dict[str, str] = {}
         """The services that pass on another server but not on this one, with the reasons."""
-        self.faults: dict[str, str] = {}
+        self.faults = dict.fromkeys(record.faults, record.cause)
         """The doubts that have lasted. Each stays until the service passes, even if the others lose it too."""
+        self.closed: set[str] = set()
+        """The doubts that come from probes of its public address."""
         self.lacking: set[str] = set()
         """The services of an IP version that it does not have."""
         self._last_report: Report | None = None
@@ -108,8 +110,10 @@ class Machine:
         reasons = report.reasons()
         own = {name: why for name, why in reasons.items() if any(x.outdoes(report, name) for x in others)}
         silent = (name for name, answered in self.seen.answered.items() if not answered and name not in reasons)
-        closed = {name: f"{name}: {_CLOSED}" for name in silent if any(x.seen.answered.get(name) for x in others)}
-        self.doubts = own | closed
+        self.closed = {
+            name for name in silent if name in self.record.closed or any(x.seen.answered.get(name) for x in others)
+        }
+        self.doubts = own | {name: f"{name}: {_CLOSED}" for name in self.closed}
         self._doubted.track(self.doubts, self._now_s)
         lasting = set(self._doubted.lasted(UNPROVED_AFTER_S, self._now_s))
         lasting |= report.failing.keys() & self._doubted.lasted(FAULT_AFTER_S, self._now_s)
@@ -118,7 +122,9 @@ class Machine:
         self.lacking = {name for name, fault in report.failing.items() if fault.kind == NO_FAMILY}
         self._proved_at_s = {name: at_s for name, at_s in self._proved_at_s.items() if self._now_s < at_s}
         self._proved_at_s |= dict.fromkeys(self.doubts | self.faults, self._now_s + RETURN_AFTER_S)
-        self.record = replace(self.record, faults=_shown(self.faults), closed=_shown(lasting.intersection(closed)))
+        self.record = replace(
+            self.record, faults=_shown(self.faults), closed=_shown(self.closed & lasting.union(self.record.closed))
+        )
 
     def outdoes(self, other: Report, service: str) -> bool:
         """Return whether this server serves what the one with the `other` report does not.

@@ -28,17 +28,17 @@ def listings(machines: Sequence[Machine], services: Collection[str]) -> dict[str
 
     Only the best of the live servers are offered. If all others are down, that may be a faulty or a drained one.
     """
-    if not services:
-        return {each.record.name: Listing(ServerState.UNKNOWN, "none of its ports is exposed") for each in machines}
     live = {each: _handicap(each, services) for each in machines if each.is_reached or each.record.state != Phase.DOWN}
     best = [each for each in live if live[each] == min(live.values())]
+    if all(each.record.state == Phase.PROVING for each in best):  # a drained stand-in stays until one is proved
+        best += [each for each in live if not live[each].faults]
     undoubted = [each for each in best if each.doubts.keys().isdisjoint(services)] or best
     found = {}
     for machine in machines:
         if machine in undoubted and machine.is_reached:
             is_proved = machine.has_proved(services) and not machine.seen.drain
             state = ServerState.UP if is_proved else ServerState.SETTLING
-        elif machine not in best and _is_confirmed(machine):
+        elif machine not in best and _is_confirmed(machine, services):
             state = ServerState.DOWN
         else:
             state = ServerState.UNKNOWN
@@ -47,14 +47,16 @@ def listings(machines: Sequence[Machine], services: Collection[str]) -> dict[str
 
 
 def _handicap(machine: Machine, services: Collection[str]) -> _Handicap:
-    faults = len(machine.faults.keys() & services)
+    faults = len(machine.closed.union(machine.faults).intersection(services))
     return _Handicap(faults == len(services), bool(machine.seen.drain), faults)
 
 
-def _is_confirmed(machine: Machine) -> bool:
-    """Whether what speaks against a server is current. Otherwise another orchestrator may know of its repair."""
+def _is_confirmed(machine: Machine, services: Collection[str]) -> bool:
+    """Whether what speaks against a server is certain and current. Another orchestrator may know of its repair."""
     seen = machine.seen
-    return seen.tunnels == ServerState.DOWN or bool(seen.drain) or (machine.is_reached and seen.report is not None)
+    if seen.tunnels == ServerState.DOWN or seen.drain:
+        return True
+    return machine.is_reached and seen.report is not None and not machine.faults.keys().isdisjoint(services)
 
 
 def _reason(machine: Machine, services: Collection[str]) -> str:

@@ -43,7 +43,7 @@ class ServerRecord:
     drain: str = ""
     """Who has drained it, and why."""
     listed_in: tuple[str, ...] = ()
-    """The DNS names that have, or may have, one of its addresses."""
+    """The DNS names that may have one of its addresses, and the webhooks that have not learnt of its removal."""
     ttl_s: int = 0
     """For how long a resolver may keep one of its records; 0 without DNS names."""
     history: History = ()

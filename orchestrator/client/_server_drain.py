@@ -51,7 +51,8 @@ def _progress(status: Status, name: str) -> tuple[str, int]:
     if server is None or not server["drained"]:
         return "'bgplb status' does not show it as drained", 0
     if server["listed_in"]:
-        return f"it is still in {name_list(server['listed_in'])}; 'bgplb dns show' says why", 0
+        why = "an update fails, or it has the last record of an IP version; see 'bgplb dns show'"
+        return f"it is still in {name_list(server['listed_in'])}: {why}", 0
     if all(each["state"] == Phase.DOWN for each in servers.values()):
         return "all other servers are down", 0
     return "", server["ttl_s"]

@@ -42,6 +42,8 @@ class Snapshot:
     failed_gateways: tuple[str, ...] = ()
     store_down: bool = False
     failed_servers: tuple[str, ...] = ()
+    without_etcd: bool = False
+    """The facts are those that one of several servers sees."""
 
     def moves_since(self, before: "Snapshot") -> dict[str, tuple[str, str]]:
         """Map each pool that has another owner than in `before` to (old, new). A new or deleted pool has not moved."""
@@ -91,7 +93,10 @@ def observe(status: Status, reported: Snapshot, at_ms: int) -> Observation:
     pools = (pool for pool in by_shard(status["pools"]) if pool["state"] != PoolState.TERMINATING)
     owners = {machine_name(pool["name"]): pool["owner"] for pool in pools if pool["owner"]}
     unserved = tuple(sorted(whole_pools(unserved_pools(status), labels_of(status))))
-    return Observation(Snapshot(level, owners, unserved, tuple(failed), failed_servers=servers), status, at_ms)
+    snapshot = Snapshot(
+        level, owners, unserved, tuple(failed), failed_servers=servers, without_etcd=status.get("without_etcd", False)
+    )
+    return Observation(snapshot, status, at_ms)
 
 
 def hold_down_s(sent_ms: Sequence[int], now_ms: int) -> float:
@@ -121,7 +126,7 @@ class _Grace:
 
     def update(self, observation: Observation, now_s: float) -> None:
         current = observation.snapshot
-        store_down = current.store_down or observation.status.get("without_etcd", False)
+        store_down = current.store_down or current.without_etcd
         if self._store_down and not store_down:
             self._start_until_s = now_s + GRACE_S
         self._store_down = store_down

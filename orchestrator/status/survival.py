@@ -5,8 +5,9 @@ A server is an independent edge. An orchestrator or etcd member of its name runs
 
 from collections.abc import Iterator
 
+from fsm._server.states import Phase
 from fsm.text import name_list
-from orchestrator.status._servers import out_of_service
+from orchestrator.status._servers import in_state, out_of_service
 from orchestrator.status.document import EdgeStatus, PoolStatus, RawStatus, Survival
 from orchestrator.status.shards import by_shard
 
@@ -39,6 +40,8 @@ def survival(status: RawStatus, *, live: bool) -> Survival | None:
     else:
         level, outlook = "traffic", "traffic and failover survive the loss of any one"
     count = f"{len(names)} of {len({edge['name'] for edge in servers})} servers up"
+    if impaired := running - names - set(in_state(status, Phase.DOWN)):
+        count += f", not counting {name_list(impaired)}"
     limits = _limits(status, for_changes) if len(names) > 1 else ()
     return {
         "survives": level,

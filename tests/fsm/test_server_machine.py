@@ -105,7 +105,11 @@ def test_a_closed_port_is_reported_but_removes_nothing(site):
     assert site.run(20, a=CLOSED) == ("Serving", "ab") and not site.a.closed
     assert site.run(1, a=CLOSED) == ("Serving", "ab") and site.a.closed == (WEB,)
     assert "does not answer" in site.listing(WEB).reason and site.listing(GAME) == (UP, "")
+    site.machines[0] = Machine(site.a)
     site.run(1, a=CLOSED, b=CLOSED)
+    assert site.a.closed == (WEB,)
+    site.run(1)
+    site.run(30, a=CLOSED, b=CLOSED)
     assert not site.a.closed
     site.run(30, a=replace(broken(WEB), answered={WEB: False}))
     assert (site.a.closed, site.a.faults) == ((), (WEB,))
@@ -149,7 +153,7 @@ def test_a_port_that_no_server_can_serve_keeps_nobody_out(site):
 def test_a_server_leaves_only_the_names_and_families_that_it_fails(site, kind, state):
     site.run(1, a=DEAD)
     assert site.run(30, a=broken(WEB6, kind=kind)) == (state, "ab")
-    assert site.listing(WEB6).state == DOWN and site.listing() == (UNKNOWN, "none of its ports is exposed")
+    assert site.listing(WEB6).state == DOWN
     assert site.machines[0].lacking == ({WEB6} if kind == "no-family" else set())
 
 
@@ -171,6 +175,25 @@ def test_the_best_of_what_is_left_is_listed(site, a, b, listed):
     site.run(6, a=a)
     assert site.run(60, a=a, b=b)[1] == listed
     assert (site.listing(WEB, GAME).state == UP) == (a is CLOSED)
+
+
+def test_one_failed_port_does_not_move_a_name_to_a_server_behind_a_closed_firewall(site):
+    site.run(1, a=DEAD)
+    site.run(21, a=CLOSED)
+    assert site.run(60, a=CLOSED, b=broken(GAME)) == ("Proving", "b")
+
+
+def test_a_drained_stand_in_stays_until_the_returning_server_is_proved(site):
+    site.run(1, a=DRAINED, b=DEAD)
+    assert site.run(29, a=DRAINED) == ("Drained", "a")
+    assert site.run(1, a=DRAINED) == ("Drained", "b")
+
+
+def test_a_fault_outlasts_a_restart_of_the_orchestrator_without_etcd(site):
+    site.run(6, a=broken(GAME))
+    site.machines = [Machine(each.record) for each in site.machines]
+    assert site.run(1, a=NO_AGENT)[1] == "b" and site.listing(GAME).reason == f"{GAME} fails"
+    assert site.run(60, a=broken(GAME), b=NO_AGENT) == ("Faulty", "b")
 
 
 def test_servers_that_each_fail_another_port_stay_while_a_dead_one_goes():

@@ -7,7 +7,9 @@ from itertools import count
 import pytest
 from typer.testing import CliRunner
 
+from fsm._server.listing import Listing
 from fsm.health.gateway import Liveness
+from fsm.health.servers import ServerState
 from fsm.records import AgentRecord, EdgeGatewaySpec, EdgeSpec, NodeReport
 from fsm.records.reports import EdgeView
 from fsm.types import Heartbeat
@@ -18,11 +20,13 @@ from orchestrator.notify.events import Event
 from orchestrator.notify.jobs import Job, Result
 from orchestrator.notify.receivers import Receiver
 from orchestrator.notify.sender import run
-from orchestrator.notify.servers.evidence import LocalEdge
+from orchestrator.notify.servers.evidence import LocalEdge, Server
+from orchestrator.notify.servers.records import RecordKeeper
 from orchestrator.notify.servers.rfc2136 import NameServer
 from orchestrator.notify.servers.settings import DnsName, Key, as_text, parse_key
 from orchestrator.notify.servers.watch import ServerWatch
 from orchestrator.site import dns_names
+from tests.cli.fakes import InstantClock
 from tests.dns import private_dns
 from tests.name_server import KEY_FILE, NAME, SECRET, Knot
 from tests.notify.receivers import HttpReceiver
@@ -198,6 +202,20 @@ async def test_a_webhook_is_retried_with_only_the_present_state(site):
     assert site.summaries() == ["live: a, b, c"] and not site.watch.warnings()
 
 
+async def test_the_records_of_an_ip_version_without_exposed_ports_are_removed(knot):
+    knot.edit("set www 30 AAAA 2001:db8::1", "set www 30 AAAA 2001:db8::99")
+    keeper = RecordKeeper(settings(knot, addresses={"a": ["2001:db8::1"]}), (), InstantClock())
+    keeper.observe([Server("a", "g", A, (A,))], {}, {4: {"a": Listing(ServerState.UP)}, 6: {}})
+    await keeper.reconcile()
+    assert knot.addresses() == {A, "2001:db8::99"} and "no port" in keeper.report()["records"][0]["reason"]
+
+
+async def test_a_server_counts_as_listed_until_the_webhook_has_taken_its_removal(site):
+    for site.webhook_error, listed_in in (("timed out", ("receiver hook",)), ("", ())):
+        await site.run(5, lost="a")
+        assert site.watch._machines.by_name["a"].record.listed_in == listed_in
+
+
 def test_only_webhooks_get_server_events():
     document = {"title": "t", "message": "m", "type": "warning", "event": {"kind": "servers"}}
     with HttpReceiver() as web:
@@ -249,7 +267,7 @@ async def test_two_racing_updaters_cannot_remove_the_last_record(knot):
         assert sorted(done) == [False, True] and len(knot.addresses()) == 1
 
 
-@pytest.mark.parametrize("wildcard", [f"A {FOREIGN}", "CNAME ns"])
+@pytest.mark.parametrize("wildcard", [f"A {FOREIGN}", f"A {A}", "CNAME ns"])
 async def test_a_name_below_a_wildcard_gets_its_own_records(knot, wildcard):
     knot.edit(f"set * 30 {wildcard}")
     await NameServer(settings(knot)).converge(lambda present: present | {A}, {A})

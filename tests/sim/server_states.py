@@ -9,6 +9,7 @@ import os
 import sys
 import traceback
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from dataplane.edge_views import ViewChannel
@@ -332,6 +333,18 @@ def drain_and_reboot(site):
     site.submit("server-undrain", victim)
 
 
+def a_port_is_exposed_while_an_agent_is_dead(site):
+    victim = site.any_server()
+    with site.no_dns_change():
+        site.edges[victim].kill()
+        site.run(15)
+    added = PortMapping("", "tcp", 80, 80, POOL_ADDRESS)
+    site.change({"web": replace(WEB, port_mappings=(*WEB.port_mappings, added))})
+    site.until_listed(site.all - {victim}, 30)
+    site.change({"web": WEB})
+    site.edges[victim].start()
+
+
 def daemons_restart(site):
     before = [site.stored(name).history for name in site.edges]
     with site.no_dns_change():
@@ -352,6 +365,7 @@ STORIES = (
     a_follower_is_cut_off,
     returns_behind_a_closed_firewall,
     drain_and_reboot,
+    a_port_is_exposed_while_an_agent_is_dead,
     daemons_restart,
 )
 SHOWN = ("server state changed", "status changed", "DNS records changed", "internal error")

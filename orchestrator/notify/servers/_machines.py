@@ -116,7 +116,10 @@ class Machines:
         return [publisher.commit(writes)] if writes else []
 
     def listings(self, ports: Collection[str] = (), version: int = 0) -> dict[str, Listing]:
-        """Return each server's listing for the clients of these ports, over one IP version or over any."""
+        """Return each server's listing for the clients of these ports, over one IP version or over any.
+
+        There is none if no such port is exposed in that version.
+        """
         found: dict[str, Listing] = {}
         for group in {each.record.group for each in self.by_name.values()}:
             machines, services = self._of(group), self.observer.services(group)
@@ -124,5 +127,5 @@ class Machines:
             names = [each.name for each in used if version in (0, each.version)]
             if not version:
                 names = [name for name in names if not any(name in each.lacking for each in machines)] or names
-            found |= listings(machines, names)
+            found |= listings(machines, names) if names else {}
         return found

@@ -35,6 +35,7 @@ class Observer:
         self._clock = clock
         self._pools: Mapping[str, PoolSpec] | None = None
         self._probes: Collection[PortProbes] = ()
+        self._last_reports: dict[str, tuple[Report, Sequence[Service]]] = {}
 
     def read(self, cache: StoreCache) -> None:
         groups, pools, services = cache.groups(), cache.pool_specs(), self.expected.services
@@ -71,9 +72,20 @@ class Observer:
         elif (snapshot := self.local_snapshot()) and server.name == self._local_edge().name:
             edge = snapshot.report
             pools.update(snapshot.pools)
-        if not isinstance(edge, EdgeReport):
-            return None if any(each.ports for each in services) else Report()  # without ports, nothing needs proof
-        return Report(failing(services, edge.faults) if edge.faults else {}, unproved(services, edge, pools))
+        if isinstance(edge, EdgeReport):
+            found = Report(failing(services, edge.faults) if edge.faults else {}, unproved(services, edge, pools))
+            self._last_reports[server.name] = found, services
+            return found
+        if not any(each.ports for each in services):
+            return Report()  # nothing needs proof
+        return self._outdated_report(server.name, services) if cache is not None else None
+
+    def _outdated_report(self, server: str, services: Sequence[Service]) -> Report | None:
+        """Return the last report of a silent agent if ports have been exposed since, which its edge cannot have."""
+        last, known = self._last_reports.get(server, (Report(), services))
+        added = {each.name for each in services if each.ports} - {each.name for each in known}
+        missing = dict.fromkeys(added, "it was exposed after the server's agent fell silent")
+        return Report(last.failing, {**last.unproved, **missing}) if added else None
 
     def local_snapshot(self) -> EdgeSnapshot | None:
         """Return the status of the edge on this host, if it is an independent one that has lost etcd."""

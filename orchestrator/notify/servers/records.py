@@ -80,16 +80,19 @@ class RecordKeeper:
         chosen = [each for each in servers if self.settings.group in (None, each.group) and not self._mismatch]
         plain = {name: Listing(state) for name, state in states.items()}
         by_version = by_version or {4: plain, 6: plain}
+        self._servers = {address: each.name for each in chosen for address in addresses_for(self.settings, each)}
+        self.own.update(self._servers)  # one without a listing is thus removed like a former address
         found = [
-            (address, each.name, by_version[6 if ":" in address else 4][each.name])
+            (address, each.name, listing)
             for each in chosen
             for address in addresses_for(self.settings, each)
+            if (listing := by_version[6 if ":" in address else 4].get(each.name))
         ]
         found.sort(key=lambda entry: _WORST_FIRST.index(entry[2].state))  # a shared address gets the best state
-        self._servers = {address: name for address, name, _ in found}
-        self._reasons = {address: listing.reason for address, _, listing in found}
+        self._servers |= {address: name for address, name, _ in found}
+        self._reasons = dict.fromkeys(self._servers, "no port of the name is exposed in this IP version")
+        self._reasons |= {address: listing.reason for address, _, listing in found}
         before, self._states = self._states, {address: listing.state for address, _, listing in found}
-        self.own.update(self._states)
         if self._states != before:
             self._due_s = 0.0
         return not self.busy and self._clock.now() >= self._due_s
@@ -144,7 +147,7 @@ class RecordKeeper:
         try:
             old, new = await self._client.converge(self._decide, self._states.keys())
             self._note_ttls(self._client.seen_ttls_s)
-            self._present, self.own = new, self.own & {*new, *self._states}
+            self._present, self.own = new, self.own & {*new, *self._servers}
             if old != new:
                 self._log.info("DNS records changed", added=sorted(new - old), removed=sorted(old - new))
             if self._error or self._clock.now() >= self._check_due_s:
@@ -185,6 +188,6 @@ class RecordKeeper:
                 "reason": self._reasons.get(address, ""),
                 "in_dns": None if self._present is None else address in self._present,
             }
-            for address in sorted({*self._states, *(self._present or ())})
+            for address in sorted({*self._servers, *(self._present or ())})
         ]
         return {"name": self.settings.name, "records": records, "error": self._mismatch or self._error or None}

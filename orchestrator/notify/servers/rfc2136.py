@@ -67,8 +67,9 @@ class NameServer:
         """Replace the name's addresses with `decide(addresses)`, and repair the TTL of `own`. Returns (old, new)."""
         self.seen_ttls_s = set()
         for attempt in range(ATTEMPTS):
-            # The answer for an unused name may come from a wildcard, and then fails as a prerequisite.
-            records = Records() if attempt and await self._is_unused() else await self.read()
+            # The answer for an unused name may come from a wildcard. It fails as a prerequisite, or seems to be right.
+            is_in_doubt = attempt or self._zone is None
+            records = Records() if is_in_doubt and await self._is_unused() else await self.read()
             wanted = decide(records.addresses)
             add, remove = wanted - (records.addresses - (records.with_other_ttl & own)), records.addresses - wanted
             if not (add or remove) or await self.swap(records.addresses, add, remove):

@@ -145,12 +145,13 @@ class ServerWatch:
             by_version = {version: self._machines.listings(keeper.settings.ports, version) for version in (4, 6)}
             if keeper.observe(servers, states, by_version):
                 yield keeper.reconcile()
+        if due := self._events.observe(list(map(self._as_published, servers)), states, self._receivers()):
+            yield self._events.deliver(due)
         ttl_s = max((keeper.ttl_s for keeper in keepers), default=0)
         for name, machine in self._machines.by_name.items():
             listed_in = tuple(keeper.settings.name for keeper in keepers if keeper.may_list(name))
+            listed_in += tuple(f"receiver {each}" for each in self._events.unaware(name))
             machine.record = replace(machine.record, listed_in=listed_in, ttl_s=ttl_s)
-        if due := self._events.observe(list(map(self._as_published, servers)), states, self._receivers()):
-            yield self._events.deliver(due)
 
     def records(self) -> list[ServerRecord]:
         """Return the state of each server, if there are several."""

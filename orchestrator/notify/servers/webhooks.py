@@ -119,6 +119,12 @@ class ServerEvents:
             else:
                 progress.known, progress.failures = progress.sent, 0
 
+    def unaware(self, server: str) -> list[str]:
+        """Return the receivers that have not acknowledged that a server has left."""
+        if any(each.name == server for each in self._live):
+            return []
+        return [each.name for each, p in self._progress.items() if p.error or any(x.name == server for x in p.known)]
+
     def warnings(self) -> list[HostWarning]:
         fix = "correct that cause; 'bgplb notify test' checks the result"
         return [
