@@ -109,6 +109,7 @@ AREAS = {
         *_files("kubernetes", "rights"),
     ),
     "pods": _labs("pods pods_outbound pods_server pods_upgrade"),
+    "pods-servers": _labs("pods_two_servers"),
     "cni": (*_folders("cni"), *_labs("autodetection ebpf")),
     "packages": (
         *_files("packages", "built installed notify repository wheel"),

@@ -13,6 +13,7 @@ from orchestrator.daemon.clock import boot_id, iso, wall_ms
 from orchestrator.daemon.process import new_id
 from orchestrator.notify.events import Event
 from orchestrator.notify.notifier import Notifier
+from orchestrator.notify.servers._direct_witness import DirectWitness
 from orchestrator.notify.servers._machines import Host
 from orchestrator.notify.servers._port_probes import knock
 from orchestrator.notify.servers._stored import Publisher
@@ -42,6 +43,7 @@ def server_watch(
         receivers=notifier.message_receivers,
         transport=run_jobs,
         clock=clock,
+        direct=DirectWitness(config.etcd.endpoints, clock) if config.kubernetes else None,
         new_event=lambda: Event(new_id(), "servers", iso(wall_ms()) or "", config.name, "", "", ""),
         host=Host(publisher, wall_ms, boot_id(), knock),
     )

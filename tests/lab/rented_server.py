@@ -41,21 +41,23 @@ def gateway_node(machine: Host) -> Host:
     return replace(machine, ports=ports, nft=CLUSTER_FIREWALL + openings)
 
 
-def topology(mode: ProxyMode, network: Conditions = NETWORK) -> Topology:
-    """The lab with real nodes, without its etcd. The edge is a plain server with a routed prefix."""
+def topology(mode: ProxyMode, network: Conditions = NETWORK, servers: int = 1) -> Topology:
+    """The lab with real nodes, without its etcd. The edges are plain servers, and the first has a routed prefix."""
     lab = standard.topology(
-        standard.Options(pods=True, profile=standard.HOME.profile, proxy_mode=mode, network=network)
+        standard.Options(servers, pods=True, profile=standard.HOME.profile, proxy_mode=mode, network=network)
     )
     machines = {name: machine for name, machine in lab.machines.items() if machine.role is not Role.ETCD}
     machines |= {name: gateway_node(machines[name]) for name in lab.gateways}
-    edge, worker = machines[EDGE], machines["worker-1"]
-    machines[EDGE] = replace(
-        edge,
-        ports=tuple(port for port in edge.ports if port.bridge != MANAGEMENT),
-        routes=(*edge.routes, f"default via {SITE.transit}", f"default via {SITE.transit_ipv6}"),
-        services=(),
-        nft="",
-    )
+    worker = machines["worker-1"]
+    for site in addresses.SITES[:servers]:
+        edge = machines[site.name]
+        machines[site.name] = replace(
+            edge,
+            ports=tuple(port for port in edge.ports if port.bridge != MANAGEMENT),
+            routes=(*edge.routes, f"default via {site.transit}", f"default via {site.transit_ipv6}"),
+            services=(),
+            nft="",
+        )
     routes = (f"{addresses.AGGREGATE} via {SITE.address}", f"{addresses.AGGREGATE_IPV6} via {SITE.address_ipv6}")
     machines["transit"] = replace(machines["transit"], routes=routes, services=())
     uplink = Port("und0", machines["gw-a"].ports[0].bridge, ("10.0.1.13/24",))
@@ -97,30 +99,46 @@ class Server(SystemdMachine):
 
 
 class RentedServerLab(Lab):
-    """Installs bgplb in the manual's three steps."""
+    """Installs bgplb in the manual's three steps. Further servers get only the packages."""
 
-    def __init__(self, lab_id: str, folder: Path, mode: ProxyMode, network: Conditions = NETWORK) -> None:
-        super().__init__(lab_id, print, topology(mode, network))
+    def __init__(
+        self, lab_id: str, folder: Path, mode: ProxyMode, network: Conditions = NETWORK, servers: int = 1
+    ) -> None:
+        super().__init__(lab_id, print, topology(mode, network, servers))
         self.debs = sorted((packages()[0].parent / "server").glob("*.deb"))
         self.tools = download(debian(), folder / "archives", *TOOLS.split())
-        self.server = Server(folder, EDGE, debian())
-        self.server.run("ip", "link", "set", "lo", "up")
+        self.servers = {name: Server(folder, name, debian()) for name in self.topology.edges}
+        self.server = self.servers[EDGE]
+        for server in self.servers.values():
+            server.run("ip", "link", "set", "lo", "up")
 
     def pids(self) -> dict[str, int]:
-        return super().pids() | ({EDGE: self.server.pid} if self.run_folder.exists() else {})
+        running = {name: server.pid for name, server in self.servers.items() if server.pid}
+        return super().pids() | (running if self.run_folder.exists() else {})
+
+    def cut_server(self, name: str) -> None:
+        """Cut a server's power. Its links go first, so that peers see no connection close."""
+        self.remove_ports(self.host(name))
+        self.servers[name].power_off()
+
+    def boot_server(self, name: str) -> None:
+        self.servers[name].power_on()
+        self.configure_network(self.host(name))
+        self.servers[name].type("ip link set lo up; systemctl start --no-block multi-user.target")
 
     def launch(self, host):
-        return (host, None) if host.name == EDGE else super().launch(host)
+        return (host, None) if host.name in self.servers else super().launch(host)
 
     def finish_launch(self, host, process) -> None:
         if process is not None:
             super().finish_launch(host, process)
 
     def install_chart(self) -> None:
-        self.server.receive(self.debs, "/root/server")
-        self.server.receive(self.tools, "/var/cache/apt/archives")
-        self.server.type(f"DEBIAN_FRONTEND=noninteractive apt-get install --no-install-recommends {TOOLS}")
-        self.server.type("ufw allow 22/tcp; ufw --force enable; apt-get install ./server/*.deb")
+        for server in self.servers.values():
+            server.receive(self.debs, "/root/server")
+            server.receive(self.tools, "/var/cache/apt/archives")
+            server.type(f"DEBIAN_FRONTEND=noninteractive apt-get install --no-install-recommends {TOOLS}")
+            server.type("ufw allow 22/tcp; ufw --force enable; apt-get install ./server/*.deb")
         self.before_init = self.server.type(FOOTPRINT)
         printed = self.server.run("bgplb", "init", "--kubernetes", "--open-firewall")
         print(printed)

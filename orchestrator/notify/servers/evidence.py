@@ -13,6 +13,7 @@ from fsm.ports import Clock
 from fsm.records import EdgeReport, EdgeSpec, NodeReport
 from fsm.records.reports import EdgeView
 from fsm.types import Heartbeat
+from orchestrator.notify.servers._direct_witness import DirectWitness
 from orchestrator.store.cache import StoreCache
 
 MAX_VIEW_AGE_S = 3.5 * INTERVAL_S
@@ -51,7 +52,10 @@ class LocalEdge:
 class Evidence:
     """Judges the tunnels in `layout`, which follows etcd. `local_edge` is needed only with several edges."""
 
-    def __init__(self, layout: Layout, local_edge: Callable[[], LocalEdge], clock: Clock) -> None:
+    def __init__(
+        self, layout: Layout, local_edge: Callable[[], LocalEdge], clock: Clock, direct: DirectWitness | None = None
+    ) -> None:
+        self._direct = direct
         self.layout, self._local_edge, self._clock = layout, local_edge, clock
         self._resolver, self._damper = Resolver(clock), Damper()
         self._channels: dict[tuple[str, Ends], ViewChannel] = {}
@@ -67,10 +71,11 @@ class Evidence:
         own = {name: each for (_, name), each in reports.items() if isinstance(each, EdgeReport)}
         views = {name: each.edges for (_, name), each in reports.items() if isinstance(each, NodeReport) and each.edges}
         views |= self._tunnel_views(now_s)
+        direct = self._direct.view(self.layout.servers) if self._direct and cache is None and not views else None
         reached = {}
         for server in self.layout.servers:
             witnesses = {name: views[name] for name in self.layout.gateways[server.group] if name in views}
-            reached[server.name] = is_reached(server.name, witnesses, own.get(server.name))
+            reached[server.name] = is_reached(server.name, {"": direct} if direct else witnesses, own.get(server.name))
         return self._damper.update(reached, now_s)
 
     def read_layout(self, cache: StoreCache) -> Layout:
@@ -115,5 +120,7 @@ class Evidence:
         self._received[gateway] = self._clock.now(), view
 
     def close(self) -> None:
+        if self._direct:
+            self._direct.close()
         while self._channels:
             self._channels.popitem()[1].close()

@@ -22,6 +22,7 @@ from orchestrator.notify.jobs import Transport
 from orchestrator.notify.receivers import Receiver
 from orchestrator.notify.secret_file import SecretFile
 from orchestrator.notify.servers import settings
+from orchestrator.notify.servers._direct_witness import DirectWitness
 from orchestrator.notify.servers._machines import Host, Machines, SavedMachines, Work
 from orchestrator.notify.servers.evidence import Evidence, Layout, LocalEdge, Server
 from orchestrator.notify.servers.records import RecordKeeper, addresses_for
@@ -71,6 +72,7 @@ class ServerWatch:
         clock: Clock,
         new_event: Callable[[], Event],
         host: Host | None = None,
+        direct: DirectWitness | None = None,
     ) -> None:
         self._name, self._cache, self._receivers, self._clock = name, cache, receivers, clock
         self._registered = registered
@@ -81,7 +83,7 @@ class ServerWatch:
         except state_file.StateFileError as error:
             self._log.warning("server state ignored", reason=str(error))
             self._saved = Saved()
-        self._evidence = Evidence(self._saved.layout, local_edge, clock)
+        self._evidence = Evidence(self._saved.layout, local_edge, clock, direct)
         self._events = ServerEvents(self._saved.announced, transport, clock, new_event)
         self._keepers: dict[str, RecordKeeper] = {}
         self._machines = Machines(self._saved.machines, host or Host(), local_edge, clock)
