@@ -124,6 +124,7 @@ AREAS = {
     "servers": _files("packages", "dns three_servers"),
     "server-states": _files("packages", "server_states"),
     "two-servers": _files("packages", "server_guards two_servers"),
+    "dns-providers": _files("packages", "dns_providers"),
     "lost-data": (*_files("packages", "lost_data"), *_files("compat", "mixed_sharing shared_formats")),
     "upgrades": (*_labs("upgrade"), *_files("packages", "upgrade")),
     "upgrade-command": _files("packages", "upgrade_one_server upgrade_separate_hosts upgrade_three_servers"),
