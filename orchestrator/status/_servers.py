@@ -113,14 +113,15 @@ def with_server_reasons(status: RawStatus, reasons: Sequence[Reason]) -> list[Re
 
 
 def _advice(status: RawStatus, name: str) -> str:
-    """Say what is left after a server's death, and what to do if it does not return."""
-    hosts = {each["name"] for each in status.get("orchestrators", ())}
-    if not status.get("without_etcd") and hosts.isdisjoint(each["name"] for each in status["servers"]):
-        return "if it is gone for good, remove it from the EdgeGateway"
-    # Without etcd's quorum, all lost servers must be named at once.
-    lost = in_state(status, Phase.DOWN) if status.get("without_etcd") else [name]
-    left = next((each["name"] for each in status["servers"] if each["state"] != Phase.DOWN), "another server")
-    return f"if it is gone for good, run on {left}: bgplb server remove {' '.join(lost)}"
+    """Say what to do if a dead server does not return."""
+    down = in_state(status, Phase.DOWN)
+    others = [each["name"] for each in status["servers"] if each["name"] not in down]
+    lost = [name] if len(others) > len(down) else down  # without a majority, all must be named at once
+    advice = (
+        f"if it is gone for good, run on {min(others, default='another server')}: bgplb server remove {' '.join(lost)}"
+    )
+    is_from_init = status.get("without_etcd") or any(each["name"] in others for each in status.get("orchestrators", ()))
+    return advice if is_from_init else f"{advice} (or take it out of your site file)"
 
 
 def server_notes(status: RawStatus) -> Iterator[str]:
