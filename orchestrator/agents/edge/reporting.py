@@ -147,7 +147,7 @@ def _within_limit(faults: Sequence[PathFault]) -> tuple[PathFault, ...]:
     if len(prefixes) > _MAX_PREFIXES:
         prefixes = {"::/0" if ":" in prefix else "0.0.0.0/0" for prefix in prefixes}
     detail = f"{len(rest)} more ports or pools are not forwarded"
-    return *shown, PathFault(rest[0].kind, detail, tuple(sorted(prefixes)), subject="more")
+    return *shown, replace(rest[0], detail=detail, prefixes=tuple(sorted(prefixes)), fix="", mapping="", subject="more")
 
 
 def _call_all(calls: Iterable[Callable[[], None]]) -> None:
