@@ -46,6 +46,7 @@ MEASUREMENTS = {
     "upgrade": f"{TEST} tests/lab/test_lab_upgrade.py -k 'not kubernetes'",
     "quick-start": "pytest -q -s -m system tests/lab/test_lab_quick_start.py",
     "dns": f"{TEST} tests/packages/test_dns.py",
+    "server-states": f"{TEST} tests/packages/test_server_states.py",
     "one-server": "python -m tests.packages.figures --seconds 90",
     "three-servers": "python -m tests.packages.figures --servers 3 --seconds 320",
     "restore": "pytest -q -s -m system tests/packages/test_restore.py",

@@ -22,6 +22,7 @@ from fsm.records import (
     PoolSpec,
     Precondition,
 )
+from fsm.records._servers import CAPABILITY, STATE_KIND, ServerRecord
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.host import HostWarning
 from fsm.records.specs import HealthCheck
@@ -239,8 +240,11 @@ def test_status_document_with_optional_sections_matches_its_declared_type(cli_si
         cli_site.put(KEYS.traffic(role, name), TrafficReport(TRAFFIC, {POOL: TRAFFIC}))
     set_observations(cli_site, gw_a=replace(UP, ipv6=DEAD), gw_b=UP)
     warned(cli_site)
+    leader = AgentRecord("orch-1", "orchestrator", "i", "1", capabilities=(CAPABILITY,))
+    cli_site.put(KEYS.agent("orchestrator", "orch-1"), leader)
+    cli_site.put(KEYS.spec(STATE_KIND, "edge-1"), ServerRecord("edge-1", "edge-gateway"))
     found = fetch_status(cli_site.environment, None, None, None)
-    assert Status.__optional_keys__ - found.keys() == {"unrenewed", "machine", "instead"}
+    assert Status.__optional_keys__ - found.keys() == {"unrenewed", "machine", "instead", "without_etcd"}
     assert found["pools"][0]["traffic"]["owner"]
     assert found["gateways"][0]["conntrack_sync"]
     assert_conforms(found, Status)

@@ -181,6 +181,7 @@ def test_the_survivor_reports_the_dead_voter_and_then_each_outage_and_recovery(s
     assert "served again" in one_message(site, lambda: [*map(site.power_on, GATEWAYS)], "DEGRADED", 90)
 
 
+@pytest.mark.timed
 def test_the_survivor_reports_a_dead_service_and_the_voters_return(site):
     with dropping(site.service, "input"):
         assert "health check fails" in one_message(site, lambda: None, "OUTAGE")
