@@ -45,7 +45,7 @@ class SyncDaemon:
                 self._reachable = False
             except (StoreError, ConfigError, OSError, ValueError) as error:
                 fix = "correct that; see docs/server-files.md"
-                self._report([_conflicts.warning(f"the shared files are not kept up to date: {error}", fix)])
+                self._report([_conflicts.host_warning(f"the shared files are not kept up to date: {error}", fix)])
             await self._env.clock.sleep(POLL_MS / 1000)
 
     def _inodes(self) -> list[int]:
@@ -108,5 +108,5 @@ def _warnings_of(files: Replicator) -> Iterator[HostWarning]:
     for folder in files.folders:
         if problem := files.problems.get(folder.name):
             detail = f"the edits in {folder.path} are not applied: {problem}"
-            yield _conflicts.warning(detail, "see docs/server-files.md")
+            yield _conflicts.host_warning(detail, "see docs/server-files.md")
         yield from _conflicts.warnings_of(folder.path)

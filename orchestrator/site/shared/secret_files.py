@@ -261,10 +261,10 @@ class SecretSharing:
         for (server, _), problem in sorted(self._problems.items()):
             if problem and server == self._name:
                 detail = f"DNS settings or receivers are not shared: {problem}"
-                warnings.append(_conflicts.warning(detail, "correct that; see docs/server-files.md"))
+                warnings.append(_conflicts.host_warning(detail, "correct that; see docs/server-files.md"))
             elif problem and server in servers:  # not urgent, because an upgrade or a join passes through this
                 detail = f"DNS settings or receivers are not shared with {server}: {problem}"
-                warnings.append(_conflicts.warning(detail, "run the same version on all servers", urgent=False))
+                warnings.append(_conflicts.host_warning(detail, "run the same version on all servers", urgent=False))
         for each in warnings:
             if each not in self._warnings:
                 self._report(f"{each.detail}; {each.fix}")
