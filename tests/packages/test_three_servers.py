@@ -31,6 +31,7 @@ def test_the_site_grows_under_traffic(site):
         site.add_server(THIRD)
     assert site.members(THIRD) == (3, 0)
     assert site.status()["verdict"]["survival"]["survives"] == "everything"
+    assert "nothing was changed" in site.enter(SECOND, "bgplb etcd recover")
     site.enter(THIRD, "bgplb doctor")
 
 

@@ -70,6 +70,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     **{f"pool {verb}": ("{pool} {why} {cli}",) for verb in ("accept", "drain", "hold", "release")},
     "pool addresses": ("{pool}",),
     "pool move": ("{pool} --to gw-b {why} {cli}",),
+    **{f"server {verb}": ("edge-1 {why} {cli}",) for verb in ("accept", "drain", "undrain")},
     "site apply": ("{site}",),
     "site join": ("{machine}",),
     "status": ("{cli}", "-o json {cli}"),
@@ -109,7 +110,7 @@ HOST_SETUP = (
     "token revoke",
 )
 """They change their host, so `test_init_join.py`, `test_restore.py` and `test_lab_container.py` search their output."""
-SERVERS = ("server follow", "server list", "server remove", "site sync", "upgrade")
+SERVERS = ("etcd recover", "server follow", "server list", "server remove", "site sync", "upgrade")
 """They need several servers or the packages, so `test_three_servers.py` searches their output."""
 WRONG_USAGE = 2
 METRICS = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
