@@ -290,6 +290,7 @@ def stored(program):
 
 
 @pytest.mark.root
+@pytest.mark.system
 async def test_a_hook_has_no_privileges_and_gets_the_token_only_as_input(program, time):
     (program.parent / "zone" / NAME / "2001:DB8:0::1").touch()
     keeper = RecordKeeper(HOOKED, ["2001:db8::1"], time)
@@ -300,6 +301,7 @@ async def test_a_hook_has_no_privileges_and_gets_the_token_only_as_input(program
 
 
 @pytest.mark.root
+@pytest.mark.system
 async def test_a_record_that_another_server_deletes_at_the_same_moment_is_restored(program, time):
     program.write_text(HOOK.replace('rm "$4"', f'rm "$4" {B}'))
     await time.run([RecordKeeper(HOOKED, (), time)], a="down")
@@ -321,6 +323,7 @@ async def test_a_record_that_another_server_deletes_at_the_same_moment_is_restor
         ("#!/bin/sh -e", "", "Exec format error"),
     ],
 )
+@pytest.mark.system
 def test_set_tries_a_hook_and_leaves_no_trace(program, bgplb, tmp_path, old, new, message):
     program.write_text(HOOK.replace(old, new))
     assert message in bgplb(f"set {NAME} --hook files").output
