@@ -1,19 +1,20 @@
 """The server state machine: what moves a server between its states, and which servers a name then lists."""
 
-from dataclasses import replace
+from dataclasses import astuple, replace
 from random import Random
 
 import pytest
 
 from fsm._server.core import Machine, Observation, Report, step
 from fsm._server.history import merged, up_to_date
-from fsm._server.listing import listings
+from fsm._server.listing import Listing, listings
 from fsm._server.services import Service, failing, services_of, unproved
 from fsm._server.table import SERVER
 from fsm.health.servers import ServerState, next_listed
 from fsm.records import EdgePoolReport, EdgeReport, GatewayObservation, PathFault, PoolSpec
 from fsm.records._servers import ServerRecord, ServerTransition
 from fsm.records.forwarding import PortMapping, digest
+from fsm.records.outbound import Outbound, SourceNat
 
 UP, SETTLING, DOWN, UNKNOWN = ServerState
 SERVICES = (
@@ -183,6 +184,26 @@ def test_one_failed_port_does_not_move_a_name_to_a_server_behind_a_closed_firewa
     assert site.run(60, a=CLOSED, b=broken(GAME)) == ("Proving", "b")
 
 
+def test_the_last_live_server_is_listed_even_if_it_seems_closed(site):
+    site.run(1, a=DEAD)
+    site.run(21, a=CLOSED)
+    assert site.run(1, a=CLOSED, b=DEAD) == ("Proving", "a")
+
+
+def test_only_a_server_that_is_reached_and_has_reported_speaks_against_another(site):
+    assert site.run(9, a=broken(WEB), b=UNHEARD) == ("Serving", "ab")
+    site.machines = [Machine(each.record) for each in site.machines]
+    assert site.run(9, a=broken(WEB), b=NO_AGENT) == ("Serving", "ab") and site.machines[1].lacking == set()
+
+
+def test_what_is_stored_keeps_its_names_and_stays_small(site):
+    events = "Rebooted Lost DrainWanted Unheard Unreported OwnFault Doubted SharedFault Proved Passing"
+    assert (SERVER.name, " ".join(SERVER.events)) == ("server", events)
+    assert astuple(Service(6)) == (6, "", "", "", "", False) and Listing(UP).reason == site.a.drain == ""
+    site.run(6, a=broken(*(f"{port}/tcp" for port in range(1, 21))))
+    assert len(site.a.faults) == 16
+
+
 def test_a_drained_stand_in_stays_until_the_returning_server_is_proved(site):
     site.run(1, a=DRAINED, b=DEAD)
     assert site.run(29, a=DRAINED) == ("Drained", "a")
@@ -192,7 +213,7 @@ def test_a_drained_stand_in_stays_until_the_returning_server_is_proved(site):
 def test_a_fault_outlasts_a_restart_of_the_orchestrator_without_etcd(site):
     site.run(6, a=broken(GAME))
     site.machines = [Machine(each.record) for each in site.machines]
-    assert site.run(1, a=NO_AGENT)[1] == "b" and site.listing(GAME).reason == f"{GAME} fails"
+    assert site.run(1, a=NO_AGENT, b=NO_AGENT)[1] == "b" and site.listing(GAME).reason == f"{GAME} fails"
     assert site.run(60, a=broken(GAME), b=NO_AGENT) == ("Faulty", "b")
 
 
@@ -219,6 +240,7 @@ def test_old_news_removes_no_record_that_another_orchestrator_has_added(site, be
 
 def test_a_drain_outlasts_a_reboot_and_its_end_needs_the_proof(site):
     assert site.run(1, a=DRAINED) == ("Drained", "b") and site.a.drain == site.a.cause == "why"
+    assert not site.a.was_serving
     for tunnels, state in ((DOWN, "Down"), (UNKNOWN, "Down"), (SETTLING, "Drained")):
         assert site.run(20, a=Observation(tunnels, drain="why")) == (state, "b") and site.listing(WEB).state == DOWN
     assert site.run(29) == ("Proving", "b") and not site.a.drain
@@ -228,6 +250,7 @@ def test_a_drain_outlasts_a_reboot_and_its_end_needs_the_proof(site):
 def test_a_server_that_has_rebooted_must_prove_itself_to_its_own_orchestrator(site):
     site.machines[0] = Machine(site.a)
     site.machines[0].restart(7)
+    assert not site.a.was_serving
     assert (site.a.state, site.a.event, site.a.since_ms, site.a.cause) == ("Proving", "Rebooted", 7, "it has rebooted")
 
 
@@ -270,9 +293,10 @@ def spec(name, address, *mappings, **fields):
 
 def test_the_services_are_the_ports_that_every_server_maps():
     shared = PortMapping("", "tcp", 443, 443, "10.79.0.1", ("192.0.2.0/24",))
-    web = spec("web", "10.79.0.1/32", shared, proxy_neighbors=True)
+    source_nat = (SourceNat("10.79.0.1/32", ""),)
+    web = spec("web", "10.79.0.1/32", shared, proxy_neighbors=True, outbound=Outbound(edge=source_nat))
     tied = spec("tied", "fd79::1/128", PortMapping("2001:db8::1", "tcp", 80, 80, "fd79::1"))
-    expected = Service(4, WEB, "web", "10.79.0.1", digest((shared,), True), restricted=True)
+    expected = Service(4, WEB, "web", "10.79.0.1", digest((shared,), True, source_nat), restricted=True)
     assert services_of([web, replace(tied, deleted=True)]) == (expected,)
     assert [each.name for each in services_of([web, tied])] == [WEB, "IPv6"]
     assert [each.name for each in services_of([])] == ["IPv4", "IPv6"]
