@@ -6,6 +6,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from dataplane.host.networks import HostNetwork
 from dataplane.host.sockets import Listener
 from dataplane.nft.firewall import Firewall
 from dataplane.rtnetlink.lookup import Hop
@@ -17,7 +18,7 @@ from fsm.records import EdgeGatewaySpec, EdgePool, EdgeReport, EdgeSpec, Gateway
 from fsm.records._usage import PortUse
 from fsm.records.forwarding import PortMapping
 from fsm.types import Health, Heartbeat
-from orchestrator.agents.edge import _ipv6, _precedence, port_mappings
+from orchestrator.agents.edge import _ipv6, _precedence, _usage, port_mappings
 from orchestrator.agents.edge._usage import _merged
 from orchestrator.agents.edge.reporting import _within_limit
 from orchestrator.agents.edge.state import EdgeState
@@ -209,3 +210,23 @@ def test_the_ports_of_a_nat_rule(match, found):
     addresses = [OWN, "172.17.0.1", "2001:db8::2"]
     uses = _merged([use for each in addresses for use in firewall._redirected_ranges(each)], addresses)
     assert [f"{use.address} {use.label}" for use in uses] == found
+
+
+@pytest.mark.parametrize(("read_s", "expected_reads"), [(0.001, 40), (0.1, 6), (2.0, 2)])
+def test_a_large_routing_table_is_read_rarely_and_new_addresses_still_show_at_once(monkeypatch, read_s, expected_reads):
+    now_s, reads = 0.0, 0
+    route = HostNetwork("10.9.0.0/16", "eth1")
+
+    def host_networks(*, routes=True, learned=True):
+        nonlocal now_s, reads
+        now_s += read_s * routes
+        reads += routes
+        return [subnet, route] if routes else [subnet]
+
+    monkeypatch.setattr(_usage, "host_networks", host_networks)
+    networks = _usage.Networks(SimpleNamespace(now=lambda: now_s))
+    for poll in range(40):
+        now_s = 3.0 * poll
+        subnet = HostNetwork(f"10.1.{poll}.0/24", "eth1", f"10.1.{poll}.1")
+        assert networks.read() == [subnet, route]
+    assert reads == expected_reads

@@ -6,7 +6,7 @@ from contextlib import closing
 from dataclasses import replace
 
 from dataplane.errors import DataplaneError
-from dataplane.host.networks import host_networks
+from dataplane.host.networks import HostNetwork, host_networks
 from dataplane.host.sockets import listeners
 from dataplane.nft.firewall import Firewall
 from dataplane.nft.handshakes import Handshakes
@@ -15,6 +15,8 @@ from fsm.records._usage import PortUse, UsageReport
 
 _PAUSE_S_PER_BYTE = 10e-6
 """Between two listings: kube-proxy may change megabytes of rules every second."""
+_PAUSE_PER_READ_S, _MAX_PAUSE_S = 200, 60.0
+"""Between two reads of the routes. The kernel walks a full BGP table even to return none of its routes."""
 
 
 class NatRules:
@@ -54,9 +56,27 @@ class NatRules:
         self._list_at_s = self._clock.now() + len(listing) * _PAUSE_S_PER_BYTE
 
 
-async def read_usage(nat_rules: NatRules) -> UsageReport:
+class Networks:
+    """The host's subnets and configured routes. The longer the routes take to read, the less often they are."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._routes: list[HostNetwork] = []
+        self._read_at_s = 0.0
+
+    def read(self) -> list[HostNetwork]:
+        """Blocks. Raises DataplaneError."""
+        if (began_s := self._clock.now()) < self._read_at_s:
+            return [*host_networks(routes=False), *self._routes]
+        networks = host_networks(learned=False)
+        self._read_at_s = began_s + min((self._clock.now() - began_s) * _PAUSE_PER_READ_S, _MAX_PAUSE_S)
+        self._routes = [each for each in networks if not each.address]
+        return networks
+
+
+async def read_usage(nat_rules: NatRules, host: Networks) -> UsageReport:
     """Return what this host uses, however long the lists are. Raises DataplaneError."""
-    networks, sockets = await asyncio.to_thread(lambda: (host_networks(learned=False), listeners(("tcp", "udp"))))
+    networks, sockets = await asyncio.to_thread(lambda: (host.read(), listeners(("tcp", "udp"))))
     addresses = sorted({each.address for each in networks if each.address})
     reachable = {"0.0.0.0", "::", *addresses}  # noqa: S104
     bound = {PortUse(x.protocol, x.port, x.port, x.address) for x in sockets if x.address in reachable}

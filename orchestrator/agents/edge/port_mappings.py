@@ -46,7 +46,7 @@ from fsm.text import name_list
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge import _precedence
 from orchestrator.agents.edge import state as edge_state
-from orchestrator.agents.edge._usage import NatRules, read_usage
+from orchestrator.agents.edge._usage import NatRules, Networks, read_usage
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.leak_guard import is_diverting, leak_guard
 from orchestrator.agents.edge.reset_guard import ResetGuard
@@ -124,6 +124,7 @@ class PortMappings(Controller):
         self._stated: list[PortMapping] = []
         self._kept = tuple(map(PortUse.parse, config.kept_ports))
         self._nat_rules = NatRules(self._runtime.clock)
+        self._networks = Networks(self._runtime.clock)
         self._redirected: list[PortUse] = []
         self._lacking: set[int] = set()
         self._usage: UsageReport | None = None
@@ -180,7 +181,7 @@ class PortMappings(Controller):
     async def _publish_usage(self) -> None:
         usage = None
         if self._controller.state.base.independent_edges:
-            usage = replace(await read_usage(self._nat_rules), kept=self._kept).truncated()
+            usage = replace(await read_usage(self._nat_rules, self._networks), kept=self._kept).truncated()
         if usage != self._usage and (session := self._runtime.store_session) is not None:
             session.reports.set(self._runtime.keys._usage(self._config.name), usage)
             self._usage = usage

@@ -10,7 +10,7 @@ from operator import not_
 from msgspec import structs
 
 from dataplane.host import atomic_file
-from orchestrator.agents.edge._usage import NatRules, read_usage
+from orchestrator.agents.edge._usage import NatRules, Networks, read_usage
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
 from orchestrator.config._etcd_service import etcd_journal, etcd_service
@@ -96,7 +96,7 @@ async def _enrol(env: SetupEnv, client: JoinClient, token: Token, host: ControlH
         request = JoinRequest(csr, token.id, token.secret, server=fields, etcd=version)
         preview = await client.join(ca, structs.replace(request, dry_run=True, wants_exposures=True))
         await _check_host(env, host, preview)
-        usage = await read_usage(NatRules(env.clock))
+        usage = await read_usage(NatRules(env.clock), Networks(env.clock))
         kept = ports_to_keep(preview.exposures, usage, env.report, keep=keep_used_ports)
         files = {f"{CA}.pem": File(ca), KEY_FILE: File(key.decode(), secret=True)}
         install.apply_change(env.etc, install.plan_change(env.etc, host.name, files))
