@@ -323,24 +323,35 @@ def status(
     if refusal:
         document["store"]["refusal"] = refusal
     add_telemetry(document, reader)
-    all_problems = [*problems, *reader.problems, *cache.problems.values(), *leader_status.problems]
-    refusing = ((role, name, agent.refuses) for (role, name), agent in sorted(cache.agents.items()) if agent.refuses)
-    all_problems += [f"{role} {name} rejects this store: {reason}" for role, name, reason in refusing]
-    reports = ((name, snapshot.node_reports.get(name)) for name in sorted(snapshot.nodes))
-    all_problems += [f"gateway {name}: {problem}" for name, report in reports if report for problem in report.problems]
-    all_problems += [*duplicate_problems(reader, cache.agents), *unchecked_nodes(cache)]
+    all_problems = [*problems, *_stored_problems(reader, cache, snapshot)]
     if unreadable := _unreadable_pools({key: items[key] for key in cache.problems if key in items}, keys):
         document["unreadable_pools"] = unreadable
     if waiting := cache.pool_specs().keys() - records.keys() - set(unreadable):
         all_problems.append(f"accepted, waiting for a leader: pool {name_list(waiting)}")
     if all_problems:
         document["problems"] = limit_problems(all_problems)
-    on_pools = [*split_notes(specs.values(), records), *session_address_notes(cache.pool_specs().values())]
-    on_pools += uneven_spread_notes(cache.pool_specs().values())
-    on_pools += [*too_big_notes(cache, snapshot), *egress_notes(cache)]
-    if notes := [*mute_notes(items.get(keys.notifications)), *limit_problems(on_pools)]:
+    if notes := [*mute_notes(items.get(keys.notifications)), *limit_problems(_pool_notes(cache, records, snapshot))]:
         document["notes"] = notes
     return add_host_warnings(document, ((name, agent.warnings) for (_, name), agent in sorted(cache.agents.items())))
+
+
+def _stored_problems(reader: Reader, cache: StoreCache, snapshot: HealthSnapshot) -> list[str]:
+    problems = [*reader.problems, *cache.problems.values(), *cache.leader_status().problems]
+    refusing = ((role, name, agent.refuses) for (role, name), agent in sorted(cache.agents.items()) if agent.refuses)
+    problems += [f"{role} {name} rejects this store: {reason}" for role, name, reason in refusing]
+    reports = ((name, snapshot.node_reports.get(name)) for name in sorted(snapshot.nodes))
+    problems += [f"gateway {name}: {problem}" for name, report in reports if report for problem in report.problems]
+    return [*problems, *duplicate_problems(reader, cache.agents), *unchecked_nodes(cache)]
+
+
+def _pool_notes(cache: StoreCache, records: Mapping[str, PoolRecord], snapshot: HealthSnapshot) -> list[str]:
+    return [
+        *split_notes(cache.specs_of("pool").values(), records),
+        *session_address_notes(cache.pool_specs().values()),
+        *uneven_spread_notes(cache.pool_specs().values()),
+        *too_big_notes(cache, snapshot),
+        *egress_notes(cache),
+    ]
 
 
 def _servers(cache: StoreCache, leader: Mapping[str, str | None] | None) -> list[ServerStatus]:

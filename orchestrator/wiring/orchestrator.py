@@ -217,6 +217,21 @@ async def _mute_command(notifier: Notifier, request: Mapping[str, Any]) -> objec
     return notifier.report()
 
 
+def _admin_commands(supervisor: ReplicaSupervisor, site: PageSwitch, notifier: Notifier | None) -> dict[str, Command]:
+    handlers: dict[str, Command] = {
+        "dump": supervisor.dump,
+        "status": supervisor.status,
+        "etcd": supervisor.etcd,
+        "addresses": supervisor.addresses,
+        "version": supervisor.version,
+        "page": site.reload,
+    }
+    if notifier is not None:
+        handlers["notify"] = partial(_notify_command, notifier)
+        handlers["mute"] = partial(_mute_command, notifier)
+    return handlers
+
+
 async def _until_stopped(stop: asyncio.Event, notifier: Notifier | None) -> None:
     await stop.wait()
     if notifier is not None:
@@ -251,19 +266,10 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
     supervisor = ReplicaSupervisor(new_replica)
     site = PageSwitch(config.http, folder and folder / page.FILE, supervisor.page, supervisor.unready_reason, clock)
     notifier = None if folder is None else _notifier(config, folder, supervisor, store, clock)
-    handlers: dict[str, Command] = {
-        "dump": supervisor.dump,
-        "status": supervisor.status,
-        "etcd": supervisor.etcd,
-        "addresses": supervisor.addresses,
-        "version": supervisor.version,
-        "page": site.reload,
-    }
+    handlers = _admin_commands(supervisor, site, notifier)
     if folder is not None and notifier is not None:
         servers = _server_watch(config, folder, supervisor, notifier)
         handlers["dns"] = servers.report
-        handlers["notify"] = partial(_notify_command, notifier)
-        handlers["mute"] = partial(_mute_command, notifier)
     admin = AdminServer(config.admin_socket, handlers)
     registry.register(CallbackCollector(supervisor.metrics))
     registry.register(CallbackCollector(partial(common_metrics, config.etcd)))

@@ -113,6 +113,7 @@ GROUPS = {
             "tests/cli/test_verdict_rules.py",
             "tests/cli/test_verdict_causes.py",
             "tests/cli/test_incidents.py",
+            "tests/cli/test_server_states.py",
             "tests/fsm/test_availability.py",
         ),
     ),

@@ -69,7 +69,7 @@ class Observer:
             for pool in {each.pool for each in services if each.pool}:
                 if report := cache.edge_pool_reports(MachineId("pool", pool), [server.name]).get(server.name):
                     pools[pool] = report
-        elif (snapshot := self.local_snapshot()) and server.name == self._local_edge().name:
+        elif self._is_local(server) and (snapshot := self.local_snapshot()):
             edge = snapshot.report
             pools.update(snapshot.pools)
         if isinstance(edge, EdgeReport):
@@ -79,6 +79,9 @@ class Observer:
         if not any(each.ports for each in services):
             return Report()  # nothing needs proof
         return self._outdated_report(server.name, services) if cache is not None else None
+
+    def _is_local(self, server: Server) -> bool:
+        return server.group in self.expected.independent and server.name == self._local_edge().name
 
     def _outdated_report(self, server: str, services: Sequence[Service]) -> Report | None:
         """Return the last report of a silent agent if ports have been exposed since, which its edge cannot have."""
@@ -103,7 +106,7 @@ class Observer:
             if server.group not in self.expected.independent or observation.tunnels not in REACHED:
                 continue
             in_doubt.update(service for service, answered in observation.answered.items() if not answered)
-            if (report := observation.report) and server.name != self._local_edge().name:
+            if (report := observation.report) and not self._is_local(server):
                 ready = (each for each in self.services(server.group) if report.passes(each.name))
                 targets += targets_of(server.name, server.addresses, ready)
         due = self.prober.due(targets, in_doubt)

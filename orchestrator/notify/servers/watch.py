@@ -198,9 +198,8 @@ class ServerWatch:
     async def _save(self) -> None:
         own = {name: tuple(sorted(keeper.own)) for name, keeper in self._keepers.items()}
         own = {**self._saved.own, **own} if self._file.problem else own
-        if (
-            saved := Saved(self._evidence.layout, own, self._events.announced, machines=self._machines.saved())
-        ) != self._saved:
+        saved = Saved(self._evidence.layout, own, self._events.announced, machines=self._machines.saved())
+        if saved != self._saved:
             self._saved = saved
             try:
                 await asyncio.to_thread(state_file.save, self._state_file, saved)
