@@ -15,7 +15,8 @@ from typer.testing import CliRunner
 from fsm.health.servers import ServerState
 from orchestrator.cli.main import app
 from orchestrator.client.environment import Environment
-from orchestrator.notify.servers._providers import DnsError, cloudflare, hook, hosted, new_client
+from orchestrator.notify.servers._providers import DnsError, cloudflare, hook, hosted
+from orchestrator.notify.servers._providers.factory import new_client
 from orchestrator.notify.servers.evidence import Server
 from orchestrator.notify.servers.records import RecordKeeper
 from orchestrator.notify.servers.settings import MAX_NAMES, DnsName

@@ -172,7 +172,8 @@ def _check_site(local: LocalOrchestrator, settings: DnsName) -> None:
 
 def _check_name_server(settings: DnsName) -> None:
     from orchestrator.daemon.clock import BootClock
-    from orchestrator.notify.servers._providers import DnsError, new_client
+    from orchestrator.notify.servers._providers import DnsError
+    from orchestrator.notify.servers._providers.factory import new_client
 
     client = new_client(settings, BootClock())
     try:

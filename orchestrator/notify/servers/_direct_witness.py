@@ -7,16 +7,13 @@ handshakes to etcd's port at each, and judges their silence as a gateway judges 
 import asyncio
 from collections.abc import Iterable, Sequence
 from math import inf
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from dataplane.probe.connect import handshake
 from fsm.health.servers import Witness
 from fsm.ports import Clock
 from fsm.records.reports import EdgeView
-
-if TYPE_CHECKING:
-    from orchestrator.notify.servers.evidence import Server
+from orchestrator.notify.servers.evidence import Server
 
 TIMEOUT_S = 2.0
 
@@ -32,7 +29,7 @@ class DirectWitness:
         self._probes: dict[str, asyncio.Task[None]] = {}
         """Both by address."""
 
-    def view(self, servers: Sequence["Server"]) -> EdgeView | None:
+    def view(self, servers: Sequence[Server]) -> EdgeView | None:
         """Start the next probes, and return what the earlier ones show. Call it at each tick that lacks etcd."""
         members = {each.name for each in servers if each.endpoint in self._ports}
         if not members or len(servers) == 1:

@@ -1,10 +1,11 @@
 """Collects what is known about the servers: from etcd while it answers, and from the gateways through the tunnels."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
+from typing import Protocol
 
 from dataplane.edge_views import INTERVAL_S, ViewChannel
 from dataplane.wireguard.resolver import Resolver, host_name, host_of
@@ -13,7 +14,6 @@ from fsm.ports import Clock
 from fsm.records import EdgeReport, EdgeSpec, NodeReport
 from fsm.records.reports import EdgeView
 from fsm.types import Heartbeat
-from orchestrator.notify.servers._direct_witness import DirectWitness
 from orchestrator.store.cache import StoreCache
 
 MAX_VIEW_AGE_S = 3.5 * INTERVAL_S
@@ -49,11 +49,19 @@ class LocalEdge:
     snapshot_file: Path | None = None
 
 
+class _Witness(Protocol):
+    """Stands in for the gateways while none of their views arrives."""
+
+    def view(self, servers: Sequence[Server]) -> EdgeView | None: ...
+
+    def close(self) -> None: ...
+
+
 class Evidence:
     """Judges the tunnels in `layout`, which follows etcd. `local_edge` is needed only with several edges."""
 
     def __init__(
-        self, layout: Layout, local_edge: Callable[[], LocalEdge], clock: Clock, direct: DirectWitness | None = None
+        self, layout: Layout, local_edge: Callable[[], LocalEdge], clock: Clock, direct: _Witness | None = None
     ) -> None:
         self._direct = direct
         self.layout, self._local_edge, self._clock = layout, local_edge, clock

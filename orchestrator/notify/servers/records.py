@@ -12,7 +12,8 @@ from fsm.health.servers import ServerState, next_records
 from fsm.ports import Clock
 from fsm.records.host import HostWarning
 from fsm.text import name_list
-from orchestrator.notify.servers._providers import CLOUDFLARE_MIN_TTL_S, Client, DnsError, new_client
+from orchestrator.notify.servers._providers import CLOUDFLARE_MIN_TTL_S, Client, DnsError
+from orchestrator.notify.servers._providers.factory import new_client
 from orchestrator.notify.servers._providers.hosted import HostedClient
 from orchestrator.notify.servers.evidence import Server
 from orchestrator.notify.servers.settings import DnsName, _unknown_fields

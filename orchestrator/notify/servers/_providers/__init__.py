@@ -1,10 +1,7 @@
-"""The clients that change a name's records. Each is imported only once a name uses it."""
+"""The clients that change a name's records, and their common interface."""
 
 from collections.abc import Callable, Set
 from typing import Protocol
-
-from fsm.ports import Clock
-from orchestrator.notify.servers.settings import DnsName
 
 CLOUDFLARE_MIN_TTL_S = 60
 Decide = Callable[[Set[str]], Set[str]]
@@ -31,18 +28,3 @@ class Client(Protocol):
 
     async def check_storage(self) -> None:
         """Run the tests that are too costly to repeat, and may make harmless changes."""
-
-
-def new_client(settings: DnsName, clock: Clock) -> Client:
-    """Create the client. Its imports and CA certificates take too long for the leader's event loop."""
-    if settings.hook:
-        from orchestrator.notify.servers._providers.hook import Hook
-
-        return Hook(settings, clock)
-    if settings.provider:
-        from orchestrator.notify.servers._providers.cloudflare import Cloudflare
-
-        return Cloudflare(settings, clock)
-    from orchestrator.notify.servers.rfc2136 import NameServer
-
-    return NameServer(settings)
