@@ -7,7 +7,6 @@ import re
 import sys
 import tempfile
 import time
-from base64 import b64decode
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -15,8 +14,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from orchestrator.site.join.access import KEYS
-from orchestrator.store.session.heartbeat import decode_beat
 from tests.notify.receivers import HttpReceiver, inside
 from tests.packages import tunnel_packets
 from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, SERVICE
@@ -73,8 +70,7 @@ class Site(SeveralServers):
 
     def pace(self) -> str:
         """Whether all agents are IDLE or AWAKE according to their heartbeats, or else MIXED."""
-        beats = self.etcdctl(SERVER, f"get --prefix {KEYS.heartbeats_prefix}")["kvs"]
-        idle = sum(decode_beat(b64decode(each["value"])).idle for each in beats)
+        idle = self.idle_daemons()
         if idle >= len(self.servers) + len(GATEWAYS):
             return IDLE
         return MIXED if idle else AWAKE

@@ -4,12 +4,15 @@ import json
 import socket
 import subprocess
 import sys
+from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
 from dataplane.host.namespace import in_namespace
+from orchestrator.site.join.access import KEYS
+from orchestrator.store.session.heartbeat import decode_beat
 from tests.packages.home_site import FETCH, GATEWAYS, ONE_TO_ONE_NAT, PRIVATE, PUBLIC, SERVER, SERVICE, first_hop, ip
 from tests.packages.quick_start import PRINTED_JOIN, QuickStart, join_command
 from tests.trust.small_internet import NetworkNamespace
@@ -118,6 +121,10 @@ class SeveralServers(QuickStart):
 
     def etcdctl(self, voter: str, words: str) -> dict[str, Any]:
         return json.loads(self.run_etcdctl(voter, f"{words} -w json"))
+
+    def idle_daemons(self) -> int:
+        beats = self.etcdctl(SERVER, f"get --prefix {KEYS.heartbeats_prefix}")["kvs"]
+        return sum(decode_beat(b64decode(each["value"])).idle for each in beats)
 
     def run_etcdctl(self, voter: str, words: str) -> str:
         login = f"--endpoints https://{self.addresses[voter]}:2379 --cacert ca.pem --cert root.pem --key root.key"

@@ -5,7 +5,8 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
 
 import pytest
 
@@ -17,6 +18,7 @@ from tests.name_server import NAME, Knot
 from tests.notify.receivers import HttpReceiver, inside
 from tests.packages.home_site import CLIENT, GATEWAYS, SERVER
 from tests.packages.several_servers import ADDRESSES, SECOND, SeveralServers
+from tests.wiring.browser import browser
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
 
@@ -37,6 +39,11 @@ def site(tmp_path_factory):
 
 def wait_listed(site, *servers):
     return site.wait(lambda: site.knot.addresses() == {ADDRESSES[x] for x in servers}, f"the records of {servers}", 120)
+
+
+def wait_idle(site):
+    """An idle edge takes longest to notice a fault."""
+    site.wait(lambda: time.sleep(2) or site.idle_daemons() == len(SERVERS) + len(GATEWAYS), "an idle site", 240)
 
 
 def states(site, host):
@@ -75,6 +82,7 @@ def test_a_server_behind_its_providers_closed_firewall_stays_out_until_that_is_o
 
 @pytest.mark.timed
 def test_a_server_that_stops_forwarding_leaves_and_returns(site):
+    wait_idle(site)
     site.enter(SECOND, "iptables -I FORWARD -j DROP")
     try:
         speed.target("seconds from a DROP to the record's removal", wait_listed(site, SERVER), 15)
@@ -87,6 +95,7 @@ def test_a_server_that_stops_forwarding_leaves_and_returns(site):
 
 @pytest.mark.timed
 def test_a_server_on_which_a_program_takes_the_port_leaves_and_returns(site):
+    wait_idle(site)
     with in_namespace(f"/proc/{site[SERVER].pid}/ns/net"):
         program = socket.create_server(("", 443))
     with program:
@@ -179,6 +188,27 @@ def test_the_survivor_reports_the_dead_voter_and_then_each_outage_and_recovery(s
     assert f"server {SERVER}" in site.enter(SECOND, "bgplb fsm dump >/dev/null; bgplb history")
     one_message(site, lambda: site.in_parallel(lambda host: site.power_off(host.name), GATEWAYS), "OUTAGE")
     assert "served again" in one_message(site, lambda: [*map(site.power_on, GATEWAYS)], "DEGRADED", 90)
+
+
+def fetch(path):
+    with closing(HTTPConnection("127.0.0.1", 9177, timeout=10)) as connection:
+        connection.request("GET", path)
+        return connection.getresponse().read().decode()
+
+
+async def test_the_survivors_page_and_metrics_show_the_servers_without_etcd(site, tmp_path):
+    site.enter(SECOND, "bgplb page on")
+    html, status, metrics = (inside(site[SECOND].pid, fetch, path) for path in ("/", "/status.json", "/metrics"))
+    assert f'bgplb_server_state{{server="{SERVER}",state="Down"}} 1' in metrics
+    (tmp_path / "page.html").write_text(html)
+    (tmp_path / "status.json").write_text(status)
+    async with browser(tmp_path) as page:
+        await page.call("Page.navigate", url=(tmp_path / "page.html").as_uri())
+        await page.until("typeof show === 'function'")
+        text = " ".join((await page.run(f"show({status}); document.body.innerText")).split())
+        (tmp_path / "page.png").write_bytes(await page.screenshot(1280, 1000))
+    assert "DEGRADED" in text and f"{SERVER} Down" in text and f"the edge on {SECOND}, without etcd" in text
+    assert "undefined" not in text and "NaN" not in text
 
 
 @pytest.mark.timed
