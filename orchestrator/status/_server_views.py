@@ -38,6 +38,10 @@ class ServerViews:
 
 def _seen_by_edge(stale: RawStatus, local: LocalView) -> RawStatus:
     """Return the edge's status. `stale` gives only what the manifests say."""
+    endpoints = {edge["name"]: edge["endpoint"] for edge in stale["edges"] if "endpoint" in edge}
+    for edge in local.status["edges"]:
+        if edge["name"] in endpoints:
+            edge["endpoint"] = endpoints[edge["name"]]
     known = {pool["name"]: pool for pool in stale["pools"]}
     for pool in local.status["pools"]:
         for key in ("label", "port_mappings", "forwards", "outbound"):

@@ -13,7 +13,7 @@ from orchestrator.status._server_views import LocalView, ServerViews
 from orchestrator.status.verdict import verdict
 from orchestrator.status.view import cache_from_snapshots
 from tests.cli.fakes import KEYS, NOON_MS
-from tests.cli.test_verdict_rules import DEAD_A, ON_EDGE, pool, site
+from tests.cli.test_verdict_rules import DEAD_A, ON_EDGE, edge, pool, site
 
 FIRST = ServerRecord("edge-1", "edge-gateway", "Serving", NOON_MS, listed_in=("www.example.net",), ttl_s=60)
 SECOND = replace(FIRST, name="edge-2")
@@ -71,7 +71,9 @@ def test_the_dump_and_the_history_have_the_servers_transitions(bgplb, store):
 def test_without_etcd_a_servers_own_view_proves_an_outage_only_if_it_is_the_last(other, gateway, down_services, word):
     local = LocalView(site(a=gateway, machine=ON_EDGE), down_services)
     views = ServerViews(lambda: [FIRST, replace(SECOND, state=other)], lambda: local)
-    status = views.completing(lambda: site(pool(label="Shop"), age_ms=9000), is_stale=True)()
+    stale = site(pool(label="Shop"), age_ms=9000, edges=[edge(endpoint="203.0.113.10")])
+    status = views.completing(lambda: stale, is_stale=True)()
+    assert status["edges"][0]["endpoint"] == "203.0.113.10"
     found = verdict(status)
     assert (found["word"], status["pools"][0]["label"]) == (word, "Shop")
     assert "the view of edge-1 alone" in str(found["reasons"])
