@@ -67,6 +67,7 @@ class Edge:
         return [port for each in agent._active for port in each.ports]
 
     def faults(self):
+        assert all(each.fix for each in self.agent.faults())
         return [(each.kind, each.mapping, *each.prefixes) for each in self.agent.faults() if each.certain]
 
 
@@ -124,6 +125,12 @@ async def test_a_kept_port_is_not_mapped_while_its_program_restarts(edge):
     for rules in ([RULE], []):
         assert await edge.mapped(*rules) == [442, 444]
         assert edge.faults() == [("kept-port", "442-444/tcp", "10.79.0.1/32")]
+
+
+async def test_a_kept_port_is_still_mapped_on_an_extra_address(edge):
+    edge.config = edge.config.model_copy(update={"kept_ports": ("443/tcp",)})
+    edge.receive(replace(WEB, address="192.0.2.9"))
+    assert await edge.mapped() == [442, 443, 444]
 
 
 @pytest.mark.parametrize(
