@@ -4,16 +4,14 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from msgspec import to_builtins
 from typer.testing import CliRunner
 
-from fsm.records import PathFault, PoolSpec
+from fsm.records import PoolSpec
 from fsm.records._usage import MAX_USES, PortUse, UsageReport
 from fsm.records.forwarding import PortMapping
 from orchestrator.cli.main import app
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError
-from orchestrator.client.status import fetch_status
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.files import load
 from orchestrator.config.problems import ConfigError
@@ -22,8 +20,6 @@ from orchestrator.intent.manifests import API_VERSION
 from orchestrator.site.expose import adding
 from orchestrator.site.join.protocol import _Exposures
 from orchestrator.site.servers._exposures import ports_to_keep, site_exposures
-from orchestrator.status.host_warnings import add_host_warnings
-from orchestrator.status.verdict import verdict
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
 from tests.cli.fakes import KEYS, InstantClock
@@ -139,25 +135,3 @@ def test_an_invalid_kept_port_is_named(tmp_path, port):
     (file := tmp_path / "edge.yaml").write_text(f"name: one\nkept_ports: [{port}]\n")
     with pytest.raises(ConfigError, match=rf"kept_ports.*{port}.*443/tcp"):
         load(file, EdgeAgentConfig)
-
-
-@pytest.mark.parametrize(
-    ("kind", "other", "pool", "is_note"),
-    [
-        ("no-family", {}, {}, True),
-        ("kept-port", {}, {}, True),
-        ("in-use", {}, {}, False),
-        ("no-family", {"agent": "expired"}, {}, False),
-        ("no-family", {}, {"blocked_at": ["one", "two"]}, False),
-        ("no-family", {}, {"port_mappings": [to_builtins(replace(WEB, address="192.0.2.200"))]}, False),
-    ],
-)
-def test_what_a_server_skips_is_a_note_only_while_another_serves_it(cli_site, kind, other, pool, is_note):
-    status = fetch_status(cli_site.environment, None, None, None)
-    edge = status["edges"][0] | {"independent": True}
-    fault = to_builtins(PathFault(kind, "skipped", ("0.0.0.0/0",)))
-    status["edges"] = [edge | {"name": "one"} | other, edge | {"name": "two", "faults": [fault]}]
-    status["pools"] = [each | pool for each in status["pools"]]
-    found = verdict(add_host_warnings(status, ()))
-    assert (found["word"] == "OK") is ("skipped" in str(found["notes"])) is is_note
-    assert ("skipped" in str(found["reasons"])) is not is_note

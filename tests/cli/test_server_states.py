@@ -4,16 +4,19 @@ import json
 from dataclasses import replace
 
 import pytest
+from msgspec import to_builtins
 
 from fsm.records import AgentRecord, Request
 from fsm.records._servers import CAPABILITY, DRAIN_KIND, STATE_KIND, ServerMark, ServerRecord, ServerTransition
+from fsm.records.forwarding import PortMapping
 from orchestrator.client.errors import ExitCode
 from orchestrator.leader.requests import decide
 from orchestrator.status._server_views import LocalView, ServerViews
+from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.verdict import verdict
 from orchestrator.status.view import cache_from_snapshots
 from tests.cli.fakes import KEYS, NOON_MS
-from tests.cli.test_verdict_rules import DEAD_A, ON_EDGE, edge, pool, site
+from tests.cli.test_verdict_rules import DEAD_A, ON_EDGE, edge, fault, pool, site
 
 FIRST = ServerRecord("edge-1", "edge-gateway", "Serving", NOON_MS, listed_in=("www.example.net",), ttl_s=60)
 SECOND = replace(FIRST, name="edge-2")
@@ -78,6 +81,32 @@ def test_without_etcd_a_servers_own_view_proves_an_outage_only_if_it_is_the_last
     assert (found["word"], status["pools"][0]["label"]) == (word, "Shop")
     assert "the view of edge-1 alone" in str(found["reasons"])
     assert ("run on edge-1: bgplb server remove edge-2" in str(found["reasons"])) == (other == "Down")
+    assert "StoreStale" in found["reason_codes"]
+    assert ("edge-1 does not serve" in found["text"]) == (word == "UNKNOWN")
+
+
+def mapped_at(address):
+    return {"port_mappings": [to_builtins(PortMapping(address, "tcp", 443, 443, "192.0.2.1"))]}
+
+
+@pytest.mark.parametrize(
+    ("kind", "other", "fields", "is_note"),
+    [
+        ("no-family", {}, {}, True),
+        ("kept-port", {}, mapped_at(""), True),
+        ("kept-port", {"endpoint": "203.0.113.10"}, mapped_at("203.0.113.10"), True),
+        ("kept-port", {"endpoint": "203.0.113.10"}, mapped_at("203.0.113.20"), False),
+        ("in-use", {}, {}, False),
+        ("no-family", {"agent": "expired"}, {}, False),
+        ("no-family", {"group": "another"}, {}, False),
+        ("no-family", {}, {"blocked_at": ["edge-1", "edge-2"]}, False),
+    ],
+)
+def test_what_a_server_skips_is_a_note_only_while_another_serves_it(kind, other, fields, is_note):
+    skipping = edge(name="edge-2", independent=True, faults=[fault(kind) | {"detail": "skipped"}])
+    found = verdict(add_host_warnings(site(pool(**fields), edges=[edge(independent=True, **other), skipping]), ()))
+    assert (found["word"] == "OK") is ("edge-2: skipped" in str(found["notes"])) is is_note
+    assert ("skipped" in str(found["reasons"])) is not is_note
 
 
 @pytest.mark.parametrize(
@@ -126,3 +155,7 @@ def test_the_leader_drains_a_server_only_if_another_can_take_all_its_clients(cli
     store()
     cli_site.put(KEYS.spec(DRAIN_KIND, "edge-2"), ServerMark("a moment ago"))
     assert "edge-2 is Drained" in answer(cli_site) and not answer(cli_site, "server-undrain", "edge-2")
+
+
+def test_warnings_need_no_list_of_edges():
+    assert add_host_warnings({}, ()) == {}
