@@ -2,11 +2,12 @@
 
 import asyncio
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from dataplane.errors import DataplaneError
-from dataplane.host.sockets import listeners, may_be_clients, ports_in_use
+from dataplane.host.sockets import Listener, listeners, may_be_clients, ports_in_use
 from dataplane.nft.firewall import Firewall
+from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.health.causes import tunnel_conflict
 from fsm.records import EdgeGatewaySpec
 from fsm.records.forwarding import PortMapping
@@ -47,7 +48,7 @@ def mapping_address(address: str, group: EdgeGatewaySpec, local_addresses: set[s
 
 def require_free(mapping: PortMapping, own: set[str], groups: Iterable[EdgeGatewaySpec] = ()) -> None:
     """Raise BgplbError if a socket or a foreign NAT rule uses one of the ports. `own` are this host's addresses."""
-    if taken := ports_in_use(mapping, listeners([mapping.protocol])):
+    if taken := ports_in_use(mapping, _outside_tunnels(listeners([mapping.protocol]))):
         tunnels = [x.port_base + slot for x in groups for slot in range(max(PORT_BLOCK, len(x.gateways)))]
         if conflict := tunnel_conflict(mapping.protocol, taken, tunnels):
             raise BgplbError(ExitCode.REFUSED, "; ".join(conflict))
@@ -62,6 +63,15 @@ def require_free(mapping: PortMapping, own: set[str], groups: Iterable[EdgeGatew
     if redirect := Firewall(ruleset).nat_conflict(mapping, own):
         text = f"port {redirect[0]}/{mapping.protocol} is in use on this server by the NAT rule {redirect[1]}"
         raise BgplbError(ExitCode.REFUSED, f"{text}; choose another port or --address")
+
+
+def _outside_tunnels(sockets: Iterable[Listener]) -> list[Listener]:
+    """Leave out the sockets on bgplb's interfaces, such as BFD's: no mapping takes what the gateways send to them."""
+    with closing(RtnetlinkReader(None)) as reader:
+        links = reader.read_links()
+        ours = {link.name for link in links.values() if link.ours}
+        inside = {each.cidr.partition("/")[0] for each in reader.read_addresses(links) if each.device in ours}
+    return [each for each in sockets if each.address not in inside]
 
 
 def open_firewall(env: SetupEnv, *, on_edge: bool) -> None:
