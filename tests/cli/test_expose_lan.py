@@ -210,3 +210,49 @@ def test_a_spread_exposure_never_gets_a_session_address(folder):
     assert files(folder) == before
     expose(folder, f"25 --to {HOST} --spread 2 {fix}")
     assert not any(session_addresses(folder).values())
+
+
+def test_a_service_that_leaves_the_gateways_gets_a_route_for_its_replies_or_is_refused(folder):
+    expose(folder, "80 --to gateway --keep-client-address --spread 2")
+    assert "--no-keep-client-address or --spread 1" in expose(folder, f"80 --to {HOST}", ExitCode.BAD_INPUT)
+    assert "bgplb expose range" in expose(folder, f"80 --to {HOST} --spread 1", ExitCode.PREREQUISITE)
+    run(folder, RANGE)
+    assert "default via 192.168.1.240" in expose(folder, f"80 --to {HOST} --spread 1")
+
+
+def test_a_manifest_that_routes_replies_in_its_own_way_gets_no_session_address(folder):
+    expose(folder, f"80 --to {HOST} --spread 2")
+    file = folder / "expose-tcp-80.yaml"
+    file.write_text(file.read_text().replace("toPort: 80", "toPort: 80\n    masquerade: false"))
+    run(folder, RANGE)
+    expose(folder, f"80 --to {HOST}:8080 --spread 1")
+    assert session_addresses(folder) == {"expose-tcp-80": ()}
+
+
+def test_share_pool_refuses_ports_that_are_in_separate_pools_and_its_advice_works(folder):
+    run(folder, RANGE)
+    expose(folder, f"80,81 --to {HOST}")
+    expose(folder, "82 --to gateway --share-pool")
+    before = files(folder)
+    for ports in ("80,81", "80", "81", "82", "83,81"):
+        assert "and expose it again" in expose(folder, f"{ports} --to {HOST} --share-pool", ExitCode.REFUSED)
+    assert files(folder) == before
+    expose(folder, "remove 80,82/tcp")
+    expose(folder, f"80,81 --to {HOST} --share-pool")
+    assert len(pools(folder)) == 1
+    expose(folder, f"25 --to {HOST}")
+    assert "unchanged" in expose(folder, f"80,81 --to {HOST} --share-pool")
+
+
+def test_a_shared_pool_is_judged_after_all_its_ports_have_changed(folder):
+    run(folder, RANGE)
+    expose(folder, f"80,81 --to {HOST} --share-pool --keep-client-address")
+    options = f"--to {HOST} --no-keep-client-address --no-keep-connections"
+    expose(folder, f"80 {options}", ExitCode.BAD_INPUT)
+    expose(folder, f"80,81 {options}")
+    assert not any(session_addresses(folder).values())
+
+
+def test_a_new_target_may_not_lie_beside_the_pools_address(folder):
+    expose(folder, f"80 --to {HOST}")
+    assert "10.79.0.1 in 10.79.0.0/24" in expose(folder, "80 --to 10.79.0.20", ExitCode.REFUSED)

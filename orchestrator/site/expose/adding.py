@@ -6,6 +6,7 @@ from functools import cache
 from itertools import product
 from pathlib import Path
 
+from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.forwarding import PortMapping
 from fsm.records.return_routes import return_routes
@@ -13,7 +14,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Json, Ports
 from orchestrator.intent.loader import Intent
-from orchestrator.site.expose import networks, session_range
+from orchestrator.site.expose import _sessions, networks, session_range
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import Folder, locked, render
 from orchestrator.site.expose.host_routes import conflict
@@ -144,13 +145,11 @@ def plan_exposures(
     reserved = [target, public, *own]
     if addresses.pool and addresses.pool in reserved:
         raise ValueError(f"--pool-address: {addresses.pool} is in use; it must be a private address that no host has")
-    if options.keep_client_address and options.keep_connections is False:
-        raise ValueError("--keep-client-address needs a session address, so --no-keep-connections cannot be given")
     in_use = cache(lambda: [*site_networks(), *(networks.likely_networks(target, "the target") if target else ())])
     planner = _Planner(folder, group, addresses, options, own, reserved, in_use, servers or Servers())
     for item in requests:
         planner.add(item)
-    return changes(folder, planner.manifests.values())
+    return planner.finish()
 
 
 def changes(folder: Folder, documents: Iterable[Json]) -> list[Change]:
@@ -193,14 +192,19 @@ class _Planner:
         any_address = exposures.POOL_RANGES[self.addresses.version]
         mapping = PortMapping(address, ports.protocol, ports.first, ports.last, any_address)
         if existing := _existing(self.folder, self.group, mapping):
-            document, is_new = self._document(existing), False
+            self._check_change(existing, mapping, host)
+            document = self._document(existing)
             index = next(index for index, other in enumerate(existing.port_mappings) if mapping.overlaps(other))
         else:
             if self.own and mapping.address in {"", *self.own}:
                 self.servers.require_free_here(mapping, self.own, self.group)
             self.servers.require_free(mapping, self.group)
-            document, is_new = self._with_new_ports(mapping, host), True
+            document = self._with_new_ports(mapping, host)
             index = len(document["spec"]["forwards"]) - 1
+        self.edit(document, index, item)
+
+    def edit(self, document: Json, index: int, item: Exposure) -> None:
+        """Apply the command's options to the port mapping `index` of a manifest."""
         keep = self.options.keep_client_address
         settings = item.settings | {"masquerade": None if keep is None else not keep}
         document = exposures.with_target(document, item.target, settings, item.http_path, item.http, index)
@@ -210,7 +214,30 @@ class _Planner:
             document = exposures.with_fields(document, {"label": self.options.label or None})
         if spread := self.options.spread:
             document = exposures.with_fields(document, {"spread": spread if spread > 1 else None})
-        self.manifests[document["metadata"]["name"]] = self._with_session_address(document, host, is_new=is_new)
+        self.manifests[document["metadata"]["name"]] = document
+
+    def finish(self) -> list[Change]:
+        """Settle what depends on all ports of a pool, and validate the result."""
+        return changes(self.folder, map(self._with_session_address, self.manifests.values()))
+
+    def _check_change(self, pool: PoolSpec, mapping: PortMapping, host: str) -> None:
+        """Raise BgplbError if the ports would have to leave their pool, which would end their connections."""
+        fix = f"remove {mapping.label}, and expose it again with all its options"
+        is_retargeted = any(each.to != host for each in pool.forwards)
+        if host and is_retargeted:
+            lan = next(networks.likely_networks(host, "the target"))
+            if intersects(span(address := pool.port_mappings[0].to), span(lan.prefix)):
+                raise BgplbError(ExitCode.REFUSED, f"--to: {pool.name} has the address {address} in {lan.what}; {fix}")
+        if self.options.share_pool:
+            names = list(self.manifests)
+            is_shared = len(pool.forwards) > 1 or pool.name == exposures.shared_pool_name(host, mapping.version)
+            if is_retargeted or not is_shared:
+                names += [each.name for each in self._pools_of(host)]
+            if other := next((name for name in names if name != pool.name), None):
+                text = (
+                    f"--share-pool: {mapping.label} is in {pool.name}, and cannot move to {other} while it is exposed"
+                )
+                raise BgplbError(ExitCode.REFUSED, f"{text}; {fix}")
 
     def _document(self, pool: PoolSpec) -> Json:
         document = self.manifests.get(pool.name) or self.folder.document(pool)
@@ -233,44 +260,35 @@ class _Planner:
         """Return the manifest of a pool of this host, preferring one with a session address or with more ports."""
         if self.manifests:  # a command has one host
             return next(iter(self.manifests.values()))
-        pools = [
+        pools = self._pools_of(host)
+        best = max(pools, key=lambda pool: (bool(pool.session_addresses), len(pool.forwards)), default=None)
+        return self._document(best) if best else None
+
+    def _pools_of(self, host: str) -> list[PoolSpec]:
+        return [
             pool
             for pool in self.folder.intent.pools_of(self.group)
             if pool.forwards and exposures.is_editable(pool)
             if (pool.forwards[0].to, pool.forwards[0].version) == (host, self.addresses.version)
         ]
-        best = max(pools, key=lambda pool: (bool(pool.session_addresses), len(pool.forwards)), default=None)
-        return self._document(best) if best else None
 
-    def _with_session_address(self, document: Json, host: str, *, is_new: bool) -> Json:
-        """Add or remove the pool's session address. A service on the gateways needs none: it dies with its gateway."""
-        spec, options, version = document["spec"], self.options, self.addresses.version
-        if options.keep_connections is False:
-            if spec.get("sessionAddresses") and any(x.get("masquerade") is False for x in spec["forwards"]):
-                raise ValueError("--no-keep-connections: the pool keeps client addresses; add --no-keep-client-address")
+    def _with_session_address(self, document: Json) -> Json:
+        """Add or remove the pool's session address."""
+        version = span(document["spec"]["portMappings"][0]["to"])[0]
+        needed = _sessions.needs_address(
+            document,
+            next((pool for pool in self.folder.intent.pools if pool.name == document["metadata"]["name"]), None),
+            keep_connections=self.options.keep_connections,
+            keep_client_address=self.options.keep_client_address,
+            has_range=session_range.has_range(self.group, version),
+        )
+        if needed is False:
             return exposures.with_fields(document, {"sessionAddresses": None})
-        if not host and options.keep_connections:
-            raise ValueError("--keep-connections: a connection to a service on the gateways ends with its gateway")
-        if (spec.get("spread") or 1) > 1:
-            _refuse_session_address(document, options, host)
-            return document
-        by_default = is_new and len(spec["forwards"]) == 1 and session_range.has_range(self.group, version)
-        wanted = options.keep_connections or options.keep_client_address or by_default
-        if not host or not wanted or any((":" in x) == (version == 6) for x in spec.get("sessionAddresses") or ()):
+        present = document["spec"].get("sessionAddresses") or ()
+        if not needed or any(span(each)[0] == version for each in present):
             return document
         self.reserved.append(address := session_range.allocate(self.folder.intent, self.group, version, self.reserved))
-        return exposures.with_fields(document, {"sessionAddresses": [*(spec.get("sessionAddresses") or ()), address]})
-
-
-def _refuse_session_address(document: Json, options: Options, host: str) -> None:
-    """Raise ValueError if an active-active pool has a session address, or the options need one."""
-    spec, reason = document["spec"], "a session address, which only one gateway can hold"
-    if options.keep_connections or (options.keep_client_address and host):
-        option = "--keep-connections" if options.keep_connections else "--keep-client-address"
-        raise ValueError(f"{option} needs {reason}, but the spread is {spec['spread']}; drop it, or give --spread 1")
-    if spec.get("sessionAddresses"):
-        also = " --no-keep-client-address" * any(each.get("masquerade") is False for each in spec["forwards"])
-        raise ValueError(f"--spread: {document['metadata']['name']} has {reason}; add --no-keep-connections{also}")
+        return exposures.with_fields(document, {"sessionAddresses": [*present, address]})
 
 
 def lacks_session_address(pool: PoolSpec, group: EdgeGatewaySpec) -> bool:
