@@ -22,7 +22,7 @@ class Service:
     digest: str = ""
     """What an edge reports once it has applied the pool's port mappings."""
     restricted: bool = False
-    """Whether it has an allow-list."""
+    """Whether a list or a limit may drop another server's probe."""
 
     @property
     def name(self) -> str:
@@ -52,7 +52,7 @@ def services_of(pools: Iterable[PoolSpec]) -> tuple[Service, ...]:
     for pool in pools:
         applied = digest(pool.port_mappings, pool.proxy_neighbors, pool.source_nat)
         shared = (each for each in pool.port_mappings if not each.address)
-        found += [Service(each.version, each.label, pool.name, each.to, applied, bool(each.sources)) for each in shared]
+        found += [Service(x.version, x.label, pool.name, x.to, applied, x.is_filtered or x.is_limited) for x in shared]
     in_use = {6 if ":" in prefix else 4 for pool in pools for prefix in pool.addresses} or {4, 6}
     without_ports = in_use - {service.version for service in found}
     return *found, *map(Service, sorted(without_ports))

@@ -77,7 +77,9 @@ def path_conditions(
 
 def _edge_settings(spec: PoolSpec) -> str:
     """Name the pool's settings that an edge is most likely too old for."""
-    if any(mapping.sources for mapping in spec.port_mappings):
+    if any((x.deny or x.deny_lists or x.is_limited) and not x.allow_lists for x in spec.port_mappings):
+        return "the deny list or limit, and an agent that is too old for them still serves those clients"
+    if any(mapping.sources or mapping.allow_lists for mapping in spec.port_mappings):
         return "the allow-list, and an agent that is too old to filter keeps the port closed"
     return "the source NAT for outbound traffic" if spec.source_nat else "portMappings or proxyNeighbors"
 

@@ -6,6 +6,7 @@ from functools import lru_cache
 from hashlib import sha256
 from ipaddress import collapse_addresses, ip_address, ip_network
 
+from fsm.records._address_lists import ListRef, Lists
 from fsm.records.outbound import SourceNat
 
 EVERY_PORT, FIRST_PORT, CONNECT, HOST, NO_CHECK = "EveryPort", "FirstPort", "Connect", "Host", "None"
@@ -18,6 +19,9 @@ MAX_PROXIED_ADDRESSES = 256
 """The most addresses of one pool for which an edge answers ARP and NDP; each takes a neighbour entry."""
 MAX_ALLOWED, MAX_ALLOWED_PER_POOL = 1024, 4096
 """The most prefixes in one allow-list, and in all those of a pool, whose spec must fit in an etcd request."""
+MAX_CLIENT_LIMIT = 999_999
+RATE_PERIODS_S = {"s": 1, "m": 60, "h": 3600}
+"""The units of a client's rate limit."""
 
 
 def format_ports(host: str, first: int, last: int) -> str:
@@ -66,11 +70,44 @@ class PortMapping(PortRule):
     """On an edge: sends ports of `address` to the pool address `to`. An empty `address` means all of the edge's own."""
 
     sources: tuple[str, ...] = ()
-    """The allow-list: prefixes of the clients that may connect. Empty if everyone may."""
+    """The allow-list: prefixes of the clients that may connect. Without it and `allow_lists`, everyone may."""
+    deny: tuple[str, ...] = ()
+    """Prefixes of the clients that may not connect, even if they are allowed."""
+    allow_lists: tuple[ListRef, ...] = ()
+    """Long lists that add to `sources`."""
+    deny_lists: tuple[ListRef, ...] = ()
+    """Long lists that add to `deny`."""
+    client_connections: int = 0
+    """The most open connections of one client; 0 for no limit."""
+    client_rate: int = 0
+    """The most new connections of one client in `client_rate_period_s`; 0 for no limit."""
+    client_rate_period_s: int = 1
 
-    def allows(self, client: str) -> bool:
-        """Return whether the address `client`, of the mapping's IP version, may connect."""
-        return not self.sources or bisect_right(_bounds(self.sources), int(ip_address(client))) % 2 == 1
+    @property
+    def lists(self) -> tuple[ListRef, ...]:
+        return self.allow_lists + self.deny_lists
+
+    @property
+    def is_filtered(self) -> bool:
+        """Whether a client's address decides if it may connect."""
+        return bool(self.sources or self.deny or self.lists)
+
+    @property
+    def is_limited(self) -> bool:
+        return bool(self.client_connections or self.client_rate)
+
+    def unrestricted(self) -> "PortMapping":
+        """Return the mapping without its lists and limits."""
+        return PortMapping(self.address, self.protocol, self.port, self.end_port, self.to)
+
+    def allows(self, client: str, lists: Lists | None = None) -> bool:
+        """Return whether the address `client`, of the mapping's IP version, may connect.
+
+        A long list that is not among `lists` counts as empty.
+        """
+        if _is_listed(client, self.deny, self.deny_lists, lists or {}):
+            return False
+        return not (self.sources or self.allow_lists) or _is_listed(client, self.sources, self.allow_lists, lists or {})
 
     def decline_message(self, reason: str) -> str:
         """Return the text of the fault by which an edge declines this mapping. Released leaders match its beginning."""
@@ -104,6 +141,12 @@ def merged(prefixes: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(map(str, collapse_addresses(map(ip_network, prefixes))))  # type: ignore[type-var]
 
 
+def _is_listed(client: str, prefixes: tuple[str, ...], refs: tuple[ListRef, ...], lists: Lists) -> bool:
+    if prefixes and bisect_right(_bounds(prefixes), int(ip_address(client))) % 2 == 1:
+        return True
+    return any(client in lists.get(each.digest, ()) for each in refs)
+
+
 @lru_cache(maxsize=1024)
 def _bounds(prefixes: tuple[str, ...]) -> tuple[int, ...]:
     """Return the first address of each merged prefix and the one after its last, in order."""
@@ -124,7 +167,9 @@ def digest(rules: tuple[PortRule, ...], proxy_neighbors: bool = False, source_na
 
 
 def _hashed_fields(rule: PortRule) -> tuple[object, ...]:
-    """Return a rule's fields without a default check interval or empty sources, so that older releases agree."""
+    """Return a rule's fields without the newer ones that it does not use, so that older releases agree."""
+    if isinstance(rule, PortMapping) and not (rule.deny or rule.lists or rule.is_limited):
+        ports = rule.address, rule.protocol, rule.port, rule.end_port, rule.to
+        return (*ports, rule.sources) if rule.sources else ports
     default = isinstance(rule, Forward) and rule.check_interval_s == CHECK_INTERVAL_S
-    unrestricted = isinstance(rule, PortMapping) and not rule.sources
-    return astuple(rule)[:-1] if default or unrestricted else astuple(rule)
+    return astuple(rule)[:-1] if default else astuple(rule)

@@ -4,6 +4,7 @@ Each gateway registers its own key and address, and these reach all other agents
 other tunnels, whether it comes from the store or later from the state file.
 """
 
+import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import lru_cache
@@ -15,12 +16,15 @@ from fsm.fence import FenceState, resolve_overlaps
 from fsm.policy import srv6
 from fsm.pool.desired import MAX_EDGES, MAX_GATEWAYS
 from fsm.records import EdgePool, HealthCheck, NodePool, Tunnel, TunnelConfig
+from fsm.records._address_lists import DIGEST_PATTERN, MAX_LISTS
 from fsm.records.cluster import MAX_HOST_BACKENDS, MAX_PODS, Backend, PodTarget, is_pod_address
 from fsm.records.forwarding import (
     MAX_ALLOWED,
     MAX_CHECK_INTERVAL_S,
+    MAX_CLIENT_LIMIT,
     MAX_PROXIED_ADDRESSES,
     MAX_REMAPPED_PORTS,
+    RATE_PERIODS_S,
     Forward,
     PortMapping,
     PortRule,
@@ -239,6 +243,23 @@ def _check_allow_list(sources: tuple[str, ...], version: int) -> None:
             raise ValueError(f"allowed source {prefix} is not an IPv{version} prefix")
 
 
+def _check_clients(mapping: PortMapping) -> None:
+    _check_allow_list(mapping.sources, mapping.version)
+    try:
+        _check_allow_list(mapping.deny, mapping.version)
+    except ValueError as error:
+        raise ValueError(f"deny: {error}") from None
+    _range_check(0, 2 * MAX_LISTS)(len(mapping.lists))
+    for each in mapping.lists:
+        _check_name(each.name)
+        if not re.fullmatch(DIGEST_PATTERN, each.digest):  # it names a file and an nftables set
+            raise ValueError(f"list {each.name}: {_truncate(each.digest)!r} is not a digest")
+    for limit in (mapping.client_connections, mapping.client_rate):
+        _range_check(0, MAX_CLIENT_LIMIT)(limit)
+    if mapping.client_rate_period_s not in RATE_PERIODS_S.values():
+        raise ValueError(f"a rate's period of {mapping.client_rate_period_s} s is not a second, a minute or an hour")
+
+
 def _check_port_rule(rule: PortRule) -> None:
     """Raise ValueError for a port mapping or forward that would make nftables reject the whole table."""
     if rule.protocol not in ("tcp", "udp"):
@@ -251,7 +272,7 @@ def _check_port_rule(rule: PortRule) -> None:
         _range_check(1, 65535)(port)
     _range_check(rule.port, 65535)(rule.end_port)
     if isinstance(rule, PortMapping):
-        _check_allow_list(rule.sources, rule.version)
+        _check_clients(rule)
     if isinstance(rule, Forward):
         bytes.fromhex(rule.udp_request)
         _range_check(1, MAX_CHECK_INTERVAL_S)(rule.check_interval_s)

@@ -6,21 +6,24 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import ConfigDict, Field, JsonValue, model_validator
 
+from fsm.records._address_lists import MAX_LISTS, ListRef
 from fsm.records.forwarding import (
     CHECK_INTERVAL_S,
     HOST,
     MAX_ALLOWED,
     MAX_ALLOWED_PER_POOL,
     MAX_CHECK_INTERVAL_S,
+    MAX_CLIENT_LIMIT,
     MAX_REMAPPED_PORTS,
     NO_CHECK,
+    RATE_PERIODS_S,
     Forward,
     PortMapping,
     PortRule,
 )
 from fsm.records.services import PortRange
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
-from orchestrator.intent.fields import MAX_PREFIX_LENGTH, RULES, Check, Manifest, matching, network
+from orchestrator.intent.fields import MAX_PREFIX_LENGTH, RULES, Check, Manifest, Name, matching, network
 
 UNICAST_RULE = "a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20"
 REQUEST_RULE = "1 to 512 bytes in hexadecimal, such as 70696e67"
@@ -32,6 +35,9 @@ CLIENT_RULE = "an address, or a prefix without host bits, such as 198.51.100.7 o
 ALLOW_LIST_RULE = f"a list of 1 to {MAX_ALLOWED} addresses and prefixes; leave it out to allow everyone"
 CLIENT_FAMILY_RULE = "of the same IP version as to"
 ALLOWED_TOTAL_RULE = f"mappings with at most {MAX_ALLOWED_PER_POOL} sources in total"
+_DENIED_TOTAL_RULE = f"mappings with at most {MAX_ALLOWED_PER_POOL} deny entries in total"
+_RATE_RULE = f"1 to {MAX_CLIENT_LIMIT} per s, m or h, such as 20/s"
+_LISTS_RULE = f"a list of 1 to {MAX_LISTS} names of AddressLists"
 
 
 def unicast(text: str) -> str:
@@ -65,9 +71,18 @@ def _within_total(mappings: "tuple[PortMappingSpec, ...]") -> "tuple[PortMapping
     return mappings
 
 
+def _within_denied_total(mappings: "tuple[PortMappingSpec, ...]") -> "tuple[PortMappingSpec, ...]":
+    if sum(len(each.deny or ()) for each in mappings) > MAX_ALLOWED_PER_POOL:
+        raise ValueError(_DENIED_TOTAL_RULE)
+    return mappings
+
+
 _CEL_CLIENT = "isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())"
 _CEL_TOTAL = f"self.map(m, has(m.sources) ? size(m.sources) : 0).sum() <= {MAX_ALLOWED_PER_POOL}"
 ALLOWED_TOTAL = Check(_within_total, _CEL_TOTAL, ALLOWED_TOTAL_RULE)
+_DENIED_TOTAL = Check(_within_denied_total, _CEL_TOTAL.replace("sources", "deny"), _DENIED_TOTAL_RULE)
+_Rate = Annotated[str, matching("^[1-9][0-9]{0,5}/[smh]$", _RATE_RULE, 16)]
+_ListNames = Annotated[tuple[Name, ...], Field(strict=False, min_length=1, max_length=MAX_LISTS)]
 _Client = Annotated[str, Check(client_prefix, _CEL_CLIENT, CLIENT_RULE, max_length=MAX_PREFIX_LENGTH)]
 _AllowList = Annotated[tuple[_Client, ...], Field(strict=False, min_length=1, max_length=MAX_ALLOWED)]
 Unicast = Annotated[
@@ -83,11 +98,21 @@ _RELATIONS: list[JsonValue] = [
         "fieldPath": ".to",
     },
 ]
-_CLIENT_RELATION: JsonValue = {
-    "rule": "!has(self.sources) || self.sources.all(s, s.contains(':') == self.to.contains(':'))",
-    "message": CLIENT_FAMILY_RULE,
-    "fieldPath": ".sources",
-}
+_CLIENT_RELATIONS: list[JsonValue] = [
+    *(
+        {
+            "rule": f"!has(self.{field}) || self.{field}.all(s, s.contains(':') == self.to.contains(':'))",
+            "message": CLIENT_FAMILY_RULE,
+            "fieldPath": f".{field}",
+        }
+        for field in ("sources", "deny")
+    ),
+    # The CRD has these fields only to refuse them. Dropping them as unknown would open the port.
+    {
+        "rule": "!has(self.allowLists) && !has(self.denyLists)",
+        "message": "allowLists and denyLists need a manifest folder; in Kubernetes, use sources and deny",
+    },
+]
 _FORWARD_RELATIONS: list[JsonValue] = [
     {
         "rule": "!has(self.toPort) || !has(self.endPort) || self.toPort == self.port || "
@@ -113,10 +138,17 @@ class _Ports(Manifest):
         return self.protocol.lower(), self.port, self.end_port or self.port
 
 
+class _ClientLimit(Manifest):
+    """What one client may use. An IPv6 client is a /64."""
+
+    connections: int | None = ranged(None, "Open connections of one client. Default: no limit", 1, MAX_CLIENT_LIMIT)
+    rate: _Rate | None = setting(None, "New connections of one client. Default: no limit", allowed=_RATE_RULE)
+
+
 class PortMappingSpec(_Ports):
     """Public ports that the edges DNAT to a pool address, keeping the port number and the client's address."""
 
-    model_config = ConfigDict(json_schema_extra={RULES: [*_RELATIONS, _CLIENT_RELATION]})
+    model_config = ConfigDict(json_schema_extra={RULES: [*_RELATIONS, *_CLIENT_RELATIONS]})
 
     address: Unicast | None = setting(
         None,
@@ -127,20 +159,52 @@ class PortMappingSpec(_Ports):
     sources: _AllowList | None = setting(
         None, "The clients that may connect; the edges drop all others. Default: everyone", allowed=ALLOW_LIST_RULE
     )
+    deny: Annotated[tuple[_Client, ...], Field(strict=False, max_length=MAX_ALLOWED)] | None = setting(
+        None,
+        "The clients that the edges drop, even if they are allowed",
+        allowed=f"a list of up to {MAX_ALLOWED} addresses and prefixes",
+    )
+    allow_lists: _ListNames | None = setting(
+        None, "Long lists that add to `sources`. Not in Kubernetes", allowed=_LISTS_RULE
+    )
+    deny_lists: _ListNames | None = setting(
+        None, "Long lists that add to `deny`. Not in Kubernetes", allowed=_LISTS_RULE
+    )
+    limit: _ClientLimit | None = setting(
+        None, "What one client may use. An IPv6 client is a /64", allowed="a mapping with connections, rate or both"
+    )
 
     def record(self) -> PortMapping:
-        return PortMapping(self.address or "", *self._range(), self.to, tuple(dict.fromkeys(self.sources or ())))
+        limit = self.limit
+        rate, unit = limit.rate.split("/") if limit and limit.rate else ("0", "s")
+        return PortMapping(
+            self.address or "",
+            *self._range(),
+            self.to,
+            sources=tuple(dict.fromkeys(self.sources or ())),
+            deny=tuple(dict.fromkeys(self.deny or ())),
+            allow_lists=tuple(map(ListRef, dict.fromkeys(self.allow_lists or ()))),
+            deny_lists=tuple(map(ListRef, dict.fromkeys(self.deny_lists or ()))),
+            client_connections=(limit.connections or 0) if limit else 0,
+            client_rate=int(rate),
+            client_rate_period_s=RATE_PERIODS_S[unit],
+        )
 
     @model_validator(mode="before")
     @classmethod
     def _keep_null_sources(cls, data: Any) -> Any:
-        """Treat `sources:` whose entries were all deleted as the empty list, which is an error, and not as absent."""
-        return data | {"sources": []} if isinstance(data, dict) and data.get("sources", ()) is None else data
+        """Treat an allow-list whose entries were all deleted as empty, which is an error, and not as absent."""
+        if not isinstance(data, dict):
+            return data
+        return data | {field: [] for field in ("sources", "allowLists") if data.get(field, ()) is None}
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
-        foreign = (n for n, source in enumerate(self.sources or ()) if (":" in source) != (":" in self.to))
-        raise_if_invalid([*_errors(self.record()), *((f"sources.{n}", CLIENT_FAMILY_RULE) for n in foreign)])
+        broken = list(_errors(self.record()))
+        for field, clients in (("sources", self.sources), ("deny", self.deny)):
+            foreign = (n for n, client in enumerate(clients or ()) if (":" in client) != (":" in self.to))
+            broken += ((f"{field}.{n}", CLIENT_FAMILY_RULE) for n in foreign)
+        raise_if_invalid(broken)
         return self
 
 

@@ -17,9 +17,11 @@ import msgspec
 from pydantic import ValidationError
 
 from fsm.records import EdgeGatewaySpec, EgressPolicySpec, NetworkGatewaySpec, PoolSpec
+from fsm.records._address_lists import UNUSED_MAPPING_FIELDS, Ranges
 from orchestrator.config.problems import NO_VALUE, Problem, cap_problems, path_text, problems_of, quoted, split_path
 from orchestrator.config.yaml_text import Document, YamlError, documents, escaped
 from orchestrator.intent import limits, rules
+from orchestrator.intent._address_lists import LIST_KIND, UNKNOWN_RULE, AddressList, reference_violations, resolved
 from orchestrator.intent.hints import hint
 from orchestrator.intent.manifests import (
     API_VERSION,
@@ -37,6 +39,7 @@ from orchestrator.intent.skipped import Skipped, objects_in
 
 NODE_SELECTOR_RULE = "left out: it works only in Kubernetes; list the names of the gateways under gateways"
 """The Kubernetes source resolves nodeSelector into `gateways` before validation."""
+_MODELS: Mapping[str, type[Object | AddressList]] = {**KINDS, LIST_KIND: AddressList}
 _BACKUP_NAME = re.compile(r"(^|[-_. ])(bak|backup|old|orig|copy)[-_. 0-9]", re.IGNORECASE)
 _KUSTOMIZATIONS = ("kustomization.yaml", "kustomization.yml")
 """In these files `kind` is optional."""
@@ -63,6 +66,8 @@ class Intent:
     skipped: tuple[Skipped, ...] = ()
     notes: tuple[str, ...] = field(default=(), compare=False)
     """One line for each skipped file or object."""
+    address_lists: Mapping[str, Ranges] = field(default_factory=dict)
+    """By name."""
 
     def pools_of(self, group: EdgeGatewaySpec) -> list[PoolSpec]:
         return [pool for pool in self.pools if pool.gateway_ref == group.name]
@@ -84,7 +89,7 @@ class Intent:
         if not self.ok:
             return ""
         specs = (self.pools, self.edge_gateways, self.network_gateways, self.egress_policies)
-        encoded = msgspec.json.encode(specs, order="deterministic")
+        encoded = msgspec.json.encode(specs, order="deterministic").replace(UNUSED_MAPPING_FIELDS, b"")
         encoded = encoded.replace(b',"port_mappings":[],"forwards":[],"proxy_neighbors":false', b"")  # newer defaults
         encoded = encoded.replace(b',"cordoned":{},"nodes_not_ready":[]', b"")  # only set with Kubernetes
         encoded = encoded.replace(b',"pods":null', b"").replace(b',"label":""', b"").replace(b',"max_mtu":0', b"")
@@ -98,7 +103,7 @@ class Intent:
         return sha256(encoded.replace(b',"deleted_by":""', b"")).hexdigest()[:12]
 
 
-ValidationCache = dict[str, tuple[Mapping[str, Any], Object]]
+ValidationCache = dict[str, tuple[Mapping[str, Any], Object | AddressList]]
 """Validation cache: KIND/NAME to (raw manifest, parsed object)."""
 
 
@@ -116,6 +121,7 @@ class _ParseState:
 
     objects: list[Object] = field(default_factory=list)
     origins: dict[ObjectRef, str] = field(default_factory=dict)
+    lists: dict[str, Ranges] = field(default_factory=dict)
     seen: dict[str, str] = field(default_factory=dict)
     problems: list[Problem] = field(default_factory=list)
     validated: ValidationCache = field(default_factory=dict)
@@ -174,10 +180,12 @@ def read_single(file: str, data: bytes, lease_ttl_ms: int = 3000) -> Intent:
     """Parse one manifest file into a desired state. A reference to an object outside it is a note, not an error."""
     state = _ParseState()
     _read_files(state, {file: data})
-    if not state.objects and not state.problems:
+    if not (state.objects or state.lists or state.problems):
         state.add_problem(file, "", "", NO_VALUE, "holds no bgplb object")
     for violation in _violations([state], lease_ttl_ms):
         kind = {"spec.gatewayRef": "EdgeGateway", "spec.poolRef": "EIPPool"}.get(violation.path)
+        if violation.allowed == UNKNOWN_RULE:
+            kind = LIST_KIND
         if kind and violation.other is None and (target := f"{kind}/{violation.value}") not in state.seen:
             state.notes.append(f"{file}: {'/'.join(violation.ref)} needs {target}, which is not in this file")
         else:
@@ -187,17 +195,25 @@ def read_single(file: str, data: bytes, lease_ttl_ms: int = 3000) -> Intent:
 
 def _result(state: _ParseState) -> Intent:
     intent = Intent(problems=cap_problems(state.problems)) if state.problems else _build_intent(state.objects)
+    if state.lists and intent.ok:
+        pools = tuple(resolved(pool, state.lists) for pool in intent.pools)
+        intent = replace(intent, pools=pools, address_lists=state.lists)
     notes = sorted((*state.notes, *(f"{entry.file}: skipped: {entry.reason}" for entry in state.skipped)))
     return replace(intent, origins=state.origins, skipped=tuple(state.skipped), notes=tuple(map(escaped, notes)))
 
 
 def _violations(states: Sequence[_ParseState], lease_ttl_ms: int) -> list[rules.Violation]:
     # An invalid EdgeGateway counts as known, so that its pools get no follow-up error.
-    seen = (obj.partition("/") for state in states for obj in state.seen)
+    seen = [obj.partition("/") for state in states for obj in state.seen]
     group_names = {name for kind, _, name in seen if kind == "EdgeGateway"}
     objects = [obj for state in states for obj in state.objects]
     objects.sort(key=lambda obj: isinstance(obj, EdgeGateway))  # pools win an overlap
-    return [*islice(limits.quota_violations(objects), 1), *rules.find_violations(objects, group_names, lease_ttl_ms)]
+    lists = {name: ranges for state in states for name, ranges in state.lists.items()}
+    return [
+        *islice(limits.quota_violations(objects), 1),
+        *rules.find_violations(objects, group_names, lease_ttl_ms),
+        *reference_violations(objects, lists, {name for kind, _, name in seen if kind == LIST_KIND}),
+    ]
 
 
 def _unused_json(from_yaml: _ParseState, files: Mapping[str, bytes], lease_ttl_ms: int) -> dict[str, str]:
@@ -256,6 +272,7 @@ def read_objects(
     admitted = rules.admit(state.objects, group_names, lease_ttl_ms)
     refused |= {ref: tuple(b.problem(state.origins) for b in broken) for ref, broken in admitted.refused.items()}
     excess = {broken.ref: (broken.problem(state.origins),) for broken in limits.quota_violations(admitted.objects)}
+    excess |= {x.ref: (x.problem(state.origins),) for x in reference_violations(admitted.objects, {}, ())}
     refused |= excess
     within_quota = (obj for obj in admitted.objects if rules.object_ref(obj) not in excess)
     for ref, problems in refused.items():
@@ -335,7 +352,7 @@ def _read_object(state: _ParseState, file: str, document: Document) -> None:
         text = "another kind: bgplb writes this one itself; remove it from the folder"
         state.add_problem(file, f"{kind}/{name}", "kind", kind, text)
         return
-    model = KINDS.get(kind) if isinstance(kind, str) else None
+    model = _MODELS.get(kind) if isinstance(kind, str) else None
     if model is None:
         state.problems.append(Problem(location, "", "kind", quoted(kind), f"one of {', '.join(KINDS)} ({API_VERSION})"))
         return
@@ -354,8 +371,19 @@ def _read_object(state: _ParseState, file: str, document: Document) -> None:
             state.problems += problems_of(error, model, file, obj, hint)
             return
         state.validated[obj] = value, parsed
-    if isinstance(parsed, EdgeGateway) and parsed.spec.gateways is None:
+    if isinstance(parsed, AddressList):
+        _add_list(state, file, parsed)
+    elif isinstance(parsed, EdgeGateway) and parsed.spec.gateways is None:
         state.add_problem(file, obj, "spec.nodeSelector", parsed.spec.node_selector, NODE_SELECTOR_RULE)
-        return
-    state.objects.append(parsed)
-    state.origins[rules.object_ref(parsed)] = file
+    else:
+        state.objects.append(parsed)
+        state.origins[rules.object_ref(parsed)] = file
+
+
+def _add_list(state: _ParseState, file: str, manifest: AddressList) -> None:
+    name = manifest.metadata.name
+    state.origins[LIST_KIND, name] = file
+    try:
+        state.lists[name] = manifest.ranges
+    except ValueError as error:
+        state.add_problem(file, f"{LIST_KIND}/{name}", "spec.ranges", NO_VALUE, str(error))

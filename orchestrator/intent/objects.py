@@ -63,6 +63,8 @@ def is_foreign(value: Mapping[Any, Any]) -> bool:
     kind, version, spec = value.get("kind"), value.get("apiVersion"), value.get("spec")
     if not isinstance(kind, str) or not isinstance(version, str) or not re.fullmatch(r"(.+/)?v\d\w*", version):
         return False
+    if kind == "AddressList" and isinstance(spec, dict) and "ranges" in spec and version.endswith(VERSION):
+        return False
     if kind.lower() in (*_OUR_KINDS, "list") or "items" in value or _group(value) == GROUP or has_misspelt_group(value):
         return False
     if isinstance(spec, dict) and any(fields <= spec.keys() for fields in _IDENTIFYING_FIELDS):

@@ -29,7 +29,14 @@ from orchestrator.intent.fields import (
     matching,
     prefix,
 )
-from orchestrator.intent.forwarding import ALLOWED_TOTAL, ForwardSpec, PortMappingSpec, SharedPortsSpec, overlap_errors
+from orchestrator.intent.forwarding import (
+    _DENIED_TOTAL,
+    ALLOWED_TOTAL,
+    ForwardSpec,
+    PortMappingSpec,
+    SharedPortsSpec,
+    overlap_errors,
+)
 from orchestrator.intent.outbound import OUTBOUND_RELATION, OutboundSpec
 
 MAX_PREFIXES = 64
@@ -363,7 +370,7 @@ class EIPPoolSpec(Manifest):
         "A service check. The pool moves if it fails on the owner and passes on a standby",
         allowed="a mapping with address and port",
     )
-    port_mappings: Annotated[tuple[PortMappingSpec, ...], Field(strict=False), ALLOWED_TOTAL] = setting(
+    port_mappings: Annotated[tuple[PortMappingSpec, ...], Field(strict=False), ALLOWED_TOTAL, _DENIED_TOTAL] = setting(
         (),
         "Ports of a shared public address that the edges send to this pool",
         allowed="a list of up to 64 mappings with protocol, port and to",

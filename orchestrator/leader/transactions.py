@@ -73,7 +73,10 @@ def _op_count(write: Write) -> int:
     if isinstance(snat := write.value, GatewayEgress):  # a holder is about as long as three prefixes
         return 1 + (len(snat.tenants) + 3 * len(snat.holders) + len(snat.released)) // PREFIXES_PER_OP
     if isinstance(write.value, EdgePool | PoolSpec):
-        return 1 + sum(len(mapping.sources) for mapping in write.value.port_mappings) // PREFIXES_PER_OP
+        return (
+            1
+            + sum(len(x.sources) + len(x.deny) + 3 * len(x.lists) for x in write.value.port_mappings) // PREFIXES_PER_OP
+        )
     return 2 if _ends_history(write) else 1
 
 

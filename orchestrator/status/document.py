@@ -104,6 +104,15 @@ class SupersededPlan(TypedDict):
     at: str | None
 
 
+class ListStatus(TypedDict):
+    """An AddressList that a port mapping uses."""
+
+    name: str
+    digest: str
+    ranges: int
+    """How many are of the mapping's IP version."""
+
+
 class PortRuleStatus(TypedDict):
     """A `PortRule`."""
 
@@ -114,6 +123,13 @@ class PortRuleStatus(TypedDict):
     to: str
     sources: NotRequired[list[str]]
     """The allow-list of a port mapping that has one."""
+    deny: NotRequired[list[str]]
+    allow_lists: NotRequired[list[ListStatus]]
+    deny_lists: NotRequired[list[ListStatus]]
+    client_connections: NotRequired[int]
+    client_rate: NotRequired[int]
+    """New connections of one client in `client_rate_period_s`."""
+    client_rate_period_s: NotRequired[int]
 
 
 class ForwardStatus(PortRuleStatus):

@@ -32,6 +32,7 @@ from fsm.shards import outdated_edges, pool_name, selects, shard_index
 from fsm.text import limit_problems, name_list
 from fsm.types import GATEWAY_VERBS, PROFILES, SETTLED, STALE_AFTER_MS, PoolState
 from orchestrator.daemon.clock import iso
+from orchestrator.status._mappings import mapping_status
 from orchestrator.status._servers import dump_servers, server_status
 from orchestrator.status.availability import Availability
 from orchestrator.status.backends import session_address_notes, split_notes, uneven_spread_notes
@@ -429,7 +430,7 @@ def _pool(
         "edges": edges_of(record),
         "last_move": last_move(record, group),
         "superseded": superseded(record),
-        "port_mappings": to_builtins(list(spec.port_mappings)) if spec is not None else [],
+        "port_mappings": list(map(mapping_status, spec.port_mappings)) if spec is not None else [],
         "forwards": to_builtins(list(spec.forwards)) if spec is not None else [],
         "outbound": outbound_sources(spec) if spec is not None and spec.outbound else [],
         "traffic": None,
@@ -439,9 +440,6 @@ def _pool(
         result["label"] = spec.label
     if record.uptime and record.uptime.last_ms and record.uptime.current is None:
         result["last_outage_ms"] = record.uptime.last_ms
-    for mapping in result["port_mappings"]:
-        if sources := mapping.pop("sources"):
-            mapping["sources"] = list(sources)
     if not result["port_mappings"]:
         del result["port_mappings"]
     if not result["forwards"]:

@@ -51,7 +51,9 @@ def is_restricted(pool: PoolStatus, service: Service) -> bool:
     """Return whether an allow-list of the pool covers the service's TCP port in its IP version."""
     address, port = service
     return any(
-        each.get("sources") and each["port"] <= port <= each["end_port"] and (":" in each["to"]) == (":" in address)
+        (each.get("sources") or each.get("allow_lists"))
+        and each["port"] <= port <= each["end_port"]
+        and (":" in each["to"]) == (":" in address)
         for each in pool.get("port_mappings", ())
         if each["protocol"] == "tcp" and (not each["address"] or address in (each["address"], each["to"]))
     )

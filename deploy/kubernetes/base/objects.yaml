@@ -942,6 +942,64 @@ spec:
                       x-kubernetes-validations:
                       - rule: size(self) >= 1
                         message: a list of 1 to 1024 addresses and prefixes; leave it out to allow everyone
+                    deny:
+                      description: 'The clients that the edges drop, even if they are allowed. Allowed: a list of up to 1024
+                        addresses and prefixes.'
+                      type: array
+                      maxItems: 1024
+                      items:
+                        type: string
+                        maxLength: 43
+                        x-kubernetes-validations:
+                        - message: an address, or a prefix without host bits, such as 198.51.100.7 or 203.0.113.0/24
+                          rule: isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())
+                    allowLists:
+                      description: 'Long lists that add to `sources`. Not in Kubernetes. Allowed: a list of 1 to 4 names of
+                        AddressLists.'
+                      type: array
+                      maxItems: 4
+                      items:
+                        type: string
+                        maxLength: 63
+                        x-kubernetes-validations:
+                        - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                          rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
+                      x-kubernetes-validations:
+                      - rule: size(self) >= 1
+                        message: a list of 1 to 4 names of AddressLists
+                    denyLists:
+                      description: 'Long lists that add to `deny`. Not in Kubernetes. Allowed: a list of 1 to 4 names of AddressLists.'
+                      type: array
+                      maxItems: 4
+                      items:
+                        type: string
+                        maxLength: 63
+                        x-kubernetes-validations:
+                        - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                          rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
+                      x-kubernetes-validations:
+                      - rule: size(self) >= 1
+                        message: a list of 1 to 4 names of AddressLists
+                    limit:
+                      description: 'What one client may use. An IPv6 client is a /64. Allowed: a mapping with connections,
+                        rate or both.'
+                      type: object
+                      properties:
+                        connections:
+                          description: 'Open connections of one client. Default: no limit. Allowed: 1 to 999999.'
+                          type: integer
+                          format: int64
+                          x-kubernetes-validations:
+                          - rule: self >= 1 && self <= 999999
+                            message: 1 to 999999
+                        rate:
+                          description: 'New connections of one client. Default: no limit. Allowed: 1 to 999999 per s, m or
+                            h, such as 20/s.'
+                          type: string
+                          maxLength: 16
+                          x-kubernetes-validations:
+                          - message: 1 to 999999 per s, m or h, such as 20/s
+                            rule: self.matches('^[1-9][0-9]{0,5}/[smh]$')
                   required:
                   - protocol
                   - port
@@ -956,9 +1014,16 @@ spec:
                   - fieldPath: .sources
                     message: of the same IP version as to
                     rule: '!has(self.sources) || self.sources.all(s, s.contains('':'') == self.to.contains('':''))'
+                  - fieldPath: .deny
+                    message: of the same IP version as to
+                    rule: '!has(self.deny) || self.deny.all(s, s.contains('':'') == self.to.contains('':''))'
+                  - message: allowLists and denyLists need a manifest folder; in Kubernetes, use sources and deny
+                    rule: '!has(self.allowLists) && !has(self.denyLists)'
                 x-kubernetes-validations:
                 - message: mappings with at most 4096 sources in total
                   rule: 'self.map(m, has(m.sources) ? size(m.sources) : 0).sum() <= 4096'
+                - message: mappings with at most 4096 deny entries in total
+                  rule: 'self.map(m, has(m.deny) ? size(m.deny) : 0).sum() <= 4096'
               sharedPorts:
                 description: 'Ports of the edges'' own addresses that the pool''s Kubernetes Services may claim. A Service
                   gets those of its ports that are listed and free. Allowed: a list of up to 64 mappings with protocol and

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from contextlib import aclosing, suppress
-from dataclasses import replace
 
 from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
@@ -30,7 +29,7 @@ async def site_exposures(server: Server, access: EtcdAccess) -> _Exposures:
     if not server.kubernetes:
         pools += read_folder(server.manifests).pools
     pools = [pool for pool in pools if pool.gateway_ref == server.group and not pool.deleted]
-    mappings = dict.fromkeys(replace(each, sources=()) for pool in pools for each in pool.port_mappings)
+    mappings = dict.fromkeys(each.unrestricted() for pool in pools for each in pool.port_mappings)
     private = [pool for pool in pools if not pool.proxy_neighbors]
     addresses = {each.to: pool.name for pool in private for each in pool.port_mappings}
     addresses |= {each.source: pool.name for pool in private for each in pool.source_nat}

@@ -1,0 +1,128 @@
+"""The AddressList manifest, the references to it, and the files in which `bgplb expose` keeps such lists.
+
+Only a manifest folder has this kind. It is not stored as a spec: the edges get the lists that their pools use.
+"""
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import PurePath
+from typing import Literal
+
+from dataplane._range_text import format_ranges
+from fsm.records import PoolSpec
+from fsm.records._address_lists import MAX_SITE_RANGES, ListRef, Ranges
+from orchestrator.config.problems import setting
+from orchestrator.intent._list_files import IF_COMPLETE, TYPED_LINES, ListFile, parse_list
+from orchestrator.intent.fields import Manifest
+from orchestrator.intent.manifests import API_VERSION, ApiVersion, EIPPool, Metadata, Object
+from orchestrator.intent.rules import Violation
+
+LIST_KIND = "AddressList"
+UNKNOWN_RULE = "the name of an AddressList in the manifest folder"
+_HEADER = "# Written by 'bgplb expose', which deletes this file once no port uses it.\n"
+
+ByName = Mapping[str, Ranges]
+
+
+class AddressListSpec(Manifest):
+    ranges: str = setting(..., "The addresses", allowed="a block of text ('ranges: |') with one range on each line")
+
+
+class AddressList(Manifest):
+    """An AddressList manifest."""
+
+    api_version: ApiVersion = setting(..., "Version", allowed=API_VERSION)
+    kind: Literal["AddressList"] = setting(..., "Kind", allowed=LIST_KIND)
+    metadata: Metadata = setting(..., "Name and labels", allowed="a mapping with name")
+    spec: AddressListSpec = setting(..., "The list", allowed="a mapping with ranges")
+
+    @cached_property
+    def ranges(self) -> Ranges:
+        """Raises ValueError."""
+        return parse_list(self.metadata.name, self.spec.ranges.encode(errors="replace")).ranges
+
+
+def reference_violations(objects: Iterable[Object], lists: ByName, declared: Collection[str]) -> Iterator[Violation]:
+    """Check the pools' references. `declared` also names the invalid lists, which get no follow-up error."""
+    sizes: dict[str, int] = {}
+    for pool in (each for each in objects if isinstance(each, EIPPool)):
+        ref = "EIPPool", pool.metadata.name
+        for index, mapping in enumerate(pool.spec.port_mappings):
+            path = f"spec.portMappings.{index}"
+            allowed = mapping.allow_lists or ()
+            for field, names in (("allowLists", allowed), ("denyLists", mapping.deny_lists or ())):
+                for name in names:
+                    if name not in declared:
+                        yield Violation(ref, f"{path}.{field}", name, UNKNOWN_RULE)
+                    elif name in lists and lists[name].digest not in sizes:
+                        sizes[lists[name].digest] = lists[name].total
+                        if (total := sum(sizes.values())) > MAX_SITE_RANGES:
+                            text = (
+                                f"a shorter list: those in use have {total:,} ranges, and may have {MAX_SITE_RANGES:,}"
+                            )
+                            yield Violation(ref, f"{path}.{field}", name, text)
+            version = 6 if ":" in mapping.to else 4
+            if allowed and not mapping.sources and all(x in lists and not lists[x].count(version) for x in allowed):
+                text = f"a list with an IPv{version} range, or no client could connect"
+                yield Violation(ref, f"{path}.allowLists", allowed[0], text)
+
+
+def resolved(pool: PoolSpec, lists: ByName) -> PoolSpec:
+    """Return the pool with the digest and size of each list that it names."""
+
+    def complete(refs: Iterable[ListRef], version: int) -> tuple[ListRef, ...]:
+        return tuple(
+            ListRef(x.name, lists[x.name].digest, lists[x.name].count(version)) if x.name in lists else x for x in refs
+        )
+
+    if not any(each.lists for each in pool.port_mappings):
+        return pool
+    mappings = (
+        replace(x, allow_lists=complete(x.allow_lists, x.version), deny_lists=complete(x.deny_lists, x.version))
+        for x in pool.port_mappings
+    )
+    return replace(pool, port_mappings=tuple(mappings))
+
+
+@dataclass(frozen=True)
+class StoredList:
+    """The manifest for a list file. Its name follows its content, so an update for one port changes no other."""
+
+    given: ListFile
+
+    @property
+    def name(self) -> str:
+        return f"{self._stem}-{self.given.ranges.digest[:12]}"
+
+    @property
+    def file(self) -> str:
+        return f"list-{self.name}.yaml"
+
+    @cached_property
+    def content(self) -> bytes:
+        head = f'apiVersion: {API_VERSION}\nkind: {LIST_KIND}\nmetadata:\n  name: "{self.name}"\nspec:\n  ranges: |'
+        lines = [_HEADER + head, *format_ranges(self.given.ranges, 4), *format_ranges(self.given.ranges, 6), "# EOF\n"]
+        return "\n    ".join(lines).encode()
+
+    def check_replaces(self, before: Iterable[ListRef], lists: ByName) -> None:
+        """Raise ValueError if a port's long list from a file of the same name would lose over half of its ranges."""
+        total = self.given.ranges.total
+        earlier = min((lists[x.name].total for x in before if x.name.rpartition("-")[0] == self._stem), default=0)
+        if earlier > max(2 * total, TYPED_LINES) and not self.given.has_end_mark:
+            text = f"has {total:,} ranges and would replace {earlier:,}, as after a failed download"
+            raise ValueError(f"{self.given.source}: {text}; {IF_COMPLETE}")
+
+    @property
+    def _stem(self) -> str:
+        return re.sub("[^a-z0-9]+", "-", PurePath(self.given.source).stem.lower())[:40].strip("-") or "file"
+
+
+def unused_files(
+    files: Mapping[str, bytes], origins: Mapping[tuple[str, str], str], pools: Iterable[PoolSpec]
+) -> set[str]:
+    """Return the files that a `StoredList` wrote and that nothing needs. `origins` has the file of each object."""
+    used = {ref.name for pool in pools for mapping in pool.port_mappings for ref in mapping.lists}
+    needed = {file for (kind, name), file in origins.items() if kind != LIST_KIND or name in used}
+    return {file for file, data in files.items() if data.startswith(_HEADER.encode())} - needed
