@@ -45,7 +45,7 @@ def declarations(prefix: str, last_rule: str = "") -> list[str]:
         sets += [f"set {name}{v} {{ type ipv{v}_addr . inet_proto . inet_service; {options} }}" for name in _SETS]
         target, source = (f"{ip} {side}addr . meta l4proto . th {side}port" for side in "ds")
         # Only for ports that have answered, so that a port scan cannot fill the set.
-        requested = f"{target} @answered{v} update @requested{v} {{ {target} }} return"
+        requested = f"{target} @answered{v} update @requested{v} {{ {target} }} accept"
         requests += [f"{match} {requested}" for match in ("meta l4proto udp", "tcp flags & (syn|rst|ack) == syn")]
         for match, name in (
             ("tcp flags & (syn|rst|psh) == psh", "sent_data"),
@@ -63,7 +63,10 @@ def declarations(prefix: str, last_rule: str = "") -> list[str]:
 
 
 def request_rule(prefix: str) -> str:
-    """Render the rule that must see SYNs and UDP datagrams on the prerouting hook, before the DNAT."""
+    """Render the rule that must see SYNs and UDP datagrams on the prerouting hook, before the DNAT.
+
+    It ends the base chain for a request that it records.
+    """
     return f'iifname "{prefix}e*" jump client_requests'
 
 

@@ -62,8 +62,8 @@ def gateway_table(prefix: str, probe_device: str, mask: int, marks: Iterable[int
     unmarked = f'iifname "{prefix}e*" ct direction original ct mark & {mask} == 0'
     return _table(
         *(f"counter unmarked{version} {{ }}" for version in (4, 6)),
-        *("chain unmarked {", *_count(unmarked, "unmarked"), "}"),
-        *clients.declarations(prefix, f"{_SYN} jump unmarked"),
+        *("chain unmarked {", *_count("", "unmarked"), "}"),
+        *clients.declarations(prefix, f"{_SYN} {unmarked} jump unmarked"),
         *too_big.declarations(edge=False),
         _hook("prerouting", Priority.COUNT_TRACKED, [request, probes[0], *replies], [f"meta l4proto udp {request}"]),
         _hook("output", Priority.COUNT_TRACKED, replies, too_big.OUTPUT_RULES),

@@ -11,10 +11,11 @@ should be there and what is there compare as text. Chains, in the order in which
 ``postrouting``  TCP MSS is clamped
 
 Only SYN packets enter the ``clamp`` chains. An edge clamps in ``forward`` alone, which WireGuard's own packets skip.
+A rule that is joined to ``prerouting`` sees established connections only where they arrive through a tunnel.
 """
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 from typing import Any
@@ -62,33 +63,33 @@ class GatewayRules:
 
     def ruleset(self) -> str:
         devices = [tunnel.device for tunnel in self.tunnels]
-        prerouting = [rule for tunnel in self.tunnels for rule in self._mark_rules(tunnel)]
+        replies = [_copy_mark(tunnel.mark, self.mask) for tunnel in self.tunnels]
+        requests = [self._mark_rule(tunnel) for tunnel in self.tunnels]
+        prerouting = [*replies, _skip_established(devices), *requests, *_clamp_on("iifname", devices)]
         return _render(
             [
                 chain("prerouting", "filter", "prerouting", Priority.MARKS),
                 chain("probe", "nat", "prerouting", Dnat.FORWARDS),
                 chain("output", "route", "output", Priority.MARKS),
                 chain("postrouting", "filter", "postrouting", MANGLE),
-                *regular_chains("clamp_in", "clamp_out"),
-                *rules("prerouting", [*prerouting, _if_syn("clamp_in")]),
+                *regular_chains("clamp"),
+                *rules("prerouting", prerouting),
                 *rules("probe", self._probe_rules(devices)),
-                *rules("output", [_copy_mark(tunnel.mark, self.mask) for tunnel in self.tunnels]),
-                *rules("postrouting", [_if_syn("clamp_out")]),
-                *rules("clamp_in", _clamp("iifname", devices, self.mtu)),
-                *rules("clamp_out", _clamp("oifname", devices, self.mtu)),
+                *rules("output", replies),
+                *rules("postrouting", _clamp_on("oifname", devices)),
+                *rules("clamp", _clamp(self.mtu)),
             ]
         )
 
-    def _mark_rules(self, tunnel: MarkedTunnel) -> list[list[Json]]:
+    def _mark_rule(self, tunnel: MarkedTunnel) -> list[Json]:
         # Compared with our mark, not with `ct state new`: connections that were there before the rules, or that have
         # moved here from another edge, are marked by their next packet.
-        enters = [
+        return [
             is_(meta("iifname"), tunnel.device),
             is_(_ct("direction"), "original"),
             is_(_masked(_ct("mark"), self.mask), tunnel.mark, "!="),
             _mangle(_ct("mark"), _merge(_ct("mark"), tunnel.mark, self.mask)),
         ]
-        return [enters, _copy_mark(tunnel.mark, self.mask)]
 
     def _probe_rules(self, devices: list[str]) -> list[list[Json]]:
         rules: list[list[Json]] = []
@@ -108,13 +109,14 @@ class EdgeRules:
     mtu: int
 
     def ruleset(self) -> str:
-        clamps = [rule for side in ("iifname", "oifname") for rule in _clamp(side, list(self.tunnels), self.mtu)]
+        sides = [*_clamp_on("iifname", self.tunnels), *_clamp_on("oifname", self.tunnels)]
         return _render(
             [
                 chain("forward", "filter", "forward", MANGLE),
-                *regular_chains("clamp"),
-                *rules("forward", [_if_syn("clamp")]),
-                *rules("clamp", clamps),
+                *regular_chains("clamp_tunnels", "clamp"),
+                *rules("forward", [_if_syn("clamp_tunnels")]),
+                *rules("clamp_tunnels", sides),
+                *rules("clamp", _clamp(self.mtu)),
             ]
         )
 
@@ -192,16 +194,30 @@ def regular_chains(*names: str) -> list[Json]:
     return [{"chain": {"family": FAMILY, "table": TABLE, "name": name}} for name in names]
 
 
-def _if_syn(target: str) -> list[Json]:
-    return [is_({"payload": {"protocol": "tcp", "field": "flags"}}, "syn", "in"), {"jump": {"target": target}}]
+def _skip_established(tunnels: Sequence[str]) -> list[Json]:
+    """End the chain for the services' replies and WireGuard's own packets, which no later rule concerns."""
+    elsewhere = [is_(meta("iifname"), tunnel, "!=") for tunnel in tunnels]
+    return [is_(_ct("state"), "established", "in"), *elsewhere, {"accept": None}]
 
 
-def _clamp(direction: str, devices: list[str], mtu: int) -> list[list[Json]]:
-    """Build rules that clamp the MSS of packets on `devices` to fit `mtu`. A smaller MSS is never raised."""
+def _if_syn(target: str, *matches: Json) -> list[Json]:
+    syn = is_({"payload": {"protocol": "tcp", "field": "flags"}}, "syn", "in")
+    return [syn, *matches, {"jump": {"target": target}}]
+
+
+def _clamp_on(direction: str, devices: Sequence[str]) -> list[list[Json]]:
+    """Build the rule that sends SYN packets on `devices` to the chain ``clamp``, if there are any devices."""
+    if not devices:
+        return []
+    names = devices[0] if len(devices) == 1 else {"set": sorted(devices)}
+    return [_if_syn("clamp", is_(meta(direction), names))]
+
+
+def _clamp(mtu: int) -> list[list[Json]]:
+    """Build rules that clamp the MSS to fit `mtu`. A smaller MSS is never raised."""
     mss = {"tcp option": {"name": "maxseg", "field": "size"}}
     return [
-        [is_(meta(direction), device), is_(meta("nfproto"), family), _mangle(mss, mtu - headers)]
-        for device in devices
+        [is_(meta("nfproto"), family), _mangle(mss, mtu - headers), {"return": None}]
         for family, headers in _TCP_IP_HEADERS.items()
     ]
 

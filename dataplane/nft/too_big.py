@@ -12,12 +12,13 @@ from dataplane.rtnetlink.transport import NetlinkSocket
 REMEMBERED_S = 600
 _REPEATED = "limit rate over 1/minute burst 3 packets"
 """A sender that heeds the error causes only one."""
-OUTPUT_RULES = ("icmp type destination-unreachable icmp code 4 goto too_big", "icmpv6 type packet-too-big goto too_big")
-"""For a chain on the output hook, after conntrack."""
+_ERRORS = ("icmp type destination-unreachable icmp code 4 goto too_big", "icmpv6 type packet-too-big goto too_big")
+OUTPUT_RULES: tuple[str, ...] = ("ct state related goto errors",)
+"""For a chain on the output hook, after conntrack, which relates an error to the datagram's connection."""
 
 
 def declarations(*, edge: bool) -> Iterator[str]:
-    """Yield the sets, and the chain that `OUTPUT_RULES` enter. An edge's NAT translates to the pool address."""
+    """Yield the sets, and the chains that `OUTPUT_RULES` enter. An edge's NAT translates to the pool address."""
     rules = []
     for v, ip in ((4, "ip"), (6, "ip6")):
         for name in ("too_big_rate", "too_big"):
@@ -26,6 +27,7 @@ def declarations(*, edge: bool) -> Iterator[str]:
         record = f"update @too_big_rate{v} {{ {pool} {_REPEATED} }} update @too_big{v} {{ {pool} }}"
         rules.append(f"meta nfproto ipv{v} ct protocol 17 {record}")
     yield from ("chain too_big {", *rules, "}")
+    yield from ("chain errors {", *_ERRORS, "}")
 
 
 def addresses(sock: NetlinkSocket, table: str) -> list[str]:
