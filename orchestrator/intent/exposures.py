@@ -256,7 +256,7 @@ def _is_checked(spec: Json, forward: Json) -> bool:
 def with_allow_list(document: Json, index: int, prefixes: Sequence[str]) -> Json:
     """Return a copy of a manifest whose port mapping `index` admits these sources, or everyone if there are none."""
     mappings = list(document["spec"]["portMappings"])
-    mappings[index] = _drop_none(mappings[index] | {"sources": list(prefixes) or None})
+    mappings[index] = _drop_none(mappings[index] | {"sources": list(prefixes) or None, "allowLists": None})
     return with_fields(document, {"portMappings": mappings})
 
 

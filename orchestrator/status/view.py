@@ -10,6 +10,7 @@ from typing import Any, cast
 
 from msgspec import json, to_builtins
 
+from fsm._access import bypasses
 from fsm.health.causes import Shutdown
 from fsm.health.edges import dead_edges
 from fsm.health.gateway import GatewayView, HealthSnapshot, assess_gateway, mark_flapping
@@ -346,7 +347,9 @@ def _stored_problems(reader: Reader, cache: StoreCache, snapshot: HealthSnapshot
 
 
 def _pool_notes(cache: StoreCache, records: Mapping[str, PoolRecord], snapshot: HealthSnapshot) -> list[str]:
+    endpoints = {edge.endpoint for group in cache.groups().values() for edge in group.edges}
     return [
+        *(each.text for each in bypasses(cache.pool_specs().values(), endpoints, {})),
         *split_notes(cache.specs_of("pool").values(), records),
         *session_address_notes(cache.pool_specs().values()),
         *uneven_spread_notes(cache.pool_specs().values()),

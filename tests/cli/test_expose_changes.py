@@ -5,16 +5,19 @@ Other exposures stay as they are, and what it prints about who may connect is tr
 """
 
 import random
+import re
 import shutil
 from dataclasses import dataclass, field, replace
 from functools import cache
 from ipaddress import ip_address, ip_network
+from itertools import permutations
 from typing import NamedTuple
 
 import pytest
 import typer.main
 import typer.testing
 
+from fsm._access import bypasses
 from orchestrator.cli.main import app
 from orchestrator.intent.folder import read_folder
 from orchestrator.site.expose import workflow
@@ -26,6 +29,7 @@ from tests.shares import first_in_check
 __all__ = ["folder"]
 
 STEPS = 40
+SERVER = "203.0.113.1"
 HOSTS = {4: ("gateway", "192.168.1.20", "192.168.1.21"), 6: ("gateway", "[fd00::20]")}
 CLIENTS = {
     4: ("198.51.100.7", "198.51.100.8", "198.51.100.200", "192.0.2.99"),
@@ -36,6 +40,7 @@ RANGES = {
     6: ("2001:db8:a::7", "2001:db8:a::/64", "2001:db8:a::/48"),
 }
 """Each range adds one of CLIENTS, so these clients tell any two sets of ranges apart."""
+FILES = {f"list{n}.txt": ",".join(pair) for n, pair in enumerate(zip(*RANGES.values(), strict=True))}
 
 
 class Public(NamedTuple):
@@ -46,36 +51,71 @@ class Public(NamedTuple):
     def words(self):
         return f"{self.port}/tcp" + " --ipv6" * (self.version == 6) + f" --address {self.address}" * bool(self.address)
 
+    def selects(self, other):
+        """Whether these words, without --to, also mean the exposure `other`."""
+        return other == self or self == Public(other.port)
 
-PUBLICS = Public(7000), Public(7000, 6), Public(7000, 4, "203.0.113.77"), Public(7001)
+
+PUBLICS = Public(7000), Public(7000, 6), Public(7000, 4, SERVER), Public(7001)
 
 
-def covered(ranges, version):
+def covered(value, version):
+    """Return the clients that the value of an option names."""
+    ranges = () if value in (None, "any", "none") else FILES.get(value, value).split(",")
     return {x for x in CLIENTS[version] if any(ip_address(x) in ip_network(each) for each in ranges)}
 
 
 @dataclass(frozen=True)
 class Wanted:
-    """The options of one exposure."""
+    """One exposure: the options that a later command replaces, and those that add up."""
 
+    version: int
     options: dict = field(default_factory=dict)
-
-    @property
-    def can_keep_connections(self):
-        return not self.options["to"].startswith("gateway") and self.options.get("spread", 1) == 1
+    denied: frozenset = frozenset()
+    limits: tuple = ()
 
     def after(self, given):
         options = dict(self.options)
         if given.get("keep-client-address"):
             options.pop("keep-connections", None)
-        result = Wanted(options | given)
-        if not result.can_keep_connections:
-            result.options.pop("keep-connections", None)
-        return result
+        if given.keys() & {"allow", "allow-file"}:
+            options = {name: value for name, value in options.items() if not name.startswith("allow")}
+        options |= given
+        if options["to"].startswith("gateway") or options.get("spread", 1) > 1:
+            options.pop("keep-connections", None)
+        denied = frozenset() if given.get("deny") == "none" else self.denied
+        denied |= covered(options.pop("deny", None), self.version)
+        denied -= covered(options.pop("undeny", None), self.version)
+        limits = self.limits
+        if limit := options.pop("limit", None):
+            limits = () if limit == "none" else (limit, *(x for x in limits if ("/" in x) != ("/" in limit)))
+        return Wanted(self.version, options, denied, limits)
 
-    def admitted(self, version):
-        allow = self.options.get("allow", "any")
-        return set(CLIENTS[version]) if allow == "any" else covered(allow.split(","), version)
+    def words(self):
+        added = [*(f"--deny {each}" for each in sorted(self.denied)), *(f"--limit {each}" for each in self.limits)]
+        return " ".join([words_of(self.options), *added])
+
+    @property
+    def has_allow_list(self):
+        return "allow-file" in self.options or self.options.get("allow", "any") != "any"
+
+    @property
+    def admitted(self):
+        listed = {x: covered(self.options.get(x), self.version) for x in ("allow", "allow-file", "deny-file")}
+        allowed = listed["allow"] | listed["allow-file"] if self.has_allow_list else set(CLIENTS[self.version])
+        return allowed - self.denied - listed["deny-file"]
+
+
+def ways_around(model):
+    """Yield the pairs of exposures in which the second admits a client that the first is meant to keep out."""
+    for (public, wanted), (other, wider) in permutations(model.items(), 2):
+        same_target = wanted.options["to"] == wider.options["to"]
+        same_port = public.port == other.port
+        if public.version != other.version:
+            if (same_target or same_port) and wanted.has_allow_list and not wider.has_allow_list:
+                yield public, other
+        elif (same_target or (same_port and other.address)) and wider.admitted - wanted.admitted:
+            yield public, other
 
 
 def words_of(options):
@@ -86,18 +126,26 @@ def words_of(options):
 
 
 def random_options(rng, public):
+    ranges = (*RANGES[public.version], *FILES.values())
     choices = {
         "keep-client-address": (True, True, False),
         "keep-connections": (True, False),
         "spread": (1, 2),
-        "allow": ("any", *RANGES[public.version]),
+        "allow": ("any", "any", *ranges),
+        "allow-file": tuple(FILES),
+        "deny": ("none", *ranges),
+        "undeny": ranges,
+        "deny-file": ("none", "none", *FILES),
+        "limit": ("none", "5", "100", "20/s", "3/m"),
         "check": ("every-port", "connect", "host"),
         "check-interval": (2, 5),
         "http-path": ("/a", "/b"),
         "label": ("a", "b"),
     }
-    options = {name: rng.choice(values) for name, values in choices.items() if rng.random() < 0.25}
-    return options | {"to": f"{rng.choice(HOSTS[public.version])}:{rng.choice((80, 80, 80, 81))}"}
+    options = {name: rng.choice(values) for name, values in choices.items() if rng.random() < 0.2}
+    if rng.random() < 0.7:
+        options["to"] = f"{rng.choice(HOSTS[public.version])}:{rng.choice((80, 80, 80, 81))}"
+    return options
 
 
 def invoke(folder, words):
@@ -109,16 +157,30 @@ def saved(folder):
     return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
 
+class Exposed(NamedTuple):
+    pool: object
+    admitted: set
+
+    def behaviour(self):
+        """Leave out what depends on the order of commands: the allocated addresses, and how `deny` is written."""
+        mapping = replace(self.pool.port_mappings[0], deny=())
+        sessions = ("session",) * len(self.pool.session_addresses)
+        pool = replace(self.pool, aggregate="", session_addresses=sessions, port_mappings=(mapping,))
+        return repr(pool).replace(mapping.to, "pool"), self.admitted
+
+
 def exposed(folder):
     intent = read_folder(folder)
     assert intent.ok, intent.problems
-    return {Public(x.port, x.version, x.address): pool for pool in intent.pools for x in pool.port_mappings}
-
-
-def behaviour(pool):
-    """Return a pool without the addresses that depend on the order of commands."""
-    text = repr(replace(pool, aggregate="", session_addresses=("session",) * len(pool.session_addresses)))
-    return text.replace(pool.port_mappings[0].to, "pool")
+    lists = {each.digest: each for each in intent.address_lists.values()}
+    mappings = [(pool, each) for pool in intent.pools for each in pool.port_mappings]
+    assert {ref.name for _, each in mappings for ref in each.lists} == set(intent.address_lists)
+    return {
+        Public(x.port, x.version, x.address): Exposed(
+            pool, {each for each in CLIENTS[x.version] if x.allows(each, lists)}
+        )
+        for pool, x in mappings
+    }
 
 
 @pytest.fixture
@@ -133,25 +195,64 @@ def created_directly(folder, public, wanted):
     shutil.rmtree(fresh, ignore_errors=True)
     fresh.mkdir()
     shutil.copy(folder / "site.yaml", fresh)
-    result = invoke(folder, f"{public.words()} {words_of(wanted.options)} --manifests {fresh}")
+    result = invoke(folder, f"{public.words()} {wanted.words()} --manifests {fresh}")
     assert result.exit_code == 0, f"a change saved what a new exposure may not have: {result.output}"
     return exposed(fresh)[public]
 
 
+def check_messages(output, model, changed, actual):
+    publics = {each.pool.name: public for public, each in actual.items()}
+
+    def pairs(text):
+        found = re.findall(r"of (\S+) .*open to.*, unlike \S+ of (\S+)", text)
+        return {(publics[restricted], publics[wider]) for wider, restricted in found}
+
+    expected = set(ways_around(model))
+    assert pairs(output) == {pair for pair in expected if changed.intersection(pair)}
+    tight = [model[each] for each in changed - {restricted for restricted, _ in expected}]
+    assert output.count("Only these clients may connect") == sum(each.has_allow_list for each in tight)
+    denying = [each for each in tight if each.denied or each.options.get("deny-file") in FILES]
+    assert output.count("These clients are blocked") == len(denying)
+    assert output.count("Each client may") == sum(len(model[each].limits) for each in changed)
+    assert ("no client may connect" in output) == any(not model[each].admitted for each in changed)
+
+    notes = [each.text for each in bypasses([each.pool for each in actual.values()], {SERVER}, {})]
+    assert pairs("\n".join(x for x in notes if "may be" not in x)) <= expected <= pairs("\n".join(notes))
+
+
 @pytest.mark.parametrize("seed", first_in_check(2, range(20)))
-def test_changes_behave_like_one_command_and_print_the_truth(folder, served, seed):
+def test_changes_behave_like_one_command_and_print_the_truth(folder, served, seed, monkeypatch):
     rng = random.Random(seed)
+    monkeypatch.chdir(folder.parent)
+    for name, ranges in FILES.items():
+        (folder.parent / name).write_text(ranges.replace(",", "\r\n") + " # a comment\r\n")
     if seed % 4 != 3:
         run(folder, "range 192.168.1.240-250 fd00::f0-fd00::ff")
     model = {}
+    actual = {}
+    accepted = 0
     for _ in range(STEPS):
         public = rng.choice(PUBLICS)
+        if public in model and rng.random() < 0.1:
+            print(words := f"remove {actual.pop(public).pool.name} --wait 0")
+            assert invoke(folder, words).exit_code == 0
+            assert exposed(folder) == actual
+            del model[public]
         given = random_options(rng, public)
-        before = saved(folder)
+        files = saved(folder)
         print(words := f"{public.words()} {words_of(given)}")
         result = invoke(folder, words)
         if result.exit_code:
-            assert saved(folder) == before
+            assert saved(folder) == files
             continue
-        model[public] = model.get(public, Wanted()).after(given)
-        assert behaviour(exposed(folder)[public]) == behaviour(created_directly(folder, public, model[public]))
+        accepted += 1
+        changed = {public} if "to" in given else set(filter(public.selects, model))
+        untouched = {each: actual[each] for each in actual.keys() - changed}
+        actual = exposed(folder)
+        assert {each: actual[each] for each in actual.keys() - changed} == untouched
+        for each in changed:
+            model[each] = model.get(each, Wanted(each.version)).after(given)
+            assert actual[each].admitted == model[each].admitted
+            assert actual[each].behaviour() == created_directly(folder, each, model[each]).behaviour()
+        check_messages(result.output, model, changed, actual)
+    assert accepted > STEPS / 3

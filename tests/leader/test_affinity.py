@@ -6,7 +6,7 @@ import pytest
 
 from fsm.placement import rank
 from fsm.pool.affinity import REJOIN_AFTER_S
-from fsm.records.forwarding import HOST, Forward
+from fsm.records.forwarding import HOST, Forward, PortMapping
 from fsm.records.return_routes import gateway_digest
 from tests.leader.model import KEYS, Gateway, World, group, other, pool, settled
 from tests.leader.test_redundancy import status
@@ -189,3 +189,13 @@ async def test_retargeted_port_joins_the_others_and_leaves_them_in_place():
     leader.offer(group(), *ports())
     await wait(world, leader)
     assert set(owners(world)) == {first}
+
+
+async def test_status_notes_an_open_port_that_leads_to_the_target_of_a_restricted_one():
+    def exposure(number, sources):
+        forward = replace(port(number).forwards[0], to_port=22)
+        mapping = PortMapping("", "tcp", forward.port, forward.port, forward.address, sources)
+        return replace(port(number), port_mappings=(mapping,), forwards=(forward,))
+
+    world, _ = await settled(group(), exposure(1, ("198.51.100.7/32",)), exposure(2, ()))
+    assert "2/tcp of p2 is still open to everyone, unlike 1/tcp of p1" in status(world)["notes"]

@@ -9,23 +9,22 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from fsm.records.forwarding import MAX_CHECK_INTERVAL_S
 from fsm.records.return_routes import return_routes
-from fsm.shards import MAX_SPREAD
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
-from orchestrator.cli.expose import lan
+from orchestrator.cli.expose import _flags, lan
+from orchestrator.cli.expose._access import Access
+from orchestrator.cli.expose._add import AddCommand
 from orchestrator.cli.expose.options import Address, DryRun, Group, Ipv6, Manifests, Wait, user_input
-from orchestrator.cli.expose.report import outbound_rows, print_list, print_route_hints, print_warnings, report, rows
+from orchestrator.cli.expose.report import outbound_rows, print_list, rows
 from orchestrator.cli.output import Format, OutputOption, print_structured
 from orchestrator.cli.setup.common import OpenFirewallOption, reporting
 from orchestrator.client.errors import BgplbError
 from orchestrator.client.status import fetch_status
-from orchestrator.intent import exposures
+from orchestrator.intent import _client_options, exposures
 from orchestrator.intent.exposures import Ports
-from orchestrator.site.expose import adding, removal, selection, workflow
-from orchestrator.site.expose._servers import Servers
-from orchestrator.site.expose.folder import locate, locked, render
+from orchestrator.site.expose import adding, removal, selection, server, workflow
+from orchestrator.site.expose.folder import locate, locked
 from orchestrator.site.expose.progress import Outcome, State, outcome, poll_status
 
 
@@ -70,69 +69,33 @@ class Check(StrEnum):
 @app.command()
 def add(
     ctx: typer.Context,
-    ports: Annotated[
-        str, typer.Argument(metavar="PORTS", help="Such as 443/tcp, 5000-5010/udp, 80,443/tcp or 53/tcp+udp.")
-    ],
+    ports: _flags.Ports,
     *,
-    to: Annotated[
-        str, typer.Option(metavar="HOST[:PORT]", help="The service's IP address, or 'gateway' for each gateway itself.")
-    ],
-    label: Annotated[
-        str | None, typer.Option(metavar="TEXT", help="What status and notifications call it. '' removes the label.")
-    ] = None,
+    to: _flags.To = None,
+    label: _flags.Label = None,
     address: Address = None,
     ipv6: Ipv6 = False,
-    allow: Annotated[
-        list[str] | None, typer.Option(metavar="CIDR", help="Admit only these clients; repeatable. 'any' admits all.")
-    ] = None,
-    keep_client_address: Annotated[
-        bool | None,
-        typer.Option(
-            "--keep-client-address/--no-keep-client-address",
-            help="The service sees its clients' addresses. Its host needs a route, which is printed.",
-        ),
-    ] = None,
-    keep_connections: Annotated[
-        bool | None,
-        typer.Option(
-            "--keep-connections/--no-keep-connections",
-            help="Connections survive a failover. Default for new exposures after 'bgplb expose range'.",
-        ),
-    ] = None,
-    share_pool: Annotated[
-        bool, typer.Option("--share-pool", help="Put new ports in one pool with the host's others, to save addresses.")
-    ] = False,
-    spread: Annotated[
-        int | None,
-        typer.Option(metavar="N", min=1, max=MAX_SPREAD, help="Divide the clients among N gateways. 1 ends that."),
-    ] = None,
+    allow: _flags.Allow = None,
+    allow_file: _flags.AllowFile = None,
+    deny: _flags.Deny = None,
+    undeny: _flags.Undeny = None,
+    deny_file: _flags.DenyFile = None,
+    limit: _flags.Limit = None,
+    keep_client_address: _flags.KeepClientAddress = None,
+    keep_connections: _flags.KeepConnections = None,
+    share_pool: _flags.SharePool = False,
+    spread: _flags.Spread = None,
     check: Annotated[
         Check | None,
         typer.Option(metavar="WHAT", help="What must pass: every-port (default), first-port, connect, host or none."),
     ] = None,
-    check_interval: Annotated[
-        int | None,
-        typer.Option(metavar="SECONDS", min=1, max=MAX_CHECK_INTERVAL_S, help="Time between two checks. Default: 2."),
-    ] = None,
-    http_path: Annotated[str | None, typer.Option(metavar="PATH", help="Also check by HTTP GET, without TLS.")] = None,
-    https_path: Annotated[str | None, typer.Option(metavar="PATH", help="Also check by HTTPS GET.")] = None,
-    http_host: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Host header and TLS server name of the GET.")
-    ] = None,
-    verify_certificate: Annotated[
-        bool | None,
-        typer.Option(
-            "--verify-certificate/--no-verify-certificate",
-            help="Require a trusted certificate for --http-host. Default: any certificate passes.",
-        ),
-    ] = None,
-    udp_request: Annotated[
-        str | None, typer.Option(metavar="HEX", help="A datagram to which the UDP service must reply.")
-    ] = None,
-    pool_address: Annotated[
-        str | None,
-        typer.Option(metavar="IP", help="Private address of a new pool, outside your networks. Default: a free one."),
-    ] = None,
+    check_interval: _flags.CheckInterval = None,
+    http_path: _flags.HttpPath = None,
+    https_path: _flags.HttpsPath = None,
+    http_host: _flags.HttpHost = None,
+    verify_certificate: _flags.VerifyCertificate = None,
+    udp_request: _flags.UdpRequest = None,
+    pool_address: _flags.PoolAddress = None,
     group: Group = None,
     open_firewall: OpenFirewallOption = False,
     dry_run: DryRun = False,
@@ -142,9 +105,12 @@ def add(
 ) -> None:
     """Forward ports to a service, and wait until its health check passes.
 
-    Run it on the server. It writes one EIPPool manifest for each port or range, all or none; repeat it to change the
-    target. All other ports stay with the server, and a port in use on any server is refused (exit code 6). If the
-    service is down or a firewall is in the way, the manifests stay, the fix is printed, and the exit code is 1.
+    Run it on the server. It writes one EIPPool manifest for each port or range, all or none. All other ports stay with
+    the server, and a port in use on any server is refused (exit code 6). If the service is down or a firewall is in the
+    way, the manifests stay, the fix is printed, and the exit code is 1.
+
+    Repeat it to change an exposure; options that you leave out keep their values. Without --to, it changes the ports
+    on all their addresses and in both IP versions.
 
     \b
     Examples:
@@ -157,40 +123,25 @@ def add(
       bgplb expose 10000-10100/udp --to 192.168.1.30 --check host
       bgplb expose 22/tcp --to 192.168.1.20 --address 203.0.113.11
       bgplb expose 22/tcp --to 192.168.1.20 --keep-client-address --allow 198.51.100.0/24
+      bgplb expose 443/tcp --deny 198.51.100.7
+      bgplb expose 443/tcp --deny-file drop.txt --limit 100 --limit 20/s
     """
-    env, target = reporting(environment(ctx)), workflow.Target(manifests, group, config)
     with user_input():
-        ranges = exposures.parse_port_list(ports)
-        settings = {"check": check and check.title().replace("-", ""), "checkIntervalSeconds": check_interval}
-        http_check = adding.http_check(http_path, https_path, http_host, verify=verify_certificate)
-        targets = exposures.parse_targets(to, ranges)
-        requested = adding.build_exposures(ranges, targets, settings, udp_request, http_check)
-        public = exposures.parse_address("--address", address)
-        private = exposures.parse_address("--pool-address", pool_address)
-        if private and len(ranges) > 1 and not share_pool:
-            raise ValueError("--pool-address: each port or range needs its own; give one command for each")
-        version = exposures.ip_version((requested[0].target[0], public, private), ipv6=ipv6)
-        sources = exposures.parse_allow_list(allow, version) if allow else None
+        clients = _client_options.parse(allow, allow_file, deny, undeny, deny_file, limit)
         label = label and exposures.parse_label(label)
-    if suggestion := exposures.bracketed_form(to):
-        print(f"note: --to {to} is an address without a port; for a port, write {suggestion}", file=sys.stderr)
-    options = adding.Options(keep_connections, keep_client_address, share_pool, sources, label, spread)
-    servers = Servers()
-    addresses = adding.Addresses(version, public, private)
-    plan = partial(adding.plan_exposures, requested, addresses, options, servers=servers)
-    with user_input():
-        planned = workflow.apply(env, target, plan, dry_run=dry_run, open_firewall=open_firewall, servers=servers)
-    for note in servers.notes([mapping for change in planned.changes for mapping in change._new_mappings]):
-        print(f"note: {note}", file=sys.stderr)
-    if public and planned.group.independent_edges and not servers.mapping_address(public, planned.group, planned.own):
-        print(f"note: {public} is behind 1:1 NAT, so the ports are exposed on all servers", file=sys.stderr)
-    print_warnings(planned, dry_run=dry_run)
-    if dry_run:
-        print("---\n".join(render(each.document) for each in planned.changes), end="")
-        return
-    print_route_hints(planned)
-    if wait:
-        report(workflow.await_results(env, target, planned, wait), planned.group, planned.own)
+        settings = {"check": check and check.title().replace("-", ""), "checkIntervalSeconds": check_interval}
+        http = adding.http_check(http_path, https_path, http_host, verify=verify_certificate)
+        command = AddCommand(
+            ranges=exposures.parse_port_list(ports),
+            to=to,
+            public=exposures.parse_address("--address", address),
+            pool_address=exposures.parse_address("--pool-address", pool_address),
+            ipv6=ipv6,
+            build=partial(adding.build_exposures, settings=settings, udp_request=udp_request, http=http),
+            options=adding.Options(keep_connections, keep_client_address, share_pool, None, label, spread, clients),
+        )
+    target = workflow.Target(manifests, group, config)
+    command.run(reporting(environment(ctx)), target, dry_run=dry_run, open_firewall=open_firewall, wait_s=wait)
 
 
 @app.command("list")
@@ -213,7 +164,9 @@ def list_(
         status = None
         print(f"warning: the state is unknown: {error}", file=sys.stderr)
     results = [(pool, outcome(status, pool) if status else Outcome(State.UNKNOWN)) for pool in pools]
-    entries = [row for result in results for row in rows(*result)]
+    endpoints = {edge.endpoint for each in folder.intent.edge_gateways for edge in each.edges}
+    access = Access(pools, endpoints | server.edge_addresses(env), folder._lists)
+    entries = [row for result in results for row in rows(*result, access)]
     sources = [row for result in results for row in outbound_rows(*result)]
     if not print_structured({"schema": 1, "exposures": entries, "outbound": sources}, output):
         print_list(entries, sources)

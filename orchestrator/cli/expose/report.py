@@ -10,6 +10,8 @@ from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping
 from fsm.records.return_routes import CHECK_SOURCES, OUTBOUND_ROUTE, RETURN_ROUTE, return_routes
 from fsm.text import name_list
+from orchestrator.cli.expose import _access
+from orchestrator.cli.expose._access import Access
 from orchestrator.cli.output import table
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Json
@@ -32,16 +34,22 @@ _SHARED_SOURCE_RISKS = {
 """By well-known port, the harm when all clients have one source address."""
 
 
-def report(results: Sequence[tuple[PoolSpec, Outcome]], group: EdgeGatewaySpec, own: Collection[str]) -> None:
+def report(
+    results: Sequence[tuple[PoolSpec, Outcome]],
+    group: EdgeGatewaySpec,
+    own: Collection[str],
+    access: Access | None = None,
+) -> None:
     """Print whether port forwards work, and how to fix their faults. Raises BgplbError unless all of them work.
 
     `own` are the edge's addresses, if they are known.
     """
+    access = access or Access([spec for spec, _ in results], own, {})
     _print_fixes(result for _, result in results)
     served = [(spec, result) for spec, result in results if result.state is State.SERVED]
     for spec, result in served:
         for mapping, forward in zip(spec.port_mappings, spec.forwards, strict=True):
-            _print_served(spec, group, result, mapping, forward)
+            _print_served(spec, group, result, mapping, forward, access)
         for note in result.notes:
             print(f"Note: {note}.")
         if result.keeps_connections:
@@ -73,7 +81,7 @@ def _print_fixes(results: Iterable[Outcome]) -> None:
 
 
 def _print_served(
-    spec: PoolSpec, group: EdgeGatewaySpec, result: Outcome, mapping: PortMapping, forward: Forward
+    spec: PoolSpec, group: EdgeGatewaySpec, result: Outcome, mapping: PortMapping, forward: Forward, access: Access
 ) -> None:
     unchecked = forward.check == NO_CHECK and spec.health_check is None
     verb = "forwarded" if unchecked or (result.unproven and forward.protocol == "udp") else "served"
@@ -83,8 +91,8 @@ def _print_served(
         print(f"Only the server that receives {mapping.address} serves it; without --address, all would.")
     elif result.left_out:
         print(f"It is not served on {name_list(result.left_out)} at present.")
-    if mapping.sources:
-        print(f"Only these clients may connect: {name_list(mapping.sources)}.")
+    for line in access.lines(mapping):
+        print(line)
     if result.absent:
         print(f"Note: {result.absent}.")
     if unchecked:
@@ -161,11 +169,7 @@ def warnings(planned: Planned) -> Iterator[str]:
                     f"the firewall of {route.host} must now admit the clients themselves, and the checks from "
                     f"{CHECK_SOURCES[route.forward.version]} without a rate limit{unseen}"
                 )
-    open_to_all = [each for pool in planned.pools for each in pool.port_mappings if not each.sources]
-    for mapping in (each for spec in planned.specs for each in spec.port_mappings if each.sources):
-        for other in (x for x in open_to_all if x.version != mapping.version and x.protocol == mapping.protocol):
-            if other.port <= mapping.end_port and mapping.port <= other.end_port:
-                yield f"{other.label} is still open to everyone over IPv{other.version}"
+    yield from Access.after(planned).warnings([each for spec in planned.specs for each in spec.port_mappings])
 
 
 def _notes_on_spread(planned: Planned) -> Iterator[str]:
@@ -229,8 +233,12 @@ def print_list(exposures: Sequence[Json], sources: Sequence[Json]) -> None:
     if any(row.get("spread", 1) > 1 for row in exposures):
         columns.insert(4, "spread")
     shown = (row | {"gateway": ",".join(sorted(set(row["shards"])))} if row.get("shards") else row for row in exposures)
-    cells = [[*(row[column] for column in columns), _kept(row), _allowed(row), row["check"]] for row in shown]
-    table([column.upper() for column in (*columns, "keeps", "allow", "check")], cells, "nothing is exposed")
+    clients = _access.columns(exposures)
+    cells = [
+        [*(row[column] for column in columns), _kept(row), *lists, row["check"]]
+        for row, *lists in zip(shown, *clients.values(), strict=True)
+    ]
+    table([column.upper() for column in (*columns, "keeps", *clients, "check")], cells, "nothing is exposed")
     if sources:
         cells = [[x["source"], _public(x), x["state"], x["gateway"], x["pool"], _kept(x)] for x in sources]
         print()
@@ -244,10 +252,6 @@ def print_list(exposures: Sequence[Json], sources: Sequence[Json]) -> None:
 def _kept(row: Json) -> str:
     names = {"keeps_connections": "connections", "keeps_client_address": "client-address"}
     return ",".join(name for key, name in names.items() if row.get(key)) or "-"
-
-
-def _allowed(row: Json) -> str:
-    return name_list(row["mapping"].get("sources") or ["any"])
 
 
 def _public(row: Json) -> str:
@@ -268,7 +272,7 @@ def outbound_rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
         }
 
 
-def rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
+def rows(pool: PoolSpec, result: Outcome, access: Access | None = None) -> Iterator[Json]:
     """Yield the entry of `bgplb expose list` for each port mapping of a pool."""
     for mapping in pool.port_mappings:
         forwards = list(filter(replace(mapping, address=mapping.to).overlaps, pool.forwards))
@@ -283,7 +287,8 @@ def rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
             "shards": list(result.shards),
             "check": "; ".join(check_text(pool, forward) for forward in forwards),
             "reasons": list(result.reasons),
-            "notes": list(result.notes),
+            "notes": [*result.notes, *(access.warnings([mapping]) if access else ())],
+            "limit": _access.limit_fields(mapping),
             "mapping": asdict(mapping),
             "session_addresses": list(pool.session_addresses),
             "keeps_connections": result.keeps_connections and all(each.to for each in forwards),

@@ -1,6 +1,6 @@
 """Plans and saves the manifests of `bgplb expose add`. The ports of one command are saved together or not at all."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import product
@@ -12,6 +12,7 @@ from fsm.records.forwarding import PortMapping
 from fsm.records.return_routes import return_routes
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
+from orchestrator.intent._client_options import ClientOptions
 from orchestrator.intent.exposures import Json, Ports
 from orchestrator.intent.loader import Intent
 from orchestrator.site.expose import _sessions, networks, session_range
@@ -53,6 +54,7 @@ class Options:
     label: str | None = None
     """The label of the ports' pools; empty for none."""
     spread: int | None = None
+    clients: ClientOptions = field(default_factory=ClientOptions)
 
 
 @dataclass(frozen=True)
@@ -210,6 +212,7 @@ class _Planner:
         document = exposures.with_target(document, item.target, settings, item.http_path, item.http, index)
         if self.options.allow is not None:
             document = exposures.with_allow_list(document, index, self.options.allow)
+        document = self.options.clients.applied(document, index, self.folder.intent.address_lists)
         if self.options.label is not None:
             document = exposures.with_fields(document, {"label": self.options.label or None})
         if spread := self.options.spread:
@@ -218,6 +221,8 @@ class _Planner:
 
     def finish(self) -> list[Change]:
         """Settle what depends on all ports of a pool, and validate the result."""
+        self.options.clients.require_effect({_version(each) for each in self.manifests.values()})
+        self.folder._offer_lists(self.options.clients.files)
         return changes(self.folder, map(self._with_session_address, self.manifests.values()))
 
     def _check_change(self, pool: PoolSpec, mapping: PortMapping, host: str) -> None:
@@ -274,7 +279,7 @@ class _Planner:
 
     def _with_session_address(self, document: Json) -> Json:
         """Add or remove the pool's session address."""
-        version = span(document["spec"]["portMappings"][0]["to"])[0]
+        version = _version(document)
         needed = _sessions.needs_address(
             document,
             next((pool for pool in self.folder.intent.pools if pool.name == document["metadata"]["name"]), None),
@@ -289,6 +294,10 @@ class _Planner:
             return document
         self.reserved.append(address := session_range.allocate(self.folder.intent, self.group, version, self.reserved))
         return exposures.with_fields(document, {"sessionAddresses": [*present, address]})
+
+
+def _version(document: Json) -> int:
+    return span(document["spec"]["portMappings"][0]["to"])[0]
 
 
 def lacks_session_address(pool: PoolSpec, group: EdgeGatewaySpec) -> bool:
@@ -355,10 +364,16 @@ def save(folder: Folder, changes: Sequence[Change]) -> bool:
     return bool(contents)
 
 
-def undo_if_in_use(path: Path, changes: Sequence[Change], faults: Sequence[Sequence[tuple[str, FaultStatus]]]) -> None:
+def undo_if_in_use(
+    path: Path,
+    changes: Sequence[Change],
+    faults: Sequence[Sequence[tuple[str, FaultStatus]]],
+    lists: Mapping[str, bytes] | None = None,
+) -> None:
     """Undo all changes and raise BgplbError if an edge reports that the port of a new exposure is in use.
 
     `faults` has the (host, fault) pairs of each change. Not every remote edge can be checked before saving.
+    `lists` are the files of the long lists before the changes.
     """
     of_new = (
         (host, fault)
@@ -368,6 +383,7 @@ def undo_if_in_use(path: Path, changes: Sequence[Change], faults: Sequence[Seque
     )
     if conflicts := [f"{host}: {x['detail']}; {x['fix']}" for host, x in of_new if x["kind"] == "in-use"]:
         with locked(path) as folder:
+            folder._offer_lists(lists or {})
             written = [each for each in changes if each.spec != each.before and each.spec in folder.intent.pools]
             folder.replace_all({each.spec.name: each.content_before for each in written})
         undone = (

@@ -10,6 +10,7 @@ import yaml
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
 from fsm.records import EdgeGatewaySpec, PoolSpec
+from fsm.records._address_lists import Ranges
 from fsm.text import name_list
 from orchestrator.client.environment import Environment, silence_grpc
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -18,6 +19,7 @@ from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import documents
 from orchestrator.intent import shared, skipped
+from orchestrator.intent._address_lists import unused_files
 from orchestrator.intent.exposures import Json, is_editable
 from orchestrator.intent.folder import FolderUnreadable, read_files
 from orchestrator.intent.loader import Intent, ParseCache, read_intent
@@ -93,13 +95,25 @@ class Folder:
     def __init__(self, path: Path) -> None:
         self.path, self._files = path, read_files(path)
         self._skipped, self._cache = list(skipped.search(path, self._files)), ParseCache()
+        self._offered: dict[str, bytes] = {}
+        self._lists: dict[str, Ranges] = {}
+        """By digest, the long lists of the folder and of its previews."""
         self.intent = self._validated(self._files)
 
     def _validated(self, files: dict[str, bytes]) -> Intent:
         intent = read_intent(files, str(self.path), skipped=self._skipped, cache=self._cache)
         if not intent.ok:
             raise BgplbError(ExitCode.BAD_INPUT, "\n".join(map(str, intent.problems)))
+        self._lists |= {each.digest: each for each in intent.address_lists.values()}
         return intent
+
+    def _offer_lists(self, files: Mapping[str, bytes]) -> None:
+        """Let changed manifests name the lists in these files. Each is saved with the first pool that does."""
+        self._offered.update(files)
+
+    def _list_files(self) -> dict[str, bytes]:
+        """Return the lists that `bgplb expose` had written when the folder was read."""
+        return {name: self._files[name] for name in unused_files(self._files, self.intent.origins, ())}
 
     def group(self, name: str | None) -> EdgeGatewaySpec:
         """Return the EdgeGateway of this name, or the only one."""
@@ -127,7 +141,8 @@ class Folder:
     def preview_all(self, manifests: Mapping[str, Json]) -> dict[str, PoolSpec]:
         """Return the pools as the leader would accept them if these manifests, keyed by pool name, were all saved."""
         changed = {self.file_of(name).name: render(document).encode() for name, document in manifests.items()}
-        return {pool.name: pool for pool in self._validated(self._files | changed).pools if pool.name in manifests}
+        intent = self._validated(self._files | self._offered | changed)
+        return {pool.name: pool for pool in intent.pools if pool.name in manifests}
 
     def content(self, name: str) -> bytes | None:
         """Return a pool's file as it was when the folder was read, or None if there was none."""
@@ -151,10 +166,22 @@ class Folder:
     def replace_all(self, contents: Mapping[str, bytes | None]) -> None:
         """Write the files of these pools, or delete those given as None. If one fails, the others are restored."""
         with ExitStack() as undo:
-            for name, data in contents.items():
-                _put(self.file_of(name), data)
-                undo.callback(_put, self.file_of(name), self.content(name))
+            for file, data in self._with_lists({self.file_of(x).name: data for x, data in contents.items()}).items():
+                _put(self.path / file, data)
+                undo.callback(_put, self.path / file, self._files.get(file))
             undo.pop_all()
+
+    def _with_lists(self, changed: dict[str, bytes | None]) -> dict[str, bytes | None]:
+        """Put new lists before the `changed` files and unused ones after them, so that every step is valid."""
+        if not (self._offered or self.intent.address_lists):
+            return changed
+        files = {name: data for name, data in {**self._files, **self._offered, **changed}.items() if data is not None}
+        intent = self._validated(files)
+        unused = unused_files(files, intent.origins, intent.pools)
+        new = {
+            name: data for name, data in self._offered.items() if name not in unused and data != self._files.get(name)
+        }
+        return {**new, **changed, **dict.fromkeys(unused & self._files.keys())}
 
 
 def _put(file: Path, data: bytes | None) -> None:

@@ -6,12 +6,12 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
-from msgspec import json
+from msgspec import convert, json
 
 from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.records import PathFault, PoolSpec
-from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortRule
+from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortMapping, PortRule
 from fsm.types import CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, PoolState, Probe
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -69,7 +69,7 @@ def find_pool(status: Status, name: str) -> PoolStatus | None:
 def outcome(status: Status, spec: PoolSpec) -> Outcome:
     """Determine from the site's status whether the pool's port forward works. Other pools' faults are ignored."""
     pool = find_pool(status, spec.name)
-    mapped = pool is not None and _matches_rules(pool.get("port_mappings", []), spec.port_mappings)
+    mapped = pool is not None and _matches_mappings(pool.get("port_mappings", []), spec.port_mappings)
     mapped &= pool is not None and pool.get("spread", 1) == spec.spread
     if pool is None or not (mapped and _matches_rules(pool.get("forwards", []), spec.forwards) and _routes(pool, spec)):
         return Outcome(State.PENDING, ("the leader has not accepted the manifest", *status.get("problems", ())))
@@ -150,10 +150,12 @@ def _routes(pool: PoolStatus, spec: PoolSpec) -> bool:
 def _matches_rules(shown: Sequence[PortRuleStatus], rules: Sequence[PortRule]) -> bool:
     """Return whether the status lists exactly these rules. An older orchestrator omits the fields that it lacks."""
     expected = json.decode(json.encode(rules))
-    return len(shown) == len(rules) and all(
-        rule | each == rule and each.get("sources", []) == rule.get("sources", [])
-        for each, rule in zip(shown, expected, strict=True)
-    )
+    return len(shown) == len(rules) and all(rule | each == rule for each, rule in zip(shown, expected, strict=True))
+
+
+def _matches_mappings(shown: Sequence[PortRuleStatus], mappings: tuple[PortMapping, ...]) -> bool:
+    """Here an omitted list or limit means that the leader has none."""
+    return convert(shown, tuple[PortMapping, ...]) == tuple(mappings)
 
 
 def _faults(host: HostStatus, spec: PoolSpec) -> list[FaultStatus]:

@@ -90,5 +90,6 @@ def await_results(env: SetupEnv, target: Target, planned: Planned, wait_s: int) 
         raise BgplbError(ExitCode.CHECK_FAILED, f"{labels} is not served until a gateway joins")
     env.progress("waiting for the edge and the health check")
     results = await_outcomes(env, target.config, planned.specs, wait_s)
-    adding.undo_if_in_use(planned.folder.path, planned.changes, [each.faults for each in results])
+    faults = [each.faults for each in results]
+    adding.undo_if_in_use(planned.folder.path, planned.changes, faults, planned.folder._list_files())
     return list(zip(planned.specs, results, strict=True))

@@ -1,0 +1,86 @@
+"""The steps of `bgplb expose add`: it plans, saves, warns and reports."""
+
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from orchestrator.cli.expose._access import Access
+from orchestrator.cli.expose.options import user_input
+from orchestrator.cli.expose.report import print_route_hints, print_warnings, report
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.intent import exposures
+from orchestrator.intent.exposures import Ports
+from orchestrator.site.environment import SetupEnv
+from orchestrator.site.expose import _changing, adding, workflow
+from orchestrator.site.expose._servers import Servers
+from orchestrator.site.expose.folder import render
+from orchestrator.site.expose.workflow import Planned, Planner, Target
+
+
+@dataclass(frozen=True)
+class AddCommand:
+    """The parsed command line. An empty address was not given."""
+
+    ranges: Sequence[Ports]
+    to: str | None
+    public: str
+    pool_address: str
+    ipv6: bool
+    build: _changing.Builder
+    options: adding.Options
+    servers: Servers = field(default_factory=Servers)
+
+    def run(self, env: SetupEnv, target: Target, *, dry_run: bool, open_firewall: bool, wait_s: int) -> None:
+        """Raises BgplbError."""
+        with user_input():
+            plan = self._for_exposed_ports() if self.to is None else self._for_target(self.to)
+            planned = workflow.apply(
+                env, target, plan, dry_run=dry_run, open_firewall=open_firewall, servers=self.servers
+            )
+        access = Access.after(planned)
+        self._print_plan(planned, access, dry_run=dry_run)
+        if dry_run:
+            return
+        print_route_hints(planned)
+        if wait_s:
+            report(workflow.await_results(env, target, planned, wait_s), planned.group, planned.own, access)
+
+    def _for_target(self, to: str) -> Planner:
+        requested = self.build(self.ranges, exposures.parse_targets(to, self.ranges))
+        if self.pool_address and len(self.ranges) > 1 and not self.options.share_pool:
+            raise ValueError("--pool-address: each port or range needs its own; give one command for each")
+        version = exposures.ip_version((requested[0].target[0], self.public, self.pool_address), ipv6=self.ipv6)
+        if suggestion := exposures.bracketed_form(to):
+            _note(f"--to {to} is an address without a port; for a port, write {suggestion}")
+        addresses = adding.Addresses(version, self.public, self.pool_address)
+        return partial(adding.plan_exposures, requested, addresses, self.options, servers=self.servers)
+
+    def _for_exposed_ports(self) -> Planner:
+        if self.pool_address or self.options.share_pool:
+            raise BgplbError(ExitCode.BAD_INPUT, "--pool-address and --share-pool are for new ports, and need --to")
+        versions = [exposures.ip_version([self.public], ipv6=self.ipv6)] if self.public or self.ipv6 else [4, 6]
+        return _changing.Request(self.ranges, versions, self.public, self.build, self.options, self.servers).plan
+
+    def _print_plan(self, planned: Planned, access: Access, *, dry_run: bool) -> None:
+        """Print the notes and warnings, and in a dry run the manifests."""
+        for note in self.servers.notes([mapping for change in planned.changes for mapping in change._new_mappings]):
+            _note(note)
+        group = planned.group
+        if (
+            self.public
+            and group.independent_edges
+            and not self.servers.mapping_address(self.public, group, planned.own)
+        ):
+            _note(f"{self.public} is behind 1:1 NAT, so the ports are exposed on all servers")
+        print_warnings(planned, dry_run=dry_run)
+        mappings = [each for spec in planned.specs for each in spec.port_mappings]
+        for warning in dict.fromkeys(access.surprises(mappings, self.options.clients)):
+            print(f"warning: {warning}", file=sys.stderr)
+        if dry_run:
+            lists = map(bytes.decode, self.options.clients.files.values())
+            print("---\n".join([*(render(each.document) for each in planned.changes), *lists]), end="")
+
+
+def _note(text: str) -> None:
+    print(f"note: {text}", file=sys.stderr)

@@ -1,0 +1,96 @@
+"""The options of `bgplb expose add`."""
+
+from typing import Annotated
+
+import typer
+
+from fsm.records.forwarding import MAX_CHECK_INTERVAL_S
+from fsm.shards import MAX_SPREAD
+
+Ports = Annotated[
+    str, typer.Argument(metavar="PORTS", help="Such as 443/tcp, 5000-5010/udp, 80,443/tcp or 53/tcp+udp.")
+]
+To = Annotated[
+    str | None,
+    typer.Option(
+        metavar="HOST[:PORT]", help="The service's IP address, or 'gateway' for each gateway itself. New ports need it."
+    ),
+]
+Label = Annotated[
+    str | None, typer.Option(metavar="TEXT", help="What status and notifications call it. '' removes the label.")
+]
+Allow = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="RANGE",
+        help="Admit only these clients, in place of the present allow-list; repeatable. 'any' admits all.",
+    ),
+]
+AllowFile = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="FILE", help="The same from a file with one range on each line; repeatable. '-' is standard input."
+    ),
+]
+Deny = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="RANGE",
+        help="Also block these clients, and end their connections; repeatable. 'none' undoes every --deny.",
+    ),
+]
+Undeny = Annotated[list[str] | None, typer.Option(metavar="RANGE", help="Undo --deny for these clients; repeatable.")]
+DenyFile = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="FILE",
+        help="Block the clients in this file, in place of earlier files; repeatable. 'none' removes them.",
+    ),
+]
+Limit = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="LIMIT",
+        help="For each client: open connections (100) or new ones (20/s, /m, /h); repeatable. 'none' lifts both.",
+    ),
+]
+KeepClientAddress = Annotated[
+    bool | None,
+    typer.Option(
+        "--keep-client-address/--no-keep-client-address",
+        help="The service sees its clients' addresses. Its host needs a route, which is printed.",
+    ),
+]
+KeepConnections = Annotated[
+    bool | None,
+    typer.Option(
+        "--keep-connections/--no-keep-connections",
+        help="Connections survive a failover. Default for new exposures after 'bgplb expose range'.",
+    ),
+]
+SharePool = Annotated[
+    bool, typer.Option("--share-pool", help="Put new ports in one pool with the host's others, to save addresses.")
+]
+Spread = Annotated[
+    int | None,
+    typer.Option(metavar="N", min=1, max=MAX_SPREAD, help="Divide the clients among N gateways. 1 ends that."),
+]
+CheckInterval = Annotated[
+    int | None,
+    typer.Option(metavar="SECONDS", min=1, max=MAX_CHECK_INTERVAL_S, help="Time between two checks. Default: 2."),
+]
+HttpPath = Annotated[str | None, typer.Option(metavar="PATH", help="Also check by HTTP GET, without TLS.")]
+HttpsPath = Annotated[str | None, typer.Option(metavar="PATH", help="Also check by HTTPS GET.")]
+HttpHost = Annotated[str | None, typer.Option(metavar="NAME", help="Host header and TLS server name of the GET.")]
+VerifyCertificate = Annotated[
+    bool | None,
+    typer.Option(
+        "--verify-certificate/--no-verify-certificate",
+        help="Require a trusted certificate for --http-host. Default: any certificate passes.",
+    ),
+]
+UdpRequest = Annotated[str | None, typer.Option(metavar="HEX", help="A datagram to which the UDP service must reply.")]
+PoolAddress = Annotated[
+    str | None,
+    typer.Option(metavar="IP", help="Private address of a new pool, outside your networks. Default: a free one."),
+]

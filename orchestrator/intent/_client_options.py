@@ -1,0 +1,165 @@
+"""The options of `bgplb expose` that say who may connect, and their effect on a manifest. Raises ValueError."""
+
+import re
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from fsm._access import ranges_of, union, without
+from fsm.records._address_lists import ADDRESS_BITS, MAX_LISTS, ListRef, Ranges
+from fsm.records.forwarding import MAX_ALLOWED, MAX_CLIENT_LIMIT
+from orchestrator.config.problems import quoted
+from orchestrator.intent._address_lists import ByName, StoredList
+from orchestrator.intent._list_files import parse_ranges, prefixes, read_list
+from orchestrator.intent.exposures import ANYONE, Json, parse_allow_list, with_fields
+
+NONE = "none"
+_Values = Sequence[str] | None
+_NOBODY = Ranges.merging(())
+
+
+@dataclass(frozen=True)
+class _AllowList:
+    """Without any entry, it admits everyone."""
+
+    typed: Sequence[str]
+    ranges: Ranges
+    files: Sequence[StoredList]
+
+    def sources(self, version: int) -> list[str]:
+        parts = [self.ranges, *(each.given.ranges for each in self.files)]
+        if (self.typed or self.files) and not any(each.count(version) for each in parts):
+            option = "--allow" if self.typed else "--allow-file"
+            fix = "add one, or select the other version's exposure with --to"
+            raise ValueError(f"{option}: has no IPv{version} range, so nobody could connect over IPv{version}; {fix}")
+        with suppress(ValueError):  # plain prefixes stay as they were typed, so that their owner recognises them
+            if len(plain := parse_allow_list(self.typed, version)) <= MAX_ALLOWED:
+                return plain
+        return _inline("--allow", self.ranges, version)
+
+
+@dataclass(frozen=True)
+class ClientOptions:
+    """The defaults leave a port mapping as it is."""
+
+    allow: _AllowList | None = None
+    clears_deny: bool = False
+    deny: Ranges = field(default_factory=lambda: _NOBODY)
+    undeny: Ranges = field(default_factory=lambda: _NOBODY)
+    deny_files: Sequence[StoredList] | None = None
+    limit: Json = field(default_factory=dict)
+
+    @property
+    def files(self) -> dict[str, bytes]:
+        """The manifests of the long lists, by file name."""
+        allowed = self.allow.files if self.allow else ()
+        return {each.file: each.content for each in (*allowed, *(self.deny_files or ()))}
+
+    def unused_version(self, versions: Collection[int]) -> int | None:
+        """Return the IP version, if any, of which --deny has ranges although it is not among `versions`."""
+        return next((each for each in ADDRESS_BITS if each not in versions and self.deny.count(each)), None)
+
+    def require_effect(self, versions: Collection[int]) -> None:
+        if (unused := self.unused_version(versions)) and self.deny.count(unused) == self.deny.total:
+            raise ValueError(f"--deny: has only IPv{unused} ranges, but this command changes no IPv{unused} exposure")
+
+    def applied(self, document: Json, index: int, lists: ByName) -> Json:
+        """Return a copy of a manifest with these options in port mapping `index`. `lists` are the folder's."""
+        mappings = list(document["spec"]["portMappings"])
+        mapping = dict(mappings[index])
+        version = 6 if ":" in mapping["to"] else 4
+        if self.allow is not None:
+            mapping["sources"] = self.allow.sources(version)
+            mapping["allowLists"] = _replacing(mapping.get("allowLists") or (), self.allow.files, lists)
+        if self.deny_files is not None:
+            mapping["denyLists"] = _replacing(mapping.get("denyLists") or (), self.deny_files, lists)
+        before = ranges_of(mapping.get("deny") or ())
+        denied = without(union(_NOBODY if self.clears_deny else before, self.deny), self.undeny)
+        if denied.bounds[version] != before.bounds[version]:
+            mapping["deny"] = _inline("--deny", denied, version)
+        mapping["limit"] = _drop_empty((mapping.get("limit") or {}) | self.limit)
+        mappings[index] = _drop_empty(mapping)
+        return with_fields(document, {"portMappings": mappings})
+
+
+def parse(
+    allow: _Values, allow_files: _Values, deny: _Values, undeny: _Values, deny_files: _Values, limits: _Values
+) -> ClientOptions:
+    """Parse the options' values, and read their files."""
+    allow_files = allow_files or ()
+    deny_files = deny_files or ()
+    deny = deny or ()
+    if [*allow_files, *deny_files].count("-") > 1:
+        raise ValueError("--allow-file and --deny-file: standard input ('-') can be read only once")
+    return ClientOptions(
+        allow=_allow_list(allow or (), allow_files) if allow or allow_files else None,
+        clears_deny=NONE in deny,
+        deny=_ranges("--deny", [each for each in deny if each != NONE]),
+        undeny=_ranges("--undeny", undeny or ()),
+        deny_files=_files("--deny-file", [each for each in deny_files if each != NONE]) if deny_files else None,
+        limit=_limit(limits or ()),
+    )
+
+
+def _allow_list(texts: Sequence[str], files: Sequence[str]) -> _AllowList:
+    words = [word.strip() for text in texts for word in text.split(",")]
+    if ANYONE in words:
+        if files or len(words) > 1:
+            raise ValueError(f"--allow: '{ANYONE}' must stand alone, without other ranges or --allow-file")
+        return _AllowList((), _NOBODY, ())
+    if NONE in files:
+        raise ValueError(f"--allow-file: '{NONE}': must be a file; --allow {ANYONE} removes the allow-list")
+    return _AllowList(texts, _ranges("--allow", texts), _files("--allow-file", files))
+
+
+def _ranges(option: str, texts: Sequence[str]) -> Ranges:
+    parts = []
+    for text in texts:
+        try:
+            parts.append(parse_ranges(text))
+        except ValueError as error:
+            raise ValueError(f"{option}: {error}") from None
+        if not parts[-1].total:  # such as an unset variable in a script
+            raise ValueError(f"{option}: {quoted(text)}: must have an address or range, such as 198.51.100.0/24")
+    return union(*parts)
+
+
+def _files(option: str, paths: Sequence[str]) -> list[StoredList]:
+    if len(paths) > MAX_LISTS:
+        raise ValueError(f"{option}: is given {len(paths)} times, and may be {MAX_LISTS}; join some of the files")
+    try:
+        return [StoredList(read_list(Path(each))) for each in paths]
+    except ValueError as error:
+        raise ValueError(f"{option}: {error}") from None
+
+
+def _limit(texts: Sequence[str]) -> Json:
+    fields: Json = {}
+    for text in (word.strip() for each in texts for word in each.split(",") if each != NONE):
+        match = re.fullmatch(r"([1-9][0-9]{0,8})(/[smh])?", text)
+        if match is None or int(match[1]) > MAX_CLIENT_LIMIT:
+            rule = f"1 to {MAX_CLIENT_LIMIT} open connections, a rate per s, m or h such as 20/s, or '{NONE}'"
+            raise ValueError(f"--limit: {quoted(text)}: must be {rule}")
+        name = "rate" if match[2] else "connections"
+        if name in fields:
+            raise ValueError(f"--limit: {quoted(text)}: give at most one number of connections and one rate")
+        fields[name] = text if match[2] else int(text)
+    return {"connections": None, "rate": None} | fields if NONE in texts else fields
+
+
+def _inline(option: str, ranges: Ranges, version: int) -> list[str]:
+    if len(found := prefixes(ranges, version)) > MAX_ALLOWED:
+        text = f"the port would have {len(found):,} prefixes after merging, and may have {MAX_ALLOWED:,}"
+        raise ValueError(f"{option}: {text}; give a longer list with {option}-file")
+    return found
+
+
+def _replacing(names: Sequence[str], files: Sequence[StoredList], lists: ByName) -> list[str]:
+    for each in files:
+        each.check_replaces(map(ListRef, names), lists)
+    return list(dict.fromkeys(each.name for each in files))
+
+
+def _drop_empty(fields: Json) -> Json:
+    return {name: value for name, value in fields.items() if value}

@@ -1,0 +1,156 @@
+"""The options of `bgplb expose` for lists and limits. Their combinations are in test_expose_changes.py."""
+
+import json
+
+import pytest
+from typer.testing import CliRunner
+
+from dataplane.host import atomic_file
+from fsm._access import bypasses
+from orchestrator.cli.main import app
+from orchestrator.client.errors import ExitCode
+from orchestrator.site.expose import progress, workflow
+from orchestrator.site.expose.progress import Outcome, State
+from orchestrator.status._mappings import mapping_status
+from tests.cli.test_expose import environment, expose, files, folder
+from tests.cli.test_expose_changes import invoke
+from tests.cli.test_expose_lan import HOST, pools, run
+
+__all__ = ["folder"]
+
+CLIENT = "198.51.100.7"
+
+
+@pytest.fixture(autouse=True)
+def web(folder, monkeypatch):
+    monkeypatch.chdir(folder.parent)
+    (folder.parent / "drop.txt").write_text("192.0.2.0/24\n")
+    (folder.parent / "ipv6.txt").write_text("2001:db8:b::/48\n")
+    expose(folder, f"443 --to {HOST}:8443")
+
+
+def mapping(folder, pool="expose-tcp-443"):
+    return pools(folder)[pool].port_mappings[0]
+
+
+def change(folder, *arguments, stdin=None):
+    words = ["expose", "443", "--wait=0", *arguments]
+    return CliRunner().invoke(app, words, obj=environment(folder), input=stdin, catch_exceptions=False)
+
+
+def test_clients_of_both_ip_versions_are_blocked_and_unblocked_one_by_one(folder):
+    expose(folder, "443 --to fd00::20")
+    before = files(folder)
+    clients = CLIENT, "2001:db8:a::7", "198.51.100.6", CLIENT
+    for client in clients:
+        expose(folder, f"443 --deny {client}")
+    assert mapping(folder).deny == ("198.51.100.6/31",)
+    assert mapping(folder, "expose-ipv6-tcp-443").deny == ("2001:db8:a::7/128",)
+    expose(folder, f"443 --undeny {CLIENT}")
+    assert mapping(folder).deny == ("198.51.100.6/32",)
+    for client in clients:
+        expose(folder, f"443 --undeny {client}")
+    assert files(folder) == before
+
+
+def test_a_change_that_does_less_than_it_says_gets_a_warning(folder):
+    assert "IPv6 ranges of --deny were left out" in expose(folder, f"443 --deny {CLIENT},2001:db8::7")
+    assert "warning" not in expose(folder, f"443 --deny-file drop.txt --undeny {CLIENT}")
+    assert "still blocks" in expose(folder, "443 --undeny 192.0.2.9")
+
+
+@pytest.mark.parametrize(("option", "field"), [("--allow", "sources"), ("--deny", "deny")])
+def test_a_pasted_list_is_merged_before_it_is_counted(folder, option, field):
+    lines = [f"10.{n // 256}.{n % 256}.0/24" for n in range(4096)]
+    change(folder, option, "\r\n".join(["# a list", *lines, "192.0.2.0-192.0.2.3, 2001:db8::/32,"]))
+    assert getattr(mapping(folder), field) == ("10.0.0.0/12", "192.0.2.0/30")
+    refused = change(folder, "--deny=none", option, ",".join(lines[::2])).output
+    assert "2,048 prefixes" in refused and f"{option}-file" in refused
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("443 --deny=", "--deny: value '': must have an address"),
+        ("443 --undeny example.com", "--undeny: 'example.com' must be"),
+        ("443 --deny 2001:db8::7", "changes no IPv6 exposure"),
+        ("443 --allow-file ipv6.txt", "has no IPv4 range"),
+        ("443 --allow any --allow-file drop.txt", "must stand alone"),
+        ("443 --allow-file none", "--allow any"),
+        ("443 --deny-file missing.txt", "--deny-file: missing.txt: cannot be read"),
+        ("443 --deny-file - --allow-file -", "only once"),
+        ("443" + " --deny-file drop.txt" * 5, "may be 4"),
+        ("443 --limit 0", "--limit: value '0': must be 1 to 999999"),
+        ("443 --limit 1000000/s", "must be 1 to 999999"),
+        ("443 --limit 5/d", "s, m or h"),
+        ("443 --limit 5/s --limit 9/m", "one rate"),
+        ("443 --share-pool", "need --to"),
+        ("443,80 --deny-file drop.txt", "80/tcp is not exposed; a new exposure needs --to"),
+        ("443/udp --limit 5", "only 443/tcp of expose-tcp-443"),
+    ],
+)
+def test_bad_input_saves_nothing(folder, words, message):
+    before = files(folder)
+    assert message in expose(folder, words, ExitCode.BAD_INPUT)
+    assert files(folder) == before
+
+
+def test_a_list_that_shrinks_by_half_needs_an_end_mark(folder):
+    assert change(folder, "--deny-file=-", stdin="".join(f"10.0.{n}.1\n" for n in range(200))).exit_code == 0
+    assert "would replace 200" in change(folder, "--deny-file=-", stdin="10.0.0.1\n").output
+    assert change(folder, "--deny-file=-", stdin="# EOF\n").exit_code == 0
+    assert [each.ranges for each in mapping(folder).deny_lists] == [0]
+
+
+def test_a_dry_run_a_failed_write_and_a_port_in_use_leave_the_old_list(folder, monkeypatch):
+    expose(folder, "443 --deny-file ipv6.txt")
+    before = files(folder)
+    words = f"443,80 --to {HOST} --deny-file drop.txt"
+    assert "kind: AddressList" in expose(folder, f"{words} --dry-run")
+    assert files(folder) == before
+
+    in_use = Outcome(State.DOWN, faults=(("edge-1", {"kind": "in-use", "detail": "taken", "fix": "stop it"}),))
+    monkeypatch.setattr(workflow, "await_outcomes", lambda *_: [in_use, in_use])
+    assert "all manifests are as before" in invoke(folder, words).output
+    assert files(folder) == before
+
+    def fail_last(file, data, mode, write=atomic_file.write):
+        if file.name == "expose-tcp-80.yaml":
+            raise OSError(28, "No space left on device", str(file))
+        write(file, data, mode=mode)
+
+    monkeypatch.setattr(atomic_file, "write", fail_last)
+    assert "No space" in invoke(folder, words).output
+    assert files(folder) == before
+
+
+def test_the_list_shows_lists_limits_and_ways_around_them(folder):
+    assert "DENY" not in run(folder, "list")
+    expose(folder, f"443 --deny {CLIENT} --deny-file drop.txt --limit 100,20/m")
+    expose(folder, f"8440-8449 --to {HOST}")
+    table = run(folder, "list")
+    assert f"(1 range), {CLIENT}/32  100,20/m" in table
+    assert table.count("8440-8449/tcp of expose-tcp-8440-8449 is still open to everyone") == 1
+    row, _ = json.loads(run(folder, "list -o json"))["exposures"]
+    assert row["limit"] == {"connections": 100, "rate": "20/m"}
+    assert row["mapping"]["deny"] == [f"{CLIENT}/32"]
+
+
+def test_another_service_on_an_extra_address_or_protocol_is_no_way_around_a_list(folder):
+    expose(folder, f"443 --allow {CLIENT}")
+    for words in ("443 --to 192.168.1.21 --address 203.0.113.77", f"443/udp --to {HOST}:8443"):
+        assert "warning" not in expose(folder, words)
+
+
+def test_the_status_has_no_note_on_ports_with_the_same_long_list(folder):
+    expose(folder, f"443,444 --to {HOST}:8443,8443 --allow-file drop.txt --deny 192.0.2.9")
+    assert not list(bypasses(pools(folder).values(), (), {}))
+
+
+@pytest.mark.parametrize("option", [f"--deny {CLIENT}", "--deny-file drop.txt", "--limit 5", "--limit 5/m"])
+def test_the_command_waits_until_the_leader_has_added_or_lifted_a_restriction(folder, option):
+    before = mapping(folder)
+    expose(folder, f"443 {option}")
+    for shown in (before, mapping(folder)):
+        for wanted in (before, mapping(folder)):
+            assert progress._matches_mappings([mapping_status(shown)], (wanted,)) == (shown == wanted)
