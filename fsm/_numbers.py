@@ -176,6 +176,8 @@ class NftTable:
 
     MAIN = "bgplb"
     """Marks, NAT and filters. The agent replaces it as a whole, in one transaction."""
+    LISTS = "bgplb_lists"
+    """An edge's long address lists. While it exists, it also has all allow and deny rules."""
     DRILL = "bgplb_silence"
     """Exists only during a failover drill."""
     PATH = "bgplb_path"

@@ -1,13 +1,14 @@
 """Ends the flows that an edge's allow-lists or source NAT contradict. Both apply only when a flow begins."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 from dataplane.conntrack import query, wire
 from dataplane.conntrack.stale import PROTOCOL_NUMBERS, matching_rule
 from dataplane.conntrack.wire import Connection
 from fsm.overlap import intersects, span
+from fsm.records._address_lists import Lists
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 
@@ -21,11 +22,14 @@ class FlowPolicy:
     mappings: Sequence[PortMapping] = ()
     source_nat: Sequence[SourceNat] = ()
     own: Collection[str] = frozenset()
+    lists: Lists = field(default_factory=dict)
+    revision: int = 0
+    """That of the lists' table. Before a repair, a denied client may have connected."""
 
     @property
     def is_needed(self) -> bool:
-        """Whether it has an allow-list or source NAT."""
-        return bool(self.source_nat) or any(each.sources for each in self.mappings)
+        """Whether it has an allow-list, a deny list or source NAT."""
+        return bool(self.source_nat) or any(each.is_filtered for each in self.mappings)
 
     def enforce(self, before: "FlowPolicy") -> None:
         """Delete the conntrack entries that these rules would not have created. Blocks, and raises OSError.
@@ -33,7 +37,7 @@ class FlowPolicy:
         `before` is the policy that was last enforced, or an empty one. If nothing has changed, only untranslated flows
         are examined: they may have begun while the rules were missing.
         """
-        restricted = [each for each in self.mappings if each.sources]
+        restricted = [each for each in self.mappings if each.is_filtered]
         removed = [each for each in before.source_nat if each not in self.source_nat]
         if removed or self.is_needed:
             flows = query.entries(0, _ANY_NAT) if self == before else query.entries(wire.CONFIRMED, wire.CONFIRMED)
@@ -54,18 +58,22 @@ class FlowPolicy:
         client = _text(flow.answered) if is_outbound else source
         if flow.status & query.DESTINATION_NAT:
             mapping = matching_rule(self.mappings, flow, self.own)
-            return mapping is not None and not mapping.allows(client)
+            return mapping is not None and self._refuses(mapping, client)
         # A TCP connection that a host opened never keeps an exposed port through source NAT.
         from_service = flow.protocol == wire.UDP or (is_outbound and flow.answered_port == flow.source_port)
         for each in restricted:
             if PROTOCOL_NUMBERS[each.protocol] != flow.protocol:
                 continue
-            if target == each.to and int.from_bytes(flow.target_port) in each.ports and not each.allows(client):
+            if target == each.to and int.from_bytes(flow.target_port) in each.ports and self._refuses(each, client):
                 return True
             speaks = from_service and source == each.to and int.from_bytes(flow.source_port) in each.ports
-            if speaks and target not in self.own and not each.allows(target):
+            if speaks and target not in self.own and self._refuses(each, target):
                 return True
         return False
+
+    def _refuses(self, mapping: PortMapping, client: str) -> bool:
+        """An allow-list that is not available ends no flow, since it may well have the client."""
+        return all(each.digest in self.lists for each in mapping.allow_lists) and not mapping.allows(client, self.lists)
 
 
 def _translation(rules: Sequence[SourceNat], source: str) -> SourceNat | None:

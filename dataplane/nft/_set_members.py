@@ -24,12 +24,12 @@ class SetMembers:
         """Return whether the set `name` in the chain's table has `key`; None if the kernel does not say."""
         question = chain.family, chain.table, name, key
         if question not in self._answers:
-            self._answers[question] = self._ask(*question)
+            self._answers[question] = self.ask(*question)
         return self._answers[question]
 
     def has_changed(self) -> bool:
         """Return whether an answer no longer holds. An element can expire without any change of the ruleset."""
-        return any(self._ask(*question) != answer for question, answer in self._answers.items())
+        return any(self.ask(*question) != answer for question, answer in self._answers.items())
 
     def forget(self) -> None:
         self._answers = {}
@@ -37,7 +37,7 @@ class SetMembers:
     def close(self) -> None:
         self._socket.close()
 
-    def _ask(self, family: str, table: str, name: str, key: bytes) -> bool | None:
+    def ask(self, family: str, table: str, name: str, key: bytes) -> bool | None:
         element = attribute(_ELEMENT, attribute(_KEY, attribute(_VALUE, key)))
         fields = {_TABLE: f"{table}\0".encode(), _SET: f"{name}\0".encode(), _ELEMENTS: element}
         try:

@@ -1,52 +1,76 @@
 """Builds the nftables rules that limit an edge's port mappings to their allowed clients. No I/O.
 
-``allow_lists``      before DNAT, checks packets to a restricted port, on its public address or its pool address
-``allow_lists_out``  checks what a service sends from such a port outside a known flow, as after its flow was ended
+The chain ``allow_lists`` runs before DNAT. It checks packets to a filtered port, on its public address or its pool
+address, and what a service sends from such a port outside a known flow, as after its flow was ended.
 
-Each distinct list has a chain with one interval set for either direction, which returns or drops. Established flows
-skip the check; `dataplane.conntrack.edge_flows` ends those that a list no longer allows.
+Each distinct filter has a chain for either direction, which returns or drops. Established flows pass at the first rule;
+`dataplane.conntrack.edge_flows` ends those that a filter no longer allows.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from dataplane.nft.matches import address, arrives_at, ct_state, from_tunnel, not_hairpin, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, prefix_of, regular_chains, rules
 from fsm._numbers import Priority
+from fsm.records._address_lists import ListRef, Lists
 from fsm.records.forwarding import PortMapping, merged
 from fsm.records.outbound import SourceNat
 
 
 def allow_list_rules(
-    mappings: Sequence[PortMapping], source_nat: Sequence[SourceNat], interface_prefix: str
+    mappings: Sequence[PortMapping],
+    source_nat: Sequence[SourceNat],
+    interface_prefix: str,
+    lists: Lists | None = None,
+    sets: Collection[str] = (),
 ) -> tuple[list[Json], list[Json]]:
-    """Return (chains, rules) for `mappings`, of which the first match counts. `source_nat` has the hairpin sources."""
-    restricted = [each for each in mappings if each.sources]
+    """Return (chains, rules) for `mappings`, of which the first match counts. `source_nat` has the hairpin sources.
+
+    A long list counts as empty unless it is among the table's `sets`. `lists` has its content.
+    """
+    restricted = [each for each in mappings if each.is_filtered]
     if not restricted:
         return [], []
-    names = {sources: f"allow_{n}" for n, sources in enumerate(dict.fromkeys(each.sources for each in restricted))}
-    known: list[Json] = [ct_state("established", "related"), {"accept": None}]
-    inbound, outbound = [known], [known, [syn("=="), {"accept": None}]]
+    distinct = {_filter_of(each): each for each in restricted}
+    names = {key: f"allow_{n}" for n, key in enumerate(distinct)}
+    checks: list[list[Json]] = [[ct_state("established", "related"), {"accept": None}]]
     for each in restricted:
-        name = names[each.sources]
-        inbound.append([*_at_pool_address(each, "d"), {"jump": {"target": name}}])
-        outbound.append([*_at_pool_address(each, "s"), {"jump": {"target": f"{name}_out"}}])
-    inbound += not_hairpin(source_nat, interface_prefix)
+        name = names[_filter_of(each)]
+        checks.append([*_at_pool_address(each, "d"), {"jump": {"target": name}}])
+        checks.append([*_from_service(each), {"jump": {"target": f"{name}_out"}}])
+    checks += not_hairpin(source_nat, interface_prefix)
     for each in mappings:
-        if each.sources:
-            inbound.append([*arrives_at(each), {"goto": {"target": names[each.sources]}}])
+        if each.is_filtered:
+            checks.append([*arrives_at(each), {"goto": {"target": names[_filter_of(each)]}}])
         elif each.address:  # it takes precedence over a restricted mapping of all addresses
-            inbound.append([*arrives_at(each), {"accept": None}])
-    chains = [
-        chain("allow_lists", "filter", "prerouting", Priority.ALLOW_LISTS),
-        chain("allow_lists_out", "filter", "forward", Priority.FILTER),
-    ]
-    listed = [*rules("allow_lists", inbound), *rules("allow_lists_out", outbound)]
-    for sources, each in {each.sources: each for each in restricted}.items():
-        name = names[sources]
+            checks.append([*arrives_at(each), {"accept": None}])
+    chains = [chain("allow_lists", "filter", "prerouting", Priority.ALLOW_LISTS)]
+    listed = rules("allow_lists", checks)
+    for key, each in distinct.items():
+        name = names[key]
         chains += regular_chains(name, f"{name}_out")
-        listed += rules(name, [*_hairpin(each, source_nat, interface_prefix), _drop_others(each, "saddr")])
-        listed += rules(f"{name}_out", [_drop_others(each, "daddr")])
+        listed += rules(name, [*_hairpin(each, source_nat, interface_prefix, lists), *_drops(each, "saddr", sets)])
+        listed += rules(f"{name}_out", _drops(each, "daddr", sets))
     return chains, listed
+
+
+def _set_name(digest: str, version: int) -> str:
+    return f"v{version}_{digest}"
+
+
+def _hairpin_sources(source_nat: Sequence[SourceNat], egress: Collection[str]) -> tuple[SourceNat, ...]:
+    """Return who may reach the mappings through a tunnel. Tenants have their public address already."""
+    return *source_nat, *(SourceNat(prefix, prefix.partition("/")[0]) for prefix in sorted(egress))
+
+
+def _filter_of(mapping: PortMapping) -> object:
+    return mapping.version, mapping.sources, mapping.deny, mapping.allow_lists, mapping.deny_lists
+
+
+def _from_service(mapping: PortMapping) -> list[Json]:
+    """Match what the service sends from its port, except to the edge itself or to open a TCP connection."""
+    forwarded = is_({"fib": {"result": "type", "flags": ["daddr"]}}, "local", "!=")
+    return [*_at_pool_address(mapping, "s"), *([syn("!=")] if mapping.protocol == "tcp" else []), forwarded]
 
 
 def _at_pool_address(mapping: PortMapping, end: str) -> list[Json]:
@@ -55,15 +79,25 @@ def _at_pool_address(mapping: PortMapping, end: str) -> list[Json]:
     return [is_(address(mapping.version, f"{end}addr"), mapping.to), is_(port(mapping.protocol, f"{end}port"), ports)]
 
 
-def _hairpin(mapping: PortMapping, source_nat: Sequence[SourceNat], interface_prefix: str) -> Iterator[list[Json]]:
+def _hairpin(
+    mapping: PortMapping, source_nat: Sequence[SourceNat], interface_prefix: str, lists: Lists | None
+) -> Iterator[list[Json]]:
     """Judge a pool's outbound connections by the public address that they are about to get."""
     for each in source_nat:
         if each.version == mapping.version:
             source = is_(address(each.version, "saddr"), prefix_of(each.source))
-            verdict = "return" if each.to and mapping.allows(each.to) else "drop"
+            verdict = "return" if each.to and mapping.allows(each.to, lists) else "drop"
             yield [from_tunnel(interface_prefix), source, {verdict: None}]
 
 
-def _drop_others(mapping: PortMapping, field: str) -> list[Json]:
-    allowed = one_of([prefix_of(each) for each in merged(mapping.sources)])
-    return [is_(address(mapping.version, field), allowed, "!="), {"drop": None}]
+def _drops(mapping: PortMapping, field: str, sets: Collection[str]) -> Iterator[list[Json]]:
+    def operands(prefixes: tuple[str, ...], refs: tuple[ListRef, ...]) -> list[object]:
+        inline = [one_of([prefix_of(each) for each in merged(prefixes)])] if prefixes else []
+        names = (_set_name(each.digest, mapping.version) for each in refs)
+        return [*inline, *(f"@{name}" for name in names if name in sets)]
+
+    client = address(mapping.version, field)
+    for denied in operands(mapping.deny, mapping.deny_lists):
+        yield [is_(client, denied), {"drop": None}]
+    if mapping.sources or mapping.allow_lists:
+        yield [*(is_(client, each, "!=") for each in operands(mapping.sources, mapping.allow_lists)), {"drop": None}]

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from dataplane.nft.allow_lists import allow_list_rules
+from dataplane.nft.allow_lists import _hairpin_sources, allow_list_rules
 from dataplane.nft.matches import address, arrives_at, family, not_hairpin, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
 from dataplane.nft.source_nat import source_nat_rules
@@ -21,6 +21,8 @@ def mapping_rules(
     own: Collection[str] = (),
     connected: Collection[int] = (),
     egress: Collection[str] = (),
+    *,
+    with_filters: bool = True,
 ) -> str | None:
     """Render an edge's rules that DNAT incoming and locally generated traffic to pool addresses, with its allow-lists.
 
@@ -35,8 +37,8 @@ def mapping_rules(
         if connected:
             dnat_rules.insert(0, [is_(port("tcp", "dport"), one_of(sorted(connected))), syn("!="), {"accept": None}])
         hooks = {"mappings": "prerouting", "mappings_output": "output"}
-        hairpin = (*source_nat, *(SourceNat(prefix, prefix.partition("/")[0]) for prefix in sorted(egress)))
-        filters, filter_rules = allow_list_rules(mappings, hairpin, interface_prefix)
+        hairpin = _hairpin_sources(source_nat, egress)
+        filters, filter_rules = allow_list_rules(mappings if with_filters else (), hairpin, interface_prefix)
         chains += [*(chain(name, "nat", hook, Dnat.FORWARDS) for name, hook in hooks.items()), *filters]
         listed += rules("mappings", [*not_hairpin(hairpin, interface_prefix), *dnat_rules])
         listed += [*rules("mappings_output", dnat_rules), *filter_rules]

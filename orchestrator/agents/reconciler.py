@@ -1,7 +1,7 @@
 """Reads the kernel state, compares it with the controllers' desired state and applies the difference."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 
 from dataplane.diff import DeleteLink, DeleteRoute, DeleteRule, Op, diff
@@ -31,6 +31,8 @@ class Reconciler:
         self._nft_done = False
         """Whether the nft table was already reconciled in this pass."""
         self._ruleset: str | None = None
+        self.before_table: Callable[[], Awaitable[None]] | None = None
+        """Writes the filters in another table without which the nft table must not be written."""
         self.repairs = 0
         """How often the nft table was written again after another program had changed or removed it."""
         self._saving: tuple[asyncio.Task[None], set[str]] | None = None
@@ -46,6 +48,8 @@ class Reconciler:
             await self._ensure_table(desired.kernel.nft)
 
     async def _ensure_table(self, ruleset: str | None) -> bool:
+        if self.before_table is not None:
+            await self.before_table()
         written = await self._kernel.nft.ensure(ruleset)
         self.repairs += bool(written) and ruleset == self._ruleset
         self._ruleset = ruleset

@@ -19,6 +19,8 @@ TYPED_LINES = 100
 IF_COMPLETE = "if it is complete, add the last line '# EOF'"
 _LINE_END = re.compile(r"\r\n?")
 _COMMENT = re.compile(r"[#;].*")
+_COLUMN = re.compile(r"(?<=[0-9a-fA-F:]);(?=\d+\.\d+\.\d+\.\d|[0-9a-fA-F]{4}:)")
+"""A semicolon directly between two addresses comes from a spreadsheet, and starts no comment."""
 _END_MARK = re.compile(r"[#;]\s*EOF")
 _CUT_LENGTH = re.compile(r"(\.\d+/[1-3]|:[0-9a-fA-F]*/([1-9]|1[0-2]))\Z")
 """A prefix length that has probably lost a digit, and would then cover much of the internet."""
@@ -89,6 +91,8 @@ def _sign_of_truncation(text: str, entries: int) -> str:
 
 
 def _entries(text: str, *, one_per_line: bool = False) -> Iterator[Range]:
+    if ";" in text:
+        text = _COLUMN.sub(",", text)
     for number, line in enumerate(_COMMENT.sub("", text).split("\n"), 1):
         words = line.replace(",", " ").split()
         if len(words) > 1:

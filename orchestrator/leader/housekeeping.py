@@ -12,6 +12,7 @@ from fsm.pool.view import PoolView
 from fsm.records import EdgeReport, Request, TunnelConfig
 from fsm.shards import machine_name, pool_name
 from orchestrator.leader import deleted_pools, egress
+from orchestrator.leader._address_lists import ListDistributor
 from orchestrator.leader.backoff import Backoff
 from orchestrator.leader.epochs import last_epoch
 from orchestrator.leader.intent import (
@@ -55,6 +56,7 @@ class Housekeeping:
         self._cache, self._intent, self._reconciler, self._problems = cache, intent, reconciler, problems
         self._backoff = backoff
         self.shutdowns = ShutdownTracker(cache)
+        self._lists = ListDistributor(cache)
         self._answered_s: dict[str, float] = {}
         self._pool_inputs = Derived[str, object](tunnel_inputs)
         self._tunnel_inputs: object = None
@@ -75,9 +77,11 @@ class Housekeeping:
 
     def _config_batches(self, flapping: Collection[str]) -> list[Batch]:
         wall_ms = self._reconciler.wall_ms()
-        intended = self._intent.writes(self._cache, wall_ms)
+        is_readable = not _has_unreadable_spec(self._cache)
+        specs = self._intent.writes(self._cache, wall_ms)
+        intended = self._lists.with_lists(specs, self._intent.address_lists, may_delete=is_readable)
         status = status_writes(self._cache, self._problems(), flapping, wall_ms, self.shutdowns.phases)
-        if _has_unreadable_spec(self._cache):
+        if not is_readable:
             # It would look deleted, and its tunnels or prefixes would be removed. Its manifest may still repair it.
             drills = (Write(key, None) for key in self._cache.drills)
             return [Batch((write,)) for write in (*intended, *status, *drills)]

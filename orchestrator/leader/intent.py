@@ -22,6 +22,7 @@ from fsm.records import (
     PoolSpec,
     TunnelConfig,
 )
+from fsm.records._address_lists import Lists
 from fsm.records._egress import NO_EGRESS
 from fsm.shards import SHARDS_CAPABILITY, shard_index
 from fsm.text import name_list, printable
@@ -112,6 +113,11 @@ class IntentReconciler:
     def is_loaded(self) -> bool:
         """Whether manifests are loaded and the latest load was valid."""
         return self._intent is not None and self._valid and not self.outdated
+
+    @property
+    def address_lists(self) -> Lists:
+        """Those of the last valid manifests."""
+        return {each.digest: each for each in self._intent.address_lists.values()} if self._intent else {}
 
     def prune(self, cache: StoreCache, now_ms: int = 0, *, cause: str = "pruned") -> tuple[Write, ...]:
         """Return the writes that delete stored objects missing from the manifests, for `manifests apply --prune`."""

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from fsm.keys import CounterKey, HistoryKey, MachineKey
 from fsm.pool.effects import Committed, Failed, FailureKind, Outcome, Write
 from fsm.records import EdgePool, GatewayEgress, PoolSpec, TunnelConfig
+from fsm.records._address_lists import PackedList
 from orchestrator.leader.writes import Batch
 from orchestrator.store.port import (
     MAX_TXN_OPS,
@@ -68,6 +69,8 @@ def _op_count(write: Write) -> int:
     """How many store operations a write consists of, or counts as because of its length."""
     if isinstance(write.key, HistoryKey):
         return 2 if write.key.seq > MAX_HISTORY_ENTRIES and write.value is not None else 1
+    if isinstance(write.value, PackedList):
+        return MAX_TXN_OPS  # a transaction of its own
     if isinstance(write.value, TunnelConfig):
         return 1 + len(write.value.accept) // PREFIXES_PER_OP
     if isinstance(snat := write.value, GatewayEgress):  # a holder is about as long as three prefixes

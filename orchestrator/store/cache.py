@@ -52,6 +52,7 @@ from fsm.records import (
     StandbyAnswer,
     TunnelConfig,
 )
+from fsm.records._address_lists import PackedList
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
 from fsm.records._servers import PROBES_KIND, RECORD_TYPES, STATE_KIND, PortProbes, ServerMark, ServerRecord
 from fsm.shards import SHARDS_CAPABILITY, pool_name, shard_index, shard_names
@@ -131,6 +132,7 @@ class StoreCache:
         """Each agent's tunnel and BGP configuration, per EdgeGateway."""
         self.egress: dict[DesiredKey, GatewayEgress | EgressRoute] = {}
         """Desired egress state of gateways and compute nodes."""
+        self.address_lists: dict[DesiredKey, PackedList] = {}
         self.drills: dict[DesiredKey, FailureDrill] = {}
         """Pending requests for gateways to simulate a failure."""
         self.standby_answers: dict[DesiredKey, StandbyAnswer] = {}
@@ -338,6 +340,8 @@ class StoreCache:
                 return _put(self.tunnel_configs, key, value, {Job.CONFIG})
             case DesiredKey(type="egress" | "tenant"):
                 return _put(self.egress, key, value, {Job.CONFIG})
+            case DesiredKey(type="list"):
+                return _put(self.address_lists, key, value, {Job.CONFIG})
             case DesiredKey(type="drill"):
                 return _put(self.drills, key, value, {Job.CONFIG})
             case DesiredKey(type="standby"):

@@ -20,6 +20,8 @@ from orchestrator.verify import application
 from orchestrator.verify.application import Protocol, Reply
 from orchestrator.verify.drill import ConnectAttempts, connect_attempts
 
+_RESTRICTIONS = ("sources", "allow_lists", "deny", "deny_lists", "client_connections", "client_rate")
+"""Each can drop a simulated client: downloaded deny lists have its private address."""
 Service = tuple[str, int]
 """A TCP address and port. The unspecified address stands for the edge's own."""
 
@@ -48,10 +50,10 @@ def has_source_ranges(pool: PoolStatus, service: Service) -> bool:
 
 
 def is_restricted(pool: PoolStatus, service: Service) -> bool:
-    """Return whether an allow-list of the pool covers the service's TCP port in its IP version."""
+    """Return whether a list or a limit of the pool covers the service's TCP port in its IP version."""
     address, port = service
     return any(
-        (each.get("sources") or each.get("allow_lists"))
+        any(map(each.get, _RESTRICTIONS))
         and each["port"] <= port <= each["end_port"]
         and (":" in each["to"]) == (":" in address)
         for each in pool.get("port_mappings", ())
@@ -97,7 +99,9 @@ def connect_from_edge(stack: ExitStack, service: Service, report: Callable[[str]
     address = default_source(target.version) if target.is_unspecified else str(target)
     if not address:
         raise BgplbError(ExitCode.PREREQUISITE, f"on an edge the test needs an IPv{target.version} default route")
-    report(f"{'client':<11}this edge -> {address} port {port}; the allow-list would drop a simulated client")
+    report(
+        f"{'client':<11}this edge -> {address} port {port}; the port's lists or limits could drop a simulated client"
+    )
     return stack.enter_context(connect_attempts(address, port))
 
 

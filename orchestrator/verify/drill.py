@@ -26,7 +26,7 @@ CONNECT_INTERVAL_MS = 10
 ALONE = True
 """The other pools of the backend stay in place during a test, and keep their connections."""
 REASON = "drill: bgplb verify failover"
-ALLOW_LIST_HINT = "the port has an allow-list, so run the test on the edge or on a host that is listed"
+ALLOW_LIST_HINT = "the port has an allow-list, a deny list or a limit that may drop this host, so test on the edge"
 SETTLE_TIMEOUT_S = 90.0
 POST_STEP_S = 2.0
 """How long to keep measuring after each step."""
@@ -60,7 +60,7 @@ class ConnectAttempts:
     namespace: str | None = None
     """The network namespace in which they start, if it is not this process's."""
     restricted: bool = False
-    """Whether the port has an allow-list, which may exclude this host."""
+    """Whether the port has a list or a limit, which may exclude this host."""
 
     def points(self, since_s: float) -> list[Point]:
         """Return the TCP connection attempts started since `since_s`, in order, with times in ms relative to it."""

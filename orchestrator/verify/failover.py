@@ -82,7 +82,7 @@ class FailoverTest:
         if clients.is_edge_of(pool) and (target := service or clients.exposed_service(pool)):
             if clients.is_restricted(pool, target):
                 attempts = clients.connect_from_edge(stack, target, self.report)
-                return attempts, "from the edge itself, because the port has an allow-list"
+                return attempts, "from the edge itself, because the port has an allow-list, a deny list or a limit"
             try:
                 attempts, on_uplink = clients.connect_by_uplink(stack, target, self.report)
             except BgplbError:

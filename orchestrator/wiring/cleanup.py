@@ -16,6 +16,7 @@ from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.proxies import ensure_proxies
 from fsm._numbers import NFT_TABLES, NftTable
+from orchestrator.agents.edge._address_lists import list_files
 from orchestrator.agents.node import egress_state
 from orchestrator.agents.node._egress_removal import remove_egress
 from orchestrator.agents.node.egress_state import EgressState
@@ -90,7 +91,8 @@ async def _clean(
             log.info("restored", sysctl=name, value=value)
             if value == "0" and name in ("net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"):
                 log.warning(f"IP forwarding is off again; if Docker or a VPN needs it: sysctl {name}=1")
-        for path in (config.bird.config_file, config.bird.announce_file, *(() if resumable else state_files(config))):
+        saved = () if resumable else (*state_files(config), *list_files(config.state_dir).values())
+        for path in (config.bird.config_file, config.bird.announce_file, *saved):
             path.unlink(missing_ok=True)
         if not resumable and config.state_dir == _HOST_STATE:
             await remove_drop_ins()

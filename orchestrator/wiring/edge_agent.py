@@ -6,12 +6,14 @@ from functools import partial
 
 from birdctl.client import BirdClient
 from birdctl.commands import Bird
+from dataplane.nft._list_table import ListTable
 from dataplane.nft.counters import PrefixCounters, edge_counts
 from dataplane.wireguard.keys import parking_key
 from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.records import AgentRecord
 from fsm.shards import SHARDS_CAPABILITY
 from orchestrator.agents.controller import Controller
+from orchestrator.agents.edge._address_lists import AddressLists
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.journal import EdgeJournal, journal_path
 from orchestrator.agents.edge.owner_notices import OwnerNotices
@@ -74,14 +76,15 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         route_reader=reader,
     )
     inspector = Inspector(clock, edge=True)
-    mappings = PortMappings(config, pools)
+    lists = AddressLists(config, pools, ListTable())
+    mappings = PortMappings(config, pools, lists)
     path_controller = PathController(
         runtime,
         inspector,
         lambda: (pools.state, (*pools.faults(), *mappings.faults())),
         partial(layout._served_layout, config),
     )
-    runtime.controllers = (pools, OwnerNotices(config, pools), mappings, path_controller)
+    runtime.controllers = (pools, OwnerNotices(config, pools), mappings, lists, path_controller)
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
     runtime.controllers += (*_edge_telemetry(config, pools), EdgeSnapshots(config, pools))
     store = open_store(config.etcd, clock)

@@ -6,12 +6,16 @@ from types import SimpleNamespace
 
 import pytest
 
+from fsm._server.services import services_of
 from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import EdgePool, PoolSpec
+from fsm.records._address_lists import ListRef
 from fsm.records.forwarding import PortMapping, digest
 from fsm.records.outbound import SourceNat
+from orchestrator.agents.validation import check_pool
 from orchestrator.intent.forwarding import PortMappingSpec
 from orchestrator.leader.transactions import chunks
+from orchestrator.notify.servers._port_probes import targets_of
 from orchestrator.store.schema.records import RecordError, decode, encode
 
 OPEN = PortMapping("", "tcp", 80, 80, "10.79.0.1")
@@ -66,3 +70,57 @@ def test_failover_of_many_pools_with_long_lists_is_split_to_fit_etcd():
     command = replace(COMMAND, port_mappings=(replace(OPEN, to="fd79::1", sources=sources),))
     batch = SimpleNamespace(writes=[SimpleNamespace(key=None, value=command)], unchanged=())
     assert max(map(len, chunks([batch] * 100))) * len(encode(command)) < 1.5 * 2**20
+
+
+REFS = (ListRef("spam", "ab" * 12, 7),)
+NEWER_FIELDS = {
+    "deny": ("192.0.2.0/24",),
+    "allow_lists": REFS,
+    "deny_lists": REFS,
+    "client_connections": 5,
+    "client_rate": 5,
+}
+
+
+def test_a_mapping_without_newer_fields_keeps_the_bytes_and_digest_of_release_0_5_0():
+    assert encode(OPEN) == b'{"address":"","protocol":"tcp","port":80,"end_port":80,"to":"10.79.0.1","sources":[]}'
+    assert digest(MIXED) == "2bfe1bf043693674"
+
+
+@pytest.mark.parametrize("field", NEWER_FIELDS)
+def test_release_0_5_0_confirms_no_newer_field_and_opens_no_allow_listed_port(field):
+    newer = replace(OPEN, port=79, **{field: NEWER_FIELDS[field]})
+    command = replace(COMMAND, port_mappings=(newer, *MIXED))
+    check_pool(command)
+    assert decode(encode(command), EdgePool) == command
+    stored = json.loads(encode(command))
+    known = [each["port"] for each in stored["port_mappings"] + stored["restricted_mappings"]]
+    assert (79 in known) == (field != "allow_lists")
+    assert digest((newer,)) != digest((newer.unrestricted(),))
+
+
+@pytest.mark.parametrize("field", NEWER_FIELDS)
+def test_servers_do_not_probe_a_port_that_may_drop_them(field):
+    mappings = OPEN, replace(OPEN, port=81, end_port=81, **{field: NEWER_FIELDS[field]})
+    services = services_of([PoolSpec("web", "", ("10.79.0.1/32",), "home", port_mappings=mappings)])
+    assert [each.port for each in targets_of("vps-2", ["192.0.2.2"], services)] == [80]
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({"deny": ("::/0",)}, "not an IPv4 prefix"),
+        ({"deny_lists": (ListRef("spam", "../edge"),)}, "not a digest"),
+        ({"client_rate": -1}, "not within"),
+        ({"client_rate_period_s": 7}, "period"),
+    ],
+)
+def test_an_edge_rejects_invalid_lists_and_limits(fields, error):
+    with pytest.raises(ValueError, match=error):
+        check_pool(replace(COMMAND, port_mappings=(replace(OPEN, **fields),)))
+
+
+def test_manifest_states_a_limit():
+    stated = {"protocol": "TCP", "port": 80, "to": "10.79.0.1", "limit": {"connections": 9, "rate": "20/m"}}
+    expected = replace(OPEN, client_connections=9, client_rate=20, client_rate_period_s=60)
+    assert PortMappingSpec.model_validate(stated).record() == expected

@@ -6,8 +6,10 @@ import pytest
 
 from dataplane.conntrack.edge_flows import FlowPolicy
 from dataplane.conntrack.wire import UDP
+from fsm.records._address_lists import ListRef
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
+from orchestrator.intent._list_files import parse_ranges
 from tests.agents.flow_table import flow, flow_table
 
 EDGE, SECOND, FRIEND, STRANGER = "192.0.2.1", "192.0.2.2", "198.51.100.9", "203.0.113.9"
@@ -19,8 +21,17 @@ BOTH = replace(LISTS, source_nat=NAT.source_nat)
 NO_ADDRESS = FlowPolicy(source_nat=[SourceNat(f"{POOL}/32", "")])
 OUTBOUND = f"{POOL}:5000", f"{STRANGER}:80"
 TO_SSH = {"target": f"{EDGE}:22", "dnat": f"{POOL}:22"}
+BANNED = parse_ranges(f"{STRANGER}, {EDGE}, 10.0.0.0/8")
+REFS = (ListRef("banned", BANNED.digest),)
+DENY = replace(LISTS, mappings=[replace(each, sources=(), deny=(f"{STRANGER}/32",)) for each in LISTS.mappings])
+LONG_DENY = replace(BOTH, mappings=[replace(SSH, sources=(), deny_lists=REFS)], lists={BANNED.digest: BANNED})
+LONG_ALLOW = replace(LONG_DENY, mappings=[replace(SSH, sources=(), allow_lists=REFS)])
 
 ENDED = {
+    "a denied client": (DENY, flow(f"{STRANGER}:5000", **TO_SSH)),
+    "a datagram to a denied client": (DENY, flow(f"{POOL}:53", f"{STRANGER}:5000", protocol=UDP)),
+    "a client on a long deny list": (LONG_DENY, flow(f"{STRANGER}:5000", **TO_SSH)),
+    "a client that a long allow-list lacks": (LONG_ALLOW, flow(f"{FRIEND}:5000", **TO_SSH)),
     "a stranger": (LISTS, flow(f"{STRANGER}:5000", **TO_SSH)),
     "a masqueraded stranger": (LISTS, flow(f"{STRANGER}:5000", **TO_SSH, snat=f"{SECOND}:5000")),
     "a stranger at the pool address": (LISTS, flow(f"{STRANGER}:5000", f"{POOL}:22")),
@@ -32,6 +43,11 @@ ENDED = {
     "no source NAT and no public address": (NO_ADDRESS, flow(*OUTBOUND)),
 }
 KEPT = {
+    "a client that is not denied": (DENY, flow(f"{FRIEND}:5000", **TO_SSH)),
+    "the edge on a deny list": (LONG_DENY, flow(f"{EDGE}:5000", **TO_SSH)),
+    "a host with a denied private address": (LONG_DENY, flow(f"{OTHER_POOL}:5000", **TO_SSH, snat=f"{SECOND}:5000")),
+    "a client on a long allow-list": (LONG_ALLOW, flow(f"{STRANGER}:5000", **TO_SSH)),
+    "a client of a list that is missing": (replace(LONG_ALLOW, lists={}), flow(f"{STRANGER}:5000", **TO_SSH)),
     "a friend": (LISTS, flow(f"{FRIEND}:5000", **TO_SSH)),
     "a friend at the pool address": (LISTS, flow(f"{FRIEND}:5000", f"{POOL}:22")),
     "the edge itself": (LISTS, flow(f"{EDGE}:5000", **TO_SSH)),

@@ -65,6 +65,9 @@ API_MESSAGES = {
     "more edges than there are tables": "spec.edges: Too many: 65: must have at most 64 items",
     "more than a slot can number": "spec.gateways: Too many: 256: must have at most 255 items",
     "portMappings: sources[0]: value '::/0': must be of the same IP": "of the same IP version as to",
+    "portMappings: deny[0]: value '::/0': must be of the same IP": "of the same IP version as to",
+    "portMappings: denyLists: value 'spam': must be the name of an": "need a manifest folder",
+    "portMappings: allowLists: value '[]': must be a list of 1": "allowLists",
     "portMappings: sources[0]: value '10.0.0.1/8': ": "a prefix without host bits",
 }
 """What a schema refuses before any rule of ours is asked."""

@@ -40,7 +40,11 @@ GROUPS = {
     ),
     "allow-lists": Group(
         {"dataplane/nft/allow_lists.py": (), "dataplane/conntrack/edge_flows.py": ()},
-        ("tests/contract/kernel/test_allow_list_packets.py", "tests/dataplane/test_edge_flows.py"),
+        (
+            "tests/contract/kernel/test_allow_list_packets.py",
+            "tests/contract/kernel/test_long_lists.py",
+            "tests/dataplane/test_edge_flows.py",
+        ),
     ),
     "tunnel-filter": Group({"dataplane/nft/tunnel_filter.py": ()}, ("tests/contract/kernel/test_tunnel_packets.py",)),
     "outbound": Group(

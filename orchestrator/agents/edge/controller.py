@@ -200,8 +200,13 @@ class EdgePoolController(Controller):
     async def _apply_commands(self) -> bool:
         """Apply the queued pool routing commands and report the results. Returns False if any must be retried."""
         before = spread_pools(self.state.fence)
+        changes_filters = any(
+            any(each.is_filtered for each in command.port_mappings) and command.mapped != self.reporter.mapped.get(name)
+            for name, (command, _) in self.command_queue.pending.items()
+            if command.port_mappings
+        )
         pools, failed = await self.command_queue.apply()
-        if spread_pools(self.state.fence) != before or self.state.new_ports:
+        if changes_filters or spread_pools(self.state.fence) != before or self.state.new_ports:
             self.runtime.wake.set()
         self.failovers.start_due(self.health.observations(self.tunnels.links))  # the new owner may be dead too
         self._on_moved(pools, ok=not failed)

@@ -28,6 +28,7 @@ from dataplane.host.sockets import (
     ports_in_use,
 )
 from dataplane.model import LAST_RULES, KernelState, Route
+from dataplane.nft.allow_lists import _hairpin_sources
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.rules import joined
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
@@ -46,6 +47,7 @@ from fsm.text import name_list
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge import _precedence
 from orchestrator.agents.edge import state as edge_state
+from orchestrator.agents.edge._address_lists import AddressLists
 from orchestrator.agents.edge._usage import NatRules, Networks, read_usage
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.leak_guard import is_diverting, leak_guard
@@ -103,8 +105,11 @@ class PortMappings(Controller):
     another program's NAT rule had first, or one in `kept_ports`.
     """
 
-    def __init__(self, config: EdgeAgentConfig, controller: EdgePoolController) -> None:
+    def __init__(
+        self, config: EdgeAgentConfig, controller: EdgePoolController, lists: AddressLists | None = None
+    ) -> None:
         self._config, self._controller, self._runtime = config, controller, controller.runtime
+        self._lists = lists
         self._lookup = RouteLookup()
         self._host = _HostNetwork()
         self._bound = HoldDown[Listener]()
@@ -265,15 +270,26 @@ class PortMappings(Controller):
         guard_rules = await asyncio.to_thread(self._reset_guard.rules, self._active, reachable)
         prefix, connected = self._config.wireguard.interface_prefix, self._reset_guard.connected
         self._egress = self._egress_prefixes()
+        if self._lists is not None:
+            await self._lists.stage(self._active, _hairpin_sources(source_nat, self._egress))
+        with_filters = self._lists is None or not any(each.lists for each in self._active)
         kernel = KernelState(
             rules=guard_rules,
             routes=frozenset(self._routes(extra)),
             sysctls={PROXY_NDP: "1"} if any(":" in address for address in self._proxied) else {},
-            nft=mapping_rules(self._active, prefix, source_nat, host.addresses, connected, self._egress),
+            nft=mapping_rules(
+                self._active, prefix, source_nat, host.addresses, connected, self._egress, with_filters=with_filters
+            ),
         )
         await self._install(kernel, self._leak_guard(source_nat))
-        self._installed = FlowPolicy(self._active, source_nat, host.addresses | host.tunnel_addresses)
-        self._controller.reporter.mapped = self._digests
+        loaded = self._lists.loaded if self._lists else {}
+        self._installed = FlowPolicy(self._active, source_nat, host.addresses | host.tunnel_addresses, loaded)
+        unenforced = {each.to for each in self._active if any(ref.digest not in loaded for ref in each.lists)}
+        applied = (name for name, pool in pools.items() if not any(x.to in unenforced for x in pool.port_mappings))
+        self._controller.reporter.mapped = {name: self._digests[name] for name in applied}
+        if self._lists is not None:
+            await self._lists.commit()
+            self._installed = replace(self._installed, revision=self._lists.revision)
 
     async def _install(self, kernel: KernelState, guard: KernelState) -> None:
         """Make both the desired state, and apply the table. A diverting rule without its mark would cut a pool off."""

@@ -3,7 +3,7 @@
 import re
 
 MAX_VALUE_BYTES = 1 << 19
-"""Value size limit, except for desired state: only the leader writes that, and it can list 30,000 prefixes."""
+"""Value size limit, except for desired state and the shared files, which only the leader and the servers write."""
 
 _SECTION = re.compile(rb"/(desired|observed|agents|heartbeats|requests)/")
 
@@ -24,4 +24,5 @@ def capped_value(value: bytes, key: bytes = b"") -> bytes:
     if len(value) <= MAX_VALUE_BYTES:
         return value
     section = _SECTION.search(key)  # the first one: an agent chooses the rest of its keys
-    return value if section is not None and section[1] == b"desired" else TOO_LARGE
+    is_exempt = section[1] == b"desired" if section else key.endswith(b"/spec/files")
+    return value if is_exempt else TOO_LARGE

@@ -23,6 +23,7 @@ from fsm.keys import (
     SpecKey,
 )
 from fsm.kinds import KINDS, machine_of
+from fsm.records._address_lists import PackedList
 from fsm.records._servers import RECORD_TYPES
 from fsm.records.outages import OUTAGE_TYPE, Outage
 
@@ -75,6 +76,7 @@ LAYOUT: Mapping[type[Key], tuple[str, Mapping[str, type]]] = {
         "desired/ROLE/AGENT/TYPE/NAME",
         {
             "edge group": records.TunnelConfig,
+            "edge list": PackedList,
             "node group": records.TunnelConfig,
             "node egress": records.GatewayEgress,
             "node tenant": records.EgressRoute,

@@ -15,6 +15,8 @@ from dataplane.nft import (
     silence,
     tunnel_filter,
 )
+from dataplane.nft._list_table import ListTable
+from dataplane.nft.allow_lists import _set_name, allow_list_rules
 from dataplane.nft.outbound import OutboundPool, outbound_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.return_routes import return_route_rules
@@ -23,11 +25,14 @@ from dataplane.nft.service_check import with_checks
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.spread import spread_rules
 from dataplane.nft.table import Nft
+from fsm._numbers import NftTable
+from fsm.records._address_lists import ListRef
 from fsm.records.cluster import Backend
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.outbound import SourceNat
 from orchestrator.agents import worker
 from orchestrator.config.egress import PRIVATE_RANGES
+from orchestrator.intent._list_files import parse_ranges
 
 PREFIX, TUNNELS, PROBE, MASK, SEGMENTS = "bgplb-", ("bgplb-e0", "bgplb-e1"), "bgplb-p0", 0x70, "fd00:5::/32"
 
@@ -72,6 +77,17 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield egress.ComputeEgressRules("fab0", SEGMENTS, *zones, PRIVATE_RANGES, ports, *probes).ruleset()
 
 
+async def _write_lists(table: ListTable) -> None:
+    ranges = parse_ranges("192.0.2.1, 192.0.2.5-192.0.2.9, 2001:db8::/64")
+    refs = (ListRef("sample", ranges.digest),)
+    mappings = [PortMapping("", "tcp", 22, 22, to, allow_lists=refs, deny_lists=refs) for to in ("10.0.0.1", "fd00::1")]
+    for each in mappings:
+        await table.ensure_set(_set_name(ranges.digest, each.version), ranges, each.version)
+        await table.ensure_rules(
+            lambda sets: [x for part in allow_list_rules(mappings, (), PREFIX, {}, sets) for x in part]
+        )
+
+
 async def write_each(namespace: str) -> AsyncIterator[str]:
     """Write one sample after the other as the agents do, and yield the name of its table."""
     for table, stem, bits in (("bgplb", "192.0.2.", 32), (worker.TABLE, "2001:db8::", 128)):
@@ -94,6 +110,8 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
             await meter.change("add", group, [key])
         await meter.set_groups(list(elements)[1:])
         yield counters.TABLE
+    await _write_lists(ListTable(namespace))
+    yield NftTable.LISTS
     limits = [_limits.Limit(zone, "0a", 100) for zone in (1, 2, 3)]
     for wanted in (limits[:2], limits[1:]):
         await _limits.ConnectionLimits("fab0", namespace).ensure(wanted, partial(asyncio.sleep, 0, {3: 50}))

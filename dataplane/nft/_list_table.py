@@ -1,0 +1,105 @@
+"""The table ``inet bgplb_lists``: an edge's long address lists as sets, and the rules that use them.
+
+nft needs about a second to write or list 50,000 ranges. This table is therefore changed in place, and checked through
+netlink. A set is named after its content, so it outlives changes of the rules and restarts of the agent.
+"""
+
+import asyncio
+import errno
+import json
+from collections.abc import Callable, Collection
+from contextlib import closing
+
+from dataplane._range_text import format_ranges
+from dataplane.errors import KernelRefused
+from dataplane.nft import program
+from dataplane.nft._set_members import SetMembers
+from dataplane.nft.matches import family
+from dataplane.nft.rules import FAMILY, Json
+from dataplane.rtnetlink import wire
+from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
+from fsm._numbers import NftTable
+from fsm.records._address_lists import ADDRESS_BITS, Ranges
+
+TABLE = f"{FAMILY} {NftTable.LISTS}"
+_DEADLINE_S = 60.0
+_GETCHAIN, _GETRULE, _GETSET = (10 << 8 | kind for kind in (4, 7, 10))
+_TABLE_NAME, _SET_NAME, _CHAIN_NAME = 1, 2, 3
+_INET = bytes([1, 0, 0, 0])
+
+Attributes = dict[int, bytes]
+
+
+class ListTable:
+    """Methods raise DataplaneError."""
+
+    def __init__(self, namespace: str | None = None) -> None:
+        self._namespace = namespace
+        self.writes = 0
+        self._lock = asyncio.Lock()
+        self._written: tuple[list[Json], list[Attributes]] | None = None
+        """The last chains and rules, and the rules that the kernel then showed."""
+
+    async def sets(self) -> set[str]:
+        """Return the named sets."""
+        return {name for name in await self._names(_GETSET, _SET_NAME) if not name.startswith("__")}
+
+    async def ensure_set(self, name: str, ranges: Ranges, version: int) -> None:
+        """Load the ranges of one IP version in one transaction, unless the set has the first of them already."""
+        if not ranges.count(version):
+            return
+        first = ranges.bounds[version][0].to_bytes(ADDRESS_BITS[version] // 8)
+        if await asyncio.to_thread(self._contains, name, first):
+            return
+        elements = await asyncio.to_thread(",\n".join, format_ranges(ranges, version))
+        declaration = f"typeof {family(version)} saddr; flags interval; elements = {{ {elements} }}"
+        await self._load(f"table {TABLE} {{ set {name} {{ {declaration}; }}; }}\n")
+
+    async def ensure_rules(self, build: Callable[[Collection[str]], list[Json]]) -> None:
+        """Atomically replace the chains and rules with those that `build` returns for the present sets."""
+        async with self._lock:
+            objects = build(await self.sets())
+            if self._written == (objects, await asyncio.to_thread(self._dump, _GETRULE)):
+                return
+            table = {"table": {"family": FAMILY, "name": NftTable.LISTS}}
+            place = {"family": FAMILY, "table": NftTable.LISTS}
+            commands: list[Json] = [{"add": table}, {"flush": table}]
+            commands += ({"delete": {"chain": place | {"name": x}}} for x in await self._names(_GETCHAIN, _CHAIN_NAME))
+            commands += ({"add": {kind: body | place}} for each in objects for kind, body in each.items())
+            await self._load(json.dumps({"nftables": commands}))
+            rules = await asyncio.to_thread(self._dump, _GETRULE)
+            is_intact = len(rules) == sum("rule" in each for each in objects)
+            self._written = (objects, rules) if is_intact else None
+
+    async def retain_sets(self, names: Collection[str]) -> None:
+        """Delete all other sets. No rule may use them."""
+        unused = ({"family": FAMILY, "table": NftTable.LISTS, "name": x} for x in await self.sets() if x not in names)
+        if commands := [{"delete": {"set": each}} for each in unused]:
+            await self._load(json.dumps({"nftables": commands}))
+
+    async def remove(self) -> None:
+        async with self._lock:
+            await self._load(program.removal(TABLE))
+
+    async def _load(self, script: str) -> None:
+        await program.load(TABLE, script, self._namespace, _DEADLINE_S)
+        self.writes += 1
+
+    def _contains(self, name: str, key: bytes) -> bool:
+        with closing(SetMembers(self._namespace)) as members:
+            return bool(members.ask(FAMILY, NftTable.LISTS, name, key))
+
+    async def _names(self, kind: int, attribute: int) -> list[str]:
+        return [each[attribute][:-1].decode() for each in await asyncio.to_thread(self._dump, kind)]
+
+    def _dump(self, kind: int) -> list[Attributes]:
+        name = f"{NftTable.LISTS}\0".encode()
+        with closing(NetlinkSocket(NETLINK_NETFILTER, self._namespace)) as sock:
+            try:
+                bodies = sock.ask(kind, _INET, {_TABLE_NAME: name}, wire.DUMP)
+            except KernelRefused as error:
+                if error.errno != errno.ENOENT:
+                    raise
+                return []
+        found = (dict(wire.attributes(body, len(_INET))) for body in bodies)
+        return [each for each in found if each[_TABLE_NAME] == name]  # a dump of chains ignores the filter
