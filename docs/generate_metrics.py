@@ -8,6 +8,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.core import Metric
 
 from fsm.ports import Clock
+from orchestrator.agents._clients.reporting import client_metrics
 from orchestrator.agents.metrics import EdgeSnapshot, NodeSnapshot, edge_metrics, node_metrics
 from orchestrator.daemon.registry import common_metrics, conntrack_metrics
 from orchestrator.leader.metrics import InstrumentedWriter, ReplicaSnapshot, replica_metrics
@@ -36,8 +37,8 @@ def families() -> dict[str, list[Metric]]:
     return {
         "Every daemon": list(common_metrics()),
         "Orchestrator": [*replica_metrics(ReplicaSnapshot()), *server_metrics(), *registry.collect()],
-        "Edge agent": [*edge_metrics(EdgeSnapshot()), *conntrack_metrics()],
-        "Node agent": [*node_metrics(NodeSnapshot()), *conntrack_metrics()],
+        "Edge agent": [*edge_metrics(EdgeSnapshot()), *conntrack_metrics(), *client_metrics(on_edge=True)],
+        "Node agent": [*node_metrics(NodeSnapshot()), *conntrack_metrics(), *client_metrics(on_edge=False)],
     }
 
 

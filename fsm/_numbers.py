@@ -60,6 +60,8 @@ class Priority:
     """Selects conntrack zones. The first zone that a packet gets counts, so this precedes `raw`."""
     DRILL = -300
     """Silences the tunnels during a failover drill."""
+    GATEWAY_BUDGETS = -195
+    """Refuses a gateway's clients under conntrack pressure, before they count as requests to a service."""
     COUNT_TRACKED = -190
     """Counts packets after conntrack, which runs at -200, and before any DNAT."""
     MANGLE = -150
@@ -75,6 +77,8 @@ class Priority:
     """Checks clients before any DNAT. Unlike a NAT chain, it also sees invalid and untracked packets."""
     AFTER_DNAT = -90
     """Marks outbound pods and counts an edge's traffic, both by the translated destination."""
+    CLIENT_LIMITS = -89
+    """Applies an edge's limits and budgets, before the forwarding checks could take the drops for a firewall's."""
     FILTER = 0
     """Drops packets by their route or their final destination."""
     BEFORE_SNAT = 90
@@ -188,6 +192,8 @@ class NftTable:
     """A worker's outbound pods. It belongs to the outbound agent, so `cleanup` leaves it alone."""
     LIMITS = "bgplb_limits"
     """The tenants' connection limits on a compute node."""
+    CLIENTS = "bgplb_clients"
+    """The limits of port mappings, and the budgets of busy clients. It exists only while there are any."""
 
 
 NFT_TABLES: tuple[str, ...] = tuple(table for name, table in vars(NftTable).items() if name.isupper())

@@ -376,6 +376,7 @@ WARNINGS = {
     "certificate": _note("A certificate expires soon, or has expired."),
     "renewal": _note("A unit that renews certificates is off."),
     "conntrack": _note("The conntrack table is filling up."),
+    "clients": _note("Clients put the conntrack table under pressure, or cannot be limited (docs/busy-clients.md)."),
     "disk": _note("A disk is running out of space or inodes."),
     "etcd-quota": _note("etcd's database is approaching its quota."),
     "nat-conflict": _note("An exposed port takes the clients of another program's NAT rule."),

@@ -5,7 +5,7 @@ Network sysctls belong to the calling thread's namespace.
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -43,15 +43,19 @@ def path_of(name: str) -> Path:
     return _PROC_SYS.joinpath(*parts)
 
 
-def forwarding_at_boot(root: Path = Path("/")) -> set[int]:
-    """Return the IP versions for which the host's own configuration, or ufw's, turns forwarding on."""
+def _boot_settings(root: Path) -> Iterator[tuple[str, int]]:
+    """Yield the numeric settings of the host's own configuration and of ufw's, by rising precedence."""
     files = {path.name: path for folder in _BOOT_FOLDERS for path in (root / folder).glob("sysctl.d/*.conf")}
-    versions = {IPV4_FORWARDING: 4, "net.ipv4.conf.all.forwarding": 4, IPV6_FORWARDING: 6}
-    enabled = {}
     for path in (*(files[name] for name in sorted(files)), root / "etc/sysctl.conf", root / "etc/ufw/sysctl.conf"):
         with suppress(OSError):
             for name, value in re.findall(r"(?m)^\s*-?([\w./]+)\s*=\s*(\d+)", path.read_text(errors="replace")):
-                enabled[versions.get(name.replace("/", "."))] = value != "0"
+                yield name.replace("/", "."), int(value)
+
+
+def forwarding_at_boot(root: Path = Path("/")) -> set[int]:
+    """Return the IP versions for which the host's own configuration, or ufw's, turns forwarding on."""
+    versions = {IPV4_FORWARDING: 4, "net.ipv4.conf.all.forwarding": 4, IPV6_FORWARDING: 6}
+    enabled = {versions.get(name): value for name, value in _boot_settings(root)}
     return {version for version in (4, 6) if enabled.get(version)}
 
 

@@ -21,6 +21,7 @@ COMMANDS = {
     "container": "orchestrator.cli.run.container:container",
     "expose": "orchestrator.cli.expose.command:app",
     "status": "orchestrator.cli.show.status:status",
+    "clients": "orchestrator.cli.show._clients:clients",
     "doctor": "orchestrator.cli.show.doctor:doctor",
     "fsm": "orchestrator.cli.show.fsm:app",
     "history": "orchestrator.cli.show.history:app",
@@ -65,6 +66,7 @@ SHORT_HELP = {
     "container": "Join a server and run a gateway, in a container.",
     "expose": "Forward public ports to a service behind the gateways.",
     "status": "Show overall health, and what the next failure will do.",
+    "clients": "Show the busiest clients of each exposure.",
     "doctor": "Check this host or all hosts, and suggest fixes.",
     "fsm": "Show each pool's state machine and its history.",
     "history": "List past failovers and their reasons.",
@@ -97,7 +99,7 @@ SHORT_HELP = {
 
 _GROUPS = {
     "Get started": ("init", "join", "expose", "verify", "container", "lab"),
-    "Watch and diagnose": ("status", "page", "doctor", "history", "notify", "fsm", "egress", "version"),
+    "Watch and diagnose": ("status", "page", "clients", "doctor", "history", "notify", "fsm", "egress", "version"),
     "Maintain a site": ("pool", "gateway", "upgrade", "backup", "restore", "store", "renew", "firewall", "reset"),
     "Grow a site": ("token", "server", "dns", "cluster"),
     "Set up from your own files": ("site", "manifests", "config", "pki", "etcd"),

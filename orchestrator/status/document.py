@@ -289,6 +289,23 @@ class TunnelStatus(TypedDict):
     bfd: str | None
 
 
+class ClientStatus(TypedDict):
+    """An IPv4 address or IPv6 /64 with its connections. `limited`: some were refused in the last 30 s."""
+
+    address: str
+    open: int
+    closed: int
+    limited: bool
+
+
+class PoolClientsStatus(TypedDict):
+    """A pool's clients and conntrack entries on one edge."""
+
+    clients: int
+    entries: int
+    busiest: list[ClientStatus]
+
+
 class EdgeStatus(HostStatus):
     """One edge."""
 
@@ -304,6 +321,8 @@ class EdgeStatus(HostStatus):
     gateways: dict[str, ObservationStatus]
     problems: list[str]
     tunnels: NotRequired[dict[str, TunnelStatus]]
+    clients: NotRequired[dict[str, PoolClientsStatus]]
+    """By pool, for the busiest pools."""
 
 
 class ServerStatus(TypedDict):

@@ -4,6 +4,7 @@ from collections.abc import Iterable
 
 from fsm.records.host import HostWarning
 from fsm.text import limit_problems, name_list
+from orchestrator.status._clients import limit_notes
 from orchestrator.status.document import RawStatus, ReasonCode, WarningStatus
 from orchestrator.status.host_reasons import _left_to_others
 
@@ -12,7 +13,7 @@ def add_host_warnings(status: RawStatus, reported: Iterable[tuple[str, Iterable[
     """Add `warnings` from pairs of host name and warnings, and their texts to `problems` if urgent, else to `notes`.
 
     Two daemons on one host report the same warning; it is listed once. This also sets `problem_codes`, and
-    notes what one server leaves to the others.
+    notes what one server leaves to the others, and the clients that are refused.
     """
     unique = list(dict.fromkeys((host, warning) for host, warnings in reported for warning in warnings))
     problems = dict.fromkeys(status.get("problems", ()), str(ReasonCode.PROBLEM))
@@ -21,7 +22,7 @@ def add_host_warnings(status: RawStatus, reported: Iterable[tuple[str, Iterable[
     if problems:
         status["problems"], status["problem_codes"] = list(problems), list(problems.values())
     skipped = [f"{server}: {fault['detail']}; another server serves it" for server, fault in _left_to_others(status)]
-    if notes := [*_notes(unique), *skipped]:
+    if notes := [*_notes(unique), *skipped, *limit_notes(status)]:
         status["notes"] = [*status.get("notes", ()), *notes]
     if unique:
         status["warnings"] = [

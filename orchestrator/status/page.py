@@ -24,6 +24,7 @@ from fsm.records._servers import ServerRecord
 from orchestrator.daemon.clock import iso
 from orchestrator.daemon.http import TEXT, Reply
 from orchestrator.daemon.response_cache import ResponseCache
+from orchestrator.status._clients import dump_overloads, overload_stories
 from orchestrator.status._servers import dump_servers, server_stories
 from orchestrator.status.document import RawStatus
 from orchestrator.status.exposures import exposures
@@ -62,13 +63,16 @@ class HistoryCache:
         self._availability: tuple[int, list[Json]] = 0, []
 
     def events(self, items: Mapping[str, KeyValue], records: Collection[PoolRecord], now_ms: int) -> list[Json]:
-        """Return `episodes` together with the latest outages."""
+        """Return `episodes` together with the latest outages and overloads."""
         last = nlargest(MAX_EPISODES, records, key=_changed_ms)
         seen = [record.uptime for record in last], now_ms // OUTAGE_REFRESH_MS
         if seen != self._outages[0]:
             self._outages = seen, OutageReport(Reader(items, self._keys), now_ms).outages(last)[-MAX_EPISODES:]
         rows = with_outages(self.episodes(items, last), self._outages[1])[-MAX_EPISODES:]
-        return with_shard_labels(rows, (record.name for record in records if record.type == "pool"))
+        rows = with_shard_labels(rows, (record.name for record in records if record.type == "pool"))
+        # Only a few, so that they do not push the moves off the page.
+        overloads = overload_stories(dump_overloads(Reader(items, self._keys))[-3:])
+        return sorted([*rows, *overloads], key=lambda row: row["at"] or "")
 
     def availability(self, items: Mapping[str, KeyValue], records: Collection[PoolRecord], now_ms: int) -> list[Json]:
         """Return each pool's availability, worst first."""

@@ -5,8 +5,10 @@ from typing import TypeVar, cast
 
 from msgspec import to_builtins
 
+from fsm.records._clients import ClientsReport
 from fsm.records.telemetry import FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
 from fsm.types import Heartbeat
+from orchestrator.status._clients import add_clients
 from orchestrator.status.document import FlowStatus, HostStatus, RawStatus, TrafficStatus
 from orchestrator.status.records import Reader
 from orchestrator.status.shards import owners_of
@@ -18,7 +20,7 @@ T = TypeVar("T")
 
 
 def add_telemetry(status: RawStatus, reader: Reader) -> None:
-    """Add `traffic` to the pools, edges and gateways of `status`, and `tunnels` to its edges.
+    """Add `traffic` to the pools, edges and gateways of `status`, and `tunnels` and `clients` to its edges.
 
     Reports count only while their agent's heartbeat is fresh and the snapshot of etcd is current. Invalid ones are
     added to `reader.problems`.
@@ -34,6 +36,7 @@ def add_telemetry(status: RawStatus, reader: Reader) -> None:
         traffic = report(edge, keys.traffic("edge", edge["name"]), TrafficReport)
         edges.setdefault(edge["group"], []).append(traffic)
         edge["traffic"] = to_builtins(traffic and traffic.total)
+        add_clients(edge, report(edge, keys._clients("edge", edge["name"]), ClientsReport))
         measured = (report(edge, keys.tunnels(edge["name"]), TunnelsReport) or TunnelsReport()).tunnels
         names = (gateway["name"] for gateway in status["gateways"] if gateway["group"] == edge["group"])
         edge["tunnels"] = {name: to_builtins(measured.get(name, TunnelTelemetry())) for name in names}

@@ -33,6 +33,7 @@ from fsm.shards import outdated_edges, pool_name, selects, shard_index
 from fsm.text import limit_problems, name_list
 from fsm.types import GATEWAY_VERBS, PROFILES, SETTLED, STALE_AFTER_MS, PoolState
 from orchestrator.daemon.clock import iso
+from orchestrator.status._clients import dump_overloads
 from orchestrator.status._mappings import mapping_status
 from orchestrator.status._servers import dump_servers, server_status
 from orchestrator.status.availability import Availability
@@ -126,6 +127,8 @@ def dump(
         dumped["orders"] = _requests(reader, pool)[-history:]
         if deleted := list(_deleted_pools(reader, pool, history)):
             dumped["deleted"] = deleted
+        if overloads := dump_overloads(reader, pool):
+            dumped["overloads"] = overloads
         report = OutageReport(reader, now_ms)
         if outages := report.outages(records, (each["name"] for each in deleted)):
             dumped["outages"] = outages

@@ -11,12 +11,14 @@ from fsm.records.telemetry import TrafficReport
 from fsm.types import Probe
 from orchestrator._build import package_field
 from orchestrator.agents import local_status
+from orchestrator.agents._clients.controller import ClientGuard
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.traffic import TrafficCounters
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig
 from orchestrator.daemon.admin import AdminServer
 from orchestrator.daemon.process import VERSION
+from orchestrator.status._clients import add_clients
 from orchestrator.status.document import SCHEMA, RawStatus
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.telemetry import add_local_telemetry
@@ -72,6 +74,8 @@ def agent_socket(
         report = session.reports.latest(runtime.keys.traffic(runtime.role, runtime.name)) if session else None
         total = decode(report, TrafficReport).total if report else None
         found = await asyncio.to_thread(lambda: add_local_telemetry(build_status(), traffic, total, tunnels))
+        if found["edges"] and (guard := runtime.controller_of(ClientGuard)):
+            add_clients(found["edges"][0], guard.reports.report())
         return add_host_warnings(found, [(config.name, warnings())])
 
     async def dump(_request: Mapping[str, Any]) -> object:

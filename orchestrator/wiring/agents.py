@@ -26,6 +26,8 @@ from dataplane.wireguard.keys import ensure_private_key
 from dataplane.wireguard.port import WireGuard
 from dataplane.wireguard.userspace import UserspaceWireGuard
 from fsm.records import AgentRecord
+from orchestrator.agents._clients.controller import ClientGuard
+from orchestrator.agents._clients.reporting import client_metrics
 from orchestrator.agents.edge.journal import journal_path
 from orchestrator.agents.metrics import CountingLog
 from orchestrator.agents.node.state import NODE_STATE
@@ -227,6 +229,8 @@ async def serve(
     not_ready = partial(unready_reason, runtime)
     registry.register(CallbackCollector(partial(common_metrics, config.etcd)))
     registry.register(CallbackCollector(conntrack_metrics))
+    if guard := runtime.controller_of(ClientGuard):
+        registry.register(CallbackCollector(partial(client_metrics, guard.reports, on_edge=runtime.role == "edge")))
     http = HttpServer(config.http.listen, registry, not_ready, BootClock(), handler) if config.http.listen else None
     admin = agent_socket(config, pools, partial(unready_reasons, runtime), lambda: monitor.warnings)
     running = [asyncio.create_task(run_unless_duplicate(runtime, config, store), name="agent")]

@@ -6,12 +6,15 @@ from functools import partial
 
 from birdctl.client import BirdClient
 from birdctl.commands import Bird
+from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft._list_table import ListTable
 from dataplane.nft.counters import PrefixCounters, edge_counts
 from dataplane.wireguard.keys import parking_key
 from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.records import AgentRecord
+from fsm.records.forwarding import PortMapping
 from fsm.shards import SHARDS_CAPABILITY
+from orchestrator.agents._clients.controller import ClientGuard
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge._address_lists import AddressLists
 from orchestrator.agents.edge.controller import EdgePoolController
@@ -20,7 +23,7 @@ from orchestrator.agents.edge.owner_notices import OwnerNotices
 from orchestrator.agents.edge.port_mappings import PortMappings
 from orchestrator.agents.edge.service_probes import ServiceProbes
 from orchestrator.agents.edge.spread import ClientSpreader
-from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.edge.state import EdgeState, _probe_sources
 from orchestrator.agents.edge.tunnel_filter import EdgeTunnelFilter
 from orchestrator.agents.metrics import CountingLog
 from orchestrator.agents.path import layout
@@ -84,11 +87,12 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         lambda: (pools.state, (*pools.faults(), *mappings.faults())),
         partial(layout._served_layout, config),
     )
-    runtime.controllers = (pools, OwnerNotices(config, pools), mappings, lists, path_controller)
+    guard = _client_guard(pools)
+    runtime.controllers = (pools, OwnerNotices(config, pools), guard, mappings, lists, path_controller)
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
     runtime.controllers += (*_edge_telemetry(config, pools), EdgeSnapshots(config, pools))
     store = open_store(config.etcd, clock)
-    host = HostMonitor(config, wall_ms, store.status, more=lambda: inspector.warnings)
+    host = HostMonitor(config, wall_ms, store.status, more=lambda: (*inspector.warnings, *guard.warnings()))
 
     def describe() -> AgentRecord:
         highest = pools.readings().fence.reserved_epoch
@@ -104,14 +108,30 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     return DONE
 
 
+def _prefixes(controller: EdgePoolController) -> Iterator[tuple[str, Sequence[str]]]:
+    accepted = {name: each for name, each in controller.state.fence.pools.items() if not each.command.shard}
+    return ((name, entry.command.prefixes) for name, entry in accepted.items() if not entry.command.deleted)
+
+
+def _client_guard(controller: EdgePoolController) -> ClientGuard:
+
+    def mappings() -> dict[str, Sequence[PortMapping]]:
+        commands = ((name, each.command) for name, each in controller.state.fence.pools.items())
+        return {name: x.port_mappings for name, x in commands if x.port_mappings and not (x.shard or x.deleted)}
+
+    return ClientGuard(
+        controller.runtime,
+        ClientLimits(),
+        partial(_prefixes, controller),
+        wall_ms,
+        mappings=mappings,
+        exempt=lambda: _probe_sources(controller.state.base.tunnels),
+    )
+
+
 def _edge_telemetry(config: EdgeAgentConfig, controller: EdgePoolController) -> tuple[Controller, ...]:
-
-    def pools() -> Iterator[tuple[str, Sequence[str]]]:
-        accepted = {name: each for name, each in controller.state.fence.pools.items() if not each.command.shard}
-        return ((name, entry.command.prefixes) for name, entry in accepted.items() if not entry.command.deleted)
-
     meter = Meter(PrefixCounters(edge_counts(config.wireguard.interface_prefix)), controller.runtime.clock)
     bird = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S, read_only=True))
-    return TrafficCounters(controller.runtime, meter, pools), TunnelMonitor(
+    return TrafficCounters(controller.runtime, meter, partial(_prefixes, controller)), TunnelMonitor(
         controller, bird, wall_ms, controller.runtime.pace
     )

@@ -13,6 +13,7 @@ from birdctl.commands import Bird
 from dataplane.conntrack.identity import TlsIdentity
 from dataplane.host.traffic import traffic
 from dataplane.nft import silence
+from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft._limits import ConnectionLimits
 from dataplane.nft.counters import PrefixCounters, gateway_counts
 from dataplane.probe._encapsulated import EncapsulatedPings
@@ -27,7 +28,9 @@ from fsm.records import AgentRecord, GatewayEgress
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator._build import read_build
+from orchestrator.agents._clients.controller import ClientGuard
 from orchestrator.agents.controller import Controller
+from orchestrator.agents.edge.state import _probe_sources
 from orchestrator.agents.metrics import CountingLog
 from orchestrator.agents.node._egress_firewall import TenantFirewall
 from orchestrator.agents.node._egress_limits import TenantLimits
@@ -115,8 +118,10 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
             clock, pools.tunnels, pools.report, runtime.pace, lambda: pools.reports.down_services(pools.state.pools)
         ),
     )
+    guard = _client_guard(config, pools)
+    runtime.controllers += (guard,)
     store = open_store(config.etcd, clock)
-    host = HostMonitor(config, wall_ms, store.status)
+    host = HostMonitor(config, wall_ms, store.status, more=guard.warnings)
 
     def describe() -> AgentRecord:
         record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, pools.lan_address)
@@ -137,6 +142,16 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
 def _gateway_telemetry(config: NodeAgentConfig, pools: GatewayPoolController) -> Controller:
     meter = Meter(PrefixCounters(gateway_counts(config.wireguard.interface_prefix)), pools.runtime.clock)
     return TrafficCounters(pools.runtime, meter, lambda: ((n, p.prefixes) for n, p in pools.pools().items()))
+
+
+def _client_guard(config: NodeAgentConfig, pools: GatewayPoolController) -> ClientGuard:
+    return ClientGuard(
+        pools.runtime,
+        ClientLimits(f"{config.wireguard.interface_prefix}e*"),
+        lambda: [(name, pool.prefixes) for name, pool in pools.pools().items()],
+        wall_ms,
+        exempt=lambda: _probe_sources(pools.state.base.tunnels),
+    )
 
 
 async def _wait_for_certificate(etcd: Etcd, stop: asyncio.Event, clock: BootClock) -> bool:

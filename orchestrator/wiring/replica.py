@@ -21,6 +21,7 @@ from orchestrator.daemon.log import log_event
 from orchestrator.daemon.process import VERSION, new_id, tune_gc, utc_timestamp, wait_first
 from orchestrator.intent.folder import IntentFolder
 from orchestrator.intent.loader import Intent
+from orchestrator.leader._overloads import record_overloads
 from orchestrator.leader._upgrades import TurnResponder
 from orchestrator.leader.gaps import GapRecorder
 from orchestrator.leader.idle import IdleCoordinator
@@ -327,6 +328,7 @@ class Replica:
             asyncio.create_task(self.election.run(), name="election"),
             asyncio.create_task(self.loop.run(), name="leader loop"),
             asyncio.create_task(self.gaps.run(), name="gaps"),
+            asyncio.create_task(record_overloads(self.gaps), name="overloads"),
             asyncio.create_task(self._idle.run(), name="idle"),
             asyncio.create_task(self._turns.run(), name="upgrade turns"),
             asyncio.create_task(self.watch_intent(), name="intent"),

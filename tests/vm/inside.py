@@ -23,10 +23,19 @@ JOBS: dict[str, tuple[str, ...]] = {
     "answers": ("tests/contract/kernel/test_ipvs.py",),
     "failover": ("tests/vm/failover.py",),
     "kube-proxy": ("tests/vm/kube_proxy.py",),
+    "conntrack": ("tests/vm/conntrack_size.py", "tests/contract/kernel/test_client_limits.py"),
     "cgroup-v2": ("tests/vm/node.py",),
 }
 """The tests of each job. pytest does not collect `failover.py` by default, because it runs only in a guest."""
-MIN_CASES = {"wireguard": 20, "both-backends": 4, "answers": 4, "failover": 3, "kube-proxy": 1, "cgroup-v2": 1}
+MIN_CASES = {
+    "wireguard": 20,
+    "both-backends": 4,
+    "answers": 4,
+    "failover": 3,
+    "kube-proxy": 1,
+    "cgroup-v2": 1,
+    "conntrack": 20,
+}
 """The minimum number of tests per job, so that a missing test cannot count as passed."""
 TIMEOUT_S = "600"
 """The timeout per test. Emulation is about ten times slower."""

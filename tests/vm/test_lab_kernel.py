@@ -34,3 +34,8 @@ def test_vm_job_passes_with_kernel_wireguard(job: str) -> None:
         == 0
     )
     assert_passed(job, read(record))
+
+
+def test_a_host_with_1_gb_gets_a_larger_conntrack_table(monkeypatch):
+    monkeypatch.setattr(usermode, "MEMORY", "1G")
+    test_vm_job_passes_with_kernel_wireguard("conntrack")

@@ -8,6 +8,7 @@ from tests.vm.inside import JOBS
 pytestmark = [pytest.mark.vm, pytest.mark.timeout(1800)]
 
 
-@pytest.mark.parametrize("job", [job for job in JOBS if job != "kube-proxy"])  # an API server is too slow here
+# An API server is too slow here, and `conntrack` needs a guest with 1 GB.
+@pytest.mark.parametrize("job", [job for job in JOBS if job not in ("kube-proxy", "conntrack")])
 def test_vm_job_passes_on_the_stock_kernel(ran: dict[str, list[Case]], job: str) -> None:
     assert_passed(job, ran[job])

@@ -232,6 +232,8 @@ async def shows_services_despite_many_warnings(page: Page, folder: Path) -> None
         HostWarning("conntrack", "the conntrack table is filling up", "raise nf_conntrack_max"),
         HostWarning("disk", "the disk of /var/lib/bgplb is nearly full", "free up space", urgent=True),
     ]
+    busiest = [{"address": "2001:db8:7::/64", "open": 50, "closed": 21340, "limited": True}]
+    status["edges"][0]["clients"] = {"web": {"clients": 1, "entries": 21390, "busiest": busiest}}
     add_host_warnings(status, [(f"server-{number}", warnings) for number in range(5)])
     await page.run(f"show({gzip.decompress(encode_status(status, [], 'orch-1', wall_ms())).decode()})")
     await page.run("receivedAt = Infinity")
@@ -239,6 +241,7 @@ async def shows_services_despite_many_warnings(page: Page, folder: Path) -> None
     text = await page.run("document.body.innerText")
     assert "1 of 1 pools unconfirmed" in text and "served" not in text
     assert "unconfirmed" in await page.run("byId('exposures').innerText")
+    assert "2001:db8:7::/645021340yes" in await page.run("byId('clients').textContent") and "21340" in text
     assert (text.count("is filling up"), text.count("is nearly full")) == (1, 1)
     await page.run("document.querySelector('.more summary').click()")
     await page.run("showList('reasons', [...last.verdict.incidents, 'a new one'])")

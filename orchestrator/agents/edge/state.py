@@ -1,6 +1,6 @@
 """The edge agent's persisted state, and the kernel and BIRD configuration derived from it. No I/O."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
@@ -253,3 +253,8 @@ def permanent_allowed_ips(tunnel: Tunnel) -> frozenset[str]:
     """Return the permanent AllowedIPs of a gateway's peer: its tunnel and probe addresses in each address family."""
     ends = {f"{tunnel.gateway_ipv4}/32"} | ({f"{tunnel.gateway_ipv6}/128"} if tunnel.gateway_ipv6 else set())
     return frozenset(ends | {str(prefix) for prefix in probe_prefixes(tunnel)})
+
+
+def _probe_sources(tunnels: Iterable[Tunnel]) -> set[str]:
+    """Return the addresses from which edges probe through these tunnels."""
+    return {source for tunnel in tunnels for source, _ in probe_pairs(tunnel)}

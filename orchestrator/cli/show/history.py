@@ -19,6 +19,7 @@ from orchestrator.client.history import MAX_HISTORY, fetch_dump, whole_history
 from orchestrator.client.status import fetch_status
 from orchestrator.config.problems import problems_of
 from orchestrator.status import history_check
+from orchestrator.status._clients import overload_stories
 from orchestrator.status._servers import server_stories
 from orchestrator.status.history import format_time, outage_machine, summaries, with_outages, with_shard_labels
 from orchestrator.status.units import duration
@@ -69,7 +70,9 @@ def recent(
     result = {"schema": 1, "stories": events, "outages": dump.get("outages", []), "availability": pools}
     if servers := server_stories(dump)[-newest:]:
         result["server_stories"] = servers
-        events = sorted([*events, *servers], key=lambda each: each["at"] or "")[-newest:]
+    if overloads := dump.get("overloads", ()):
+        result["overloads"] = overloads
+    events = sorted([*events, *servers, *overload_stories(overloads)], key=lambda each: each["at"] or "")[-newest:]
     if not print_structured(result, output):
         _show_availability(pools, max(newest, DEFAULT_ENTRIES))
         rows = [[format_time(e), e["machine"] or "all", e["what"], _outage(e["outage_ms"]), _why(e)] for e in events]

@@ -34,6 +34,16 @@ from fsm.records import (
     Request,
     SyncReport,
 )
+from fsm.records._clients import (
+    MAX_CLIENTS,
+    MAX_REPORTED,
+    Client,
+    ClientsReport,
+    Overload,
+    Overloads,
+    PoolClients,
+    Reason,
+)
 from fsm.records._egress import MAX_UNANSWERED, PathResult
 from fsm.records._servers import ServerRecord, ServerTransition
 from fsm.records._usage import MAX_NETWORKS, MAX_USES, PortUse, UsageReport
@@ -290,6 +300,19 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "bfd": one_of(BfdState),
     },
     TrafficReport: {"total": nested(PoolTraffic), "pools": mapping_of(nested(PoolTraffic), MAX_POOLS)},
+    ClientsReport: {
+        "pools": mapping_of(nested(PoolClients), MAX_POOLS),
+        "overloads": tuple_of(nested(Overload), len(Reason) * MAX_REPORTED),
+    },
+    PoolClients: {"clients": number, "entries": number, "busiest": tuple_of(nested(Client), 2 * MAX_CLIENTS)},
+    Client: {"address": prefix, "open": number, "closed": number, "limited": unchecked},
+    Overload: {
+        **dict.fromkeys(("pool", "host"), name),
+        **dict.fromkeys(("start_ms", "end_ms"), timestamp),
+        "reason": one_of(Reason),
+        "clients": tuple_of(name, MAX_CLIENTS),
+        "refused": number,
+    },
     PoolTraffic: {"inbound": nested(FlowStats), "outbound": nested(FlowStats)},
     FlowStats: dict.fromkeys(("bytes", "packets", "drops", "bits_per_s", "packets_per_s", "drops_per_s"), number),
     PathFault: {
@@ -417,6 +440,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
     },
     Identity: {"public_key": public_key, "lan_address": address, "sync_certificate": certificate},
     Outage: {"cause": text, "start_ms": timestamp, "end_ms": timestamp, "duration_ms": number},
+    Overloads: {"periods": tuple_of(nested(Overload), 1000)},
     Gaps: {"periods": tuple_of(nested(Outage), 1000)},
     Checkpoint: {"at_ms": timestamp, "latest_ms": timestamp},
     ServerRecord: {"state": one_of(Phase), "since_ms": timestamp, "history": tuple_of(nested(ServerTransition), 1000)},
@@ -440,6 +464,7 @@ MAX_RECORD_BYTES = {
 
 UNTRUSTED_TYPES = (
     AgentRecord,
+    ClientsReport,
     DuplicateReport,
     EdgeReport,
     EdgePoolReport,

@@ -262,6 +262,10 @@ class Keys:
         """Key of an edge's `UsageReport`, which `parse` rejects too."""
         return f"{self.observed_prefix('edge', edge)}usage"
 
+    def _clients(self, role: str, agent: str) -> str:
+        """Key of an agent's `ClientsReport`, which `parse` rejects too."""
+        return f"{self.observed_prefix(role, agent)}clients"
+
     @property
     def notifications(self) -> str:
         """Key of the notifier's state. `parse` rejects it too; it is under `spec/`, which existing etcd roles allow."""
@@ -276,6 +280,11 @@ class Keys:
     def gaps(self) -> str:
         """Key of the site's `Gaps`, placed like `notifications`."""
         return f"{self.specs_prefix}gaps"
+
+    @property
+    def _overloads(self) -> str:
+        """Key of the site's `Overloads`, placed like `notifications`."""
+        return f"{self.specs_prefix}overloads"
 
     @property
     def shared_files(self) -> str:

@@ -1,0 +1,191 @@
+"""The controller that counts the pools' clients, and enforces their limits and budgets."""
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import reduce
+from math import inf
+
+from dataplane.conntrack._census import Census, PoolFlows
+from dataplane.conntrack._size import raise_limit
+from dataplane.errors import DataplaneError
+from dataplane.host import usage
+from dataplane.nft._client_limits import ClientLimits, Rules, budget_rules, limit_rules
+from fsm import _budgets
+from fsm._budgets import PRESSURE, Plan
+from fsm.records.forwarding import PortMapping
+from fsm.records.host import HostWarning
+from orchestrator.agents._clients.reporting import ClientReports
+from orchestrator.agents.controller import Controller
+from orchestrator.agents.problems import format_error
+from orchestrator.agents.runtime import AgentRuntime
+from orchestrator.agents.telemetry.traffic import Pools
+from orchestrator.store._periodic import IDLE_TICK_S, Periodic
+
+REPORT_S = 6.0
+ROUTINE_SHARE, URGENT_SHARE = 0.005, 0.2
+"""The share of a CPU that counting may take without pressure, and under pressure."""
+MIN_PAUSE_S, STEADY_FACTOR = 1.0, 5
+
+
+class ClientGuard(Controller):
+    """Reads the table's fill level on every tick, and all its entries only when that is due.
+
+    An edge gives `mappings`, the port mappings by pool. `exempt` are the sources of the edges' probes. A gateway
+    deletes no open connection, since that may be a replica. Errors become warnings, and never make the host unready.
+    """
+
+    def __init__(
+        self,
+        runtime: AgentRuntime,
+        table: ClientLimits,
+        pools: Pools,
+        wall_ms: Callable[[], int],
+        *,
+        mappings: Callable[[], Mapping[str, Sequence[PortMapping]]] = dict,
+        exempt: Callable[[], Collection[str]] = tuple,
+    ) -> None:
+        self._runtime = runtime
+        self._table = table
+        self._pools = pools
+        self._mappings = mappings
+        self._exempt = exempt
+        self._on_edge = runtime.role == "edge"
+        self.reports = ClientReports(runtime.clock, wall_ms)
+        self._lock = asyncio.Lock()
+        self._limits = self._budgets = Rules()
+        self._plan = Plan()
+        self._errors: dict[str, str] = {}
+        self._failed = Rules(), -inf
+        """The rules that the kernel last refused, and when to try them again."""
+        self._is_sized = self._has_refused = False
+        self._read_s = self._counted_s = self._reported_s = -inf
+        self._entries = 0
+        self._rate = self._cost_s = 0.0
+        self._trigger = 0
+        """Under pressure but without budgets, the number of entries that makes another count due."""
+
+    def warnings(self) -> list[HostWarning]:
+        fix = "check that the kernel has the modules nft_limit, nft_connlimit and nf_conntrack_netlink"
+        is_needed = bool(self._limits.lines or self._budgets.lines)
+        errors = (HostWarning("clients", f"{what}: {text}", fix, is_needed) for what, text in [*self._errors.items()])
+        return [*self.reports.warnings(), *errors]
+
+    async def prepare(self) -> None:
+        """Install the limits. This precedes the port mappings, so that `expose` returns only when they apply."""
+        rules = (limit_rules(pool, mappings) for pool, mappings in sorted(self._mappings().items()))
+        self._limits = reduce(Rules.then, (each for each in rules if each.lines), Rules())
+        if self._on_edge:
+            await self._install()
+
+    async def run(self) -> None:
+        async for _ in Periodic(self._runtime.clock, IDLE_TICK_S):
+            try:
+                await self.tick()
+            except (DataplaneError, OSError) as error:
+                self._budgets = Rules()
+                self._set_error("clients are not counted", error)
+                await self._install()
+
+    async def tick(self) -> None:
+        """Count and plan if that is due, repair the table, and report."""
+        renew = False
+        if (table := self._read_table()) is not None and table.limit:
+            renew = await self._count_if_due(table)
+        await self._install(renew=renew)
+        now = self._runtime.clock.now()
+        if now >= self._reported_s + REPORT_S - IDLE_TICK_S / 2 and (session := self._runtime.store_session):
+            self._reported_s = now
+            key = self._runtime.keys._clients(self._runtime.role, self._runtime.name)
+            if self._on_edge or self.reports.overloads:
+                session.reports.set(key, self.reports.report())
+
+    def _read_table(self) -> usage.Conntrack | None:
+        if not self._is_sized and usage.conntrack() is not None:  # the first NAT rule loads the module
+            self._is_sized = True
+            if size := raise_limit():
+                self._runtime.log("conntrack table enlarged", entries=size)
+        return usage.conntrack()
+
+    async def _count_if_due(self, table: usage.Conntrack) -> bool:
+        now = self._runtime.clock.now()
+        # It decays slowly, because a flood stands still while it is refused.
+        self._rate = max((table.entries - self._entries) / max(now - self._read_s, IDLE_TICK_S), 0.8 * self._rate)
+        self._entries = table.entries
+        self._read_s = now
+        pause_s = max(MIN_PAUSE_S, self._cost_s / URGENT_SHARE)
+        growth = round(self._rate * 2 * (pause_s + IDLE_TICK_S))
+        expected = table.entries + growth
+        is_tight = expected >= PRESSURE * table.limit
+        if not (self._budgets.lines or (is_tight and expected >= self._trigger)):
+            has_use = (self._on_edge and (table.entries or self.reports.census.holders)) or self._trigger
+            pause_s = max(REPORT_S - IDLE_TICK_S / 2, self._cost_s / ROUTINE_SHARE) if has_use else inf
+        elif growth < _budgets.SMALL and not self._has_refused:  # a table may stay full for days
+            pause_s *= STEADY_FACTOR
+        if now - self._counted_s <= pause_s:
+            return False
+        self._has_refused = False
+        self._counted_s = now
+        await self._count(table.limit, growth, is_tight=is_tight)
+        self._errors.pop("clients are not counted", None)
+        return bool(self._budgets.lines)
+
+    async def _count(self, size: int, growth: int, *, is_tight: bool) -> None:
+        began_s = self._runtime.clock.now()
+        prefixes, flows, census = await asyncio.to_thread(self._take_census, self._pools(), self._exempt(), is_tight)
+        self._cost_s = self._runtime.clock.now() - began_s
+        if is_tight:
+            before = self._plan if self._on_edge else _unrestrained(census)
+            self._plan = _budgets.plan(size, census.foreign, census.holders, growth, before)
+            self._entries -= sum(each.closed for each in census.holders.values())
+        else:
+            self._plan = _unrestrained(census)
+        self._trigger = (self._entries + size - _budgets.reserve(size)) // 2 if is_tight else 0
+        self._budgets = budget_rules(self._plan.allowances, census.holders, prefixes)
+        self.reports.counted(census if self._on_edge else Census(), self._plan, prefixes)
+        if self._plan.evictions:
+            await self._install()  # first, or the room would be taken again
+            await asyncio.to_thread(flows.evict, self._plan.evictions, census.holders)
+            for (pool, client), number in self._plan.evictions.items():
+                self._runtime.log("connections ended to free the reserve", pool=pool, client=client, number=number)
+
+    def _take_census(
+        self, pools: Iterable[tuple[str, Sequence[str]]], exempt: Collection[str], delete_closed: bool
+    ) -> tuple[dict[str, Sequence[str]], PoolFlows, Census]:
+        prefixes = dict(pools)
+        flows = PoolFlows(prefixes.items(), exempt, on_edge=self._on_edge)
+        return prefixes, flows, flows.count(delete_closed=delete_closed) if prefixes else Census()
+
+    async def _install(self, *, renew: bool = False) -> None:
+        what = "clients are not limited"
+        async with self._lock:
+            rules = self._limits.then(self._budgets)
+            if what in self._errors and rules == self._failed[0] and self._runtime.clock.now() < self._failed[1]:
+                return
+            try:
+                for holder, number in self._table.refusals().items():
+                    if holder.client:
+                        self._has_refused = True
+                        self.reports.over_budget(holder, number)
+                    else:
+                        self.reports.over_limit(holder.pool, self._table.over_limit(holder.pool), number)
+                await self._table.ensure(rules, self._exempt() if rules.lines else (), renew=renew)
+                self._errors.pop(what, None)
+            except DataplaneError as error:
+                self._failed = rules, self._runtime.clock.now() + REPORT_S
+                self._set_error(what, error)
+
+    def _set_error(self, what: str, error: Exception) -> None:
+        if what not in self._errors:  # a warning's text must stay the same
+            self._errors[what] = format_error(error)
+            self._runtime.log(what, reason=self._errors[what])
+
+    async def close(self) -> None:
+        """Remove the budgets, which nobody would lift. The limits stay."""
+        if self._budgets.lines:
+            with suppress(DataplaneError):
+                await self._table.ensure(self._limits, self._exempt())
+
+
+def _unrestrained(census: Census) -> Plan:
+    return Plan({holder: each.open for holder, each in census.holders.items()})

@@ -1,0 +1,197 @@
+"""Limits and budgets on a real conntrack table, packet by packet. The guard is told that the table is small."""
+
+import asyncio
+from dataclasses import replace
+from ipaddress import ip_address
+from types import SimpleNamespace
+
+import pytest
+
+from dataplane.conntrack import query, wire
+from dataplane.conntrack._census import PoolFlows
+from dataplane.host import usage
+from dataplane.host.namespace import in_namespace
+from dataplane.nft import program
+from dataplane.nft._client_limits import ClientLimits
+from dataplane.nft.forwarding import mapping_rules
+from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
+from fsm._budgets import OUTBOUND
+from fsm.records.forwarding import PortMapping
+from orchestrator.agents._clients import controller
+from orchestrator.agents._clients.reporting import client_metrics
+from tests.contract.kernel.router import Router, tcp, udp
+
+pytestmark = pytest.mark.root
+SIZE, TIME_WAIT = 2048, 7
+ADDRESSES = {
+    "public": ("192.0.2.1", "2001:db8::1"),
+    "web": ("10.79.0.1", "fd79::1"),
+    "mail": ("10.79.0.2", "fd79::2"),
+    "probe": ("10.77.0.9", "fd77::9"),
+    "busy": ("198.51.100.9", "2001:db8:a::9"),
+    "same": ("198.51.100.9", "2001:db8:a:0:ffff::1"),
+    "name": ("198.51.100.9", "2001:db8:a::/64"),
+    "other": ("198.51.100.10", "2001:db8:a:1::9"),
+}
+
+
+class Host:
+    def __init__(self, router, at):
+        self.router, self.at, self.now = router, at, 0.0
+        self.mappings = {"web": [PortMapping("", protocol, 80, 80, at.web) for protocol in ("tcp", "udp")]}
+        self.mappings["mail"] = [PortMapping("", "tcp", 25, 25, at.mail)]
+        router.load(mapping_rules([*self.mappings["web"], *self.mappings["mail"]], "t"))
+        self.start()
+
+    def start(self, role="edge"):
+        clock = SimpleNamespace(now=lambda: self.now)
+        self.guard = controller.ClientGuard(
+            SimpleNamespace(role=role, clock=clock, store_session=None, log=lambda *_, **fields: print(fields)),
+            ClientLimits("" if role == "edge" else "w*", self.router.namespace),
+            lambda: [("web", [self.at.web]), ("mail", [self.at.mail])],
+            lambda: round(self.now * 1000),
+            mappings=lambda: self.mappings,
+            exempt=lambda: [self.at.probe],
+        )
+
+    async def limit(self, pool="web", **fields):
+        self.mappings[pool] = [replace(each, **fields) for each in self.mappings[pool]]
+        await self.guard.prepare()
+        assert not self.guard.warnings()
+
+    async def tick(self, seconds=10):
+        self.now += seconds
+        await self.guard.tick()
+
+    def admits(self, client, count=1, port=80, protocol=tcp, target=None):
+        return sum(
+            bool(self.router.send("wan", client, target or self.at.public, protocol(port))) for _ in range(count)
+        )
+
+    def flows(self):
+        return list(query.entries(wire.CONFIRMED, wire.CONFIRMED, self.router.namespace))
+
+    def set_state(self, state):
+        """Let all connections complete their handshake, or close."""
+        flows = self.flows()
+        query.delete(flows, self.router.namespace)
+        sock = NetlinkSocket(NETLINK_NETFILTER, self.router.namespace)
+        for flow in flows:
+            changed = flow._replace(state=state, status=wire.CONFIRMED | wire.SEEN_REPLY | wire.ASSURED)
+            assert sock.batch([wire.create_request(changed)], wire.with_sequence) == [None]
+        sock.close()
+
+    def has_table(self):
+        return "bgplb_clients" in self.router.run("nft", "list tables")
+
+
+@pytest.fixture(params=[4, 6])
+def at(request):
+    return SimpleNamespace(version=request.param, **{name: x[request.param == 6] for name, x in ADDRESSES.items()})
+
+
+@pytest.fixture
+def host(at, monkeypatch):
+    def small_table(real=usage.conntrack):
+        with in_namespace(router.namespace):
+            return real()._replace(limit=SIZE)
+
+    async def load(_table, script, *_, **__):  # `ip netns exec` needs a namespace with a name
+        router.run("nft", "-f", "-", text=script)
+
+    monkeypatch.setattr(program, "load", load)
+    with Router(at.version, {"t0": [at.web, at.mail], "wan": ["default"]}, [at.public]) as router:
+        monkeypatch.setattr(usage, "conntrack", small_table)
+        monkeypatch.setattr(controller, "raise_limit", lambda: None)
+        monkeypatch.setattr(controller, "PoolFlows", lambda *a, **k: PoolFlows(*a, **k, namespace=router.namespace))
+        yield Host(router, at)
+
+
+@pytest.mark.parametrize("protocol", [tcp, udp])
+@pytest.mark.parametrize("limit", [{"client_connections": 5}, {"client_rate": 5, "client_rate_period_s": 3600}])
+async def test_a_limit_holds_for_one_client_and_port_through_changes_and_a_restart(host, at, limit, protocol):
+    await host.limit(**limit)
+    flow = protocol(80)
+    assert all(host.router.send("wan", at.busy, at.public, flow) for _ in range(10)), "one flow counts once"
+    assert host.admits(at.same, 10, protocol=protocol) == 4
+    assert host.router.send("wan", at.busy, at.public, flow)
+    assert (host.admits(at.other, 5, protocol=protocol), host.admits(at.busy, 10, port=25)) == (5, 10)
+    await host.tick()
+    report = host.guard.reports.report()
+    assert [(x.pool, x.reason, x.clients, x.refused) for x in report.overloads] == [("web", "limit", (at.name,), 6)]
+    assert [(x.address, x.open) for x in report.pools["web"].busiest if x.limited] == [(at.name, 5)]
+    host.start()
+    await host.limit("mail", client_connections=100)
+    await asyncio.sleep(0.15)  # past the back-off
+    assert not host.admits(at.busy, protocol=protocol)
+    for pool in ("web", "mail"):
+        await host.limit(pool, client_connections=0, client_rate=0)
+        assert host.admits(at.busy, protocol=protocol)
+    assert not host.has_table()
+
+
+async def test_closed_connections_free_a_limit_and_a_flushed_one_returns(host, at):
+    await host.limit(client_connections=3)
+    assert host.admits(at.busy, 5) == 3
+    host.set_state(TIME_WAIT)
+    await asyncio.sleep(0.15)
+    assert host.admits(at.busy, 5) == 3
+    for damage in ("flush", "delete"):
+        host.router.run("nft", f"{damage} table inet bgplb_clients")
+        await host.tick()
+        assert host.admits(at.other, 5) == 3
+
+
+async def test_a_budget_begins_with_the_pressure_and_ends_with_it(host, at):
+    assert host.admits(at.busy, 1400) == 1400
+    await host.tick()
+    assert not host.has_table() and not host.guard.warnings()
+    for _ in range(10):
+        host.admits(at.same, 100)
+        await host.tick()
+    assert 1650 < len(host.flows()) < 1750
+    assert not host.admits(at.busy)
+    assert (host.admits(at.other, 10), host.admits(at.busy, 10, port=25), host.admits(at.busy, 10, 22)) == (10, 10, 10)
+    (warning,) = host.guard.warnings()
+    assert warning.urgent and f"{at.name} at web" in warning.detail
+    refused, heavy, _ = client_metrics(host.guard.reports, on_edge=True)
+    assert refused.samples[0].value > 600 and heavy.samples[0].value == 1
+    host.admits(at.busy, 10, target=at.other)
+    host.set_state(TIME_WAIT)
+    await host.tick()
+    assert len(host.flows()) == 10, "closed connections of no pool stay"
+    assert host.admits(at.busy, 100) == 100
+    await host.tick(200)
+    assert not host.has_table() and not host.guard.warnings()
+
+
+@pytest.mark.parametrize("role", ["edge", "node"])
+async def test_a_flood_between_two_ticks_is_cut_back_only_on_an_edge(host, at, role):
+    host.start(role)
+    host.admits(at.other, 100, target=at.web)
+    host.admits(at.busy, SIZE - 100, target=at.web)
+    host.set_state(wire.ESTABLISHED)
+    await host.tick()
+    assert len(host.flows()) < 0.9 * SIZE if role == "edge" else len(host.flows()) == SIZE
+    assert sum(flow.source == ip_address(at.other).packed for flow in host.flows()) == 100
+    assert host.admits(at.busy, 10, target=at.web) < 2
+    await host.guard.close()
+    assert not host.has_table()
+
+
+async def test_a_gateway_that_refuses_a_crowd_admits_the_edge_s_probes(host, at):
+    host.start("node")
+    for number in range(90):
+        host.admits(f"203.0.113.{number}" if at.version == 4 else f"2001:db8:c:{number}::1", 20, target=at.web)
+    host.set_state(wire.ESTABLISHED)
+    await host.tick()
+    assert not host.admits(at.other, target=at.web)
+    assert host.admits(at.probe, target=at.web) and host.admits(at.other, target=at.mail)
+
+
+async def test_outbound_connections_have_a_budget(host, at):
+    for _ in range(1800):
+        host.router.send("t0", at.web, at.busy, udp(6881))
+    await host.tick()
+    assert not host.router.send("t0", at.web, at.busy, udp(6881)) and host.admits(at.other)
+    assert host.guard.reports.heavy() == [("web", OUTBOUND)]
