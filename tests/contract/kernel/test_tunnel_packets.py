@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dataplane.nft.matches import port
-from dataplane.nft.rules import is_
+from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, is_
 from dataplane.nft.tunnel_filter import TunnelEnds, edge_filter, gateway_filter, target_filter
 from fsm.targets import Target
 from tests.contract.kernel.router import ACK, FIN, SYN, Router, packet, tcp, udp
@@ -145,3 +145,23 @@ def test_replies_and_tunnel_traffic_need_no_allowed_target(host, at, ends):
     if at.version == 6:
         assert host.send("p0", at.responder, at.own, host.icmp("solicitation"))
         assert not host.send("t0", at.peer, at.own, host.icmp("solicitation"))
+
+
+def with_mss(segment, mss):
+    header = segment.header
+    return segment._replace(header=header[:12] + bytes([6 << 4]) + header[13:] + bytes([2, 4]) + mss.to_bytes(2))
+
+
+@pytest.mark.parametrize(
+    "rules", [EdgeRules(("t0", "t1"), 1280), GatewayRules((MarkedTunnel("t0", 1), MarkedTunnel("t1", 2)), 3, 1280)]
+)
+def test_the_mss_is_clamped_in_both_directions_of_every_tunnel_and_nowhere_else(host, at, rules):
+    host.load(rules.ruleset())
+    mss = {4: 1240, 6: 1220}[at.version]
+    host.add_foreign_rule("filter hook postrouting priority 0", f"tcp option maxseg size != {mss} drop")
+    for device, peer in (("t0", at.peer), ("t1", at.other_peer)):
+        ways = (device, peer, at.server), ("lan", at.server, peer)
+        for there, back in (ways, reversed(ways)):
+            assert host.send(*there, with_mss(tcp(80, SYN, 40000), 1460))
+            assert host.send(*back, with_mss(tcp(40000, SYN | ACK, 80), 1460))
+    assert not host.send("lan", at.server, at.responder, with_mss(tcp(80), 1460))
