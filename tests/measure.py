@@ -33,6 +33,7 @@ MEASUREMENTS = {
     **{f"pools-{n}": f"{BENCH} failover --pools {n} --runs {runs}" for n, runs in ((1000, 3), (10_000, 1))},
     **{name: f"{BENCH} {name}" for name in ("throughput", "conntrack", "idle")},
     "throughput-expose": f"{BENCH} throughput --expose",
+    "throughput-list": f"{BENCH} throughput --expose --deny-ranges 50000 --no-peers",
     "loaded": f"{BENCH} loaded --runs 2",
     "loaded-light": f"{BENCH} loaded --runs 3 --flow-rate 1000 --bulk 30",
     "blips": f"{BENCH} blips --runs 10",

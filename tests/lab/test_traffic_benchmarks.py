@@ -9,12 +9,15 @@ from dataclasses import replace
 from itertools import count
 
 import pytest
+import typer
 from bgplb_lab import addresses
-from bgplb_lab.benchmarks import loaded, sync_cost, throughput, traffic
+from bgplb_lab.benchmarks import exposed, loaded, sync_cost, throughput, traffic
 from bgplb_lab.checks import Check
 from bgplb_lab.errors import MissingPrerequisite
 from bgplb_lab.probes import ProbeRun
 from bgplb_lab.topology import LOCAL_PROGRAMS
+
+from orchestrator.intent._list_files import parse_ranges
 
 MS = 1_000_000
 
@@ -97,6 +100,12 @@ def test_throughput_benchmark_judges_rathole_only_if_it_took_part() -> None:
     for peers, failures in (({}, 0), ({"rathole": "100"}, 1), ({"rathole": "90", "haproxy": "200"}, 0)):
         case = {"pools": 2, "figure": throughput.BULK, **throughput.compare(float, 2, paths | peers)}
         assert len(failed(throughput.rathole_checks([case]))) == failures
+
+
+def test_throughput_benchmarks_deny_list_keeps_its_length_and_needs_exposed_ports() -> None:
+    assert parse_ranges("\n".join(exposed._denied(1000))).count(4) == 1000
+    with pytest.raises(typer.BadParameter, match="needs --expose"):
+        throughput.command(deny_ranges=1)
 
 
 @pytest.mark.parametrize(("count", "ranks"), [(1, (1, 1)), (5, (1, 5)), (20, (6, 15)), (100, (40, 61))])

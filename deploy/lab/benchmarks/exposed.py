@@ -1,13 +1,16 @@
 """The site of `bgplb lab bench throughput --expose`: the home network, with the traffic servers exposed."""
 
 from dataclasses import replace
+from ipaddress import IPv4Address
 
 from bgplb_lab import demo, home, standard
 from bgplb_lab.benchmarks import plain_tunnel, traffic
+from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import LAN, Port, Topology
 
 SERVER = home.ADDRESSES[home.SERVICE_HOST]
+_FIRST_DENIED = IPv4Address("172.16.0.0")
 PLAIN_NAT = f"""\
 table ip service {{
   chain in {{ type nat hook prerouting priority -100; ip daddr {plain_tunnel.SERVICE} dnat to {SERVER}; }}
@@ -26,16 +29,29 @@ def topology() -> Topology:
     return replace(site, machines=site.machines | {host.name: host for host in (gateway, worker)})
 
 
-def expose_servers(lab: Lab) -> None:
-    """Run `bgplb expose` for the servers' ports, and wait until the status is OK."""
+def _denied(count: int) -> list[str]:
+    """Return private ranges that cannot be merged, and contain no host of the lab."""
+    return [f"{_FIRST_DENIED + 8 * number}/30" for number in range(count)]
+
+
+def expose_servers(lab: Lab, deny_ranges: int = 0) -> None:
+    """Run `bgplb expose` for the servers' ports, with a deny list of that length, and wait until the status is OK."""
 
     def bgplb(host: str, *args: str) -> None:
         lab.run_on(host, lab.programs.bgplb, *args, timeout_s=2 * demo.READY_TIMEOUT_S)
 
     wait = (lab.topology.orchestrators[0], "status", "--wait", f"{demo.READY_TIMEOUT_S:.0f}")
     bgplb(*wait)
+    denied = _denied(deny_ranges)
+    list_options: tuple[str, ...] = ()
+    if denied:
+        deny_file = lab.disk_folder / "denied.txt"
+        deny_file.write_text("\n".join(denied), encoding="utf-8")
+        list_options = ("--deny-file", str(deny_file))
     # iperf3 would take a health check for a client, and refuse the real one.
     for ports, check in ((traffic.IPERF_PORTS, "none"), (traffic.FLOW_PORTS, "every-port")):
         options = ("--to", SERVER, "--check", check, "--manifests", str(lab.disk_folder / "manifests"))
-        bgplb(demo.EDGE, "expose", f"{ports[0]}-{ports[-1]}/tcp", *options)
+        bgplb(demo.EDGE, "expose", f"{ports[0]}-{ports[-1]}/tcp", *options, *list_options)
     bgplb(*wait)
+    if denied and denied[-1] not in lab.run_on(demo.EDGE, "nft", "list", "ruleset"):
+        raise LabError(f"{demo.EDGE} has not loaded the deny list")

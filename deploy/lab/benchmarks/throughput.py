@@ -136,15 +136,17 @@ def bench(
     return series.document([*sync_checks(series.cases), *checks(series.cases, moves)])
 
 
-def bench_exposed(lab: Lab, rounds: int, keep: bool, selected: Collection[Case], peers: bool) -> Json:
+def bench_exposed(
+    lab: Lab, rounds: int, keep: bool, selected: Collection[Case], peers: bool, deny_ranges: int = 0
+) -> Json:
     """Compare exposed ports with the other paths in the lab of `exposed.topology`, and return the JSON result."""
     traffic.require_programs("iperf3", "nginx", "wrk")
     with demo.running_lab(lab, keep):
-        exposed.expose_servers(lab)
+        exposed.expose_servers(lab, deny_ranges)
         series = _Series(lab, rounds, selected, home.PUBLIC)
         series.connect(exposed.SERVER, peers)
         series.measure((Case.BULK, Case.CONNECTIONS), 2, with_peers=True)
-    return series.document(rathole_checks(series.cases))
+    return series.document(rathole_checks(series.cases)) | {"deny_ranges": deny_ranges}
 
 
 class _Series:
@@ -212,6 +214,8 @@ def _title(case: Mapping[str, Any]) -> str:
 def table(result: Mapping[str, Any]) -> Table:
     """Render the result of `bench`."""
     title = f"{result.get('backend', result['wireguard'])}, MTU {result['mtu']}, medians of {result['rounds']} rounds"
+    if result.get("deny_ranges"):
+        title += f", {result['deny_ranges']:,} denied ranges"
     result_table = report.numeric_table(title, "figure", "beside", "bgplb", "other", "ratio", "95 % interval")
     for case in result["cases"]:
         for name, other in {"plain": {**case, "rates": case["plain"]}, **case.get("peers", {})}.items():
@@ -232,6 +236,9 @@ def command(
     cases: Annotated[list[Case] | None, typer.Option("--case", help="Measure only this; repeatable.")] = None,
     expose: Annotated[bool, typer.Option("--expose", help="Measure exposed ports of a home network instead.")] = False,
     peers: Annotated[bool, typer.Option("--peers/--no-peers", help="Include rathole and HAProxy.")] = True,
+    deny_ranges: Annotated[
+        int, typer.Option("--deny-ranges", min=0, max=100_000, help="With --expose: length of the ports' deny list.")
+    ] = 0,
 ) -> None:
     """Compare bulk TCP and new connections through a pool with plain WireGuard and the same DNAT.
 
@@ -245,13 +252,16 @@ def command(
     Examples:
       bgplb lab bench throughput --pools 1000 --json throughput.json
       bgplb lab bench throughput --pools 1 --case connections --no-peers
+      bgplb lab bench throughput --expose --deny-ranges 50000
     """
     if expose and Case.SYNC in (cases or ()):
         raise typer.BadParameter("sync cannot be combined with --expose", param_hint="--case")
+    if deny_ranges and not expose:
+        raise typer.BadParameter("needs --expose", param_hint="--deny-ranges")
     selected = cases or tuple(Case)
     topology = exposed.topology() if expose else plain_tunnel.with_plain_path(traffic.topology())
     lab = Lab(lab_id or new_lab_id(), print_progress, topology)
     if expose:
-        traffic.run_and_report(lambda: bench_exposed(lab, rounds, keep, selected, peers), table, json_file)
+        traffic.run_and_report(lambda: bench_exposed(lab, rounds, keep, selected, peers, deny_ranges), table, json_file)
     else:
         traffic.run_and_report(lambda: bench(lab, pools, rounds, keep, selected, peers), table, json_file)
