@@ -99,14 +99,14 @@ _RELATIONS: list[JsonValue] = [
     },
 ]
 _CLIENT_RELATIONS: list[JsonValue] = [
-    *(
-        {
-            "rule": f"!has(self.{field}) || self.{field}.all(s, s.contains(':') == self.to.contains(':'))",
-            "message": CLIENT_FAMILY_RULE,
-            "fieldPath": f".{field}",
-        }
-        for field in ("sources", "deny")
-    ),
+    {
+        "rule": f"!has(self.{field}) || self.{field}.all(s, s.contains(':') == self.to.contains(':'))",
+        "message": CLIENT_FAMILY_RULE,
+        "fieldPath": f".{field}",
+    }
+    for field in ("sources", "deny")
+]
+_CLIENT_RELATIONS += [
     # The CRD has these fields only to refuse them. Dropping them as unknown would open the port.
     {
         "rule": "!has(self.allowLists) && !has(self.denyLists)",

@@ -3,19 +3,23 @@
 import gzip
 import random
 import zlib
+from dataclasses import replace
 from ipaddress import ip_address
 
 import pytest
 
 from dataplane._range_text import format_ranges
-from fsm.records._address_lists import MAX_RANGES, ListRef, PackedList, Ranges, _digest
+from fsm.records._address_lists import MAX_PACKED_BYTES, MAX_RANGES, ListRef, PackedList, Ranges, _digest
 from orchestrator.intent import _address_lists, _list_files
 from orchestrator.intent._address_lists import StoredList, unused_files
 from orchestrator.intent._list_files import parse_list, parse_ranges, prefixes, read_list
 from orchestrator.intent.loader import read_intent, read_single
+from orchestrator.site.backup import archive
 from orchestrator.site.shared.folders import ManifestFolder
 from orchestrator.store.schema.key_text import TOO_LARGE, capped_value
 from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
+from tests.compat.backup_samples import CURRENT
 from tests.config.texts import EDGE_GATEWAY, POOL
 
 SAMPLE = """; Liste für Tests
@@ -155,3 +159,13 @@ def test_servers_share_a_list_and_read_back_more_than_an_agent_may_write(tmp_pat
     large = bytes(1 << 20)
     assert capped_value(large, Keys().shared_files.encode()) is large
     assert capped_value(large, Keys().observed("edge", "a", "spec", "files").encode()) == TOO_LARGE
+
+
+def test_a_backup_takes_a_list_of_the_largest_stored_size():
+    backup = archive.unpack(CURRENT.read_bytes())
+    spam = stored(hosts(3))
+    key = Keys().desired("edge", "vps", "list", spam.given.ranges.digest)
+    backup.etcd.keys[key] = encode(PackedList(bytes(MAX_PACKED_BYTES)))
+    files = {**backup.files, f"manifests/{spam.file}": archive.Entry(spam.content, 0o644, "root", "root")}
+    restored = archive.unpack(archive.pack(replace(backup, files=files)))
+    assert (restored.files, restored.etcd.keys[key]) == (files, backup.etcd.keys[key])

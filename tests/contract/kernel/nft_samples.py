@@ -81,6 +81,8 @@ async def _write_lists(table: ListTable) -> None:
     ranges = parse_ranges("192.0.2.1, 192.0.2.5-192.0.2.9, 2001:db8::/64")
     refs = (ListRef("sample", ranges.digest),)
     mappings = [PortMapping("", "tcp", 22, 22, to, allow_lists=refs, deny_lists=refs) for to in ("10.0.0.1", "fd00::1")]
+    await table.ensure_set("unused", ranges, 4)
+    await table.retain_sets(())
     for each in mappings:
         await table.ensure_set(_set_name(ranges.digest, each.version), ranges, each.version)
         await table.ensure_rules(
