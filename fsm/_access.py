@@ -49,7 +49,21 @@ def has_allow_list(mapping: PortMapping) -> bool:
     return bool(mapping.sources or mapping.allow_lists)
 
 
-def admitted(mapping: PortMapping, lists: Lists) -> Ranges:
+class Admitted:
+    """The clients of each mapping. Ports with the same lists share a result, since a long list is slow to merge."""
+
+    def __init__(self, lists: Lists) -> None:
+        self.lists = lists
+        self._known: dict[Hashable, Ranges] = {}
+
+    def by(self, mapping: PortMapping) -> Ranges:
+        key = mapping.version, mapping.sources, mapping.allow_lists, mapping.deny, mapping.deny_lists
+        if key not in self._known:
+            self._known[key] = _admitted(mapping, self.lists)
+        return self._known[key]
+
+
+def _admitted(mapping: PortMapping, lists: Lists) -> Ranges:
     """Return the clients that may connect. `lists` must have the mapping's."""
     version = mapping.version
 
@@ -67,8 +81,9 @@ def _everyone(version: int) -> Ranges:
 
 def bypasses(pools: Iterable[PoolSpec], own: Collection[str], lists: Lists) -> Iterator[Bypass]:
     """Yield each way around a list. `own` are the edges' addresses. Lists not in `lists` are compared by digest."""
+    admitted = Admitted(lists)
     for one, other in related(pools, own):
-        if opening := _opening(one.mapping, other.mapping, lists):
+        if opening := _opening(one.mapping, other.mapping, admitted):
             text = f"{other.mapping.label} of {other.pool} {opening}, unlike {one.mapping.label} of {one.pool}"
             yield Bypass(one.mapping, other.mapping, text)
 
@@ -130,16 +145,16 @@ def _is_as_strict(mapping: PortMapping, other: PortMapping) -> bool:
     return is_within(mapping.deny, mapping.deny_lists, other.deny, other.deny_lists)
 
 
-def _opening(mapping: PortMapping, other: PortMapping, lists: Lists) -> str:
+def _opening(mapping: PortMapping, other: PortMapping, admitted: Admitted) -> str:
     """Say whom `other` admits although `mapping` does not; "" if nobody."""
     lacks_allow_list = has_allow_list(mapping) and not has_allow_list(other)
     everyone = "is still open to everyone" + " who is not denied" * other.is_filtered
     if other.version != mapping.version:
         return f"{everyone} over IPv{other.version}" if lacks_allow_list else ""
     is_open = lacks_allow_list or not other.is_filtered
-    if any(each.digest not in lists for each in (*mapping.lists, *other.lists)):
+    if any(each.digest not in admitted.lists for each in (*mapping.lists, *other.lists)):
         return everyone if is_open else "has other lists, and may be open to further clients"
-    further = without(admitted(other, lists), admitted(mapping, lists))
+    further = without(admitted.by(other), admitted.by(mapping))
     if not further.total:
         return ""
     example = (IPv4Address if mapping.version == 4 else IPv6Address)(further.bounds[mapping.version][0])

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from fsm._access import admitted, bypasses, has_allow_list, related, without
+from fsm._access import Admitted, bypasses, has_allow_list, related, without
 from fsm.records import PoolSpec
 from fsm.records._address_lists import ListRef, Lists, Ranges
 from fsm.records.forwarding import RATE_PERIODS_S, PortMapping
@@ -34,8 +34,9 @@ class Access:
         """Yield where the options do less, or more, than their user probably expects."""
         if version := clients.unused_version({each.version for each in mappings}):
             yield f"the IPv{version} ranges of --deny were left out: this command changes no IPv{version} exposure"
+        admitted = Admitted(self._lists)
         for mapping in (each for each in mappings if each.deny or each.deny_lists):
-            if not admitted(mapping, self._lists).total:
+            if not admitted.by(mapping).total:
                 yield f"no client may connect to {mapping.label} over IPv{mapping.version}: all are denied"
             for ref in mapping.deny_lists if clients.undeny.count(mapping.version) else ():
                 if _overlap(clients.undeny, self._lists[ref.digest], mapping.version):
