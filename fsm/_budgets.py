@@ -47,7 +47,7 @@ class Entries(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """By holder: its open entries, how many it may add until the next plan, and how many it loses."""
+    """By holder: its established entries, how many it may add until the next plan, and how many it loses."""
 
     held: Mapping[Holder, int] = {}
     allowances: Mapping[Holder, int] = {}
@@ -75,9 +75,9 @@ def plan(size: int, foreign: int, entries: Mapping[Holder, Entries], growth: int
     held = Counter[Holder]()
     seen = Counter[Holder]()
     for holder, own in entries.items():
-        # Forged SYNs cost nobody an entry, and a budget that counted them would refuse the real clients.
-        held[holder] = own.established if holder.client == OTHERS else own.open
-        seen[holder] = held[holder] + own.closed
+        # A budget that counted forged SYNs would refuse the real clients.
+        held[holder] = own.established
+        seen[holder] = own.established + own.closed + (0 if holder.client == OTHERS else own.unanswered)
     free = size - reserve(size) - foreign - held.total()
     largest = [each for each in nlargest(MAX_BUDGETS, seen, key=seen.__getitem__) if seen[each] >= SMALL]
     room = {each: (FACTOR * free - held[each]) // (FACTOR + 1) for each in largest}

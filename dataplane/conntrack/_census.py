@@ -10,13 +10,22 @@ from ipaddress import IPv4Address, IPv6Network, ip_address
 
 from dataplane.conntrack import query, wire
 from dataplane.conntrack.wire import Connection
+from dataplane.host.sysctl import Sysctls
 from dataplane.nft.counters import element_of
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
-from dataplane.rtnetlink.wire import attributes
+from dataplane.rtnetlink.wire import attribute, attributes
 from fsm._budgets import MAX_CLIENTS, OTHERS, OUTBOUND, SMALL, Entries, Holder
 from fsm.records import _clients
 
 _TIME_WAIT = 7
+_TIMEOUTS = {
+    0: "net.netfilter.nf_conntrack_udp_timeout",
+    1: "net.netfilter.nf_conntrack_tcp_timeout_syn_sent",
+    2: "net.netfilter.nf_conntrack_tcp_timeout_syn_recv",
+}
+"""By `Connection.state`. An entry's remaining time gives its age."""
+_ABANDONED_S = 3
+_NOT_ASSURED = attribute(query._CTA_STATUS, bytes(4)) + attribute(query._CTA_STATUS_MASK, wire.ASSURED.to_bytes(4))
 _ESTABLISHED, _UNANSWERED, _CLOSED = range(3)
 _CLIENT_BYTES = 8
 """A whole IPv4 address, or the /64 of an IPv6 address."""
@@ -94,7 +103,7 @@ class PoolFlows:
         return census
 
     def evict(self, numbers: Mapping[Holder, int], holders: Collection[Holder]) -> None:
-        """Delete that many entries of each holder. A client that is not among all `holders` is one of the `OTHERS`."""
+        """Delete that many established entries of each holder. A client not among `holders` is one of the `OTHERS`."""
         left = Counter(numbers)
         name = lru_cache(maxsize=1024)(client_name)
 
@@ -102,17 +111,30 @@ class PoolFlows:
             for pool, client, flow in self._flows(Census()):
                 holder = Holder(pool, name(client))
                 holder = holder if holder in holders else Holder(pool, OTHERS)
-                if left[holder] > 0:
+                if left[holder] > 0 and flow.status & wire.ASSURED:
                     left[holder] -= 1
                     yield flow
 
         query.delete(victims(), self._namespace)
 
-    def _flows(self, census: Census) -> Iterator[tuple[str, bytes, Connection]]:
+    def delete_unanswered(self, tcp: Collection[Holder], udp: Collection[Holder]) -> None:
+        """Delete these holders' failed TCP attempts and single UDP exchanges, once they are `_ABANDONED_S` old."""
+        values = Sysctls(self._namespace).read(_TIMEOUTS.values())
+        lifetimes = {state: int(values[name]) for state, name in _TIMEOUTS.items() if name in values}
+        name = lru_cache(maxsize=1024)(client_name)
+        abandoned = (
+            flow
+            for pool, client, flow in self._flows(Census(), _NOT_ASSURED)
+            if not flow.status & wire.ASSURED and flow.timeout_s < lifetimes.get(flow.state, 0) - _ABANDONED_S
+            if (pool, name(client)) in (tcp if flow.protocol == wire.TCP else udp)
+        )
+        query.delete(abandoned, self._namespace)
+
+    def _flows(self, census: Census, filters: bytes = b"") -> Iterator[tuple[str, bytes, Connection]]:
         """Yield (pool, client, flow), and count the foreign entries in `census`."""
         pool_of = lru_cache(maxsize=4096)(self._pool_of)
         with closing(NetlinkSocket(NETLINK_NETFILTER, self._namespace)) as sock:
-            for body in sock.stream(wire.dumping()):
+            for body in sock.stream(wire.dumping(filters)):
                 if (flow := wire.decode(body)) is None:
                     census.foreign += _is_assured(body)
                 elif flow.source in self._exempt:

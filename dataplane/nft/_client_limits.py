@@ -26,8 +26,8 @@ MAX_TRACKED = 65_535
 """The clients that one limit tracks. Further ones pass, so that forged sources cannot close the port."""
 NAMED_S = 30
 """How long a client is named after its last refusal."""
-_BACK_OFF = "100ms"
-"""Counting walks all of a client's connections, so one at its limit is refused without a count for this long."""
+_BACK_OFF, _BACK_OFF_ABOVE = "100ms", 1000
+"""Counting walks all of a client's connections, so one at a high limit is refused without a count for this long."""
 _UNITS = {1: "second", 60: "minute", 3600: "hour"}
 _CLIENT = {4: "ip saddr", 6: "ip6 saddr & ffff:ffff:ffff:ffff::"}
 _GETRULE, _GETSET, _GETOBJ = (10 << 8 | kind for kind in (7, 10, 19))
@@ -64,9 +64,11 @@ def limit_rules(pool: str, mappings: Sequence[PortMapping]) -> Rules:
         if each.client_connections:
             counts, full = f"{name}_{each.client_connections}", f"{name}_full"
             sets[counts] = f"{key}; size {MAX_TRACKED}; flags dynamic"
-            sets[full] = f"{key}; size {MAX_TRACKED}; flags dynamic, timeout; timeout {_BACK_OFF}"
             over = f"add @{counts} {{ {client} ct count over {each.client_connections} }}"
-            excesses += [f"{client} @{full}", f"{over} update @{full} {{ {client} }}"]
+            excesses = [over]
+            if each.client_connections > _BACK_OFF_ABOVE:
+                sets[full] = f"{key}; size {MAX_TRACKED}; flags dynamic, timeout; timeout {_BACK_OFF}"
+                excesses = [f"{client} @{full}", f"{over} update @{full} {{ {client} }}"]
         if each.client_rate:
             period_s = each.client_rate_period_s
             rates = f"{name}_{each.client_rate}_{period_s}"

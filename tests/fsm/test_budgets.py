@@ -36,10 +36,11 @@ def test_a_client_whose_connections_are_closed_is_named_and_may_fill_the_table_a
     assert found.heavy == (PROXY,) and found.allowances.keys() == {PROXY} and found.allowances[PROXY] > 53_000
 
 
-def test_forged_syns_restrain_nobody_but_one_client_s_own_do():
+def test_forged_syns_restrain_nobody_and_cost_their_supposed_source_no_connection():
     forged = plan(SIZE, 100, {REST: Entries(3000, 60_000), PROXY: Entries(2000)}, 0, Plan())
     assert not forged.allowances and not forged.heavy
-    assert plan(SIZE, 100, {FLOOD: Entries(0, 60_000)}, 0, Plan()).allowances == {FLOOD: 0}
+    one = plan(SIZE, 100, {PROXY: Entries(2000, 63_000)}, 0, Plan())
+    assert one.heavy == (PROXY,) and not one.evictions and one.allowances[PROXY] > 50_000
 
 
 def test_an_exposure_with_many_clients_has_a_budget_too():

@@ -12,7 +12,7 @@ from dataplane.errors import DataplaneError
 from dataplane.host import usage
 from dataplane.nft._client_limits import ClientLimits, Rules, budget_rules, limit_rules
 from fsm import _budgets
-from fsm._budgets import PRESSURE, Plan
+from fsm._budgets import PRESSURE, Holder, Plan
 from fsm.records.forwarding import PortMapping
 from fsm.records.host import HostWarning
 from orchestrator.agents._clients.reporting import ClientReports
@@ -26,6 +26,8 @@ REPORT_S = 6.0
 ROUTINE_SHARE, URGENT_SHARE = 0.005, 0.2
 """The share of a CPU that counting may take without pressure, and under pressure."""
 MIN_PAUSE_S, STEADY_FACTOR = 1.0, 5
+MAX_COST_S, MAX_ROUTINE_PAUSE_S = 2.0, 60.0
+"""A count that a stall has held up must not postpone the next for long."""
 
 
 class ClientGuard(Controller):
@@ -55,6 +57,7 @@ class ClientGuard(Controller):
         self._lock = asyncio.Lock()
         self._limits = self._budgets = Rules()
         self._plan = Plan()
+        self._over_limit: set[Holder] = set()
         self._errors: dict[str, str] = {}
         self._failed = Rules(), -inf
         """The rules that the kernel last refused, and when to try them again."""
@@ -88,11 +91,10 @@ class ClientGuard(Controller):
                 await self._install()
 
     async def tick(self) -> None:
-        """Count and plan if that is due, repair the table, and report."""
-        renew = False
+        """Repair the table, count and plan if that is due, and report."""
+        await self._install()
         if (table := self._read_table()) is not None and table.limit:
-            renew = await self._count_if_due(table)
-        await self._install(renew=renew)
+            await self._count_if_due(table)
         now = self._runtime.clock.now()
         if now >= self._reported_s + REPORT_S - IDLE_TICK_S / 2 and (session := self._runtime.store_session):
             self._reported_s = now
@@ -107,7 +109,7 @@ class ClientGuard(Controller):
                 self._runtime.log("conntrack table enlarged", entries=size)
         return usage.conntrack()
 
-    async def _count_if_due(self, table: usage.Conntrack) -> bool:
+    async def _count_if_due(self, table: usage.Conntrack) -> None:
         now = self._runtime.clock.now()
         # It decays slowly, because a flood stands still while it is refused.
         self._rate = max((table.entries - self._entries) / max(now - self._read_s, IDLE_TICK_S), 0.8 * self._rate)
@@ -119,21 +121,23 @@ class ClientGuard(Controller):
         is_tight = expected >= PRESSURE * table.limit
         if not (self._budgets.lines or (is_tight and expected >= self._trigger)):
             has_use = (self._on_edge and (table.entries or self.reports.census.holders)) or self._trigger
-            pause_s = max(REPORT_S - IDLE_TICK_S / 2, self._cost_s / ROUTINE_SHARE) if has_use else inf
+            routine_s = (
+                STEADY_FACTOR * pause_s if self._over_limit else min(self._cost_s / ROUTINE_SHARE, MAX_ROUTINE_PAUSE_S)
+            )
+            pause_s = max(REPORT_S - IDLE_TICK_S / 2, routine_s) if has_use else inf
         elif growth < _budgets.SMALL and not self._has_refused:  # a table may stay full for days
             pause_s *= STEADY_FACTOR
         if now - self._counted_s <= pause_s:
-            return False
+            return
         self._has_refused = False
         self._counted_s = now
         await self._count(table.limit, growth, is_tight=is_tight)
         self._errors.pop("clients are not counted", None)
-        return bool(self._budgets.lines)
 
     async def _count(self, size: int, growth: int, *, is_tight: bool) -> None:
         began_s = self._runtime.clock.now()
         prefixes, flows, census = await asyncio.to_thread(self._take_census, self._pools(), self._exempt(), is_tight)
-        self._cost_s = self._runtime.clock.now() - began_s
+        self._cost_s = min(self._runtime.clock.now() - began_s, MAX_COST_S)
         if is_tight:
             before = self._plan if self._on_edge else _unrestrained(census)
             self._plan = _budgets.plan(size, census.foreign, census.holders, growth, before)
@@ -143,8 +147,17 @@ class ClientGuard(Controller):
         self._trigger = (self._entries + size - _budgets.reserve(size)) // 2 if is_tight else 0
         self._budgets = budget_rules(self._plan.allowances, census.holders, prefixes)
         self.reports.counted(census if self._on_edge else Census(), self._plan, prefixes)
+        await self._install(renew=bool(self._budgets.lines))  # first, or the room would be taken again
+        if self._on_edge:
+            await self._make_room(flows, census)
+
+    async def _make_room(self, flows: PoolFlows, census: Census) -> None:
+        """Failed attempts count against a limit for 120 s, and would lock a client out after a short outage."""
+        heavy = {each for each in self._plan.heavy if census.holders[each].unanswered >= _budgets.SMALL}
+        if holders := heavy | self._over_limit:
+            self._over_limit = set()
+            await asyncio.to_thread(flows.delete_unanswered, holders, heavy)
         if self._plan.evictions:
-            await self._install()  # first, or the room would be taken again
             await asyncio.to_thread(flows.evict, self._plan.evictions, census.holders)
             for (pool, client), number in self._plan.evictions.items():
                 self._runtime.log("connections ended to free the reserve", pool=pool, client=client, number=number)
@@ -168,7 +181,9 @@ class ClientGuard(Controller):
                         self._has_refused = True
                         self.reports.over_budget(holder, number)
                     else:
-                        self.reports.over_limit(holder.pool, self._table.over_limit(holder.pool), number)
+                        clients = self._table.over_limit(holder.pool)
+                        self._over_limit.update(Holder(holder.pool, each) for each in clients)
+                        self.reports.over_limit(holder.pool, clients, number)
                 await self._table.ensure(rules, self._exempt() if rules.lines else (), renew=renew)
                 self._errors.pop(what, None)
             except DataplaneError as error:
@@ -188,4 +203,4 @@ class ClientGuard(Controller):
 
 
 def _unrestrained(census: Census) -> Plan:
-    return Plan({holder: each.open for holder, each in census.holders.items()})
+    return Plan({holder: each.established for holder, each in census.holders.items()})

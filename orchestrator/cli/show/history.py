@@ -72,7 +72,8 @@ def recent(
         result["server_stories"] = servers
     if overloads := dump.get("overloads", ()):
         result["overloads"] = overloads
-    events = sorted([*events, *servers, *overload_stories(overloads)], key=lambda each: each["at"] or "")[-newest:]
+    refusals = overload_stories(overloads)[-max(newest // 4, 1) :]  # they must not crowd out the moves
+    events = sorted([*events, *servers, *refusals], key=lambda each: each["at"] or "")[-newest:]
     if not print_structured(result, output):
         _show_availability(pools, max(newest, DEFAULT_ENTRIES))
         rows = [[format_time(e), e["machine"] or "all", e["what"], _outage(e["outage_ms"]), _why(e)] for e in events]

@@ -11,6 +11,7 @@ from dataplane.conntrack import query, wire
 from dataplane.conntrack._census import PoolFlows
 from dataplane.host import usage
 from dataplane.host.namespace import in_namespace
+from dataplane.host.sysctl import Sysctls
 from dataplane.nft import program
 from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft.forwarding import mapping_rules
@@ -81,6 +82,11 @@ class Host:
             assert sock.batch([wire.create_request(changed)], wire.with_sequence) == [None]
         sock.close()
 
+    def age(self):
+        """Make the unanswered entries look older, by raising the timeout from which they count down."""
+        for name in ("udp_timeout", "tcp_timeout_syn_sent"):
+            Sysctls(self.router.namespace).write(f"net.netfilter.nf_conntrack_{name}", "200")
+
     def has_table(self):
         return "bgplb_clients" in self.router.run("nft", "list tables")
 
@@ -121,8 +127,7 @@ async def test_a_limit_holds_for_one_client_and_port_through_changes_and_a_resta
     assert [(x.pool, x.reason, x.clients, x.refused) for x in report.overloads] == [("web", "limit", (at.name,), 6)]
     assert [(x.address, x.open) for x in report.pools["web"].busiest if x.limited] == [(at.name, 5)]
     host.start()
-    await host.limit("mail", client_connections=100)
-    await asyncio.sleep(0.15)  # past the back-off
+    await host.limit("mail", client_connections=2000)
     assert not host.admits(at.busy, protocol=protocol)
     for pool in ("web", "mail"):
         await host.limit(pool, client_connections=0, client_rate=0)
@@ -134,7 +139,7 @@ async def test_closed_connections_free_a_limit_and_a_flushed_one_returns(host, a
     await host.limit(client_connections=3)
     assert host.admits(at.busy, 5) == 3
     host.set_state(TIME_WAIT)
-    await asyncio.sleep(0.15)
+    await asyncio.sleep(0.05)  # the kernel collects closed ones once per jiffy
     assert host.admits(at.busy, 5) == 3
     for damage in ("flush", "delete"):
         host.router.run("nft", f"{damage} table inet bgplb_clients")
@@ -148,6 +153,7 @@ async def test_a_budget_begins_with_the_pressure_and_ends_with_it(host, at):
     assert not host.has_table() and not host.guard.warnings()
     for _ in range(10):
         host.admits(at.same, 100)
+        host.set_state(wire.ESTABLISHED)
         await host.tick()
     assert 1650 < len(host.flows()) < 1750
     assert not host.admits(at.busy)
@@ -191,7 +197,28 @@ async def test_a_gateway_that_refuses_a_crowd_admits_the_edge_s_probes(host, at)
 
 async def test_outbound_connections_have_a_budget(host, at):
     for _ in range(1800):
-        host.router.send("t0", at.web, at.busy, udp(6881))
+        host.router.send("t0", at.web, at.busy, tcp(6881))
+    host.set_state(wire.ESTABLISHED)
     await host.tick()
     assert not host.router.send("t0", at.web, at.busy, udp(6881)) and host.admits(at.other)
     assert host.guard.reports.heavy() == [("web", OUTBOUND)]
+
+
+async def test_failed_attempts_do_not_lock_a_client_out(host, at):
+    await host.limit(client_connections=3)
+    assert host.admits(at.busy, 4) == 3
+    host.age()
+    await host.tick()
+    await asyncio.sleep(0.05)
+    assert host.admits(at.busy, 4) == 3
+
+
+async def test_single_datagrams_that_fill_the_table_are_discarded_and_cost_no_connection(host, at):
+    host.admits(at.busy, 200)
+    host.set_state(wire.ESTABLISHED)
+    host.admits(at.busy, SIZE - 205, protocol=udp)
+    host.admits(at.other, 5, protocol=udp)
+    host.age()
+    await host.tick()
+    assert [flow.protocol for flow in sorted(host.flows())] == [wire.TCP] * 200 + [wire.UDP] * 5
+    assert host.admits(at.busy, 10, protocol=udp) == 10
