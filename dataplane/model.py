@@ -136,6 +136,8 @@ class Rule:
     destination_port: int | None = None
     blackhole: bool = False
     """Whether it discards what it matches. `table` and `goto` are then 0."""
+    udp: bool = False
+    """Whether it matches only UDP."""
 
     def __post_init__(self) -> None:
         for name in ("source", "to"):

@@ -29,6 +29,8 @@ class Mark:
     ROUTED_HOST = 0x4D00_0000
     """A routed host replaces the whole mark of its replies. The session address varies the first and last byte, and the
     bits between them, which kube-proxy, Podman and Tailscale use, are 0."""
+    OWN_CONNECTION = 0x1000
+    """A routed host sets this bit on a TCP connection that it opens from an exposed port, which keeps its route."""
 
 
 class Zone:
@@ -72,7 +74,7 @@ class Priority:
     TUNNEL_FILTER = -140
     """Filters an edge's tunnels before any DNAT."""
     ROUTED_HOST = -140
-    """Marks a routed host's replies. Its script updates the chains in place, which rules out another priority."""
+    """Marks a routed host's replies. An older script updates the chains in place, which rules out another priority."""
     ALLOW_LISTS = -110
     """Checks clients before any DNAT. Unlike a NAT chain, it also sees invalid and untracked packets."""
     AFTER_DNAT = -90
@@ -110,6 +112,9 @@ class Dnat:
 class Snat:
     """Priorities of source NAT chains. Only a connection's first one counts, and other programs use `srcnat`, 100."""
 
+    TWO_WAY = 94
+    """Gives what a service sends from an exposed UDP port the pool's port on a gateway, and the public one on an edge.
+    A routed host gives a container's datagrams their published port."""
     OUTBOUND = 95
     """Gives outbound hosts and pods their pool's address as they enter a tunnel."""
     KEEP_SOURCE = 96
@@ -144,11 +149,13 @@ class RulePriority:
     SHARDS = RESET_GUARD[-1]
     """A shard's mark selects its table. In a reverse path lookup, the reset guard would skip an earlier rule."""
     OUTBOUND = range(10100, 10104)
-    """A gateway's outbound hosts. They follow the return path, so that a reply goes to its own edge."""
+    """A gateway's outbound hosts and routed ports. They follow the return path, so a reply goes to its own edge."""
     GATEWAY_PODS = range(10104, 10109)
     """A gateway's own outbound pods."""
     WORKER_PODS = range(10110, 10115)
     """A worker's outbound pods. Their agent may share the node with a gateway's."""
+    ROUTED_PORTS = range(20071, 20076)
+    """A routed host's exposed ports. These rules need neither conntrack nor nftables."""
     ROUTED_HOST = range(20076, 20083)
     """A routed host. Each kind of rule has its own, or the kernel would take one for a duplicate of a narrower one."""
     LAST = (32764, 32765)

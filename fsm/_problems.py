@@ -355,6 +355,7 @@ FAULTS = {
     "published-range": _outage("A forward leads into a container's port range from another port number."),
     "target-refused": _outage("The gateway does not allow a forward's target (docs/firewall.md#allowed-targets)."),
     "return-route": _outage("A service does not reply via the session address (docs/client-addresses.md#the-check)."),
+    "outdated-script": _note("A host routes only the replies of a UDP port (docs/client-addresses.md#the-check)."),
     "outbound-route": Problem("An outbound host does not route via the session address (docs/outbound.md)."),
     "outbound-source": Problem("An outbound source is a gateway, or is listed in two pools."),
     "outbound-pods": Problem("A gateway cannot route pods' outbound traffic (docs/services.md#outbound-traffic)."),

@@ -13,6 +13,7 @@ from dataplane.nft.matches import address, arrives_at, ct_state, from_tunnel, no
 from dataplane.nft.rules import Json, chain, is_, prefix_of, regular_chains, rules
 from fsm._numbers import Priority
 from fsm.records._address_lists import ListRef, Lists
+from fsm.records._two_way import PublicPorts
 from fsm.records.forwarding import PortMapping, merged
 from fsm.records.outbound import SourceNat
 
@@ -58,9 +59,12 @@ def _set_name(digest: str, version: int) -> str:
     return f"v{version}_{digest}"
 
 
-def _hairpin_sources(source_nat: Sequence[SourceNat], egress: Collection[str]) -> tuple[SourceNat, ...]:
+def _hairpin_sources(
+    source_nat: Sequence[SourceNat], egress: Collection[str], two_way: Sequence[PublicPorts] = ()
+) -> tuple[SourceNat, ...]:
     """Return who may reach the mappings through a tunnel. Tenants have their public address already."""
-    return *source_nat, *(SourceNat(prefix, prefix.partition("/")[0]) for prefix in sorted(egress))
+    services = dict.fromkeys(SourceNat(each.pool, each.public) for each in two_way)
+    return *source_nat, *services, *(SourceNat(prefix, prefix.partition("/")[0]) for prefix in sorted(egress))
 
 
 def _filter_of(mapping: PortMapping) -> object:

@@ -2,11 +2,13 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from dataplane.nft._two_way import edge_rules
 from dataplane.nft.allow_lists import _hairpin_sources, allow_list_rules
 from dataplane.nft.matches import address, arrives_at, family, not_hairpin, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
 from dataplane.nft.source_nat import source_nat_rules
 from fsm._numbers import Dnat, Mark, Priority, Snat
+from fsm.records._two_way import PublicPorts
 from fsm.records.forwarding import Forward, PortMapping, PortRule
 from fsm.records.outbound import SourceNat
 
@@ -23,13 +25,14 @@ def mapping_rules(
     egress: Collection[str] = (),
     *,
     with_filters: bool = True,
+    two_way: Sequence[PublicPorts] = (),
 ) -> str | None:
     """Render an edge's rules that DNAT incoming and locally generated traffic to pool addresses, with its allow-lists.
 
     The first matching rule wins. The outbound connections in `source_nat` get their public address, and reach the
     mappings like any client, as do tenants' from the host prefixes in `egress`. `own` lists the edge's addresses. On
     the TCP ports `connected`, only a SYN starts a translation, because the edge has connections of its own there that
-    conntrack may not have seen yet.
+    conntrack may not have seen yet. Datagrams from the ports in `two_way` are treated like outbound connections.
     """
     chains, listed = source_nat_rules(source_nat, mappings, own, interface_prefix)
     if mappings:
@@ -37,8 +40,11 @@ def mapping_rules(
         if connected:
             dnat_rules.insert(0, [is_(port("tcp", "dport"), one_of(sorted(connected))), syn("!="), {"accept": None}])
         hooks = {"mappings": "prerouting", "mappings_output": "output"}
-        hairpin = _hairpin_sources(source_nat, egress)
+        hairpin = _hairpin_sources(source_nat, egress, two_way)
         filters, filter_rules = allow_list_rules(mappings if with_filters else (), hairpin, interface_prefix)
+        reverse_chains, reverse_rules = edge_rules(two_way, interface_prefix)
+        chains += reverse_chains
+        listed += reverse_rules
         chains += [*(chain(name, "nat", hook, Dnat.FORWARDS) for name, hook in hooks.items()), *filters]
         listed += rules("mappings", [*not_hairpin(hairpin, interface_prefix), *dnat_rules])
         listed += [*rules("mappings_output", dnat_rules), *filter_rules]

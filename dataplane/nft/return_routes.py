@@ -21,13 +21,15 @@ def check_alias(route: ReturnRoute, index: int) -> str:
     return str(_ALIASES[ip_address(route.host).version] + index)
 
 
-def return_route_rules(direct: Sequence[Forward], checked: Sequence[ReturnRoute], probe_device: str) -> str | None:
+def return_route_rules(
+    direct: Sequence[Forward], checked: Sequence[ReturnRoute], probe_device: str, first_index: int = 0
+) -> str | None:
     """Render the rules that keep the clients' addresses for `direct`, and give each check its own client address."""
     if not direct and not checked:
         return None
     from_probe = is_(meta("iifname"), probe_device)
     to_host, as_client = [], []
-    for index, route in enumerate(checked):
+    for index, route in enumerate(checked, first_index):
         version, alias = ip_address(route.host).version, check_alias(route, index)
         to_host.append([from_probe, is_(address(version, "daddr"), alias), _nat("dnat", version, route.host)])
         as_client.append([from_probe, _original_address(version, alias), _nat("snat", version, route.check_source)])

@@ -201,6 +201,7 @@ def _rule(body: bytes) -> Rule:
         protocol=attrs[_FRA_PROTOCOL][0] if _FRA_PROTOCOL in attrs else 0,
         goto=_number(attrs[_FRA_GOTO]) if _FRA_GOTO in attrs else 0,
         tcp=attrs.get(_FRA_IP_PROTO) == bytes((socket.IPPROTO_TCP,)),
+        udp=attrs.get(_FRA_IP_PROTO) == bytes((socket.IPPROTO_UDP,)),
         source_ports=struct.unpack("=HH", attrs[_FRA_SPORT_RANGE]) if _FRA_SPORT_RANGE in attrs else None,
         blackhole=action == _FR_ACT_BLACKHOLE,
         destination_port=struct.unpack("=HH", attrs[_FRA_DPORT_RANGE])[0] if _FRA_DPORT_RANGE in attrs else None,

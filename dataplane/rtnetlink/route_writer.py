@@ -110,8 +110,8 @@ def encode_rule(verb: Verb, rule: Rule, sequence: int) -> bytes:
         body += number(_FRA_FWMARK, rule.fwmark) + number(_FRA_FWMASK, rule.fwmask or 0)
     if rule.iif is not None:
         body += attribute(_FRA_IIFNAME, rule.iif.encode() + b"\0")
-    if rule.tcp:
-        body += attribute(_FRA_IP_PROTO, bytes((socket.IPPROTO_TCP,)))
+    if rule.tcp or rule.udp:
+        body += attribute(_FRA_IP_PROTO, bytes((socket.IPPROTO_TCP if rule.tcp else socket.IPPROTO_UDP,)))
     if rule.source_ports:
         body += attribute(_FRA_SPORT_RANGE, struct.pack("=HH", *rule.source_ports))
     if rule.destination_port:

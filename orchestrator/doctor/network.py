@@ -20,6 +20,7 @@ from dataplane.rtnetlink.reader import RtnetlinkReader
 from dataplane.wireguard.kernel import KernelWireGuard
 from dataplane.wireguard.userspace import UserspaceWireGuard
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
+from fsm.records._two_way import OUTDATED_SCRIPT
 from orchestrator.agents.node.marks import with_mask
 from orchestrator.agents.node.state import NODE_STATE, NodeState
 from orchestrator.agents.path.filters import closed_ports
@@ -45,7 +46,7 @@ def path_faults(status: RawStatus) -> Iterator[Finding]:
             for fault in (each for each in host.get("faults", ()) if (host["name"], each) not in unused):
                 # A server's own agent cannot tell whether the others serve what it skips.
                 is_skipped = "machine" in status and host.get("independent") and fault["kind"] in (KEPT_PORT, NO_FAMILY)
-                finding = warn if is_skipped else fail
+                finding = warn if is_skipped or fault["kind"] == OUTDATED_SCRIPT else fail
                 yield finding(f"{role} {host['name']}", fault["detail"], fault["fix"] or "see docs/firewall.md")
 
 

@@ -7,6 +7,7 @@ from fsm._problems import FAULTS, REASONS, UNLISTED
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, Shutdown
 from fsm.overlap import intersects, span
+from fsm.records._two_way import OUTDATED_SCRIPT
 from fsm.types import EDGE_DOWN, PATH_BLOCKED, SERVICE_ABSENT, UNSERVED_CONDITIONS, Health, NotReady, PoolState
 from orchestrator.status._reasons import SITE, Scope, gateway_scope, reason_for
 from orchestrator.status._servers import is_down
@@ -156,6 +157,12 @@ def _left_to_others(status: RawStatus) -> list[tuple[str, FaultStatus]]:
     ]
 
 
+def _outdated_scripts(status: RawStatus) -> list[tuple[str, FaultStatus]]:
+    """Return these faults with their gateways. They are notes, because an upgrade causes them and must not stop."""
+    gateways = status.get("gateways", ())
+    return [(x["name"], fault) for x in gateways for fault in x.get("faults", ()) if fault["kind"] == OUTDATED_SCRIPT]
+
+
 def _is_served_without(server: str, pool: PoolStatus, status: RawStatus) -> bool:
     """Whether other servers forward the pool. An address that is not known to be theirs may be that of `server`."""
     blocked = {server, *pool.get("blocked_at", ())}
@@ -170,7 +177,7 @@ def _is_absent(pool: PoolStatus, gateway: str) -> bool:
 
 def _path_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield a reason for each forwarding fault of an edge or gateway, and each gateway probe that has not passed."""
-    unused = [*unused_ports(status), *_left_to_others(status)]
+    unused = [*unused_ports(status), *_left_to_others(status), *_outdated_scripts(status)]
     unserved = {pool["name"] for pool in lost}
     generic = REASONS[ReasonCode.PATH_FAULT]
     for role, hosts in (("edge", status["edges"]), ("gateway", status["gateways"])):

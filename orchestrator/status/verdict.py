@@ -17,9 +17,15 @@ from orchestrator.status._servers import may_be_cut_off, server_notes, with_serv
 from orchestrator.status.document import EgressStatus, GatewayStatus, PoolStatus, RawStatus, ReasonCode, Status, Verdict
 from orchestrator.status.host_reasons import DOWN as DOWN
 from orchestrator.status.host_reasons import HEALTHY_SIGNALS as HEALTHY_SIGNALS
+from orchestrator.status.host_reasons import (
+    _outdated_scripts,
+    has_blocking_fault,
+    has_condition,
+    host_reasons,
+    unused_ports,
+)
 from orchestrator.status.host_reasons import failing_signals as failing_signals
 from orchestrator.status.host_reasons import gateway_problem as gateway_problem
-from orchestrator.status.host_reasons import has_blocking_fault, has_condition, host_reasons, unused_ports
 from orchestrator.status.incidents import Incident, Layer, Part, Reason, fold
 from orchestrator.status.labels import full_names, labels_of, short_names
 from orchestrator.status.service_probe import is_unproven, service_probe_reasons
@@ -165,6 +171,7 @@ def pool_notes(status: RawStatus) -> list[str]:
             notes.append(f"if the service was removed from {name_list(gone)} on purpose, run: {command}")
     for gateway, fault in unused_ports(status):
         notes.append(f"gateway {gateway}: {fault['detail']}; to use it as a standby: {fault['fix']}")
+    notes += (f"{fault['detail']}; {fault['fix']}" for _, fault in _outdated_scripts(status))
     labels = labels_of(status)
     return [*dict.fromkeys(notes), *(f"{full_names(pools, labels)}: {text}" for text, pools in names.items())]
 

@@ -37,6 +37,7 @@ from orchestrator.agents.node._egress_limits import TenantLimits
 from orchestrator.agents.node._egress_probes import PathProbes
 from orchestrator.agents.node._egress_removal import RemovedEgress
 from orchestrator.agents.node._egress_spot_checks import SpotChecks
+from orchestrator.agents.node._routed_ports import RoutedPorts
 from orchestrator.agents.node.cluster import ClusterChecks
 from orchestrator.agents.node.conntrack_sync import ConntrackSyncController, translation_log_config
 from orchestrator.agents.node.controller import GatewayPoolController
@@ -254,7 +255,9 @@ def _extra_controllers(
     for controller in tenants:
         controller.path_faults = path_controller.faults
     session_addresses = SessionAddresses(runtime, config, pools, sync.heartbeat)
-    routed = OutboundSources(config, pools), GatewayPods(config, pools), ReturnRoutes(config, pools, session_addresses)
+    routed_ports = RoutedPorts(config, pools, session_addresses)
+    outbound = OutboundSources(config, pools, routed_ports.explains)
+    routed = routed_ports, outbound, GatewayPods(config, pools), ReturnRoutes(config, pools, session_addresses)
     return (*egress, conntrack_sync, drill, ports, *filters, path_controller, session_addresses, *routed)
 
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_interface, ip_network
 from itertools import pairwise
 
+from dataplane.conntrack._two_way import sweep_edge
 from dataplane.conntrack.edge_flows import FlowPolicy
 from dataplane.conntrack.stale import delete_outdated, delete_untranslated
 from dataplane.conntrack.unanswered import delete_mistranslated
@@ -40,6 +41,7 @@ from fsm.health._skipped import KEPT_PORT, no_family
 from fsm.health.causes import tunnel_conflict
 from fsm.overlap import intersects, span
 from fsm.records import EdgePool, PathFault
+from fsm.records._two_way import PublicPorts, public_ports
 from fsm.records._usage import PortUse, UsageReport, shared_ports
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
@@ -120,6 +122,8 @@ class PortMappings(Controller):
         self._active: list[PortMapping] = []
         self._applied = self._active
         self._installed = self._enforced = FlowPolicy()
+        self._two_way: list[PublicPorts] = []
+        self._swept_two_way = self._two_way
         self._proxied: set[str] = set()
         self._faults: list[PathFault] = []
         self._may_have_proxies = True
@@ -270,15 +274,23 @@ class PortMappings(Controller):
         guard_rules = await asyncio.to_thread(self._reset_guard.rules, self._active, reachable)
         prefix, connected = self._config.wireguard.interface_prefix, self._reset_guard.connected
         self._egress = self._egress_prefixes()
+        self._two_way = public_ports(self._active, source_nat, host.sources)
         if self._lists is not None:
-            await self._lists.stage(self._active, _hairpin_sources(source_nat, self._egress))
+            await self._lists.stage(self._active, _hairpin_sources(source_nat, self._egress, self._two_way))
         with_filters = self._lists is None or not any(each.lists for each in self._active)
         kernel = KernelState(
             rules=guard_rules,
             routes=frozenset(self._routes(extra)),
             sysctls={PROXY_NDP: "1"} if any(":" in address for address in self._proxied) else {},
             nft=mapping_rules(
-                self._active, prefix, source_nat, host.addresses, connected, self._egress, with_filters=with_filters
+                self._active,
+                prefix,
+                source_nat,
+                host.addresses,
+                connected,
+                self._egress,
+                with_filters=with_filters,
+                two_way=self._two_way,
             ),
         )
         await self._install(kernel, self._leak_guard(source_nat))
@@ -435,6 +447,10 @@ class PortMappings(Controller):
             if self._applied or self._active:
                 await asyncio.to_thread(delete_outdated, self._applied, self._active, self._host.addresses)
                 await asyncio.to_thread(delete_untranslated, self._active, self._host.addresses)
+                if self._two_way or self._swept_two_way:
+                    outbound = [each.source for each in self._installed.source_nat]
+                    await asyncio.to_thread(sweep_edge, self._swept_two_way, self._two_way, outbound)
+                    self._swept_two_way = self._two_way
                 self._applied = self._active
         with self._runtime.problems.capture("allow-lists and source NAT"):
             if (policy := self._installed).is_needed or self._enforced.is_needed:

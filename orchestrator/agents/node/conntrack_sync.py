@@ -143,6 +143,7 @@ class ConntrackSyncController(Controller):
             forwards = direct_forwards(pool.forwards, pool.floating_addresses)
             direct.update((each.address, each.to) for each in forwards if each.to)
             outbound.update(each.to for each in pool.outbound)
+            outbound.update(each.address for each in forwards if each.to and each.protocol == "udp")
             if (forwards or pool.outbound) and own_addresses.intersection(pool.floating_addresses):
                 routed.update(pool.prefixes)
         return SyncConfig(

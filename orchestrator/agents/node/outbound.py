@@ -10,7 +10,7 @@ source off the home line by themselves, so that another program may flush either
 """
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from ipaddress import ip_address, ip_network
 from math import inf
 
@@ -33,7 +33,14 @@ SWEEP_INTERVAL_S = 5.0
 class OutboundSources(Controller):
     """Installs the rules of the pools in the gateway's saved state, so that they also hold without etcd."""
 
-    def __init__(self, config: NodeAgentConfig, gateway: GatewayPoolController) -> None:
+    def __init__(
+        self,
+        config: NodeAgentConfig,
+        gateway: GatewayPoolController,
+        is_exposed: Callable[[wire.Connection], bool] = lambda _: False,
+    ) -> None:
+        """`is_exposed` says whether a flow has the source NAT of an exposed port, which takes precedence."""
+        self._is_exposed = is_exposed
         self._config, self._gateway, self._runtime = config, gateway, gateway.runtime
         self._pools: dict[str, OutboundPool] = {}
         self._applied = self._pools
@@ -76,7 +83,9 @@ class OutboundSources(Controller):
         changed, now = self._pools != self._applied, self._runtime.clock.now()
         if changed or (self._pools and now - self._swept_s > SWEEP_INTERVAL_S):
             with self._runtime.problems.capture("outbound sources"):
-                await asyncio.to_thread(_delete_mistranslated, self._applied, self._pools, answered_too=changed)
+                await asyncio.to_thread(
+                    _delete_mistranslated, self._applied, self._pools, self._is_exposed, answered_too=changed
+                )
                 self._applied, self._swept_s = self._pools, now
 
     def faults(self) -> Sequence[PathFault]:
@@ -109,7 +118,11 @@ def policy_rules(pools: Sequence[OutboundPool], lan: str, table: int) -> Iterato
 
 
 def _delete_mistranslated(
-    before: Mapping[str, OutboundPool], now: Mapping[str, OutboundPool], *, answered_too: bool
+    before: Mapping[str, OutboundPool],
+    now: Mapping[str, OutboundPool],
+    is_exposed: Callable[[wire.Connection], bool],
+    *,
+    answered_too: bool,
 ) -> None:
     """Delete the flows that lack the source NAT of `now`, or have one that only `before` gave. Blocks."""
     former = {ip_address(each.to).packed for pool in before.values() for each in pool.sources}
@@ -129,4 +142,4 @@ def _delete_mistranslated(
         return flow.answered in former and flow.answered != flow.source
 
     flows = query.entries(wire.CONFIRMED, wire.CONFIRMED) if answered_too else query.entries(0, wire.SEEN_REPLY)
-    query.delete([flow for flow in flows if mistranslated(flow)])
+    query.delete([flow for flow in flows if mistranslated(flow) and not is_exposed(flow)])

@@ -15,7 +15,9 @@ from dataplane.probe.responder import ProbeNamespace
 from fsm._numbers import RulePriority
 from fsm.overlap import aggregate
 from fsm.records import HealthCheck, NodePool, Tunnel, TunnelConfig
+from fsm.records._two_way import RoutedPort, covers
 from fsm.records.forwarding import Forward
+from fsm.records.outbound import INTERNAL_NETWORKS
 from orchestrator.agents.node.self_fencing import MIN_TTL_MS
 from orchestrator.agents.node.source_rules import SOURCE_RULE as SOURCE_RULE
 from orchestrator.agents.node.source_rules import hairpin_rules, source_rules
@@ -60,6 +62,8 @@ class NodeState:
     """Whether the host has been found to be a Kubernetes node, so that its addresses belong on `ADDRESS_HOLDER`."""
     min_device_mtu: int = 0
     """The smallest MTU that the CNI plugin may see on a tunnel interface, or 0."""
+    closed_ports: tuple[RoutedPort, ...] = ()
+    """Ports that are no longer exposed, but which their hosts may still route through this gateway."""
 
     @property
     def device_mtu(self) -> int:
@@ -270,8 +274,16 @@ def _loop_guard(config: NodeAgentConfig, state: NodeState, others: tuple[str, ..
                     Rule(family, LAST_RULES[0], TABLE_MAIN, iif=device, min_prefix_length=MIN_SERVICE_PREFIX_LENGTH)
                 )
                 rules.add(Rule(family, LAST_RULES[1], table, iif=device))
-    routes = {Route(prefix, table, kind="unreachable") for prefix in _aggregate(prefixes(state.pools))}
-    return KernelState(routes=frozenset(routes), rules=frozenset(rules))
+    rejected = [Route(prefix, table, kind="unreachable") for prefix in _aggregate(prefixes(state.pools))]
+    dropped = [Route(address, table, kind="blackhole") for pool in state.pools.values() for address in _silent(pool)]
+    routes = {route.prefix: route for route in (*rejected, *dropped)}
+    return KernelState(routes=frozenset(routes.values()), rules=frozenset(rules))
+
+
+def _silent(pool: NodePool) -> Iterator[str]:
+    """Yield the addresses that get no ICMP error, because it would take the home line while nftables is flushed."""
+    yield from (each.to for each in pool.outbound if each.on_lan)
+    yield from (x.address for x in pool.forwards if not x.masquerade or covers(INTERNAL_NETWORKS, x.address))
 
 
 _aggregate = lru_cache(maxsize=1)(aggregate)

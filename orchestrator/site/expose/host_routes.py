@@ -1,20 +1,25 @@
 """Derives the routes, policy rules and nftables rules that take a LAN host's packets to a session address. No I/O.
 
-Replies are recognised by their connection, because a rule on the source port would miss a container's published port
-and catch flows that the host starts itself. Only validated addresses and numbers enter the text.
+Policy rules route by the source port, which needs no conntrack entry and outlives a flush of nftables. Marks add what
+only conntrack knows: containers' published ports, and ICMP errors. Only validated addresses and numbers enter the text.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 
-from fsm._numbers import Mark, RouteTable, RulePriority
+from fsm._numbers import Mark, RouteTable, RulePriority, Snat
 from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
+from fsm.records._two_way import ScriptCheck, host_ports, is_routed_by_port
+from fsm.records.forwarding import Forward
 from fsm.records.outbound import INTERNAL_NETWORKS
 from fsm.records.return_routes import ReturnRoute, next_hop, return_routes
 
 _LOCAL_REPLIES, _REPLIES, _LOCAL, _LISTED, _OTHER_SOURCES, _UNBOUND, _END = RulePriority.ROUTED_HOST
+_LOCAL_PORTS, _BOUND_PORTS, _OTHER_PORTS, _UNBOUND_PORTS, _PORTS_END = RulePriority.ROUTED_PORTS
+_OWN_ROUTES = "lookup main suppress_prefixlength 7"
+_PROTOCOLS = {"tcp": 6, "udp": 17}
 _AFTER_MAIN = RulePriority.ROUTED_HOST_FALLBACK
 _MAX_RULE_PORT = 65534
 _NOT_ROUTED = (*INTERNAL_NETWORKS, "224.0.0.0/3", "fe80::/10", "ff00::/8")
@@ -34,21 +39,36 @@ class HostRoutes:
     """
     marks: tuple[str, ...]
     """nftables rules."""
+    containers: tuple[str, ...] = ()
+    """Further content of that table, which only containers need and an old nft may reject."""
+    udp_ranges: tuple[str, ...] = ()
+    """The ranges of ports, as FIRST-LAST, that the kernel should not give to the host's own clients."""
+    lookups: tuple[tuple[str, str], ...] = ()
+    """Arguments of `ip route get`, each with the next hop that it must show."""
 
 
 def host_routes(host: str, pools: Iterable[PoolSpec], mtu: int) -> HostRoutes:
     """Return what the host with this address needs for `pools`, whose tunnels have that `mtu`."""
     needed = [(route, pool) for pool in pools for route in _routes_of(host, pool)]
     tables = (x for route, pool in needed for x in _table(route, pool.outbound.excluded if pool.outbound else (), mtu))
+    routes = [route for route, _ in needed]
+    usable = [route for i, route in enumerate(routes) if not any(conflict(route, y) for y in routes[:i])]
+    excluded = [x for route, pool in needed if pool.outbound and not route.forward for x in pool.outbound.excluded]
+    udp = [(route, route.forward) for route in usable if route.forward and route.forward.protocol == "udp"]
     commands = (
         *(f"route add {x} proto kernel" for x in tables),
         *(f"rule add {x} protocol kernel" for route, _ in needed for x in _rules(route)),
+        *(f"rule add {x} protocol kernel" for route in usable for x in _port_rules(route, excluded)),
     )
-    routes = [route for route, _ in needed]
-    marks = (
-        x for i, route in enumerate(routes) if not any(conflict(route, y) for y in routes[:i]) for x in _marks(route)
+    return HostRoutes(
+        host,
+        tuple(route.next_hop for route in routes),
+        tuple(dict.fromkeys(commands)),
+        tuple(dict.fromkeys(x for route in usable for x in _marks(route))),
+        tuple(_containers(host, udp)),
+        tuple(_ports(forward) for _, forward in udp if forward.port != forward.end_port),
+        tuple(dict.fromkeys((x, route.next_hop) for route in usable for x in _lookups(route))),
     )
-    return HostRoutes(host, tuple(route.next_hop for route in routes), tuple(dict.fromkeys(commands)), tuple(marks))
 
 
 def conflict(one: ReturnRoute, other: ReturnRoute) -> bool:
@@ -84,17 +104,17 @@ def _table(route: ReturnRoute, excluded: Iterable[str], mtu: int) -> Iterator[st
 
 
 def _rules(route: ReturnRoute) -> Iterator[str]:
-    lookup, own_routes = f"lookup {_table_number(route)}", "lookup main suppress_prefixlength 7"
+    lookup = f"lookup {_table_number(route)}"
     if forward := route.forward:
-        yield f"fwmark {_mark(route)} {own_routes} pref {_LOCAL_REPLIES}"
+        yield f"fwmark {_mark(route)} {_OWN_ROUTES} pref {_LOCAL_REPLIES}"
         yield f"fwmark {_mark(route)} {lookup} pref {_REPLIES}"
         # A reply needs some route before it can be marked, and a home without IPv6 has no default route.
-        last = min(forward.translated(forward.end_port), _MAX_RULE_PORT)
-        yield f"ipproto {forward.protocol} sport {forward.to_port}-{last} {lookup} pref {_AFTER_MAIN}"
+        if ports := _selector(forward):
+            yield f"{ports} {lookup} pref {_AFTER_MAIN}"
         if route.checked_by_ping:
             yield f"to {route.check_source} {lookup} pref {_AFTER_MAIN}"
         return
-    yield f"{own_routes} pref {_LOCAL}"
+    yield f"{_OWN_ROUTES} pref {_LOCAL}"
     yield f"from {route.host} {lookup} pref {_LISTED}"
     if ":" in route.host:  # no IPv6 rule matches just the sockets that have no source yet
         yield from (f"from {half} goto {_END} pref {_OTHER_SOURCES}" for half in ("::/1", "8000::/1"))
@@ -105,12 +125,116 @@ def _rules(route: ReturnRoute) -> Iterator[str]:
         yield f"not iif lo {lookup} pref {_OTHER_SOURCES}"  # containers, before they are masqueraded
 
 
+def _selector(forward: Forward) -> str:
+    """Return a policy rule's match of the source ports, or "" if no rule can match them."""
+    last = min(host_ports(forward)[-1], _MAX_RULE_PORT)
+    return f"ipproto {forward.protocol} sport {forward.to_port}-{last}" if forward.to_port <= last else ""
+
+
+def _port_rules(route: ReturnRoute, excluded: Iterable[str]) -> Iterator[str]:
+    """Yield the rules for what the host's own sockets send from exposed ports. They leave its other addresses alone."""
+    if (forward := route.forward) is None or not is_routed_by_port(forward):
+        return
+    lookup = f"lookup {_table_number(route)}"
+    if forward.protocol == "udp":
+        for inverted, action in ((False, lookup), (True, "blackhole")):
+            check = ScriptCheck(route.host, route.next_hop, forward, inverted)
+            yield f"to {check.check_source} {action} pref {_LOCAL_PORTS}"
+    if not _selector(forward):
+        return
+    ports = f"iif lo {_selector(forward)}"
+    if forward.protocol == "tcp":
+        ports += f" fwmark 0/{Mark.OWN_CONNECTION:#x}"
+    for prefix in excluded:
+        if (":" in prefix) == (":" in route.host):
+            yield f"to {prefix} {ports} goto {_PORTS_END} pref {_LOCAL_PORTS}"
+    yield f"{ports} {_OWN_ROUTES} pref {_LOCAL_PORTS}"
+    yield f"from {route.host} {ports} {lookup} pref {_BOUND_PORTS}"
+    if forward.protocol == "udp" and ":" in route.host:
+        yield from (f"from {half} goto {_PORTS_END} pref {_OTHER_PORTS}" for half in ("::/1", "8000::/1"))
+        yield f"{ports} {lookup} pref {_UNBOUND_PORTS}"
+    elif forward.protocol == "udp":
+        yield f"from 0.0.0.0/32 {ports} {lookup} pref {_UNBOUND_PORTS}"
+    yield f"nop pref {_PORTS_END}"
+
+
+def _lookups(route: ReturnRoute) -> Iterator[str]:
+    to_client = f"{ReturnRoute(route.host, route.next_hop).check_source} from {route.host}"
+    if (forward := route.forward) is None:
+        yield to_client
+        return
+    yield f"{to_client} mark {_mark(route)}"
+    if is_routed_by_port(forward) and _selector(forward):
+        yield f"{to_client} ipproto {forward.protocol} sport {forward.to_port}"
+
+
+def _family(host: str) -> str:
+    return "ip6" if ":" in host else "ip"
+
+
+def _ports(forward: Forward) -> str:
+    return "-".join(map(str, dict.fromkeys((forward.to_port, host_ports(forward)[-1]))))
+
+
 def _marks(route: ReturnRoute) -> Iterator[str]:
     if (forward := route.forward) is None:
         return
-    family, mark = "ip6" if ":" in route.host else "ip", f"meta mark set {_mark(route)}"
+    family = _family(route.host)
+    ports = _ports(forward)
+    mark = f"meta mark set {_mark(route)}"
     reply = f"ct direction reply ct original {family} daddr {route.host}"
-    ports = "-".join(map(str, dict.fromkeys((forward.to_port, forward.translated(forward.end_port)))))
+    protocol = f"ct protocol {_PROTOCOLS[forward.protocol]}"
     yield f"{reply} meta l4proto {forward.protocol} ct original proto-dst {ports} {mark}"
+    yield f"ct state related {reply} {protocol} ct original proto-dst {ports} {mark}"
     if route.checked_by_ping:
         yield f"{reply} {family} daddr {route.check_source} {mark}"
+    if forward.protocol == "udp":
+        yield f"ct state related {_started_from(forward)} {mark}"
+        if host_ports(forward)[-1] > _MAX_RULE_PORT:
+            yield f"{family} saddr {route.host} udp sport {_MAX_RULE_PORT + 1} {mark}"
+    elif is_routed_by_port(forward):  # peer-to-peer programs connect from the port that they listen on
+        own = f"{family} saddr {route.host} tcp sport {ports}"
+        bit = hex(Mark.OWN_CONNECTION)
+        yield f"{own} tcp flags & (syn|ack) == syn ct mark set ct mark | {bit}"
+        yield f"{own} ct mark & {bit} != 0 meta mark set meta mark | {bit}"
+
+
+def _started_from(forward: Forward) -> str:
+    """Match the UDP flows that have the forward's target as their source, after any NAT."""
+    source = f"ct reply {_family(forward.to)} daddr {forward.to} ct protocol 17 ct reply proto-dst {_ports(forward)}"
+    return f"ct direction original {source}"
+
+
+def _containers(host: str, udp: Sequence[tuple[ReturnRoute, Forward]]) -> Iterator[str]:
+    """Yield the sets and chains that reverse a container engine's DNAT of these ports.
+
+    They learn it from the flows that arrive, so they work with any engine and take no other container's traffic.
+    """
+    if not udp:
+        return
+    family = _family(host)
+    source = f"{family} saddr . udp sport"
+    target = f"{family} daddr . udp dport"
+    set_type = f"ipv{ip_address(host).version}_addr . inet_service"
+    # nft 1.0.6 aborts on the update of a map whose key is longer than an IPv6 address.
+    map_type = "inet_service" if ":" in host else set_type
+    source_key, target_key = ("udp sport", "udp dport") if ":" in host else (source, target)
+    options = "size 65535; flags dynamic,timeout; timeout 7d;"
+    nat_address = f"[{host}]" if ":" in host else host
+    sets = []
+    nat = [f"type nat hook postrouting priority {Snat.TWO_WAY};"]
+    marks = []
+    for route, forward in udp:
+        name = f"udp{forward.to_port}"
+        sets.append(f"map {name}_ports {{ type {map_type} : inet_service; {options} }}")
+        sets.append(f"set {name} {{ type {set_type}; {options} }}")
+        arrived = f"ct original {family} daddr {host} meta l4proto udp ct original proto-dst {_ports(forward)}"
+        learn = f"update @{name} {{ {target} }} update @{name}_ports {{ {target_key} : ct original proto-dst }}"
+        nat.append(f"ct status dnat {arrived} {learn}")
+        routed = f"rt {family} nexthop {route.next_hop} {source} @{name}"
+        nat.append(f"{routed} snat to {nat_address} : {source_key} map @{name}_ports")
+        for flows in ("ct status & confirmed == 0", _started_from(forward)):
+            marks.append(f"{flows} {source} @{name} meta mark set {_mark(route)}")
+    yield from dict.fromkeys(sets)
+    for name, rules in (("published", nat), ("replies", marks)):
+        yield from (f"chain {name} {{", *(f"  {rule}" for rule in dict.fromkeys(rules)), "}")

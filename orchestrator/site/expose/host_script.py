@@ -14,8 +14,11 @@ _HEAD = """\
 #!/bin/sh
 # Routes of {host} through bgplb. Run as root on that host, and again after each change.
 set -e
-routes=/etc/{name}.conf marks=/etc/{name}.nft
+routes=/etc/{name}.conf marks=/etc/{name}.nft ports=/etc/{name}.ports
 unit=/etc/systemd/system/{name}.service
+"""
+_CHECK_IP = """\
+ip -batch /dev/null 2>/dev/null || {{ echo "Install iproute2 first; BusyBox is not enough." >&2; exit 1; }}
 """
 _CHECK_HOST = """\
 ip -o address show to {host} | grep -q . || {{ echo "This host does not have {host}." >&2; exit 1; }}
@@ -36,7 +39,7 @@ mv $routes.new $routes
 _MARKS = """\
 cat > $marks <<'END'
 table {table}
-flush table {table}
+delete table {table}
 table {table} {{
   chain replies {{
 {marks}  }}
@@ -44,13 +47,65 @@ table {table} {{
   chain containers {{ type filter hook prerouting priority {priority}; jump replies; }}
 }}
 END
+"""
+_CONTAINERS = """\
+more='table {table} {{
+{containers}}}'
+echo "$more" | cat $marks - > $marks.new
+nft -c -f $marks.new && mv $marks.new $marks || echo "warning: containers can only reply with this nft or kernel." >&2
+rm -f $marks.new
+"""
+_LOAD_MARKS = """\
 nft -f $marks
 """
 _NO_MARKS = """\
 [ ! -e $marks ] || {{ rm $marks; nft delete table {table} 2>/dev/null || true; }}
 """
+# The kernel merges all reservations into one list, so each script's file records which ports are its own.
+_RESERVE = """\
+# Keep this host's own clients off the exposed UDP ranges.
+cat > $ports.sh <<'END'
+reserved=/proc/sys/net/ipv4/ip_local_reserved_ports
+touch $ports
+list=$(awk -v wanted="$wanted" -v file=$ports -v old="$(cat $ports)" -v now="$(cat $reserved)" \\
+  -v all="$(cat /etc/bgplb-routes-*.ports | xargs)" -v range="$(cat ${{reserved%/*}}/ip_local_port_range)" '
+  function add(text, set,  runs, ends, i, n, p) {{
+    for (i = split(text, runs, /[ ,]/); i; i--) {{
+      n = split(runs[i], ends, "-"); for (p = ends[1] + 0; p <= ends[n] + 0; p++) set[p]++
+    }}
+  }}
+  function show(set,  p, text) {{
+    for (p = 1; p <= 65536; p++) if (!set[p] != !set[p - 1]) text = text (set[p] ? "," p : "-" (p - 1))
+    return substr(text, 2)
+  }}
+  BEGIN {{
+    add(wanted, want); add(old, mine); add(all, ours); add(now, taken); split(range, limit)
+    for (p in mine) if (ours[p] == 1) taken[p] = 0
+    for (p = limit[1] + 0; p <= limit[2] + 0; p++) {{ left += !taken[p] && !want[p]; shared += want[p] }}
+    if (left >= 4096) {{ for (p in want) if (want[p] && (!taken[p] || ours[p])) taken[p] = kept[p] = 1 }}
+    else if (shared) print "warning: clients on this host will use exposed UDP ports too." | "cat >&2"
+    print show(kept) > file; print show(taken)
+  }}')
+echo "$list" > $reserved || echo "warning: add $wanted to net.ipv4.ip_local_reserved_ports yourself." >&2
+END
+wanted={udp_ranges}
+. $ports.sh
+"""
+_RELEASE = """\
+[ ! -e $ports.sh ] || {{ wanted=; . $ports.sh; rm $ports $ports.sh; }}
+"""
+_PROVE = """\
+prove() {{
+  found=$(ip -o route get $1 2>&1) || true
+  case $found in *" via $2 "*) return; esac
+  echo "The routes have no effect: 'ip route get $1' must show 'via $2', but shows: $found" >&2
+  echo "Look for an earlier rule in 'ip -{version} rule', and for errors of '{batch} $routes'." >&2
+  exit 1
+}}
+{proofs}"""
 _INSTALL = """\
 restore="{batch} $routes 2>/dev/null; [ ! -e $marks ] || nft list table {table} >/dev/null 2>&1 || nft -f $marks"
+[ ! -e $ports ] || restore="$restore; cat $reserved $ports | grep . | paste -sd, - 2>/dev/null > $reserved"
 cat > $unit <<END
 [Unit]
 Description=Routes of {host} through bgplb
@@ -68,7 +123,8 @@ WantedBy=multi-user.target
 END
 if [ -d /run/systemd/system ]; then
   systemctl daemon-reload
-  systemctl enable --now {name}.service
+  systemctl enable {name}.service
+  systemctl restart {name}.service
 else
   echo "No systemd. Run this at each boot, once the LAN is up: $restore" >&2
 fi
@@ -84,16 +140,22 @@ rm -f $routes $unit
 def script(needed: HostRoutes) -> str:
     """Return the script for a host. If it needs no route, the script removes earlier ones."""
     version, name = ip_address(needed.host).version, f"bgplb-routes-{needed.host.replace(':', '-')}"
+    ports = _RESERVE if needed.udp_ranges else _RELEASE
     if not needed.commands:
-        parts = [_STOP, _ROUTES, _NO_MARKS, _UNINSTALL]
+        parts = [_STOP, _ROUTES, _NO_MARKS, ports, _UNINSTALL]
     elif needed.marks:
-        parts = [_CHECK_HOST, _CHECK_NFT, _ROUTES, _MARKS, _INSTALL]
+        marks = [_MARKS, _CONTAINERS if needed.containers else "", _LOAD_MARKS]
+        parts = [_CHECK_IP, _CHECK_HOST, _CHECK_NFT, _ROUTES, *marks, ports, _INSTALL, _PROVE]
     else:
-        parts = [_CHECK_HOST, _ROUTES, _NO_MARKS, _INSTALL]
+        parts = [_CHECK_IP, _CHECK_HOST, _ROUTES, _NO_MARKS, ports, _INSTALL, _PROVE]
     return "".join((_HEAD, *parts)).format(
         host=needed.host,
         hop=next(iter(needed.next_hops), ""),
         name=name,
+        version=version,
+        udp_ranges=",".join(needed.udp_ranges),
+        proofs="".join(f'prove "{lookup}" {hop}\n' for lookup, hop in needed.lookups),
+        containers="".join(f"  {line}\n" for line in needed.containers),
         table=f"{'ip6' if version == 6 else 'ip'} {ROUTED_HOST_NFT_PREFIX}{re.sub('[:.]', '_', needed.host)}",
         priority=Priority.ROUTED_HOST,
         batch=f"ip -{version} -force -batch",

@@ -6,6 +6,7 @@ from functools import partial
 
 from dataplane.nft import (
     _limits,
+    _two_way,
     counters,
     egress,
     forwarding,
@@ -27,6 +28,7 @@ from dataplane.nft.spread import spread_rules
 from dataplane.nft.table import Nft
 from fsm._numbers import NftTable
 from fsm.records._address_lists import ListRef
+from fsm.records._two_way import PublicPorts, RoutedPort
 from fsm.records.cluster import Backend
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.outbound import SourceNat
@@ -69,6 +71,12 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield with_checks(None, PROBE, hosts)
     yield return_route_rules(forwards, [], PROBE)
     yield outbound_rules([OutboundPool(source_nat, prefixes, (session, public))], TUNNELS, MASK)
+    routed = [RoutedPort(forwards[1], session), RoutedPort(Forward(public, "udp", 70, 79, hosts[1], 70), session)]
+    marked = [MarkedTunnel(TUNNELS[0], 0x10), MarkedTunnel(TUNNELS[1], 0x20)]
+    yield forwarding.mapping_rules(mappings, PREFIX, two_way=[PublicPorts(x, range(70, 80), public) for x in hosts])
+    yield _two_way.gateway_rules(routed, routed[:1], forwards, TUNNELS)
+    yield _two_way.error_rules(hosts, TUNNELS)
+    yield _two_way.edge_choice_rules([each.forward for each in routed], marked, (), MASK)
     yield pod_rules(pods, MASK, prefixes)
     fabric, inner = ("fab0", TUNNELS, SEGMENTS, (egress.SnatMapping(prefixes[0], public),)), tuple(hosts)
     yield egress.GatewayEgressRules(*fabric, prefixes, inner, inner, inner, ((pool, session),)).ruleset()

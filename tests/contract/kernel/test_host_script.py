@@ -41,11 +41,13 @@ class Host:
     def ip(self, *commands):
         return "".join(self.namespace.run("ip", self.option, *each.split()) for each in commands)
 
-    def install(self, *pools, number=20, mtu=1280):
+    def install(self, *pools, number=20, mtu=1280, first=""):
         text = script(host_routes(self.lan(number), pools, mtu)).replace("/run/systemd/system", "/nonexistent")
         text = text.replace("/etc/systemd/system/", "/etc/").replace("/etc/", f"{self.folder}/")
         command = ["nsenter", f"--target={self.namespace.pid}", "--net", "sh"]
-        return subprocess.run(command, input=text, text=True, capture_output=True, timeout=30, check=False)
+        return subprocess.run(
+            command, input=f"{first}\n{text}", text=True, capture_output=True, timeout=30, check=False
+        )
 
     def state(self):
         routes = [line for line in self.ip("route show table all").splitlines() if "table 77" in line]
@@ -79,7 +81,8 @@ def test_the_kernel_takes_every_rule_and_a_later_script_leaves_only_its_own(host
 
 def test_only_the_listed_address_and_unbound_sockets_leave_by_the_session_address(host):
     host.install(host.inbound)
-    assert host.next_hop("ipproto udp sport 53") == host.lan(1), "a flow that the service starts"
+    assert [host.next_hop(f"ipproto udp sport {port}") for port in (53, 54)] == [host.lan(240), host.lan(1)]
+    assert host.next_hop(f"from {host.lan(21)} ipproto udp sport 53") == host.lan(1)
     host.install(host.inbound, host.outbound)
     sources = ("", f"from {host.lan(20)}", f"from {host.lan(21)}")
     assert list(map(host.next_hop, sources)) == [host.lan(241), host.lan(241), host.lan(1)]
@@ -98,3 +101,52 @@ def test_the_script_changes_nothing_on_another_host_or_another_lan(host):
     host.ip(f"address flush dev lan0 to {host.lan(20)}" if ":" in host.client else "address flush dev lan0")
     assert "This host does not have" in host.install(host.outbound).stderr
     assert host.state() == before
+
+
+def test_the_script_fails_with_the_ip_of_busybox_and_changes_nothing(host):
+    need("busybox")
+    before = host.state()
+    done = host.install(host.inbound, first='ip() { busybox ip "$@"; }')
+    assert done.returncode == 1 and "Install iproute2" in done.stderr
+    assert host.state() == before
+
+
+@pytest.mark.parametrize("kind", ["inbound", "outbound"])
+def test_the_script_fails_if_other_rules_come_first(host, kind):
+    host.ip("rule add lookup main pref 100")
+    done = host.install(getattr(host, kind))
+    assert done.returncode == 1 and "The routes have no effect" in done.stderr
+
+
+def with_ports(pool, first, last, **changes):
+    return replace(pool, forwards=(replace(pool.forwards[1], port=first, end_port=last, to_port=first, **changes),))
+
+
+def reserved(host):
+    return host.namespace.run("cat", "/proc/sys/net/ipv4/ip_local_reserved_ports").strip()
+
+
+def test_a_udp_range_is_reserved_until_the_last_script_releases_it_and_foreign_ports_stay(host):
+    host.namespace.run("sysctl", "-w", "net.ipv4.ip_local_reserved_ports=9000,54000")
+    assert host.install(with_ports(host.inbound, 53000, 65535)).returncode == 0
+    assert reserved(host) == "9000,53000-65535"
+    host.install(with_ports(host.inbound, 52000, 53009, to=host.lan(21)), number=21)
+    host.install(host.inbound)
+    assert reserved(host) == "9000,52000-53009,54000"
+    host.install(number=21)
+    host.install()
+    assert reserved(host) == "9000,54000" and not list(host.folder.iterdir())
+
+
+def test_a_range_that_would_leave_the_host_without_ports_is_not_reserved(host):
+    done = host.install(with_ports(host.inbound, 10000, 60000))
+    assert done.returncode == 0 and "will use exposed UDP ports" in done.stderr
+    assert reserved(host) == ""
+
+
+def test_the_restore_command_brings_back_all_that_a_boot_loses(host):
+    restore = host.install(with_ports(host.inbound, 53000, 53009)).stderr.partition("once the LAN is up: ")[2]
+    before = host.state()
+    host.ip("rule del pref 20072")
+    host.namespace.run("sh", "-c", f"nft flush ruleset; echo > /proc/sys/net/ipv4/ip_local_reserved_ports; {restore}")
+    assert (host.state(), reserved(host)) == (before, "53000-53009")

@@ -1,0 +1,179 @@
+"""Handles what a routed host sends from an exposed port outside a flow that a client has started.
+
+UDP leaves from the public port. The rest is dropped, also for a while after the port was closed.
+"""
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+from math import inf
+
+from dataplane.conntrack._two_way import Translations, sweep_gateway
+from dataplane.conntrack.wire import Connection
+from dataplane.host.sockets import default_source
+from dataplane.model import KernelState
+from dataplane.nft._two_way import edge_choice_rules, error_rules, gateway_rules
+from dataplane.nft.rules import MarkedTunnel, joined
+from fsm._hold_down import HoldDown
+from fsm.records import NodePool, PathFault
+from fsm.records._two_way import RoutedPort, ScriptCheck, covers, is_routed_by_port
+from fsm.records.forwarding import NO_CHECK, Forward
+from fsm.records.return_routes import direct_forwards, next_hop
+from fsm.targets import Target, permits
+from orchestrator.agents.controller import Controller, DesiredState
+from orchestrator.agents.node import marks
+from orchestrator.agents.node._port_rules import port_rules
+from orchestrator.agents.node._script_checks import ScriptChecks
+from orchestrator.agents.node.controller import GatewayPoolController
+from orchestrator.agents.node.outbound import SWEEP_INTERVAL_S
+from orchestrator.agents.node.return_routes import MAX_DETAILED
+from orchestrator.agents.node.session_addresses import SessionAddresses
+from orchestrator.config.node_agent import NodeAgentConfig
+
+CLOSED_FOR_S = 300.0
+"""A host keeps sending to a gateway until its neighbour entry for a vanished session address expires."""
+MAX_CLOSED = 64
+
+
+@dataclass(frozen=True)
+class _Plan:
+    mapped: tuple[RoutedPort, ...] = ()
+    """The UDP ports that get source NAT."""
+    contested: frozenset[RoutedPort] = frozenset()
+    """The UDP ports whose host is an outbound source of another pool, which another gateway may own."""
+    guarded: tuple[Forward, ...] = ()
+    """The open and closed ports that need policy rules, because their host is no outbound source."""
+    pool_addresses: frozenset[str] = frozenset()
+    """The addresses from which LAN hosts start flows."""
+
+
+class RoutedPorts(Controller):
+    """Installs the rules on owner and standbys, from the gateway's saved state."""
+
+    def __init__(self, config: NodeAgentConfig, gateway: GatewayPoolController, addresses: SessionAddresses) -> None:
+        self._config = config
+        self._gateway = gateway
+        self._addresses = addresses
+        self._runtime = gateway.runtime
+        self._targets = tuple(map(Target.parse, config.allowed_targets))
+        self._scripts = ScriptChecks(self._runtime)
+        self._open: dict[RoutedPort, NodePool] = {}
+        self._expiring = HoldDown[RoutedPort]()
+        self._plan = _Plan()
+        self._translations = Translations()
+        self._inputs: object = None
+        self._desired = DesiredState()
+        self._swept: tuple[Forward, ...] = ()
+        self._swept_s = -inf
+
+    async def setup(self) -> None:
+        """Compute the rules before the first pass replaces the nftables table, so that a restart leaves no gap."""
+        self._compute()
+
+    async def prepare(self) -> None:
+        if self._compute():
+            await self._runtime.reconciler.ensure_rules()
+
+    def desired_state(self) -> DesiredState:
+        return self._desired
+
+    def explains(self, flow: Connection) -> bool:
+        """Whether the flow has the source NAT of an exposed port."""
+        return self._translations.explains(flow)
+
+    def _compute(self) -> bool:
+        """Update the desired state, and return whether it has changed."""
+        gateway = self._gateway
+        plan = self._plan = self._make_plan()
+        uplink = gateway.uplink()
+        table = uplink.table if uplink else 0
+        lan = gateway.lan_device() or gateway.state.lan_device
+        bits = marks.with_mask(self._config, gateway.state.mask).marks
+        tunnels = gateway.tunnels.by_device()
+        marked = [MarkedTunnel(device, bits.value(each.edge_index)) for device, each in tunnels.items()]
+        avoided = [device for device, each in tunnels.items() if each.name in gateway.tunnels.avoided()]
+        if (inputs := (plan, table, lan, marked, avoided)) == self._inputs:
+            return False
+        self._inputs = inputs
+        forwards = [each.forward for each in plan.mapped]
+        self._translations = Translations.of_gateway(forwards)
+        nft = joined(
+            gateway_rules(plan.mapped, plan.contested, plan.guarded, list(tunnels)),
+            error_rules(plan.pool_addresses, list(tunnels)),
+            edge_choice_rules(forwards, marked, avoided, bits.mask),
+            self._scripts.rules(),
+        )
+        rules = frozenset(port_rules(plan.guarded, lan, table) if lan else ())
+        before = self._desired
+        self._desired = DesiredState(KernelState(rules=rules, nft=nft))
+        return self._desired != before
+
+    def _make_plan(self) -> _Plan:
+        pools = [pool for _, pool in sorted(self._gateway.state.pools.items()) if pool.floating_addresses]
+        known = [*self._gateway.state.closed_ports, *self._open]
+        self._open = {port: pool for pool in pools for port in self._ports_of(pool)}
+        # A gateway that is also the LAN's router gets the host's other traffic too, and must let that pass.
+        is_router = bool(known or self._open) and default_source(4) not in ("", self._gateway.lan_address)
+        routed_to = set() if is_router else {address for pool in pools for address in pool.floating_addresses}
+        closed = self._remember([port for port in known if port not in self._open], routed_to)
+
+        sources = [each for pool in pools for each in pool.outbound if each.on_lan]
+        hosts = {port.forward.to for port in (*self._open, *closed)}
+        outbound = {host for host in hosts if covers((each.source for each in sources), host)}
+        udp = [port for port in self._open if port.forward.protocol == "udp"]
+        # An outbound source of the port's own pool sends everything via its session address, with any script or none.
+        scripted = [x for x in udp if not covers((each.source for each in self._open[x].outbound), x.forward.to)]
+        contested = frozenset(port for port in scripted if port.forward.to in outbound)
+        checked = (port for port in scripted if port.forward.check != NO_CHECK)
+        self._scripts.configure({x: ScriptCheck(x.forward.to, x.next_hop, x.forward, x in contested) for x in checked})
+        # With an outdated script, the host's own clients may use the ports too, so they stay with the outbound pool.
+        mapped = tuple(port for port in udp if not (port in contested and self._scripts.is_outdated(port)))
+        unlisted = (port.forward for port in (*self._open, *closed) if port.forward.to not in outbound)
+        guarded = tuple(each for each in unlisted if each.protocol == "udp" or not is_router)
+        addresses = {port.forward.address for port in mapped} | {each.to for each in sources}
+        return _Plan(mapped, contested, guarded, frozenset(addresses))
+
+    def _ports_of(self, pool: NodePool) -> Iterator[RoutedPort]:
+        own = {"", self._gateway.lan_address, *self._gateway.own_addresses()}
+        for each in filter(is_routed_by_port, direct_forwards(pool.forwards, pool.floating_addresses)):
+            if each.to not in own and (not self._targets or permits(self._targets, each, local=False)):
+                yield RoutedPort(each, next_hop(pool.floating_addresses, each.to))
+
+    def _remember(self, closed: Sequence[RoutedPort], session_addresses: set[str]) -> tuple[RoutedPort, ...]:
+        """Save and return the `closed` ports that their hosts may still route here."""
+        now = self._runtime.clock.now()
+        self._expiring.track((port for port in closed if port.next_hop not in session_addresses), now)
+        expired = self._expiring.lasted(CLOSED_FOR_S, now)
+        kept = tuple(dict.fromkeys(port for port in closed if port not in expired))[-MAX_CLOSED:]
+        if kept != self._gateway.state.closed_ports:
+            self._gateway.persisted.save_async(replace(self._gateway.state, closed_ports=kept))
+        return kept
+
+    async def after_apply(self) -> None:
+        """Run the checks, and delete the conntrack entries that have another source than the rules give."""
+        plan = self._plan
+        held = self._addresses.held()
+        self._scripts.run(held)
+        active = [port for port in plan.mapped if port not in plan.contested or port.next_hop in held]
+        allowed = tuple(port.forward for port in active)
+        now = self._runtime.clock.now()
+        changed = allowed != self._swept
+        if changed or (allowed and now - self._swept_s > SWEEP_INTERVAL_S):
+            required = (x.forward for x in active if not (x in plan.contested and self._scripts.is_pending(x)))
+            with self._runtime.problems.capture("routed ports"):
+                await asyncio.to_thread(
+                    sweep_gateway,
+                    Translations.of_gateway(required),
+                    Translations.of_gateway(allowed),
+                    Translations.of_gateway(self._swept),
+                    answered_too=changed or not plan.contested.isdisjoint(active),  # an outbound flow gets answers
+                )
+                self._swept = allowed
+                self._swept_s = now
+
+    def faults(self) -> Sequence[PathFault]:
+        return tuple(islice(self._scripts.faults(), MAX_DETAILED))
+
+    async def close(self) -> None:
+        await self._scripts.close()

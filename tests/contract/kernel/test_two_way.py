@@ -1,0 +1,198 @@
+"""What a routed host sends from an exposed port leaves from the public port or not at all, never by the home line."""
+
+import socket
+
+import pytest
+
+from fsm.records.forwarding import HOST
+from orchestrator.agents.node._routed_ports import CLOSED_FOR_S
+from tests.contract.kernel.conftest import eventually, need
+from tests.contract.kernel.routed_site import RoutedSite, is_dropped, source_of
+
+pytestmark = [pytest.mark.root, pytest.mark.system]
+with_and_without_outbound = pytest.mark.parametrize("outbound", [False, True], ids=["plain", "outbound"])
+
+
+@pytest.fixture(params=[4, 6], ids=["ipv4", "ipv6"])
+async def site(request, make_namespace, tmp_path, monkeypatch):
+    need("nft")
+    with RoutedSite(make_namespace, request.param, tmp_path, monkeypatch) as made:
+        yield made
+        await made.ports.close()
+
+
+async def start(site, port=5060, **options):
+    """Expose a port, and return the sockets of its service and of a client."""
+    site.expose(port, **options)
+    await site.apply()
+    site.install()
+    return site.socket(site.host, port=port), site.socket(site.internet, site.client)
+
+
+def assert_talk(service, client, public):
+    assert source_of(service, client) == public
+    assert source_of(client, service, public) == client.getsockname()[:2]
+    assert source_of(service, client, size=3000) == public
+
+
+@with_and_without_outbound
+async def test_a_service_may_send_first_whichever_hop_has_forgotten_the_flow(site, outbound):
+    site.is_outbound = outbound
+    site.expose(53, to_port=5353)
+    site.expose(6000, 6009, 7000)
+    site.expose(8000, address=site.extra)
+    site.expose(53000, 65535)
+    service, client = await start(site)
+    assert source_of(service, site.socket(site.router, site.neighbour)) == (site.service, 5060)
+    public = {5353: 53, 7003: 6003, 8000: 8000, 60000: 60000, 65535: 65535}
+    sockets = {port: site.socket(site.host, port=port) for port in public}
+    for hop in (site.router, site.host, site.gateway, site.edges[0]):
+        site.run(hop, "conntrack -F")
+        for port, sock in sockets.items():
+            assert_talk(sock, client, (site.extra if port == 8000 else site.public, public[port]))
+    assert source_of(service, sockets[60000], (site.public, 60000)) == (site.public, 5060), "from relay to relay"
+    assert source_of(sockets[60000], service, (site.public, 5060)) == (site.public, 60000)
+    assert site.leaked() == 0
+    assert max(site.socket(site.host).getsockname()[1] for _ in range(100)) < 53000
+    assert is_dropped(site.socket(site.host, port=5061), client) != outbound
+    assert site.leaked() == (not outbound), "another port keeps its route"
+
+
+async def test_the_allow_list_applies_to_what_the_service_sends(site):
+    site.is_outbound = True
+    service, client = await start(site, allow=[site.client])
+    assert_talk(service, client, (site.public, 5060))
+    assert is_dropped(service, site.socket(site.internet, site.stranger))
+    assert site.leaked() == 0
+
+
+async def test_a_flow_follows_its_client_to_another_server_until_that_falls_silent(site):
+    service, client = await start(site)
+    assert source_of(service, client) == (site.public, 5060)
+    source_of(client, service, (site.second_server, 5060))
+    assert_talk(service, client, (site.second_server, 5060))
+    site.avoided.add(1)
+    await site.apply()
+    assert source_of(service, client) == (site.public, 5060)
+
+
+async def test_a_container_sends_from_its_published_port_and_its_other_ports_keep_their_route(site):
+    guest = f"[{site.guest}]" if site.version == 6 else site.guest
+    engine = f"""table {site.family} engine {{
+        chain a {{ type nat hook prerouting priority -100; iifname eth0 udp dport 5060 dnat to {guest}:7000; }}
+        chain b {{ type nat hook postrouting priority 100; iifname guests masquerade; }}
+    }}"""
+    site.run(site.host, f"nft '{engine}'")
+    _, client = await start(site)
+    service = site.socket(site.container, port=7000)
+    source_of(site.socket(site.gateway), service, (site.service, 5060))  # as a health check does
+    assert_talk(service, client, (site.public, 5060))
+    assert site.leaked() == 0
+    assert is_dropped(site.socket(site.container, port=5060), site.socket(site.internet, site.stranger))
+    assert site.leaked() == 1
+
+
+async def test_a_running_outbound_flow_gets_the_port_only_where_the_gateway_owns_it(site):
+    site.is_outbound = True
+    service, client = await start(site, 5000)
+    service = site.socket(site.host, port=5060)
+    assert_talk(service, client, (site.public, 5060))
+    site.expose(5060)
+    await site.apply()
+    assert_talk(service, client, (site.public, 5060))
+    assert f"dst={site.pool} " in site.run(site.gateway, "conntrack -L -p udp --sport 5060")
+    site.ip(site.gateway, f"address flush dev eth0 to {site.session}")
+    site.held.remove(site.session)
+    await site.apply()
+    address, port = source_of(service, client)
+    assert address == site.public and port != 5060
+
+
+@with_and_without_outbound
+async def test_an_outdated_script_is_reported_and_works_as_before(site, outbound):
+    site.is_outbound = outbound
+    site.expose(5060, check=HOST)
+    site.install(outdated=True)
+    await site.apply()
+    await eventually(site.ports.faults, "the fault")
+    assert [(each.kind, each.certain) for each in site.ports.faults()] == [("outdated-script", False)]
+    await site.apply()
+    service = site.socket(site.host, port=5060)
+    client, peer = (site.socket(site.internet, site.client) for _ in range(2))
+    source_of(client, service, (site.public, 5060))
+    assert_talk(service, client, (site.public, 5060))
+    if outbound:
+        moved = source_of(service, peer)
+        assert moved != (site.public, 5060)
+        assert_talk(service, peer, moved)
+    site.install()
+    await eventually(lambda: not site.ports.faults(), "the fault to end")
+    await site.apply()
+    assert_talk(service, peer, (site.public, 5060))
+
+
+@pytest.mark.parametrize("shared", [False, True], ids=["last port", "shared pool"])
+async def test_a_closed_port_stays_off_the_home_line_while_the_host_can_reach_the_gateway(site, shared):
+    if shared:
+        site.expose(5000)
+    service, client = await start(site)
+    assert_talk(service, client, (site.public, 5060))
+    del site.forwards[-1], site.mappings[-1]
+    for _ in range(2):
+        await site.apply()
+        assert is_dropped(service, client) and is_dropped(client, service, (site.public, 5060))
+        site.restart()
+    await site.apply()
+    assert site.leaked() == 0
+    site.now_s += CLOSED_FOR_S
+    await site.apply()
+    assert bool(site.ports.desired_state().kernel.rules) == bool(site.agent.state.closed_ports) == shared
+
+
+@with_and_without_outbound
+async def test_nothing_takes_the_home_line_without_nftables_and_no_flow_from_then_lingers(site, outbound):
+    site.is_outbound = outbound
+    site.expose(443, protocol="tcp")
+    service, client = await start(site)
+    (listener := site.socket(site.host, port=443, kind=socket.SOCK_STREAM)).listen()
+    site.socket(site.internet, kind=socket.SOCK_STREAM).connect((site.public, 443))
+    connection = site.enter_context(listener.accept()[0])
+    sender = site.socket(site.host, port=4000) if outbound else service
+    public = source_of(sender, client)
+    site.run(site.gateway, "nft flush ruleset")
+    connection.send(b"x")
+    assert is_dropped(client, sender, public) and is_dropped(service, client) and is_dropped(service, client, size=3000)
+    await site.apply()
+    tracking = "table inet other { chain c { type filter hook input priority 0; ct state invalid counter; }; }"
+    for hop in (site.gateway, site.edges[0]):
+        site.run(hop, f"nft '{tracking}'; nft delete table inet bgplb")
+        is_dropped(service, client := site.socket(site.internet, site.client))
+        await site.apply()
+        assert_talk(service, client, (site.public, 5060))
+    site.run(site.host, "nft flush ruleset")
+    site.socket(site.internet, kind=socket.SOCK_STREAM).connect((site.public, 443))
+    assert_talk(service, client, (site.public, 5060))
+    assert site.leaked() == 0
+
+
+async def test_icmp_errors_stay_off_the_home_line(site):
+    service, client = await start(site)
+    assert_talk(service, client, (site.public, 5060))
+    service.close()
+    hops = (socket.SOL_IP, socket.IP_TTL) if site.version == 4 else (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)
+    for limit in (2, 64):  # the gateway's "time exceeded", and the host's "port unreachable"
+        client.setsockopt(*hops, limit)
+        client.sendto(b"x", (site.public, 5060))
+    (other := site.socket(site.internet, site.client)).connect((site.public, 5060))
+    other.send(b"x")
+    with pytest.raises(ConnectionRefusedError):
+        other.recv(1)
+    assert site.leaked() == 0
+
+
+async def test_a_connection_that_the_host_opens_from_an_exposed_tcp_port_keeps_its_route(site):
+    await start(site, 22000, protocol="tcp")
+    sock = site.socket(site.host, site.service, 22000, socket.SOCK_STREAM)
+    sock.setblocking(False)
+    sock.connect_ex((site.client, 22000))
+    await eventually(site.leaked, "the SYN at the home router")
