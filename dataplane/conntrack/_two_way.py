@@ -8,6 +8,7 @@ from ipaddress import ip_address
 
 from dataplane.conntrack import query, wire
 from dataplane.conntrack.control import PrefixSet
+from dataplane.conntrack.stale import matching_rule
 from dataplane.conntrack.wire import Connection
 from fsm.records._two_way import PublicPorts, host_ports
 from fsm.records.forwarding import Forward
@@ -59,6 +60,17 @@ def sweep_gateway(required: Translations, allowed: Translations, former: Transla
 
     flows = query.entries(0, query.DESTINATION_NAT | (0 if answered_too else wire.SEEN_REPLY))
     query.delete(list(filter(is_stale, flows)))
+
+
+def sweep_clients(before: Collection[Forward], now: Collection[Forward]) -> None:
+    """Delete the clients' flows that are masqueraded although their port keeps their address `now`, or the reverse."""
+
+    def is_stale(flow: Connection) -> bool:
+        if matching_rule(now, flow, ()):
+            return flow.answered != flow.source and flow.source not in _NOT_INTERNET  # checks are masqueraded
+        return flow.answered == flow.source and matching_rule(before, flow, ()) is not None
+
+    query.delete(list(filter(is_stale, query.entries(query.DESTINATION_NAT, query.DESTINATION_NAT))))
 
 
 def sweep_edge(before: Sequence[PublicPorts], now: Sequence[PublicPorts], outbound: Collection[str]) -> None:

@@ -132,6 +132,14 @@ def test_removing_a_port_that_kept_client_addresses_names_the_host_to_clean(fold
     assert "routes" not in expose(folder, "remove 25/tcp")
 
 
+def test_a_masqueraded_udp_port_of_an_outbound_host_gets_a_warning_in_either_order(folder):
+    run(folder, RANGE)
+    assert "sends first" not in expose(folder, f"5060/udp --to {HOST}")
+    assert f"{HOST}:5060/udp sends first" in expose(folder, f"outbound {HOST}")
+    assert f"{HOST}:5061/udp sends first" in expose(folder, f"5061/udp --to {HOST}")
+    assert "sends first" not in expose(folder, f"5061/udp --to {HOST} --keep-client-address")
+
+
 def test_one_port_of_a_host_cannot_reply_through_two_pools(folder):
     run(folder, RANGE)
     expose(folder, f"500-510/udp --to {HOST} --keep-client-address")

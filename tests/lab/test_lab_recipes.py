@@ -1,5 +1,6 @@
 """The commands of docs/recipes.md with Debian's vsftpd, ngtcp2 and coturn, in the home network with ufw."""
 
+import re
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -186,11 +187,21 @@ def test_turn(lab, debian, tmp_path):
     install_routes(lab, SERVICE)
     wait_status(lab, "OK", "2 of 2")
 
+    ports = "set ports { typeof udp sport; size 99; flags dynamic; }"
+    record = f"type filter hook input priority 0; ip saddr {PUBLIC} udp dport 3480 add @ports {{ udp sport }}"
+    lab.run_on("client", "nft", f"table ip peer {{ {ports}; chain media {{ {record}; }}; }}")
+
     def relay():
+        lab.run_on("client", "nft", "flush set ip peer ports")
+        announced = set()
         for peer in (("-e", CLIENT), ("-y",)):  # a peer on the internet; another client of the relay
-            argv = debian.program("usr/bin/turnutils_uclient"), "-ucaller", "-wexample", "-n10", *peer, PUBLIC
+            argv = debian.program("usr/bin/turnutils_uclient"), "-v", "-ucaller", "-wexample", "-n10", *peer, PUBLIC
             output = lab.run("client", *argv).stdout
             assert "Total lost packets 0 " in output, output
+            announced.update(re.findall(r"relay addr: [\d.]+:(\d+)", output))
+        listed = lab.run_on("client", "nft", "list set ip peer ports").partition("elements")[2]
+        sources = set(re.findall(r"\d+", listed))
+        assert sources and sources <= announced, "the peer gets media from the announced ports"
 
     relay()
     with after_failover(lab, tmp_path):

@@ -115,7 +115,7 @@ def test_a_lan_host_sees_its_clients_and_a_lost_route_is_an_outage(lab, inbound)
         ("served", True, True)
     ]
     for loss in ("nft flush ruleset", "ip rule del pref 20077"):
-        lab.run_on(SERVICE_HOST, *loss.split())
+        lab.run_on(SERVICE_HOST, "sh", "-ec", f"ip rule del pref 20072; ip rule del pref 20072; {loss}")
         for protocol in ("tcp", "udp"):
             lost = f"{SERVICE}:{PORT}/{protocol} do not reach"
             until("the outage", lambda: lost in (text := verdict(lab)) and "OUTAGE" in text)  # noqa: B023
@@ -224,6 +224,50 @@ def test_a_container_with_another_inner_port_sees_its_clients_and_leaves_from_th
     assert lab.run_on(SERVICE_HOST, *inside, CLIENT, "SOCK_STREAM", str(PORT)).strip() == PUBLIC
     expose(lab, "remove 8090/tcp+udp")
     lab.run_on(SERVICE_HOST, *podman.command("rm", "--force", "--time=0", "--all"))
+
+
+HEARTBEAT = """
+import contextlib, socket, sys, time
+sock = socket.socket(type=socket.SOCK_DGRAM)
+sock.bind(("", 5000))
+while True:
+    with contextlib.suppress(OSError):
+        sock.sendto(b"x", (sys.argv[1], 7000))
+    time.sleep(0.02)
+"""
+
+
+def test_a_service_that_sends_first_keeps_its_public_port_whichever_gateways_own_the_pools(lab, outbound):
+    at_router = count(lab, ROUTER, heartbeats=f"ip daddr {CLIENT} udp sport 5000")
+    at_peer = count(lab, "client", right=f"ip saddr {PUBLIC} udp sport 27015", wrong="udp sport != 27015")
+    lab.start(SERVICE_HOST, Service("heartbeat", (sys.executable, "-I", "-S", "-c", HEARTBEAT, CLIENT)))
+    expose(lab, f"27015/udp --to {SERVICE}:5000 --keep-client-address --check host --wait 0")
+    note = f"note: the script on {SERVICE} is outdated"
+    pools = "expose-udp-27015", "outbound"
+    until("the pool", lambda: any(x["name"] == pools[0] and x["owner"] for x in lab.status()["pools"]))
+
+    def move(pool):
+        assert lab.bgplb("pool", "move", pool, "--to", other(lab.owner(pool)), "--reason", "test").returncode == 0
+
+    def is_steady():
+        before = at_peer()
+        time.sleep(1)
+        after = at_peer()
+        return after["right"] > before["right"] and after["wrong"] == before["wrong"]
+
+    if lab.owner(pools[0]) != lab.owner("outbound"):
+        move("outbound")
+    until("the note", lambda: note in (text := lab.bgplb("status").stdout) and text.startswith("OK"))
+    install_routes(lab, SERVICE)
+    until("the note to end", lambda: note not in lab.bgplb("status").stdout)
+    until("the public port", is_steady)
+    for pool in pools:
+        lab.wait_until_ok()
+        move(pool)
+        until(f"the public port after {pool} has moved", is_steady)
+    expose(lab, "remove 27015/udp")
+    assert not is_steady() and at_router()["heartbeats"] == 0
+    install_routes(lab, SERVICE)
 
 
 def test_connections_in_both_directions_survive_a_move_and_a_power_cut(lab, outbound):

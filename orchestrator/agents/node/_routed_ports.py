@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from math import inf
 
-from dataplane.conntrack._two_way import Translations, sweep_gateway
+from dataplane.conntrack._two_way import Translations, sweep_clients, sweep_gateway
 from dataplane.conntrack.wire import Connection
 from dataplane.host.sockets import default_source
 from dataplane.model import KernelState
@@ -66,6 +66,7 @@ class RoutedPorts(Controller):
         self._desired = DesiredState()
         self._swept: tuple[Forward, ...] = ()
         self._swept_s = -inf
+        self._unmasqueraded: set[Forward] = set()
 
     async def setup(self) -> None:
         """Compute the rules before the first pass replaces the nftables table, so that a restart leaves no gap."""
@@ -152,9 +153,16 @@ class RoutedPorts(Controller):
 
     async def after_apply(self) -> None:
         """Run the checks, and delete the conntrack entries that have another source than the rules give."""
-        plan = self._plan
         held = self._addresses.held()
         self._scripts.run(held)
+        await self._sweep_services(held)
+        if (udp := {x.forward for x in self._open if x.forward.protocol == "udp"}) != self._unmasqueraded:
+            with self._runtime.problems.capture("client addresses"):
+                await asyncio.to_thread(sweep_clients, self._unmasqueraded, udp)
+                self._unmasqueraded = udp
+
+    async def _sweep_services(self, held: set[str]) -> None:
+        plan = self._plan
         active = [port for port in plan.mapped if port not in plan.contested or port.next_hop in held]
         allowed = tuple(port.forward for port in active)
         now = self._runtime.clock.now()

@@ -6,7 +6,6 @@ from typing import Annotated
 
 import typer
 
-from fsm.records._two_way import covers
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose.options import Address, DryRun, Group, Manifests, Wait, user_input
@@ -135,10 +134,8 @@ def outbound_(
         return
     other = 4 if ":" in prefix else 6
     print(f"warning: the host's IPv{other} and other addresses keep the home line unless listed too", file=sys.stderr)
-    for each in (x for pool in planned.pools for x in pool.forwards if x.protocol == "udp" and x.masquerade and x.to):
-        if covers([prefix], each.to):
-            text = f"what {each.target}/udp sends first leaves from another public port than its clients use"
-            print(f"warning: {text}; to change that, expose it with --keep-client-address", file=sys.stderr)
+    for warning in outbound._port_warnings(planned.pools, [prefix]):
+        print(f"warning: {warning}", file=sys.stderr)
     print_route_hints(planned)
     if wait:
         report_outbound(prefix, *workflow.await_results(env, target, planned, wait)[0], planned.group)

@@ -17,6 +17,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Json
 from orchestrator.site.expose import host_script
 from orchestrator.site.expose.host_routes import host_routes
+from orchestrator.site.expose.outbound import _port_warnings
 from orchestrator.site.expose.progress import Outcome, State, check_text
 from orchestrator.site.expose.workflow import Planned
 from orchestrator.status.backends import uneven_spread_notes
@@ -159,6 +160,7 @@ def print_warnings(planned: Planned, *, dry_run: bool) -> None:
 def warnings(planned: Planned) -> Iterator[str]:
     """Yield what the changed exposures may do that their user does not expect."""
     yield from filter(None, map(shared_source_warning, planned.specs))
+    yield from _port_warnings(planned.specs, [x.source for pool in planned.pools for x in pool.outbound_sources])
     yield from filter(None, map(http_check_warning, planned.specs))
     for change in planned.changes:
         known = return_routes(change.before.forwards, (), change.before.session_addresses) if change.before else ()

@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 from dataplane.conntrack._two_way import sweep_edge
+from dataplane.conntrack.edge_flows import FlowPolicy
 from dataplane.host.namespace import in_namespace
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState, Rule
@@ -160,7 +161,7 @@ class RoutedSite(ExitStack):
         base = PoolSpec("pool", "", (self.pool,), "g")
         inbound = replace(base, forwards=tuple(self.forwards), session_addresses=(self.session,))
         outbound = replace(base, outbound=Outbound(self._listed()), session_addresses=(self.outbound_session,))
-        needed = host_routes(self.service, [inbound, outbound], 1380)
+        needed = host_routes(self.service, [inbound, outbound], 1500)
         if outdated:
             commands = tuple(each for each in needed.commands if not re.search("pref 2007[1-5]", each))
             needed = replace(needed, commands=commands, containers=(), lookups=())
@@ -177,6 +178,7 @@ class RoutedSite(ExitStack):
             two_way = public_ports(self.mappings, source_nat, {self.version: public})
             await Nft(edge).ensure(mapping_rules(self.mappings, "bgplb-", source_nat, [public], two_way=two_way))
             with in_namespace(edge):
+                FlowPolicy(self.mappings, source_nat, [public]).enforce(FlowPolicy())
                 sweep_edge(self._two_way[edge], two_way, [each.source for each in source_nat])
             self._two_way[edge] = two_way
 
@@ -200,7 +202,7 @@ class RoutedSite(ExitStack):
                 tuple(MarkedTunnel(f"bgplb-e{n}", marks.value(n)) for n in (0, 1)), marks.mask, 1380
             ).ruleset(),
             forward_rules(forwards),
-            return_route_rules(forwards, (), "bgplb-p0"),
+            return_route_rules([each for each in forwards if not each.masquerade], (), "bgplb-p0"),
             *(each.nft for each in parts),
         )
         desired = KernelState(routes=guard.routes, rules=guard.rules.union(by_mark, *(x.rules for x in parts)), nft=nft)

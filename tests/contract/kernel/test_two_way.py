@@ -1,6 +1,7 @@
 """What a routed host sends from an exposed port leaves from the public port or not at all, never by the home line."""
 
 import socket
+from dataclasses import replace
 
 import pytest
 
@@ -58,11 +59,25 @@ async def test_a_service_may_send_first_whichever_hop_has_forgotten_the_flow(sit
     assert site.leaked() == (not outbound), "another port keeps its route"
 
 
-async def test_the_allow_list_applies_to_what_the_service_sends(site):
+async def test_a_running_flow_follows_a_change_of_masquerading(site):
+    service, client = await start(site)
+    for masquerade in (False, True, False):
+        site.forwards[0] = replace(site.forwards[0], masquerade=masquerade)
+        await site.apply()
+        seen = source_of(client, service, (site.public, 5060))
+        assert (seen[0] != site.client) == masquerade
+        assert source_of(service, client, seen) == (site.public, 5060)
+
+
+async def test_allow_and_deny_lists_apply_to_what_the_service_sends(site):
     site.is_outbound = True
     service, client = await start(site, allow=[site.client])
     assert_talk(service, client, (site.public, 5060))
     assert is_dropped(service, site.socket(site.internet, site.stranger))
+    site.mappings[0] = replace(site.mappings[0], sources=(), deny=site.mappings[0].sources)
+    await site.apply()
+    assert is_dropped(service, client) and is_dropped(client, service, (site.public, 5060))
+    assert_talk(service, site.socket(site.internet, site.stranger), (site.public, 5060))
     assert site.leaked() == 0
 
 
@@ -172,6 +187,19 @@ async def test_nothing_takes_the_home_line_without_nftables_and_no_flow_from_the
     site.run(site.host, "nft flush ruleset")
     site.socket(site.internet, kind=socket.SOCK_STREAM).connect((site.public, 443))
     assert_talk(service, client, (site.public, 5060))
+    assert site.leaked() == 0
+
+
+async def test_a_tcp_connection_stays_off_the_home_line_and_resumes_when_a_hop_has_forgotten_it(site):
+    await start(site, 443, protocol="tcp")
+    (listener := site.socket(site.host, port=443, kind=socket.SOCK_STREAM)).listen()
+    (client := site.socket(site.internet, kind=socket.SOCK_STREAM)).connect((site.public, 443))
+    connection = site.enter_context(listener.accept()[0])
+    for hop in (site.host, site.gateway):
+        site.run(hop, "conntrack -F")
+        connection.send(b"x")
+        client.send(b"?")
+        assert client.recv(1) == b"x"
     assert site.leaked() == 0
 
 
