@@ -46,7 +46,7 @@ def expose_servers(lab: Lab, deny_ranges: int = 0) -> None:
     list_options: tuple[str, ...] = ()
     if denied:
         deny_file = lab.disk_folder / "denied.txt"
-        deny_file.write_text("\n".join(denied), encoding="utf-8")
+        deny_file.write_text("\n".join(denied) + "\n", encoding="utf-8")
         list_options = ("--deny-file", str(deny_file))
     # iperf3 would take a health check for a client, and refuse the real one.
     for ports, check in ((traffic.IPERF_PORTS, "none"), (traffic.FLOW_PORTS, "every-port")):
