@@ -63,7 +63,7 @@ class ClientGuard(Controller):
         """The rules that the kernel last refused, and when to try them again."""
         self._is_sized = self._has_refused = False
         self._read_s = self._counted_s = self._reported_s = -inf
-        self._entries = 0
+        self._entries = self._counted_entries = 0
         self._rate = self._cost_s = 0.0
         self._trigger = 0
         """Under pressure but without budgets, the number of entries that makes another count due."""
@@ -119,7 +119,9 @@ class ClientGuard(Controller):
         growth = round(self._rate * 2 * (pause_s + IDLE_TICK_S))
         expected = table.entries + growth
         is_tight = expected >= PRESSURE * table.limit
-        if not (self._budgets.lines or (is_tight and expected >= self._trigger)):
+        if self._nears_reserve(table):
+            pause_s = min(pause_s, self._cost_s + IDLE_TICK_S / 2)
+        elif not (self._budgets.lines or (is_tight and expected >= self._trigger)):
             has_use = (self._on_edge and (table.entries or self.reports.census.holders)) or self._trigger
             routine_s = (
                 STEADY_FACTOR * pause_s if self._over_limit else min(self._cost_s / ROUTINE_SHARE, MAX_ROUTINE_PAUSE_S)
@@ -134,6 +136,12 @@ class ClientGuard(Controller):
         await self._count(table.limit, growth, is_tight=is_tight)
         self._errors.pop("clients are not counted", None)
 
+    def _nears_reserve(self, table: usage.Conntrack) -> bool:
+        """Whether the reserve is in danger unless a count begins now, as when a client without a budget arrives."""
+        expected = table.entries + self._rate * (self._cost_s + 2 * IDLE_TICK_S)
+        has_grown = table.entries >= self._counted_entries + _budgets.SMALL
+        return has_grown and expected >= table.limit - _budgets.reserve(table.limit)
+
     async def _count(self, size: int, growth: int, *, is_tight: bool) -> None:
         began_s = self._runtime.clock.now()
         prefixes, flows, census = await asyncio.to_thread(self._take_census, self._pools(), self._exempt(), is_tight)
@@ -144,6 +152,7 @@ class ClientGuard(Controller):
             self._entries -= sum(each.closed for each in census.holders.values())
         else:
             self._plan = _unrestrained(census)
+        self._counted_entries = self._entries
         self._trigger = (self._entries + size - _budgets.reserve(size)) // 2 if is_tight else 0
         self._budgets = budget_rules(self._plan.allowances, census.holders, prefixes)
         self.reports.counted(census if self._on_edge else Census(), self._plan, prefixes)

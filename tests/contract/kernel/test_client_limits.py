@@ -16,7 +16,7 @@ from dataplane.nft import program
 from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
-from fsm._budgets import OUTBOUND
+from fsm._budgets import OUTBOUND, reserve
 from fsm.records.forwarding import PortMapping
 from orchestrator.agents._clients import controller
 from orchestrator.agents._clients.reporting import client_metrics
@@ -222,3 +222,18 @@ async def test_single_datagrams_that_fill_the_table_are_discarded_and_cost_no_co
     await host.tick()
     assert [flow.protocol for flow in sorted(host.flows())] == [wire.TCP] * 200 + [wire.UDP] * 5
     assert host.admits(at.busy, 10, protocol=udp) == 10
+
+
+async def test_the_pause_after_a_slow_count_ends_before_the_reserve_is_used(host, at, monkeypatch):
+    def slow_count(*arguments, real=PoolFlows.count, **options):
+        host.now += 2
+        return real(*arguments, **options)
+
+    monkeypatch.setattr(PoolFlows, "count", slow_count)
+    host.admits(at.other)
+    await host.tick()
+    for _ in range(9):
+        host.admits(at.busy, 250)
+        host.set_state(wire.ESTABLISHED)
+        assert len(host.flows()) < SIZE - reserve(SIZE)
+        await host.tick(0.75)
