@@ -13,7 +13,8 @@ from tests.packages.quick_start import COMMANDS, QuickStart
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 HOST, HOME_LINE = "192.168.1.21", "100.64.0.2"
-LEFT = """nft list tables | sort; ip rule; ip route show table all | grep -v local
+RESERVED = "cat /proc/sys/net/ipv4/ip_local_reserved_ports"
+LEFT = f"""{RESERVED}; nft list tables | sort; ip rule; ip route show table all | grep -v local
 ls /etc/bgplb* /etc/systemd/system/*/bgplb* 2>&1 || true"""
 
 
@@ -50,6 +51,7 @@ def test_a_lan_host_keeps_its_routes_through_a_reboot_and_loses_all_of_them_at_t
         (row,) = json.loads(site[SERVER].run("bgplb", "expose", "list", "-o", "json"))["exposures"]
         assert row["keeps_connections"], "join has opened the port of conntrack sync"
 
+        site.enter(SERVER, f"bgplb expose 53000-53009/udp --to {HOST} --keep-client-address --check host --wait 0")
         run_page_commands(site, "docs/outbound.md")
         assert f"leaves from {PUBLIC}" in site.enter(SERVER, f"bgplb expose outbound {HOST}")
         assert leaves_from(site) == [PUBLIC]
@@ -59,6 +61,7 @@ def test_a_lan_host_keeps_its_routes_through_a_reboot_and_loses_all_of_them_at_t
         site.listen(mail, 443)
         site.wait(lambda: site.fetch() == ["mail", CLIENT], "the client's address after a reboot")
         assert leaves_from(site) == [PUBLIC]
+        assert mail.type(RESERVED).strip() == "53000-53009"
         mail.type("ip rule del pref 20079; ip rule del pref 20077; nft delete table ip bgplb_routes_192_168_1_21")
         site.wait(lambda: site.fetch() == ["mail", CLIENT] and leaves_from(site) == [PUBLIC], "the rules")
 
@@ -71,6 +74,7 @@ def test_a_lan_host_keeps_its_routes_through_a_reboot_and_loses_all_of_them_at_t
             site.power_on(name)
         site.wait_healthy()
 
+        site.enter(SERVER, "bgplb expose remove 53000-53009/udp")
         site.enter(SERVER, f"bgplb expose remove 443/tcp; bgplb expose outbound {HOST} --remove")
         mail.type(site[SERVER].run("bgplb", "expose", "routes", HOST))
         assert (mail.type(LEFT), leaves_from(site)) == (before, [HOME_LINE])
