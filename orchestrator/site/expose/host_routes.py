@@ -189,7 +189,7 @@ def _marks(route: ReturnRoute) -> Iterator[str]:
     if route.checked_by_ping:
         yield f"{reply} {family} daddr {route.check_source} {mark}"
     if forward.protocol == "udp":
-        yield f"ct state related {_started_from(forward)} {mark}"
+        yield f"ct state related {protocol} {_started_from(forward)} {mark}"
         if host_ports(forward)[-1] > _MAX_RULE_PORT:
             yield f"{family} saddr {route.host} udp sport {_MAX_RULE_PORT + 1} {mark}"
     elif is_routed_by_port(forward):  # peer-to-peer programs connect from the port that they listen on
@@ -200,8 +200,8 @@ def _marks(route: ReturnRoute) -> Iterator[str]:
 
 
 def _started_from(forward: Forward) -> str:
-    """Match the UDP flows that have the forward's target as their source, after any NAT."""
-    source = f"ct reply {_family(forward.to)} daddr {forward.to} ct protocol 17 ct reply proto-dst {_ports(forward)}"
+    """Match the flows that have the forward's target as their source after NAT. nft needs the protocol first."""
+    source = f"ct reply {_family(forward.to)} daddr {forward.to} ct reply proto-dst {_ports(forward)}"
     return f"ct direction original {source}"
 
 
@@ -215,9 +215,7 @@ def _containers(host: str, udp: Sequence[tuple[ReturnRoute, Forward]]) -> Iterat
     family = _family(host)
     source = f"{family} saddr . udp sport"
     target = f"{family} daddr . udp dport"
-    set_type = f"ipv{ip_address(host).version}_addr . inet_service"
     # nft 1.0.6 aborts on the update of a map whose key is longer than an IPv6 address.
-    map_type = "inet_service" if ":" in host else set_type
     source_key, target_key = ("udp sport", "udp dport") if ":" in host else (source, target)
     options = "size 65535; flags dynamic,timeout; timeout 7d;"
     nat_address = f"[{host}]" if ":" in host else host
@@ -226,14 +224,14 @@ def _containers(host: str, udp: Sequence[tuple[ReturnRoute, Forward]]) -> Iterat
     marks = []
     for route, forward in udp:
         name = f"udp{forward.to_port}"
-        sets.append(f"map {name}_ports {{ type {map_type} : inet_service; {options} }}")
-        sets.append(f"set {name} {{ type {set_type}; {options} }}")
+        sets.append(f"map {name}_ports {{ typeof {source_key} : udp sport; {options} }}")
+        sets.append(f"set {name} {{ typeof {source}; {options} }}")
         arrived = f"ct original {family} daddr {host} meta l4proto udp ct original proto-dst {_ports(forward)}"
         learn = f"update @{name} {{ {target} }} update @{name}_ports {{ {target_key} : ct original proto-dst }}"
         nat.append(f"ct status dnat {arrived} {learn}")
         routed = f"rt {family} nexthop {route.next_hop} {source} @{name}"
-        nat.append(f"{routed} snat to {nat_address} : {source_key} map @{name}_ports")
-        for flows in ("ct status & confirmed == 0", _started_from(forward)):
+        nat.append(f"{routed} snat {family} to {nat_address} : {source_key} map @{name}_ports")
+        for flows in ("ct status & confirmed == 0", f"meta l4proto udp {_started_from(forward)}"):
             marks.append(f"{flows} {source} @{name} meta mark set {_mark(route)}")
     yield from dict.fromkeys(sets)
     for name, rules in (("published", nat), ("replies", marks)):

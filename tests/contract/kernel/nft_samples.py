@@ -26,7 +26,8 @@ from dataplane.nft.service_check import with_checks
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.spread import spread_rules
 from dataplane.nft.table import Nft
-from fsm._numbers import NftTable
+from fsm._numbers import ROUTED_HOST_NFT_PREFIX, NftTable
+from fsm.records import PoolSpec
 from fsm.records._address_lists import ListRef
 from fsm.records._two_way import PublicPorts, RoutedPort
 from fsm.records.cluster import Backend
@@ -35,6 +36,7 @@ from fsm.records.outbound import SourceNat
 from orchestrator.agents import worker
 from orchestrator.config.egress import PRIVATE_RANGES
 from orchestrator.intent._list_files import parse_ranges
+from orchestrator.site.expose.host_routes import host_routes
 
 PREFIX, TUNNELS, PROBE, MASK, SEGMENTS = "bgplb-", ("bgplb-e0", "bgplb-e1"), "bgplb-p0", 0x70, "fd00:5::/32"
 
@@ -126,5 +128,12 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
     for wanted in (limits[:2], limits[1:]):
         await _limits.ConnectionLimits("fab0", namespace).ensure(wanted, partial(asyncio.sleep, 0, {3: 50}))
     yield _limits.TABLE.split()[1]
+    for host, hop in (("192.168.1.20", "192.168.1.240"), ("fd00::20", "fd00::f0")):
+        forward = Forward(hop, "udp", 5000, 5009, host, 6000, masquerade=False)
+        pool = PoolSpec("p", "", (hop,), "g", forwards=(forward,), session_addresses=(hop,))
+        table = f"inet {ROUTED_HOST_NFT_PREFIX}sample"
+        content = "\n".join(host_routes(host, [pool], 1280).containers)
+        await program.load(table, f"{program.removal(table)}\ntable {table} {{\n{content}\n}}\n", namespace)
+        yield table.split()[1]
     await program.load(f"inet {silence.TABLE}", silence.ruleset(TUNNELS, 30_000), namespace)
     yield silence.TABLE

@@ -11,7 +11,9 @@ from fsm.records.forwarding import Forward
 from fsm.records.outbound import Outbound, SourceNat
 from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.host_script import script
+from tests.pinned import pinned
 from tests.trust.small_internet import NetworkNamespace
+from tests.unpacked import Unpacked
 from tests.wiring.box import need
 
 pytestmark = pytest.mark.root
@@ -103,10 +105,15 @@ def test_the_script_changes_nothing_on_another_host_or_another_lan(host):
     assert host.state() == before
 
 
-def test_the_script_fails_with_the_ip_of_busybox_and_changes_nothing(host):
-    need("busybox")
+@pytest.fixture(scope="module")
+def busybox(tmp_path_factory):
+    return next(Unpacked(tmp_path_factory.mktemp("debian"), "busybox").root.glob("**/bin/busybox"))
+
+
+@pytest.mark.system
+def test_the_script_fails_with_the_ip_of_busybox_and_changes_nothing(host, busybox):
     before = host.state()
-    done = host.install(host.inbound, first='ip() { busybox ip "$@"; }')
+    done = host.install(host.inbound, first=f'ip() {{ {busybox} ip "$@"; }}')
     assert done.returncode == 1 and "Install iproute2" in done.stderr
     assert host.state() == before
 
@@ -118,14 +125,31 @@ def test_the_script_fails_if_other_rules_come_first(host, kind):
     assert done.returncode == 1 and "The routes have no effect" in done.stderr
 
 
+def test_a_saved_rule_set_with_the_scripts_table_loads_again(host):
+    host.install(host.inbound)
+    before = host.state()
+    host.namespace.run("sh", "-ec", 'saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -')
+    assert host.state() == before
+
+
 def with_ports(pool, first, last, **changes):
     return replace(pool, forwards=(replace(pool.forwards[1], port=first, end_port=last, to_port=first, **changes),))
+
+
+@pytest.mark.system
+def test_the_script_works_with_a_new_nft_and_the_awk_of_busybox(host, busybox):
+    programs = f'PATH={pinned("nft13")}:$PATH; awk() {{ {busybox} awk "$@"; }}'
+    pool = with_ports(host.inbound, 53000, 65535)
+    done = host.install(replace(pool, forwards=(*pool.forwards, *host.inbound.forwards)), first=programs)
+    assert done.returncode == 0 and "warning" not in done.stderr, done.stderr
+    assert reserved(host) == "53000-65535"
 
 
 def reserved(host):
     return host.namespace.run("cat", "/proc/sys/net/ipv4/ip_local_reserved_ports").strip()
 
 
+@pytest.mark.system
 def test_a_udp_range_is_reserved_until_the_last_script_releases_it_and_foreign_ports_stay(host):
     host.namespace.run("sysctl", "-w", "net.ipv4.ip_local_reserved_ports=9000,54000")
     assert host.install(with_ports(host.inbound, 53000, 65535)).returncode == 0
@@ -138,12 +162,14 @@ def test_a_udp_range_is_reserved_until_the_last_script_releases_it_and_foreign_p
     assert reserved(host) == "9000,54000" and not list(host.folder.iterdir())
 
 
+@pytest.mark.system
 def test_a_range_that_would_leave_the_host_without_ports_is_not_reserved(host):
     done = host.install(with_ports(host.inbound, 10000, 60000))
     assert done.returncode == 0 and "will use exposed UDP ports" in done.stderr
     assert reserved(host) == ""
 
 
+@pytest.mark.system
 def test_the_restore_command_brings_back_all_that_a_boot_loses(host):
     restore = host.install(with_ports(host.inbound, 53000, 53009)).stderr.partition("once the LAN is up: ")[2]
     before = host.state()
