@@ -226,13 +226,14 @@ def _containers(host: str, udp: Sequence[tuple[ReturnRoute, Forward]]) -> Iterat
         name = f"udp{forward.to_port}"
         sets.append(f"map {name}_ports {{ typeof {source_key} : udp sport; {options} }}")
         sets.append(f"set {name} {{ typeof {source}; {options} }}")
-        arrived = f"ct original {family} daddr {host} meta l4proto udp ct original proto-dst {_ports(forward)}"
+        # nft would leave `meta l4proto udp` out of a saved rule set, which it then could not load.
+        arrived = f"ct original {family} daddr {host} udp dport != 0 ct original proto-dst {_ports(forward)}"
         learn = f"update @{name} {{ {target} }} update @{name}_ports {{ {target_key} : ct original proto-dst }}"
         nat.append(f"ct status dnat {arrived} {learn}")
         routed = f"rt {family} nexthop {route.next_hop} {source} @{name}"
         nat.append(f"{routed} snat {family} to {nat_address} : {source_key} map @{name}_ports")
-        for flows in ("ct status & confirmed == 0", f"meta l4proto udp {_started_from(forward)}"):
-            marks.append(f"{flows} {source} @{name} meta mark set {_mark(route)}")
+        for flows in ("ct status & confirmed == 0", _started_from(forward)):
+            marks.append(f"{source} @{name} {flows} meta mark set {_mark(route)}")
     yield from dict.fromkeys(sets)
     for name, rules in (("published", nat), ("replies", marks)):
         yield from (f"chain {name} {{", *(f"  {rule}" for rule in dict.fromkeys(rules)), "}")

@@ -59,6 +59,15 @@ async def test_a_service_may_send_first_whichever_hop_has_forgotten_the_flow(sit
     assert site.leaked() == (not outbound), "another port keeps its route"
 
 
+async def test_saved_rule_sets_load_again(site):
+    site.is_outbound = True
+    site.expose(6000, 6009, 7000)
+    service, client = await start(site, last=5069)
+    for hop in (site.gateway, site.edges[0]):
+        site.run(hop, 'saved=$(nft list ruleset); nft flush ruleset; echo "$saved" | nft -f -')
+    assert_talk(service, client, (site.public, 5060))
+
+
 async def test_a_running_flow_follows_a_change_of_masquerading(site):
     service, client = await start(site)
     for masquerade in (False, True, False):
