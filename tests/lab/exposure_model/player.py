@@ -1,0 +1,313 @@
+"""Executes steps, and checks four invariants after each. A violation begins with the name of its invariant:
+
+served     exactly the permitted clients are served, from the right address and port, on old flows and new
+home line  no packet for a client reaches the home router
+untouched  flows that the step does not concern lose nothing, and their pools stay
+output     the status, `expose list` and the command's own output are true
+"""
+
+import re
+import time
+from collections import Counter
+
+from tests.lab.exposure_model.model import (
+    BLOCKED,
+    GATEWAYS,
+    HOSTS,
+    ON_GATEWAY,
+    PEER_PORT,
+    UNSPECIFIED,
+    Delivery,
+    Model,
+    Placement,
+    Ports,
+    parse,
+    version_of,
+)
+from tests.lab.exposure_model.promises import Promise, State, needless_moves, promise
+from tests.lab.exposure_model.traffic import ROUND_S
+
+FLOW_PATIENCE_S = 10
+STATUS_PATIENCE_S = 75
+REFUSED = (3, 4, 6)
+
+
+def _until_none(find_problems, patience_s, interval_s=0.05):
+    """Return no problems as soon as there are none, or else the last ones."""
+    deadline = time.monotonic() + patience_s
+    while (problems := list(find_problems())) and time.monotonic() < deadline:
+        time.sleep(interval_s)
+    return problems
+
+
+def _since(records, first_round):
+    return {value for number, value in records.items() if number >= first_round}
+
+
+class Player:
+    def __init__(self, site):
+        self.site = site
+        self.traffic = site.traffic
+        self.state = State(Model(), {})
+        self.totals = Counter()
+        self._before = self.state
+        self._step = ""
+        self._flows = []
+        self._unchecked_round = 0
+        self._violations = []
+
+    def close(self):
+        self._end(self._flows)
+
+    def play(self, step):
+        """Execute a step, and return its violations."""
+        self._step = step
+        self._before = self.state
+        self._violations = []
+        action, *words = step.split()
+        self.totals[action] += 1
+        if action == "expose":
+            self._expose(words)
+        elif action == "move":
+            self._move(*words)
+        else:
+            self.site.inject(action, *words)
+        patience_s = 0 if self._violations else STATUS_PATIENCE_S
+        self._report("output", _until_none(self._read_status, patience_s, 0.5))
+        if self.state.placements.keys() == {*self.state.model.exposures, *self.state.model.outbound}:
+            self._check_flows()
+        return self._violations
+
+    def _report(self, invariant, problems):
+        problems = list(problems)
+        if problems and not self._violations:
+            self.site.save_kernel_state(time.strftime("%H%M%S"))
+        self._violations += [f"{invariant}: {each}" for each in problems]
+
+    # Commands
+
+    def _move(self, pool):
+        owners = next(each.owners for each in self.state.placements.values() if each.pool == pool)
+        target = next(name for name in GATEWAYS if name != owners[0])
+        done = self.site.bgplb("pool", "move", f"{pool}.0" if owners[1:] else pool, "--to", target, "--reason", "test")
+        if done.returncode:
+            self._report("output", [f"the move failed: {done.stderr}"])
+
+    def _expose(self, words):
+        command = parse(words)
+        old = self.state.model
+        placements = self.state.placements
+        new = old.after(command, placements)
+        selected = [] if command.verb == "outbound" else old.selected(command, placements)
+        hosts = {x.exposures[ports].host for x in (old, new) for ports in selected if ports in x.exposures}
+        is_removal = command.verb == "remove" or command.remove
+        script_first = not is_removal and {command.subject, *hosts} & (old.routed_hosts() | new.routed_hosts())
+        saved = self.site.saved()
+        done = self.site.expose(*words, "--wait", "0" if script_first else "60")
+        if done.returncode in REFUSED:
+            self.totals["refused"] += 1
+            if not old.may_refuse(command, placements):
+                self._report("output", [f"refused without a reason in the manual: {done.stderr}"])
+            if self.site.saved() != saved:
+                self._report("output", ["the command was refused, but has changed the manifests"])
+            return
+        self.state = State(new, placements)
+        self._run_scripts(done.stdout + done.stderr, command)
+        if script_first and not done.returncode:
+            done = self.site.expose(*words)
+        if done.returncode:
+            self._report("output", [f"exit code {done.returncode}: {done.stderr}"])
+        elif command.verb == "add":
+            self._report("output", self._false_claims(command, selected, done))
+
+    def _run_scripts(self, printed, command):
+        """Run a host's script only if the command says so, as a user would."""
+        hosts = set(re.findall(r"'bgplb expose routes ([\d.a-f:]+)'", printed))
+        if "'bgplb expose routes'" in printed:
+            hosts.add(command.subject)
+        self._check_home_line(self._before.model)
+        self._end(flow for flow in self._flows if self.state.model.expects(flow.probe) == UNSPECIFIED)
+        for host in sorted(hosts):
+            self.site.run_script(host)
+        self._check_home_line(self._before.model, self.state.model)
+
+    def _false_claims(self, command, selected, done):
+        model = self.state.model
+        for ports in selected:
+            is_bypassed = model.is_bypassed(model.exposures[ports])
+            if is_bypassed and "open to" not in done.stderr:
+                yield f"others reach {ports.text} despite its allow-list, without a warning: {done.stdout}"
+        if command.share_pool or command.spread or command.keep_connections is not None:
+            rows = [row for row in self.site.listing()["exposures"] if _ports_of(row) in selected]
+            if command.share_pool and len({row["pool"] for row in rows}) > 1:
+                yield "--share-pool was accepted, but the ports are in several pools"
+            if command.spread and any(row["spread"] != command.spread for row in rows):
+                yield "--spread was accepted without effect"
+            if any(command.keep_connections not in (None, bool(row["session_addresses"])) for row in rows):
+                yield "--keep-connections or its opposite was accepted without effect"
+
+    # Status
+
+    def _read_status(self):
+        """Update the placements, and yield what the status and the list say that is not true."""
+        model = self.state.model
+        listing = self.site.listing()
+        status = self.site.status()
+        pools = {pool["name"]: pool for pool in status["pools"]}
+        rows = {_ports_of(row): row for row in listing["exposures"]}
+        rows |= {row["source"].partition("/")[0]: row for row in listing["outbound"]}
+        if difference := rows.keys() ^ {*model.exposures, *model.outbound}:
+            yield f"the list and the model differ in {difference}"
+        if status["verdict"]["word"] != ("DEGRADED" if self.site.powered_off else "OK"):
+            yield f"the status is {status['verdict']['word']}: {status['verdict']['reasons']}"
+        placements = {}
+        for key, row in rows.items():
+            addresses = row.get("session_addresses", pools.get(row["pool"], {}).get("session_addresses", ()))
+            placements[key] = Placement(row["pool"], tuple(addresses), tuple(row.get("shards") or [row["gateway"]]))
+            if row["state"] != "served" or self.site.powered_off in placements[key].owners:
+                yield f"{row['pool']} is listed as {row['state']} on {row['gateway']}: {row['reasons']}"
+            exposure = model.exposures.get(key)
+            if exposure and row["keeps_client_address"] != (exposure.keeps_address or exposure.host == ON_GATEWAY):
+                yield f"{row['pool']} is listed with keeps_client_address: {row['keeps_client_address']}"
+        self.state = State(model, placements)
+
+    # Packets
+
+    def _check_flows(self):
+        model = self.state.model
+        self._report("served", _until_none(self._wrong_old_flows, FLOW_PATIENCE_S))
+        fresh = self._check_new_flows()
+        last_round = self.traffic.send_round()
+        if _until_none(lambda: self._losses(last_round), 1):
+            self._follow_moves()
+            self._report("untouched", _until_none(lambda: self._losses(last_round), FLOW_PATIENCE_S / 3))
+        self._unchecked_round = last_round + 1
+        self._report("untouched", (f"{x} has moved" for x in needless_moves(self._step, self._before, self.state)))
+        self.totals["old flows"] += len(self._flows)
+        self.totals["new flows"] += len(fresh)
+
+        # The oldest flow of each probe stays, as long as the model can tell what it must do.
+        kept = {x.probe: x for x in fresh if x.probe.protocol == "udp" or x.answers}
+        if not self._violations:
+            kept |= {x.probe: x for x in self._flows if x.probe in kept and self._stays(x)}
+        self._flows += fresh
+        self._end(flow for flow in self._flows if kept.get(flow.probe) is not flow)
+        unlisted = {*HOSTS[4], *HOSTS[6]} - model.outbound.keys()
+        seen = {leak.source for leak in self._check_home_line(model)}
+        self._report("served", (f"the other traffic of {host} has lost its route" for host in unlisted - seen))
+
+    def _stays(self, flow):
+        old = self._before.model.expects(flow.probe)
+        new = self.state.model.expects(flow.probe)
+        if flow.probe.protocol == "udp":
+            return new != BLOCKED or not flow.far_end
+        if old != new or not isinstance(new, Delivery) or self._promise(flow) == Promise.MAY_BREAK:
+            return False
+        key = new.carriers[0]
+        return self._before.placements[key].session_addresses == self.state.placements[key].session_addresses
+
+    def _end(self, flows):
+        for flow in list(flows):
+            self.traffic.end(flow)
+            self._flows.remove(flow)
+
+    def _promise(self, flow):
+        return promise(flow.probe, self._step, self._before, self.state)
+
+    def _follow_moves(self):
+        """Return whether a pool has moved since the status was read, as shards and a host's ports do by themselves."""
+        known = self.state
+        _until_none(self._read_status, 0 if self._violations else FLOW_PATIENCE_S, 0.5)
+        return self.state != known
+
+    def _wrong_old_flows(self):
+        expected = {}
+        for flow in self._flows:
+            delivery = self.state.model.expects(flow.probe)
+            if flow.probe.protocol == "udp" or delivery == BLOCKED:
+                expected[flow] = delivery
+            elif self._promise(flow) != Promise.MAY_BREAK:
+                expected[flow] = self._before.model.expects(flow.probe)
+        if problems := self._compare(expected, 1, is_new=False):
+            self._follow_moves()
+        return problems
+
+    def _check_new_flows(self):
+        model = self.state.model
+        expected = {self.traffic.open(probe): model.expects(probe) for probe in model.probes()}
+        problems = self._compare(expected, FLOW_PATIENCE_S, is_new=True)
+        if problems and self._follow_moves():
+            for flow in expected:
+                self.traffic.end(flow)
+            return self._check_new_flows()
+        self._report("served", problems)
+        return list(expected)
+
+    def _compare(self, expected, patience_s, is_new):
+        """Wait until the permitted flows are answered, and return how all flows differ from the model."""
+
+        def unanswered():
+            with self.traffic.lock:
+                return [x for x in permitted if not x.error and not _since(x.answers, first_round)]
+
+        permitted = [flow for flow, delivery in expected.items() if delivery != BLOCKED]
+        first_round = self.traffic.send_round()
+        _until_none(unanswered, patience_s)
+        if is_new or not permitted:
+            time.sleep(ROUND_S)  # no event shows that a packet was dropped
+        with self.traffic.lock:
+            found = {x: self._difference(x, delivery, first_round, is_new) for x, delivery in expected.items()}
+        return [f"{'new' if is_new else 'old'} {flow} {text}" for flow, text in found.items() if text]
+
+    def _difference(self, flow, delivery, first_round, is_new):
+        arrivals = _since(flow.arrivals, first_round)
+        senders = _since(flow.answers, first_round) | _since(flow.streamed, first_round)
+        if delivery == BLOCKED:
+            return f"is not blocked: {arrivals or senders}" if arrivals or senders else ""
+        if flow.error or not _since(flow.answers, first_round):
+            return f"gets no answer: {flow.error or arrivals or 'nothing arrives'}"
+        if senders != {flow.destination}:
+            return f"is answered from {senders}"
+        placement = self.state.placements[delivery.carriers[0]]
+        version = version_of(flow.probe.source)
+        owners = [GATEWAYS[name][version] for name in placement.owners]
+        hidden = (placement.session_addresses or owners) if is_new else (*placement.session_addresses, *owners)
+        sources = delivery.sources or [(address, 0) for address in hidden]
+        hosts = owners if delivery.host == ON_GATEWAY else [delivery.host]
+        for each in arrivals:
+            if each.host not in hosts or delivery.port not in (0, each.port):
+                return f"arrives at {each.host} {each.port}, not at {hosts} {delivery.port}"
+            if (each.source, 0) not in sources and (each.source, each.source_port) not in sources:
+                return f"arrives from {each.source} {each.source_port}, not from {sources}"
+        return ""
+
+    def _losses(self, last_round):
+        with self.traffic.lock:
+            for flow in self._flows:
+                rounds = {each for each in flow.sent if self._unchecked_round <= each <= last_round}
+                if self.state.model.expects(flow.probe) == BLOCKED:
+                    if self._before.model.expects(flow.probe) == BLOCKED and rounds & flow.arrivals.keys():
+                        yield f"{flow} was admitted for a moment: {_since(flow.arrivals, min(rounds))}"
+                elif self._promise(flow) == Promise.LOSSLESS:
+                    if lost := rounds - flow.answers.keys():
+                        yield f"{flow} has lost {len(lost)} of {len(rounds)}, from number {min(lost) - min(rounds)}"
+                    elif len(paths := _since(flow.arrivals, min(rounds))) > 1:
+                        yield f"{flow} has changed its translation: {paths}"
+
+    def _check_home_line(self, *scripts):
+        """Check and return what the router got since the last call, while the hosts had these models' scripts."""
+        leaks = Counter(self.traffic.take_leaks())
+        for leak, count in leaks.items():
+            service = leak[:3]
+            is_own_traffic = leak.port == PEER_PORT and leak.source in (*HOSTS[4], *HOSTS[6])
+            # client-addresses.md: a port uses the home line before the script adds its route, and after it removes it.
+            is_changing = self._before.model.routes(*service) != self.state.model.routes(*service)
+            if all(each.routes(*service) for each in scripts) or not (is_own_traffic or is_changing):
+                self._report("home line", [f"{count} of {leak}"])
+        return leaks
+
+
+def _ports_of(row):
+    mapping = row["mapping"]
+    version = version_of(mapping["to"])
+    return Ports(version, mapping["address"], mapping["protocol"], mapping["port"], mapping["end_port"])

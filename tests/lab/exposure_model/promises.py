@@ -1,0 +1,85 @@
+"""What a step may do to a flow that is already open. Each exemption names the page of the manual that states it."""
+
+from dataclasses import dataclass
+from enum import IntEnum
+
+from tests.lab.exposure_model.model import ON_GATEWAY, Delivery, Model
+
+
+class Promise(IntEnum):
+    MAY_BREAK = 0
+    """A TCP connection may end. A UDP flow must still recover."""
+    RECOVERS = 1
+    LOSSLESS = 2
+
+
+@dataclass(frozen=True)
+class State:
+    model: Model
+    placements: dict
+    """By an exposure's `Ports`, or an outbound host's address."""
+
+
+def promise(probe, step, before, after):
+    """Return the promise for a flow that the model delivers after the step."""
+    old = before.model.expects(probe)
+    new = after.model.expects(probe)
+    if not isinstance(old, Delivery) or old.carriers != new.carriers:
+        return Promise.MAY_BREAK
+    promises = [_of_change(old, new)]
+    for key in new.carriers:
+        promises.append(_of_placement(old, before.placements[key], after.placements[key]))
+        promises.append(_of_fault(step, probe, old, before.placements[key]))
+    return min(promises)
+
+
+def _of_change(old, new):
+    if old == new:
+        return Promise.LOSSLESS
+    # reference/exposures.md: connections finish with the old target, unless they need a route that the script removes.
+    return Promise.MAY_BREAK if old.sources and old.host != ON_GATEWAY else Promise.RECOVERS
+
+
+def _of_placement(delivery, old, new):
+    if old == new:
+        return Promise.LOSSLESS
+    # connections.md: connections survive only a move with an unchanged session address. spread.md: it has none.
+    if set(old.session_addresses) - set(new.session_addresses):
+        return Promise.MAY_BREAK
+    is_kept = old.session_addresses and delivery.host != ON_GATEWAY
+    return Promise.RECOVERS if is_kept or old.owners == new.owners else Promise.MAY_BREAK
+
+
+def _of_fault(step, probe, delivery, placement):
+    fault, host, *_ = step.split()
+    if fault not in ("flush-ruleset", "flush-conntrack") or host not in ("edge-1", *placement.owners):
+        return Promise.LOSSLESS
+    # architecture.md, "The reset guard": a translation ends with its entry, and a gateway guards only some ports.
+    if fault == "flush-conntrack":
+        return Promise.MAY_BREAK
+    ports = delivery.carriers[0]
+    is_guarded = probe.is_inbound and delivery.host != ON_GATEWAY and ports.first == ports.last
+    return Promise.RECOVERS if host == "edge-1" or is_guarded else Promise.MAY_BREAK
+
+
+def needless_moves(step, before, after):
+    """Yield the pools that have another owner although neither the step nor the manual gives a reason."""
+    action, subject, *_ = step.split()
+    for key, new in after.placements.items():
+        old = before.placements.get(key, new)
+        if old.owners == new.owners or (action, subject) == ("move", new.pool):
+            continue
+        if action == "power-off" and subject in old.owners:
+            continue
+        if len(old.owners) > 1 or len(new.owners) > 1:  # spread.md: shards return to even the load
+            continue
+        if new.session_addresses or not _has_joined_its_host(key, after):
+            yield new.pool
+
+
+def _has_joined_its_host(ports, state):
+    """reference/exposures.md, "Backend affinity"."""
+    own = state.placements[ports]
+    host = state.model.exposures[ports].host
+    others = (state.placements[x.ports] for x in state.model.exposures.values() if x.host == host)
+    return any(each.pool != own.pool and own.owners[0] in each.owners for each in others)

@@ -1,0 +1,91 @@
+"""Random and fixed sequences of `expose` commands, moves and faults agree with the model in `exposure_model`."""
+
+import os
+import time
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from tests.lab.exposure_model.home_site import running_site
+from tests.lab.exposure_model.player import Player
+from tests.lab.exposure_model.steps import next_step
+
+SEEDS = os.environ.get("BGPLB_SEEDS", "1,2").split(",")
+STEPS = int(os.environ.get("BGPLB_STEPS", "50"))
+KEEP_GOING = bool(os.environ.get("BGPLB_KEEP_GOING"))
+
+pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600 + 30 * STEPS)]
+
+SEQUENCES = {
+    "service-speaks-first": """
+        expose add 7000/udp --to 192.168.1.20 --keep-client-address
+        flush-conntrack worker-1
+    """,
+    "outbound-host-keeps-its-exposed-port": """
+        expose outbound 192.168.1.20
+        expose add 7000/udp --to 192.168.1.20 --keep-client-address
+    """,
+    "allow-list-is-bypassed": """
+        expose add 7000/tcp --to 192.168.1.20 --address 203.0.113.1
+        expose add 7000/tcp --to 192.168.1.20 --allow 198.51.100.10
+    """,
+    "pool-is-shared-later": """
+        expose add 7000,7001/tcp --to 192.168.1.20
+        expose add 7000,7001/tcp --to 192.168.1.20 --share-pool
+    """,
+    "retarget-from-the-gateways": """
+        expose add 7000/tcp --to gateway --keep-client-address
+        expose add 7000/tcp --to 192.168.1.20
+    """,
+    "ephemeral-ports": """
+        expose add 32768-51799/udp --to 192.168.1.20 --check host
+        expose add 51900-61000/udp --to 192.168.1.20 --check host
+    """,
+}
+"""Each of these once broke an invariant."""
+if replay := os.environ.get("BGPLB_REPLAY"):
+    SEQUENCES = {Path(name).stem: Path(name).read_text() for name in replay.split(",")}
+
+
+@pytest.fixture(scope="module")
+def site():
+    with running_site(f"model{os.getpid()}") as running:
+        yield running
+
+
+@pytest.fixture
+def player(site):
+    site.clear()
+    with closing(Player(site)) as playing:
+        yield playing
+
+
+def play(player, steps, origin):
+    played = []
+    violations = []
+    for step in steps:
+        played.append(step)
+        print(f"{time.strftime('%T')} {len(played):3} {step}", flush=True)
+        for violation in player.play(step):
+            print(f"    {violation}", flush=True)
+            violations.append(f"step {len(played)}, {violation}")
+        if violations and not KEEP_GOING:
+            break
+    print(f"{origin}: {len(played)} steps, {len(violations)} violations; {dict(player.totals)}")
+    if violations:
+        hint = f"To replay {origin}, save these steps in a file, and run with BGPLB_REPLAY=FILE and -k fixed:"
+        pytest.fail("\n".join([*violations[:20], hint, *played]), pytrace=False)
+
+
+@pytest.mark.parametrize("name", SEQUENCES)
+def test_fixed_steps_agree_with_the_model(player, name):
+    play(player, filter(None, map(str.strip, SEQUENCES[name].splitlines())), name)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_steps_agree_with_the_model(player, site, seed):
+    random = Random(int(seed))
+    steps = (next_step(random, player.state.model, player.state.placements, site.powered_off) for _ in range(STEPS))
+    play(player, steps, f"seed {seed}")
