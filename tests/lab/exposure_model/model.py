@@ -22,9 +22,11 @@ PROBED_PORTS = {"tcp": (7000, 7001, 7100, 7102), "udp": (7000, 7001, 7100, 7102,
 SERVICE_PORTS = (7000, 7001, 7100, 7101, 7102, 8000, 8001, 8002, 40000, 60000)
 PEER_PORT = 9000
 """Where the first client listens for the LAN hosts' own connections."""
+_FILLER = tuple(f"198.19.{number // 100}.{number % 100 * 2}" for number in range(1500))
+"""Makes a list too long for a manifest."""
 LIST_FILES = {
     "/run/first.txt": ("198.51.100.0/26", "198.51.100.10", "2001:db8:51::/48"),
-    "/run/others.txt": ("198.51.100.64/26", "198.51.100.128/26", "2001:db8:52::/47", "2001:db8:53::/64"),
+    "/run/others.txt": ("198.51.100.64/26", "198.51.100.128/26", "2001:db8:52::/47", "2001:db8:53::/64", *_FILLER),
 }
 
 
@@ -131,6 +133,7 @@ def parse(words):
     for name in ("keep-client-address", "keep-connections", "share-pool", "ipv6", "remove"):
         parser.add_argument(f"--{name}", action=argparse.BooleanOptionalAction)
     parser.add_argument("--spread", type=int)
+    parser.add_argument("--check-interval")
     return parser.parse_args(words)
 
 
@@ -172,7 +175,7 @@ def _changed(exposure, command):
         fields["denied"] = exposure.denied - clients_in([command.undeny], version)
     if command.deny_file:
         fields["denied_by_file"] = clients_in(LIST_FILES.get(command.deny_file, ()), version)
-    if command.limit:
+    if command.limit and "/" not in command.limit:
         fields["limit"] = 0 if command.limit == "none" else int(command.limit)
     return replace(exposure, **fields)
 

@@ -12,6 +12,7 @@ from collections import Counter
 
 from tests.lab.exposure_model.model import (
     BLOCKED,
+    CLIENTS,
     GATEWAYS,
     HOSTS,
     ON_GATEWAY,
@@ -21,6 +22,7 @@ from tests.lab.exposure_model.model import (
     Model,
     Placement,
     Ports,
+    Probe,
     parse,
     version_of,
 )
@@ -29,6 +31,8 @@ from tests.lab.exposure_model.traffic import ROUND_S
 
 FLOW_PATIENCE_S = 10
 STATUS_PATIENCE_S = 75
+BURST = 20
+"""More connections than any TCP limit of the steps."""
 REFUSED = (3, 4, 6)
 
 
@@ -192,9 +196,41 @@ class Player:
             kept |= {x.probe: x for x in self._flows if x.probe in kept and self._stays(x)}
         self._flows += fresh
         self._end(flow for flow in self._flows if kept.get(flow.probe) is not flow)
+        self._report("served", self._wrong_limits())
         unlisted = {*HOSTS[4], *HOSTS[6]} - model.outbound.keys()
         seen = {leak.source for leak in self._check_home_line(model)}
         self._report("served", (f"the other traffic of {host} has lost its route" for host in unlisted - seen))
+
+    def _wrong_limits(self):
+        """Open a burst of connections to each TCP port that has a limit, or has just lost it."""
+        model = self.state.model
+        for ports, exposure in model.exposures.items():
+            was_limited = self._before.model.exposures.get(ports, exposure).limit
+            client = next(filter(exposure.admits, CLIENTS[ports.version]), None)
+            is_reached = model.exposure_at(ports.public, "tcp", ports.first) is exposure
+            if client and is_reached and (exposure.limit or was_limited):
+                limit = exposure.limit or BURST
+                held = sum(flow.probe.source == client and self._is_carried(flow, ports) for flow in self._flows)
+                admitted = self._burst(Probe("tcp", client, 0, ports.public, ports.first), limit - held)
+                # busy-clients.md: counts start at zero after a change or a flush, so older connections may not count.
+                if not limit - held <= admitted <= limit:
+                    yield f"{client} holds {held} connections to {ports}, and opens {admitted}; the limit is {limit}"
+
+    def _is_carried(self, flow, ports):
+        delivery = self.state.model.expects(flow.probe)
+        return isinstance(delivery, Delivery) and ports in delivery.carriers
+
+    def _burst(self, probe, awaited):
+        def answered():
+            return sum(bool(flow.answers) for flow in flows)
+
+        flows = [self.traffic.open(probe) for _ in range(BURST)]
+        _until_none(lambda: range(answered(), awaited), FLOW_PATIENCE_S)
+        time.sleep(ROUND_S)
+        for flow in flows:
+            self.traffic.end(flow)
+        self.totals["bursts"] += 1
+        return answered()
 
     def _stays(self, flow):
         old = self._before.model.expects(flow.probe)

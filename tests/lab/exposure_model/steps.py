@@ -1,6 +1,6 @@
 """Chooses random steps. A step is a line of text, which `Player.play` executes."""
 
-from tests.lab.exposure_model.model import CLIENTS, EXTRA, GATEWAYS, HOSTS, ON_GATEWAY, PUBLIC
+from tests.lab.exposure_model.model import CLIENTS, EXTRA, GATEWAYS, HOSTS, LIST_FILES, ON_GATEWAY, PUBLIC
 
 MAX_EXPOSURES = 7
 WIDE_RANGES = ("32768-51799/udp", "51900-61000/udp")
@@ -19,7 +19,7 @@ def next_step(random, model, placements, powered_off):
     if count:
         exposure = random.choice(list(model.exposures.values()))
         choices += [
-            (36, lambda: _change(random, exposure)),
+            (42, lambda: _change(random, exposure)),
             (2 * count, lambda: _remove(random, exposure.ports, placements)),
             (6, lambda: f"flush-ruleset {random.choice(['edge-1', *gateways])}"),
             (8, lambda: f"flush-conntrack {random.choice(['edge-1', 'worker-1', 'worker-2', *gateways])}"),
@@ -47,7 +47,8 @@ def _add(random):
         _random_target(random, ports, version),
         _sometimes(random, 0.3, f"--address {random.choice((PUBLIC, EXTRA, EXTRA))[version]}"),
         _sometimes(random, 0.3, "--share-pool"),
-        _sometimes(random, 0.3, _restriction(random, version)),
+        _sometimes(random, 0.9, "--check-interval 1"),  # the command waits for three checks
+        _sometimes(random, 0.3, _restriction(random, ports, version)),
         random.choice(("", "--keep-client-address", "--keep-client-address", _mode(random))),
     )
     return f"expose add {ports} {' '.join(words)}"
@@ -59,7 +60,8 @@ def _change(random, exposure):
     options = (
         _random_target(random, ports.text, ports.version),
         f"{same} {_mode(random)}",
-        f"{same} {_restriction(random, ports.version)}",
+        f"{same} {_restriction(random, ports.text, ports.version)}",
+        _restriction(random, ports.text, ports.version),
     )
     address = f"--address {ports.address}" if ports.address else ""
     return f"expose add {ports.text} {random.choice(options)} {address}"
@@ -93,9 +95,22 @@ def _mode(random):
     return random.choice(modes)
 
 
-def _restriction(random, version):
-    clients = ",".join(random.sample(CLIENTS[version], random.choice((1, 2))))
-    return random.choice((f"--allow {clients}", f"--allow {clients}", "--allow any"))
+def _restriction(random, ports, version):
+    indices = random.sample(range(3), random.choice((1, 2)))
+    allowed = ",".join(clients[index] for clients in CLIENTS.values() for index in indices)
+    client = random.choice(CLIENTS[version])
+    file = random.choice(list(LIST_FILES))
+    # Ended UDP flows count as connections for minutes, so only TCP gets a limit that the probes reach.
+    limit = random.choice(("5000", "500/s") if "udp" in ports else ("12", "16"))
+    narrower = (
+        f"--allow {allowed}",
+        f"--allow-file {file}",
+        f"--deny {client}",
+        f"--deny-file {file}",
+        f"--limit {limit}",
+    )
+    wider = ("--allow any", f"--undeny {client}", "--deny none", "--deny-file none", "--limit none")
+    return random.choice((*narrower, *narrower, *wider))
 
 
 def _remove(random, ports, placements):
