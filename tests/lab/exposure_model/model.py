@@ -253,6 +253,13 @@ class Model:
         ]
         return self.exposures[max(found, key=lambda each: bool(each.address))] if found else None
 
+    def service_of(self, probe):
+        """Return (host, port, whether it sees the client) of an inbound probe, regardless of lists, or None."""
+        if exposure := self.exposure_at(probe.destination, probe.protocol, probe.port):
+            port = exposure.to_port + probe.port - exposure.ports.first
+            return exposure.host, port, exposure.keeps_address or exposure.host == ON_GATEWAY
+        return None
+
     def routed_hosts(self):
         return {*self.outbound, *(each.host for each in self.exposures.values() if each.is_routed)}
 
@@ -279,9 +286,8 @@ class Model:
             exposure = self.exposure_at(probe.destination, probe.protocol, probe.port)
             if exposure is None or not exposure.admits(probe.source):
                 return BLOCKED
-            sees_client = exposure.keeps_address or exposure.host == ON_GATEWAY
-            port = exposure.to_port + probe.port - exposure.ports.first
-            return Delivery((exposure.ports,), exposure.host, port, ((probe.source, 0),) if sees_client else ())
+            host, port, sees_client = self.service_of(probe)
+            return Delivery((exposure.ports,), host, port, ((probe.source, 0),) if sees_client else ())
         if probe.source_port:
             return self._from_service(probe)
         if probe.source not in self.outbound:
@@ -291,8 +297,8 @@ class Model:
 
     def _from_service(self, probe):
         service = (probe.source, "udp", probe.source_port)
-        exposures = [each for each in self.exposures.values() if each.leads_to(*service)]
-        if not exposures or not self.routes(*service):
+        exposures = [each for each in self.exposures.values() if each.is_routed and each.leads_to(*service)]
+        if not exposures:
             return UNSPECIFIED
         sources = tuple((x.ports.public, x.ports.first + probe.source_port - x.to_port) for x in exposures)
         if [self.exposure_at(address, "udp", port) for address, port in sources] != exposures:
@@ -300,10 +306,7 @@ class Model:
         admitted = [each.admits(probe.destination) for each in exposures]
         if not all(admitted):
             return UNSPECIFIED if any(admitted) else BLOCKED
-        carriers = [each.ports for each in exposures]
-        if not all(each.is_routed for each in exposures) and probe.source in self.outbound:
-            carriers.append(probe.source)
-        return Delivery(tuple(carriers), probe.destination, 0, sources)
+        return Delivery(tuple(each.ports for each in exposures), probe.destination, 0, sources)
 
     def is_bypassed(self, exposure):
         """Return whether a client that is not on the allow-list reaches the same public port or service anyway."""

@@ -106,6 +106,7 @@ class Player:
         hosts = {x.exposures[ports].host for x in (old, new) for ports in selected if ports in x.exposures}
         is_removal = command.verb == "remove" or command.remove
         script_first = not is_removal and {command.subject, *hosts} & (old.routed_hosts() | new.routed_hosts())
+        self._mute_streams(old, new)
         saved = self.site.saved()
         done = self.site.expose(*words, "--wait", "0" if script_first else "60")
         if done.returncode in REFUSED:
@@ -123,6 +124,13 @@ class Player:
             self._report("output", [f"exit code {done.returncode}: {done.stderr}"])
         elif command.verb == "add":
             self._report("output", self._false_claims(command, selected, done))
+
+    def _mute_streams(self, old, new):
+        """A service that loses a flow, but may still send from its port, would rightly start another by streaming."""
+        for flow in self._flows:
+            if (service := old.service_of(flow.probe)) and flow.probe.protocol == "udp":
+                host, port, _ = service
+                flow.is_muted = service != new.service_of(flow.probe) and new.routes(host, "udp", port)
 
     def _run_scripts(self, printed, command):
         """Run a host's script only if the command says so, as a user would."""
@@ -334,6 +342,8 @@ class Player:
         """Check and return what the router got since the last call, while the hosts had these models' scripts."""
         leaks = Counter(self.traffic.take_leaks())
         for leak, count in leaks.items():
+            if self._is_lost_by_gateway(leak):
+                continue
             service = leak[:3]
             is_own_traffic = leak.port == PEER_PORT and leak.source in (*HOSTS[4], *HOSTS[6])
             # client-addresses.md: a port uses the home line before the script adds its route, and after it removes it.
@@ -341,6 +351,17 @@ class Player:
             if all(each.routes(*service) for each in scripts) or not (is_own_traffic or is_changing):
                 self._report("home line", [f"{count} of {leak}"])
         return leaks
+
+    def _is_lost_by_gateway(self, leak):
+        """reference/exposures.md: a service on a gateway uses the home line without its conntrack entry or rules."""
+        gateway = next((name for name, addresses in GATEWAYS.items() if leak.source in addresses.values()), None)
+        is_flushed = self._step in (f"flush-ruleset {gateway}", f"flush-conntrack {gateway}")
+        for ports, old in self._before.model.exposures.items():
+            if gateway and old.leads_to(ON_GATEWAY, leak.protocol, leak.source_port):
+                new = self.state.model.exposures.get(ports)
+                if is_flushed or new is None or (new.host, new.to_port) != (old.host, old.to_port):
+                    return True
+        return False
 
 
 def _ports_of(row):

@@ -53,6 +53,8 @@ class Flow:
     destination: tuple
     owned: list
     far_end: tuple | None = None
+    is_muted: bool = False
+    """The far end does not stream."""
     error: str = ""
     sent: list = field(default_factory=list)
     arrivals: dict = field(default_factory=dict)
@@ -168,7 +170,7 @@ class Traffic:
             assert self._thread.is_alive()
             self._round += 1
             for flow in self._flows.values():
-                if flow.far_end and flow.number % 2:
+                if flow.far_end and flow.number % 2 and not flow.is_muted:
                     self._send(*flow.far_end, MESSAGE.pack(STREAM, flow.number, self._round))
                 self._send(flow.sock, flow.destination, MESSAGE.pack(REQUEST, flow.number, self._round))
                 flow.sent.append(self._round)
