@@ -16,7 +16,7 @@ R = TypeVar("R", bound=PortRule)
 
 
 def delete_outdated(before: Sequence[PortRule], now: Sequence[PortRule], own: Collection[str] = ()) -> None:
-    """Delete the conntrack entries made obsolete by changing the DNAT rules from `before` to `now`.
+    """Delete the conntrack entries outdated by changing the DNAT rules from `before` to `now`, or older than them.
 
     If only a port's target changed, its TCP connections are kept so they can finish. `own` lists this host's addresses.
     """
@@ -32,6 +32,7 @@ def delete_outdated(before: Sequence[PortRule], now: Sequence[PortRule], own: Co
 
     if set(before) - set(now):
         query.delete(list(filter(outdated, query.entries(query.DESTINATION_NAT, query.DESTINATION_NAT))))
+    delete_untranslated(now, own)
 
 
 def delete_untranslated(rules: Sequence[PortRule], own: Collection[str]) -> None:

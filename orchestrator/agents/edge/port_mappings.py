@@ -14,7 +14,7 @@ from itertools import pairwise
 
 from dataplane.conntrack._two_way import sweep_edge
 from dataplane.conntrack.edge_flows import FlowPolicy
-from dataplane.conntrack.stale import delete_outdated, delete_untranslated
+from dataplane.conntrack.stale import delete_outdated
 from dataplane.conntrack.unanswered import delete_mistranslated
 from dataplane.diff import AddRule, DeleteRule
 from dataplane.errors import DataplaneError
@@ -446,7 +446,6 @@ class PortMappings(Controller):
                 self._may_have_proxies = bool(self._proxied)
             if self._applied or self._active:
                 await asyncio.to_thread(delete_outdated, self._applied, self._active, self._host.addresses)
-                await asyncio.to_thread(delete_untranslated, self._active, self._host.addresses)
                 if self._two_way or self._swept_two_way:
                     outbound = [each.source for each in self._installed.source_nat]
                     await asyncio.to_thread(sweep_edge, self._swept_two_way, self._two_way, outbound)

@@ -42,6 +42,9 @@ class PortForwards(Controller):
         self.active: tuple[Forward, ...] = ()
         """The forwards of all pools, with an address of this gateway in place of an empty target."""
         self._applied: tuple[Forward, ...] = ()
+        self._has_table = False
+        self._swept_repairs: int | None = None
+        """The table's repairs as of the last sweep. A flow that begins without the table would stay untranslated."""
         self._ranges = PublishedRanges(config.wireguard.interface_prefix)
         self._rendered: object = None
         """The arguments from which the current nftables rules were rendered."""
@@ -52,19 +55,22 @@ class PortForwards(Controller):
         self._applied = self.active
 
     async def prepare(self) -> None:
-        """Install changed port forwarding rules, and delete the conntrack entries of removed ones."""
+        """Install changed port forwarding rules, and delete the conntrack entries that contradict them."""
         await self._compute()
-        if self.active != self._applied:
+        repairs = self._runtime.reconciler.repairs
+        if self.active != self._applied or (self.active and self._has_table and repairs != self._swept_repairs):
             await self._runtime.reconciler.ensure_rules()
             with self._runtime.problems.capture("forwards"):
                 await asyncio.to_thread(delete_outdated, self._applied, self.active)
                 self._applied = self.active
+                self._swept_repairs = repairs
 
     def desired_state(self) -> DesiredState:
         return self._desired
 
     async def after_apply(self) -> None:
         """Start and stop the health checks of forwarded ports, now that their rules and routes are installed."""
+        self._has_table = True
         self._services.configure(self._checks)
         self._pools.check_context.limits.retain(x for pool in self._pools.state.pools.values() for x in pool.forwards)
 
