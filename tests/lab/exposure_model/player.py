@@ -120,6 +120,7 @@ class Player:
         self._run_scripts(done.stdout + done.stderr, command)
         if script_first and not done.returncode:
             done = self.site.expose(*words)
+        self._check_home_line(old, new)  # outbound.md: a new route holds once the command has confirmed it
         if done.returncode:
             self._report("output", [f"exit code {done.returncode}: {done.stderr}"])
         elif command.verb == "add":
@@ -141,7 +142,6 @@ class Player:
         self._end(flow for flow in self._flows if self.state.model.expects(flow.probe) == UNSPECIFIED)
         for host in sorted(hosts):
             self.site.run_script(host)
-        self._check_home_line(self._before.model, self.state.model)
 
     def _false_claims(self, command, selected, done):
         model = self.state.model
@@ -205,9 +205,21 @@ class Player:
         self._flows += fresh
         self._end(flow for flow in self._flows if kept.get(flow.probe) is not flow)
         self._report("served", self._wrong_limits())
+        self._report("output", _until_none(self._missing_replicas, 2 * FLOW_PATIENCE_S, 0.5))
         unlisted = {*HOSTS[4], *HOSTS[6]} - model.outbound.keys()
         seen = {leak.source for leak in self._check_home_line(model)}
         self._report("served", (f"the other traffic of {host} has lost its route" for host in unlisted - seen))
+
+    def _missing_replicas(self):
+        """conntrack-sync.md: a standby fetches deleted entries again, and only then do connections survive a move."""
+        fault, host, *_ = self._step.split()
+        if fault != "flush-conntrack" or host not in GATEWAYS:
+            return
+        entries = self.site.lab.run_on(host, "conntrack", "--dump")
+        for key, placement in self.state.placements.items():
+            for flow in self._flows if placement.session_addresses else ():
+                if flow.probe.protocol == "tcp" and self._is_carried(flow, key) and f"={flow.own_port} " not in entries:
+                    yield f"{host} has no entry for {flow}"
 
     def _wrong_limits(self):
         """Open a burst of connections to each TCP port that has a limit, or has just lost it."""
@@ -344,8 +356,13 @@ class Player:
         for leak, count in leaks.items():
             if self._is_lost_by_gateway(leak):
                 continue
+            is_host = leak.source in (*HOSTS[4], *HOSTS[6])
+            # outbound.md: a host that is taken off the list may use the home line at once, also in mid-translation.
+            unlisted = self._before.model.outbound.keys() - self.state.model.outbound.keys()
+            if leak.port == PEER_PORT and unlisted and (leak.source in unlisted or not is_host):
+                continue
             service = leak[:3]
-            is_own_traffic = leak.port == PEER_PORT and leak.source in (*HOSTS[4], *HOSTS[6])
+            is_own_traffic = leak.port == PEER_PORT and is_host
             # client-addresses.md: a port uses the home line before the script adds its route, and after it removes it.
             is_changing = self._before.model.routes(*service) != self.state.model.routes(*service)
             if all(each.routes(*service) for each in scripts) or not (is_own_traffic or is_changing):

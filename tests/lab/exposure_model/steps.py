@@ -41,7 +41,7 @@ def _sometimes(random, probability, words):
 def _add(random):
     version = random.choice((4, 4, 6))
     numbers = random.choice(("7000", "7000", "7001", "7000,7001", "7100-7102"))
-    ports = f"{numbers}/{random.choice(('tcp', 'udp', 'udp', 'tcp+udp'))}"
+    ports = f"{numbers}/{random.choice(('tcp', 'udp', 'tcp+udp'))}"
     ports = _sometimes(random, 0.1, random.choice(WIDE_RANGES)) or ports
     words = (
         _random_target(random, ports, version),
