@@ -95,7 +95,7 @@ AREAS = {
     "connections": _labs("connections conntrack_sync"),
     "scenarios": _labs("scenarios scenarios_with_options"),
     "expose": _labs("expose home home_clock notify one_gateway real_services verdict"),
-    "routed-hosts": _labs("allow_lists edge_outbound haproxy recipes routed_host_packages routed_hosts"),
+    "routed-hosts": _labs("allow_lists edge_outbound haproxy long_lists recipes routed_host_packages routed_hosts"),
     "exposure-model": _labs("exposure_model"),
     "egress": _files("egress", "connection_survival failover manual upgrade"),
     "egress-paths": _files("egress", "guarantees"),

@@ -1,0 +1,222 @@
+"""A list of 50,000 ranges, and the fail2ban recipe of docs/allow-lists.md, in the home lab. The tests run in order."""
+
+import json
+import os
+import random
+import subprocess
+import sys
+import time
+from contextlib import closing
+from ipaddress import IPv4Address
+
+import pytest
+from bgplb_lab import control
+from bgplb_lab.addresses import CLIENT
+from bgplb_lab.demo import EDGE
+from bgplb_lab.etcdctl import etcdctl
+from bgplb_lab.faults import catalog
+from bgplb_lab.home import PUBLIC, SERVICE_HOST
+from bgplb_lab.topology import Service
+
+from orchestrator.store.schema.keys import Keys
+from tests import speed
+from tests.docs.pages import read_page
+from tests.lab.home import ECHO, SERVICE, home_lab
+from tests.lab.routed_hosts import PORT, Connections, expose, install_routes, seen_as, with_ipv6
+from tests.lab.test_lab_allow_lists import until
+from tests.lab.versions import other_version, replace_daemon
+from tests.unpacked import Unpacked
+
+pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
+
+PORTS = f"{PORT}/tcp+udp"
+PRIVATE = ["10.0.0.0/8", "100.64.0.0/10", "169.254.0.0/16", "192.168.0.0/16", "198.18.0.0/15", "fc00::/7"]
+WRONG_PASSWORD = f"""
+import contextlib, http.client
+with contextlib.suppress(OSError):
+    connection = http.client.HTTPConnection("{PUBLIC}", timeout=2)
+    connection.request("GET", "/", headers={{"Authorization": "Basic YTpi"}})
+    print(connection.getresponse().status)
+"""
+
+
+@pytest.fixture(scope="module")
+def lab():
+    with home_lab("lists", with_ipv6) as lab:
+        expose(lab, "range 192.168.1.240-249")
+        expose(lab, f"{PORTS} --to {SERVICE}")
+        expose(lab, f"443/tcp --to {ECHO}")
+        yield lab
+
+
+def write_list(path, count):
+    """Write `count` separate ranges, among them the client and the private ranges that the tunnels use."""
+    slots = random.Random(count).sample(range(1 << 17), count - len(PRIVATE) - 1)
+    scattered = (f"{IPv4Address('172.16.0.0') + 8 * slot}/{30 + slot % 3} ; listed" for slot in slots)
+    path.write_text("\r\n".join(["# a download", *PRIVATE, *scattered, CLIENT, ""]))
+    return path
+
+
+def served(lab):
+    return [protocol for protocol in ("tcp", "udp") if seen_as(lab, "client", PUBLIC, protocol)]
+
+
+def copies(lab):
+    """Return the copies in the manifests, in etcd, on the edge's disk and in its kernel. A rewrite changes them."""
+    prefix = f"{Keys().desired_prefix('edge', EDGE)}list/"
+    keys = json.loads(etcdctl(lab, "get", "--prefix", prefix, "--keys-only", "-w", "json")).get("kvs", [])
+    files = lab.run_on(EDGE, "find", "/var/lib/bgplb/", "-name", "list-*", "-printf", "%T@\n").split()
+    objects = json.loads(lab.run_on(EDGE, "nft", "-j", "--terse", "list", "ruleset"))["nftables"]
+    sets = [each for each in objects if each.get("set", {}).get("table") == "bgplb_lists"]
+    return [list((lab.disk_folder / "manifests").glob("list-*")), keys, files, sets]
+
+
+def edge_cpu_percent(lab, seconds=15):
+    """Measure all processes of the edge, with their finished children such as nft."""
+
+    def ticks():
+        lines = lab.run(EDGE, "sh", "-c", "cat /proc/[0-9]*/stat").stdout.splitlines()
+        return sum(int(field) for line in lines for field in line.rpartition(")")[2].split()[11:15])
+
+    before = ticks()
+    time.sleep(seconds)
+    return 100 * (ticks() - before) / os.sysconf("SC_CLK_TCK") / seconds
+
+
+@pytest.mark.timed
+def test_fifty_thousand_ranges_are_stored_once_and_end_open_flows(lab, tmp_path):
+    blocked = write_list(tmp_path / "blocked.txt", 50_000)
+    too_long = write_list(tmp_path / "long.txt", 120_000)
+    assert served(lab) == ["tcp", "udp"]
+    cpu_before = edge_cpu_percent(lab)
+    with closing(Connections(lab, "client", PUBLIC, patience_s=2)) as connections:
+        began_s = time.monotonic()
+        expose(lab, f"{PORTS} --deny-file {blocked}")
+        speed.target("seconds until expose confirms 50,000 ranges", time.monotonic() - began_s, 5)
+        assert connections.alive() == 0
+    assert served(lab) == []
+    stored = copies(lab)
+    expose(lab, f"443/tcp --allow-file {blocked}")
+    assert lab.ask()
+    began_s = time.monotonic()
+    assert "120,000 ranges" in expose(lab, f"{PORTS} --deny-file {too_long}", code=3)
+    speed.target("seconds to refuse 120,000 ranges", time.monotonic() - began_s, 2)
+    lab.wait_until_ok()
+    print(f"the edge's CPU: {cpu_before:.1f} % without the list, {edge_cpu_percent(lab):.1f} % with it")
+    print(lab.bgplb("history").stdout)
+    assert copies(lab) == stored
+    assert list(map(len, stored)) == [1, 1, 1, 1]
+
+
+def test_a_failover_rewrites_no_list(lab):
+    stored = copies(lab)
+    catalog.inject(lab, "link-cut", owner := lab.owner())
+    until("the failover", lambda: lab.owner() != owner and lab.ask())
+    catalog.heal(lab, "link-cut", owner)
+    lab.wait_until_ok()
+    assert (copies(lab), served(lab)) == (stored, [])
+
+
+def test_the_list_returns_without_etcd_after_a_flush_and_a_reboot(lab):
+    catalog.inject(lab, "etcd-stop", "all")
+    lab.run_on(EDGE, "nft", "flush ruleset")
+    until("the allowed port after the flush", lab.ask)
+    assert served(lab) == []
+    catalog.inject(lab, "edge-reboot", EDGE)
+    control.wait_for("the allowed port after the reboot", lambda: lab.ask() or None, 90)
+    assert served(lab) == []
+    catalog.heal(lab, "etcd-stop", "all")
+    lab.wait_until_ok()
+
+
+def test_release_0_5_0_opens_no_allow_list_and_claims_no_block(lab, tmp_path):
+    old = other_version(tmp_path, "0.5.0")
+    replace_daemon(lab, EDGE, old)
+    lab.run_on(EDGE, "nft", "delete table inet bgplb_lists")
+    until("the status to name the edge", lambda: "still serves those clients" in json.dumps(lab.status()))
+    assert (lab.ask(), served(lab)) == ("", ["tcp", "udp"])
+    replace_daemon(lab, EDGE, lab.programs.bgplb)
+    lab.wait_until_ok()
+    assert served(lab) == []
+    replace_daemon(lab, "orch-1", old)
+    until("the old leader to refuse the manifests", lambda: "AddressList" in json.dumps(lab.status()))
+    assert lab.bgplb("status").returncode != 0
+    replace_daemon(lab, "orch-1", lab.programs.bgplb)
+    lab.wait_until_ok()
+    assert lab.ask()
+
+
+def test_the_list_goes_with_its_last_user(lab):
+    expose(lab, f"{PORTS} --deny-file none")
+    assert all(copies(lab))
+    assert served(lab) == ["tcp", "udp"]
+    expose(lab, "remove 443/tcp")
+    until("all copies to go", lambda: not any(copies(lab)))
+
+
+def start_nginx(lab, debian, folder):
+    paths = " ".join(f"{x}_temp_path {folder}/{x};" for x in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    site = f"server {{ listen 8081; auth_basic home; auth_basic_user_file {os.devnull}; }}"
+    main = f"daemon off; user root; pid /run/nginx.pid; error_log {folder}/error.log; events {{}}"
+    (folder / "nginx.conf").write_text(f"{main} http {{ access_log off; {paths} {site} }}")
+    lab.start(SERVICE_HOST, Service("nginx", (debian.program("usr/sbin/nginx"), "-c", f"{folder}/nginx.conf")))
+
+
+def start_sshd(lab, debian, folder, authorized_key):
+    """Start the server's sshd, and give both hosts' root a home in `folder`."""
+    users = f"root:*:0:0::{folder}:/bin/sh\nsshd:*:105:65534::/run/sshd:/usr/sbin/nologin\n"
+    for host in (EDGE, SERVICE_HOST):
+        lab.run_on(
+            host, "sh", "-ec", "test -L /etc/passwd; rm /etc/passwd; cat >/etc/passwd; mkdir /run/sshd", stdin=users
+        )
+    subprocess.run([debian.program("usr/bin/ssh-keygen"), "-qN", "", "-ted25519", "-f", folder / "host"], check=True)
+    (folder / "authorized").write_text(authorized_key)
+    settings = {"HostKey": folder / "host", "AuthorizedKeysFile": folder / "authorized", "StrictModes": "no"}
+    settings |= {f"Sshd{x.name[5:].title()}Path": x for x in debian.root.glob("usr/lib/openssh/sshd-*")}
+    options = (f"-o{key}={value}" for key, value in settings.items())
+    lab.start(EDGE, Service("sshd", (debian.program("usr/sbin/sshd"), "-Def", os.devnull, *options)))
+
+
+def test_fail2ban_on_the_lan_host_blocks_and_unblocks_a_client_at_the_server(lab, tmp_path):
+    debian = Unpacked(tmp_path / "debian", "fail2ban", "nginx", "openssh-server", "openssh-client")
+    recipe = read_page("docs/allow-lists.md").section("fail2ban")
+    etc = debian.root / "etc/fail2ban"
+    for name in ("ssh", "ssh-keygen", "fail2ban-client", "fail2ban-server"):
+        debian.program(f"usr/bin/{name}")
+    shell = (
+        "env",
+        f"PATH={debian.folder}:/usr/bin:/bin",
+        f"PYTHONPATH={debian.root}/usr/lib/python3/dist-packages",
+        "sh",
+        "-ec",
+    )
+    lab.run_on(SERVICE_HOST, *shell, f"ln -sfT {etc} /etc/fail2ban; mkdir /run/fail2ban\n{recipe.blocks('sh')[0]}")
+    line = (
+        recipe.blocks("text")[0].replace("/root", str(tmp_path)).replace("bgplb expose", f"{lab.programs.bgplb} expose")
+    )
+    line = line.replace("--wait", f"--manifests {lab.disk_folder}/manifests --wait")
+    start_sshd(lab, debian, tmp_path, line.replace("PUBLIC_KEY", (etc / "bgplb.key.pub").read_text()))
+    start_nginx(lab, debian, tmp_path)
+    expose(lab, f"80/tcp --to {SERVICE}:8081 --keep-client-address --wait 0")
+    install_routes(lab, SERVICE)
+
+    def is_answered():
+        return lab.run_on("client", sys.executable, "-I", "-S", "-c", WRONG_PASSWORD).strip() == "401"
+
+    until("the web server", is_answered)
+    action, jail = recipe.blocks("ini")
+    (etc / "action.d/bgplb.conf").write_text(action)
+    (etc / "jail.d/bgplb.conf").write_text(jail.replace("vps.example.net", PUBLIC))
+    (etc / "jail.d/defaults-debian.conf").unlink()  # its jail needs the log of an sshd
+    (etc / "paths-overrides.local").write_text(f"[DEFAULT]\nnginx_error_log = {tmp_path}/error.log\n")
+    (etc / "jail.local").write_text("[DEFAULT]\nignoreself = false\n")  # it would wait for DNS, which the lab lacks
+    (etc / "fail2ban.local").write_text("[DEFAULT]\nlogtarget = STDOUT\ndbfile = :memory:\nallowipv6 = yes\n")
+    lab.start(SERVICE_HOST, Service("fail2ban", (*shell, "exec fail2ban-server -f start")))
+    for _ in range(4):  # the fifth failure causes a ban
+        assert is_answered()
+    until("the ban", lambda: not lab.ask(80))
+    assert (tmp_path / "bans.txt").read_text() == f"{CLIENT}\n# EOF\n"
+    assert served(lab) == ["tcp", "udp"]
+    lab.run_on(SERVICE_HOST, *shell, f"fail2ban-client set nginx-http-auth unbanip {CLIENT}")
+    until("the end of the ban", is_answered)
+    lab.wait_until_ok()
