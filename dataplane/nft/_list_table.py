@@ -1,7 +1,7 @@
 """The table ``inet bgplb_lists``: an edge's long address lists as sets, and the rules that use them.
 
-nft needs about a second to write or list 50,000 ranges. This table is therefore changed in place, and checked through
-netlink. A set is named after its content, so it outlives changes of the rules and restarts of the agent.
+nft needs about a second to write or list 50,000 ranges. This table is therefore changed in place, and filled and
+checked through netlink. A set is named after its content, so it outlives rule changes and restarts.
 """
 
 import asyncio
@@ -10,10 +10,10 @@ import json
 from collections.abc import Callable, Collection
 from contextlib import closing
 
-from dataplane._range_text import format_ranges
 from dataplane.errors import KernelRefused
 from dataplane.nft import program
 from dataplane.nft._set_members import SetMembers
+from dataplane.nft.inventory import _commit
 from dataplane.nft.matches import family
 from dataplane.nft.rules import FAMILY, Json
 from dataplane.rtnetlink import wire
@@ -25,6 +25,12 @@ TABLE = f"{FAMILY} {NftTable.LISTS}"
 _DEADLINE_S = 60.0
 _GETCHAIN, _GETRULE, _GETSET = (10 << 8 | kind for kind in (4, 7, 10))
 _TABLE_NAME, _SET_NAME, _CHAIN_NAME = 1, 2, 3
+_NEWSETELEM = 10 << 8 | 12
+_ELEMENTS = _FLAGS = 3
+_ELEMENT = _KEY = _VALUE = 1
+_INTERVAL_END = wire.attribute(_FLAGS, (1).to_bytes(4))
+_BOUNDS_PER_TRANSACTION = 1000
+"""The kernel does not yield during a transaction. One for a whole list would stop BFD on that CPU for over a second."""
 _INET = bytes([1, 0, 0, 0])
 
 Attributes = dict[int, bytes]
@@ -45,15 +51,15 @@ class ListTable:
         return {name for name in await self._names(_GETSET, _SET_NAME) if not name.startswith("__")}
 
     async def ensure_set(self, name: str, ranges: Ranges, version: int) -> None:
-        """Load the ranges of one IP version in one transaction, unless the set has the first of them already."""
+        """Load the ranges of one IP version in ascending order, unless the set has the last of them already."""
         if not ranges.count(version):
             return
-        first = ranges.bounds[version][0].to_bytes(ADDRESS_BITS[version] // 8)
-        if await asyncio.to_thread(self._contains, name, first):
-            return
-        elements = await asyncio.to_thread(",\n".join, format_ranges(ranges, version))
-        declaration = f"typeof {family(version)} saddr; flags interval; elements = {{ {elements} }}"
-        await self._load(f"table {TABLE} {{ set {name} {{ {declaration}; }}; }}\n")
+        last = ranges.bounds[version][-2].to_bytes(ADDRESS_BITS[version] // 8)
+        if not await asyncio.to_thread(self._contains, name, last):
+            await self._load(
+                f"add table {TABLE}\nadd set {TABLE} {name} {{ typeof {family(version)} saddr; flags interval; }}\n"
+            )
+            await asyncio.to_thread(self._fill, name, ranges.bounds[version], ADDRESS_BITS[version])
 
     async def ensure_rules(self, build: Callable[[Collection[str]], list[Json]]) -> None:
         """Atomically replace the chains and rules with those that `build` returns for the present sets."""
@@ -85,6 +91,20 @@ class ListTable:
         await program.load(TABLE, script, self._namespace, _DEADLINE_S)
         self.writes += 1
 
+    def _fill(self, name: str, bounds: tuple[int, ...], bits: int) -> None:
+        head = (
+            _INET
+            + wire.attribute(_TABLE_NAME, f"{NftTable.LISTS}\0".encode())
+            + wire.attribute(_SET_NAME, f"{name}\0".encode())
+        )
+        if bounds[-1] >> bits:  # a range that includes the highest address has no end
+            bounds = bounds[:-1]
+        with closing(NetlinkSocket(NETLINK_NETFILTER, self._namespace)) as sock:
+            for start in range(0, len(bounds), _BOUNDS_PER_TRANSACTION):
+                part = enumerate(bounds[start : start + _BOUNDS_PER_TRANSACTION])
+                elements = b"".join(_element(bound.to_bytes(bits // 8), is_end=n % 2 == 1) for n, bound in part)
+                _commit(sock, _NEWSETELEM, head + wire.attribute(_ELEMENTS, elements), f"fill set {name}")
+
     def _contains(self, name: str, key: bytes) -> bool:
         with closing(SetMembers(self._namespace)) as members:
             return bool(members.ask(FAMILY, NftTable.LISTS, name, key))
@@ -103,3 +123,9 @@ class ListTable:
                 return []
         found = (dict(wire.attributes(body, len(_INET))) for body in bodies)
         return [each for each in found if each[_TABLE_NAME] == name]  # a dump of chains ignores the filter
+
+
+def _element(key: bytes, *, is_end: bool) -> bytes:
+    return wire.attribute(
+        _ELEMENT, wire.attribute(_KEY, wire.attribute(_VALUE, key)) + (_INTERVAL_END if is_end else b"")
+    )

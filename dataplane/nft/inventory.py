@@ -34,16 +34,25 @@ def incompatible_tables(namespace: str | None = None) -> set[str]:
 def delete(table: str, namespace: str | None = None) -> None:
     """Delete a table, if it exists."""
     family, name = table.split()
-    frame, op = struct.pack(">xxH", _NFTABLES), f"delete table {table}"
     body = struct.pack("Bxxx", _FAMILIES[family]) + wire.attribute(_TABLE_NAME, f"{name}\0".encode())
-    requests = (_BATCH_BEGIN, 0, frame), (_DELTABLE, wire.ACK, body), (_BATCH_END, 0, frame)
     with closing(NetlinkSocket(NETLINK_NETFILTER, namespace)) as sock:
         try:
-            results = sock.batch(requests, lambda request, sequence: wire.message(*request, sequence))
-        except OSError as error:
-            raise kernel_error(error, op) from error
+            _commit(sock, _DELTABLE, body, f"delete table {table}")
+        except KernelRefused as error:
+            if error.errno != errno.ENOENT:
+                raise
+
+
+def _commit(sock: NetlinkSocket, kind: int, body: bytes, op: str) -> None:
+    """Send one message as a transaction."""
+    frame = struct.pack(">xxH", _NFTABLES)
+    requests = (_BATCH_BEGIN, 0, frame), (kind, wire.ACK, body), (_BATCH_END, 0, frame)
+    try:
+        results = sock.batch(requests, lambda request, sequence: wire.message(*request, sequence))
+    except OSError as error:
+        raise kernel_error(error, op) from error
     for code in results:
-        if isinstance(code, int) and code not in (0, errno.ENOENT):
+        if isinstance(code, int) and code:
             raise KernelRefused(code, op)
 
 

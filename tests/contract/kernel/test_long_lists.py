@@ -1,5 +1,6 @@
 """An edge's long address lists, from etcd's change to the verdict on a packet, with the real nft and disk."""
 
+import re
 import threading
 from dataclasses import replace
 from ipaddress import ip_network
@@ -7,11 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from dataplane.nft import program
 from dataplane.nft._list_table import TABLE, ListTable
 from fsm.fence import AcceptedCommand, FenceState
 from fsm.keys import DesiredKey
 from fsm.records import EdgePool
-from fsm.records._address_lists import ListRef
+from fsm.records._address_lists import ListRef, Ranges
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 from orchestrator.agents.controller import DesiredState
@@ -154,3 +156,15 @@ async def test_a_list_goes_only_after_the_last_dnat_rule_that_it_guards(agent, e
     assert (len(await agent.table.sets()), list(list_files(tmp_path))) == (1, [BOGONS.digest])
     await agent.reconcile()
     assert (edge.run("nft", "list tables"), list(tmp_path.iterdir())) == ("", [])
+
+
+@pytest.mark.parametrize(("version", "bits"), [(4, 32), (6, 128)])
+async def test_an_interrupted_load_is_completed_and_nft_lists_exactly_the_ranges(namespace, version, bits):
+    top = (1 << bits) - 1
+    given = [(version, 0, 3), *((version, n * 16, n * 16 + n % 9) for n in range(1, 1300)), (version, top - 7, top)]
+    table = ListTable(namespace)
+    for ranges in map(Ranges.merging, (given[:700], given, given)):
+        await table.ensure_set("sample", ranges, version)
+        listing = await program.list_object("set", TABLE, "sample", option="-n", namespace=namespace)
+        assert parse_ranges(re.search("elements = {([^}]*)", listing)[1]) == ranges
+    assert table.writes == 2

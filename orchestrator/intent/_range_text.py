@@ -35,7 +35,7 @@ def parse_range(text: str) -> Range:
 
 
 def format_ranges(ranges: Ranges, version: int) -> Iterator[str]:
-    """Yield each range of one IP version in its shortest form, which nft reads too."""
+    """Yield each range of one IP version in its shortest form."""
     for first, last in ranges.of_version(version):
         host_mask = last - first
         if not host_mask:
