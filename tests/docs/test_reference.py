@@ -46,7 +46,7 @@ def test_manifests_in_examples_are_accepted(page: Page) -> None:
     manifests = [body for body in page.blocks("yaml") if "apiVersion" in body and "NetworkRuleConfig" not in body]
     for body in manifests:
         files = {"example.yaml": body.encode()}
-        if "gatewayRef: default" in body and "kind: EdgeGateway" not in body:
+        if ("gatewayRef: default" in body or "kind: AddressList" in body) and "kind: EdgeGateway" not in body:
             files["gateways.yaml"] = WRITTEN_BY_JOIN
         assert [str(problem) for problem in read_intent(files, "folder").problems] == []
 

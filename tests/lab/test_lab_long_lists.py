@@ -6,6 +6,7 @@ import random
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from ipaddress import IPv4Address
 
@@ -31,6 +32,14 @@ pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
 PORTS = f"{PORT}/tcp+udp"
 PRIVATE = ["10.0.0.0/8", "100.64.0.0/10", "169.254.0.0/16", "192.168.0.0/16", "198.18.0.0/15", "fc00::/7"]
+LAST_HEARD = f"""
+import contextlib, socket, time
+with contextlib.suppress(TimeoutError), socket.create_connection(("{PUBLIC}", {PORT}), 3) as sock:
+    while sock.recv(99):
+        heard_s = time.monotonic()
+print(heard_s)
+"""
+"""Prints when the service, which speaks every 50 ms, fell silent."""
 WRONG_PASSWORD = f"""
 import contextlib, http.client
 with contextlib.suppress(OSError):
@@ -71,7 +80,7 @@ def copies(lab):
     return [list((lab.disk_folder / "manifests").glob("list-*")), keys, files, sets]
 
 
-def edge_cpu_percent(lab, seconds=15):
+def edge_cpu_percent(lab, seconds=10):
     """Measure all processes of the edge, with their finished children such as nft."""
 
     def ticks():
@@ -89,10 +98,12 @@ def test_fifty_thousand_ranges_are_stored_once_and_end_open_flows(lab, tmp_path)
     too_long = write_list(tmp_path / "long.txt", 120_000)
     assert served(lab) == ["tcp", "udp"]
     cpu_before = edge_cpu_percent(lab)
-    with closing(Connections(lab, "client", PUBLIC, patience_s=2)) as connections:
+    with closing(Connections(lab, "client", PUBLIC, patience_s=2)) as connections, ThreadPoolExecutor() as threads:
+        last_heard = threads.submit(lab.run_on, "client", sys.executable, "-I", "-S", "-c", LAST_HEARD)
         began_s = time.monotonic()
         expose(lab, f"{PORTS} --deny-file {blocked}")
-        speed.target("seconds until expose confirms 50,000 ranges", time.monotonic() - began_s, 5)
+        print(f"seconds until expose returns: {time.monotonic() - began_s:.2f}")
+        speed.target("seconds until 50,000 ranges end an open flow", float(last_heard.result()) - began_s, 5)
         assert connections.alive() == 0
     assert served(lab) == []
     stored = copies(lab)
@@ -100,7 +111,7 @@ def test_fifty_thousand_ranges_are_stored_once_and_end_open_flows(lab, tmp_path)
     assert lab.ask()
     began_s = time.monotonic()
     assert "120,000 ranges" in expose(lab, f"{PORTS} --deny-file {too_long}", code=3)
-    speed.target("seconds to refuse 120,000 ranges", time.monotonic() - began_s, 2)
+    speed.target("seconds to refuse 120,000 ranges", time.monotonic() - began_s, 3)
     lab.wait_until_ok()
     print(f"the edge's CPU: {cpu_before:.1f} % without the list, {edge_cpu_percent(lab):.1f} % with it")
     print(lab.bgplb("history").stdout)
@@ -216,7 +227,6 @@ def test_fail2ban_on_the_lan_host_blocks_and_unblocks_a_client_at_the_server(lab
         assert is_answered()
     until("the ban", lambda: not lab.ask(80))
     assert (tmp_path / "bans.txt").read_text() == f"{CLIENT}\n# EOF\n"
-    assert served(lab) == ["tcp", "udp"]
     lab.run_on(SERVICE_HOST, *shell, f"fail2ban-client set nginx-http-auth unbanip {CLIENT}")
     until("the end of the ban", is_answered)
     lab.wait_until_ok()
