@@ -10,11 +10,11 @@ from functools import cached_property
 from pathlib import PurePath
 from typing import Literal
 
+from dataplane._range_text import format_ranges
 from fsm.records import PoolSpec
 from fsm.records._address_lists import MAX_SITE_RANGES, ListRef, Ranges
 from orchestrator.config.problems import setting
 from orchestrator.intent._list_files import IF_COMPLETE, TYPED_LINES, ListFile, parse_list
-from orchestrator.intent._range_text import format_ranges
 from orchestrator.intent.fields import Manifest
 from orchestrator.intent.manifests import API_VERSION, ApiVersion, EIPPool, Metadata, Object
 from orchestrator.intent.rules import Violation

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, summarize_address_range
 from pathlib import Path
 
+from dataplane._range_text import RANGE_RULE, parse_range
 from fsm.records._address_lists import MAX_PACKED_BYTES, MAX_RANGES, Range, Ranges
 from fsm.text import printable
 from orchestrator.config.yaml_text import decode
-from orchestrator.intent._range_text import RANGE_RULE, parse_range
 
 MAX_FILE_BYTES = 8 << 20
 TYPED_LINES = 100

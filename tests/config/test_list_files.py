@@ -8,11 +8,11 @@ from ipaddress import ip_address
 
 import pytest
 
+from dataplane._range_text import format_ranges
 from fsm.records._address_lists import MAX_PACKED_BYTES, MAX_RANGES, ListRef, PackedList, Ranges, _digest
 from orchestrator.intent import _address_lists, _list_files
 from orchestrator.intent._address_lists import StoredList, unused_files
 from orchestrator.intent._list_files import parse_list, parse_ranges, prefixes, read_list
-from orchestrator.intent._range_text import format_ranges
 from orchestrator.intent.loader import read_intent, read_single
 from orchestrator.site.backup import archive
 from orchestrator.site.shared.folders import ManifestFolder
