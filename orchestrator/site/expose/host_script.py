@@ -68,7 +68,7 @@ cat > $ports.sh <<'END'
 reserved=/proc/sys/net/ipv4/ip_local_reserved_ports
 touch $ports
 list=$(awk -v wanted="$wanted" -v file=$ports -v old="$(cat $ports)" -v now="$(cat $reserved)" \\
-  -v all="$(cat /etc/bgplb-routes-*.ports | xargs)" -v range="$(cat ${{reserved%/*}}/ip_local_port_range)" '
+  -v all="$(cat ${{ports%/*}}/bgplb-routes-*.ports | xargs)" -v range="$(cat ${{reserved%/*}}/ip_local_port_range)" '
   function add(text, set,  runs, ends, i, n, p) {{
     for (i = split(text, runs, /[ ,]/); i; i--) {{
       n = split(runs[i], ends, "-"); for (p = ends[1] + 0; p <= ends[n] + 0; p++) set[p]++
