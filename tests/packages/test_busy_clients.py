@@ -103,7 +103,8 @@ def test_floods_leave_other_ports_and_ssh_alone_and_are_named(site):
                 answers.append((site.served(), bool(site.fetch(22)), bool(site.fetch(80))))
             assert process.returncode == 0
         print(f"port {port}: {sum(map(all, answers))} of {len(answers)} rounds of three connections")
-        assert len(answers) >= 10 and all(map(all, answers))
+        assert len(answers) >= 10
+        assert not {number: each for number, each in enumerate(answers) if not all(each)}
         assert f"{BUSY} at expose-tcp-{port}" in site.enter(SERVER, "bgplb status", exit_code=1)
         assert BUSY in site.enter(SERVER, f"bgplb clients expose-tcp-{port}")
     site.enter(SERVER, "systemctl restart bgplb-edge-agent; bgplb history")

@@ -98,6 +98,8 @@ class ClientReports:
             names += " and others" if len(holders) > 3 else ""
             effect = "so it refuses new connections of" if refused else "mostly with the connections of"
             fix = "see 'bgplb clients', then 'bgplb expose --limit' or '--deny' (docs/busy-clients.md)"
+            if all(each.client == OUTBOUND for each in holders):
+                fix = "find the host that opens them with 'conntrack -L --src-nat' on the pool's owner"
             yield HostWarning("clients", f"the conntrack table fills up, {effect} {names}", fix, bool(refused))
 
 

@@ -16,6 +16,7 @@ from dataplane.nft import (
     silence,
     tunnel_filter,
 )
+from dataplane.nft._client_limits import ClientLimits, budget_rules, limit_rules
 from dataplane.nft._list_table import ListTable
 from dataplane.nft.allow_lists import _set_name, allow_list_rules
 from dataplane.nft.outbound import OutboundPool, outbound_rules
@@ -26,6 +27,7 @@ from dataplane.nft.service_check import with_checks
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.spread import spread_rules
 from dataplane.nft.table import Nft
+from fsm._budgets import OTHERS, Holder
 from fsm._numbers import ROUTED_HOST_NFT_PREFIX, NftTable
 from fsm.records import PoolSpec
 from fsm.records._address_lists import ListRef
@@ -100,6 +102,15 @@ async def _write_lists(table: ListTable) -> None:
         )
 
 
+async def _write_client_limits(table: ClientLimits) -> None:
+    pool = "10.0.0.1", "fd00::1"
+    allowances = {Holder("p", client): 100 for client in ("192.0.2.1", "2001:db8::/64", OTHERS)}
+    for count in (10, 2000):
+        mappings = [PortMapping("", "tcp", 22, 22, to, client_connections=count, client_rate=5) for to in pool]
+        await table.ensure(limit_rules("p", mappings).then(budget_rules(allowances, allowances, {"p": pool})))
+        allowances.popitem()
+
+
 async def write_each(namespace: str) -> AsyncIterator[str]:
     """Write one sample after the other as the agents do, and yield the name of its table."""
     for table, stem, bits in (("bgplb", "192.0.2.", 32), (worker.TABLE, "2001:db8::", 128)):
@@ -124,6 +135,8 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
         yield counters.TABLE
     await _write_lists(ListTable(namespace))
     yield NftTable.LISTS
+    await _write_client_limits(ClientLimits(namespace=namespace))
+    yield NftTable.CLIENTS
     limits = [_limits.Limit(zone, "0a", 100) for zone in (1, 2, 3)]
     for wanted in (limits[:2], limits[1:]):
         await _limits.ConnectionLimits("fab0", namespace).ensure(wanted, partial(asyncio.sleep, 0, {3: 50}))

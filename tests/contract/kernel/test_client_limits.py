@@ -201,7 +201,7 @@ async def test_outbound_connections_have_a_budget(host, at):
     host.set_state(wire.ESTABLISHED)
     await host.tick()
     assert not host.router.send("t0", at.web, at.busy, udp(6881)) and host.admits(at.other)
-    assert host.guard.reports.heavy() == [("web", OUTBOUND)]
+    assert host.guard.reports.heavy() == [("web", OUTBOUND)] and "--deny" not in host.guard.warnings()[0].fix
 
 
 async def test_failed_attempts_do_not_lock_a_client_out(host, at):
