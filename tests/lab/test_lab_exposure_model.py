@@ -43,6 +43,11 @@ SEQUENCES = {
         expose add 32768-51799/udp --to 192.168.1.20 --check host
         expose add 51900-61000/udp --to 192.168.1.20 --check host
     """,
+    "move-after-lost-replicas": """
+        expose add 7000/tcp --to 192.168.1.20 --keep-client-address --limit 12
+        flush-conntrack gw-b
+        move expose-tcp-7000
+    """,
 }
 """Each of these once broke an invariant."""
 if replay := os.environ.get("BGPLB_REPLAY"):
