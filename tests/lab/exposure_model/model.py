@@ -225,13 +225,13 @@ class Model:
 
     def _conflicts(self, new, after, command, placements):
         others = [each for each in after.values() if each is not new and each.ports.version == new.ports.version]
-        same_host = [each for each in others if each.host == new.host and each.ports in placements]
+        same_host = [placements.get(each.ports) for each in others if each.host == new.host]
         if placed := placements.get(new.ports):
             pools = [placed]
-            if command.share_pool and any(placements[each.ports] != placed for each in same_host):
+            if command.share_pool and any(each != placed for each in same_host):
                 return True  # a port cannot change its pool
         else:
-            pools = [placements[each.ports] for each in same_host if command.share_pool]
+            pools = [each for each in same_host if each and command.share_pool]
         neighbours = [each for each in others if placements.get(each.ports) in pools]
         is_spread = command.spread > 1 if command.spread else any(len(each.owners) > 1 for each in pools)
         is_routed = any(each.is_routed for each in (new, *neighbours))
