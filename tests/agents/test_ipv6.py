@@ -258,3 +258,23 @@ def test_ipv6_probe_that_never_answers_fails_after_its_grace_period() -> None:
 
 def test_new_ipv4_probe_has_no_grace_period() -> None:
     assert combine_families([NEW, PASSING]).status == "failing"
+
+
+async def test_the_ipv6_return_path_exists_before_the_tunnels_admit_clients(
+    gateway: NodeWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with gateway.running() as agent:
+        gateway.deliver(("web", node_pool(True, 1)), base=make_tunnel_config("node", "gw-a", (IPV4,)))
+        await eventually(lambda: (r := gateway.agent_report()) is not None and r.ready, "ready")
+        ensure = agent.tunnels.ensure
+        had_return_path = []
+
+        async def record(config: TunnelConfig) -> None:
+            if node_state.has_ipv6(config):
+                had_return_path.append(any(x.family == "ipv6" and x.fwmark for x in gateway.kernel.state.rules))
+            await ensure(config)
+
+        monkeypatch.setattr(agent.tunnels, "ensure", record)
+        gateway.deliver(("web", node_pool(True, 1, BOTH)), base=make_tunnel_config("node", "gw-a", BOTH))
+        await eventually(lambda: had_return_path, "the tunnels' update")
+        assert all(had_return_path)

@@ -257,9 +257,15 @@ class GatewayPoolController(Controller):
         tunnel_config = self.state.base
         self._lan_probe.set_targets(sorted(self._lan_targets()), tunnel_config.probe_interval_ms)
         if tunnel_config.tunnels or self._synced:  # without any desired state, nothing may be removed
+            lacked_ipv6 = self._prepared is not None and not node_state.has_ipv6(self._prepared.base)
+            had_tunnels = self._prepared is not None and bool(self._prepared.base.tunnels)
             self._desired = self._compute_desired()
             await self._ensure_responder(tunnel_config)
             await self.runtime.reconciler.ensure_rules()
+            if had_tunnels and lacked_ipv6 and node_state.has_ipv6(tunnel_config):
+                # The return path precedes the tunnels and forwards, or the first replies would take the home line.
+                with suppress(DataplaneError):  # the end of the pass tries again, and reports it
+                    await self.runtime.reconciler.converge()
             await self.tunnels.ensure(tunnel_config)
 
     async def _avoid_cni_marks(self) -> None:
