@@ -13,7 +13,7 @@ from contextlib import closing
 from dataplane.errors import KernelRefused
 from dataplane.nft import program
 from dataplane.nft._set_members import SetMembers
-from dataplane.nft.inventory import _commit
+from dataplane.nft.inventory import _commit, tables
 from dataplane.nft.matches import family
 from dataplane.nft.rules import FAMILY, Json
 from dataplane.rtnetlink import wire
@@ -85,7 +85,8 @@ class ListTable:
 
     async def remove(self) -> None:
         async with self._lock:
-            await self._load(program.removal(TABLE))
+            if TABLE in await asyncio.to_thread(tables, self._namespace):
+                await self._load(program.removal(TABLE))
 
     async def _load(self, script: str) -> None:
         await program.load(TABLE, script, self._namespace, _DEADLINE_S)

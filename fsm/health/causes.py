@@ -18,6 +18,8 @@ GATEWAY_SHUT_DOWN, GATEWAY_NOT_READY = "GatewayShutDown", "GatewayNotReady"
 GATEWAY_STATES = {GATEWAY_DEAD: "dead", GATEWAY_SHUT_DOWN: "shut down", GATEWAY_NOT_READY: "not ready"}
 DEAD_OR_CUT_OFF = "dead, or its line is down"
 """The state of a silent gateway while no other one is running to tell the two apart."""
+OUTDATED_SCRIPT = "outdated-script"
+"""The kind of `PathFault` for a host that routes only the replies of a UDP port."""
 ALL_UNREACHABLE = "{} reaches no gateway: their line or power is out, or the server's network"
 
 

@@ -10,8 +10,6 @@ from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.outbound import INTERNAL_NETWORKS, SourceNat
 from fsm.records.return_routes import CHECK_SOURCES, ReturnRoute
 
-OUTDATED_SCRIPT = "outdated-script"
-"""The kind of `PathFault` for a host that routes only the replies of a UDP port."""
 _FIRST_EPHEMERAL = 32768
 
 

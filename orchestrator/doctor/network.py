@@ -20,7 +20,7 @@ from dataplane.rtnetlink.reader import RtnetlinkReader
 from dataplane.wireguard.kernel import KernelWireGuard
 from dataplane.wireguard.userspace import UserspaceWireGuard
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
-from fsm.records._two_way import OUTDATED_SCRIPT
+from fsm.health.causes import OUTDATED_SCRIPT
 from orchestrator.agents.node.marks import with_mask
 from orchestrator.agents.node.state import NODE_STATE, NodeState
 from orchestrator.agents.path.filters import closed_ports

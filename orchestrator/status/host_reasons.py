@@ -5,9 +5,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from fsm._problems import FAULTS, REASONS, UNLISTED
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
-from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, Shutdown
+from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, OUTDATED_SCRIPT, Shutdown
 from fsm.overlap import intersects, span
-from fsm.records._two_way import OUTDATED_SCRIPT
 from fsm.types import EDGE_DOWN, PATH_BLOCKED, SERVICE_ABSENT, UNSERVED_CONDITIONS, Health, NotReady, PoolState
 from orchestrator.status._reasons import SITE, Scope, gateway_scope, reason_for
 from orchestrator.status._servers import is_down

@@ -93,6 +93,18 @@ class NoSocket:
         pass
 
 
+class NoClientGuard(Controller):
+    """The simulated kernels have no conntrack table to guard."""
+
+    reports = None
+
+    def __init__(self, *_parts, **_options):
+        pass
+
+    def warnings(self):
+        return ()
+
+
 def _store(*_settings: object) -> SimStore:
     host = current_host()
     host.store = SimStore(host.world.etcd, host.name, host.line)
@@ -146,6 +158,8 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "PortMappings"): lambda *_parts: Controller(),  # nor sockets or neighbour tables
     (agents, "TrafficCounters"): lambda *_parts: Controller(),  # nor packet counters
     (agents, "OneWayTunnels"): lambda *_parts: Controller(),  # nor NAT entries
+    (agents, "AddressLists"): lambda *_parts: Controller(),  # nor sets
+    (agents, "ClientGuard"): NoClientGuard,
     (agents, "TunnelMonitor"): lambda *_parts: Controller(),
     (agents, "agent_socket"): NoSocket,
     (agents, "tune_gc"): lambda: None,

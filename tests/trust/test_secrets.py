@@ -50,6 +50,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "expose range": ("--manifests {manifests} {cli}",),
     "expose routes": ("192.168.1.20 --manifests {manifests}",),
     "expose remove": ("443/tcp --manifests {manifests} {cli}",),
+    "clients": ("{cli}", "-o json {cli}"),
     "history": ("{cli}", "-o json {cli}"),
     "history check": ("--live {cli}",),
     "history explain": ("{cli}",),

@@ -7,8 +7,9 @@ from ipaddress import ip_network
 from dataplane.nft.return_routes import check_alias, return_route_rules
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.probe.return_route import RouteResult, check_route
+from fsm.health.causes import OUTDATED_SCRIPT
 from fsm.records import PathFault
-from fsm.records._two_way import OUTDATED_SCRIPT, RoutedPort, ScriptCheck
+from fsm.records._two_way import RoutedPort, ScriptCheck
 from orchestrator.agents.node.return_routes import MAX_PREFIXES
 from orchestrator.agents.runtime import AgentRuntime
 
