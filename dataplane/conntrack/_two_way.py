@@ -68,7 +68,9 @@ def sweep_clients(before: Collection[Forward], now: Collection[Forward]) -> None
     def is_stale(flow: Connection) -> bool:
         if matching_rule(now, flow, ()):
             return flow.answered != flow.source and flow.source not in _NOT_INTERNET  # checks are masqueraded
-        return flow.answered == flow.source and matching_rule(before, flow, ()) is not None
+        # A flow to a new target is right as it is: the gateway's own services always see the client.
+        old = matching_rule(before, flow, ())
+        return old is not None and (flow.answering, flow.answered) == (ip_address(old.to).packed, flow.source)
 
     query.delete(list(filter(is_stale, query.entries(query.DESTINATION_NAT, query.DESTINATION_NAT))))
 

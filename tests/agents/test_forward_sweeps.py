@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from dataplane.conntrack import wire
+from dataplane.conntrack._two_way import sweep_clients
 from fsm.records.forwarding import NO_CHECK, Forward
 from orchestrator.agents.node.forwards import PortForwards
 from tests.agents.fakes import eventually
@@ -41,3 +42,13 @@ async def test_untranslated_flows_end_whenever_the_rules_appear(tmp_path, monkey
         await ports.prepare()
         assert table == OTHERS
         await ports.close()
+
+
+def test_a_port_that_moves_to_the_gateway_keeps_the_flows_that_have_followed_it(monkeypatch):
+    old, followed = (
+        flow(f"198.51.100.9:{5000 + host}", "192.0.2.1:53", dnat=f"10.10.0.{host}:53", protocol=wire.UDP)
+        for host in (20, 11)
+    )
+    table = flow_table(monkeypatch, old, followed)
+    sweep_clients([replace(FORWARD, masquerade=False)], [])
+    assert table == {followed}
