@@ -85,13 +85,18 @@ def test_a_pasted_list_is_merged_before_it_is_counted(folder, option, field):
         ("443 --limit 5/d", "s, m or h"),
         ("443 --limit 5/s --limit 9/m", "one rate"),
         ("443 --share-pool", "need --to"),
-        ("443,80 --deny-file drop.txt", "80/tcp is not exposed; a new exposure needs --to"),
-        ("443/udp --limit 5", "only 443/tcp of expose-tcp-443"),
     ],
 )
 def test_bad_input_saves_nothing(folder, words, message):
     before = files(folder)
     assert message in expose(folder, words, ExitCode.BAD_INPUT)
+    assert files(folder) == before
+
+
+def test_a_new_port_without_a_target_is_a_usage_error(folder):
+    before = files(folder)
+    assert "80/tcp is not exposed; a new exposure needs --to" in expose(folder, "443,80 --deny-file drop.txt", 2)
+    assert "only 443/tcp of expose-tcp-443" in expose(folder, "443/udp --limit 5", 2)
     assert files(folder) == before
 
 

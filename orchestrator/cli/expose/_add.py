@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+import typer
+
 from orchestrator.cli.expose._access import Access
 from orchestrator.cli.expose.options import user_input
 from orchestrator.cli.expose.report import print_route_hints, print_warnings, report
@@ -35,9 +37,12 @@ class AddCommand:
         """Raises BgplbError."""
         with user_input():
             plan = self._for_exposed_ports() if self.to is None else self._for_target(self.to)
-            planned = workflow.apply(
-                env, target, plan, dry_run=dry_run, open_firewall=open_firewall, servers=self.servers
-            )
+            try:
+                planned = workflow.apply(
+                    env, target, plan, dry_run=dry_run, open_firewall=open_firewall, servers=self.servers
+                )
+            except _changing.MissingTarget as error:  # a usage error, as in the releases that always need --to
+                raise typer.BadParameter(str(error)) from None
         access = Access.after(planned)
         self._print_plan(planned, access, dry_run=dry_run)
         if dry_run:

@@ -16,6 +16,10 @@ Builder = Callable[[Sequence[Ports], Sequence[tuple[str, int]]], list[Exposure]]
 """Adds the command's health check to each range and its target."""
 
 
+class MissingTarget(BgplbError):
+    """A port is not exposed yet, so the command needs --to."""
+
+
 @dataclass(frozen=True)
 class Request:
     """Means every exposure of `ranges` in these IP versions, or only those of the address `public` if it is given."""
@@ -55,5 +59,5 @@ class Request:
                     similar.append(f"{mapping.label} of {pool.name}")
         if not found:
             text = f"{ports.label} is not exposed" + f" in that form, only {name_list(similar)}" * bool(similar)
-            raise BgplbError(ExitCode.BAD_INPUT, f"{text}; a new exposure needs --to")
+            raise MissingTarget(ExitCode.BAD_INPUT, f"{text}; a new exposure needs --to")
         return found

@@ -33,7 +33,7 @@ FLOW_PATIENCE_S = 10
 STATUS_PATIENCE_S = 75
 BURST = 20
 """More connections than any TCP limit of the steps."""
-REFUSED = (3, 4, 6)
+REFUSED = (2, 3, 4, 6)
 
 
 def _until_none(find_problems, patience_s, interval_s=0.05):
