@@ -32,14 +32,15 @@ def mask(capabilities: frozenset[Capability]) -> int:
 
 
 def started(box: Box, role: str) -> Daemon:
-    """Start a daemon, and wait until an agent has its tunnels and a node agent also its responder."""
+    """Start a daemon, and wait until an agent has a tunnel up, served by wireguard-go."""
     if role == "orchestrator":
         return box.bgplb(role, box.config(role))
     need("wireguard-go")
     write_saved_state(box, role)
-    daemon = box.bgplb(role, box.config(role))
+    daemon = box.bgplb(role, box.config(role, wireguard={"backend": "userspace"}))
     tunnel = "bgplb-g0" if role == "edge-agent" else "bgplb-e0"
-    box.wait(lambda: tunnel in box.links(), f"the tunnel: {daemon.log.read_text()}")
+    # wireguard-go creates the link and then forks. The agent sets the link up once the child answers.
+    box.wait(lambda: tunnel in box.run("ip", "link", "show", "up").stdout, f"the tunnel: {daemon.log.read_text()}")
     return daemon
 
 
@@ -86,18 +87,18 @@ def test_agents_child_processes_get_no_extra_capabilities(box: Box) -> None:
     for process in Path("/proc").iterdir():
         with suppress(OSError):  # it ended meanwhile
             if process.name.isdigit() and (process / "ns" / "net").readlink() == network:
-                found += [process] if (process / "comm").read_text().strip() == "wireguard-go" else []
+                found += [status(process)] if (process / "comm").read_text().strip() == "wireguard-go" else []
     assert found
-    for process in found:
-        assert masks(status(process))["CapPrm"] == mask(EDGE.always)
+    for each in found:
+        assert masks(each)["CapPrm"] == mask(EDGE.always)
 
 
 def test_hardened_node_agent_can_set_up_its_probe_responder(box: Box) -> None:
     started(box, "node-agent")
     box.wait(lambda: "bgplb-probe" in box.run("ls", "/run/netns").stdout, "the responder's namespace")
     box.wait(lambda: "bgplb-p0" in box.links(), "its veth")
-    inside = box.run("ip", "netns", "exec", "bgplb-probe", "ip", "-o", "-4", "address", "show", "p0").stdout
-    assert "169.254.77.2/30" in inside
+    show = ("ip", "netns", "exec", "bgplb-probe", "ip", "-o", "-4", "address", "show", "p0")
+    box.wait(lambda: "169.254.77.2/30" in box.run(*show, check=False).stdout, "its address")
 
 
 def test_daemon_sockets_folders_and_state_files_have_the_expected_permissions(box: Box) -> None:

@@ -493,4 +493,4 @@ async def test_pools_sharing_a_bird_protocol_are_announced_and_withdrawn_indepen
     await until_seen(gateway, {POOL_B}, {POOL_4, POOL_6})
     await applier.announce(web(True, pool_b(False)))
     await until_seen(gateway, {POOL_4, POOL_6}, {POOL_B})
-    assert await session_since(bird) == session
+    assert same_timestamp(await session_since(bird), session)
