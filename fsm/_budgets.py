@@ -10,8 +10,6 @@ from collections.abc import Mapping
 from heapq import nlargest
 from typing import NamedTuple
 
-PRESSURE = 0.8
-"""Nothing is restrained while the table is expected to stay below this share of its size."""
 FACTOR = 8
 EVICTION_FACTOR = 32
 """A holder that has outrun the agent this far loses what it gained beyond its budget."""
@@ -66,11 +64,12 @@ def reserve(size: int) -> int:
     return min(size // 16, 1024)
 
 
-def plan(size: int, foreign: int, entries: Mapping[Holder, Entries], growth: int, before: Plan) -> Plan:
+def plan(size: int, foreign: int, entries: Mapping[Holder, Entries], growth: int, before: Plan | None) -> Plan:
     """Plan for a table of `size`, from which the closed `entries` were just deleted.
 
     `foreign` counts the established entries that belong to no pool. `growth` is what the table is expected to gain
-    until the next plan.
+    until the next plan. Without a plan `before`, any connection may be old, so the largest holder loses only what
+    frees the reserve twice over.
     """
     held = Counter[Holder]()
     seen = Counter[Holder]()
@@ -87,8 +86,11 @@ def plan(size: int, foreign: int, entries: Mapping[Holder, Entries], growth: int
     allowances = {each: max(room[each], 0) // len(restrained) for each in restrained}
     heavy = tuple(each for each in restrained if 4 * seen[each] >= max(seen[largest[0]], room[each]))
     evictions = {}
-    gained = {each: held[each] - before.held.get(each, 0) for each in restrained}
-    for each in sorted(restrained, key=gained.__getitem__, reverse=True):
+    if before is not None:
+        gained = {each: held[each] - before.held.get(each, 0) for each in restrained}
+    else:
+        gained = {each: min(number, reserve(size) - free) for each, number in held.most_common(1) if free < 0}
+    for each in sorted(gained, key=gained.__getitem__, reverse=True):
         if gained[each] >= SMALL and held[each] > max(EVICTION_FACTOR * free, reserve(size)):
             evictions[each] = min(gained[each], (held[each] - FACTOR * free) // (FACTOR + 1))
             free += evictions[each]

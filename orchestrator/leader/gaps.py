@@ -83,10 +83,10 @@ class GapRecorder:
             return self._coverage
         if term != self._term:
             self._term, self._due_s = term, 0.0
-            gaps = self._read(self.keys.gaps, Gaps)
+            gaps = self.read(self.keys.gaps, Gaps)
             self._saved = gaps.periods if gaps else None
             self._set_gaps(self._saved or ())
-            last = self._read(self.keys.checkpoint, Checkpoint) or Checkpoint(0)
+            last = self.read(self.keys.checkpoint, Checkpoint) or Checkpoint(0)
             self._latest_ms = max(last.at_ms, last.latest_ms)
             self._advance(now, self._gap_before_term(now), last.at_ms)
         elif live:
@@ -103,7 +103,7 @@ class GapRecorder:
         gaps = self.coverage().gaps
         if not (self.term() and self._watched and self.cache.pools):
             return
-        meta = self._read(self.keys.meta, Meta) or Meta("")
+        meta = self.read(self.keys.meta, Meta) or Meta("")
         checkpoint = Checkpoint(
             self._watched.wall_ms, self.name, self.boot_id, meta.generation, meta.restored_ms, self._latest_ms
         )
@@ -116,13 +116,13 @@ class GapRecorder:
 
     def _another_leads(self) -> bool:
         """Whether a leader is at work. Its key alone proves nothing, because it outlasts a reboot."""
-        leader = (self._read(self.keys.leader, dict) or {}).get("name")
+        leader = (self.read(self.keys.leader, dict) or {}).get("name")
         beat = self.stored(self.keys.heartbeat("orchestrator", leader)) if leader not in (None, self.name) else None
         before, self._leader_beat = self._leader_beat, beat.mod_revision if beat else 0
         return 0 < before < self._leader_beat
 
     def _gap_before_term(self, now: Instant) -> Outage | None:
-        last, meta = self._read(self.keys.checkpoint, Checkpoint), self._read(self.keys.meta, Meta) or Meta("")
+        last, meta = self.read(self.keys.checkpoint, Checkpoint), self.read(self.keys.meta, Meta) or Meta("")
         if last is None:
             return None
         if last.generation != meta.generation:
@@ -163,7 +163,7 @@ class GapRecorder:
         restart = next((gap for gap in reversed(gaps) if gap.code in (SERVER_DOWN, RESTORED)), None)
         self._coverage = self._coverage._replace(gaps=gaps, restart=restart)
 
-    def _read(self, key: str, type_: type[T]) -> T | None:
+    def read(self, key: str, type_: type[T]) -> T | None:
         """Return a record, or None. A corrupt checkpoint or list of gaps is overwritten later."""
         with suppress(RecordError):
             return admit_as(type_, key, found.value) if (found := self.stored(key)) else None

@@ -58,3 +58,10 @@ def test_only_the_client_that_outran_the_agent_loses_connections():
 def test_a_table_that_another_program_filled_costs_small_holders_nothing():
     found = plan(SIZE, SIZE, {REST: Entries(SMALL - 1), PROXY: Entries(500)}, 0, Plan())
     assert REST not in found.allowances and not found.evictions
+
+
+@pytest.mark.parametrize(("held", "lost"), [(SIZE - 1100, 0), (SIZE, 2048)])
+def test_an_agent_that_has_just_started_ends_connections_only_for_the_reserve(held, lost):
+    found = plan(SIZE, 0, {PROXY: Entries(held)}, 0, None)
+    assert found.evictions.get(PROXY, 0) == lost and found.allowances == {PROXY: 0}
+    assert not plan(SIZE, 0, {PROXY: Entries(held - lost)}, 0, found).evictions

@@ -12,7 +12,8 @@ from dataplane.errors import DataplaneError
 from dataplane.host import usage
 from dataplane.nft._client_limits import ClientLimits, Rules, budget_rules, limit_rules
 from fsm import _budgets
-from fsm._budgets import PRESSURE, Holder, Plan
+from fsm._budgets import Holder, Plan
+from fsm._pressure import REPORT_S, Activity, Level, state_of
 from fsm.records.forwarding import PortMapping
 from fsm.records.host import HostWarning
 from orchestrator.agents._clients.reporting import ClientReports
@@ -21,13 +22,6 @@ from orchestrator.agents.problems import format_error
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.traffic import Pools
 from orchestrator.store._periodic import IDLE_TICK_S, Periodic
-
-REPORT_S = 6.0
-ROUTINE_SHARE, URGENT_SHARE = 0.005, 0.2
-"""The share of a CPU that counting may take without pressure, and under pressure."""
-MIN_PAUSE_S, STEADY_FACTOR = 1.0, 5
-MAX_COST_S, MAX_ROUTINE_PAUSE_S = 2.0, 60.0
-"""A count that a stall has held up must not postpone the next for long."""
 
 
 class ClientGuard(Controller):
@@ -56,17 +50,14 @@ class ClientGuard(Controller):
         self.reports = ClientReports(runtime.clock, wall_ms)
         self._lock = asyncio.Lock()
         self._limits = self._budgets = Rules()
-        self._plan = Plan()
+        self._plan: Plan | None = None
         self._over_limit: set[Holder] = set()
         self._errors: dict[str, str] = {}
         self._failed = Rules(), -inf
         """The rules that the kernel last refused, and when to try them again."""
         self._is_sized = self._has_refused = False
-        self._read_s = self._counted_s = self._reported_s = -inf
-        self._entries = self._counted_entries = 0
-        self._rate = self._cost_s = 0.0
-        self._trigger = 0
-        """Under pressure but without budgets, the number of entries that makes another count due."""
+        self._counted_s = self._reported_s = -inf
+        self._level = Level(IDLE_TICK_S)
 
     def warnings(self) -> list[HostWarning]:
         fix = "check that the kernel has the modules nft_limit, nft_connlimit and nf_conntrack_netlink"
@@ -111,64 +102,46 @@ class ClientGuard(Controller):
 
     async def _count_if_due(self, table: usage.Conntrack) -> None:
         now = self._runtime.clock.now()
-        # It decays slowly, because a flood stands still while it is refused.
-        self._rate = max((table.entries - self._entries) / max(now - self._read_s, IDLE_TICK_S), 0.8 * self._rate)
-        self._entries = table.entries
-        self._read_s = now
-        pause_s = max(MIN_PAUSE_S, self._cost_s / URGENT_SHARE)
-        growth = round(self._rate * 2 * (pause_s + IDLE_TICK_S))
-        expected = table.entries + growth
-        is_tight = expected >= PRESSURE * table.limit
-        if self._nears_reserve(table):
-            pause_s = min(pause_s, self._cost_s + IDLE_TICK_S / 2)
-        elif not (self._budgets.lines or (is_tight and expected >= self._trigger)):
-            has_use = (self._on_edge and (table.entries or self.reports.census.holders)) or self._trigger
-            routine_s = (
-                STEADY_FACTOR * pause_s if self._over_limit else min(self._cost_s / ROUTINE_SHARE, MAX_ROUTINE_PAUSE_S)
-            )
-            pause_s = max(REPORT_S - IDLE_TICK_S / 2, routine_s) if has_use else inf
-        elif growth < _budgets.SMALL and not self._has_refused:  # a table may stay full for days
-            pause_s *= STEADY_FACTOR
-        if now - self._counted_s <= pause_s:
-            return
-        self._has_refused = False
-        self._counted_s = now
-        await self._count(table.limit, growth, is_tight=is_tight)
-        self._errors.pop("clients are not counted", None)
+        self._level = self._level.read(now, table.entries, table.limit)
+        activity = Activity(
+            has_budgets=bool(self._budgets.lines),
+            over_budget=self._has_refused,
+            over_limit=bool(self._over_limit),
+            has_clients=self._on_edge and bool(table.entries or self.reports.census.holders),
+        )
+        if now - self._counted_s > state_of(self._level, activity).pause_s(self._level):
+            self._has_refused = False
+            self._counted_s = now
+            await self._count(self._level)
+            self._errors.pop("clients are not counted", None)
 
-    def _nears_reserve(self, table: usage.Conntrack) -> bool:
-        """Whether the reserve is in danger unless a count begins now, as when a client without a budget arrives."""
-        expected = table.entries + self._rate * (self._cost_s + 2 * IDLE_TICK_S)
-        has_grown = table.entries >= self._counted_entries + _budgets.SMALL
-        return has_grown and expected >= table.limit - _budgets.reserve(table.limit)
-
-    async def _count(self, size: int, growth: int, *, is_tight: bool) -> None:
-        began_s = self._runtime.clock.now()
-        prefixes, flows, census = await asyncio.to_thread(self._take_census, self._pools(), self._exempt(), is_tight)
-        self._cost_s = min(self._runtime.clock.now() - began_s, MAX_COST_S)
-        if is_tight:
-            before = self._plan if self._on_edge else _unrestrained(census)
-            self._plan = _budgets.plan(size, census.foreign, census.holders, growth, before)
-            self._entries -= sum(each.closed for each in census.holders.values())
-        else:
-            self._plan = _unrestrained(census)
-        self._counted_entries = self._entries
-        self._trigger = (self._entries + size - _budgets.reserve(size)) // 2 if is_tight else 0
-        self._budgets = budget_rules(self._plan.allowances, census.holders, prefixes)
-        self.reports.counted(census if self._on_edge else Census(), self._plan, prefixes)
+    async def _count(self, level: Level) -> None:
+        prefixes, flows, census = await asyncio.to_thread(
+            self._take_census, self._pools(), self._exempt(), level.is_tight
+        )
+        plan = Plan({holder: each.established for holder, each in census.holders.items()})
+        deleted = 0
+        if level.is_tight:
+            before = self._plan if self._on_edge else plan
+            plan = _budgets.plan(level.size, census.foreign, census.holders, level.growth, before)
+            deleted = sum(each.closed for each in census.holders.values())
+        self._level = level.counted(self._runtime.clock.now() - self._counted_s, deleted)
+        self._plan = plan if prefixes else None  # an agent may count before it knows its pools
+        self._budgets = budget_rules(plan.allowances, census.holders, prefixes)
+        self.reports.counted(census if self._on_edge else Census(), plan, prefixes)
         await self._install(renew=bool(self._budgets.lines))  # first, or the room would be taken again
         if self._on_edge:
-            await self._make_room(flows, census)
+            await self._make_room(flows, census, plan)
 
-    async def _make_room(self, flows: PoolFlows, census: Census) -> None:
+    async def _make_room(self, flows: PoolFlows, census: Census, plan: Plan) -> None:
         """Failed attempts count against a limit for 120 s, and would lock a client out after a short outage."""
-        heavy = {each for each in self._plan.heavy if census.holders[each].unanswered >= _budgets.SMALL}
+        heavy = {each for each in plan.heavy if census.holders[each].unanswered >= _budgets.SMALL}
         if holders := heavy | self._over_limit:
             self._over_limit = set()
             await asyncio.to_thread(flows.delete_unanswered, holders, heavy)
-        if self._plan.evictions:
-            await asyncio.to_thread(flows.evict, self._plan.evictions, census.holders)
-            for (pool, client), number in self._plan.evictions.items():
+        if plan.evictions:
+            await asyncio.to_thread(flows.evict, plan.evictions, census.holders)
+            for (pool, client), number in plan.evictions.items():
                 self._runtime.log("connections ended to free the reserve", pool=pool, client=client, number=number)
 
     def _take_census(
@@ -209,7 +182,3 @@ class ClientGuard(Controller):
         if self._budgets.lines:
             with suppress(DataplaneError):
                 await self._table.ensure(self._limits, self._exempt())
-
-
-def _unrestrained(census: Census) -> Plan:
-    return Plan({holder: each.established for holder, each in census.holders.items()})

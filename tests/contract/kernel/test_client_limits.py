@@ -175,6 +175,7 @@ async def test_a_budget_begins_with_the_pressure_and_ends_with_it(host, at):
 async def test_a_flood_between_two_ticks_is_cut_back_only_on_an_edge(host, at, role):
     host.start(role)
     host.admits(at.other, 100, target=at.web)
+    await host.tick()
     host.admits(at.busy, SIZE - 100, target=at.web)
     host.set_state(wire.ESTABLISHED)
     await host.tick()
@@ -183,6 +184,15 @@ async def test_a_flood_between_two_ticks_is_cut_back_only_on_an_edge(host, at, r
     assert host.admits(at.busy, 10, target=at.web) < 2
     await host.guard.close()
     assert not host.has_table()
+
+
+async def test_a_restart_costs_a_client_above_its_budget_no_connection(host, at):
+    host.admits(at.busy, 1900)
+    host.set_state(wire.ESTABLISHED)
+    host.start()
+    for _ in range(2):
+        await host.tick()
+    assert len(host.flows()) == 1900 and not host.admits(at.busy)
 
 
 async def test_a_gateway_that_refuses_a_crowd_admits_the_edge_s_probes(host, at):
