@@ -4,19 +4,18 @@ It exists only while there is one of either. The kernel keeps each client's coun
 change of the rules, and a restart of the agent.
 """
 
-import errno
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from hashlib import sha256
 from typing import NamedTuple
 
 from dataplane.conntrack._census import client_name
-from dataplane.errors import suppress_errno
 from dataplane.nft import program
 from dataplane.nft.clients import expiring_elements
+from dataplane.nft.inventory import _objects
 from dataplane.nft.matches import family
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
-from dataplane.rtnetlink.wire import DUMP, attributes
+from dataplane.rtnetlink.wire import attributes
 from fsm._budgets import OTHERS, OUTBOUND, Holder
 from fsm._numbers import NftTable, Priority
 from fsm.records.forwarding import PortMapping, format_ports
@@ -31,8 +30,7 @@ _BACK_OFF, _BACK_OFF_ABOVE = "100ms", 1000
 _UNITS = {1: "second", 60: "minute", 3600: "hour"}
 _CLIENT = {4: "ip saddr", 6: "ip6 saddr & ffff:ffff:ffff:ffff::"}
 _GETRULE, _GETSET, _GETOBJ = (10 << 8 | kind for kind in (7, 10, 19))
-_INET = b"\x01\0\0\0"
-_TABLE, _NAME, _OBJ_DATA, _PACKETS = 1, 2, 4, 2
+_NAME, _OBJ_DATA, _PACKETS = 2, 4, 2
 
 
 class Rules(NamedTuple):
@@ -136,10 +134,10 @@ class ClientLimits:
         """Install `rules` for all but the `exempt` sources. With `renew`, unchanged allowances start again too."""
         lines = [*self._first_rules(exempt), *rules.lines] if rules.lines else []
         is_same = lines == self._lines and not (renew and lines)
-        if is_same and (not lines or len(self._dump(_GETRULE)) == len(lines)):
+        if is_same and (not lines or len(_objects(_GETRULE, TABLE, self._namespace)) == len(lines)):
             return
         counts = self._read_counters()
-        sets = {each[_NAME].rstrip(b"\0").decode() for each in self._dump(_GETSET)}
+        sets = {each[_NAME].rstrip(b"\0").decode() for each in _objects(_GETSET, TABLE, self._namespace)}
         if lines or counts:
             script = self._script(rules, lines, sets, counts) if lines else program.removal(TABLE)
             await program.load(TABLE, script, self._namespace, deadline_s=30.0)
@@ -191,12 +189,5 @@ class ClientLimits:
     def _read_counters(self) -> dict[str, int]:
         return {
             each[_NAME].rstrip(b"\0").decode(): int.from_bytes(dict(attributes(each[_OBJ_DATA], 0))[_PACKETS])
-            for each in self._dump(_GETOBJ)
+            for each in _objects(_GETOBJ, TABLE, self._namespace)
         }
-
-    def _dump(self, kind: int) -> list[dict[int, bytes]]:
-        """Return the attributes of the table's objects of one kind; none if it is missing."""
-        found: list[bytes] = []
-        with closing(NetlinkSocket(NETLINK_NETFILTER, self._namespace)) as sock, suppress_errno(errno.ENOENT):
-            found = sock.ask(kind, _INET, {_TABLE: f"{NftTable.CLIENTS}\0".encode()}, DUMP)
-        return [dict(attributes(body, len(_INET))) for body in found]

@@ -5,15 +5,13 @@ checked through netlink. A set is named after its content, so it outlives rule c
 """
 
 import asyncio
-import errno
 import json
 from collections.abc import Callable, Collection
 from contextlib import closing
 
-from dataplane.errors import KernelRefused
 from dataplane.nft import program
 from dataplane.nft._set_members import SetMembers
-from dataplane.nft.inventory import _commit, tables
+from dataplane.nft.inventory import _commit, _objects, tables
 from dataplane.nft.matches import family
 from dataplane.nft.rules import FAMILY, Json
 from dataplane.rtnetlink import wire
@@ -65,7 +63,7 @@ class ListTable:
         """Atomically replace the chains and rules with those that `build` returns for the present sets."""
         async with self._lock:
             objects = build(await self.sets())
-            if self._written == (objects, await asyncio.to_thread(self._dump, _GETRULE)):
+            if self._written == (objects, await self._read(_GETRULE)):
                 return
             table = {"table": {"family": FAMILY, "name": NftTable.LISTS}}
             place = {"family": FAMILY, "table": NftTable.LISTS}
@@ -73,7 +71,7 @@ class ListTable:
             commands += ({"delete": {"chain": place | {"name": x}}} for x in await self._names(_GETCHAIN, _CHAIN_NAME))
             commands += ({"add": {kind: body | place}} for each in objects for kind, body in each.items())
             await self._load(json.dumps({"nftables": commands}))
-            rules = await asyncio.to_thread(self._dump, _GETRULE)
+            rules = await self._read(_GETRULE)
             is_intact = len(rules) == sum("rule" in each for each in objects)
             self._written = (objects, rules) if is_intact else None
 
@@ -111,19 +109,10 @@ class ListTable:
             return bool(members.ask(FAMILY, NftTable.LISTS, name, key))
 
     async def _names(self, kind: int, attribute: int) -> list[str]:
-        return [each[attribute][:-1].decode() for each in await asyncio.to_thread(self._dump, kind)]
+        return [each[attribute][:-1].decode() for each in await self._read(kind)]
 
-    def _dump(self, kind: int) -> list[Attributes]:
-        name = f"{NftTable.LISTS}\0".encode()
-        with closing(NetlinkSocket(NETLINK_NETFILTER, self._namespace)) as sock:
-            try:
-                bodies = sock.ask(kind, _INET, {_TABLE_NAME: name}, wire.DUMP)
-            except KernelRefused as error:
-                if error.errno != errno.ENOENT:
-                    raise
-                return []
-        found = (dict(wire.attributes(body, len(_INET))) for body in bodies)
-        return [each for each in found if each[_TABLE_NAME] == name]  # a dump of chains ignores the filter
+    async def _read(self, kind: int) -> list[Attributes]:
+        return await asyncio.to_thread(_objects, kind, TABLE, self._namespace)
 
 
 def _element(key: bytes, *, is_end: bool) -> bytes:

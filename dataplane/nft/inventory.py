@@ -7,7 +7,7 @@ import errno
 import struct
 from contextlib import closing
 
-from dataplane.errors import KernelRefused
+from dataplane.errors import KernelRefused, suppress_errno
 from dataplane.rtnetlink import wire
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket, kernel_error
 
@@ -56,11 +56,25 @@ def _commit(sock: NetlinkSocket, kind: int, body: bytes, op: str) -> None:
             raise KernelRefused(code, op)
 
 
-def _dump(kind: int, namespace: str | None) -> list[tuple[str, dict[int, bytes]]]:
-    """Return (table, attributes) for each object of all families."""
-    with closing(NetlinkSocket(NETLINK_NETFILTER, namespace)) as sock:
-        found = [(body[0], dict(wire.attributes(body, 4))) for body in sock.ask(kind, bytes(4), {}, wire.DUMP)]
-    return [(f"{_FAMILY_NAMES[family]} {x[_TABLE_NAME][:-1].decode(errors='replace')}", x) for family, x in found]
+def _dump(kind: int, namespace: str | None, table: str = "") -> list[tuple[str, dict[int, bytes]]]:
+    """Return (table, attributes) for each object of one kind: in `table`, which may be missing, or else in all."""
+    family, _, name = table.partition(" ")
+    head = struct.pack("Bxxx", _FAMILIES[family] if table else 0)
+    bodies: list[bytes] = []
+    with closing(NetlinkSocket(NETLINK_NETFILTER, namespace)) as sock, suppress_errno(errno.ENOENT):
+        bodies = sock.ask(kind, head, {_TABLE_NAME: f"{name}\0".encode()} if table else {}, wire.DUMP)
+    found = []
+    for body in bodies:
+        fields = dict(wire.attributes(body, len(head)))
+        owner = f"{_FAMILY_NAMES[body[0]]} {fields[_TABLE_NAME][:-1].decode(errors='replace')}"
+        if table in ("", owner):  # a dump of chains ignores the filter
+            found.append((owner, fields))
+    return found
+
+
+def _objects(kind: int, table: str, namespace: str | None) -> list[dict[int, bytes]]:
+    """Return the attributes of a table's objects of one kind."""
+    return [fields for _, fields in _dump(kind, namespace, table)]
 
 
 def _has_constant_type(userdata: bytes) -> bool:
