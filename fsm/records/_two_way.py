@@ -11,6 +11,8 @@ from fsm.records.outbound import INTERNAL_NETWORKS, SourceNat
 from fsm.records.return_routes import CHECK_SOURCES, ReturnRoute
 
 _FIRST_EPHEMERAL = 32768
+_PRIVATE_POOLS = (*INTERNAL_NETWORKS, "198.19.79.0/24")
+"""`expose` falls back on that benchmarking range."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +93,7 @@ def public_ports(
     found = []
     for mapping in udp:
         public = mapping.address or own.get(mapping.version)
-        if public and covers(INTERNAL_NETWORKS, mapping.to) and not covers(translated, mapping.to):
+        if public and covers(_PRIVATE_POOLS, mapping.to) and not covers(translated, mapping.to):
             overridden = [each.ports for each in on_own if each.address == public and not mapping.address]
             found += [PublicPorts(mapping.to, run, public) for run in without(mapping.ports, overridden)]
     return found

@@ -20,6 +20,7 @@ from orchestrator.agents.edge.leak_guard import is_diverting
 from orchestrator.agents.edge.port_mappings import PortMappings, _HostNetwork
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.validation import check_pool
+from orchestrator.intent.exposures import SPARE_RANGES
 from tests.agents.edge_world import EdgeWorld
 from tests.agents.fakes import EDGES, make_tunnel_config
 from tests.agents.flow_table import flow, flow_table
@@ -178,6 +179,24 @@ async def test_leak_guard_diverts_a_pool_only_once_the_table_marks_it_and_outlas
     assert "source_nat_mark" in guarded.desired_state().kernel.nft
     await guarded.close()
     guarded._runtime.kernel.netlink.apply.assert_awaited_once_with([])
+
+
+@pytest.mark.parametrize(
+    ("protocol", "address", "is_guarded"),
+    [
+        ("udp", POOL, True),
+        *(("udp", each.partition("/")[0], True) for each in SPARE_RANGES[4]),
+        ("udp", "192.0.2.1", False),
+        ("tcp", POOL, False),
+    ],
+)
+async def test_leak_guard_covers_a_private_pool_while_it_has_a_udp_port(
+    prepared, guarded, protocol, address, is_guarded
+):
+    await prepared(pool(PortMapping("", protocol, 53, 53, address)))
+    assert diverted(guarded) == [(f"{address}/32", "bgplb-g0")] * is_guarded
+    await prepared(pool())
+    assert guarded.desired_state().kernel == DesiredState().kernel
 
 
 async def test_leak_guard_yields_to_strict_rp_filter_before_its_marks_go(prepared, guarded):

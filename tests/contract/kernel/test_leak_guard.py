@@ -3,6 +3,7 @@
 import socket
 from contextlib import suppress
 from dataclasses import replace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -12,8 +13,14 @@ from dataplane.host.namespace import in_namespace
 from dataplane.kernel import LinuxKernel
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.rules import joined
+from fsm.fence import AcceptedCommand, FenceState
+from fsm.records import EdgePool
 from fsm.records.outbound import SourceNat
 from orchestrator.agents.edge.leak_guard import leak_guard
+from orchestrator.agents.edge.port_mappings import PortMappings
+from orchestrator.agents.edge.state import EdgeState
+from tests.agents.edge_world import EdgeWorld
+from tests.agents.fakes import make_tunnel_config
 from tests.contract.kernel.test_edge_translation import TCP, UDP, host, passes, seen_as, site
 
 __all__ = ["site"]
@@ -25,14 +32,31 @@ async def install(site):
     source_nat = [SourceNat(host(site.pool), site.second)]
     guard = leak_guard([host(site.pool)], ["bgplb-g0"], SINK)
     nft = joined(mapping_rules([site.mapping(TCP, 443)], "bgplb-", source_nat, site.own), guard.nft)
-    kernel, desired = LinuxKernel.of(site.edge), replace(guard, nft=nft)
+    await apply(site, replace(guard, nft=nft))
+    with in_namespace(site.edge):
+        delete_mistranslated(source_nat)
+
+
+async def apply(site, desired):
+    kernel = LinuxKernel.of(site.edge)
     try:
         await kernel.apply(diff(await kernel.read([SINK]), desired))
         assert diff(await kernel.read([SINK]), desired) == ()
     finally:
         await kernel.close()
+
+
+async def desired_by_agent(site, folder, mapping):
+    tunnels = Mock(links={"gw-a": Mock(device="bgplb-g0")}, ipv6_disabled=False)
+    command = AcceptedCommand(EdgePool((host(site.pool),), "gw-a", 1, port_mappings=(mapping,)), 1)
+    state = EdgeState("key", make_tunnel_config("edge", "edge-1"), FenceState({"sip": command}))
+    pools = Mock(runtime=AsyncMock(), tunnels=tunnels, state=state)
+    pools.runtime.kernel.sysctls.read = lambda names: dict.fromkeys(names, "2")
     with in_namespace(site.edge):
-        delete_mistranslated(source_nat)
+        controller = PortMappings(EdgeWorld(folder).config, pools)
+        await controller.prepare()
+        await controller.close()
+    return controller.desired_state().kernel
 
 
 def source_of(server):
@@ -53,6 +77,29 @@ async def test_nothing_leaves_without_the_table_and_other_pools_are_not_affected
     assert site.open(site.gateway, site.other_pool, site.friend, peer)
     await install(site)
     assert passes(near, far) and passes(*inbound)
+
+
+async def test_a_mapped_udp_port_sends_nothing_without_the_table_and_the_edge_still_reaches_it(site, tmp_path):
+    site.run(site.edge, f"sysctl -q net.ipv4.conf.all.rp_filter=2; ip route add default via {site.friend}")
+    site.run(site.edge, "ip link set bgplb-g0 alias bgplb:gw-a")
+    desired = await desired_by_agent(site, tmp_path, site.mapping(UDP, 5060, site.friend, address=site.public))
+    site.run(site.edge, "ip link set bgplb-g0 alias ''")  # or `apply` would remove it
+    await apply(site, desired)
+    service = site.listen(site.gateway, site.pool, 5060, UDP)
+    peers = [site.listen(site.internet, each, 53, UDP) for each in (site.friend, site.stranger)]
+
+    def sources():
+        for peer in peers:
+            service.sendto(b"x", peer.getsockname())
+        return list(map(source_of, peers))
+
+    assert sources() == [site.public, None]
+    site.run(site.edge, "nft flush ruleset")
+    assert sources() == [None, None]
+    assert site.open(site.edge, site.public, site.pool, site.listen(site.gateway, site.pool, 80))
+    await apply(site, desired)
+    assert sources() == [site.public, None]
+    assert site.open(site.internet, site.friend, site.public, service)
 
 
 @pytest.mark.parametrize("foreign", ["counter", "masquerade"])
