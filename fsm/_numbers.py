@@ -180,6 +180,8 @@ class RouteTable:
     """A routed host has one for each session address."""
     PROBES = range(100_770_000, 100_770_251)
     """A compute node's path probes: the table of their VRF, then one for each path."""
+    GATEWAY_SERVICES = 100_771_000
+    """Leads into a tunnel what a gateway's own services send from UDP ports that map both ways."""
 
 
 class NftTable:

@@ -49,13 +49,24 @@ class Translations:
         return None
 
 
-def sweep_gateway(required: Translations, allowed: Translations, former: Translations, *, answered_too: bool) -> None:
-    """Delete the flows that lack a `required` translation, or have a `former` one that is no longer `allowed`."""
+def sweep_gateway(
+    required: Translations,
+    allowed: Translations,
+    former: Translations,
+    *,
+    answered_too: bool,
+    rerouted: Collection[str] = (),
+) -> None:
+    """Delete the flows that lack a `required` translation, or have a `former` one that is no longer `allowed`.
+
+    An answered flow without any translation has another route, unless its source has just been `rerouted`.
+    """
+    moved = {ip_address(each).packed for each in rerouted}
 
     def is_stale(flow: Connection) -> bool:
         if allowed.explains(flow):
             return False
-        keeps_its_route = flow.status & wire.SEEN_REPLY and flow.answered == flow.source
+        keeps_its_route = flow.status & wire.SEEN_REPLY and flow.answered == flow.source and flow.source not in moved
         return former.explains(flow) or (required.contradicts(flow) and not keeps_its_route)
 
     flows = query.entries(0, query.DESTINATION_NAT | (0 if answered_too else wire.SEEN_REPLY))

@@ -92,11 +92,17 @@ def error_rules(pool_addresses: Collection[str], tunnels: Sequence[str]) -> str 
 
 
 def edge_choice_rules(
-    forwards: Sequence[Forward], tunnels: Sequence[MarkedTunnel], avoided: Collection[str], mask: int
+    forwards: Sequence[Forward],
+    tunnels: Sequence[MarkedTunnel],
+    avoided: Collection[str],
+    mask: int,
+    *,
+    with_output: bool = False,
 ) -> str | None:
     """Render the mirror image of a gateway's connection marks, for the flows that the services of `forwards` start.
 
     A client accepts answers only from the edge that it asked. The tunnel interfaces in `avoided` attract no flow.
+    `with_output` includes the services on the gateway itself.
     """
     if not forwards or len(tunnels) < 2:
         return None
@@ -110,11 +116,12 @@ def edge_choice_rules(
         if each.device not in avoided:
             flow.append([is_({"&": [_CT_MARK, mask]}, each.mark), _set_bits(meta("mark"), each.mark, mask)])
     learn = [[is_(meta("iifname"), each.device), _set_bits(_CT_MARK, each.mark, mask)] for each in tunnels]
-    base = chain("two_way_edges", "filter", "prerouting", Priority.AFTER_DNAT)
-    return ruleset_of(
-        [base, *regular_chains("two_way_flow", "two_way_learn")],
-        [*rules("two_way_edges", entry), *rules("two_way_flow", flow), *rules("two_way_learn", learn)],
-    )
+    chains = [chain("two_way_edges", "filter", "prerouting", Priority.AFTER_DNAT)]
+    listed = [*rules("two_way_edges", entry), *rules("two_way_flow", flow), *rules("two_way_learn", learn)]
+    if with_output:
+        chains.append(chain("two_way_output", "route", "output", Priority.AFTER_DNAT))
+        listed += rules("two_way_output", entry)
+    return ruleset_of([*chains, *regular_chains("two_way_flow", "two_way_learn")], listed)
 
 
 def _leaving_from(pool_addresses: Iterable[str]) -> Iterator[Json]:

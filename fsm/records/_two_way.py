@@ -21,6 +21,7 @@ class RoutedPort:
 
     forward: Forward
     next_hop: str
+    """Empty for a service on the gateway itself."""
 
 
 @dataclass(frozen=True, slots=True)

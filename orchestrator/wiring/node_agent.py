@@ -255,7 +255,7 @@ def _extra_controllers(
     for controller in tenants:
         controller.path_faults = path_controller.faults
     session_addresses = SessionAddresses(runtime, config, pools, sync.heartbeat)
-    routed_ports = RoutedPorts(config, pools, session_addresses)
+    routed_ports = RoutedPorts(config, pools, session_addresses, lambda: ports.active)
     outbound = OutboundSources(config, pools, routed_ports.explains)
     routed = routed_ports, outbound, GatewayPods(config, pools), ReturnRoutes(config, pools, session_addresses)
     return (*egress, conntrack_sync, drill, ports, *filters, path_controller, session_addresses, *routed)

@@ -23,6 +23,19 @@ SEQUENCES = {
         expose add 7000/udp --to 192.168.1.20 --keep-client-address
         flush-conntrack worker-1
     """,
+    "service-on-the-gateways-speaks-first": """
+        expose add 7000/udp --to gateway --keep-client-address --check-interval 1
+        expose add 7001/udp --to gateway:8000 --ipv6 --keep-client-address --check-interval 1
+        flush-conntrack gw-a
+        flush-conntrack gw-b
+        flush-ruleset gw-a
+        move expose-udp-7000
+        flush-ruleset gw-b
+        flush-ruleset edge-1
+        expose add 7000/udp --to 192.168.1.20
+        expose add 7000/udp --to gateway
+        expose remove 7001/udp
+    """,
     "outbound-host-keeps-its-exposed-port": """
         expose outbound 192.168.1.20
         expose add 7000/udp --to 192.168.1.20 --keep-client-address

@@ -1,34 +1,39 @@
 """Handles what a routed host sends from an exposed port outside a flow that a client has started.
 
 UDP leaves from the public port. The rest is dropped, also for a while after the port was closed.
+
+A UDP service on the gateway itself is treated alike, but only with `masquerade: false`: its port loses the home line,
+which an NTP server or a VPN peer on a standby may need.
 """
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from math import inf
 
 from dataplane.conntrack._two_way import Translations, sweep_clients, sweep_gateway
 from dataplane.conntrack.wire import Connection
-from dataplane.host.sockets import default_source
-from dataplane.model import KernelState
+from dataplane.host.sockets import default_source, ephemeral_ports
+from dataplane.model import KernelState, Route
 from dataplane.nft._two_way import edge_choice_rules, error_rules, gateway_rules
 from dataplane.nft.rules import MarkedTunnel, joined
 from fsm._hold_down import HoldDown
+from fsm._numbers import RouteTable
 from fsm.records import NodePool, PathFault
-from fsm.records._two_way import RoutedPort, ScriptCheck, covers, is_routed_by_port
+from fsm.records._two_way import RoutedPort, ScriptCheck, covers, host_ports, is_routed_by_port, without
 from fsm.records.forwarding import NO_CHECK, Forward
 from fsm.records.return_routes import direct_forwards, next_hop
 from fsm.targets import Target, permits
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node import marks
-from orchestrator.agents.node._port_rules import port_rules
+from orchestrator.agents.node._port_rules import local_port_rules, port_rules
 from orchestrator.agents.node._script_checks import ScriptChecks
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.outbound import SWEEP_INTERVAL_S
 from orchestrator.agents.node.return_routes import MAX_DETAILED
 from orchestrator.agents.node.session_addresses import SessionAddresses
+from orchestrator.agents.node.state import default_tunnel, device_name
 from orchestrator.config.node_agent import NodeAgentConfig
 
 CLOSED_FOR_S = 300.0
@@ -45,13 +50,23 @@ class _Plan:
     guarded: tuple[Forward, ...] = ()
     """The open and closed ports that need policy rules, because their host is no outbound source."""
     pool_addresses: frozenset[str] = frozenset()
-    """The addresses from which LAN hosts start flows."""
+    """The addresses from which services and LAN hosts start flows."""
+    local: tuple[Forward, ...] = ()
+    """The open and closed UDP ports of the gateway's own services."""
 
 
 class RoutedPorts(Controller):
     """Installs the rules on owner and standbys, from the gateway's saved state."""
 
-    def __init__(self, config: NodeAgentConfig, gateway: GatewayPoolController, addresses: SessionAddresses) -> None:
+    def __init__(
+        self,
+        config: NodeAgentConfig,
+        gateway: GatewayPoolController,
+        addresses: SessionAddresses,
+        forwards: Callable[[], Sequence[Forward]],
+    ) -> None:
+        """`forwards` returns the installed forwards, each with the address of its service."""
+        self._forwards = forwards
         self._config = config
         self._gateway = gateway
         self._addresses = addresses
@@ -59,6 +74,7 @@ class RoutedPorts(Controller):
         self._targets = tuple(map(Target.parse, config.allowed_targets))
         self._scripts = ScriptChecks(self._runtime)
         self._open: dict[RoutedPort, NodePool] = {}
+        self._local: list[RoutedPort] = []
         self._expiring = HoldDown[RoutedPort]()
         self._plan = _Plan()
         self._translations = Translations()
@@ -94,30 +110,46 @@ class RoutedPorts(Controller):
         tunnels = gateway.tunnels.by_device()
         marked = [MarkedTunnel(device, bits.value(each.edge_index)) for device, each in tunnels.items()]
         avoided = [device for device, each in tunnels.items() if each.name in gateway.tunnels.avoided()]
-        if (inputs := (plan, table, lan, marked, avoided)) == self._inputs:
+        routes = frozenset(self._local_routes(plan.local))
+        if (inputs := (plan, table, lan, marked, avoided, routes)) == self._inputs:
             return False
         self._inputs = inputs
         forwards = [each.forward for each in plan.mapped]
         self._translations = Translations.of_gateway(forwards)
         nft = joined(
-            gateway_rules(plan.mapped, plan.contested, plan.guarded, list(tunnels)),
+            gateway_rules(plan.mapped, plan.contested, (*plan.guarded, *plan.local), list(tunnels)),
             error_rules(plan.pool_addresses, list(tunnels)),
-            edge_choice_rules(forwards, marked, avoided, bits.mask),
+            edge_choice_rules(forwards, marked, avoided, bits.mask, with_output=bool(plan.local)),
             self._scripts.rules(),
         )
-        rules = frozenset(port_rules(plan.guarded, lan, table) if lan else ())
+        rules = frozenset(port_rules(plan.guarded, lan, table) if lan else ()).union(local_port_rules(plan.local))
         before = self._desired
-        self._desired = DesiredState(KernelState(rules=rules, nft=nft))
+        tables = before.tables | {route.table for route in routes}
+        self._desired = DesiredState(KernelState(routes=routes, rules=rules, nft=nft), tables)
         return self._desired != before
+
+    def _local_routes(self, forwards: Sequence[Forward]) -> Iterator[Route]:
+        """Yield routes that leave an unbound socket its usual source address, which is the target of its forward."""
+        base = self._gateway.state.base
+        for version in {each.version for each in forwards}:
+            for tunnel in default_tunnel(base, self._gateway.tunnels.avoided()):
+                if (version == 4 or tunnel.gateway_ipv6) and (source := default_source(version)):
+                    default = "0.0.0.0/0" if version == 4 else "::/0"
+                    device = device_name(self._config, tunnel)
+                    yield Route(default, RouteTable.GATEWAY_SERVICES, device, mtu_lock=base.route_mtu, source=source)
 
     def _make_plan(self) -> _Plan:
         pools = [pool for _, pool in sorted(self._gateway.state.pools.items()) if pool.floating_addresses]
-        known = [*self._gateway.state.closed_ports, *self._open]
+        known = [*self._gateway.state.closed_ports, *self._open, *self._local]
+        self._local = list(self._local_ports())
         self._open = {port: pool for pool in pools for port in self._ports_of(pool)}
         # A gateway that is also the LAN's router gets the host's other traffic too, and must let that pass.
         is_router = bool(known or self._open) and default_source(4) not in ("", self._gateway.lan_address)
         routed_to = set() if is_router else {address for pool in pools for address in pool.floating_addresses}
-        closed = self._remember([port for port in known if port not in self._open], routed_to)
+        current = {*self._open, *self._local}
+        remembered = self._remember([port for port in known if port not in current], routed_to)
+        closed = [port for port in remembered if port.next_hop]
+        local = tuple(port.forward for port in (*self._local, *remembered) if not port.next_hop)
 
         sources = [each for pool in pools for each in pool.outbound if each.on_lan]
         hosts = {port.forward.to for port in (*self._open, *closed)}
@@ -130,10 +162,21 @@ class RoutedPorts(Controller):
         self._scripts.configure({x: ScriptCheck(x.forward.to, x.next_hop, x.forward, x in contested) for x in checked})
         # With an outdated script, the host's own clients may use the ports too, so they stay with the outbound pool.
         mapped = tuple(port for port in udp if not (port in contested and self._scripts.is_outdated(port)))
+        mapped += tuple(self._local)
         unlisted = (port.forward for port in (*self._open, *closed) if port.forward.to not in outbound)
         guarded = tuple(each for each in unlisted if each.protocol == "udp" or not is_router)
         addresses = {port.forward.address for port in mapped} | {each.to for each in sources}
-        return _Plan(mapped, contested, guarded, frozenset(addresses))
+        return _Plan(mapped, contested, guarded, frozenset(addresses), local)
+
+    def _local_ports(self) -> Iterator[RoutedPort]:
+        pools = self._gateway.state.pools.values()
+        stated = {x for pool in pools for x in pool.forwards if x.protocol == "udp" and not (x.to or x.masquerade)}
+        for each in self._forwards() if stated else ():
+            if replace(each, to="") in stated and (not self._targets or permits(self._targets, each, local=True)):
+                ports = host_ports(each)
+                # The tunnels and the host's resolver take their ports from the ephemeral range.
+                if len(ports) == 1 or without(ports, [ephemeral_ports()]) == [ports]:
+                    yield RoutedPort(each, "")
 
     def _ports_of(self, pool: NodePool) -> Iterator[RoutedPort]:
         own = {"", self._gateway.lan_address, *self._gateway.own_addresses()}
@@ -176,6 +219,7 @@ class RoutedPorts(Controller):
                     Translations.of_gateway(allowed),
                     Translations.of_gateway(self._swept),
                     answered_too=changed or not plan.contested.isdisjoint(active),  # an outbound flow gets answers
+                    rerouted={each.to for each in plan.local if changed},
                 )
                 self._swept = allowed
                 self._swept_s = now

@@ -80,7 +80,7 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield forwarding.mapping_rules(mappings, PREFIX, two_way=[PublicPorts(x, range(70, 80), public) for x in hosts])
     yield _two_way.gateway_rules(routed, routed[:1], forwards, TUNNELS)
     yield _two_way.error_rules(hosts, TUNNELS)
-    yield _two_way.edge_choice_rules([each.forward for each in routed], marked, (), MASK)
+    yield _two_way.edge_choice_rules([each.forward for each in routed], marked, (), MASK, with_output=True)
     yield pod_rules(pods, MASK, prefixes)
     fabric, inner = ("fab0", TUNNELS, SEGMENTS, (egress.SnatMapping(prefixes[0], public),)), tuple(hosts)
     yield egress.GatewayEgressRules(*fabric, prefixes, inner, inner, inner, ((pool, session),)).ruleset()

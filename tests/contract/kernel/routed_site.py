@@ -15,6 +15,7 @@ from unittest.mock import AsyncMock, Mock
 from dataplane.conntrack._two_way import sweep_edge
 from dataplane.conntrack.edge_flows import FlowPolicy
 from dataplane.host.namespace import in_namespace
+from dataplane.host.sockets import default_source
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState, Rule
 from dataplane.nft.forwarding import forward_rules, mapping_rules
@@ -100,6 +101,9 @@ class RoutedSite(ExitStack):
             self.ip(self.edges[n], up("bgplb-g0", f"{tunnel}1"), f"route add {pool}0/{bits} via {tunnel}2")
             self.run(self.edges[n], self._filter(f"{self.family} saddr {lan}0/{bits} drop"))  # as WireGuard does
             self.ip(self.gateway, up(f"bgplb-e{n}", f"{tunnel}2"), f"route add default via {tunnel}1 table {TABLE + n}")
+            # A route into a tunnel needs no next hop.
+            mac = self.run(self.edges[n], "ip -brief link show bgplb-g0").split()[2]
+            self.ip(self.gateway, f"neighbour add {self.client} lladdr {mac} dev bgplb-e{n}")
         for namespace, own, device, inner, net in (
             (self.gateway, (f"{lan}11", self.session, self.outbound_session), "bgplb-p0", self.probe, probe),
             (self.host, (self.service,), "guests", self.container, guests),
@@ -137,8 +141,11 @@ class RoutedSite(ExitStack):
         self.enter_context(in_namespace(self.gateway))
 
     def restart(self):
-        self.ports = RoutedPorts(self.config, self.agent, Mock(held=lambda: self.held))
+        self.ports = RoutedPorts(self.config, self.agent, Mock(held=lambda: self.held), self._resolved)
         self._sources = OutboundSources(self.config, self.agent, self.ports.explains)
+
+    def _resolved(self):
+        return [replace(each, to=each.to or default_source(self.version)) for each in self.forwards]
 
     def run(self, namespace, commands):
         done = inside(namespace, "sh", "-ec", commands)
@@ -161,10 +168,7 @@ class RoutedSite(ExitStack):
         base = PoolSpec("pool", "", (self.pool,), "g")
         inbound = replace(base, forwards=tuple(self.forwards), session_addresses=(self.session,))
         outbound = replace(base, outbound=Outbound(self._listed()), session_addresses=(self.outbound_session,))
-        needed = host_routes(self.service, [inbound, outbound], 1500)
-        if outdated:
-            commands = tuple(each for each in needed.commands if not re.search("pref 2007[1-5]", each))
-            needed = replace(needed, commands=commands, containers=(), lookups=())
+        needed = host_routes(self.service, [inbound, outbound], 1500, two_way=not outdated)
         text = script(needed).replace("/run/systemd/system", "/nonexistent").replace("/etc/systemd/system/", "/etc/")
         output = self.run(self.host, "exec 2>&1\n" + text.replace("/etc/", f"{self._folder}/"))
         assert "warning" not in output, output
@@ -201,15 +205,17 @@ class RoutedSite(ExitStack):
             GatewayRules(
                 tuple(MarkedTunnel(f"bgplb-e{n}", marks.value(n)) for n in (0, 1)), marks.mask, 1380
             ).ruleset(),
-            forward_rules(forwards),
+            forward_rules(self._resolved(), [each for each in self._resolved() if each.to != self.service]),
             return_route_rules([each for each in forwards if not each.masquerade], (), "bgplb-p0"),
             *(each.nft for each in parts),
         )
-        desired = KernelState(routes=guard.routes, rules=guard.rules.union(by_mark, *(x.rules for x in parts)), nft=nft)
+        routes = guard.routes.union(*(each.routes for each in parts))
+        tables = [LOOP_TABLE, *self.ports.desired_state().tables]
+        desired = KernelState(routes=routes, rules=guard.rules.union(by_mark, *(x.rules for x in parts)), nft=nft)
         kernel = LinuxKernel.of(self.gateway)
         try:
-            await converge(kernel, desired, [LOOP_TABLE])
-            assert await converge(kernel, desired, [LOOP_TABLE]) == ()
+            await converge(kernel, desired, tables)
+            assert await converge(kernel, desired, tables) == ()
         finally:
             await kernel.close()
         for each in controllers:

@@ -5,6 +5,8 @@ from dataclasses import replace
 
 import pytest
 
+from dataplane.host.sockets import default_source
+from fsm._numbers import RouteTable
 from fsm.records.forwarding import HOST
 from orchestrator.agents.node._routed_ports import CLOSED_FOR_S
 from tests.contract.kernel.conftest import eventually, need
@@ -233,3 +235,51 @@ async def test_a_connection_that_the_host_opens_from_an_exposed_tcp_port_keeps_i
     sock.setblocking(False)
     sock.connect_ex((site.client, 22000))
     await eventually(site.leaked, "the SYN at the home router")
+
+
+async def start_on_gateway(site, *ports, masquerade=False):
+    """Expose ports of the gateway itself, and return the sockets of the first one's service and of a client."""
+    site.expose(*ports)
+    site.forwards[-1] = replace(site.forwards[-1], to="", masquerade=masquerade)
+    await site.apply()
+    return site.socket(site.gateway, port=site.forwards[-1].to_port), site.socket(site.internet, site.client)
+
+
+async def test_a_service_on_the_gateway_maps_both_ways_and_stays_off_the_home_line(site):
+    service, client = await start_on_gateway(site, 53, 53, 5353)
+    source_of(client, service, (site.public, 53))
+    assert_talk(service, client, (site.public, 53))
+    site.run(site.gateway, "conntrack -F")
+    assert_talk(service, client, (site.public, 53))
+    source_of(client, service, (site.second_server, 53))
+    assert_talk(service, client, (site.second_server, 53))
+    assert source_of(service, site.socket(site.router, site.neighbour))[1] == 5353
+    site.run(site.gateway, "nft flush ruleset")
+    assert is_dropped(service, client) and is_dropped(service, client, size=3000)
+    del site.forwards[0], site.mappings[0]
+    await site.apply()
+    site.restart()
+    await site.apply()
+    with pytest.raises(PermissionError):
+        source_of(service, site.socket(site.internet, site.client))
+    assert site.leaked() == 0
+    site.now_s += CLOSED_FOR_S
+    await site.apply()
+    assert is_dropped(service, client) and site.leaked() == 1
+    assert f"table {RouteTable.GATEWAY_SERVICES}" not in site.run(site.gateway, "ip route show table all")
+
+
+async def test_a_gateway_keeps_the_home_line_without_the_option_and_on_its_ephemeral_ports(site):
+    await start_on_gateway(site, 5060)
+    assert is_dropped(*await start_on_gateway(site, 123, masquerade=True))
+    assert is_dropped(*await start_on_gateway(site, 40000, 50000))
+    assert site.leaked() == 2
+
+
+async def test_a_gateways_flow_on_the_home_line_moves_to_the_public_port_with_the_option(site):
+    service, client = await start_on_gateway(site, 51820, masquerade=True)
+    flow = f"-s {default_source(site.version)} -d {site.client} -p udp --sport 51820 --dport {client.getsockname()[1]}"
+    site.run(site.gateway, f"conntrack -I {flow} -t 100 -u SEEN_REPLY")
+    site.forwards[0] = replace(site.forwards[0], masquerade=False)
+    await site.apply()
+    assert_talk(service, client, (site.public, 51820))

@@ -264,8 +264,8 @@ class Model:
         return {*self.outbound, *(each.host for each in self.exposures.values() if each.is_routed)}
 
     def routes(self, host, protocol, port):
-        """Return whether the host's script keeps packets from this port off the home line."""
-        kept = any(each.is_routed and each.leads_to(host, protocol, port) for each in self.exposures.values())
+        """Return whether the host's script, or a gateway's agent, keeps packets from this port off the home line."""
+        kept = any(each.keeps_address and each.leads_to(host, protocol, port) for each in self.exposures.values())
         return kept or host in self.outbound
 
     def probes(self):

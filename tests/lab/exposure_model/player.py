@@ -374,7 +374,8 @@ class Player:
         gateway = next((name for name, addresses in GATEWAYS.items() if leak.source in addresses.values()), None)
         is_flushed = self._step in (f"flush-ruleset {gateway}", f"flush-conntrack {gateway}")
         for ports, old in self._before.model.exposures.items():
-            if gateway and old.leads_to(ON_GATEWAY, leak.protocol, leak.source_port):
+            maps_both_ways = old.keeps_address and ports.protocol == "udp"
+            if gateway and not maps_both_ways and old.leads_to(ON_GATEWAY, leak.protocol, leak.source_port):
                 new = self.state.model.exposures.get(ports)
                 if is_flushed or new is None or (new.host, new.to_port) != (old.host, old.to_port):
                     return True
