@@ -1,12 +1,14 @@
 """Finds the exposures through which clients get around another exposure's allow-list or deny list."""
 
+from bisect import bisect_right
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import reduce
 from ipaddress import IPv4Address, IPv6Address
 
 from fsm.overlap import span
 from fsm.records import PoolSpec
-from fsm.records._address_lists import ADDRESS_BITS, ListRef, Lists, Range, Ranges
+from fsm.records._address_lists import ADDRESS_BITS, ListRef, Lists, Ranges
 from fsm.records.forwarding import PortMapping
 
 
@@ -38,11 +40,19 @@ def union(*parts: Ranges) -> Ranges:
 
 
 def without(ranges: Ranges, removed: Ranges) -> Ranges:
-    return _complement(union(_complement(ranges), removed))
+    return Ranges({x: tuple(_cut(ranges.of_version(x), removed.bounds[x])) for x in ADDRESS_BITS})
 
 
-def _complement(ranges: Ranges) -> Ranges:
-    return Ranges({x: tuple(sorted({*ranges.bounds[x]} ^ {0, 1 << bits})) for x, bits in ADDRESS_BITS.items()})
+def _cut(ranges: Iterable[tuple[int, int]], removed: tuple[int, ...]) -> Iterator[int]:
+    """Yield the bounds of what remains. An address is outside `removed` if an even number of its bounds precede it."""
+    for first, last in ranges:
+        low = bisect_right(removed, first)
+        high = bisect_right(removed, last)
+        if low % 2 == 0:
+            yield first
+        yield from removed[low:high]
+        if high % 2 == 0:
+            yield last + 1
 
 
 def has_allow_list(mapping: PortMapping) -> bool:
@@ -66,13 +76,9 @@ class Admitted:
 def _admitted(mapping: PortMapping, lists: Lists) -> Ranges:
     """Return the clients that may connect. `lists` must have the mapping's."""
     version = mapping.version
-
-    def listed(prefixes: Iterable[str], refs: Iterable[ListRef]) -> Ranges:
-        named: list[Range] = [(version, *each) for ref in refs for each in lists[ref.digest].of_version(version)]
-        return Ranges.merging([*map(span, prefixes), *named])
-
-    allowed = listed(mapping.sources, mapping.allow_lists) if has_allow_list(mapping) else _everyone(version)
-    return without(allowed, listed(mapping.deny, mapping.deny_lists))
+    named = ((version, *each) for ref in mapping.allow_lists for each in lists[ref.digest].of_version(version))
+    allowed = Ranges.merging([*map(span, mapping.sources), *named]) if has_allow_list(mapping) else _everyone(version)
+    return reduce(without, [ranges_of(mapping.deny), *(lists[ref.digest] for ref in mapping.deny_lists)], allowed)
 
 
 def _everyone(version: int) -> Ranges:

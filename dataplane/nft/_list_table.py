@@ -8,6 +8,7 @@ import asyncio
 import json
 from collections.abc import Callable, Collection
 from contextlib import closing
+from itertools import cycle
 
 from dataplane.nft import program
 from dataplane.nft._set_members import SetMembers
@@ -100,8 +101,7 @@ class ListTable:
             bounds = bounds[:-1]
         with closing(NetlinkSocket(NETLINK_NETFILTER, self._namespace)) as sock:
             for start in range(0, len(bounds), _BOUNDS_PER_TRANSACTION):
-                part = enumerate(bounds[start : start + _BOUNDS_PER_TRANSACTION])
-                elements = b"".join(_element(bound.to_bytes(bits // 8), is_end=n % 2 == 1) for n, bound in part)
+                elements = _elements(bounds[start : start + _BOUNDS_PER_TRANSACTION], bits // 8)
                 _commit(sock, _NEWSETELEM, head + wire.attribute(_ELEMENTS, elements), f"fill set {name}")
 
     def _contains(self, name: str, key: bytes) -> bool:
@@ -115,7 +115,8 @@ class ListTable:
         return await asyncio.to_thread(_objects, kind, TABLE, self._namespace)
 
 
-def _element(key: bytes, *, is_end: bool) -> bytes:
-    return wire.attribute(
-        _ELEMENT, wire.attribute(_KEY, wire.attribute(_VALUE, key)) + (_INTERVAL_END if is_end else b"")
-    )
+def _elements(bounds: tuple[int, ...], size: int) -> bytes:
+    """Encode alternating starts and ends of ranges. The address comes last, so all that precedes it is built once."""
+    key = wire.attribute(_KEY, wire.attribute(_VALUE, bytes(size)))
+    heads = [wire.attribute(_ELEMENT, flags + key)[:-size] for flags in (b"", _INTERVAL_END)]
+    return b"".join(head + bound.to_bytes(size) for head, bound in zip(cycle(heads), bounds))

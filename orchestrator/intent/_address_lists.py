@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import PurePath
 from typing import Literal
+from weakref import WeakValueDictionary
 
 from dataplane._range_text import format_ranges
 from fsm.records import PoolSpec
@@ -24,6 +25,8 @@ UNKNOWN_RULE = "the name of an AddressList in the manifest folder"
 _HEADER = "# Written by 'bgplb expose', which deletes this file once no port uses it.\n"
 
 ByName = Mapping[str, Ranges]
+_parsed = WeakValueDictionary[str, Ranges]()
+"""The lists that are in memory, by their text in a manifest. One command validates the folder several times."""
 
 
 class AddressListSpec(Manifest):
@@ -41,7 +44,10 @@ class AddressList(Manifest):
     @cached_property
     def ranges(self) -> Ranges:
         """Raises ValueError."""
-        return parse_list(self.metadata.name, self.spec.ranges.encode(errors="replace")).ranges
+        text = self.spec.ranges
+        if (ranges := _parsed.get(text)) is None:
+            ranges = _parsed[text] = parse_list(self.metadata.name, text.encode(errors="replace")).ranges
+        return ranges
 
 
 def reference_violations(objects: Iterable[Object], lists: ByName, declared: Collection[str]) -> Iterator[Violation]:
@@ -103,8 +109,9 @@ class StoredList:
     @cached_property
     def content(self) -> bytes:
         head = f'apiVersion: {API_VERSION}\nkind: {LIST_KIND}\nmetadata:\n  name: "{self.name}"\nspec:\n  ranges: |'
-        lines = [_HEADER + head, *format_ranges(self.given.ranges, 4), *format_ranges(self.given.ranges, 6), "# EOF\n"]
-        return "\n    ".join(lines).encode()
+        lines = [*format_ranges(self.given.ranges, 4), *format_ranges(self.given.ranges, 6), "# EOF\n"]
+        _parsed["\n".join(lines)] = self.given.ranges
+        return "\n    ".join([_HEADER + head, *lines]).encode()
 
     def check_replaces(self, before: Iterable[ListRef], lists: ByName) -> None:
         """Raise ValueError if a port's long list from a file of the same name would lose over half of its ranges."""

@@ -9,6 +9,7 @@ from ipaddress import ip_address
 import pytest
 
 from dataplane._range_text import format_ranges
+from fsm._access import without
 from fsm.records._address_lists import MAX_PACKED_BYTES, MAX_RANGES, ListRef, PackedList, Ranges, _digest
 from orchestrator.intent import _address_lists, _list_files
 from orchestrator.intent._address_lists import StoredList, unused_files
@@ -113,6 +114,24 @@ def test_merging_and_storing_keep_exactly_the_listed_addresses():
         ranges = parse_ranges(",".join(format_ranges(merged, 4))).packed.unpack(merged.digest)
         listed = {n for _, first, last in given for n in range(first, last + 1)}
         assert {n for n in range(120) if str(ip_address(n)) in ranges} == listed
+
+
+def test_subtracting_ranges_agrees_with_sets():
+    def ranges(numbers):
+        return Ranges.merging((4, n, n) for n in numbers)
+
+    rng = random.Random(1)
+    for _ in range(200):
+        one, other = (set(rng.sample(range(12), rng.randrange(13))) for _ in range(2))
+        assert without(ranges(one), ranges(other)) == ranges(one - other)
+
+
+def test_only_another_process_parses_the_manifest_of_a_file():
+    used = stored(SAMPLE.encode())
+    files = folder("denyLists", used)
+    assert read_intent(files, "").address_lists[used.name] is used.given.ranges
+    _address_lists._parsed.clear()
+    assert read_intent(files, "").address_lists[used.name] == used.given.ranges
 
 
 @pytest.mark.parametrize("text", [b"1\n", b"5 0\n", b"-1 2\n", b"1 100000000\n"])
