@@ -1,9 +1,10 @@
 """Reads lists of addresses as people download or type them. Functions raise ValueError with a message for the user."""
 
+import os
 import re
+import stat
 import sys
-from collections.abc import Iterator
-from contextlib import nullcontext
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, summarize_address_range
 from pathlib import Path
@@ -15,15 +16,17 @@ from orchestrator.config.yaml_text import decode
 
 MAX_FILE_BYTES = 8 << 20
 TYPED_LINES = 100
-"""A longer list was written by a program, which would have ended its last line."""
+"""A longer list was written by a program."""
 IF_COMPLETE = "if it is complete, add the last line '# EOF'"
 _LINE_END = re.compile(r"\r\n?")
 _COMMENT = re.compile(r"[#;].*")
 _COLUMN = re.compile(r"(?<=[0-9a-fA-F:]);(?=\d+\.\d+\.\d+\.\d|[0-9a-fA-F]{4}:)")
 """A semicolon directly between two addresses comes from a spreadsheet, and starts no comment."""
 _END_MARK = re.compile(r"[#;]\s*EOF")
-_CUT_LENGTH = re.compile(r"(\.\d+/[1-3]|:[0-9a-fA-F]*/([1-9]|1[0-2]))\Z")
-"""A prefix length that has probably lost a digit, and would then cover much of the internet."""
+_CUT_LENGTH = re.compile(r"(?!224\.)[\d.]+/[1-3]|[23][0-9a-fA-F:]*/([1-9]|1[0-2])")
+"""A prefix that would cover much of the internet. Lists of reserved ranges do end with 224.0.0.0/3 or ff00::/8."""
+_BLOCK_BYTES = 4096
+"""A buffered writer, or a full disk, leaves a multiple of this."""
 _STATED_COUNT = re.compile(r"^# Entries +: (\d{1,9}) (?:subnets|unique IPs)", re.MULTILINE)
 """In the header of FireHOL's lists."""
 
@@ -41,8 +44,15 @@ def read_list(path: Path) -> ListFile:
     is_stdin = str(path) == "-"
     source = "stdin" if is_stdin else printable(str(path))
     try:
-        with nullcontext(sys.stdin.buffer) if is_stdin else path.open("rb") as stream:
-            return parse_list(source, stream.read(MAX_FILE_BYTES + 1))
+        if is_stdin:
+            return parse_list(source, sys.stdin.buffer.read(MAX_FILE_BYTES + 1))
+        with path.open("rb") as stream:
+            data = stream.read(MAX_FILE_BYTES + 1)
+            parsed = parse_list(source, data)
+            status = os.fstat(stream.fileno())
+        if stat.S_ISREG(status.st_mode) and status.st_size != len(data):
+            raise ValueError("is still being written; wait for the download to end")
+        return parsed
     except OSError as error:
         raise ValueError(f"{source}: cannot be read: {error.strerror}") from None
     except ValueError as error:
@@ -75,19 +85,31 @@ def parse_list(source: str, data: bytes) -> ListFile:
     entries = list(_entries(text, one_per_line=True))
     ranges = _within_limits(Ranges.merging(entries))
     has_end_mark = _END_MARK.fullmatch(text.rstrip().rpartition("\n")[2].strip()) is not None
-    if not has_end_mark and (sign := _sign_of_truncation(text, len(entries))):
+    if not has_end_mark and (sign := _sign_of_truncation(text, entries, len(data))):
         raise ValueError(f"{sign}, as after a failed download; {IF_COMPLETE}")
     return ListFile(source, ranges, has_end_mark)
 
 
-def _sign_of_truncation(text: str, entries: int) -> str:
+def _sign_of_truncation(text: str, entries: Sequence[Range], size: int) -> str:
     if not entries:
         return "has no address"
-    last_line = text.rpartition("\n")[2]
-    if last_line.strip() and (text.count("\n") >= TYPED_LINES or _CUT_LENGTH.search(last_line)):
+    before, _, last_line = text.rpartition("\n")
+    if last_line.strip() and (size % _BLOCK_BYTES == 0 or _looks_cut(last_line.lstrip(), before, entries)):
         return f"ends within the line {printable(last_line, 60)!r}"
     stated = sum(map(int, _STATED_COUNT.findall(text)))
-    return f"has {entries:,} of the {stated:,} entries that its header states" if entries < stated else ""
+    return f"has {len(entries):,} of the {stated:,} entries that its header states" if len(entries) < stated else ""
+
+
+def _looks_cut(last_line: str, before: str, entries: Sequence[Range]) -> bool:
+    """Whether a valid last line without a line end seems to be the start of a longer one."""
+    if _CUT_LENGTH.fullmatch(last_line):
+        return True
+    if len(entries) <= TYPED_LINES or not re.fullmatch("[0-9a-fA-F:.]+", last_line):
+        return False
+    *others, last = entries
+    lacks_length = _COMMENT.sub("", before).count("/") == len(others)
+    lacks_digit = last < others[-1] and last[1] >> 8 == others[-1][1] >> 8 and others == sorted(others)
+    return lacks_length or lacks_digit
 
 
 def _entries(text: str, *, one_per_line: bool = False) -> Iterator[Range]:

@@ -71,6 +71,10 @@ def test_every_spelling_gives_the_same_merged_ranges(encoding, line_end):
         (gzip.compress(b"192.0.2.1\n", mtime=0), "is compressed"),
         (b"10.0.0.0/8\n192.0.0.0/2", "ends within the line '192.0.0.0/2'"),
         (hosts(200)[:-2], "ends within the line '10.0.1.14'"),
+        (hosts(200).replace(b"\n", b"/32\n")[:-4], "ends within the line '10.0.1.142'"),
+        (hosts(200)[:-1].rjust(4096), "ends within the line '10.0.1.142'"),
+        (hosts(200)[:-5], "line 200: '10.0.1' must be"),
+        (b"2000::/4", "ends within the line"),
         (b"# Entries         : 9 subnets, 99 unique IPs\n" + hosts(8), "has 8 of the 9 entries"),
         (
             b"10.0.0.1\n192.0.2.1/24\n",
@@ -90,6 +94,26 @@ def test_a_failed_download_or_an_ambiguous_line_is_refused(tmp_path, data, error
     (tmp_path / "list.txt").write_bytes(data)
     with pytest.raises(ValueError, match=f"list.txt: .*{error}"):
         read_list(tmp_path / "list.txt")
+
+
+@pytest.mark.parametrize(
+    "last", [b"10.0.1.144", b"10.0.0.1", b"192.0.2.0/24", b"192.0.2.1 ; SBL1", b"# end", b"224.0.0.0/3", b"ff00::/8"]
+)
+def test_a_long_list_needs_no_final_line_end(last):
+    assert parse_list("", hosts(200) + last) == parse_list("", hosts(200) + last + b"\n")
+
+
+def test_a_file_that_grows_while_it_is_read_is_refused(tmp_path, monkeypatch):
+    path = tmp_path / "list.txt"
+    path.write_bytes(hosts(200))
+
+    def parse_during_download(source, data):
+        path.write_bytes(hosts(300))
+        return parse_list(source, data)
+
+    monkeypatch.setattr(_list_files, "parse_list", parse_during_download)
+    with pytest.raises(ValueError, match="is still being written"):
+        read_list(path)
 
 
 def test_the_limit_counts_merged_ranges():
