@@ -1,6 +1,7 @@
 """The options of `bgplb expose` for lists and limits. Their combinations are in test_expose_changes.py."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 from typer.testing import CliRunner
@@ -9,7 +10,7 @@ from dataplane.host import atomic_file
 from fsm._access import bypasses
 from orchestrator.cli.main import app
 from orchestrator.client.errors import ExitCode
-from orchestrator.site.expose import progress, workflow
+from orchestrator.site.expose import progress, server, workflow
 from orchestrator.site.expose.progress import Outcome, State
 from orchestrator.status._mappings import mapping_status
 from tests.cli.test_expose import environment, expose, files, folder
@@ -84,7 +85,6 @@ def test_a_pasted_list_is_merged_before_it_is_counted(folder, option, field):
         ("443 --limit 1000000/s", "must be 1 to 999999"),
         ("443 --limit 5/d", "s, m or h"),
         ("443 --limit 5/s --limit 9/m", "one rate"),
-        ("443 --share-pool", "need --to"),
     ],
 )
 def test_bad_input_saves_nothing(folder, words, message):
@@ -97,6 +97,7 @@ def test_a_new_port_without_a_target_is_a_usage_error(folder):
     before = files(folder)
     assert "80/tcp is not exposed; a new exposure needs --to" in expose(folder, "443,80 --deny-file drop.txt", 2)
     assert "only 443/tcp of expose-tcp-443" in expose(folder, "443/udp --limit 5", 2)
+    assert "need --to" in expose(folder, "80 --share-pool", 2)
     assert files(folder) == before
 
 
@@ -139,6 +140,12 @@ def test_the_list_shows_lists_limits_and_ways_around_them(folder):
     row, _ = json.loads(run(folder, "list -o json"))["exposures"]
     assert row["limit"] == {"connections": 100, "rate": "20/m"}
     assert row["mapping"]["deny"] == [f"{CLIENT}/32"]
+
+
+def test_listing_needs_no_access_to_the_configuration(folder, monkeypatch):
+    monkeypatch.setattr(server, "edge_addresses", Mock(side_effect=PermissionError))
+    result = CliRunner().invoke(app, ["expose", "list", f"--manifests={folder}"], obj=environment(folder))
+    assert (result.exit_code, "443/tcp" in result.output) == (0, True)
 
 
 def test_another_service_on_an_extra_address_or_protocol_is_no_way_around_a_list(folder):

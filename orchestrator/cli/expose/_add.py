@@ -10,7 +10,6 @@ import typer
 from orchestrator.cli.expose._access import Access
 from orchestrator.cli.expose.options import user_input
 from orchestrator.cli.expose.report import print_route_hints, print_warnings, report
-from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Ports
 from orchestrator.site.environment import SetupEnv
@@ -63,7 +62,7 @@ class AddCommand:
 
     def _for_exposed_ports(self) -> Planner:
         if self.pool_address or self.options.share_pool:
-            raise BgplbError(ExitCode.BAD_INPUT, "--pool-address and --share-pool are for new ports, and need --to")
+            raise typer.BadParameter("--pool-address and --share-pool are for new ports, and need --to")
         versions = [exposures.ip_version([self.public], ipv6=self.ipv6)] if self.public or self.ipv6 else [4, 6]
         return _changing.Request(self.ranges, versions, self.public, self.build, self.options, self.servers).plan
 

@@ -2,6 +2,7 @@
 
 import re
 import sys
+from contextlib import suppress
 from enum import StrEnum
 from functools import partial
 from typing import Annotated, Any
@@ -165,7 +166,9 @@ def list_(
         print(f"warning: the state is unknown: {error}", file=sys.stderr)
     results = [(pool, outcome(status, pool) if status else Outcome(State.UNKNOWN)) for pool in pools]
     endpoints = {edge.endpoint for each in folder.intent.edge_gateways for edge in each.edges}
-    access = Access(pools, endpoints | server.edge_addresses(env), folder._lists)
+    with suppress(PermissionError):  # with --manifests, listing needs no access to the host's configuration
+        endpoints |= server.edge_addresses(env)
+    access = Access(pools, endpoints, folder._lists)
     entries = [row for result in results for row in rows(*result, access)]
     sources = [row for result in results for row in outbound_rows(*result)]
     if not print_structured({"schema": 1, "exposures": entries, "outbound": sources}, output):
