@@ -204,6 +204,13 @@ def test_servers_share_a_list_and_read_back_more_than_an_agent_may_write(tmp_pat
     assert capped_value(large, Keys().observed("edge", "a", "spec", "files").encode()) == TOO_LARGE
 
 
+def test_a_file_that_cannot_be_searched_does_not_keep_servers_from_updating_a_list(tmp_path):
+    (tmp_path / "manifests/old").mkdir(parents=True)
+    (tmp_path / "manifests/old/export.yaml").write_text(POOL + "#" * (1 << 20))
+    old, new = (folder("denyLists", stored(hosts(count))) for count in (3, 4))
+    assert ManifestFolder(tmp_path).shareable(new, old) == new
+
+
 def test_a_backup_takes_a_list_of_the_largest_stored_size():
     backup = archive.unpack(CURRENT.read_bytes())
     spam = stored(hosts(3))

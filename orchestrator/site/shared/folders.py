@@ -12,6 +12,7 @@ import msgspec
 from dataplane.host import atomic_file
 from orchestrator.config import _schema
 from orchestrator.intent import skipped
+from orchestrator.intent._address_lists import LIST_KIND
 from orchestrator.intent.folder import read_files
 from orchestrator.intent.loader import Intent, ParseCache, read_intent
 from orchestrator.intent.objects import is_foreign
@@ -148,6 +149,8 @@ class ManifestFolder(SharedFolder):
 def _check_removals(before: Intent, after: Intent) -> None:
     """Raise ValueError for a removal that a leader would not carry out if it saw this folder's skipped files."""
     for ref in sorted(before.origins.keys() - after.origins.keys()):
+        if ref[0] == LIST_KIND:  # a valid folder has every list that it uses
+            continue
         for entry in after.skipped:
             if entry.objects is None or ref in entry.objects or (entry.empty and entry.file == before.origins[ref]):
                 fix = f"restore the manifest of {'/'.join(ref)}, or remove this file to delete the object"
