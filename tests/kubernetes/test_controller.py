@@ -13,7 +13,8 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from fsm.records import LeaderStatus
+from fsm.records import LeaderStatus, PoolSpec
+from fsm.records.forwarding import PortMapping
 from orchestrator.daemon.admin_client import query_admin
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import (
@@ -173,6 +174,17 @@ async def test_status_names_a_generation_only_once_it_is_stored_or_refused(
             POOLS, "web", lambda found: found["status"]["observedGeneration"] == found["metadata"]["generation"], "seen"
         )
     assert (first[2], first[3]) == ((64, "True Refused"), (128, "False ActiveHealthy"))
+
+
+async def test_deny_and_limit_reach_the_stored_pool(operator: Operator) -> None:
+    await operator.serving()
+    stated = {"protocol": "TCP", "port": 443, "to": "192.0.2.1"}
+    stated |= {"deny": ["203.0.113.0/24", "198.51.100.7"], "limit": {"connections": 100, "rate": "20/m"}}
+    await operator.apply(POOLS, "web", WEB | {"portMappings": [stated]})
+    await operator.until(POOLS, "web", lambda found: found["status"]["observedGeneration"] == 2, "it is stored")
+    expected = PortMapping("", "tcp", 443, 443, "192.0.2.1", deny=("203.0.113.0/24", "198.51.100.7/32"))
+    expected = replace(expected, client_connections=100, client_rate=20, client_rate_period_s=60)
+    assert operator.orchestrators.world.read(KEYS.spec("EIPPool", "web"), PoolSpec).port_mappings == (expected,)
 
 
 async def test_failover_is_published_to_the_pool_status(operator: Operator) -> None:
