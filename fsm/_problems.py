@@ -279,6 +279,13 @@ CONDITIONS = {
         "let the service admit the gateways' checks, or change the check: docs/health.md",
         brief="{pool} answers clients, but not its health check",
     ),
+    "FiltersPending": Problem(
+        "An edge still serves the pool with its previous lists and limits.",
+        "wait a few seconds; if this lasts, run 'bgplb doctor' on that edge",
+        brief="a changed list or limit of {pool} is not yet in force",
+        causes=_EDGE,
+        transient=True,
+    ),
     "LocalEndpointsMissing": Problem("The owner runs no pod of some of the pool's Local Services."),
     "ServiceRefused": Problem("A Service does not get what it asks for, such as a port (docs/reference/services.md)."),
     "UnsupportedByCni": Problem(

@@ -7,7 +7,7 @@ from functools import lru_cache
 from fsm.health._skipped import _ALL_ADDRESSES, NO_FAMILY
 from fsm.health.availability import blocks
 from fsm.records import EdgePoolReport, EdgeReport, PathFault, PoolSpec
-from fsm.records.forwarding import digest
+from fsm.records.forwarding import _unfiltered_digest, digest
 from fsm.types import Probe
 
 
@@ -23,6 +23,8 @@ class Service:
     """What an edge reports once it has applied the pool's port mappings."""
     restricted: bool = False
     """Whether a list or a limit may drop another server's probe."""
+    unfiltered: str | None = None
+    """`digest` without the lists and limits. A server that is slower to load a list still serves its clients."""
 
     @property
     def name(self) -> str:
@@ -51,8 +53,10 @@ def services_of(pools: Iterable[PoolSpec]) -> tuple[Service, ...]:
     found = []
     for pool in pools:
         applied = digest(pool.port_mappings, pool.proxy_neighbors, pool.source_nat)
-        shared = (each for each in pool.port_mappings if not each.address)
-        found += [Service(x.version, x.label, pool.name, x.to, applied, x.is_filtered or x.is_limited) for x in shared]
+        unfiltered = _unfiltered_digest(pool.port_mappings, pool.proxy_neighbors, pool.source_nat)
+        for each in (mapping for mapping in pool.port_mappings if not mapping.address):
+            restricted = each.is_filtered or each.is_limited
+            found.append(Service(each.version, each.label, pool.name, each.to, applied, restricted, unfiltered))
     in_use = {6 if ":" in prefix else 4 for pool in pools for prefix in pool.addresses} or {4, 6}
     without_ports = in_use - {service.version for service in found}
     return *found, *map(Service, sorted(without_ports))
@@ -79,7 +83,7 @@ def unproved(services: Iterable[Service], edge: EdgeReport, pools: Mapping[str, 
     found = {}
     for service in (each for each in services if each.ports):
         pool = pools.get(service.pool)
-        if pool is None or pool.mapped != service.digest:
+        if pool is None or (pool.mapped != service.digest and pool.unfiltered != service.unfiltered):
             found[service.name] = "its port mapping is not applied"
         elif not pool.installed or (owner := pool.owner or "") not in edge.gateways:
             found[service.name] = "its pool has no route"

@@ -13,8 +13,8 @@ from fsm.health.service import with_service
 from fsm.health.shared_ports import claim_faults, refusal_conditions
 from fsm.pool.split import with_partial_paths
 from fsm.records import Condition, EdgeGatewaySpec, EdgePoolReport, NodePoolReport, PathFault, PoolSpec
-from fsm.records.forwarding import digest
-from fsm.types import EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED, Health, NotReady
+from fsm.records.forwarding import _unfiltered_digest, digest
+from fsm.types import _FILTERS_PENDING, EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED, Health, NotReady
 
 
 def health_for_pool(
@@ -45,13 +45,12 @@ def is_observed(owner: GatewayView) -> bool:
 def path_conditions(
     spec: PoolSpec, owner: GatewayView, edges: Collection[str], reports: Mapping[str, EdgePoolReport] | None = None
 ) -> list[Condition]:
-    """Return the EdgeDown, PathBlocked and FamilyDown conditions that apply to the pool's path through `owner`.
+    """Return the EdgeDown, PathBlocked, FiltersPending and FamilyDown conditions of the pool's path through `owner`.
 
     A fault on one edge raises no condition while another edge works. `reports` are the edges' reports on the pool.
     """
-    expected = "" if spec.deleted else digest(spec.port_mappings, spec.proxy_neighbors, spec.source_nat)
-    unmapped = [edge for edge, report in reports.items() if report.mapped != expected] if expected and reports else []
-    if not (unmapped or owner.dead_edges or owner.faults or owner.edge_faults or owner.lost_family):
+    unmapped, updating = _edges_behind(spec, reports or {})
+    if not (unmapped or updating or owner.dead_edges or owner.faults or owner.edge_faults or owner.lost_family):
         return []
     conditions = []
     if set(edges) <= set(owner.dead_edges):
@@ -69,10 +68,22 @@ def path_conditions(
     elif unmapped:
         text = f"{', '.join(unmapped)} has not applied {_edge_settings(spec)}; if this lasts, upgrade its agent"
         conditions.append(Condition(PATH_BLOCKED, NOT_MAPPED, text))
+    elif updating:
+        text = f"the previous lists and limits are still in force on {', '.join(updating)}"
+        conditions.append(Condition(_FILTERS_PENDING, "NotApplied", text))
     if owner.lost_family:
         text = f"{owner.lost_family} is down on {owner.name} and on every standby; the other family works"
         conditions.append(Condition(FAMILY_DOWN, "NoGatewayServesIt", text))
     return conditions
+
+
+def _edges_behind(spec: PoolSpec, reports: Mapping[str, EdgePoolReport]) -> tuple[list[str], list[str]]:
+    """Return the edges that do not confirm the pool's settings, and separately those that lack only its filters."""
+    settings = spec.port_mappings, spec.proxy_neighbors, spec.source_nat
+    expected = "" if spec.deleted else digest(*settings)
+    behind = [edge for edge, report in reports.items() if report.mapped != expected] if expected else []
+    updating = [edge for edge in behind if reports[edge].unfiltered == _unfiltered_digest(*settings)]
+    return [edge for edge in behind if edge not in updating], updating
 
 
 def _edge_settings(spec: PoolSpec) -> str:

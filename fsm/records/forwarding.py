@@ -166,6 +166,14 @@ def digest(rules: tuple[PortRule, ...], proxy_neighbors: bool = False, source_na
     return sha256(repr(settings).encode()).hexdigest()[:16]
 
 
+@lru_cache(maxsize=4096)
+def _unfiltered_digest(
+    mappings: tuple[PortMapping, ...], proxy_neighbors: bool, source_nat: tuple[SourceNat, ...]
+) -> str:
+    """Return the `digest` that these settings would have without their lists and limits."""
+    return digest(tuple(each.unrestricted() for each in mappings), proxy_neighbors, source_nat)
+
+
 def _hashed_fields(rule: PortRule) -> tuple[object, ...]:
     """Return a rule's fields without the newer ones that it does not use, so that older releases agree."""
     if isinstance(rule, PortMapping) and not (rule.deny or rule.lists or rule.is_limited):

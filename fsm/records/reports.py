@@ -185,6 +185,8 @@ class EdgePoolReport:
     """The `forwarding.digest` of the port mappings and proxy setting that the edge applies."""
     service_probe: ServiceProbeResult | None = None
     """Whether the command's `service_targets` answer through `owner`."""
+    unfiltered: str = ""
+    """`mapped` without the lists and limits. It shows that the ports are still forwarded while those change."""
 
 
 TUNNEL_KNOWN = "tunnel-known"

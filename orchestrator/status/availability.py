@@ -16,13 +16,13 @@ from fsm.pool.desired import NODE
 from fsm.pool.split import EDGES_SPLIT, split_conditions
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from fsm.records.checks import PLAIN
-from fsm.types import SERVICE_ABSENT, SERVICE_UNREACHABLE, UNSERVED_CONDITIONS, Heartbeat, Probe
+from fsm.types import _FILTERS_PENDING, SERVICE_ABSENT, SERVICE_UNREACHABLE, UNSERVED_CONDITIONS, Heartbeat, Probe
 from orchestrator.status.document import PoolHealth
 from orchestrator.status.verdict import UNCHECKED, UNPROVEN
 from orchestrator.store.cache import StoreCache
 
 _DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED, SERVICE_ABSENT, ENDPOINTS_MISSING, SERVICE_REFUSED, EDGES_SPLIT}
-_DERIVED |= {SERVICE_UNREACHABLE}
+_DERIVED |= {SERVICE_UNREACHABLE, _FILTERS_PENDING}
 
 
 class Availability:

@@ -6,9 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from fsm._server.services import services_of
+from fsm._server.services import services_of, unproved
 from fsm.fence import AcceptedCommand, FenceState
-from fsm.records import EdgePool, PoolSpec
+from fsm.health.availability import path_conditions
+from fsm.health.served import availability
+from fsm.records import EdgePool, EdgeReport, GatewayObservation, PoolSpec
 from fsm.records._address_lists import ListRef
 from fsm.records.forwarding import PortMapping, digest
 from fsm.records.outbound import SourceNat
@@ -17,6 +19,9 @@ from orchestrator.intent.forwarding import PortMappingSpec
 from orchestrator.leader.transactions import chunks
 from orchestrator.notify.servers._port_probes import targets_of
 from orchestrator.store.schema.records import RecordError, decode, encode
+from tests.agents.edge_world import EdgeWorld, serving
+from tests.agents.edge_world import command as pool_command
+from tests.fsm.test_availability import gateway
 
 OPEN = PortMapping("", "tcp", 80, 80, "10.79.0.1")
 RESTRICTED = replace(OPEN, port=22, end_port=22, sources=("203.0.113.0/24",))
@@ -124,3 +129,23 @@ def test_manifest_states_a_limit():
     stated = {"protocol": "TCP", "port": 80, "to": "10.79.0.1", "limit": {"connections": 9, "rate": "20/m"}}
     expected = replace(OPEN, client_connections=9, client_rate=20, client_rate_period_s=60)
     assert PortMappingSpec.model_validate(stated).record() == expected
+
+
+@pytest.mark.parametrize("change", [*NEWER_FIELDS.items(), ("sources", ()), ("end_port", 23)], ids=lambda each: each[0])
+async def test_a_port_is_served_while_only_its_filters_are_not_yet_installed(tmp_path, change):
+    before = replace(RESTRICTED, to="192.0.2.1")
+    after = replace(before, **dict([change]))
+    world = EdgeWorld(tmp_path)
+    async with serving(world):
+        world.agent.reporter.mapped = {"web": digest((before,))}
+        for epoch, mapping in enumerate((before, after), 2):
+            command = pool_command("gw-a", epoch, port_mappings=(mapping,))
+            world.deliver(("web", command))
+            report = await world.confirmed(command)
+    spec = PoolSpec("web", "", command.prefixes, "home", port_mappings=(after,))
+    has_same_ports = after.ports == before.ports
+    (condition,) = path_conditions(spec, gateway(), ["edge-1"], {"edge-1": report})
+    assert condition.type == ("FiltersPending" if has_same_ports else "PathBlocked")
+    assert availability("ACTIVE_HEALTHY", "gw-a", {condition.type: ""}).served == has_same_ports
+    edge = EdgeReport("i", {"gw-a": GatewayObservation(probe="passing")})
+    assert bool(unproved(services_of([spec]), edge, {"web": report})) != has_same_ports

@@ -168,6 +168,14 @@ def test_expose_waits_for_a_gateway_with_pending_probe_results_but_not_for_a_dea
         assert outcome(fetch_status(cli_site.environment, None, None, socket), pool_spec(cli_site)).settling == waits
 
 
+def test_expose_waits_for_a_changed_list_although_the_pool_is_served(cli_site: FakeSite) -> None:
+    raw = status(cli_site)
+    assert outcome(with_verdict(raw), pool_spec(cli_site)).state == "served"
+    raw["pools"][0]["conditions"].append({"type": "FiltersPending", "reason": "NotApplied", "message": "not yet"})
+    found = with_verdict(raw)
+    assert (found["verdict"]["word"], outcome(found, pool_spec(cli_site)).state) == ("DEGRADED", "pending")
+
+
 def test_status_of_one_pool_lists_its_gateways_when_an_older_daemon_omits_the_group(cli_site: FakeSite) -> None:
     sent, socket = without_codes(status(cli_site)), cli_site.folder / "orch-1.sock"
     del sent["pools"][0]["group"]

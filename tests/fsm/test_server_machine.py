@@ -199,7 +199,7 @@ def test_only_a_server_that_is_reached_and_has_reported_speaks_against_another(s
 def test_what_is_stored_keeps_its_names_and_stays_small(site):
     events = "Rebooted Lost DrainWanted Unheard Unreported OwnFault Doubted SharedFault Proved Passing"
     assert (SERVER.name, " ".join(SERVER.events)) == ("server", events)
-    assert astuple(Service(6)) == (6, "", "", "", "", False) and Listing(UP).reason == site.a.drain == ""
+    assert astuple(Service(6)) == (6, "", "", "", "", False, None) and Listing(UP).reason == site.a.drain == ""
     site.run(6, a=broken(*(f"{port}/tcp" for port in range(1, 21))))
     assert len(site.a.faults) == 16
 
@@ -297,6 +297,7 @@ def test_the_services_are_the_ports_that_every_server_maps():
     web = spec("web", "10.79.0.1/32", shared, proxy_neighbors=True, outbound=Outbound(edge=source_nat))
     tied = spec("tied", "fd79::1/128", PortMapping("2001:db8::1", "tcp", 80, 80, "fd79::1"))
     expected = Service(4, WEB, "web", "10.79.0.1", digest((shared,), True, source_nat), restricted=True)
+    expected = replace(expected, unfiltered=digest((shared.unrestricted(),), True, source_nat))
     assert services_of([web, replace(tied, deleted=True)]) == (expected,)
     assert [each.name for each in services_of([web, tied])] == [WEB, "IPv6"]
     assert [each.name for each in services_of([])] == ["IPv4", "IPv6"]

@@ -119,6 +119,21 @@ def test_fifty_thousand_ranges_are_stored_once_and_end_open_flows(lab, tmp_path)
     assert list(map(len, stored)) == [1, 1, 1, 1]
 
 
+def test_updating_a_list_costs_permitted_clients_nothing_and_is_no_outage(lab, tmp_path):
+    allowed = write_list(tmp_path / "allowed.txt", 100_000)
+    verdicts = set()
+    with ThreadPoolExecutor() as threads:
+        update = threads.submit(expose, lab, f"443/tcp --allow-file {allowed}")
+        replies = threads.submit(lambda: [lab.ask() for _ in iter(update.done, True)])
+        while not update.done():
+            verdicts.add(lab.status()["verdict"]["word"])
+    print(f"{verdicts}; {len(replies.result())} connections")
+    assert "previous lists" not in update.result()
+    assert all(replies.result())
+    assert verdicts <= {"OK", "DEGRADED"}
+    assert "has not applied" not in lab.bgplb("history").stdout
+
+
 def test_a_failover_rewrites_no_list(lab):
     stored = copies(lab)
     catalog.inject(lab, "link-cut", owner := lab.owner())

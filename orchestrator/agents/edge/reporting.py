@@ -13,6 +13,7 @@ from dataplane.rtnetlink.events import RouteEvents
 from fsm.fence import AcceptedCommand, FenceState
 from fsm.health._skipped import KEPT_PORT
 from fsm.records import EdgePool, EdgeReport, GatewayObservation, PathFault
+from fsm.records.forwarding import _unfiltered_digest
 from fsm.records.service_probes import ServiceProbeResult
 from fsm.shards import pool_name
 from orchestrator.agents.edge.announcements import AnnouncementBatcher, announcers
@@ -59,6 +60,7 @@ class Reporter:
         """Set whenever the state of a pool in the kernel may have changed."""
         self.mapped: Mapping[str, str] = {}
         """By pool, the digest of the port mappings that are installed."""
+        self._unfiltered: dict[str, str] = {}
         self.service_probe: Callable[[str, EdgePool | None], ServiceProbeResult | None] = lambda pool, command: None
         """Returns the result of a pool's Service probe, given the command in force."""
         self.announcements = AnnouncementBatcher(clock, lambda: self._fence.pools, self.is_busy, self.report_pools)
@@ -120,9 +122,21 @@ class Reporter:
                 continue
             report = entry.report(accepted, self._announcers(accepted.command, of_prefix) if accepted else ())
             probe = self.service_probe(pool, accepted.command if accepted else None)
-            if (mapped := self.mapped.get(pool_name(pool), "")) or probe:
-                report = replace(report, mapped=mapped, service_probe=probe)
+            mapped, unfiltered = self._digests(pool_name(pool))
+            if mapped or probe:
+                report = replace(report, mapped=mapped, unfiltered=unfiltered, service_probe=probe)
             self.runtime.publish(report, "pool", pool)
+
+    def _digests(self, pool: str) -> tuple[str, str]:
+        """Return a report's `mapped` and `unfiltered`. Both keep their values until a new command is installed."""
+        mapped = self.mapped.get(pool, "")
+        accepted = self._fence.pools.get(pool)
+        if not mapped or accepted is None or accepted.command.deleted:
+            self._unfiltered.pop(pool, None)
+        elif (command := accepted.command).mapped == mapped:
+            settings = command.port_mappings, command.proxy_neighbors, command.source_nat
+            self._unfiltered[pool] = _unfiltered_digest(*settings)
+        return mapped, self._unfiltered.get(pool, "")
 
     def _announcers(self, command: EdgePool, of_prefix: Callable[[str], list[str]]) -> tuple[str, ...]:
         if not self.tunnels.ipv6_disabled or command.deleted or not command.prefixes:

@@ -12,7 +12,7 @@ from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.records import PathFault, PoolSpec
 from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortMapping, PortRule
-from fsm.types import CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, PoolState, Probe
+from fsm.types import _FILTERS_PENDING, CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, PoolState, Probe
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
@@ -99,6 +99,7 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
         state = State.DOWN
     else:
         confirmed = check in (Probe.PASSING, UNCHECKED, UNPROVEN) and all(edge["agent"] == "fresh" for edge in edges)
+        confirmed &= not any(each["type"] == _FILTERS_PENDING for each in pool["conditions"])
         state = State.SERVED if confirmed and overall["word"] in (Level.OK, Level.DEGRADED) else State.PENDING
     reasons = tuple(overall["reasons"]) or (() if state is State.SERVED else (overall["text"],))
     absent = next((condition["message"] for condition in pool["conditions"] if condition["type"] == SERVICE_ABSENT), "")

@@ -357,6 +357,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "outage_estimate_ms": duration,
         "needs_above": number,
         "mapped": name,
+        "unfiltered": name,
         "service_probe": nested(ServiceProbeResult),
         "error": text,
     },
