@@ -20,7 +20,7 @@ TYPED_LINES = 100
 IF_COMPLETE = "if it is complete, add the last line '# EOF'"
 _LINE_END = re.compile(r"\r\n?")
 _COMMENT = re.compile(r"[#;].*")
-_COLUMN = re.compile(r"(?<=[0-9a-fA-F:]);(?=\d+\.\d+\.\d+\.\d|[0-9a-fA-F]{4}:)")
+_COLUMN = re.compile(r";(?<=[0-9a-fA-F:];)(?=\d+\.\d+\.\d+\.\d|[0-9a-fA-F]{4}:)")
 """A semicolon directly between two addresses comes from a spreadsheet, and starts no comment."""
 _END_MARK = re.compile(r"[#;]\s*EOF")
 _CUT_LENGTH = re.compile(r"(?!224\.)[\d.]+/[1-3]|[23][0-9a-fA-F:]*/([1-9]|1[0-2])")
