@@ -94,8 +94,11 @@ wanted={udp_ranges}
 _RELEASE = """\
 [ ! -e $ports.sh ] || {{ wanted=; . $ports.sh; rm $ports $ports.sh; }}
 """
+# IPv6 prefers the table's `unreachable` route to a next hop that has failed to answer, and asks it only once a minute.
+_RETRY_HOP = "; ip neigh flush to {} nud failed"
 _PROVE = """\
 prove() {{
+  ip neigh flush to $2 nud failed nud incomplete >/dev/null 2>&1 || true
   found=$(ip -o route get $1 2>&1) || true
   case $found in *" via $2 "*) return; esac
   echo "The routes have no effect: 'ip route get $1' must show 'via $2', but shows: $found" >&2
@@ -104,7 +107,8 @@ prove() {{
 }}
 {proofs}"""
 _INSTALL = """\
-restore="{batch} $routes 2>/dev/null; [ ! -e $marks ] || nft list table {table} >/dev/null 2>&1 || nft -f $marks"
+restore="{batch} $routes 2>/dev/null{retries}"
+restore="$restore; [ ! -e $marks ] || nft list table {table} >/dev/null 2>&1 || nft -f $marks"
 [ ! -e $ports ] || restore="$restore; cat $reserved $ports | grep . | paste -sd, - 2>/dev/null > $reserved"
 cat > $unit <<END
 [Unit]
@@ -154,6 +158,7 @@ def script(needed: HostRoutes) -> str:
         name=name,
         version=version,
         udp_ranges=",".join(needed.udp_ranges),
+        retries="".join(_RETRY_HOP.format(hop) for hop in dict.fromkeys(needed.next_hops) if version == 6),
         proofs="".join(f'prove "{lookup}" {hop}\n' for lookup, hop in needed.lookups),
         containers="".join(f"  {line}\n" for line in needed.containers),
         table=f"{'ip6' if version == 6 else 'ip'} {ROUTED_HOST_NFT_PREFIX}{re.sub('[:.]', '_', needed.host)}",

@@ -125,6 +125,16 @@ def test_the_script_fails_if_other_rules_come_first(host, kind):
     assert done.returncode == 1 and "The routes have no effect" in done.stderr
 
 
+def test_a_session_address_that_did_not_answer_earlier_fails_neither_the_script_nor_its_routes(host):
+    silence = f"neigh replace {host.lan(241)} dev lan0 nud failed"
+    host.ip(silence)
+    done = host.install(host.outbound)
+    assert done.returncode == 0, done.stderr
+    host.ip(silence)
+    host.namespace.run("sh", "-c", done.stderr.partition("once the LAN is up: ")[2])
+    assert host.next_hop() == host.lan(241)
+
+
 def test_a_saved_rule_set_with_the_scripts_table_loads_again(host):
     host.install(host.inbound)
     before = host.state()
