@@ -61,6 +61,8 @@ def read_list(path: Path) -> ListFile:
 
 def parse_ranges(text: str) -> Ranges:
     """Parse and merge entries that lines, commas or spaces separate. There may be none."""
+    if len(text.splitlines()) == 1:  # a typed 'A; B' must not lose B as a comment
+        text = text.replace(";", ",")
     return _within_limits(Ranges.merging(_entries(_LINE_END.sub("\n", text))))
 
 

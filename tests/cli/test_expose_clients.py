@@ -54,6 +54,11 @@ def test_clients_of_both_ip_versions_are_blocked_and_unblocked_one_by_one(folder
     assert files(folder) == before
 
 
+def test_a_semicolon_in_a_typed_list_separates_clients(folder):
+    change(folder, "--deny", f"192.0.2.9; {CLIENT}")
+    assert mapping(folder).deny == ("192.0.2.9/32", f"{CLIENT}/32")
+
+
 def test_a_change_that_does_less_than_it_says_gets_a_warning(folder):
     assert "IPv6 ranges of --deny were left out" in expose(folder, f"443 --deny {CLIENT},2001:db8::7")
     assert "warning" not in expose(folder, f"443 --deny-file drop.txt --undeny {CLIENT}")
