@@ -8,6 +8,7 @@ from functools import partial
 import typer
 
 from orchestrator.cli.expose._access import Access
+from orchestrator.cli.expose._scripts import script_for
 from orchestrator.cli.expose.options import user_input
 from orchestrator.cli.expose.report import print_route_hints, print_warnings, report
 from orchestrator.intent import exposures
@@ -46,7 +47,7 @@ class AddCommand:
         self._print_plan(planned, access, dry_run=dry_run)
         if dry_run:
             return
-        print_route_hints(planned)
+        print_route_hints(planned, partial(script_for, env, target.config))
         if wait_s:
             report(workflow.await_results(env, target, planned, wait_s), planned.group, planned.own, access)
 

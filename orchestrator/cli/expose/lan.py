@@ -8,16 +8,16 @@ import typer
 
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
+from orchestrator.cli.expose._scripts import script_for
 from orchestrator.cli.expose.options import Address, DryRun, Group, Manifests, Wait, user_input
 from orchestrator.cli.expose.report import print_route_hints, report_outbound
 from orchestrator.cli.setup.common import reporting
 from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures
 from orchestrator.intent.outbound import host_prefix
-from orchestrator.site.expose import adding, host_script, networks, outbound, removal, session_range, workflow
+from orchestrator.site.expose import adding, networks, outbound, removal, session_range, workflow
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import locate, locked, render
-from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.progress import poll_status
 
 
@@ -70,6 +70,7 @@ def routes(
     *,
     group: Group = None,
     manifests: Manifests = None,
+    config: ConfigOption = None,
 ) -> None:
     """Print the script that routes a LAN host's replies or outbound traffic through the gateways.
 
@@ -80,10 +81,12 @@ def routes(
     Examples:
       bgplb expose routes 192.168.1.20
     """
-    with user_input(), locked(locate(environment(ctx), manifests), read_only=True) as folder:
+    env = environment(ctx)
+    with user_input(), locked(locate(env, manifests), read_only=True) as folder:
         edges = folder.group(group)
         pools = folder.intent.pools_of(edges)
-        print(host_script.script(host_routes(exposures.parse_address("HOST", host), pools, edges.device_mtu)), end="")
+        address = exposures.parse_address("HOST", host)
+    print(script_for(env, config, address, pools, edges), end="")
 
 
 def outbound_(
@@ -136,6 +139,6 @@ def outbound_(
     print(f"warning: the host's IPv{other} and other addresses keep the home line unless listed too", file=sys.stderr)
     for warning in outbound._port_warnings(planned.pools, [prefix]):
         print(f"warning: {warning}", file=sys.stderr)
-    print_route_hints(planned)
+    print_route_hints(planned, partial(script_for, env, target.config))
     if wait:
         report_outbound(prefix, *workflow.await_results(env, target, planned, wait)[0], planned.group)

@@ -1,7 +1,7 @@
 """Prints whether port forwards work, for `bgplb expose add` and `bgplb expose list`."""
 
 import sys
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict, replace
 from ipaddress import ip_network
 
@@ -131,7 +131,9 @@ def report_outbound(source: str, spec: PoolSpec, result: Outcome, group: EdgeGat
         print(f"warning: {reason}", file=sys.stderr)
 
 
-def print_route_hints(planned: Planned) -> None:
+def print_route_hints(
+    planned: Planned, script_for: Callable[[str, Sequence[PoolSpec], EdgeGatewaySpec], str] | None = None
+) -> None:
     """Print the script for each LAN host whose routes the command has changed."""
     before = planned.folder.intent.pools_of(planned.group)
     specs = [*planned.specs, *(each.before for each in planned.changes if each.before)]
@@ -144,8 +146,9 @@ def print_route_hints(planned: Planned) -> None:
     for host in sorted(hosts):
         needed = host_routes(host, planned.pools, planned.group.device_mtu)
         if needed != host_routes(host, before, planned.group.device_mtu):
+            text = script_for(host, planned.pools, planned.group) if script_for else host_script.script(needed)
             print(f"\nOn {host}, run this script as root; 'bgplb expose routes {host}' prints it again:\n")
-            print(host_script.script(needed), flush=True)
+            print(text, flush=True)
 
 
 def print_warnings(planned: Planned, *, dry_run: bool) -> None:
