@@ -49,12 +49,15 @@ class ListTable:
         """Return the named sets."""
         return {name for name in await self._names(_GETSET, _SET_NAME) if not name.startswith("__")}
 
-    async def ensure_set(self, name: str, ranges: Ranges, version: int) -> None:
-        """Load the ranges of one IP version in ascending order, unless the set has the last of them already."""
+    async def is_loaded(self, name: str, ranges: Ranges, version: int) -> bool:
+        """Whether the set has the ranges of one IP version. They are loaded in ascending order, so the last tells."""
         if not ranges.count(version):
-            return
+            return True
         last = ranges.bounds[version][-2].to_bytes(ADDRESS_BITS[version] // 8)
-        if not await asyncio.to_thread(self._contains, name, last):
+        return await asyncio.to_thread(self._contains, name, last)
+
+    async def ensure_set(self, name: str, ranges: Ranges, version: int) -> None:
+        if not await self.is_loaded(name, ranges, version):
             await self._load(
                 f"add table {TABLE}\nadd set {TABLE} {name} {{ typeof {family(version)} saddr; flags interval; }}\n"
             )

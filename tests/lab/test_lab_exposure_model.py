@@ -44,6 +44,12 @@ SEQUENCES = {
         expose add 7000/tcp --to 192.168.1.20 --address 203.0.113.1
         expose add 7000/tcp --to 192.168.1.20 --allow 198.51.100.10
     """,
+    "long-deny-list-is-flushed": """
+        expose add 7001/udp --to 192.168.1.20 --keep-client-address --deny-file /run/others.txt
+        flush-ruleset edge-1
+        flush-ruleset edge-1
+        flush-ruleset edge-1
+    """,
     "pool-is-shared-later": """
         expose add 7000,7001/tcp --to 192.168.1.20
         expose add 7000,7001/tcp --to 192.168.1.20 --share-pool

@@ -7,6 +7,8 @@ its own table. That table is written before the DNAT rules, so no port is ever m
 import asyncio
 import re
 from collections.abc import Collection, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from dataplane.errors import DataplaneError
@@ -121,11 +123,21 @@ class AddressLists(Controller):
 
     async def _ensure_rules(self) -> None:
         if any(each.lists for each in self._filtered):
-            await self._table.ensure_rules(self._rules)
+            lost = set()
+            for digest, version in {(ref.digest, each.version) for each in self._filtered for ref in each.deny_lists}:
+                ranges = self.loaded.get(digest)
+                if ranges is not None and not await self._table.is_loaded(_set_name(digest, version), ranges, version):
+                    lost.add((digest, version))
+            await self._table.ensure_rules(partial(self._rules, lost))
 
-    def _rules(self, sets: Collection[str]) -> list[Json]:
+    def _rules(self, lost: Collection[tuple[str, int]], sets: Collection[str]) -> list[Json]:
+        """A port admits no new client while a flush has `lost` its deny list. The DNAT rules return first."""
+        mappings = list(self._filtered)
+        for index, each in enumerate(mappings):
+            if any((ref.digest, each.version) in lost for ref in each.deny_lists):
+                mappings[index] = replace(each, deny=("0.0.0.0/0" if each.version == 4 else "::/0",))
         prefix = self._config.wireguard.interface_prefix
-        chains, rules = allow_list_rules(self._filtered, self._hairpin, prefix, self.loaded, sets)
+        chains, rules = allow_list_rules(mappings, self._hairpin, prefix, self.loaded, sets)
         return chains + rules
 
     async def after_apply(self) -> None:

@@ -126,6 +126,18 @@ async def test_only_damage_causes_a_write_and_an_allow_list_is_closed_until_its_
     assert agent.served() == ["friend"]
 
 
+@pytest.mark.parametrize("damage", ["flush ruleset", f"flush set {TABLE} {{}}"])
+async def test_a_denied_client_stays_out_until_the_list_is_loaded_again(agent, edge, at, damage):
+    mapping = replace(agent.ssh, deny_lists=refs(BOGONS))
+    await agent.reconcile(mapping)
+    edge.run("nft", damage.format(*await agent.table.sets()))
+    await agent.runtime.reconciler.before_table()
+    assert "stranger" not in agent.served()
+    assert edge.send("wan", at.stranger, at.public, tcp(80))
+    await agent.reconcile(mapping)
+    assert agent.served() == ["friend"]
+
+
 async def test_a_reboot_needs_no_etcd_unless_the_file_is_damaged(agent, edge, tmp_path):
     mapping = replace(agent.ssh, allow_lists=refs(FRIENDS))
     await agent.reconcile(mapping)
