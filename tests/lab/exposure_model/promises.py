@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from enum import IntEnum
 
-from tests.lab.exposure_model.model import ON_GATEWAY, Delivery, Model
+from tests.lab.exposure_model.model import ON_GATEWAY, PUBLIC, Delivery, Model
 
 
 class Promise(IntEnum):
@@ -56,6 +56,9 @@ def _of_fault(step, probe, delivery, placement):
         return Promise.LOSSLESS
     # architecture.md, "The reset guard": a translation ends with its entry, and a gateway guards only some ports.
     if fault == "flush-conntrack":
+        return Promise.MAY_BREAK
+    # outbound.md: the guard cannot tell outbound connections on the edge's own address from the edge's own.
+    if not probe.is_inbound and any(address in PUBLIC.values() for address, _ in delivery.sources):
         return Promise.MAY_BREAK
     ports = delivery.carriers[0]
     is_guarded = probe.is_inbound and delivery.host != ON_GATEWAY and ports.first == ports.last
