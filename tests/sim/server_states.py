@@ -151,7 +151,7 @@ class Site(Installation):
 class Forwarding(Controller):
     """An edge's port mappings and path checks."""
 
-    def __init__(self, _config, pools):
+    def __init__(self, _config, pools, _lists):
         self.pools, self.host, self.found = pools, current_host(), ()
 
     def observe(self):
