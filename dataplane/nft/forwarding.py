@@ -104,7 +104,10 @@ def forward_rules(
 def _masquerade(rule: Forward, ports: range | None) -> Iterator[list[Json]]:
     if ports:  # a client with a privileged port keeps one, because NFS servers check that
         source = is_(port(rule.protocol, "sport"), ports[0], ">=")
-        yield [*_after_translation(rule), source, {"masquerade": {"port": span(ports[0], ports[-1])}}]
+        # A busy client's consecutive ports would form a block in which the kernel finds none for others, so it would
+        # reuse one that the service has in TIME_WAIT. Two flags, because nft's versions list a single one differently.
+        scattered = {"port": span(ports[0], ports[-1]), "flags": ["random", "fully-random"]}
+        yield [*_after_translation(rule), source, {"masquerade": scattered}]
     yield [*_after_translation(rule), {"masquerade": None}]
 
 

@@ -62,7 +62,7 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield forwarding.mapping_rules(mappings, PREFIX, source_nat, [public], [22, 443], [f"{session}/{bits}"])
     yield forwarding.marking_rules(prefixes)
     yield spread_rules(dict.fromkeys(prefixes, 3), MASK, TUNNELS)
-    yield forwarding.forward_rules(forwards)
+    yield forwarding.forward_rules(forwards, nat_ports={forwards[0]: range(1024, 32768)})
     yield forwarding.forward_rules(forwards, local=forwards)
     yield tunnel_filter.gateway_filter(ends, prefixes)
     yield tunnel_filter.edge_filter(ends, prefixes, prefixes, prefixes)

@@ -14,10 +14,10 @@ from dataplane.host.namespace import in_namespace
 from dataplane.host.sysctl import Sysctls
 from dataplane.nft import program
 from dataplane.nft._client_limits import ClientLimits
-from dataplane.nft.forwarding import mapping_rules
+from dataplane.nft.forwarding import forward_rules, mapping_rules
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from fsm._budgets import OUTBOUND, reserve
-from fsm.records.forwarding import PortMapping
+from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents._clients import controller
 from orchestrator.agents._clients.reporting import client_metrics
 from tests.contract.kernel.router import Router, tcp, udp
@@ -247,3 +247,13 @@ async def test_the_pause_after_a_slow_count_ends_before_the_reserve_is_used(host
         host.set_state(wire.ESTABLISHED)
         assert len(host.flows()) < SIZE - reserve(SIZE)
         await host.tick(0.75)
+
+
+def test_a_gateway_scatters_a_busy_client_s_consecutive_ports(host, at):
+    forward = Forward(at.public, "tcp", 80, 80, at.web, 80)
+    rules = forward_rules([forward], nat_ports={forward: range(1024, 32768)})
+    host.router.ip(f"address add {at.probe} dev t0 {'nodad' * (at.version == 6)}")
+    host.router.load(rules)
+    assert host.admits(at.busy, 200) == 200
+    ports = {int.from_bytes(flow.answered_port) for flow in host.flows()}
+    assert sum(port + 1 in ports for port in ports) < 50 and max(ports) < 32768
