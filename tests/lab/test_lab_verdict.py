@@ -169,7 +169,8 @@ def test_refusal_of_a_range_with_the_tunnels_ports_names_port_base(lab):
 
 
 def test_verify_gets_answers_from_real_services_and_harms_none(lab, bgplb, tmp_path):
-    debian = Unpacked(tmp_path / "debian", "openssh-server", "mariadb-server-core", "mariadb-client-core", "nginx")
+    packages = "openssh-server", "openssh-client", "mariadb-server-core", "mariadb-client-core", "nginx"
+    debian = Unpacked(tmp_path / "debian", *packages)
     clients = [start(lab, debian, tmp_path) for start in (start_mariadb, start_sshd, start_nginx)]
     eventually(lambda: "ready for connections" in "".join(x.read_text() for x in tmp_path.glob("mariadb.log")), True)
     expose(lab, f"22,80,3306/tcp --to {SERVICE}")
