@@ -76,3 +76,12 @@ async def test_a_later_sweep_ends_unanswered_flows_by_the_longest_prefix(gateway
     gateway.runtime.clock.now = lambda: 60
     await gateway.sources.after_apply()
     assert table == {right, answered}
+
+
+async def test_a_flow_from_an_exposed_port_keeps_the_address_of_its_own_pool(gateway, monkeypatch):
+    exposed, wrong = (flow(f"{HOST}:{port}", INTERNET, snat=f"{OTHER_POOL}:{port}") for port in (5060, 5061))
+    table = flow_table(monkeypatch, exposed, wrong)
+    gateway.sources = OutboundSources(Mock(marks=Mock(mask=0xF00)), gateway, lambda each: each == exposed)
+    await prepare(gateway, mail=MAIL)
+    await gateway.sources.after_apply()
+    assert table == {exposed}

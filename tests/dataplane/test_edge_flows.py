@@ -6,7 +6,9 @@ import pytest
 
 from dataplane.conntrack.edge_flows import FlowPolicy
 from dataplane.conntrack.wire import UDP
+from dataplane.nft.allow_lists import _hairpin_sources
 from fsm.records._address_lists import ListRef
+from fsm.records._two_way import PublicPorts
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 from orchestrator.intent._list_files import parse_ranges
@@ -84,3 +86,10 @@ def test_unchanged_rules_examine_only_untranslated_flows(monkeypatch):
     table = flow_table(monkeypatch, *translated, flow(*OUTBOUND))
     BOTH.enforce(BOTH)
     assert table == translated
+
+
+def test_lists_know_hosts_services_and_tenants_by_their_public_addresses():
+    host = SourceNat(f"{OTHER_POOL}/32", SECOND)
+    ports = [PublicPorts(POOL, range(port, port + 1), EDGE) for port in (53, 123)]
+    sources = _hairpin_sources([host], [f"{FRIEND}/32"], ports)
+    assert sources == (host, SourceNat(POOL, EDGE), SourceNat(f"{FRIEND}/32", FRIEND))
