@@ -277,7 +277,7 @@ CONDITIONS = {
         brief="the health check of {pool} does not pass on every gateway",
     ),
     "ServiceDegraded/AnswersOnlyClients": _failed_check(
-        "Replies to clients have overruled a failing check.",
+        "Replies to clients or to an edge have overruled a failing check.",
         "let the service admit the gateways' checks, or change the check: docs/health.md",
         brief="{pool} answers clients, but not its health check",
     ),

@@ -54,13 +54,14 @@ def find_impairments(
     if any(own.kube_proxy is False or {*own.unsynced} > {*other.unsynced} for other in synced):
         found[NO_KUBE_PROXY] = Impairment.NO_KUBE_PROXY
     if own.missed:
-        addresses, lost = addresses_by_path(pods), set[Path]()
+        lost = set[Path]()
+        unexcused = [replace(pod, excused=False) for pod in pods]
         for other in (peer for peer in observers if peer in reports):
             if own.kube_proxy and reports[other].kube_proxy is False:
                 continue  # it serves nothing, whatever it reaches
-            worse = _lost_paths(own, other, reports[other], addresses)
+            worse = _lost_paths(own, other, reports[other], pods)
             # A broken overlay cuts both ways: each of two gateways may miss the other's pods, and one reports it first.
-            better = _lost_paths(_worst_case(reports[other], pods), name, own, addresses)
+            better = _lost_paths(_worst_case(reports[other], pods), name, own, unexcused)
             if _severity(worse, other) > _severity(better, name):
                 lost |= worse
         if lost:
@@ -80,15 +81,17 @@ def _worst_case(report: ClusterReport, pods: Iterable[PodTarget]) -> ClusterRepo
 
 
 def _lost_paths(
-    own: ClusterReport, observer: str, observer_report: ClusterReport, addresses: Mapping[Path, set[str]]
+    own: ClusterReport, observer: str, observer_report: ClusterReport, pods: Sequence[PodTarget]
 ) -> set[Path]:
-    """Return the paths on which one gateway misses every pod while the gateway `observer` reaches one.
+    """Return the paths on which one gateway misses every address while the gateway `observer` reaches one."""
+    silent = {path for path, addresses in addresses_by_path(pods).items() if addresses.issubset(own.missed)}
+    reached = (pod for pod in pods if pod.address in observer_report.reached)
+    return silent & {path_of(pod) for pod in reached if _should_answer(pod, own, observer)}
 
-    A NetworkPolicy never blocks a pod's own node, so that node's success counts only for a pod that should answer.
-    """
-    return {
-        path
-        for path, pods in addresses.items()
-        if pods.issubset(own.missed)
-        and any(pod in observer_report.reached and (path[0] != observer or pod in own.expected) for pod in pods)
-    }
+
+def _should_answer(pod: PodTarget, own: ClusterReport, observer: str) -> bool:
+    """Return whether a pod that answers the gateway `observer` should also answer the one that reports `own`."""
+    if pod.node == observer:  # no policy blocks a pod's own node
+        return pod.address in own.expected and not pod.excused
+    # With kube-proxy, a policy that singles out a gateway also blocks that gateway's clients.
+    return bool(own.kube_proxy) or not pod.excused

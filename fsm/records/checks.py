@@ -15,6 +15,8 @@ class CheckBasis:
     """A target that is checked only now and then, because its host has rejected the checks."""
     tentative: bool = False
     """A gateway that has backed off is no comparison: the result is too new, or clients have used up a rate limit."""
+    filtered: bool = False
+    """The pool's health check fails because its connections are dropped or rejected, as by a network policy."""
 
     def __or__(self, other: "CheckBasis") -> "CheckBasis":
         return CheckBasis(
@@ -22,6 +24,7 @@ class CheckBasis:
             self.unproven or other.unproven,
             self.backed_off or other.backed_off,
             self.tentative or other.tentative,
+            self.filtered or other.filtered,
         )
 
 

@@ -30,6 +30,8 @@ class PodTarget:
     """It is the node's own address in the pod network, which proves the path whatever the pods' policies say."""
     uneven: bool = False
     """No policy explains its silence; see `fsm.health._silent_pods`."""
+    excused: bool = False
+    """A policy may drop the probe and still admit clients, and no edge has found the pod's Service silent."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

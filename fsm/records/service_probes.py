@@ -13,6 +13,8 @@ _MAX_WATCHED = 32
 class _Doubt(StrEnum):
     """Why a Service is probed on its own, in order of precedence."""
 
+    CHECKED = "checked"
+    """It has the port of the pool's health check, which a policy may drop. The result only qualifies that check."""
     PROXY = "proxy"
     """A proxy on every node serves it without endpoints. It counts as served unless it is silent."""
     BLOCKED = "blocked"
@@ -87,6 +89,8 @@ class ServiceProbeResult:
     """The labels of the watched Services that answer without an endpoint."""
     silent: tuple[str, ...] = ()
     """The labels of the watched Services that should answer, but do not."""
+    checked_port: str = ""
+    """The `Outcome` for the port of the pool's health check, if that is watched."""
 
     @property
     def rank(self) -> int:

@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 
+from fsm.health._filtered_checks import with_edge_evidence
 from fsm.health.availability import health_for_pool
 from fsm.health.features import Requirements, gateways_for, requirements_of
 from fsm.keys import MachineId
@@ -150,12 +151,15 @@ class ViewBuilder:
         spec = self._cache.specs_of(machine.type)[machine.name]
         group = self._cache.groups()[spec.gateway_ref]
         edges = [edge.name for edge in group.edges]
-        reports = self._cache.gateway_pool_reports(machine, group.gateways)
+        edge_reports = self._edge_reports(machine, edges, now)
         record = self._cache.records[machine.type].get(machine.name)
+        owner = record.owner if record else None
+        reported = self._cache.gateway_pool_reports(machine, group.gateways)
+        reports = with_edge_evidence(reported, edge_reports.values(), owner)
         required, gateways = gateways_for(
             requirements_of(spec),
             lambda required: health_for_pool(self._tracker_for(group, required, now).views, spec, reports, group),
-            record.owner if record else None,
+            owner,
         )
         tracker = self._tracker_for(group, required, now)
         view = KINDS[machine.type].view(
@@ -164,7 +168,7 @@ class ViewBuilder:
             group=group,
             gateways=gateways,
             edges={e: self._cache.liveness("edge", e, self._synced_s) for e in edges},
-            edge_reports=self._edge_reports(machine, edges, now),
+            edge_reports=edge_reports,
             node_reports=reports,
             commands=self._cache.edge_commands(machine, edges),
             ready_since_s=tracker.ready_since_s,

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from msgspec import to_builtins
 
+from fsm.health._filtered_checks import with_edge_evidence
 from fsm.health.availability import blocks, health_for_pool, is_observed, kubernetes_conditions, path_conditions
 from fsm.health.features import Requirements, filter_snapshot, gateways_for, requirements_of
 from fsm.health.gateway import GatewayView, HealthSnapshot, assess_gateway
@@ -50,16 +51,17 @@ class Availability:
         group = self._cache.groups().get(spec.gateway_ref) if spec is not None else None
         if spec is None or group is None or record.owner is None or record.owner not in group.gateways:
             return {"conditions": to_builtins(list(record.conditions)), "owner_judgement": None, "observed": True}
-        reports = self._cache.gateway_pool_reports(record.id, group.gateways) if spec.has_service_check else {}
+        edges = [edge.name for edge in group.edges]
+        edge_reports = self._cache.edge_pool_reports(record.id, edges)
+        reported = self._cache.gateway_pool_reports(record.id, group.gateways) if spec.has_service_check else {}
+        reports = with_edge_evidence(reported, edge_reports.values(), record.owner)
         _, gateways = gateways_for(
             requirements_of(spec),
             lambda required: health_for_pool(self._gateways(group, required), spec, reports, group),
             record.owner,
         )
         owner = gateways[record.owner]
-        edges = [edge.name for edge in group.edges]
         basis = reports[owner.name].basis if owner.name in reports and owner.service != Probe.UNKNOWN else PLAIN
-        edge_reports = self._cache.edge_pool_reports(record.id, edges)
         probes = probe_results(owner.name, owner.by_edge, edge_reports)
         conditions = [
             *path_conditions(spec, owner, edges, edge_reports),

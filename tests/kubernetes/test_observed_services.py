@@ -3,18 +3,24 @@
 import asyncio
 import dataclasses
 import json
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+from fsm.health._filtered_checks import with_edge_evidence
 from fsm.health._silent_pods import uneven_pods
 from fsm.health.cluster import find_impairments
 from fsm.health.local_traffic import endpoint_conditions
 from fsm.health.service_probe import unreachable_conditions
-from fsm.records import EdgePool
+from fsm.records import EdgePool, EdgePoolReport, HealthCheck, NodePoolReport, NodeReport
+from fsm.records.checks import CheckBasis
 from fsm.records.cluster import ClusterReport, PodTarget
+from fsm.records.service_probes import ServiceProbeResult, ServiceTarget
+from fsm.records.services import PoolServices
 from orchestrator.agents.edge import service_probes
+from orchestrator.kube.inputs._missed_pods import MissedPods
 from orchestrator.kube.inputs._pod_network import CiliumNode, addresses_beside
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.inputs.node_lifecycle import ClusterNode
@@ -39,13 +45,13 @@ class Site:
         self.edge = prober
         self.client_ports = ()
 
-    def declare(self, shop, endpoints, *others, owner="gw-a", policies=None, **known):
+    def declare(self, shop, endpoints, *others, owner="gw-a", policies=None, pool=WEB, **known):
         used = AddressesInUse()
         services = {("ns", each.metadata.name): each for each in (shop, *others)}
         for each in services.values():
             used.update(each.key, frozenset(), each.addresses)
         cluster = Candidates(services, used, lambda key: endpoints if key[1] == "shop" else [ON_WORKER], policies or {})
-        chosen = TargetSelector().select([WEB], {"group": ("gw-a", "gw-b")}, dataclasses.replace(cluster, **known), 0)[
+        chosen = TargetSelector().select([pool], {"group": ("gw-a", "gw-b")}, dataclasses.replace(cluster, **known), 0)[
             "web"
         ]
         self.spec = Leader(WEB).observe(*services.values(), endpoints=endpoints)
@@ -219,3 +225,95 @@ def test_no_policy_explains_a_silent_pod_whose_service_answers_on_another_remote
     reports = {"gw-a": ClusterReport(True, (address,), (silent.address,))}
     assert bool(uneven_pods([[silent, sibling]], reports)) == uneven
     assert not uneven_pods([[silent], [sibling]], reports)
+
+
+@pytest.mark.parametrize(
+    ("node", "kube_proxy", "impaired"),
+    [("gw-b", False, False), ("gw-b", True, False), ("worker", False, False), ("worker", True, True)],
+)
+def test_an_excused_pod_counts_only_where_no_policy_could_spare_clients(node, kube_proxy, impaired):
+    lost = ("10.244.2.5",)
+    reports = {"gw-a": ClusterReport(kube_proxy, (), lost, lost), "gw-b": ClusterReport(kube_proxy, lost)}
+    assert bool(find_impairments("gw-a", [PodTarget(*lost, node, excused=True)], reports, ["gw-b"])) == impaired
+    assert find_impairments("gw-a", [PodTarget(*lost, node)], reports, ["gw-b"])
+
+
+def edge_report(owner, result):
+    return EdgePoolReport(epoch=1, owner=owner, service_probe=result)
+
+
+SHOP_PORT = ServiceTarget("ns/shop", "10.79.0.1", 443)
+
+
+@pytest.mark.parametrize(
+    ("excused", "missed", "owner", "result", "cut_off"),
+    [
+        (True, True, "gw-a", ServiceProbeResult("passing"), False),
+        (True, True, "gw-a", ServiceProbeResult("failing"), True),
+        (True, True, "gw-a", ServiceProbeResult("passing", silent=(SHOP_PORT.label,)), True),
+        (True, True, "gw-a", ServiceProbeResult("passing", silent=("ns/blog at 10.79.0.1",)), False),
+        (True, True, "gw-b", ServiceProbeResult("failing"), False),
+        (False, True, "gw-b", ServiceProbeResult("passing"), True),
+        (False, False, "gw-b", ServiceProbeResult("passing"), False),
+    ],
+)
+def test_a_pod_is_cut_off_from_its_services_silence_until_it_answers(excused, missed, owner, result, cut_off):
+    pod = PodTarget("10.244.2.5", "gw-b", 443, excused=excused)
+    reports = {"gw-a": ClusterReport(missed=(pod.address,) * missed), "gw-b": ClusterReport(reached=(pod.address,))}
+    cache = SimpleNamespace(
+        groups=lambda: {"group": SimpleNamespace(pods=[pod], gateways=reports, edges=())},
+        reports={("node", name): NodeReport("i", True, cluster=each) for name, each in reports.items()},
+        specs_of=lambda _: {"web": WEB.with_services(PoolServices(targets=(SHOP_PORT,), watched=(SHOP_PORT,)))},
+        edge_pool_reports=lambda *_: {"edge-1": edge_report(owner, result)},
+    )
+    pods = MissedPods(cache, lambda: [(("ns", "shop"), {pod.address})])
+    pods.update(0)
+    assert bool(pods.cut_off) == cut_off
+
+
+CHECKED = dataclasses.replace(WEB, health_check=HealthCheck("10.79.0.1", 443))
+FAILED = NodePoolReport(1, True, True, service="failing", service_error="timed out")
+DROPPED = dataclasses.replace(FAILED, service_basis=CheckBasis(filtered=True))
+
+
+async def check_after(site, seconds, report=DROPPED):
+    await site.edge.after(seconds)
+    reports = {"gw-a": report, "gw-b": report}
+    corrected = with_edge_evidence(reports, [edge_report("gw-a", site.edge.results["web"])], "gw-a")
+    assert corrected["gw-b"] == report, "no edge tries a standby"
+    return corrected["gw-a"].service
+
+
+@pytest.mark.parametrize("known", [{"guarded": {"ns"}}, {"no_kube_proxy": True}])
+async def test_a_dropped_health_check_is_overruled_while_its_own_port_answers_the_edge(site, known):
+    site.declare(SHOP, [ON_WORKER], BLOG, pool=CHECKED, **known)
+    assert await check_after(site, 20) == "passing"
+    assert await check_after(site, 0, FAILED) == "failing", "this one reached the service"
+    site.edge.answers = lambda _, port: port == 80
+    site.client_ports = [80]
+    assert await check_after(site, 10) == "failing"
+
+
+@pytest.mark.parametrize(
+    ("shop", "endpoints", "no_kube_proxy"),
+    [(SHOP, [POD], False), (SHOP, [], True), (replace(SHOP, probe_interval="60"), [POD], True)],
+    ids=["no policy", "no endpoint", "slow probe"],
+)
+async def test_otherwise_a_health_check_does_not_wait_for_the_edge(site, shop, endpoints, no_kube_proxy):
+    site.declare(shop, endpoints, BLOG, pool=CHECKED, no_kube_proxy=no_kube_proxy)
+    assert await check_after(site, 20) == "failing"
+
+
+@pytest.mark.parametrize(
+    ("through", "outcomes", "expected"),
+    [
+        ("gw-a", ["pending"], "doubtful"),
+        ("gw-a", ["pending", "passing"], "passing"),
+        ("gw-a", ["passing", "failing"], "failing"),
+        ("gw-a", ["passing", "unchecked"], "failing"),
+        ("gw-b", ["passing"], "doubtful"),
+    ],
+)
+def test_restarted_dead_and_switching_edges_as_evidence(through, outcomes, expected):
+    edges = [edge_report(through, ServiceProbeResult("passing", checked_port=each)) for each in outcomes]
+    assert with_edge_evidence({"gw-a": DROPPED}, edges, "gw-a")["gw-a"].service == expected

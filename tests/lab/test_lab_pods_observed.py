@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 IN_NAMESPACE = f"--namespace={cluster.NAMESPACE}"
 OWNER, STANDBY = "gw-a", "gw-b"
 INGRESS = "192.0.2.20"
+FROM_NODES = "ip saddr & 255.255.0.255 == 10.244.0.0 drop"
 QUIET_S = 15
 """Longer than the pod check and the Service probe take to report a fault."""
 
@@ -66,6 +67,13 @@ def stays(lab: Lab, word: str, epoch: int, seconds: float = QUIET_S) -> None:
         time.sleep(1)
 
 
+def wait_moved(lab: Lab) -> None:
+    start_s = time.monotonic()
+    observe.wait_settled(lab, events.SETTLE_TIMEOUT_S, STANDBY, with_standby=False)
+    print(f"moved after {time.monotonic() - start_s:.1f} s")
+    connect(lab, addresses.SERVICE)
+
+
 def pod_of(lab: Lab, service: str) -> str:
     slices = kubectl.get(lab, IN_NAMESPACE, "endpointslices", f"--selector=kubernetes.io/service-name={service}")
     (endpoints,) = (each["endpoints"] for each in slices["items"] if each["addressType"] == "IPv4")
@@ -98,15 +106,51 @@ def test_a_policy_for_internet_clients_changes_nothing_but_a_broken_overlay_stil
         pytest.skip("kube-proxy gives clients the probe's address")
     epoch = settle(lab)
     stays(lab, "OK", epoch, 5)  # the pods answer first
-    from_nodes = "ip saddr & 255.255.0.255 == 10.244.0.0 drop"
     with (
-        rules(lab, policy(pod_of(lab, cluster.SERVICE), from_nodes), STANDBY),
-        rules(lab, policy(pod_of(lab, "other"), from_nodes), "worker-1"),
+        rules(lab, policy(pod_of(lab, cluster.SERVICE), FROM_NODES), STANDBY),
+        rules(lab, policy(pod_of(lab, "other"), FROM_NODES), "worker-1"),
     ):
         stays(lab, "OK", epoch)
         assert events.measure(lab, lambda: stays(lab, "OK", epoch, 5)).broken == 0
         print("overlay cut under the policy:", events.cut_overlay(lab))
         stays(lab, "OK", settle(lab, STANDBY), 8)  # now it is the standby that misses the pod
+
+
+def test_a_dropped_health_check_moves_the_pool_only_if_the_edge_is_dropped_too(lab: Lab) -> None:
+    if lab.topology.cni is not Cni.CILIUM:
+        pytest.skip("kube-proxy gives clients the check's address")
+    pool, pod = f"eippool/{observe.pool(lab)['name']}", pod_of(lab, cluster.SERVICE)
+    events.patch(lab, pool, {"healthCheck": {"address": addresses.SERVICE, "port": addresses.TCP_PORT}})
+    try:
+        wait_status(lab, "a result", lambda status: status["pools"][0].get("health_check") == "passing")
+        epoch = settle(lab)
+        with rules(lab, policy(pod, FROM_NODES), STANDBY):
+            wait_not_ok(lab, "but not the health check")
+            stays(lab, "DEGRADED", epoch)
+            connect(lab, addresses.SERVICE)
+            lab.run_on(STANDBY, "nft", f"add rule ip stand_in to_pods ip daddr {pod} iifname != bgplb-* drop")
+            wait_moved(lab)
+    finally:
+        events.patch(lab, pool, {"healthCheck": None})
+
+
+def test_where_nodes_ignore_pings_the_edge_tells_a_policy_from_a_lost_pod(lab: Lab) -> None:
+    if lab.topology.cni is not Cni.CILIUM:
+        pytest.skip("kube-proxy gives clients the probe's address")
+    pod = pod_of(lab, cluster.SERVICE)
+    firewall = "chain host { type filter hook input priority 0; iif != lo ip daddr 10.244.0.0/16 icmp type 8 drop; }"
+    with rules(lab, f"{firewall}\n{policy(pod, 'counter')}", STANDBY):
+        time.sleep(10)  # nothing shows when the gateways have seen the firewall
+        epoch = settle(lab)
+        lab.run_on(STANDBY, "nft", f"add rule ip stand_in to_pods ip daddr {pod} {FROM_NODES}")
+        wait_not_ok(lab, f"ready pods on {STANDBY} do not answer")
+        stays(lab, "DEGRADED", epoch)
+        connect(lab, addresses.SERVICE)
+        lab.run_on(STANDBY, "nft", f"add rule ip stand_in to_pods ip daddr {pod} iifname != bgplb-* drop")
+        wait_moved(lab)
+        stays(lab, "DEGRADED", observe.pool(lab)["epoch"])
+        wait_not_ok(lab, f"cannot reach the pods on {STANDBY}")
+    wait_ok(lab)
 
 
 @pytest.mark.parametrize("action", ["drop", "reject"])

@@ -117,7 +117,8 @@ class ServicePath:
             self.due_s = sent_s + target.interval_s
         else:
             self.result = PASSING if has_clients else UNCHECKED
-            self.due_s = sent_s + max(target.interval_s, 0 if target.is_optional else REFUSED_INTERVAL_S)
+            keeps_pace = target.is_optional or target.doubt == _Doubt.CHECKED
+            self.due_s = sent_s + max(target.interval_s, 0 if keeps_pace else REFUSED_INTERVAL_S)
 
     def _clear_misses(self) -> None:
         self._misses, self._first_miss_s, self._error = 0, inf, ""
@@ -135,15 +136,17 @@ def _key(target: ServiceTarget) -> tuple[str, int, str]:
 
 def _combined(paths: Collection[ServicePath]) -> ServiceProbeResult | None:
     """Return a pool's result: that of its worse address family, with those of its watched Services."""
+    checked = next((path.result.outcome for path in paths if path.target.doubt == _Doubt.CHECKED), "")
+    paths = [path for path in paths if path.target.doubt != _Doubt.CHECKED]
     families = (_of_family([path for path in paths if path.target.version == version]) for version in (4, 6))
-    worst = max(filter(None, families), key=lambda result: result.rank, default=None)
+    worst = max(filter(None, families), key=lambda result: result.rank, default=UNCHECKED if checked else None)
     watched = [path for path in paths if path.target.doubt]
-    if worst is None or not watched:
+    if worst is None or not (watched or checked):
         return worst
     without_pods = (path for path in watched if path.target.doubt in (_Doubt.PROXY, _Doubt.NO_ENDPOINTS))
     answering = tuple(path.target.label for path in without_pods if path.result == PASSING)
     silent = tuple(path.target.label for path in watched if path.result.outcome == Outcome.FAILING)
-    return replace(worst, answering=answering, silent=silent)
+    return replace(worst, answering=answering, silent=silent, checked_port=checked)
 
 
 def _of_family(paths: Collection[ServicePath]) -> ServiceProbeResult | None:

@@ -43,7 +43,17 @@ class ClusterChecks(Controller):
         """The address families that have kube-proxy's rules; None until they have been read."""
         self._stale = False
         self._has_other_proxy = False
-        probe.on_change = report
+        self._firewalled = frozenset[str]()
+        """Node addresses that went silent while the path to the node worked."""
+        self._report = report
+        probe.on_change = self._on_results
+
+    def _on_results(self) -> None:
+        results, pods = self._probe.results, self._pods or ()
+        working = {path_of(pod) for pod in pods if pod.address in results.reached}
+        beside_working = {pod.address for pod in pods if pod.is_node and path_of(pod) in working}
+        self._firewalled = results.missed & (self._firewalled | beside_working)
+        self._report()
 
     def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
         """Probe the pods that a changed tunnel config names."""
@@ -106,7 +116,7 @@ class ClusterChecks(Controller):
         kube-proxy masquerades clients to this host's address, so a policy that blocks the TCP probe blocks them too.
         """
         served = (pod.address for pod in self._pods or () if pod.port and self._synced)
-        return self._probe.results.lost | self._probe.results.missed.intersection(served)
+        return (self._probe.results.lost - self._firewalled) | self._probe.results.missed.intersection(served)
 
     def faults(self) -> Sequence[PathFault]:
         """Name what fails here even if it fails on every gateway, when no pool moves and no gateway is impaired."""
@@ -123,6 +133,8 @@ class ClusterChecks(Controller):
             nodes = name_list({node for node, _ in silent})
             address = min(set().union(*silent.values()), key=lambda each: (each in own, each not in expected, each))
             fix = f"check the CNI plugin here and on that node, firewalls between them, and the pod at {address}"
+            if any(pod.excused and pod.address == address for pod in self._pods or ()):
+                fix += "; if a network policy drops the check, admit pings from the gateways"
             found.append(PathFault("pods", f"ready pods on {nodes} do not answer", certain=False, fix=fix))
         return found
 

@@ -226,6 +226,8 @@ class ServiceChecks:
                 state, error, basis = Probe.PASSING, "", CheckBasis(overruled=last.error)
             elif last.reach is Reach.UNKNOWN:
                 state = Probe.UNKNOWN
+            elif spec is not None and not (spec.forwards or spec.next_hops) and last.reach is not Reach.RESET:
+                basis = CheckBasis(filtered=True)
         elif last.reach is Reach.HOST and target.protocol == "udp":
             proven = owner and await clients.has_replied(target.address, target.ports)
             basis = PLAIN if proven else CheckBasis(unproven=name)

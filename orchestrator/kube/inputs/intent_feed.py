@@ -2,12 +2,11 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import replace
 from itertools import chain
 from math import inf
 
-from fsm._hold_down import HoldDown
-from fsm.health._silent_pods import UNEVEN_AFTER_S, uneven_pods
 from fsm.health.replacement import plugin_of
 from fsm.overlap import span
 from fsm.ports import Clock
@@ -20,6 +19,7 @@ from orchestrator.intent.loader import Intent
 from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.api.resources import GROUPS, POOLS, Object
 from orchestrator.kube.api.workqueue import WorkItem
+from orchestrator.kube.inputs._missed_pods import MissedPods
 from orchestrator.kube.inputs._pod_network import addresses_beside
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.inputs.node_lifecycle import NodeLifecycle
@@ -69,24 +69,22 @@ class IntentFeed:
         self.targets = TargetSelector()
         self._pods_changed_s = -inf
         self._calico_ebpf = False
+        self._no_kube_proxy = False
         self._lifecycle = NodeLifecycle(
             watched.nodes.get,
             endpoints=self._ready_endpoints,
             backends=self._backends,
             node_addresses=self._node_addresses,
+            marked=self._marked,
         )
-        self._pod_results: object = None
-        """The probed pods and the gateways' reports, as last evaluated."""
-        self._missed: set[ObjectKey] = set()
-        """The Services with a pod that does not answer a gateway."""
-        self._uneven = HoldDown[str]()
+        self._missed = MissedPods(self._cache, self._endpoint_addresses)
 
     def tick(self) -> None:
         """Act on Nodes that have been NotReady for long enough, and choose the pods to probe."""
-        if self._lifecycle.tick(self._cache.groups().values(), self._clock.now(), not self._watched.nodes.error):
-            self.wake.set()
         self._follow_plugin()
         self._follow_missed_pods()
+        if self._lifecycle.tick(self._cache.groups().values(), self._clock.now(), not self._watched.nodes.error):
+            self.wake.set()
 
     def _node_addresses(self, pod: PodTarget) -> list[str]:
         cilium = self._watched.cilium_nodes
@@ -98,31 +96,32 @@ class IntentFeed:
         """Have the edges probe the Services whose pods do not answer a gateway."""
         if not (self._watched.endpoints.synced and self._watched.services.informer.synced):
             return
-        groups = self._cache.groups().values()
-        pods = {pod.address: pod for group in groups for pod in group.pods or () if not pod.is_node}
-        found = ((name, self._cache.reports.get(("node", name))) for group in groups for name in group.gateways)
-        reports = {name: each.cluster for name, each in found if isinstance(each, NodeReport) and each.cluster}
-        if (pods, reports) != self._pod_results:
-            self._pod_results = pods, reports
-            missed = {address for report in reports.values() for address in report.missed if address in pods}
-            affected: dict[ObjectKey, list[PodTarget]] = {}
-            for key in self._pool_services() if missed else ():
-                addresses = {each.address for each in self._watched.endpoints.of(key)}
-                if addresses & missed:
-                    affected[key] = [pods[address] for address in addresses & pods.keys()]
-            for key in self._missed ^ affected.keys():
-                self.endpoints_changed(key)
-            self._missed = set(affected)
-            self._uneven.track(uneven_pods(affected.values(), reports), self._clock.now())
-        if (uneven := set(self._uneven.lasted(UNEVEN_AFTER_S, self._clock.now()))) != self._lifecycle.uneven:
-            self._lifecycle.uneven = uneven
+        missed = self._missed
+        services, marks = missed.services, (missed.uneven, missed.cut_off)
+        missed.update(self._clock.now())
+        for key in services.keys() ^ missed.services.keys():
+            self.endpoints_changed(key)
+        if marks != (missed.uneven, missed.cut_off):
             self.wake.set()
 
+    def _endpoint_addresses(self) -> Iterator[tuple[ObjectKey, set[str]]]:
+        for key in self._pool_services():
+            yield key, {each.address for each in self._watched.endpoints.of(key)}
+
+    def _marked(self, pod: PodTarget) -> PodTarget:
+        """A policy can tell the probe from clients, unless both come from the gateway's address to a TCP port."""
+        is_like_clients = pod.port and (self._calico_ebpf or not self._no_kube_proxy)
+        excused = not is_like_clients and pod.address not in self._missed.cut_off
+        return replace(pod, uneven=pod.address in self._missed.uneven, excused=excused)
+
     def _follow_plugin(self) -> None:
-        """Calico's eBPF data plane changes the addresses that source ranges and NetworkPolicies see."""
-        plugins = {plugin_of(each) for each in self._cache.reports.values() if isinstance(each, NodeReport)}
-        if plugins and (found := Replacement.CALICO in plugins) != self._calico_ebpf:
-            self._calico_ebpf = found
+        """What replaces kube-proxy changes the addresses that source ranges and NetworkPolicies see."""
+        reports = [each for each in self._cache.reports.values() if isinstance(each, NodeReport)]
+        plugins = set(map(plugin_of, reports))
+        kube_proxy = {each.cluster.kube_proxy for each in reports if each.cluster} - {None}
+        found = Replacement.CALICO in plugins, any(plugins) or kube_proxy == {False}
+        if reports and found != (self._calico_ebpf, self._no_kube_proxy):
+            self._calico_ebpf, self._no_kube_proxy = found
             self.wake.set()
 
     def endpoints_changed(self, key: ObjectKey) -> None:
@@ -252,7 +251,8 @@ class IntentFeed:
             policies,
             self._calico_ebpf,
             guarded,
-            self._missed,
+            self._missed.services,
+            self._no_kube_proxy,
         )
 
     def served(self, service: Service, unconfirmed: Collection[str] = ()) -> Served | None:

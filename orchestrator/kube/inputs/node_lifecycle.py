@@ -95,8 +95,8 @@ class NodeLifecycle:
     _host_backends: dict[str, tuple[Backend, ...]] = field(default_factory=dict)
     node_addresses: Callable[[PodTarget], Iterable[str]] = lambda _: ()
     """Returns the addresses that a pod's node has in the pod network."""
-    uneven: Collection[str] = frozenset()
-    """The pods to mark as `PodTarget.uneven`."""
+    marked: Callable[[PodTarget], PodTarget] = lambda pod: pod
+    """Returns a pod with `uneven` and `excused` set."""
 
     def tick(self, groups: Collection[EdgeGatewaySpec], now_s: float, connected: bool) -> bool:
         """Track NotReady Nodes and choose the pods to probe. Returns True if `apply` has something new to record."""
@@ -113,8 +113,8 @@ class NodeLifecycle:
     def _targets(
         self, ready: Iterable[Endpoint], before: Iterable[PodTarget], gateways: Collection[str]
     ) -> tuple[PodTarget, ...]:
-        pods = sample(ready, [replace(pod, uneven=False) for pod in before], gateways)
-        targets = {pod.address: replace(pod, uneven=pod.address in self.uneven) for pod in pods}
+        pods = sample(ready, [PodTarget(pod.address, pod.node, pod.port) for pod in before], gateways)
+        targets = {pod.address: self.marked(pod) for pod in pods}
         for pod in pods:
             for address in islice(self.node_addresses(pod), PER_NODE):
                 targets.setdefault(address, PodTarget(address, pod.node, is_node=True))

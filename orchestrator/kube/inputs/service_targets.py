@@ -7,7 +7,7 @@ from math import inf
 
 from fsm.derived import changed_keys
 from fsm.overlap import span
-from fsm.records import PoolSpec
+from fsm.records import HealthCheck, PoolSpec
 from fsm.records.service_probes import _MAX_WATCHED, INTERVAL_S, MAX_TARGETS, ServiceTarget, _Doubt
 from fsm.records.services import PoolServices
 from orchestrator.kube.api.informer import ObjectKey
@@ -38,6 +38,7 @@ class Candidates:
     """The namespaces that have any NetworkPolicy."""
     missed: Container[ObjectKey] = ()
     """The Services with a pod that does not answer a gateway."""
+    no_kube_proxy: bool = False
 
 
 class TargetSelector:
@@ -50,7 +51,7 @@ class TargetSelector:
         self._updated_s = -UPDATE_INTERVAL_S
         self._pools: Mapping[str, PoolSpec] = {}
         self._context: object = None
-        self._inputs: dict[str, tuple[tuple[str, ...], frozenset[str], bool]] = {}
+        self._inputs: dict[str, object] = {}
         self._chosen: dict[str, PoolServices] = {}
 
     @property
@@ -69,27 +70,27 @@ class TargetSelector:
             self.changed, self.changed_namespaces, self._updated_s = set(), set(), now_s
         nodes = {group: frozenset(names) for group, names in gateways.items()}
         before, self._pools = self._pools, {pool.name: pool for pool in pools}
-        context = nodes, cluster.calico_ebpf
+        plugin = cluster.calico_ebpf, cluster.no_kube_proxy
+        context = nodes, plugin
         names = {*before, *self._pools} if is_due or context != self._context else changed_keys(before, self._pools)
         self._context = context
         for name in names:
             if (pool := self._pools.get(name)) is None:
                 del self._inputs[name], self._chosen[name]
                 continue
-            inputs = pool.addresses, nodes.get(pool.gateway_ref, frozenset()), cluster.calico_ebpf
+            members = nodes.get(pool.gateway_ref, frozenset())
+            inputs = pool.addresses, pool.health_check, members, plugin
             if inputs != self._inputs.get(name) or any(changed.count(span(prefix)) for prefix in pool.addresses):
-                self._inputs[name], self._chosen[name] = inputs, _choose(*inputs[:2], cluster)
+                self._inputs[name], self._chosen[name] = inputs, _choose(pool, members, cluster)
         return self._chosen.copy()
 
 
-def _choose(prefixes: tuple[str, ...], gateways: Collection[str], cluster: Candidates) -> PoolServices:
+def _choose(pool: PoolSpec, gateways: Collection[str], cluster: Candidates) -> PoolServices:
     """Prefer Services that must answer through any gateway, and then different Services to several ports of one."""
     targets, missing = list[ServiceTarget](), []
     doubted: list[tuple[bool, list[ServiceTarget]]] = []
     for version in (4, 6):
-        holders = (each for p in prefixes if span(p)[0] == version for each in cluster.used.holders(span(p)))
-        keys = ((address, name.partition("/")[::2]) for address, names in holders for name in names)
-        found = [(a, cluster.services[key]) for a, key in islice(keys, MAX_CANDIDATES) if key in cluster.services]
+        found = _services_in((prefix for prefix in pool.addresses if span(prefix)[0] == version), cluster)
         ports = [(service.local, list(_targets(service, address, gateways, cluster))) for address, service in found]
         best = _best(ports)
         targets += best
@@ -99,12 +100,33 @@ def _choose(prefixes: tuple[str, ...], gateways: Collection[str], cluster: Candi
         if found and not best:
             missing.append((version, all(service.probe_interval_s == 0 for _, service in found)))
     doubted.sort(key=lambda pair: (not pair[0], list[str](_Doubt).index(pair[1][0].doubt)))
+    if pool.health_check is not None and (checked := _checked_target(pool.health_check, gateways, cluster)):
+        doubted.insert(0, (False, [checked]))
     chosen = PoolServices(targets=tuple(targets), watched=tuple(x for _, each in doubted[:_MAX_WATCHED] for x in each))
     if not missing:
         return chosen
     version, disabled = missing[0]
     reason = "their probe is turned off" if disabled else "none has both a TCP port and a ready endpoint"
     return replace(chosen, unprobed=f"over IPv{version}, {reason}" if targets else reason)
+
+
+def _services_in(prefixes: Iterable[str], cluster: Candidates) -> list[tuple[str, Service]]:
+    """Return the first MAX_CANDIDATES as (address, Service)."""
+    holders = (each for prefix in prefixes for each in cluster.used.holders(span(prefix)))
+    keys = ((address, name.partition("/")[::2]) for address, names in holders for name in names)
+    return [(a, cluster.services[key]) for a, key in islice(keys, MAX_CANDIDATES) if key in cluster.services]
+
+
+def _checked_target(check: HealthCheck, gateways: Collection[str], cluster: Candidates) -> ServiceTarget | None:
+    """Return the port of a pool's health check, if a policy may drop that check without the gateway noticing."""
+    for address, service in _services_in([check.address], cluster):
+        may_drop = cluster.no_kube_proxy or service.metadata.namespace in cluster.guarded
+        if may_drop and ("tcp", check.port) in service.ports:
+            target = next(_targets(service, address, gateways, cluster), None)
+            # A slower probe would delay the move after a real failure.
+            if target is not None and not target.is_optional and target.interval_s == INTERVAL_S:
+                return replace(target, port=check.port, doubt=str(_Doubt.CHECKED))
+    return None
 
 
 def _best(services: Iterable[tuple[bool, Sequence[ServiceTarget]]]) -> list[ServiceTarget]:

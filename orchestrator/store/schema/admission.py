@@ -366,6 +366,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "detail": text,
         "answering": tuple_of(text, _MAX_WATCHED),
         "silent": tuple_of(text, _MAX_WATCHED),
+        "checked_port": one_of(("", *Outcome)),
     },
     Plan: {"target": name, "epoch": number, "base": number},
     NodeReport: {
@@ -431,7 +432,13 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "forwarded": name,
         "service_basis": nested(CheckBasis),
     },
-    CheckBasis: {"overruled": text, "unproven": text, "backed_off": text, "tentative": unchecked},
+    CheckBasis: {
+        "overruled": text,
+        "unproven": text,
+        "backed_off": text,
+        "tentative": unchecked,
+        "filtered": unchecked,
+    },
     Request: {
         "id": name,
         "verb": name,

@@ -152,6 +152,22 @@ async def test_a_silent_pod_on_a_node_that_answers_is_a_fault_only_if_no_policy_
     await eventually(a.faults, "the broken overlay is reported")
 
 
+async def test_a_node_address_behind_a_new_firewall_is_not_expected_to_answer(cluster) -> None:
+    a, _, worker = cluster
+    own = PodTarget("10.244.0.9", "worker", is_node=True)
+    ip("-n", worker, "address", "add", f"{own.address}/24", "dev", "overlay")
+    a.checks.on_batch_end(TunnelConfig(pods=(PODS[0], own)))
+    await eventually(lambda: own.address in a.report.reached, "the node answers")
+    for address in (own.address, PODS[0].address):
+        drop(worker, f"ip daddr {address}")
+        await eventually(lambda address=address: address in a.report.missed, f"{address} is missed")
+    assert a.report.expected == ADDRESSES[:1]
+    run(worker, "nft", "delete table inet t")
+    await eventually(lambda: own.address in a.report.reached, "the node answers again")
+    drop(a.namespace, "udp dport 8472")
+    await eventually(lambda: own.address in a.report.expected, "a broken overlay counts")
+
+
 async def test_pod_reachability_check_uses_tcp_for_a_pod_that_drops_pings(cluster) -> None:
     a, _, worker = cluster
     drop(worker, *PINGS)
