@@ -89,7 +89,7 @@ class ServiceProbeResult:
     """The labels of the watched Services that answer without an endpoint."""
     silent: tuple[str, ...] = ()
     """The labels of the watched Services that should answer, but do not."""
-    checked_port: str = ""
+    checked_port: str | None = None
     """The `Outcome` for the port of the pool's health check, if that is watched."""
 
     @property

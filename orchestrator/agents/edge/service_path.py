@@ -136,7 +136,7 @@ def _key(target: ServiceTarget) -> tuple[str, int, str]:
 
 def _combined(paths: Collection[ServicePath]) -> ServiceProbeResult | None:
     """Return a pool's result: that of its worse address family, with those of its watched Services."""
-    checked = next((path.result.outcome for path in paths if path.target.doubt == _Doubt.CHECKED), "")
+    checked = next((path.result.outcome for path in paths if path.target.doubt == _Doubt.CHECKED), None)
     paths = [path for path in paths if path.target.doubt != _Doubt.CHECKED]
     families = (_of_family([path for path in paths if path.target.version == version]) for version in (4, 6))
     worst = max(filter(None, families), key=lambda result: result.rank, default=UNCHECKED if checked else None)

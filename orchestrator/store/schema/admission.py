@@ -366,7 +366,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "detail": text,
         "answering": tuple_of(text, _MAX_WATCHED),
         "silent": tuple_of(text, _MAX_WATCHED),
-        "checked_port": one_of(("", *Outcome)),
+        "checked_port": one_of(Outcome),
     },
     Plan: {"target": name, "epoch": number, "base": number},
     NodeReport: {
