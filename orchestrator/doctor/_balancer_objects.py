@@ -1,26 +1,24 @@
 """Reads the objects that show which load balancers a cluster has, and which Services they serve."""
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import msgspec
 from msgspec.json import Decoder
 
 from fsm.overlap import Span, intersects, span
 from fsm.ports import Clock
+from orchestrator.doctor._listing import DEPLOYMENTS, Lister
 from orchestrator.doctor.platform_objects import DAEMON_SETS, Item, Platform
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import EVENTS, POOLS, SERVICES, BasicMetadata, Json, Object, Resource
 from orchestrator.kube.metallb.advertisements import METALLB, resources
 from orchestrator.kube.services.allocation import LOAD_BALANCER_SELECTOR
 from orchestrator.kube.services.service import Service, read_service
 from orchestrator.kube.status.patches import MANAGED_LABELS
 
-DEPLOYMENTS = Resource("apps/v1", "Deployment", "deployments")
 ADDRESS_POOLS = Resource(METALLB, "IPAddressPool", "ipaddresspools")
 CILIUM_POOLS = tuple(
     Resource(f"cilium.io/{version}", "CiliumLoadBalancerIPPool", "ciliumloadbalancerippools")
@@ -31,9 +29,6 @@ CILIUM_POOLS = tuple(
 class _Event(msgspec.Struct, frozen=True):
     metadata: BasicMetadata = BasicMetadata()
     regarding: BasicMetadata = BasicMetadata()
-
-
-T = TypeVar("T", Item, Object, Service, _Event)
 
 
 @dataclass(slots=True)
@@ -84,17 +79,8 @@ async def read_balancers(api: Api, clock: Clock, platform: Platform, metallb_nam
     found = Balancers()
     item = Decoder(Item).decode
     custom = Decoder(Object).decode
-    missing = set[Resource]()
-
-    async def read(resource: Resource, decode: Callable[[bytes | msgspec.Raw], T], selector: str = "") -> list[T]:
-        informer = Informer(api, resource, decode, clock, lambda _before, _now: None, selector=selector)
-        try:
-            await informer.relist()
-        except ApiError as error:
-            if error.code != 404:
-                raise
-            missing.add(resource)
-        return list(informer.objects.values())
+    lister = Lister(api, clock)
+    read = lister.read
 
     def service(data: bytes | msgspec.Raw) -> Service:
         parsed = read_service(data, api.group)
@@ -105,7 +91,7 @@ async def read_balancers(api: Api, clock: Clock, platform: Platform, metallb_nam
 
     found.services = await read(SERVICES, service, LOAD_BALANCER_SELECTOR)
     found.eip_pools = await read(POOLS, custom)
-    found.has_bgplb = POOLS not in missing
+    found.has_bgplb = POOLS not in lister.missing
     try:
         deployments = await read(DEPLOYMENTS, item)
         found.controllers = dict(_metallb_controllers(deployments))

@@ -3,27 +3,23 @@
 from msgspec.json import Decoder
 
 from fsm.ports import Clock
+from orchestrator.doctor._listing import DEPLOYMENTS, Lister
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.api.informer import Informer
-from orchestrator.kube.api.resources import Object, Resource
+from orchestrator.kube.api.resources import Object
 from orchestrator.kube.enrolment import _report
 from orchestrator.kube.enrolment._secrets import IDENTITY, LOGINS, KeptSecret
 
-DEPLOYMENTS = Resource("apps/v1", "Deployment", "deployments")
 CHART_LABEL = "app.kubernetes.io/part-of=bgplb"
 PART = "keys"
 
 
 async def check_keys(api: Api, clock: Clock) -> list[Finding]:
     """Return one finding if the chart is installed with the value `server`, and otherwise none."""
-    deployments = Informer(api, DEPLOYMENTS, Decoder(Object).decode, clock, lambda *_: None, labels=CHART_LABEL)
     try:
-        await deployments.relist()
-        return [await _check(api, each.metadata.namespace) for each in deployments.objects.values() if _joins(each)]
+        deployments = await Lister(api, clock).read(DEPLOYMENTS, Decoder(Object).decode, labels=CHART_LABEL)
+        return [await _check(api, each.metadata.namespace) for each in deployments if _joins(each)]
     except ApiError as error:
-        if error.code == 404:
-            return []
         return [skipped(PART, str(error), "use an administrator's credentials with --kubeconfig")]
 
 

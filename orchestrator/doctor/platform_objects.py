@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 import msgspec
 
 from fsm.ports import Clock
+from orchestrator.doctor._listing import Lister
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import GROUPS, NODES, SERVICES, Json, Metadata, Resource
 
 DAEMON_SETS = Resource("apps/v1", "DaemonSet", "daemonsets")
@@ -74,13 +74,7 @@ async def read_platform(api: Api, clock: Clock) -> Platform:
 
     async def read(resource: Resource, name: str = "") -> list[Item]:
         decode, selector = msgspec.json.Decoder(Item).decode, f"metadata.name={name}" if name else ""
-        informer = Informer(api, resource, decode, clock, lambda _before, _now: None, selector=selector)
-        try:
-            await informer.relist()
-        except ApiError as error:
-            if error.code != 404:
-                raise
-        return list(informer.objects.values())
+        return await Lister(api, clock).read(resource, decode, selector)
 
     found, label = Platform(), f"{api.group}/gateway"
     try:

@@ -16,7 +16,7 @@ from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.released_addresses import ReleasedAddresses
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service
 from orchestrator.kube.services.service_annotations import pending_reason
-from orchestrator.kube.status.patches import for_service
+from orchestrator.kube.status._service_patches import for_service
 from tests.agents.fakes import RealClock
 from tests.kubernetes.test_services import using
 

@@ -27,7 +27,7 @@ from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, BasicM
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.service import METALLB_ANNOTATION, Service
-from orchestrator.kube.status import patches, pools
+from orchestrator.kube.status import _service_patches, patches, pools
 from orchestrator.kube.status.patches import MANAGED_LABELS, ClusterObjects, StatusContext, Write
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import Keys
@@ -269,7 +269,7 @@ def test_metallb_annotation_is_set_as_desired_and_removed_only_if_ours(
     service = Service(
         BasicMetadata("shop", "web"), metallb_pool=metallb_pool, ours=frozenset({METALLB_ANNOTATION} if ours else ())
     )
-    calls = patches.for_service(service, {METALLB_ANNOTATION: wanted} if wanted else {})
+    calls = _service_patches.for_service(service, {METALLB_ANNOTATION: wanted} if wanted else {})
     done = [(write.resource.namespace, write.subresource, write.body) for write in calls]
     body = {"metadata": {"annotations": annotations}} if annotations else {}
     assert done == ([("web", "status", body)] if annotations is not None else [])

@@ -323,6 +323,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
 PATCHES = {
     "orchestrator.agents.node.service_checks": ("attempt",),
     "orchestrator.cli.setup.site": ("listening",),
+    "orchestrator.kube.status.patches": ("orchestrator.kube.status._service_patches",),
     "orchestrator.leader.reconciler": ("pool_desired",),
 }
 """Functions that a module no longer calls. `orchestrator._compat.patches` gives a patch of them its effect."""

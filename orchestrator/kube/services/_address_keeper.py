@@ -11,7 +11,7 @@ from orchestrator.kube.services import _retention, service_annotations
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.released_addresses import MAX_RELEASED, ReleasedAddresses, _read_entries
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, Service
-from orchestrator.kube.status import patches
+from orchestrator.kube.status import _service_patches, patches
 
 MAX_STATUS_WRITES = 5
 """How often a Service's address is written to its status before MetalLB's refusal counts as final."""
@@ -130,12 +130,12 @@ class AddressKeeper:
             if not self._may_write_status(service, pool):
                 annotations = self._annotations(service, pool, ())
             elif not self.used.rivals(wanted[0], service):
-                yield patches._assignment(service, wanted[0])
-        yield from patches.for_service(service, annotations)
+                yield _service_patches.assignment(service, wanted[0])
+        yield from _service_patches.for_service(service, annotations)
         change = _retention.current_change(service)
         if pool is not None and not restoring and (lost := self._missing(service)) and self.is_assigned(service):
             change = _retention.change_reason(service, pool, self.used, lost[0])
-        yield from patches._for_address_change(service, change, now, in_group)
+        yield from _service_patches.for_address_change(service, change, now, in_group)
 
     def _annotations(self, service: Service, pool: PoolSpec | None, restore: Iterable[str]) -> Mapping[str, str]:
         may_make_room = partial(self._may_make_room, service)

@@ -24,7 +24,7 @@ from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.released_addresses import ReleasedAddresses
 from orchestrator.kube.services.service import ANNOTATION_MANAGER, Served, Service, read_service
 from orchestrator.kube.services.service import WAITING as WAITING_CONDITION
-from orchestrator.kube.status import patches
+from orchestrator.kube.status import _service_patches, patches
 
 WAIT_S = 3.0
 """How long a Service may be pending before it gets a Waiting condition. MetalLB normally assigns an address sooner."""
@@ -154,7 +154,7 @@ class ServiceController:
         if isinstance(response, bytes):
             service = self.informer.get(write.name, write.resource.namespace)
             exists = service is not None and service.metadata.uid == write.uid
-            if exists and write.manager == patches._ASSIGNMENT_MANAGER:
+            if exists and write.manager == _service_patches.ASSIGNMENT_MANAGER:
                 self._keeper.status_writes[write.uid] += 1
             elif exists and write.manager == ANNOTATION_MANAGER:
                 self._rewrites.record(write, self._clock.now())
@@ -222,7 +222,7 @@ class ServiceController:
             return self._address_writes(service)
         if kind == SERVED:
             desired = self._confirmed.get(key, service.served)
-            return patches.for_served(service, desired, iso(self._wall_ms()) or "", self._in_group)
+            return _service_patches.for_served(service, desired, iso(self._wall_ms()) or "", self._in_group)
         spec = self._pools.accepted(service.pool)
         reason = service_annotations.foreign_reason(service, spec)
         if _is_pending(service):
@@ -236,7 +236,9 @@ class ServiceController:
                 reason = "Restoring", f"MetalLB has not yet given back {' and '.join(before)}; {hint}"
         if reason is not None:
             reason = with_class_advice(reason, service.balancer, self._served_class(service))
-        return patches.for_waiting(service, reason, iso(self._wall_ms()) or "", self._in_group(WAITING_CONDITION))
+        return _service_patches.for_waiting(
+            service, reason, iso(self._wall_ms()) or "", self._in_group(WAITING_CONDITION)
+        )
 
     def _is_served(self, service: Service) -> bool:
         if service.allocated and self._keeper.is_assigned(service):

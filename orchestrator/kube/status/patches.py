@@ -1,6 +1,6 @@
 """Pure functions that compare Kubernetes objects with their desired state and yield the API writes needed."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -8,27 +8,15 @@ from fsm.keys import MachineId
 from fsm.records import PoolSpec
 from fsm.text import name_list
 from orchestrator.kube.api.client import MANAGER
-from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, SERVICES, Json, Object, Resource
+from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, Json, Object, Resource
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.metallb.address_ranges import _listed_last, free_text
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import worker_status
-from orchestrator.kube.services.service import (
-    _ADDRESS_CHANGED,
-    ADDRESSES_ANNOTATION,
-    ANNOTATION_MANAGER,
-    METALLB_ANNOTATION,
-    PUBLIC_ANNOTATION,
-    SERVED,
-    WAITING,
-    Served,
-    Service,
-)
-from orchestrator.kube.status.events import event, move_events, pool_events
+from orchestrator.kube.status.events import move_events, pool_events
 from orchestrator.kube.status.pools import (
     HANDSHAKE_TIME,
     RESERVED_SUFFIX,
-    UNCONFIRMED,
     GatewayViews,
     address_pools,
     condition,
@@ -39,7 +27,7 @@ from orchestrator.kube.status.pools import (
     route_advertisement,
     tunnel_peer,
 )
-from orchestrator.kube.status.service_status import SERVED_REASON, public_address
+from orchestrator.kube.status.service_status import public_address
 from orchestrator.store.cache import StoreCache
 
 FREE_BY_FAMILY = "freeByFamily"
@@ -47,12 +35,6 @@ MANAGED_LABELS = {"app.kubernetes.io/managed-by": "bgplb"}
 """The label on the IPAddressPools that bgplb manages."""
 FINALIZER_MANAGER = "bgplb-finalizer"
 """The finalizer's own field manager, so that applying a spec or status does not remove the finalizer."""
-WAITING_MANAGER = "bgplb-reason"
-"""The field manager of a Service's Waiting condition."""
-SERVED_MANAGER = "bgplb-served"
-"""The field manager of a Service's Served condition and public address."""
-_CHANGE_MANAGER = "bgplb-address-change"
-_ASSIGNMENT_MANAGER = "bgplb-address"
 
 
 class Lister(Protocol):
@@ -263,78 +245,6 @@ def for_peer(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
             for edge in status["edges"]:
                 edge.pop(HANDSHAKE_TIME, None)
         yield from _derived_object(PEERS, name, obj, spec, status, context.now)
-
-
-def for_service(service: Service, desired: Mapping[str, str]) -> Iterator[Write]:
-    """Yield the API write, if any, that replaces the MetalLB annotations that bgplb set on a Service with `desired`.
-
-    It uses the status subresource, the only part of a Service that bgplb may write.
-    """
-    current = {METALLB_ANNOTATION: service.metallb_pool, ADDRESSES_ANNOTATION: ",".join(sorted(service.asked)) or None}
-    if any(current[name] != text for name, text in desired.items()) or service.ours - desired.keys():
-        yield _service_write(
-            service, {"metadata": {"annotations": dict(desired)}} if desired else {}, ANNOTATION_MANAGER
-        )
-
-
-def for_waiting(service: Service, cause: tuple[str, str] | None, now: str, type_: str = WAITING) -> Iterator[Write]:
-    """Yield the API write, if any, that sets or clears a Service's Waiting condition. A new reason adds an Event."""
-    before = service.waits
-    if cause is None and before is not None:
-        yield _service_write(service, {}, WAITING_MANAGER)
-    elif cause is not None and cause != before:
-        events = (event(service, "Warning", *cause, SERVICES),) if before is None or before[0] != cause[0] else ()
-        yield _service_write(service, _true_condition(type_, cause, now), WAITING_MANAGER, events)
-
-
-def _for_address_change(
-    service: Service, cause: tuple[str, str] | None, now: str, in_group: Callable[[str], str]
-) -> Iterator[Write]:
-    """Yield the API write, if any, that sets or clears a Service's AddressChanged condition. Setting adds an Event."""
-    if cause is None and service.address_changed is not None:
-        yield _service_write(service, {}, _CHANGE_MANAGER)
-    elif cause is not None and cause != service.address_changed:
-        body = _true_condition(in_group(_ADDRESS_CHANGED), cause, now)
-        warning = event(service, "Warning", "AddressChanged", cause[1], SERVICES)
-        yield _service_write(service, body, _CHANGE_MANAGER, (warning,))
-
-
-def _true_condition(kind: str, cause: tuple[str, str], now: str) -> Json:
-    reason, message = cause
-    entry = {"type": kind, "status": "True", "reason": reason, "message": message, "lastTransitionTime": now}
-    return {"status": {"conditions": [entry]}}
-
-
-def _assignment(service: Service, address: str) -> Write:
-    """Return the API write that puts an address into a Service's status. MetalLB keeps it only if its rules allow."""
-    return _service_write(service, {"status": {"loadBalancer": {"ingress": [{"ip": address}]}}}, _ASSIGNMENT_MANAGER)
-
-
-def for_served(service: Service, desired: Served | None, now: str, in_group: Callable[[str], str]) -> Iterator[Write]:
-    """Yield the API write, if any, that sets or clears a Service's Served condition and public address.
-
-    A new reason or public address adds an Event. `in_group` moves a name to the installation's API group.
-    """
-    before = service.served
-    if desired == before:
-        return
-    if desired is None:
-        yield _service_write(service, {}, SERVED_MANAGER)
-        return
-    reached = desired.reason == SERVED_REASON
-    status = "Unknown" if desired.reason == UNCONFIRMED else str(reached)
-    entry = {"type": in_group(SERVED), "status": status, "reason": desired.reason, "message": desired.message}
-    body: Json = {"status": {"conditions": [entry | {"lastTransitionTime": now}]}}
-    if desired.address:
-        body["metadata"] = {"annotations": {in_group(PUBLIC_ANNOTATION): desired.address}}
-    changed = (desired.reason, desired.address) != ((before.reason, before.address) if before else (SERVED_REASON, ""))
-    new_event = event(service, "Normal" if reached else "Warning", desired.reason, desired.message, SERVICES)
-    yield _service_write(service, body, SERVED_MANAGER, (new_event,) if changed else ())
-
-
-def _service_write(obj: Service, body: Json, manager: str, events: tuple[Json, ...] = ()) -> Write:
-    resource = SERVICES.in_namespace(obj.metadata.namespace)
-    return Write(resource, obj.metadata.name, body, "status", obj.metadata.uid, manager, events)
 
 
 def _finalizer(resource: Resource, obj: Object, cleaned_up: bool) -> Iterator[Write]:

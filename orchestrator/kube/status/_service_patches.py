@@ -1,0 +1,101 @@
+"""Pure functions that yield the API writes for a Service's annotations, conditions and address."""
+
+from collections.abc import Callable, Iterator, Mapping
+
+from orchestrator.kube.api.resources import SERVICES, Json
+from orchestrator.kube.services.service import (
+    _ADDRESS_CHANGED,
+    ADDRESSES_ANNOTATION,
+    ANNOTATION_MANAGER,
+    METALLB_ANNOTATION,
+    PUBLIC_ANNOTATION,
+    SERVED,
+    WAITING,
+    Served,
+    Service,
+)
+from orchestrator.kube.status.events import event
+from orchestrator.kube.status.patches import Write
+from orchestrator.kube.status.pools import (
+    UNCONFIRMED,
+)
+from orchestrator.kube.status.service_status import SERVED_REASON
+
+WAITING_MANAGER = "bgplb-reason"
+"""The field manager of a Service's Waiting condition."""
+SERVED_MANAGER = "bgplb-served"
+"""The field manager of a Service's Served condition and public address."""
+CHANGE_MANAGER = "bgplb-address-change"
+ASSIGNMENT_MANAGER = "bgplb-address"
+
+
+def for_service(service: Service, desired: Mapping[str, str]) -> Iterator[Write]:
+    """Yield the API write, if any, that replaces the MetalLB annotations that bgplb set on a Service with `desired`.
+
+    It uses the status subresource, the only part of a Service that bgplb may write.
+    """
+    current = {METALLB_ANNOTATION: service.metallb_pool, ADDRESSES_ANNOTATION: ",".join(sorted(service.asked)) or None}
+    if any(current[name] != text for name, text in desired.items()) or service.ours - desired.keys():
+        yield _service_write(
+            service, {"metadata": {"annotations": dict(desired)}} if desired else {}, ANNOTATION_MANAGER
+        )
+
+
+def for_waiting(service: Service, cause: tuple[str, str] | None, now: str, type_: str = WAITING) -> Iterator[Write]:
+    """Yield the API write, if any, that sets or clears a Service's Waiting condition. A new reason adds an Event."""
+    before = service.waits
+    if cause is None and before is not None:
+        yield _service_write(service, {}, WAITING_MANAGER)
+    elif cause is not None and cause != before:
+        events = (event(service, "Warning", *cause, SERVICES),) if before is None or before[0] != cause[0] else ()
+        yield _service_write(service, _true_condition(type_, cause, now), WAITING_MANAGER, events)
+
+
+def for_address_change(
+    service: Service, cause: tuple[str, str] | None, now: str, in_group: Callable[[str], str]
+) -> Iterator[Write]:
+    """Yield the API write, if any, that sets or clears a Service's AddressChanged condition. Setting adds an Event."""
+    if cause is None and service.address_changed is not None:
+        yield _service_write(service, {}, CHANGE_MANAGER)
+    elif cause is not None and cause != service.address_changed:
+        body = _true_condition(in_group(_ADDRESS_CHANGED), cause, now)
+        warning = event(service, "Warning", "AddressChanged", cause[1], SERVICES)
+        yield _service_write(service, body, CHANGE_MANAGER, (warning,))
+
+
+def _true_condition(kind: str, cause: tuple[str, str], now: str) -> Json:
+    reason, message = cause
+    entry = {"type": kind, "status": "True", "reason": reason, "message": message, "lastTransitionTime": now}
+    return {"status": {"conditions": [entry]}}
+
+
+def assignment(service: Service, address: str) -> Write:
+    """Return the API write that puts an address into a Service's status. MetalLB keeps it only if its rules allow."""
+    return _service_write(service, {"status": {"loadBalancer": {"ingress": [{"ip": address}]}}}, ASSIGNMENT_MANAGER)
+
+
+def for_served(service: Service, desired: Served | None, now: str, in_group: Callable[[str], str]) -> Iterator[Write]:
+    """Yield the API write, if any, that sets or clears a Service's Served condition and public address.
+
+    A new reason or public address adds an Event. `in_group` moves a name to the installation's API group.
+    """
+    before = service.served
+    if desired == before:
+        return
+    if desired is None:
+        yield _service_write(service, {}, SERVED_MANAGER)
+        return
+    reached = desired.reason == SERVED_REASON
+    status = "Unknown" if desired.reason == UNCONFIRMED else str(reached)
+    entry = {"type": in_group(SERVED), "status": status, "reason": desired.reason, "message": desired.message}
+    body: Json = {"status": {"conditions": [entry | {"lastTransitionTime": now}]}}
+    if desired.address:
+        body["metadata"] = {"annotations": {in_group(PUBLIC_ANNOTATION): desired.address}}
+    changed = (desired.reason, desired.address) != ((before.reason, before.address) if before else (SERVED_REASON, ""))
+    new_event = event(service, "Normal" if reached else "Warning", desired.reason, desired.message, SERVICES)
+    yield _service_write(service, body, SERVED_MANAGER, (new_event,) if changed else ())
+
+
+def _service_write(obj: Service, body: Json, manager: str, events: tuple[Json, ...] = ()) -> Write:
+    resource = SERVICES.in_namespace(obj.metadata.namespace)
+    return Write(resource, obj.metadata.name, body, "status", obj.metadata.uid, manager, events)
