@@ -9,6 +9,7 @@ import yaml
 
 from orchestrator.kube.api.informer import LineSplitter
 from orchestrator.kube.api.resources import POOLS
+from orchestrator.kube.api.workqueue import WorkQueue
 from orchestrator.kube.services import allocation
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION, WAITING
 from tests.kubernetes import test_kept_addresses
@@ -191,3 +192,23 @@ async def test_a_running_service_that_starts_to_name_its_pool_is_not_moved(opera
     await wait_for_address(operator, "shop", SECOND)
     await annotate(operator, "shop", {POOL_ANNOTATION: "four", ADDRESSES_ANNOTATION: None})
     assert await settled(operator) == {"shop": [SECOND]}
+
+
+async def test_a_pin_in_flight_does_not_overwrite_the_address_that_the_user_has_just_chosen(operator, monkeypatch):
+    send, answered = WorkQueue._send, asyncio.Event()
+
+    async def send_late(queue, write):
+        if answered.is_set() or ADDRESSES_ANNOTATION not in json.dumps(write.body):
+            return await send(queue, write)
+        await annotate(operator, "shop", {ADDRESSES_ANNOTATION: RESERVED})
+        try:
+            return await send(queue, write)
+        finally:
+            answered.set()
+
+    monkeypatch.setattr(WorkQueue, "_send", send_late)
+    await apply(operator, manifest("shop", "four"))
+    await asyncio.wait_for(answered.wait(), 60)
+    found = await operator.until(OURS, "shop", bool, "it exists")
+    assert annotations(found)[ADDRESSES_ANNOTATION] == RESERVED
+    await wait_for_address(operator, "shop", RESERVED)

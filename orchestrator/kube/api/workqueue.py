@@ -141,7 +141,8 @@ class WorkQueue:
                 self._on_response(write, error)
                 if error.is_server_error:
                     raise
-                refused = error
+                if not (write.resource_version and error.code == 409):
+                    refused = error
                 continue
             for event in write.events:
                 await self._emit_event(event)
@@ -170,6 +171,8 @@ class WorkQueue:
             await self._api.call("DELETE", path, body=body)
             return
         metadata = write.body.get("metadata", {}) | {"name": write.name} | ({"uid": write.uid} if write.uid else {})
+        if write.resource_version:
+            metadata["resourceVersion"] = write.resource_version
         api_version = self._api.in_group(write.resource.api_version)
         head = {"apiVersion": api_version, "kind": write.resource.kind, "metadata": metadata}
         self._on_response(write, await self._api.apply(path, write.body | head, write.manager))

@@ -1,6 +1,7 @@
 """Pure functions that yield the API writes for a Service's annotations, conditions and address."""
 
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 
 from orchestrator.kube.api.resources import SERVICES, Json
 from orchestrator.kube.services.service import (
@@ -36,9 +37,10 @@ def for_service(service: Service, desired: Mapping[str, str]) -> Iterator[Write]
     """
     current = {METALLB_ANNOTATION: service.metallb_pool, ADDRESSES_ANNOTATION: ",".join(sorted(service.asked)) or None}
     if any(current[name] != text for name, text in desired.items()) or service.ours - desired.keys():
-        yield _service_write(
-            service, {"metadata": {"annotations": dict(desired)}} if desired else {}, ANNOTATION_MANAGER
-        )
+        body = {"metadata": {"annotations": dict(desired)}} if desired else {}
+        # A pin must not overwrite an address that the user has just requested.
+        version = service.metadata.resource_version if service.addresses and ADDRESSES_ANNOTATION in desired else ""
+        yield replace(_service_write(service, body, ANNOTATION_MANAGER), resource_version=version)
 
 
 def for_waiting(service: Service, cause: tuple[str, str] | None, now: str, type_: str = WAITING) -> Iterator[Write]:

@@ -58,6 +58,8 @@ class Write:
     uid: str = ""
     manager: str = MANAGER
     events: tuple[Json, ...] = field(default=(), compare=False)
+    resource_version: str = field(default="", compare=False)
+    """If set, the write is dropped when the object has changed since. Its watch event then causes a new one."""
 
 
 @dataclass(frozen=True, slots=True)
