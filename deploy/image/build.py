@@ -3,7 +3,7 @@
     python deploy/image/build.py [--arch ARCH] [FILE]
 
 FILE is build/image.tar by default; the SBOM is written next to it, as image.cdx.json. The same package lists and
-sources give the same digest. The layers of Debian's packages and of the Python libraries are cached.
+sources give the same digest. The layers of Debian's packages, the Python libraries and bgplb are cached.
 """
 
 from __future__ import annotations
@@ -43,13 +43,10 @@ def _wireguard_go(root: Path, arch: str) -> Built:
     return oci.packed(root, contents.OWNED), components
 
 
-def _product(folder: Path, parts: Parts, below: list[Built]) -> Built:
-    say("image: bgplb")
-    root = folder / "product"
-    components = parts.install_product(root)
+def _launcher(root: Path, parts: Parts, below: list[Built]) -> Built:
     contents.command(root)
     parts.describe(root / "usr", [component for _, listed in below for component in listed])
-    return oci.packed(root, contents.OWNED), components
+    return oci.packed(root, contents.OWNED), []
 
 
 def build(out: Path, arch: str = HOST_ARCH) -> None:
@@ -60,8 +57,8 @@ def build(out: Path, arch: str = HOST_ARCH) -> None:
     """
     with tempfile.TemporaryDirectory(prefix="bgplb-image-") as name:
         parts = Parts(arch, folder := Path(name))
-        built = [parts.system, _wireguard_go(folder / "wireguard-go", arch), parts.libraries]
-        built.append(_product(folder, parts, built))
+        built = [parts.system, _wireguard_go(folder / "wireguard-go", arch), parts.libraries, parts.product]
+        built.append(_launcher(folder / "launcher", parts, built))
     listed = out.with_suffix(".cdx.json")
     listed.write_text(contents.sbom([component for _, components in built for component in components]))
     digest = oci.write(out, f"bgplb:{RELEASE}", MACHINES[arch], CONFIG, [layer for layer, _ in built])

@@ -136,16 +136,19 @@ def libraries(place: Path, arch: str) -> None:
             found.unlink()
 
 
+def product_sources() -> dict[Path, bytes]:
+    """Read the files that bgplb is built from, by their path in the repository."""
+    tops = (ROOT / name for name in (*SOURCES, "deploy/lab", "deploy/systemd", "deploy/monitoring"))
+    files = sorted(path for top in tops for path in (top.rglob("*") if top.is_dir() else [top]) if path.is_file())
+    return {path.relative_to(ROOT): path.read_bytes() for path in files if "__pycache__" not in path.parts}
+
+
 def product(place: Path, folder: Path) -> None:
     """Build bgplb and install it into `place`, using `folder` for temporary files."""
     source, wheels = folder / "source", folder / "wheels"
-    for name in (*SOURCES, "deploy/lab", "deploy/systemd", "deploy/monitoring"):
-        found = ROOT / name
+    for name in product_sources():
         (source / name).parent.mkdir(parents=True, exist_ok=True)
-        if found.is_dir():
-            shutil.copytree(found, source / name, ignore=shutil.ignore_patterns("__pycache__"))
-        else:
-            shutil.copyfile(found, source / name)
+        shutil.copy(ROOT / name, source / name)
     build = ["wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", str(wheels), str(source)]
     run_logged([*PIP, *build], LOG, "cannot build bgplb")
     _install(place, "--no-deps", "--no-index", "--find-links", str(wheels), "bgplb")

@@ -6,6 +6,7 @@ import json
 import subprocess
 from datetime import UTC, datetime
 from functools import cached_property
+from importlib.metadata import version
 from pathlib import Path
 
 import contents
@@ -70,10 +71,23 @@ class Parts:
 
         return cached(f"wheels-{self.arch}", (ROOT / "requirements-run.lock").read_text(), build)
 
+    @cached_property
+    def product(self) -> Built:
+        """bgplb's own modules."""
+
+        def build() -> Built:
+            say("parts: bgplb")
+            contents.product((root := self.folder / "product") / contents.PACKAGES, self.folder)
+            components = self._compile(root)
+            return oci.packed(root, contents.OWNED), components
+
+        tools = self.system[0].diff_id, version("setuptools"), version("pip")
+        return cached(f"product-{self.arch}", repr((tools, contents.product_sources())), build)
+
     def install_product(self, root: Path) -> list[Component]:
         """Install bgplb's modules into an empty `root`."""
-        contents.product(root / contents.PACKAGES, self.folder)
-        return self._compile(root)
+        unpack(self.product, root)
+        return list(self.product[1])
 
     def describe(self, prefix: Path, components: list[Component], **more: str) -> None:
         """Write the file from which the Python under `prefix` learns its parts and their age."""
