@@ -141,7 +141,9 @@ def hooks_of(plugin: str, devices: str, pod_devices: list[str]) -> set[tuple[int
     hooks |= {(index, EGRESS, "tunnel_reply") for index in tunnels}
     if plugin == "calico":
         return hooks
-    return hooks | {(index, INGRESS, "cilium_reply") for index, name in links if name in pod_devices}
+    # Cilium has no bridge, whose netfilter hooks would see a local pod's reply before the program does.
+    from_pods = (index for index, name in links if name in pod_devices or name.startswith("veth"))
+    return hooks | {(index, INGRESS, "cilium_reply") for index in from_pods}
 
 
 def node_cgroup() -> Path:
