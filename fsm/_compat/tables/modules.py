@@ -310,6 +310,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
         "orchestrator.intent.pools",
     ),
     "orchestrator.kube.controller": ("orchestrator.kube.status.status_writer",),
+    "orchestrator.kube.status.patches": ("orchestrator.kube.status._service_patches",),
     "orchestrator.site.join.registry": ("orchestrator.site.join.records",),
     "orchestrator.site.expose.adding": ("orchestrator._compat.expose",),
     "orchestrator.status.view": ("orchestrator.status.records", "orchestrator.daemon.clock"),
@@ -323,7 +324,6 @@ SPLIT: dict[str, tuple[str, ...]] = {
 PATCHES = {
     "orchestrator.agents.node.service_checks": ("attempt",),
     "orchestrator.cli.setup.site": ("listening",),
-    "orchestrator.kube.status.patches": ("orchestrator.kube.status._service_patches",),
     "orchestrator.leader.reconciler": ("pool_desired",),
 }
 """Functions that a module no longer calls. `orchestrator._compat.patches` gives a patch of them its effect."""
