@@ -241,3 +241,22 @@ async def test_clients_outrank_the_route_check_which_then_spares_the_port(monkey
         await gw.after(30)
         assert (list(routes.faults()), check.await_count) == ([], 2)
         await routes.close()
+
+
+@pytest.mark.parametrize(
+    ("reply", "forwards", "filtered"),
+    [
+        (DROPPED, (), True),
+        (REJECTED, (), True),
+        (RESET, (), False),
+        (CheckResult("status 503"), (), False),
+        (DROPPED, (SSH,), False),
+    ],
+    ids=["dropped", "rejected", "reset", "http error", "forward"],
+)
+async def test_a_failed_health_check_says_whether_a_network_policy_could_be_the_cause(reply, forwards, filtered):
+    async with running(http=GET, owner=False) as gw:
+        gw.pool, gw.reply = replace(gw.pool, forwards=forwards), reply
+        assert (await gw.after(10, "http"), gw.checks.basis("http").filtered) == ("failing", filtered)
+        gw.reply = PASSED
+        assert (await gw.after(10, "http"), gw.checks.basis("http").filtered) == ("passing", False)

@@ -317,3 +317,13 @@ async def test_otherwise_a_health_check_does_not_wait_for_the_edge(site, shop, e
 def test_restarted_dead_and_switching_edges_as_evidence(through, outcomes, expected):
     edges = [edge_report(through, ServiceProbeResult("passing", checked_port=each)) for each in outcomes]
     assert with_edge_evidence({"gw-a": DROPPED}, edges, "gw-a")["gw-a"].service == expected
+
+
+async def test_where_only_clients_are_admitted_a_health_check_counts_a_minute_after_the_last_one(site):
+    site.edge.silence()
+    site.client_ports = [443]
+    site.declare(SHOP, [ON_WORKER], pool=CHECKED, no_kube_proxy=True)
+    assert await check_after(site, 20) == "passing"
+    site.client_ports = []
+    assert await check_after(site, 50) == "passing"
+    assert await check_after(site, 20) == "failing"

@@ -8,6 +8,7 @@ import pytest
 
 from fsm.records import NodeReport, TunnelConfig
 from fsm.records.cluster import Backend, ClusterReport, PodTarget
+from fsm.records.replacement import Replacement, ReplacementReport
 from orchestrator.kube.api.resources import PEERS
 from orchestrator.kube.inputs import _missed_pods, node_lifecycle
 from tests.kubernetes.cluster import ControlPlane
@@ -121,3 +122,28 @@ async def test_gateways_learn_a_ciliumnodes_address_and_which_silent_pod_no_poli
             await orchestrators.until(lambda wanted=wanted: probed() == wanted, f"the targets are {wanted}")
     finally:
         await asyncio.to_thread(cluster.kubectl, "delete", "crd/ciliumnodes.cilium.io", "--ignore-not-found")
+
+
+async def test_a_pod_is_excused_where_a_policy_can_tell_the_probe_from_clients(cluster, operator, monkeypatch):  # noqa: F811
+    orchestrators, world = operator.orchestrators, operator.orchestrators.world
+
+    async def expect(pod):
+        key = KEYS.desired("node", "gw-a", "group", "group")
+        await orchestrators.until(lambda: world.read(key, TunnelConfig).pods == (pod,), f"the target is {pod}")
+
+    monkeypatch.setattr(node_lifecycle, "SAMPLE_INTERVAL_S", 0.0)
+    await operator.serving()
+    await operator.serve("192.0.2.10")
+    # The results alternate, so that each step has to change the target.
+    for plugin, kube_proxy, excused in (
+        (Replacement.CILIUM, False, True),
+        (Replacement.CALICO, False, False),
+        ("", False, True),
+        ("", True, False),
+    ):
+        sections = {"cluster": ClusterReport(kube_proxy, (POD,)), "replacement": ReplacementReport(plugin, None)}
+        world.lan |= {name: NodeReport(f"i-{name}", True, **sections) for name in ("gw-a", "gw-b")}
+        await expect(PodTarget(POD, "worker", 8080, excused=excused))
+    udp_only = json.dumps({"ports": [{"name": "dns", "protocol": "UDP", "port": 53}]})
+    await asyncio.to_thread(cluster.kubectl, "patch", "endpointslice/probed", "-n", OURS.namespace, "-p", udp_only)
+    await expect(PodTarget(POD, "worker", excused=True))
