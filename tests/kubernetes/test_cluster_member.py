@@ -108,6 +108,7 @@ async def test_enroller_logs_each_kind_of_cluster_join_failure_once(site: Instal
             await site.member(token, server=client).run()
         (line,) = (each for each in logs if each["log_level"] == "error")
         assert said in line["error"]
+        assert ("network-policies.md" in line.get("hint", "")) == (client is not site.client)
     assert site.logins() == {}
 
 

@@ -41,6 +41,7 @@ IDENTITY_SECRET, LOGINS_SECRET = _secrets.IDENTITY.spare, _secrets.LOGINS.spare
 """Names of the Secrets that the chart declares."""
 INITIAL_BACKOFF_S, MAX_BACKOFF_S, CHECK_INTERVAL_S = 1.0, 30.0, 3600.0
 NO_TOKEN = "this cluster has not joined the server: set the chart's value `token`, which 'bgplb token create' prints"  # noqa: S105
+_DEFAULT_DENY_HINT = "if this cluster denies traffic by default, see docs/network-policies.md"
 
 SecretData = Mapping[str, bytes]
 _NOT_PENDING = {"pending.key": None, "pending-token-id": None}
@@ -76,9 +77,8 @@ class ClusterMember:
                 await _report.publish(self._api, self._namespace, None)
             except (ApiError, Denied, InvalidRequest, Unreachable) as error:
                 if str(error) != last_error:
-                    self._log.error("cannot enrol with the server; retrying", error=(last_error := str(error)))
-                    if isinstance(error, Unreachable):
-                        self._log.error("if this cluster denies traffic by default, see docs/network-policies.md")
+                    hint = {"hint": _DEFAULT_DENY_HINT} if isinstance(error, Unreachable) else {}
+                    self._log.error("cannot enrol with the server; retrying", error=(last_error := str(error)), **hint)
                 with suppress(ApiError):
                     await _report.publish(self._api, self._namespace, await self._warning(error))
                 await self._pause(backoff_s)
