@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from cryptography import x509
@@ -15,7 +16,7 @@ from structlog.testing import capture_logs
 
 from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.manifests import API_VERSION
-from orchestrator.kube.api.client import Api
+from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.enrolment.enroller import Approver
 from orchestrator.pki.keys import new_key, node_csr
 from orchestrator.site.join import cluster as joining
@@ -110,6 +111,14 @@ async def test_enroller_logs_each_kind_of_cluster_join_failure_once(site: Instal
         assert said in line["error"]
         assert ("network-policies.md" in line.get("hint", "")) == (client is not site.client)
     assert site.logins() == {}
+
+
+@pytest.mark.parametrize(("code", "hinted"), [(0, True), (403, False)])
+async def test_enroller_points_to_network_policies_if_the_api_server_does_not_answer(site, monkeypatch, code, hinted):
+    monkeypatch.setattr(site.api, "call", AsyncMock(side_effect=ApiError(code, "failed")))
+    with capture_logs() as logs, pytest.raises(EnoughTries):
+        await site.member(None).run()
+    assert ["hint" in each for each in logs if each["log_level"] == "error"] == [hinted]
 
 
 async def test_enroller_recovers_and_renews_without_the_join_token(

@@ -77,7 +77,8 @@ class ClusterMember:
                 await _report.publish(self._api, self._namespace, None)
             except (ApiError, Denied, InvalidRequest, Unreachable) as error:
                 if str(error) != last_error:
-                    hint = {"hint": _DEFAULT_DENY_HINT} if isinstance(error, Unreachable) else {}
+                    unanswered = isinstance(error, Unreachable) or (isinstance(error, ApiError) and not error.code)
+                    hint = {"hint": _DEFAULT_DENY_HINT} if unanswered else {}
                     self._log.error("cannot enrol with the server; retrying", error=(last_error := str(error)), **hint)
                 with suppress(ApiError):
                     await _report.publish(self._api, self._namespace, await self._warning(error))
