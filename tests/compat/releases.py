@@ -12,7 +12,14 @@ import pytest
 from tests.pinned import unavailable
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-RELEASES = {"0.1.0": "7da83a8", "0.2.0": "ab92f21", "0.3.0": "efdd1f7", "0.4.0": "29697f2", "0.5.0": "62a39db"}
+RELEASES = {
+    "0.1.0": "7da83a8",
+    "0.2.0": "ab92f21",
+    "0.3.0": "efdd1f7",
+    "0.4.0": "29697f2",
+    "0.5.0": "62a39db",
+    "0.6.0": "6b086b7",
+}
 """The commit of each release, oldest first."""
 PREVIOUS = os.environ.get("BGPLB_FROM", list(RELEASES)[-1])
 """The release, or any commit, that the rolling upgrade tests start from."""

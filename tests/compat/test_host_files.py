@@ -49,7 +49,7 @@ async def store(etc, plane):
 
 async def test_the_roster_is_verified_and_agrees_with_the_servers_files(etc, store, ca_key):
     roster = await StoredRoster(store, ca_key).read()
-    assert_whole(roster, (await store.get("/bgplb/servers")).value[32:])
+    assert_whole({"schema": 1, **msgspec.to_builtins(roster)}, (await store.get("/bgplb/servers")).value[32:])
     assert read_servers(etc) == roster.listed()
     assert crl.revoked_serials(etc / "site/pki") == {int(serial, 16) for serial in roster.revoked} == {0xABC}
     assert crl.newest("", etc / "etcd.crl") == crl.read_crl(etc / "site/pki")
@@ -90,7 +90,8 @@ def test_a_secret_file_opens_with_its_version_and_its_sealed_copy(etc, ca_key, m
     assert_whole(yaml.safe_load(rewritten), json.dumps(yaml.safe_load(text)))
     inbox = Inbox(etc, ca_key)
     (sealed,) = inbox.take()
-    assert (sealed[module.FILE].changed_ms, sealed[module.FILE].text) == (5, text)
+    number, _ = json.loads((etc / "secret-files.json").read_text())[module.FILE]
+    assert number > 0 and sealed[module.FILE] == (number, text)
     assert SecretSharing(etc, "server", inbox, None, None, print)._versions == sealed
 
 

@@ -6,6 +6,7 @@ from itertools import count
 import pytest
 
 from fsm.records import TunnelConfig
+from fsm.records._clients import ClientsReport
 from fsm.records.outages import Checkpoint, Gaps
 from fsm.records.telemetry import TrafficReport, TunnelsReport
 from orchestrator.agents.edge.journal import Delta, EdgeJournal
@@ -29,7 +30,7 @@ KEYS = Keys()
 OLDEST = SITES["0.1.0"]
 LEGACY = {key: agent for key in OLDEST.store if (agent := legacy_config_owner(KEYS, key))}
 STATE_FILES = {"edge.json": EdgeState, "node.json": NodeState, "egress.json": EgressState, "store.json": SavedIdentity}
-TELEMETRY = {"traffic": TrafficReport, "tunnels": TunnelsReport}
+TELEMETRY = {"traffic": TrafficReport, "tunnels": TunnelsReport, "clients": ClientsReport}
 each_site = pytest.mark.parametrize("site", SITES.values(), ids=SITES)
 
 

@@ -2915,7 +2915,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: enrolment
-          image: "bgplb:0.6.0.dev0"
+          image: "bgplb:0.7.0.dev0"
           command: [bgplb, node-agent, enrol]
           env:
             - {name: BGPLB_API_GROUP, value: networking.example.net}
@@ -2965,7 +2965,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: enroller
-          image: "bgplb:0.6.0.dev0"
+          image: "bgplb:0.7.0.dev0"
           command: [bgplb, etcd, enroller, --ca-key, /etc/bgplb/ca.key]
           env:
             - {name: BGPLB_API_GROUP, value: networking.example.net}
@@ -3025,7 +3025,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: bgplb-orchestrator}
       containers:
         - name: orchestrator
-          image: "bgplb:0.6.0.dev0"
+          image: "bgplb:0.7.0.dev0"
           command: [bgplb, orchestrator, --config, /etc/bgplb/$(NAME).yaml]
           env:
             - name: NAME
