@@ -7,7 +7,7 @@ import asyncio
 import json
 import re
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -106,7 +106,12 @@ class FakeApiServer:
     async def _watch(self, request: web.Request, kind: str) -> web.StreamResponse:
         response = web.StreamResponse()
         await response.prepare(request)
-        seen = int(request.query["resourceVersion"])
+        with suppress(TimeoutError):
+            async with asyncio.timeout(int(request.query.get("timeoutSeconds", 3600))):
+                await self._send_events(response, kind, int(request.query["resourceVersion"]))
+        return response
+
+    async def _send_events(self, response: web.StreamResponse, kind: str, seen: int) -> None:
         while seen >= self.oldest:
             for revision, event, of, found in self.log[:]:
                 if revision > seen and of == kind:
@@ -117,7 +122,6 @@ class FakeApiServer:
                     await self._changed.wait()
         expired = {"type": "ERROR", "object": {"code": 410, "message": "too old resource version"}}
         await response.write(json.dumps(expired).encode() + b"\n")
-        return response
 
     def _write(self, method: str, kind: str, name: str, part: str, body: Json, namespace: str) -> web.Response:
         before = self.objects.get((kind, name))

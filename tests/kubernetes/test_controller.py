@@ -70,7 +70,7 @@ async def query_orchestrator(operator: Operator, request: dict[str, str]) -> Any
 
 
 def install_crds_and_wait(kubernetes: ControlPlane) -> None:
-    """Install the CRDs and wait until they are served, because an unknown kind is retried only after a minute."""
+    """Install the CRDs and wait until they are served."""
     kubernetes.install_crds()
 
 
@@ -544,9 +544,14 @@ async def test_frozen_or_restored_api_server_blocks_no_failover_and_deletes_no_p
         await fails_over(own_kubernetes.back_up, own_kubernetes.start)
         await operator.apply(POOLS, "mail", WEB | {"addresses": ["192.0.2.64/26"]})
         await operator.until(POOLS, "mail", ready, "one that the backup lacks is served")
+        for number in range(300):  # more revisions than the restored cluster reaches in this test
+            await operator.apply(OURS, "busy", {"ports": [{"port": 1 + number}]})
+        await operator.apply(POOLS, "mail", WEB | {"addresses": ["192.0.2.64/27"]})
         await fails_over(own_kubernetes.restore, own_kubernetes.start)
         assert await operator.get(POOLS, "mail") is None
         assert {KEYS.spec("EIPPool", name) for name in ("web", "mail")} <= world.server.items.keys()
+        await operator.apply(POOLS, "new", WEB | {"addresses": ["192.0.2.128/26"]})
+        await operator.until(POOLS, "new", ready, "a change after the restore is seen")
 
 
 async def test_pool_with_a_conflicting_session_address_is_served_without_it(operator: Operator) -> None:

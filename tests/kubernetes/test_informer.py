@@ -13,6 +13,7 @@ from aiohttp import web
 from msgspec.json import Decoder
 
 from orchestrator.kube.api import client, informer
+from orchestrator.kube.api._watch_schedule import WatchSchedule
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import POOLS, Object
@@ -111,13 +112,36 @@ async def test_informer_relists_on_an_expired_version_and_drops_deleted_objects(
         assert heard == ["a", "b", "a"], "b is as it was, and nobody need look at it again"
 
 
-async def test_informer_restarts_a_silent_watch_without_relisting(tmp_path: Path) -> None:
+async def test_informer_resumes_a_silent_watch_before_it_lists_again(tmp_path: Path) -> None:
     server = Server(page(item("a", 1)), stream(), stream(("MODIFIED", item("a", 11))))
     async with running_informer(server, tmp_path, quiet_s=0.3) as (found, _):
         await eventually(
             lambda: names(found) and found.objects["", "a"].spec == {"n": 11}, "a change after the silence"
         )
         assert found.lists == 1
+
+
+@pytest.mark.parametrize(("interruption", "version"), [("refused", 5), ("closed", 10), ("silent", 50)])
+async def test_informer_sees_a_restore_whatever_its_revision(tmp_path, monkeypatch, interruption, version):
+    monkeypatch.setattr(informer, "MIN_BACKOFF_S", 0.01)
+    first = {"refused": refusal(503), "closed": stream(ends=True), "silent": stream()}[interruption]
+    restored = page(item("a", 4) | {"spec": {"n": "other"}}, item("b", 2), version=version)
+    server = Server(page(item("a", 4), item("b", 8), item("c", 9)), first, stream(ends=True), restored)
+    async with running_informer(server, tmp_path, quiet_s=0.3 if interruption == "silent" else 60) as (found, heard):
+        await eventually(lambda: heard == [*"abcabc"], "all three differences")
+        assert [each.spec["n"] for each in found.objects.values()] == ["other", 2]
+
+
+@pytest.mark.parametrize(("cut_after_s", "most"), [(3600, 0), (50, 0), (35, 2), (20, 2), (5, 2), (0.1, 720)])
+def test_lists_in_an_idle_hour_behind_a_load_balancer_that_cuts_watches(cut_after_s, most):
+    schedule, now_s, lists = WatchSchedule(informer.WATCH_TIMEOUT_S), 0.0, 0
+    while now_s < 3600:
+        now_s += min(schedule.start(now_s), cut_after_s)
+        schedule.ended(now_s)
+        if schedule.needs_list:
+            lists += 1
+            schedule.listed(now_s)
+    assert lists <= most
 
 
 async def test_informer_skips_a_malformed_object(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from typing import Generic, NoReturn, Protocol, TypeVar
 import msgspec
 
 from fsm.ports import Clock
+from orchestrator.kube.api._watch_schedule import WatchSchedule
 from orchestrator.kube.api.client import Api, ApiError, ErrorBody, TooLarge
 from orchestrator.kube.api.resources import BasicMetadata, Resource
 
@@ -26,12 +27,13 @@ MAX_JSON_DEPTH = 12_000
 """The recursion limit for decoding JSON. The API server allows 10,000 levels of nesting, Python by default 1,000."""
 RELIST_INTERVAL_S = 60.0
 """The minimum interval between relists caused by a skipped watch event, which may have been a deletion."""
-IDLE_TIMEOUT_S = 90.0
-"""The idle timeout of a watch. The server sends a bookmark every minute."""
-WATCH_TIMEOUT_S = 600
+IDLE_TIMEOUT_S = 45.0
+"""The idle timeout of a watch, which detects a server that was lost without closing its connections."""
+WATCH_TIMEOUT_S = 40
+"""When the server is asked to end a watch. An idle one shows no earlier sign of life."""
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.2, 2.0
-ABSENT_RETRY_S = 60.0
-"""The retry interval for a kind that is not installed."""
+ABSENT_RETRY_S = 45.0
+"""The longest retry interval for a kind that is not installed. It starts short, as a new cluster soon gets its CRDs."""
 EXPIRED_STATUSES = (410, 504)
 """HTTP statuses for a resourceVersion that has expired or is ahead of the server."""
 
@@ -142,6 +144,8 @@ class Informer(Generic[T]):
         self.lists = 0
         self._listed_s = float("-inf")
         self._version = ""
+        self._skipped_event = False
+        self._schedule = WatchSchedule(WATCH_TIMEOUT_S)
 
     def get(self, name: str, namespace: str = "") -> T | None:
         return self.objects.get((namespace or self.resource.namespace, name))
@@ -155,15 +159,16 @@ class Informer(Generic[T]):
 
     async def run(self) -> NoReturn:
         """List and watch until cancelled, retrying API errors with back-off."""
-        wait_s = 0.0
+        wait_s = absent_s = 0.0
         while True:
             try:
-                if not self._version:
+                if not self._version or self._schedule.needs_list:
                     await self.relist()
-                self.error, self.forbidden, wait_s = "", False, 0.0
+                self.error, self.forbidden, wait_s, absent_s = "", False, 0.0, 0.0
                 await self._watch()
                 await self._clock.sleep(MIN_BACKOFF_S)  # avoid a busy loop if the server closes watches at once
             except ApiError as error:
+                self._schedule.failed()
                 if error.code in EXPIRED_STATUSES:
                     self._version = ""
                 if error.code == 404:
@@ -171,12 +176,13 @@ class Informer(Generic[T]):
                     await self._replace_cache({}, "")
                 self.error, self.forbidden = str(error), error.code == 403
                 wait_s = min(max(wait_s * 2, MIN_BACKOFF_S), MAX_BACKOFF_S)
-                await self._clock.sleep(ABSENT_RETRY_S if error.code == 404 else max(wait_s, error.retry_after_s))
+                absent_s = min(max(absent_s * 1.25, 1.0), ABSENT_RETRY_S) if error.code == 404 else 0.0
+                await self._clock.sleep(absent_s or max(wait_s, error.retry_after_s))
 
     async def relist(self) -> None:
         """List all objects and replace the cache, treating missing objects as deleted. Raises ApiError."""
         self.lists += 1
-        self._listed_s = self._clock.now()
+        self._listed_s, self._skipped_event = self._clock.now(), False
         objects: dict[ObjectKey, T] = {}
         query, limit = dict(self._selector), PAGE_SIZE
         while True:
@@ -196,6 +202,7 @@ class Informer(Generic[T]):
                     objects[obj.metadata.namespace, obj.metadata.name] = obj
             if not page.metadata.continue_:
                 self.absent = False
+                self._schedule.listed(self._clock.now())
                 await self._replace_cache(objects, page.metadata.resource_version)
                 return
             query["continue"] = page.metadata.continue_
@@ -215,18 +222,22 @@ class Informer(Generic[T]):
         query = {
             "watch": "true",
             "allowWatchBookmarks": "true",
-            "timeoutSeconds": str(WATCH_TIMEOUT_S),
+            "timeoutSeconds": str(self._schedule.start(self._clock.now())),
             "resourceVersion": self._version,
             **self._selector,
         }
         lines = LineSplitter()
         async with self._api.open("GET", self.resource.path, query, idle_timeout_s=self._idle_timeout_s) as response:
-            async for chunk in response:
-                for line in lines.feed(chunk):
-                    self._on_event(line)
-                if lines.dropped and self._clock.now() - self._listed_s > RELIST_INTERVAL_S:
-                    self._version = ""
-                    return
+            try:
+                async for chunk in response:
+                    for line in lines.feed(chunk):
+                        self._on_event(line)
+                    self._skipped_event |= lines.dropped
+                    if self._skipped_event and self._clock.now() - self._listed_s > RELIST_INTERVAL_S:
+                        self._version = ""
+                        return
+            finally:
+                self._schedule.ended(self._clock.now())
 
     def _on_event(self, line: bytes) -> None:
         try:

@@ -68,7 +68,9 @@ class SourcePolicies:
         self.informer = Informer(api, NETWORK_POLICIES, read_policy, clock, self._on_policy)
 
     def _on_policy(self, old: Policy | None, new: Policy | None) -> None:
-        if (policy := new or old) is None or (old and new and old.version == new.version):
+        # After a restore of the cluster, the same generation can have another spec.
+        unchanged = old and new and (old.version, old.checksum) == (new.version, new.checksum)
+        if (policy := new or old) is None or unchanged:
             return
         namespace = policy.metadata.namespace
         for each in filter(None, (old, new)):
