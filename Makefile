@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export MYPY_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bgplb/mypy
 
 .DEFAULT_GOAL := help
-.PHONY: help python setup venv demo demo-kubernetes demo-egress check test setup-system test-smoke test-system test-debian13 chaos fuzz mutants sim vm image packages release containers lint audit quick every docs site crds bench bench-latency bench-rivals setup-traffic bench-traffic measure figures soak lock clean
+.PHONY: help python setup venv demo demo-kubernetes demo-egress check test setup-system test-smoke test-system test-slow test-debian13 chaos fuzz mutants sim vm image packages release containers lint audit quick every docs site crds bench bench-latency bench-rivals setup-traffic bench-traffic measure figures soak lock clean
 
 help: ## list the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 17
@@ -65,6 +65,10 @@ test-smoke: setup-system site ## each real path once: packages, chart, egress, u
 test-system: setup-system $(if $(filter-out tooling,$(AREA)),,site) ## long sweeps, the manual, daemons, labs, packages, real nodes, egress (root; AREA=...: one area of CONTRIBUTING.md)
 	@$(PYTHON) deploy/setup/setup.py --rpm || [ "$$CI" != true ]
 	$(PYTEST) -n auto --durations=15 -m system $(IN_AREA) tests
+
+test-slow: setup-system site ## the system and chaos tests that are owed, stalest first; resumable (root; OPTIONS="--since main --minutes 60")
+	@$(PYTHON) deploy/setup/setup.py --rivals --traffic --rpm
+	env --unset=MAKEFLAGS $(BIN)/python -m tests.slow $(if $(AREA),--area $(AREA)) $(OPTIONS)
 
 test-debian13: setup ## setup, demo, BIRD 2 and 3, etcd and packages inside a fresh Debian 13 (root; STEPS=...: only these)
 	$(BIN)/python -m tests.debian13 $(STEPS)

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.affected import covered
 from tests.style.sources import REPOSITORY
 from tests.tiers import AREAS, SMOKE
 
@@ -42,10 +43,8 @@ def test_every_smoke_entry_selects_a_test():
 
 
 def test_contributing_lists_every_area_and_covers_every_source_folder():
-    section = (REPOSITORY / "CONTRIBUTING.md").read_text().partition("### Areas")[2].partition("\n#")[0]
-    rows = dict(re.findall(r"^\| `([\w-]+)` \|(.*)$", section, re.MULTILINE))
-    assert list(rows) == list(AREAS)
-    folders = set(re.findall(r"`([\w/]+)`", " ".join(rows.values())))
+    assert list(covered()) == list(AREAS)
+    folders = {path for paths in covered().values() for path in paths if re.fullmatch(r"[\w/]+", path)}
     assert [folder for folder in folders if not (REPOSITORY / folder).is_dir()] == []
     packages = {f"orchestrator/{path.parent.name}" for path in REPOSITORY.glob("orchestrator/*/__init__.py")}
     assert (packages | {"fsm", "dataplane", "birdctl"}) - folders == set()
