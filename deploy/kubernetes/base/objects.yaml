@@ -2844,6 +2844,31 @@ rules:
   # TunnelPeers show which nodes an EdgeGateway selects.
   - {apiGroups: [networking.example.net], resources: [tunnelpeers], verbs: [list, watch]}
 ---
+# Source: bgplb/templates/tenant-roles.yaml
+# Roles for a namespace's own users. Neither includes the status subresource, which only the leader may write.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: bgplb-tenant-edit
+  labels:
+    app.kubernetes.io/part-of: bgplb
+    rbac.authorization.k8s.io/aggregate-to-admin: "true"
+    rbac.authorization.k8s.io/aggregate-to-edit: "true"
+rules:
+  - {apiGroups: [networking.example.net], resources: [networkegresspolicies], verbs: [get, list, watch, create, update, patch, delete, deletecollection]}
+---
+# Source: bgplb/templates/tenant-roles.yaml
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: bgplb-tenant-view
+  labels:
+    app.kubernetes.io/part-of: bgplb
+    rbac.authorization.k8s.io/aggregate-to-view: "true"
+rules:
+  - {apiGroups: [networking.example.net], resources: [networkegresspolicies], verbs: [get, list, watch]}
+
+---
 # Source: bgplb/templates/access.yaml
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

@@ -68,6 +68,9 @@ nodes: false
 # Must be the same as kubernetes.vpc_label of the orchestrators.
 vpcLabel: vpc.networking.example.net/
 
+# Add NetworkEgressPolicies to Kubernetes' roles admin, edit and view. null: only if `vpcLabel` is not empty.
+aggregateTenantRoles: null
+
 # Namespace of MetalLB's controller. It must exist even if MetalLB is not installed.
 metallbNamespace: metallb-system
 
