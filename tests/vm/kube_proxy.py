@@ -4,7 +4,7 @@ import os
 from dataclasses import replace
 
 import pytest
-from bgplb_lab import control, demo, kubectl, minimal, observe, standard, verify
+from bgplb_lab import control, demo, evidence, kubectl, minimal, observe, standard, verify
 from bgplb_lab.addresses import SERVICES
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
@@ -12,14 +12,15 @@ from bgplb_lab.topology import Host, Profile, ProxyMode
 
 from fsm.health.cluster import NO_KUBE_PROXY
 from tests.lab.lifecycle import running_lab
-from tests.vm.failover import SETTLE_TIMEOUT_S, keep_logs, with_long_lease
+from tests.vm.failover import SETTLE_TIMEOUT_S, with_long_lease
+from tests.vm.inside import RESULTS
 
 CONTROLLERS = "--controllers=endpointslice-controller,serviceaccount-controller,serviceaccount-token-controller"
 
 
 class LabWithLogs(Lab):
     def down(self) -> None:
-        keep_logs(self)
+        evidence.save(self, RESULTS / "logs")
         super().down()
 
 
