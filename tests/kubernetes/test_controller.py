@@ -225,6 +225,24 @@ async def test_spread_pool_is_one_object_that_is_ready_only_with_all_shards(oper
     assert not world.keys_under("machines")
 
 
+@pytest.mark.parametrize("config", ["real"], indirect=True)
+async def test_restored_finalizer_and_status_are_removed_and_foreign_ones_stay(operator: Operator) -> None:
+    def types(found):
+        return {each["type"] for each in found["status"]["conditions"]}
+
+    path, head = f"{POOLS.path}/web", {"apiVersion": POOLS.api_version, "kind": POOLS.kind}
+    metadata = {"name": "web", "finalizers": ["networking.example.net/bgplb", "example.org/audit"]}
+    await operator.api.apply(path, head | {"metadata": metadata, "spec": WEB}, "restore")
+    true = {"status": "True", "reason": "Exported", "lastTransitionTime": "2030-03-17T10:00:00Z"}
+    status = {"publicAddress": "203.0.113.9", "conditions": [true | {"type": x} for x in ("Shrinking", "Audited")]}
+    await operator.api.apply(f"{path}/status", head | {"metadata": {"name": "web"}, "status": status}, "restore")
+    await operator.serving()
+    found = await operator.until(POOLS, "web", lambda x: "publicAddress" not in x["status"], "the old field is gone")
+    assert "Audited" in types(found) and "True" not in condition_of(found, "Shrinking")
+    await operator.delete(POOLS, "web")
+    await operator.until(POOLS, "web", lambda x: x["metadata"]["finalizers"] == ["example.org/audit"], "it is released")
+
+
 def condition_of(found: Any, type_: str) -> str:
     """Status and reason of a condition."""
     conditions = found.get("status", {}).get("conditions", ()) if found else ()

@@ -28,6 +28,7 @@ SERVED_MANAGER = "bgplb-served"
 """The field manager of a Service's Served condition and public address."""
 CHANGE_MANAGER = "bgplb-address-change"
 ASSIGNMENT_MANAGER = "bgplb-address"
+CONDITION_BY_MANAGER = {WAITING_MANAGER: WAITING, SERVED_MANAGER: SERVED, CHANGE_MANAGER: _ADDRESS_CHANGED}
 
 
 def for_service(service: Service, desired: Mapping[str, str]) -> Iterator[Write]:
