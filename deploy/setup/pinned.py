@@ -44,7 +44,7 @@ class Program:
     """A program or data file whose version is pinned by the files in `folder`.
 
     `module`: its package or Go module name in those files. `main`: the Go package to build, or the file's path within
-    the module or package.
+    the module or package. A directory's path ends with a slash.
     """
 
     name: str
@@ -98,6 +98,7 @@ PROGRAMS = {
         Program("debian13", "debian-13", "debian"),
         Program("metallb-controller", "metallb", METALLB, f"{METALLB}/controller"),
         Program("metallb-manifest", "metallb", METALLB, "config/manifests/metallb-native.yaml"),
+        Program("metallb-chart", "metallb", METALLB, "charts/metallb/"),
     )
 }
 """All pinned programs, in the order in which tests need them."""
@@ -116,10 +117,8 @@ def build_go_program(program: Program, go: str, folder: Path) -> Path:
     # Build from a copy, since the checkout may change during the build.
     source, made = folder / "source", folder / program.name
     shutil.copytree(HERE / program.folder, source)
-    # Use only the local toolchain and the modules in go.sum, and no C compiler.
-    settings = ["env", "GOTOOLCHAIN=local", "GOWORK=off", "CGO_ENABLED=0", "GOGC=400"]
     options = ["-mod=readonly", "-trimpath", "-ldflags", "-s -w", "-o", str(made)]
-    command = [*settings, go, "build", "-C", str(source), *options, program.main]
+    command = [*_go_command(program, go, folder), "build", "-C", str(source), *options, program.main]
     run_logged(command, LOG, f"cannot build {program.name} {program.version}")
     return made
 
@@ -132,8 +131,14 @@ def _bootstrap_go(go: str, folder: Path) -> str:
     return str(next((folder / "go").glob("usr/lib/go-*/bin/go")))
 
 
+def _go_command(program: Program, go: str, folder: Path) -> list[str]:
+    """Return the command that runs the toolchain that go.mod needs, whichever Go the host has. It needs no C."""
+    settings = ["GOTOOLCHAIN=auto", "GOWORK=off", "CGO_ENABLED=0", "GOGC=400", f"GOARCH={program.arch}"]
+    return ["env", *settings, _bootstrap_go(go, folder)]
+
+
 def build_shipped_program(program: Program, go: str, folder: Path) -> Path:
-    """Build a Go program with the patches beside its go.mod, on a host that need not have Go.
+    """Build a Go program with the patches beside its go.mod.
 
     Returns a directory with the program, the licences of its modules in `copyright`, and their versions in `modules`.
     """
@@ -141,8 +146,7 @@ def build_shipped_program(program: Program, go: str, folder: Path) -> Path:
     shutil.copytree(HERE / program.folder, source)
     # Inside another repository, such as a home directory, git would silently skip the patches.
     in_source = ["env", "-C", str(source), f"GIT_CEILING_DIRECTORIES={folder}"]
-    settings = ["GOTOOLCHAIN=auto", "GOWORK=off", "CGO_ENABLED=0", "GOGC=400", f"GOARCH={program.arch}"]
-    run_go = [*in_source, *settings, _bootstrap_go(go, folder)]
+    run_go = [*in_source, *_go_command(program, go, folder)]
     run_logged([*run_go, "mod", "vendor"], LOG, failure)
     for patch in sorted(source.glob("*.patch")):
         run_logged([*in_source, "git", "apply", f"--directory=vendor/{program.module}", patch.name], LOG, failure)
@@ -169,13 +173,16 @@ def shipped(name: str, arch: str) -> Path:
 
 
 def copy_from_go_module(program: Program, go: str, folder: Path) -> Path:
-    """Download a Go module and copy one file out of it."""
-    command = [go, "mod", "download", "-json", program.module]
-    settings = dict(os.environ, GOTOOLCHAIN="local", GOWORK="off", GOFLAGS="-mod=readonly")
+    """Download a Go module and copy one file or directory out of it."""
+    command = [*_go_command(program, go, folder), "mod", "download", "-json", program.module]
+    settings = dict(os.environ, GOFLAGS="-mod=readonly")
     done = subprocess.run(command, cwd=HERE / program.folder, env=settings, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise SetupError(f"cannot fetch {program.module} {program.version}: {done.stderr.strip()[-200:]}")
-    return Path(shutil.copyfile(Path(json.loads(done.stdout)["Dir"]) / program.main, folder / program.name))
+    source, made = Path(json.loads(done.stdout)["Dir"]) / program.main, folder / program.name
+    # Go's module cache is read-only.
+    run_logged(["cp", "--recursive", "--no-preserve=mode", str(source), str(made)], LOG, f"cannot copy {source}")
+    return made
 
 
 def unpack_conda_package(program: Program, _go: str, folder: Path) -> Path:
@@ -267,20 +274,18 @@ def _recipe(program: Program) -> Callable[[Program, str, Path], Path]:
         return unpack_debian_packages
     if not (HERE / program.folder / "go.mod").exists():
         return unpack_conda_package
-    return copy_from_go_module if program.main.endswith(".yaml") else build_go_program
+    return copy_from_go_module if program.main.endswith((".yaml", "/")) else build_go_program
 
 
 def make(program: Program) -> Path:
     """Return the program's cached path, preparing it if needed. Waits if another process is preparing it.
 
     Raises:
-        SetupError: Go is missing, or the download or build failed.
+        SetupError: The download or build failed.
     """
     if program.path.exists():
         return program.path
     recipe, go = _recipe(program), find_go()
-    if recipe in (build_go_program, copy_from_go_module) and go is None:
-        raise SetupError(f"no {program.name} {program.version}, and no Go to build it")
     CACHE.mkdir(parents=True, exist_ok=True)
     # Builds use all CPUs, so they share one lock. Downloads do not wait for it.
     lock_name = "build" if recipe in (build_go_program, build_shipped_program, compile_kernel) else program.name

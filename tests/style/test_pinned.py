@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tarfile
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 from bgplb_lab import wireguard_go
@@ -18,6 +18,7 @@ from tests.style.sources import REPOSITORY, SETUP
 
 GO = """\
 #!/bin/sh
+[ "$1" = env ] && echo {toolchain} && exit
 echo "$GOTOOLCHAIN $*" >> "$HOME/asked"
 {then}
 for word; do [ "$before" = -o ] && echo program > "$word"; before=$word; done
@@ -39,6 +40,7 @@ def module(home: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     monkeypatch.syspath_prepend(str(REPOSITORY / SETUP))
     found = importlib.import_module("pinned")
     monkeypatch.setattr(found, "CACHE", home / "cache")
+    monkeypatch.setattr(found, "LOG", home / "log")
     return found
 
 
@@ -48,13 +50,14 @@ def run(home: Path, *options: str, **more: str) -> subprocess.CompletedProcess[s
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=110, check=False)
 
 
-def put_go(home: Path, then: str = "") -> None:
-    (home / "bin" / "go").write_text(GO.format(then=then))
+def put_go(home: Path, then: str = "", toolchain: str = "local") -> None:
+    (home / "bin" / "go").write_text(GO.format(then=then, toolchain=toolchain))
     (home / "bin" / "go").chmod(0o755)
 
 
 @pytest.mark.parametrize(("ci", "code", "outcome"), [("", 0, "are skipped"), ("true", 8, "failed")])
-def test_missing_go_toolchain_fails_only_in_ci(
+def test_failed_build_is_fatal_only_in_ci(
+    home: Path,
     module: ModuleType,
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
@@ -63,12 +66,14 @@ def test_missing_go_toolchain_fails_only_in_ci(
     outcome: str,
 ) -> None:
     monkeypatch.setenv("CI", ci)
-    monkeypatch.setattr(module, "find_go", lambda: None)
+    put_go(home, "exit 1")
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setattr(module, "find_go", lambda: str(home / "bin/go"))
     monkeypatch.setattr(module, "PROGRAMS", {"etcd": module.PROGRAMS["etcd"]})
     monkeypatch.setattr(module, "ON_DEMAND", ())
     assert module.prepare_all() == code
     last = "".join(capfd.readouterr()).splitlines()[-1]
-    assert re.search(r"no etcd 3\.\S+, and no Go to build it", last)
+    assert re.search(r"cannot build etcd 3\.", last)
     assert outcome in last
 
 
@@ -89,8 +94,26 @@ def test_pinned_tool_is_built_once_and_cached(home: Path, name: str) -> None:
     assert Path(paths[0]).read_text() == "program\n"
     assert Path(paths[0]).parent == home / ".cache" / "bgplb"
     (asked,) = (home / "asked").read_text().splitlines()
-    assert asked.startswith("local build ")
+    assert asked.startswith("auto build ")
     assert "-mod=readonly" in asked
+
+
+@pytest.mark.parametrize("has_old_go", [False, True])
+@pytest.mark.parametrize("name", ["etcd", "metallb-controller", "metallb-chart"])
+def test_debians_go_replaces_one_that_is_missing_or_cannot_fetch_a_toolchain(
+    module: ModuleType, home: Path, monkeypatch: pytest.MonkeyPatch, name: str, has_old_go: bool
+) -> None:
+    def unpack(_packages: list[str], root: Path) -> None:
+        (root / "usr/lib/go-1.24/bin").mkdir(parents=True)
+        put_go(root / "usr/lib/go-1.24", f"""echo '{{"Dir": "{home}"}}'""")
+
+    (home / "charts/metallb").mkdir(parents=True)
+    put_go(home, "exit 1", toolchain="")
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setattr(module, "find_go", lambda: str(home / "bin/go") if has_old_go else None)
+    monkeypatch.setattr(module, "DebianArchive", lambda *_: SimpleNamespace(unpack=unpack))
+    assert module.make(module.PROGRAMS[name]).exists()
+    assert (home / "asked").read_text().startswith("auto ")
 
 
 def test_lab_uses_the_pinned_wireguard_go_but_never_builds_it(
