@@ -12,6 +12,7 @@ from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.notify import receivers
 from orchestrator.version import RELEASE
 from tests.kubernetes.chart import CHART, helm, objects
+from tests.kubernetes.test_network_policies import ALL_PODS
 from tests.pinned import pinned
 
 
@@ -70,6 +71,22 @@ def test_chart_pods_have_minimal_privileges() -> None:
         assert rights["allowPrivilegeEscalation"] is False
         assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
         assert pod["securityContext"].get("runAsNonRoot", False) == (name != "enrolment")
+
+
+@pytest.mark.parametrize("values", [ALL_PODS, "nodes=true"], ids=["in pods", "on the hosts"])
+def test_exactly_the_pods_that_write_a_host_path_are_exempt_from_selinux(values: str) -> None:
+    """Kubernetes does not relabel a hostPath, so the default container type may not write one."""
+    writers, exempt = set(), set()
+    for workload in (each for each in objects(f"--set={values}") if "template" in each.get("spec", {})):
+        name, pod = workload["metadata"]["name"], workload["spec"]["template"]["spec"]
+        on_host = {each["name"] for each in pod.get("volumes", ()) if "hostPath" in each}
+        for container in (*pod.get("initContainers", ()), *pod["containers"]):
+            if (pod["securityContext"] | container["securityContext"]).get("seLinuxOptions") == {"type": "spc_t"}:
+                exempt.add((name, container["name"]))
+            if any(each["name"] in on_host and not each.get("readOnly") for each in container.get("volumeMounts", ())):
+                writers.add((name, container["name"]))
+    assert writers <= exempt
+    assert dict(writers).keys() == dict(exempt).keys() >= {"enrolment"}
 
 
 def test_chart_values_reach_the_pods() -> None:

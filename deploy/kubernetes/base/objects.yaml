@@ -2938,6 +2938,7 @@ spec:
       tolerations: [{operator: Exists}]
       securityContext:
         seccompProfile: {type: RuntimeDefault}
+        seLinuxOptions: {type: spc_t}  # Kubernetes does not relabel a hostPath
       containers:
         - name: enrolment
           image: "bgplb:0.7.0.dev0"

@@ -56,6 +56,7 @@ spec:
       tolerations: [{operator: Exists}]
       securityContext:
         seccompProfile: {type: RuntimeDefault}
+        seLinuxOptions: {type: spc_t}  # Kubernetes does not relabel a hostPath
       {{- if $inPods }}
       initContainers:
         {{- include "bgplb.prepare" (list $ "config") }}
