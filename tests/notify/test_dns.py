@@ -4,6 +4,9 @@ import asyncio
 import shutil
 from itertools import count
 
+import dns.message
+import dns.rcode
+import dns.tsig
 import pytest
 from typer.testing import CliRunner
 
@@ -22,7 +25,7 @@ from orchestrator.notify.receivers import Receiver
 from orchestrator.notify.sender import run
 from orchestrator.notify.servers.evidence import LocalEdge, Server
 from orchestrator.notify.servers.records import RecordKeeper
-from orchestrator.notify.servers.rfc2136 import NameServer
+from orchestrator.notify.servers.rfc2136 import DnsError, NameServer
 from orchestrator.notify.servers.settings import DnsName, Key, as_text, parse_key
 from orchestrator.notify.servers.watch import ServerWatch
 from orchestrator.site import dns_names
@@ -335,3 +338,31 @@ def test_set_saves_nothing_that_cannot_work(bgplb, knot, tmp_path, arguments, ke
     knot.edit("set www 30 CNAME ns", "set lab 30 NS ns.example.org.")
     done = bgplb(f"set {arguments}", key)
     assert done.exit_code and message in done.output and not (tmp_path / "dns.yaml").exists()
+
+
+@pytest.mark.parametrize(
+    ("code", "secret", "message"),
+    [
+        ("NOTAUTH", "", "allow the key"),  # Knot 3.4's answer to a key that may not change the name
+        ("NOERROR", "", "not signed"),
+        ("NXRRSET", "", "not signed"),
+        ("NOERROR", "AAAA", "BadSignature"),
+    ],
+)
+async def test_an_answer_without_the_keys_signature_counts_only_as_a_refusal(code, secret, message):
+    async def answer(reader, writer):
+        wire = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
+        response = dns.message.make_response(dns.message.from_wire(wire, dns.tsig.Key(KEY.name, SECRET)))
+        response.flags |= dns.flags.AA
+        if response.opcode() == dns.opcode.UPDATE:
+            response.set_rcode(dns.rcode.from_text(code))
+            response.tsig, response.want_tsig_sign = None, False
+            if secret:
+                response.use_tsig(dns.tsig.Key(KEY.name, secret))
+        writer.write(response.to_wire(prepend_length=True))
+        writer.close()
+
+    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+        address, port = server.sockets[0].getsockname()
+        with pytest.raises(DnsError, match=message):
+            await NameServer(DnsName(name=NAME, server=address, port=port, key=KEY)).check()

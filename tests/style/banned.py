@@ -92,7 +92,7 @@ BANS = (
             "asyncio.start_server",
             "asyncio.start_unix_server",
         ),
-        OUTERMOST + ADAPTERS,
+        (*OUTERMOST, *ADAPTERS, "orchestrator/notify/servers/rfc2136.py"),
         methods=("create_connection", "create_datagram_endpoint", "create_unix_connection"),
     ),
     Ban(

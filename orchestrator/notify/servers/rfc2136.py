@@ -5,9 +5,9 @@ This is the only module that imports dnspython, and it is imported only once a n
 
 import asyncio
 from collections.abc import Callable, Set
+from contextlib import closing
 from typing import NamedTuple
 
-import dns.asyncquery
 import dns.exception
 import dns.flags
 import dns.message
@@ -148,11 +148,11 @@ class NameServer:
             raise DnsError("the name server's clock and this host's differ too much") from None
         except dns.tsig.PeerError:
             raise DnsError("the name server rejects the key, or does not allow it for this name") from None
-        except (OSError, EOFError, dns.exception.Timeout):
+        except (OSError, EOFError):
             raise DnsError(f"no name server answers at {self.settings.server}, TCP port {self.settings.port}") from None
         except dns.exception.DNSException as error:
             raise DnsError(f"invalid answer ({type(error).__name__}); does the name server have this zone?") from None
-        if not response.had_tsig and response.rcode() in (Rcode.NOERROR, Rcode.NXDOMAIN):
+        if not response.had_tsig and response.rcode() in (Rcode.NOERROR, Rcode.NXDOMAIN, *_FAILED_PREREQUISITES):
             raise DnsError("the name server's answer is not signed")
         return response
 
@@ -162,10 +162,26 @@ class NameServer:
         for address in candidates:
             self._address = address
             try:
-                return await dns.asyncquery.tcp(request, address, TIMEOUT_S, self.settings.port)
-            except (OSError, dns.exception.Timeout):
+                return await _ask(request, address, self.settings.port)
+            except OSError:
                 self._address = ""
         raise ConnectionError
+
+
+async def _ask(request: dns.message.Message, address: str, port: int) -> dns.message.Message:
+    """Return the answer, verified if it is signed. dnspython's own client discards Knot's unsigned refusals."""
+    async with asyncio.timeout(TIMEOUT_S):
+        reader, writer = await asyncio.open_connection(address, port)
+        with closing(writer):
+            writer.write(request.to_wire(prepend_length=True))
+            wire = await reader.readexactly(int.from_bytes(await reader.readexactly(2)))
+    try:
+        response = dns.message.from_wire(wire)
+    except dns.message.UnknownTSIGKey:
+        response = dns.message.from_wire(wire, request.keyring, request.mac)
+    if not request.is_response(response):
+        raise dns.exception.FormError
+    return response
 
 
 def _type_of(address: str) -> RdataType:
