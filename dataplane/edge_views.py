@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import msgspec
 
+from dataplane import _nesting
 from dataplane.owner_notices import TunnelSocket
 from fsm.records.reports import EdgeView
 
@@ -28,5 +29,5 @@ class ViewChannel(TunnelSocket):
 
     def _receive(self, data: bytes) -> None:
         if self._on_view and data.startswith(_MAGIC):
-            with suppress(msgspec.MsgspecError, UnicodeError, RecursionError):
-                self._on_view(msgspec.json.decode(data.removeprefix(_MAGIC), type=EdgeView))
+            with suppress(msgspec.MsgspecError, UnicodeError):
+                self._on_view(_nesting.decode(data.removeprefix(_MAGIC), EdgeView))

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from dataplane import _nesting
 from orchestrator.config.problems import ConfigError, Problem
 
 FIELD = "schema"
@@ -42,7 +43,7 @@ def content_of(document: object, file: str) -> object:
 
 def decode(data: bytes, type_: type[T], decoder: Callable[..., Any] = msgspec.json.decode) -> T:
     """Check the version first, because a later one may have any form. Raises UnknownSchema and DecodeError."""
-    check(decoder(data))
+    check(_nesting.document(data, decoder))
     record: T = decoder(data, type=type_)
     return record
 
@@ -55,7 +56,8 @@ def rewritten(record: object, *earlier: bytes, decoder: Callable[..., Any] = msg
     document = _plain(record)
     for data in earlier:
         with suppress(msgspec.DecodeError):
-            document = with_unknown(document, decoder(data), _plain(decode(data, type(record), decoder)))
+            understood = _plain(decode(data, type(record), decoder))
+            document = with_unknown(document, decoder(data), understood)
     return {FIELD: SCHEMA, **document}
 
 

@@ -100,7 +100,7 @@ def documents(
         raise _plain_error(1, f"the file is larger than {max_bytes} bytes; split it")
     text = decode(data)
     if text.lstrip().startswith("{"):
-        with suppress(ValueError, RecursionError):  # YAML in flow style, or an error that the YAML parser locates
+        with suppress(ValueError):  # YAML in flow style, or an error that the YAML parser locates
             return _take_until(list(_json_documents(text)), until)
     if control := yaml.reader.Reader.NON_PRINTABLE.search(text):
         line = text.count("\n", 0, control.start()) + 1
@@ -153,6 +153,9 @@ def _syntax_error(error: yaml.MarkedYAMLError, text: str) -> YamlError:
 
 def _json_documents(text: str) -> Iterator[Document]:
     """Parse concatenated JSON values, as jq prints them. YAML allows neither those nor escaped surrogate pairs."""
+    from dataplane import _nesting  # not at the top: `bgplb status` starts without msgspec
+
+    _nesting.checked(text.encode())
     decoder = json.JSONDecoder(object_pairs_hook=_unique_keys)
     start, end, line = 0, 0, 1
     while (space := _JSON_SPACE.match(text, end)) and space.end() < len(text):

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from dataplane import _nesting
 from orchestrator.daemon.admin_client import AdminError, CommandRefused
 
 SOCKET_MODE = 0o660
@@ -77,7 +78,7 @@ class AdminServer:
         if self._connections > MAX_CONNECTIONS:
             return _error(f"more than {MAX_CONNECTIONS} connections; ask again later")
         try:
-            request = json.loads(line)
+            request = json.loads(_nesting.checked(line))
         except (ValueError, RecursionError):
             return _error("a request is one line of JSON")
         name = request.get("cmd") if isinstance(request, dict) else None

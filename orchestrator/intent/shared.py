@@ -73,7 +73,7 @@ def unpack(value: bytes) -> Snapshot:
     """Decode a whole value without checking its signature. Raises ValueError."""
     try:
         snapshot = _schema.decode(_decompressed(value), Snapshot, msgspec.msgpack.decode)
-    except (zlib.error, msgspec.DecodeError, RecursionError) as error:
+    except (zlib.error, msgspec.DecodeError) as error:
         raise ValueError(f"cannot be decoded: {error}") from None
     for path in snapshot.files:
         if not PATH.fullmatch(path):

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from dataplane import _nesting
 from dataplane.host import atomic_file
 from fsm.records.host import HostWarning
 from orchestrator.config._schema import UnknownSchema
@@ -104,5 +105,5 @@ def sync_warnings() -> list[HostWarning]:
     warnings = []
     for file in (shared.WARNINGS_FILE, shared._SECRET_WARNINGS_FILE, _ENROLLER_WARNINGS_FILE):
         with suppress(OSError, msgspec.DecodeError):
-            warnings += msgspec.json.decode(atomic_file.read(file), type=list[HostWarning])
+            warnings += _nesting.decode(atomic_file.read(file), list[HostWarning])
     return warnings

@@ -151,8 +151,8 @@ async def test_informer_skips_a_malformed_object(tmp_path: Path) -> None:
 
 
 async def test_informer_reads_a_very_deeply_nested_object(tmp_path: Path) -> None:
-    """A tenant can nest nine thousand levels in `managedFields`, which bgplb does not use."""
-    written = '{"f:a":' * 9000 + "{}" + "}" * 9000
+    """A tenant can nest ten thousand levels in `managedFields`, which bgplb does not use."""
+    written = '{"f:a":' * 10_000 + "{}" + "}" * 10_000
 
     def as_deep(text: str) -> bytes:
         return text.replace('"DEEP"', written).encode()

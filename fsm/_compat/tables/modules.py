@@ -309,6 +309,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
         "orchestrator.intent.groups",
         "orchestrator.intent.pools",
     ),
+    "orchestrator.kube.api.informer": ("orchestrator._compat.informer",),
     "orchestrator.kube.controller": ("orchestrator.kube.status.status_writer",),
     "orchestrator.kube.status.patches": ("orchestrator.kube.status._service_patches",),
     "orchestrator.site.join.registry": ("orchestrator.site.join.records",),

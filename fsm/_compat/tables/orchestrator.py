@@ -514,7 +514,7 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "orchestrator.kube.api.informer": {
         "ABSENT_WAIT_S": "ABSENT_RETRY_S",
-        "DEEPEST": "MAX_JSON_DEPTH",
+        "DEEPEST": "orchestrator._compat.informer:MAX_JSON_DEPTH",
         "DOUBT_S": "RELIST_INTERVAL_S",
         "FIRST_WAIT_S": "MIN_BACKOFF_S",
         "Followed": "Informer",
@@ -536,7 +536,7 @@ NAMES: dict[str, dict[str, str]] = {
         "QUIET_S": "IDLE_TIMEOUT_S",
         "TOLD_AT_ONCE": "NOTIFY_BATCH_SIZE",
         "TOO_OLD": "EXPIRED_STATUSES",
-        "deep": "deep_recursion",
+        "deep": "orchestrator._compat.informer:deep_recursion",
     },
     "orchestrator.kube.api.resources": {
         "Head": "BasicMetadata",

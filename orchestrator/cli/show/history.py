@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 from pydantic import ValidationError
 
+from dataplane import _nesting
 from fsm.health.uptime import WINDOW_DAYS
 from fsm.shards import selects
 from orchestrator.cli.environment import ConfigOption, environment
@@ -205,7 +206,7 @@ def check(
 
 def _load_json(file: Path) -> Any:
     try:
-        return json.loads(file.read_bytes())
+        return json.loads(_nesting.checked(file.read_bytes()))
     except OSError as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"{file}: cannot be read: {error.strerror}") from error
     except (ValueError, RecursionError) as error:

@@ -12,6 +12,7 @@ from kubernetes.aio.client import Configuration
 from kubernetes.aio.client.rest import RESTClientObject
 from kubernetes.aio.config import ConfigException
 
+from dataplane import _nesting
 from fsm.text import printable
 from orchestrator.intent.manifests import GROUP
 from orchestrator.kube.api import credentials
@@ -159,7 +160,7 @@ class Api:
         if response.status == 401:
             await self.close()
         try:
-            text = msgspec.json.decode(data, type=ErrorBody).message
+            text = _nesting.decode(data, ErrorBody).message
         except msgspec.MsgspecError:
             text = data[:200].decode(errors="replace")
         after = response.headers.get("Retry-After", "")
@@ -183,7 +184,7 @@ class Api:
                 if max_bytes is not None and size > max_bytes:
                     raise TooLarge(0, f"{path}: the response exceeds {max_bytes} bytes")
                 chunks.append(chunk)
-            return b"".join(chunks)
+            return _nesting.pruned(b"".join(chunks))  # a tenant may nest 10,000 levels in `managedFields`
 
     async def apply(self, path: str, body: object, manager: str = MANAGER) -> bytes:
         """Send `body` to the object at `path` as a server-side apply, and return the response body.

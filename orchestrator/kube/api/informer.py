@@ -3,13 +3,12 @@
 Oversized objects are skipped, to limit the time spent parsing any object that a cluster user creates.
 """
 
-import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from typing import Generic, NoReturn, Protocol, TypeVar
 
 import msgspec
 
+from dataplane import _nesting
 from fsm.ports import Clock
 from orchestrator.kube.api._watch_schedule import WatchSchedule
 from orchestrator.kube.api.client import Api, ApiError, ErrorBody, TooLarge
@@ -23,8 +22,6 @@ NOTIFY_BATCH_SIZE = 50
 """Objects processed before yielding to the event loop."""
 MAX_OBJECT_BYTES = 2**18
 """The size limit of an object in bytes, about 100 times a typical Service. The API server allows megabytes."""
-MAX_JSON_DEPTH = 12_000
-"""The recursion limit for decoding JSON. The API server allows 10,000 levels of nesting, Python by default 1,000."""
 RELIST_INTERVAL_S = 60.0
 """The minimum interval between relists caused by a skipped watch event, which may have been a deletion."""
 IDLE_TIMEOUT_S = 45.0
@@ -68,17 +65,6 @@ class _Frame(msgspec.Struct):
 
 class _Bookmark(msgspec.Struct):
     metadata: BasicMetadata = BasicMetadata()
-
-
-@contextmanager
-def deep_recursion() -> Iterator[None]:
-    """Temporarily raise the recursion limit, so that one tenant's deeply nested object cannot break a list or watch."""
-    previous = sys.getrecursionlimit()
-    sys.setrecursionlimit(MAX_JSON_DEPTH)
-    try:
-        yield
-    finally:
-        sys.setrecursionlimit(previous)
 
 
 class LineSplitter:
@@ -193,8 +179,7 @@ class Informer(Generic[T]):
                 limit = max(1, limit // 4)
                 continue
             try:
-                with deep_recursion():
-                    page = msgspec.json.decode(data, type=_List)
+                page = msgspec.json.decode(data, type=_List)
             except msgspec.MsgspecError as error:
                 raise ApiError(0, f"{self.resource.path}: invalid list response: {error}") from None
             for item in page.items:
@@ -241,9 +226,8 @@ class Informer(Generic[T]):
 
     def _on_event(self, line: bytes) -> None:
         try:
-            with deep_recursion():
-                frame = msgspec.json.decode(line, type=_Frame)
-                version = msgspec.json.decode(frame.object, type=_Bookmark).metadata.resource_version
+            frame = msgspec.json.decode(_nesting.pruned(line), type=_Frame)
+            version = msgspec.json.decode(frame.object, type=_Bookmark).metadata.resource_version
             if frame.type == "ERROR":
                 status = msgspec.json.decode(frame.object, type=ErrorBody)
                 raise ApiError(status.code, status.message)
@@ -273,8 +257,7 @@ class Informer(Generic[T]):
     def _decode(self, data: bytes | msgspec.Raw) -> T | None:
         """Decode an object; returns None if it is oversized or malformed, so that it does not block the others."""
         try:
-            with deep_recursion():
-                return self._read(data) if len(data) <= MAX_OBJECT_BYTES else None
+            return self._read(data) if len(data) <= MAX_OBJECT_BYTES else None
         except msgspec.MsgspecError as error:
             self.error = f"{self.resource.path}: skipped an invalid object: {error}"
             return None

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 import msgspec
 
+from dataplane import _nesting
 from fsm.records.host import HostWarning
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import Resource
@@ -52,6 +53,6 @@ async def publish(api: Api, namespace: str, warning: HostWarning | None) -> None
 async def published(api: Api, namespace: str) -> list[HostWarning]:
     """Return the enroller's warnings, if they can be read."""
     with suppress(ApiError, msgspec.DecodeError):
-        found = msgspec.json.decode(await api.call("GET", _path(namespace)), type=_ConfigMap)
-        return msgspec.json.decode(found.data.get(ENTRY, ""), type=list[HostWarning])
+        found = _nesting.decode(await api.call("GET", _path(namespace)), _ConfigMap)
+        return _nesting.decode(found.data.get(ENTRY, "").encode(), list[HostWarning])
     return []

@@ -8,6 +8,7 @@ from typing import cast
 
 import msgspec
 
+from dataplane import _nesting
 from orchestrator.client.environment import query_daemon
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.sources import read_keys
@@ -101,7 +102,7 @@ class Turn:
     async def _read_answer(self, revision: int) -> Answer | None:
         stored = await self._store.get(answer_key(self._keys, self._role, self._name))
         with suppress(msgspec.DecodeError):
-            if stored and (found := msgspec.json.decode(stored.value, type=Answer)).query == str(revision):
+            if stored and (found := _nesting.decode(stored.value, Answer)).query == str(revision):
                 return found
         return None
 

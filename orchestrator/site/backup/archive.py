@@ -17,6 +17,7 @@ from typing import Annotated, BinaryIO, TypeVar
 
 import msgspec
 
+from dataplane import _nesting
 from fsm.text import printable
 from orchestrator.config.files import parse
 from orchestrator.config.problems import ConfigError
@@ -254,8 +255,8 @@ def _decode(name: str, data: bytes | None, type_: type[T]) -> T:
     if data is None:
         raise BadBackup(f"incomplete: it lacks {name}")
     try:
-        return msgspec.json.decode(data, type=type_)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        return _nesting.decode(data, type_)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise BadBackup(f"damaged: {name}: {printable(str(error))}") from None
 
 

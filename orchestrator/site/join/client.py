@@ -21,6 +21,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 from pydantic import TypeAdapter
 
+from dataplane import _nesting
 from fsm.text import printable
 from orchestrator.intent.fields import Endpoint
 from orchestrator.site.description import JOIN_PORT
@@ -84,7 +85,7 @@ class JoinClient:
         """Send a join request over TLS, verifying the server against the CA certificate `ca`, and return the reply."""
         data = await self._request("POST", JOIN_PATH, msgspec.json.encode(request), _verifying(ca))
         try:
-            return msgspec.json.decode(data, type=JoinReply)
+            return _nesting.decode(data, JoinReply)
         except msgspec.DecodeError as error:
             raise Unreachable(f"{self} sent an unknown reply; install the server's version of bgplb") from error
 

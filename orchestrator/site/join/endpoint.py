@@ -15,6 +15,7 @@ import structlog
 from aiohttp import web
 from cryptography import x509
 
+from dataplane import _nesting
 from fsm.ports import Clock
 from orchestrator.config.problems import ConfigError
 from orchestrator.pki.authority import CA, Authority
@@ -139,10 +140,10 @@ class Endpoint:
         if (request.method, request.path) != ("POST", JOIN_PATH):
             return web.Response(status=404, text="not found")
         try:
-            message = msgspec.json.decode(await request.read(), type=JoinRequest)
+            message = _nesting.decode(await request.read(), JoinRequest)
         except web.HTTPRequestEntityTooLarge:
             return web.Response(status=413, text=f"the request is larger than {MAX_BODY_BYTES} bytes")
-        except (msgspec.DecodeError, UnicodeError, RecursionError, OSError, web.RequestPayloadError):
+        except (msgspec.DecodeError, UnicodeError, OSError, web.RequestPayloadError):
             return web.Response(status=400, text="not a join request")
         try:
             return web.json_response(body=msgspec.json.encode(await self._process(message)))

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from dataplane import _nesting
 from orchestrator.store.etcd.cluster import ClusterMember
 
 TIMEOUT_S = 2.0
@@ -57,7 +58,7 @@ def server_version(url: str, context: ssl.SSLContext) -> str | None:
     try:
         with closing(_connection(url, context)) as connection:
             connection.request("GET", "/version")
-            return msgspec.json.decode(connection.getresponse().read(_MAX_BYTES), type=_Versions).etcdserver
+            return _nesting.decode(connection.getresponse().read(_MAX_BYTES), _Versions).etcdserver
     except (OSError, http.client.HTTPException, msgspec.DecodeError):
         return None
 
@@ -67,7 +68,7 @@ def members_at_peer_port(url: str, context: ssl.SSLContext) -> list[ClusterMembe
     try:
         with closing(_connection(url, context)) as connection:
             connection.request("GET", "/members")
-            entries = msgspec.json.decode(connection.getresponse().read(_MAX_BYTES), type=list[_Entry])
+            entries = _nesting.decode(connection.getresponse().read(_MAX_BYTES), list[_Entry])
     except (OSError, http.client.HTTPException, msgspec.DecodeError):
         return None
     return [ClusterMember(entry.id, entry.name, entry.peer_urls, (), entry.learner) for entry in entries]

@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from dataplane import _nesting
 from fsm import records
 from fsm.text import printable
 from orchestrator.store.schema.restricted import rejoin, set_apart
@@ -52,14 +53,12 @@ def decode(data: bytes, type_: type[T], key: str = "") -> T:
     Raises RecordError for invalid JSON, a field of the wrong type, or an unsupported schema version.
     """
     try:
-        value: T = _decoder(type_).decode(rejoin(data))
+        value: T = _decoder(type_).decode(rejoin(_nesting.checked(data)))
     except msgspec.MsgspecError as error:
         _check_schema(data, key)
         raise RecordError(key, f"not a {type_.__name__}: {error}") from error
     except UnicodeDecodeError as error:
         raise RecordError(key, f"not a {type_.__name__}: the text is not UTF-8") from error
-    except RecursionError:
-        raise RecordError(key, f"not a {type_.__name__}: nested too deeply") from None
     if getattr(value, "schema", records.SCHEMA) != records.SCHEMA:
         _check_schema(data, key)
     return value
@@ -77,8 +76,8 @@ def require_supported(data: bytes, key: str) -> None:
 
 def _check_schema(data: bytes, key: str) -> None:
     try:
-        schema = _decoder(_Schema).decode(data).schema
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        schema = _decoder(_Schema).decode(_nesting.checked(data)).schema
+    except (msgspec.MsgspecError, UnicodeDecodeError):
         return
     if schema is not None and schema != records.SCHEMA:
         found = printable(repr(schema), 50)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from dataplane import _nesting
 from fsm.ports import Clock
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import (
@@ -49,7 +50,7 @@ class Leader:
 def decode_leader(kv: KeyValue) -> Leader:
     """Decode the value of etcd's leader key. Raises `BadLeaderRecord` if it is invalid."""
     try:
-        return msgspec.json.decode(kv.value, type=Leader)
+        return _nesting.decode(kv.value, Leader)
     except msgspec.DecodeError as error:
         hint = "look at it with etcdctl and delete it if it is not ours"
         raise BadLeaderRecord(f"{kv.key}: not a leader record ({error}); {hint}") from error

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import msgspec
 
+from dataplane import _nesting
 from fsm.ports import Clock
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.idle import IDLE_HEARTBEAT_S, Pace
@@ -36,8 +37,8 @@ class Beat(msgspec.Struct, omit_defaults=True):
 def decode_beat(value: bytes) -> Beat:
     """Decode a stored heartbeat. An unreadable one has the default values."""
     try:
-        return msgspec.json.decode(value, type=Beat)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+        return _nesting.decode(value, Beat)
+    except (msgspec.DecodeError, ValueError):
         return Beat()
 
 

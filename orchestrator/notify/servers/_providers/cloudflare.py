@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import aiohttp
 import msgspec
 
+from dataplane import _nesting
 from dataplane.host.trust import DEBIAN_BUNDLE, ca_bundle
 from fsm.ports import Clock
 from orchestrator.notify.servers._providers import CLOUDFLARE_MIN_TTL_S, DnsError
@@ -190,7 +191,7 @@ class Cloudflare(HostedClient):
             seconds = response.headers.get("Retry-After", "")
             raise self._pause(float(seconds) if seconds.isdecimal() else DEFAULT_PAUSE_S)
         try:
-            answer = msgspec.json.decode(body, type=_Answer)
+            answer = _nesting.decode(body, _Answer)
         except (msgspec.MsgspecError, UnicodeError):
             answer = _Answer()
         if status == HTTPStatus.OK and answer.success:
