@@ -1,6 +1,6 @@
 """Save the files that a release writes outside a lab's daemons: `python -m tests.compat.record_host VERSION`.
 
-A fixture has what write_host_files.py adds to the sample backup or changes in it, with each byte as one character.
+A fixture has what the `WRITERS` add to the sample backup or change in it, with each byte as one character.
 """
 
 import json
@@ -9,10 +9,14 @@ import sys
 import tempfile
 from pathlib import Path
 
+from packaging.version import Version
+
 from tests.compat.backup_samples import SAMPLES
 from tests.compat.releases import install
 
 HOSTS = Path(__file__).with_name("hosts")
+WRITERS = {"write_host_files.py": "0.5.0", "write_records.py": "0.6.0"}
+"""Each script, and the first release on which it runs."""
 
 
 def unpack_backup(folder):
@@ -27,7 +31,7 @@ def read_tree(folder):
 def restore(release, folder):
     unpack_backup(folder)
     for name, text in json.loads((HOSTS / f"{release}.json").read_text()).items():
-        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_bytes(text.encode("latin-1"))
 
 
@@ -36,7 +40,8 @@ def main(release):
         python = Path(install(release, Path(code))).with_name("python")
         unpack_backup(host)
         before = read_tree(Path(host))
-        subprocess.run([python, "-I", Path(__file__).with_name("write_host_files.py"), host], check=True)
+        for script in (name for name, first in WRITERS.items() if Version(release) >= Version(first)):
+            subprocess.run([python, "-I", Path(__file__).with_name(script), host], check=True)
         written = dict(read_tree(Path(host)).items() - before.items())
     (HOSTS / f"{release}.json").write_text(json.dumps(written, indent=1, sort_keys=True) + "\n")
 

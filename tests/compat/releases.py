@@ -36,7 +36,7 @@ def unpack(release: str, folder: Path, *paths: str) -> None:
     subprocess.run(["tar", "-xC", str(folder)], input=archive.stdout, check=True)
 
 
-def install(release: str, folder: Path) -> str:
+def install(release: str, folder: Path, precompile: bool = True) -> str:
     """Unpack a release or a commit into `folder`/source and return its `bgplb` command. Skips without git history.
 
     Its virtual environment borrows this one's dependencies, so nothing is downloaded. Python does not process the .pth
@@ -45,7 +45,7 @@ def install(release: str, folder: Path) -> str:
     source = folder / "source"
     unpack(release, source)
     venv.create(folder, symlinks=True)
-    for package in ("fsm", "birdctl", "dataplane", "orchestrator"):
+    for package in ("fsm", "birdctl", "dataplane", "orchestrator") if precompile else ():
         compileall.compile_dir(source / package, quiet=1)  # on the lab's kernel, the folder is read-only
     (packages,) = folder.glob("lib/*/site-packages")
     (packages / "bgplb.pth").write_text(f"{source}\n{source}/deploy/python\n{Path(pytest.__file__).parents[1]}\n")

@@ -59,7 +59,7 @@ def test_leader_of_an_earlier_release_adopts_a_current_pool_record_and_restarts_
     edges = {"edge-1": EdgeView(1, "gw-a", "installed", "6f0c@0")}
     ours = PoolRecord("web", "ActiveHealthy", "gw-a", epoch=1, plan=(Plan("gw-b", 2, 1),), edges=edges)
     ours = replace(ours, move_reason=MoveReason.ENDPOINTS, moves_s=(1.0,), backoff_ms=4000, uptime=Uptime(1, {0: 5}))
-    install(release, tmp_path)
+    install(release, tmp_path, precompile=False)
     command = [tmp_path / "bin/python", "-I", "-c", TAKE_OVER]
     theirs = decode(subprocess.run(command, input=encode(ours), capture_output=True, check=True).stdout, PoolRecord)
     assert (theirs.owner, theirs.epoch, theirs.plan, theirs.edges) == (ours.owner, ours.epoch, ours.plan, edges)
