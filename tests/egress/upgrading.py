@@ -6,6 +6,7 @@ It may have to run on the lab's own kernel, where no test does.
 """
 
 import json
+import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -18,6 +19,7 @@ from bgplb_lab.egress.demo import FEW_CONNECTIONS, SETTLE_TIMEOUT_S
 from bgplb_lab.egress.workload import run_workload
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import LOCAL_PROGRAMS
+from packaging.version import Version
 
 from tests.lab.versions import change_all, in_order
 
@@ -38,7 +40,8 @@ def main(other: str, record: Path) -> None:
     lab = Lab("upgrade", print_line, egress.topology(replace(LOCAL_PROGRAMS, bgplb=other)))
     done = []
     with running_lab(lab):
-        disable_rp_filter(lab)
+        if Version(subprocess.check_output([other, "--version"], text=True).split()[1]).release < (0, 6):
+            disable_rp_filter(lab)
         observe.wait_ready(lab, SETTLE_TIMEOUT_S)
         observe.wait_settled(lab, SETTLE_TIMEOUT_S)
         for bgplb, machines in ((LOCAL_PROGRAMS.bgplb, in_order(lab)), (other, in_order(lab)[::-1])):

@@ -11,7 +11,7 @@ from orchestrator.version import build_version
 from tests.compat.releases import PREVIOUS
 from tests.packages.home_site import GATEWAYS, SERVER, SERVICE
 from tests.packages.quick_start import COMMANDS, QuickStart
-from tests.packages.upgrading import released_packages
+from tests.packages.upgrading import WITH_HOST_ETCD, released_packages
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
 
@@ -20,7 +20,7 @@ WITHOUT_AFFINITY = "0.4.0"
 """The last release that moves the pools of one backend separately, and whose `init` sets no `maxMtu`."""
 
 
-@pytest.fixture(scope="module", params=sorted({WITHOUT_AFFINITY, PREVIOUS}))
+@pytest.fixture(scope="module", params=sorted({WITHOUT_AFFINITY, WITH_HOST_ETCD, PREVIOUS}))
 def release(request):
     return request.param
 
@@ -59,7 +59,7 @@ def test_upgrading_the_server_moves_no_pool_and_notes_the_split(site, release):
     before = last_moves(site)
     site.install_packages()
     assert build_version() in site.enter(SERVER, "bgplb version")
-    if release == WITHOUT_AFFINITY:
+    if release != WITH_HOST_ETCD:
         site.enter(SERVER, "bgplb upgrade")
     else:  # by hand, which leaves the site on the distribution's etcd
         for unit in ("etcd", "bgplb-orchestrator", "bgplb-edge-agent"):

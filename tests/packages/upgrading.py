@@ -1,4 +1,4 @@
-"""A site that the last release has set up from its packages, on the distribution's etcd."""
+"""A site that 0.5.0 has set up from its packages, on the distribution's etcd."""
 
 import os
 import shutil
