@@ -144,8 +144,10 @@ condition `networking.example.net/Waiting`.
 ## Kept addresses
 
 A Service that has the annotation `networking.example.net/eip-pool` and requests no address keeps its own, unless the
-pool has `keepAddresses: false`.
+pool has `keepAddresses: false`. It also survives [the loss of the cluster](../cluster-recovery.md).
 
+- bgplb copies its request to the annotation `networking.example.net/pinned`, by which it recognises it in an exported
+  Service. To make the address your own choice, leave that annotation out of your manifest.
 - `status.released` of the pool lists its last 128 deleted Services. `status.assigned` lists the first 128 live ones
   by name, so that these can also be recreated while no orchestrator leads.
 - New Services get released addresses only when no other is free, unless the cluster uses more than 256 addresses.
@@ -160,8 +162,9 @@ pool has `keepAddresses: false`.
   `metallb.io/address-pool` and `metallb.io/loadBalancerIPs` into that controller's template for the Service.
 - In an IPv4-only cluster, use `SingleStack` for the Services of a pool with both families. With `PreferDualStack`,
   MetalLB 0.15.2 keeps adding and removing an IPv6 address. The IPv4 address stays.
-- The condition `networking.example.net/AddressChanged` has the reason `AddressTaken`, `AddressExcluded` or
-  `NotRestored`. It stays until the address changes again or the Service is recreated. bgplb does not move it back.
+- The condition `networking.example.net/AddressChanged` has the reason `AddressTaken`, `AddressExcluded`,
+  `AddressClaimed` or `NotRestored`. It stays until the address changes again or the Service is recreated.
+  bgplb does not move it back.
 
 ## Conditions
 

@@ -34,7 +34,7 @@ SYSTEM = (
     *_files("kubernetes", "egress_pods install local_and_shared metallb platform_settings plugin pod_checks rights"),
     *_files("kubernetes", "network_policies tenant_roles"),
     *_files("kubernetes", "admission_updates load_balancers"),
-    *_files("kubernetes", "disturbed_addresses kept_addresses"),
+    *_files("kubernetes", "claimed_addresses claims disturbed_addresses kept_addresses"),
     "tests/lab/test_lab_",
     *_files("monitoring", "alerts"),
     *_files("notify", "dns_providers sender"),
@@ -108,7 +108,10 @@ AREAS = {
         *_files("kubernetes", "api pool_index"),
         *_labs("kubernetes"),
     ),
-    "addresses": (*_files("kubernetes", "disturbed_addresses kept_addresses"), *_labs("pods_addresses")),
+    "addresses": (
+        *_files("kubernetes", "claimed_addresses claims disturbed_addresses kept_addresses"),
+        *_labs("pods_addresses"),
+    ),
     "neighbours": _files("kubernetes", "admission_updates gitops load_balancers network_policies"),
     "chart": (
         *_files("kubernetes", "admission chart cluster_member egress_pods enrolment gateway_pods install pod_checks"),

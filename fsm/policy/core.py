@@ -27,6 +27,8 @@ def handle(policy: EgressPolicySpec, trigger: Trigger | None, view: PolicyView, 
     if not POLICY.fire(draft, trigger.event):
         return policy
     after, pool = draft.policy, view.pools.get(draft.policy.pool)
+    if after.gateway and after.gateway != policy.gateway:
+        after = replace(after, assigned_ms=max(now_ms, policy.assigned_ms + 1))
     entry = PolicyTransition(
         seq=policy.history[-1].seq + 1 if policy.history else 1,
         from_state=str(before),
@@ -56,11 +58,22 @@ def settle(
             policy = handle(policy, Trigger(E.RECREATED, "the manifest is back"), view, now_ms)
         if (network := (desired.vpc, desired.attachment)) != (policy.vpc, policy.attachment):
             policy = handle(policy, Trigger(E.SPEC_CHANGED, f"now {'/'.join(network)}", network=network), view, now_ms)
+        policy = _with_remembered_gateway(policy, desired, view, now_ms)
     policy = handle(policy, _assignment_event(policy, view), view, now_ms)
     policy = handle(policy, _placement_event(policy, view, addresses), view, now_ms)
     for derive in (_rebinding_event, _removal_event, _confirmation_event):
         policy = handle(policy, derive(policy, view), view, now_ms)
     return policy
+
+
+def _with_remembered_gateway(
+    policy: EgressPolicySpec, desired: EgressPolicySpec, view: PolicyView, now_ms: int
+) -> EgressPolicySpec:
+    """Adopt the assignment that comes with a restored policy, unless the record has a later one."""
+    if desired.gateway in ("", policy.gateway) or (policy.gateway and desired.assigned_ms <= policy.assigned_ms):
+        return policy
+    trigger = Trigger(E.REASSIGNED, "its NetworkGateway from before a restore", desired.gateway)
+    return replace(handle(policy, trigger, view, now_ms), assigned_ms=desired.assigned_ms)
 
 
 def is_finished(policy: EgressPolicySpec) -> bool:

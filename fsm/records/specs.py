@@ -306,6 +306,8 @@ class EgressPolicySpec:
     """The pool whose failovers it follows."""
     retired: tuple[RetiredRoute, ...] = ()
     history: tuple[PolicyTransition, ...] = ()
+    assigned_ms: int = 0
+    """When `gateway` was assigned, or 0 if unknown. After a restore of etcd or the cluster, the later one counts."""
 
 
 @dataclass(frozen=True, slots=True)

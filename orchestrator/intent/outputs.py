@@ -24,13 +24,13 @@ class StatedCondition(Manifest):
     `Degraded`: the object works, but may soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses
     of the pool to Services. `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a
     NetworkGateway has enough source ports, or a policy is below its connection limit. `Accepted`: a policy has a
-    NetworkGateway.
+    NetworkGateway. `Claimed`: addresses are kept for objects that the cluster has lost.
     """
 
     type: str = setting(
         ...,
         "Type of the condition",
-        allowed="Ready, Advertised, Progressing, Degraded, Allocatable, Shrinking, Accepted or PortsAvailable",
+        allowed="Ready, Advertised, Progressing, Degraded, Allocatable, Shrinking, Claimed, Accepted or PortsAvailable",
         max_length=316,
     )
     status: Literal["True", "False", "Unknown"] = setting(
@@ -190,6 +190,9 @@ class NetworkEgressPolicyStatus(Manifest):
     )
     assigned_gateway_node: Name | None = setting(
         None, "The policy's NetworkGateway; it stays the same", allowed=NAME_RULE
+    )
+    assigned_time: str | None = setting(
+        None, "When it was assigned; after a restore, the later one counts", allowed="an RFC 3339 time", max_length=32
     )
     serving_gateway_node: NodeName | None = setting(
         None, "Gateway that forwards its packets now", allowed=NODE_NAME_RULE

@@ -121,7 +121,7 @@ class Term:
         self._pods = Pods(api, self._clock, lambda namespace: self._feed.pods_changed(namespace))
         self._policies = SourcePolicies(api, self._clock, lambda namespace: self._feed.policies_changed(namespace))
         self._cilium_nodes = Informer(api, CILIUM_NODES, Decoder(CiliumNode).decode, self._clock, self._cilium_changed)
-        self._watched = self._watch(api)
+        self._watched: Informers = self._watch(api)
         self._feed: IntentFeed = IntentFeed(
             self._watched,
             controller.leader,
@@ -129,6 +129,7 @@ class Term:
             self._enqueue,
             lease_ttl_ms=controller.lease_ttl_ms,
             follow_nodes=controller.settings.follow_nodes,
+            wall_ms=controller.wall_ms,
         )
         ports = self._clock, controller.wall_ms, controller.log
         self._writer: StatusWriter = StatusWriter(api, self._watched, self._feed, controller.leader, *ports)
@@ -148,6 +149,9 @@ class Term:
             lambda: self._writer.metallb_unavailable(),
             settings.load_balancer_class,
             lambda name: (objects[POOLS].get(name) or Object()).status if objects[POOLS].listed else None,
+            controller.leader.claims,
+            objects[POOLS].get,
+            lambda name: (self._watched.metallb.get(name) or Object()).spec.get("addresses", ()),
         )
         return Informers(
             objects,

@@ -15,6 +15,7 @@ from orchestrator.kube.api.resources import NAMESPACES, NETWORK_GATEWAYS, POLICI
 from orchestrator.kube.api.workqueue import WorkItem
 from orchestrator.kube.inputs.source import key_of
 from orchestrator.kube.status import egress_status, patches
+from orchestrator.kube.status._assignments import GATEWAY_FIELD, TIME_FIELD
 from orchestrator.kube.status.pools import STEADY_STATES
 from orchestrator.store.cache import StoreCache
 
@@ -22,7 +23,7 @@ KINDS = (NETWORK_GATEWAYS.kind, POLICIES.kind)
 POLICIES_WAIT_S = 2.0
 """The longest time for which policies wait for a move to finish and for their NetworkGateway's status."""
 OLD_CRD_S = 60.0
-"""How long `status.state` is left out after the API server rejected it as unknown."""
+"""How long a policy's status field is left out after the API server rejected it as unknown."""
 
 
 class EgressController:
@@ -43,7 +44,10 @@ class EgressController:
     ) -> None:
         self._cache, self._vpc_label, self._changed, self._enqueue = cache, vpc_label, changed, enqueue
         self._enqueue_now = enqueue_now or enqueue
-        self._clock, self._old_crd_until_s = clock, float("-inf")
+        self._clock = clock
+        self._unknown_until_s = dict.fromkeys(("state", TIME_FIELD), float("-inf"))
+        self.deleted: set[WorkItem] = set()
+        """The objects that were seen being deleted, as opposed to missing from a list."""
         self._waiting = HoldDown[str]()
         self._namespaces = Informer(api, NAMESPACES, Decoder(Node).decode, clock, self._namespace_changed)
         self._informers = {
@@ -77,9 +81,14 @@ class EgressController:
             informer.update(response)
         return informer is not None
 
-    def crd_outdated(self) -> None:
-        """Stop writing NetworkEgressPolicy `status.state` for `OLD_CRD_S` seconds, as the installed CRD rejected it."""
-        self._old_crd_until_s = self._clock.now() + OLD_CRD_S
+    def forget_deletions(self) -> None:
+        """Drop the objects from `deleted` that etcd no longer has."""
+        specs = self._cache.accepted_specs()
+        self.deleted = {(kind, name) for kind, name in self.deleted if name in specs[kind]}
+
+    def crd_outdated(self, field: str = "state") -> None:
+        """Stop writing a field of the policies' status for `OLD_CRD_S` seconds, as the installed CRD rejected it."""
+        self._unknown_until_s[field] = self._clock.now() + OLD_CRD_S
 
     def plan(
         self,
@@ -100,8 +109,10 @@ class EgressController:
         if self._waits_for_gateway(name):
             self._enqueue(subject)
             return ()
-        with_state = self._clock.now() >= self._old_crd_until_s
-        return egress_status.for_policy(policy, self._cache, self._owns(policy), problems, now, with_state, unconfirmed)
+        with_state, with_time = (self._clock.now() >= self._unknown_until_s[each] for each in ("state", TIME_FIELD))
+        return egress_status.for_policy(
+            policy, self._cache, self._owns(policy), problems, now, with_state, unconfirmed, with_time
+        )
 
     def _waits_for_gateway(self, name: str) -> bool:
         """Return whether to postpone a NetworkEgressPolicy's status write because its egress address is failing over.
@@ -158,11 +169,16 @@ class EgressController:
                     self._enqueue((POLICIES.kind, f"{namespace}.{name}"))
 
     def _object_changed(self, resource: Resource, old: Object | None, new: Object | None) -> None:
-        if old is None or new is None or old.spec != new.spec or _deleting(old) != _deleting(new):
+        if old is None or new is None or _inputs(old) != _inputs(new):
             self._changed()
         if (obj := new or old) is not None:
-            self._enqueue((resource.kind, key_of(obj)))
+            subject = resource.kind, key_of(obj)
+            self._enqueue(subject)
+            if new is not None:
+                self.deleted.discard(subject)
+            elif not self._informers[resource].replacing:
+                self.deleted.add(subject)
 
 
-def _deleting(obj: Object) -> bool:
-    return obj.metadata.deletion_timestamp is not None
+def _inputs(obj: Object) -> tuple[object, ...]:
+    return obj.spec, obj.metadata.deletion_timestamp is not None, obj.status.get(GATEWAY_FIELD)

@@ -1,7 +1,7 @@
 """What the parts of the Kubernetes controller read: the leader's state, and the cluster's objects."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from orchestrator.config.problems import Problem
@@ -16,6 +16,7 @@ from orchestrator.kube.inputs.pods import Pods
 from orchestrator.kube.inputs.source_policies import SourcePolicies
 from orchestrator.kube.services.allocation import ServiceController
 from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.store._claims import ClaimBook
 from orchestrator.store.cache import StoreCache
 
 POLL_INTERVAL_S = 0.25
@@ -35,6 +36,7 @@ class LeaderHandle:
     """Submits the cluster's desired configuration, or None when it is no longer known."""
     unrenewed: Callable[[], Sequence[str]] = tuple
     """The daemons whose heartbeat is awaited after a start or stall."""
+    claims: ClaimBook = field(default_factory=ClaimBook)
 
 
 @dataclass(frozen=True, slots=True)

@@ -62,6 +62,8 @@ def _policy_writes(
     stored, desired = cache.egress_policies(), {policy.name: policy for policy in manifests}
     addresses = InnerAddressAllocator(stored.values(), view.desired)
     for name, before in {**desired, **stored}.items():
+        if name not in stored and before.gateway:  # a remembered assignment is adopted by a transition
+            before = replace(before, gateway="")
         policy = core.handle(before, DELETION if (EGRESS_POLICY_KIND, name) in deleted else None, view, now_ms)
         policy = core.settle(policy, desired.get(name), view, addresses, now_ms)
         if policy is not stored.get(name) or core.is_finished(policy):

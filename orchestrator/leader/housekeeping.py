@@ -10,9 +10,11 @@ from fsm.pool.desired import AgentId, tunnel_configs, tunnel_inputs
 from fsm.pool.effects import Write
 from fsm.pool.view import PoolView
 from fsm.records import EdgeReport, Request, TunnelConfig
+from fsm.records._claims import RELEASE_VERB
 from fsm.shards import machine_name, pool_name
 from orchestrator.leader import deleted_pools, egress
 from orchestrator.leader._address_lists import ListDistributor
+from orchestrator.leader._claims import expire_claims, release_claim
 from orchestrator.leader.backoff import Backoff
 from orchestrator.leader.epochs import last_epoch
 from orchestrator.leader.intent import (
@@ -27,6 +29,7 @@ from orchestrator.leader.reconciler import PoolReconciler
 from orchestrator.leader.requests import PRUNE, decide, refuse
 from orchestrator.leader.shutdowns import ShutdownTracker
 from orchestrator.leader.writes import Batch
+from orchestrator.store._claims import ClaimBook
 from orchestrator.store.cache import StoreCache
 
 REQUEST_RETENTION_S = 3600.0
@@ -52,9 +55,10 @@ class Housekeeping:
         reconciler: PoolReconciler,
         backoff: Backoff,
         problems: Callable[[], Sequence[str]],
+        claims: ClaimBook | None = None,
     ) -> None:
         self._cache, self._intent, self._reconciler, self._problems = cache, intent, reconciler, problems
-        self._backoff = backoff
+        self._backoff, self._claims = backoff, claims or ClaimBook()
         self.shutdowns = ShutdownTracker(cache)
         self._lists = ListDistributor(cache)
         self._answered_s: dict[str, float] = {}
@@ -77,6 +81,7 @@ class Housekeeping:
 
     def _config_batches(self, flapping: Collection[str]) -> list[Batch]:
         wall_ms = self._reconciler.wall_ms()
+        expire_claims(self._claims, wall_ms)
         is_readable = not _has_unreadable_spec(self._cache)
         specs = self._intent.writes(self._cache, wall_ms)
         intended = self._lists.with_lists(specs, self._intent.address_lists, may_delete=is_readable)
@@ -161,7 +166,10 @@ class Housekeeping:
         self, request: Request, views: Mapping[MachineId, PoolView], now: float, counter: int
     ) -> tuple[Batch, int]:
         """Execute an operator's request. Returns its etcd writes, including the reply, and the new epoch counter."""
-        decision = decide(request, self._cache, views)
+        if request.verb == RELEASE_VERB:
+            decision = release_claim(request, self._claims, self._cache, self._intent)
+        else:
+            decision = decide(request, self._cache, views)
         batch: Batch | None = None
         if decision.event or decision.record:
             pool = decision.record.id if decision.record else MachineId("pool", machine_name(request.subject))

@@ -9,6 +9,7 @@ from fsm.keys import CounterKey, HistoryKey, MachineKey
 from fsm.pool.effects import Committed, Failed, FailureKind, Outcome, Write
 from fsm.records import EdgePool, GatewayEgress, PoolSpec, TunnelConfig
 from fsm.records._address_lists import PackedList
+from fsm.records._claims import ClaimBucket
 from orchestrator.leader.writes import Batch
 from orchestrator.store.port import (
     MAX_TXN_OPS,
@@ -71,6 +72,8 @@ def _op_count(write: Write) -> int:
         return 2 if write.key.seq > MAX_HISTORY_ENTRIES and write.value is not None else 1
     if isinstance(write.value, PackedList):
         return MAX_TXN_OPS  # a transaction of its own
+    if isinstance(write.value, ClaimBucket):  # a claim is about as long as ten prefixes
+        return 1 + 10 * len(write.value.claims) // PREFIXES_PER_OP
     if isinstance(write.value, TunnelConfig):
         return 1 + len(write.value.accept) // PREFIXES_PER_OP
     if isinstance(snat := write.value, GatewayEgress):  # a holder is about as long as three prefixes

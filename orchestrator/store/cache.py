@@ -53,6 +53,7 @@ from fsm.records import (
     TunnelConfig,
 )
 from fsm.records._address_lists import PackedList
+from fsm.records._claims import CLAIMS_KIND, ClaimBucket
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
 from fsm.records._servers import PROBES_KIND, RECORD_TYPES, STATE_KIND, PortProbes, ServerMark, ServerRecord
 from fsm.shards import SHARDS_CAPABILITY, pool_name, shard_index, shard_names
@@ -312,7 +313,7 @@ class StoreCache:
         match key:
             case SpecKey(kind, name):
                 self._specs_by_kind.pop(kind, None)
-                if kind == LEADER_STATUS_KIND or kind in RECORD_TYPES:
+                if kind in (LEADER_STATUS_KIND, CLAIMS_KIND) or kind in RECORD_TYPES:
                     return _put(self.specs, (kind, name), value, set())  # no pool depends on it
                 if kind in (NETWORK_GATEWAY_KIND, EGRESS_POLICY_KIND, DELETED_POOL_KIND):
                     return _put(self.specs, (kind, name), value, {Job.CONFIG})
@@ -487,6 +488,9 @@ class StoreCache:
     def drains(self) -> Mapping[str, GatewayDrain]:
         """Return the drain record of each gateway that an operator has drained, by gateway name."""
         return self._specs(DRAIN_KIND, GatewayDrain)
+
+    def claim_buckets(self) -> Mapping[str, ClaimBucket]:
+        return self._specs(CLAIMS_KIND, ClaimBucket)
 
     def server_records(self) -> Mapping[str, ServerRecord]:
         return self._specs(STATE_KIND, ServerRecord)

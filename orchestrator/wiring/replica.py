@@ -256,7 +256,9 @@ class Replica:
             self.loop.wake()
 
         conflicts = partial(self.loop.intent.conflicts, self.cache)
-        leader = LeaderHandle(self._is_leader, self.cache, self._seen_s, conflicts, offer, self.unrenewed)
+        leader = LeaderHandle(
+            self._is_leader, self.cache, self._seen_s, conflicts, offer, self.unrenewed, self.loop.claims
+        )
         ttl_ms, publish = self.config.lease.ttl_ms, self.loop.publish_source_problems
         return Controller(settings, self.keys, leader, self.clock, wall_ms, ttl_ms, log_event, publish)
 

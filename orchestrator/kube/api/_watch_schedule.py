@@ -21,26 +21,26 @@ class WatchSchedule:
 
     def __init__(self, timeout_s: int) -> None:
         self._timeout_s = self._requested_s = timeout_s
-        self._interrupted = False
+        self.interrupted = False
         self._started_s = self._relisted_s = self._cut_after_s = -inf
         self.needs_list = False
 
     def start(self, now_s: float) -> int:
         """Note that a watch is being requested, and return its timeout in seconds."""
         self._started_s, self._requested_s = now_s, self._timeout_s
-        if self._interrupted:
+        if self.interrupted:
             self._requested_s = ceil(max(CATCH_UP_S, self._relisted_s + MIN_LIST_INTERVAL_S - now_s))
         return self._requested_s
 
     def ended(self, now_s: float) -> None:
         """Note the end of a watch that the server had accepted, with or without an error."""
         lasted_s = now_s - self._started_s
-        if self._interrupted:
+        if self.interrupted:
             self.needs_list = now_s >= self._relisted_s + MIN_LIST_INTERVAL_S
         elif -EARLY_S <= lasted_s - self._requested_s <= LATE_S:
             self._cut_after_s = -inf
         else:
-            self._interrupted = True
+            self.interrupted = True
             # A load balancer's idle timeout would otherwise cause a list each time.
             if abs(lasted_s - self._cut_after_s) < 1.0 and lasted_s * 0.8 >= MIN_TIMEOUT_S:
                 self._timeout_s = min(self._timeout_s, int(lasted_s * 0.8))
@@ -48,9 +48,9 @@ class WatchSchedule:
 
     def failed(self) -> None:
         """Note that a request or its connection failed."""
-        self._interrupted = True
+        self.interrupted = True
 
     def listed(self, now_s: float) -> None:
         if self.needs_list:
             self._relisted_s = now_s
-        self._interrupted = self.needs_list = False
+        self.interrupted = self.needs_list = False

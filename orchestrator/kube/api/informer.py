@@ -127,11 +127,18 @@ class Informer(Generic[T]):
         """The current list or watch error; empty if there is none."""
         self.forbidden = False
         """Whether that error is a missing permission."""
-        self.lists = 0
+        self.replacing = False
+        """Whether `on_change` is being called for a list. A missing object then need not have been deleted."""
+        self.lists = self.replacements = 0
         self._listed_s = float("-inf")
         self._version = ""
         self._skipped_event = False
         self._schedule = WatchSchedule(WATCH_TIMEOUT_S)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the cache follows the server, as far as is known."""
+        return self.synced and not self.replacing and not self._schedule.interrupted
 
     def get(self, name: str, namespace: str = "") -> T | None:
         return self.objects.get((namespace or self.resource.namespace, name))
@@ -194,13 +201,14 @@ class Informer(Generic[T]):
 
     async def _replace_cache(self, objects: dict[ObjectKey, T], version: str) -> None:
         old, self.objects = self.objects, objects
-        self._version, self.listed = version, True
+        self._version, self.listed, self.replacing = version, True, True
         for count, key in enumerate([*old, *(key for key in objects if key not in old)]):
             if old.get(key) != (new := self.objects.get(key)):  # a write may have updated it since the list
                 self._on_change(old.get(key), new)
             if count % NOTIFY_BATCH_SIZE == NOTIFY_BATCH_SIZE - 1:
                 await self._clock.sleep(0)
-        self.synced = True
+        self.synced, self.replacing = True, False
+        self.replacements += 1
 
     async def _watch(self) -> None:
         """Apply Kubernetes watch events to the cache until the stream ends or an oversized event forces a relist."""

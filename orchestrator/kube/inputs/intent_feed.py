@@ -15,19 +15,21 @@ from fsm.records.cluster import Backend, PodTarget
 from fsm.records.replacement import Replacement
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator.config.problems import Problem
+from orchestrator.daemon.clock import wall_ms
 from orchestrator.intent.loader import Intent
 from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.api.resources import GROUPS, POOLS, Object
 from orchestrator.kube.api.workqueue import WorkItem
 from orchestrator.kube.inputs._missed_pods import MissedPods
 from orchestrator.kube.inputs._pod_network import addresses_beside
+from orchestrator.kube.inputs._vanished import VanishedObjects
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.inputs.node_lifecycle import NodeLifecycle
 from orchestrator.kube.inputs.pods import AGENT_NAMESPACE
 from orchestrator.kube.inputs.pool_index import PoolIndex
 from orchestrator.kube.inputs.pool_services import Cluster, ServiceTracker
 from orchestrator.kube.inputs.service_targets import Candidates, TargetSelector
-from orchestrator.kube.inputs.source import AcceptedNames, apply_usage
+from orchestrator.kube.inputs.source import AcceptedNames, apply_usage, key_of
 from orchestrator.kube.services.outbound import NOT_ENABLED, PodView
 from orchestrator.kube.services.service import Served, Service
 from orchestrator.kube.status.service_status import served_condition
@@ -52,6 +54,7 @@ class IntentFeed:
         *,
         lease_ttl_ms: int,
         follow_nodes: bool,
+        wall_ms: Callable[[], int] = wall_ms,
     ) -> None:
         self._watched, self._leader, self._cache, self._clock = watched, leader, leader.cache, clock
         self._on_problems, self._lease_ttl_ms, self._follow_nodes = on_problems, lease_ttl_ms, follow_nodes
@@ -61,10 +64,11 @@ class IntentFeed:
         """Whether endpoints have changed in a way that can wait for the next periodic `wake`."""
         self.problems: Mapping[WorkItem, tuple[str, ...]] = {}
         self._intent: Intent | None = None
-        self._intent_stale = False
+        self._intent_stale = True  # an empty cluster triggers no callback
         self._validated: Mapping[str, Mapping[ObjectKey, Object]] = {}
         """The EIPPools and EdgeGateways from which `_intent` was built, by kind."""
         self._pools: Mapping[str, PoolSpec] = {}
+        self._vanished = VanishedObjects(watched, leader.cache, leader.claims, wall_ms)
         self._tracker = ServiceTracker()
         self.targets = TargetSelector()
         self._pods_changed_s = -inf
@@ -186,6 +190,7 @@ class IntentFeed:
         """Submit the cluster's desired configuration to the leader whenever it changes."""
         informers, nodes = (self._watched.objects[POOLS], self._watched.objects[GROUPS]), self._watched.nodes
         declared, index, objects = Intent(), PoolIndex(self._lease_ttl_ms), self._validated
+        egress_objects: dict[WorkItem, Object] = {}
         while True:
             due_s = min(self._tracker.due_s, self.targets.due_s if self._candidates() else inf)
             await wait_for_event(self.wake, None if due_s == inf else due_s - self._clock.now())
@@ -201,7 +206,11 @@ class IntentFeed:
                 accepted, egress = (self._accepted(), self._cache.pool_specs()), self._watched.egress.declared_objects()
                 # Validating a thousand new pools takes about 100 ms, too long to block the leader's event loop.
                 declared = await asyncio.to_thread(index.build_intent, *inputs, *accepted, egress)
-            intent = self._with_services(apply_usage(declared, self._watched.used(), self._cache.pool_specs()))
+                egress_objects = {(resource.kind, key_of(each)): each for resource, each in egress}
+            while not self._leader.claims.is_open:
+                await self._clock.sleep(POLL_INTERVAL_S)
+            intent = self._vanished.apply(declared, egress_objects)
+            intent = self._with_services(apply_usage(intent, self._watched.used(), self._cache.pool_specs()))
             if self._follow_nodes:
                 intent = self._lifecycle.apply(intent, self._cache.groups())
             if intent != self._intent:

@@ -35,7 +35,7 @@ def allocatable_ranges(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
     occupied = {each.address for each in pool.reservations} - reserved  # by other Services
     retained += map(span, occupied)
     retained = subtract(retained, [span(address) for address in reserved])
-    return tuple(_text(each) for each in merge((*_assignable(pool.addresses, _withheld(pool)), *retained)))
+    return tuple(range_text(each) for each in merge((*_assignable(pool.addresses, _withheld(pool)), *retained)))
 
 
 def _listed_last(ranges: list[str], addresses: Iterable[str], used: AddressesInUse) -> list[str]:
@@ -46,7 +46,7 @@ def _listed_last(ranges: list[str], addresses: Iterable[str], used: AddressesInU
     spans = [span(prefix) for each in ranges for prefix in prefixes_of(each)]
     first = subtract(spans, free)
     last = subtract(spans, first)
-    return [*map(_text, (*first, *last))] if first and last else ranges
+    return [*map(range_text, (*first, *last))] if first and last else ranges
 
 
 def reserved_addresses(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
@@ -61,7 +61,7 @@ def reserved_prefixes(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
 
     One entry that MetalLB cannot parse makes it reject all pools.
     """
-    return tuple(_text(span(address)) for address in reserved_addresses(pool, used))
+    return tuple(range_text(span(address)) for address in reserved_addresses(pool, used))
 
 
 def free_count(pool: PoolSpec, used: AddressesInUse, version: int) -> int:
@@ -144,7 +144,7 @@ def merge(spans: Iterable[Span]) -> list[Span]:
     return result
 
 
-def _text(each: Span) -> str:
+def range_text(each: Span) -> str:
     """Format a range as a CIDR prefix if possible, otherwise as FIRST-LAST."""
     version, first, last = each
     size = last - first + 1
@@ -164,7 +164,7 @@ def shrink(old: tuple[str, ...], new: tuple[str, ...], used: AddressesInUse | No
     held = [prefix for prefix, parts in lost.items() if parts and (used is None or any(map(used.count, parts)))]
     held_spans = [*map(span, held)]
     retained = [prefix for prefix in new if not any(_within(span(prefix), each) for each in held_spans)]
-    leaving = tuple(net for prefix in held for part in lost[prefix] for net in prefixes_of(_text(part)))
+    leaving = tuple(net for prefix in held for part in lost[prefix] for net in prefixes_of(range_text(part)))
     return (*retained, *held), leaving
 
 

@@ -2,16 +2,20 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from functools import partial
 
 from fsm.records import PoolSpec
-from orchestrator.kube.api.resources import Json
+from orchestrator.daemon.clock import wall_ms
+from orchestrator.kube.api.resources import Json, Object
 from orchestrator.kube.services import _retention, service_annotations
+from orchestrator.kube.services._claims import ServiceClaims
+from orchestrator.kube.services._handover import Handover
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.released_addresses import MAX_RELEASED, ReleasedAddresses, _read_entries
-from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, Service
+from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, ANNOTATION_MANAGER, Service
 from orchestrator.kube.status import _service_patches, patches
+from orchestrator.store._claims import ClaimBook
 
 MAX_STATUS_WRITES = 5
 """How often a Service's address is written to its status before MetalLB's refusal counts as final."""
@@ -33,6 +37,15 @@ class AddressKeeper:
     """The UIDs of the pending Services that gave up an address of their pool only because they request another."""
     partner_deadlines_s: dict[str, float] = field(default_factory=dict)
     """Until when each Service that lost a shared address waits for its partners to get the same edit."""
+    book: InitVar[ClaimBook | None] = None
+    pool_object: Callable[[str], Object | None] = lambda name: None
+    metallb_ranges: Callable[[str], Iterable[str]] = lambda name: ()
+    wall_ms: Callable[[], int] = wall_ms
+
+    def __post_init__(self, book: ClaimBook | None) -> None:
+        lookups = self.service, self.pool, self.pool_object
+        self.claims = ServiceClaims(book or ClaimBook(), self.used, self.released, *lookups, self.wall_ms)
+        self.handover = Handover(self.claims, self._is_annotated, self.metallb_ranges)
 
     def load(self, pool: str, status: Json) -> None:
         """Load an earlier leader's records. `assigned` reveals the Services that were deleted while there was none."""
@@ -49,6 +62,7 @@ class AddressKeeper:
         """Return the pool's `status.assigned` for the Services that name it."""
         if (spec := self.pool(pool)) is None or not spec.keep_addresses:
             return []
+        keys = (key for key in keys if key not in self.claims.intruders and self.claims.awaited(key) is None)
         services = (each for key in sorted(keys) if (each := self.service(key)) is not None and each.addresses)
         kept = [each for each in services if not _retention.is_chosen_by_user(each)]
         return [{"service": each.key, "addresses": sorted(each.addresses)[:2]} for each in kept[:MAX_RELEASED]]
@@ -70,6 +84,15 @@ class AddressKeeper:
         if new is None or new.pool != old.pool or old.addresses - new.addresses:
             self._remember(old.pool, old.key, old.addresses)
 
+    def on_restored(self, service: Service) -> None:
+        """Remember the pin of an exported Service, so that it is told if that address is gone."""
+        if service.restored and not service.addresses:
+            self._remember(service.pool, service.key, service.asked)
+
+    def previous(self, service: Service) -> tuple[str, ...]:
+        """Return the addresses that the Service had. Its claim outranks a pool's status, which may be a snapshot's."""
+        return self.claims.previous(service) or self.released.of(service.pool, service.key)
+
     def _remember(self, pool: str, key: str, addresses: Iterable[str]) -> None:
         spec = self.pool(pool)
         # A Service that is still on record held these addresses only in passing.
@@ -79,6 +102,8 @@ class AddressKeeper:
     def settle(self, service: Service) -> bool:
         """Forget the Service's previous addresses if it has them back or was told why not; return whether it did."""
         if not self.released.of(service.pool, service.key) or not self.is_assigned(service):
+            return False
+        if service.key in self.claims.intruders:
             return False
         if self._missing(service) and _retention.current_change(service) is None:
             return False
@@ -91,11 +116,12 @@ class AddressKeeper:
         return pool is not None and any(_retention.is_in_pool(pool, each) for each in service.addresses)
 
     def _missing(self, service: Service) -> list[str]:
-        before, pool = self.released.of(service.pool, service.key), self.pool(service.pool)
+        before, pool = self.previous(service), self.pool(service.pool)
         return _retention.missing(service, pool, before) if before and pool is not None else []
 
     def _to_restore(self, service: Service) -> list[str]:
-        if _retention.is_pinned(service) or self.status_writes[service.metadata.uid] >= MAX_STATUS_WRITES:
+        is_final = _retention.is_pinned(service) and service.key not in self.claims.rolled_back
+        if is_final or self.status_writes[service.metadata.uid] >= MAX_STATUS_WRITES:
             return []
         return self._missing(service)
 
@@ -104,16 +130,22 @@ class AddressKeeper:
         rival = self.service(holder)
         if rival is None:
             return False
+        if holder in self.claims.intruders:
+            return True
         if service.key in self.partner_deadlines_s and service.sharing and rival.sharing:
             return True
-        return address not in self.released.of(rival.pool, holder) and bool(self._to_restore(rival))
+        return address not in self.previous(rival) and bool(self._to_restore(rival))
 
     def _may_write_status(self, service: Service, pool: PoolSpec | None) -> bool:
         """Whether MetalLB should accept an address in the Service's status, which attracts clients until it is revoked.
 
         In case of doubt, MetalLB first has to give the Service some address of the pool.
         """
-        if pool is None or not self.is_served(service) or service_annotations.foreign_reason(service, pool):
+        if pool is None or service_annotations.foreign_reason(service, pool):
+            return False
+        if (claim := self.claims.awaited(service.key)) is not None and claim.balancer == service.balancer:
+            return True  # the clients are its own, and all other addresses may be withheld
+        if not self.is_served(service):
             return False
         uid = service.metadata.uid
         if service.addresses or uid in self.vacated:
@@ -122,20 +154,26 @@ class AddressKeeper:
 
     def writes(self, service: Service, now: str, in_group: Callable[[str], str]) -> Iterator[patches.Write]:
         """Yield the API writes for the Service's address, its MetalLB annotations and its AddressChanged condition."""
-        pool, restore = self.pool(service.pool), self._to_restore(service)
+        service = self.claims.effective(service)
+        restore = self._to_restore(service)
+        pool = self.claims.pool_for(service, (*restore, *service.asked))
         annotations = self._annotations(service, pool, restore)
         wanted = [each for each in annotations.get(ADDRESSES_ANNOTATION, "").split(",") if each]
         restoring = bool(set(wanted) & set(restore))
         if restoring and _retention.needs_status_write(service, wanted):
             if not self._may_write_status(service, pool):
                 annotations = self._annotations(service, pool, ())
-            elif not self.used.rivals(wanted[0], service):
+            elif not self.used.rivals(wanted[0], service) and self.handover.is_known(service.pool, wanted[0]):
                 yield _service_patches.assignment(service, wanted[0])
-        yield from _service_patches.for_service(service, annotations)
+        yield from _service_patches.for_service(service, self.handover.guarded(service, annotations))
         change = _retention.current_change(service)
         if pool is not None and not restoring and (lost := self._missing(service)) and self.is_assigned(service):
-            change = _retention.change_reason(service, pool, self.used, lost[0])
+            claimant = self.claims.blocker(service, lost[0])
+            change = _retention.change_reason(service, pool, self.used, lost[0], claimant)
         yield from _service_patches.for_address_change(service, change, now, in_group)
+
+    def _is_annotated(self, service: Service) -> bool:
+        return all(write.manager != ANNOTATION_MANAGER for write in self.writes(service, "", str))
 
     def _annotations(self, service: Service, pool: PoolSpec | None, restore: Iterable[str]) -> Mapping[str, str]:
         may_make_room = partial(self._may_make_room, service)

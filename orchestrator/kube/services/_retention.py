@@ -14,6 +14,7 @@ from collections.abc import Iterable
 
 from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
+from fsm.records._claims import release_command
 from orchestrator.kube.metallb.address_ranges import is_assignable
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, Service
@@ -65,10 +66,14 @@ def needs_status_write(service: Service, wanted: Iterable[str]) -> bool:
     return service.prefers_dual and len(by_version(service, wanted)) < len(service.versions)
 
 
-def change_reason(service: Service, pool: PoolSpec, used: AddressesInUse, lost: str) -> tuple[str, str]:
+def change_reason(
+    service: Service, pool: PoolSpec, used: AddressesInUse, lost: str, claimant: str = ""
+) -> tuple[str, str]:
     """Return the (reason, message) of the AddressChanged condition of a Service that did not get `lost` back."""
     if rivals := used.rivals(lost, service):
         reason, why = "AddressTaken", f"is in use by the Service {rivals[0]}"
+    elif claimant:
+        reason, why = "AddressClaimed", f"is kept for the vanished {claimant} until {release_command(claimant)}"
     elif not is_allowed(pool, lost):
         reason, why = "AddressExcluded", f"is reserved, excluded or no longer in EIPPool {pool.name}"
     else:

@@ -5,7 +5,7 @@ Tenants control Services, so writes to Services have a separate work queue and c
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from fsm.ports import Clock
@@ -13,18 +13,21 @@ from fsm.records import PoolSpec
 from orchestrator.daemon.clock import iso
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
-from orchestrator.kube.api.resources import SERVICES, Json
+from orchestrator.kube.api.resources import SERVICES, Json, Object
 from orchestrator.kube.api.workqueue import WorkItem, WorkQueue
 from orchestrator.kube.metallb._classes import with_class_advice
+from orchestrator.kube.metallb._offers import Offer
 from orchestrator.kube.metallb.address_ranges import free_count
 from orchestrator.kube.services import service_annotations
 from orchestrator.kube.services._address_keeper import AddressKeeper
+from orchestrator.kube.services._claim_sync import ClaimSync
 from orchestrator.kube.services._rewrites import Rewrites
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.released_addresses import ReleasedAddresses
 from orchestrator.kube.services.service import ANNOTATION_MANAGER, Served, Service, read_service
 from orchestrator.kube.services.service import WAITING as WAITING_CONDITION
 from orchestrator.kube.status import _service_patches, patches
+from orchestrator.store._claims import ClaimBook
 
 WAIT_S = 3.0
 """How long a Service may be pending before it gets a Waiting condition. MetalLB normally assigns an address sooner."""
@@ -51,6 +54,10 @@ class PoolLookup:
     """The `loadBalancerClass` that MetalLB serves, or `auto`."""
     status: Callable[[str], Json | None] = lambda name: {}
     """An EIPPool's status; None until the pools are listed."""
+    claims: ClaimBook = field(default_factory=ClaimBook)
+    declared: Callable[[str], Object | None] = lambda name: None
+    metallb_ranges: Callable[[str], Iterable[str]] = lambda name: ()
+    """The addresses in an EIPPool's IPAddressPool."""
 
 
 class ServiceController:
@@ -82,7 +89,27 @@ class ServiceController:
         self.queue = WorkQueue(api, self._plan, self._on_response, clock, wall_ms, log)
         self.used = AddressesInUse(self._service)
         self.released = ReleasedAddresses()
-        self._keeper = AddressKeeper(self.used, self.released, self._service, pools.accepted, self._is_served)
+        self._keeper = AddressKeeper(
+            self.used,
+            self.released,
+            self._service,
+            pools.accepted,
+            self._is_served,
+            book=pools.claims,
+            pool_object=pools.declared,
+            metallb_ranges=pools.metallb_ranges,
+            wall_ms=wall_ms,
+        )
+        self.claim_sync = ClaimSync(
+            self.informer,
+            self._keeper.claims,
+            self._keeper.handover,
+            lambda: pools.status("") is not None,
+            lambda pool: self._dependents.get(pool, ()),
+            self._enqueue,
+        )
+        self._marker_sent: set[str] = set()
+        """By UID. The pin marker alone is not written twice, as another controller may keep removing it."""
         self._loaded: set[str] = set()
         self._dependents: dict[str, dict[str, None]] = {}
         """Services indexed by the pool they name; pending Services also by each address they request."""
@@ -113,7 +140,11 @@ class ServiceController:
                 self._enqueue_dependents(address)
         if old is not None:
             self._on_update(old, new)
-        settled = new is not None and self._keeper.settle(new)
+        elif new is not None:
+            self._keeper.on_restored(new)
+        awaited = self._keeper.claims.awaited(key)
+        self.claim_sync.on_service(old, new)
+        settled = new is not None and (self._keeper.settle(new) or awaited != self._keeper.claims.awaited(key))
         for address in has if settled else ():
             self._enqueue_dependents(address)
         if had != has or settled or (has and _requirements(old) != _requirements(new)):
@@ -133,6 +164,7 @@ class ServiceController:
         """Handle an edit or a deletion, once `used` is up to date."""
         if new is None or new.metadata.uid != old.metadata.uid or new.addresses != old.addresses:
             self._rewrites.forget(old.metadata.uid)
+            self._marker_sent.discard(old.metadata.uid)
         if new is not None and (new.sharing, new.ports) != (old.sharing, old.ports):
             for address in new.addresses:
                 self._enqueue_dependents(address)
@@ -158,11 +190,13 @@ class ServiceController:
                 self._keeper.status_writes[write.uid] += 1
             elif exists and write.manager == ANNOTATION_MANAGER:
                 self._rewrites.record(write, self._clock.now())
+                self._marker_sent.add(write.uid)
             self.informer.update(response)
 
     def enqueue_pool(self, pool: str) -> None:
         """Queue an EIPPool's Services for reconciling if its spec, address exhaustion or MetalLB's status changed."""
         spec = self._pools.accepted(pool)
+        self.claim_sync.on_pool(pool, spec)
         has_free = [free_count(spec, self.used, version) > 0 for version in (4, 6)] if spec is not None else []
         state = spec, self._pools.metallb(), self._load(pool), *has_free
         if self._pool_states.get(pool) != state:
@@ -183,8 +217,11 @@ class ServiceController:
 
     def _enqueue_dependents(self, dependency: str) -> None:
         for key in self._dependents.get(dependency, ()):
-            self.queue.add((ANNOTATE, key))
-            self.queue.add((WAITING, key), WAIT_S)
+            self._enqueue(key)
+
+    def _enqueue(self, key: str) -> None:
+        self.queue.add((ANNOTATE, key))
+        self.queue.add((WAITING, key), WAIT_S)
 
     def _service(self, key: str) -> Service | None:
         namespace, _, name = key.partition("/")
@@ -192,7 +229,7 @@ class ServiceController:
 
     def _load(self, pool: str) -> bool:
         """Load an accepted pool's address records once Services and pools are listed; return whether that is done."""
-        ready = pool not in self._loaded and self.informer.synced and self._pools.accepted(pool) is not None
+        ready = pool not in self._loaded and self.claim_sync.is_ready() and self._pools.accepted(pool) is not None
         if ready and (status := self._pools.status(pool)) is not None:
             self._loaded.add(pool)
             self._keeper.load(pool, status)
@@ -205,10 +242,21 @@ class ServiceController:
         status = self._pools.status(pool) or {}
         return status.get("released", []), status.get("assigned", [])
 
+    def offer(self, pool: str) -> Offer | None:
+        """Return the pool's claimed addresses, or None while they are unknown."""
+        if (spec := self._pools.accepted(pool)) is None:
+            return Offer()
+        return self._keeper.handover.offer(spec) if self.claim_sync.may_offer(pool) else None
+
     def _address_writes(self, service: Service) -> Iterable[patches.Write]:
+        if not self.claim_sync.may_plan(service):
+            return ()
         if self._pools.accepted(service.pool) is not None and not self._load(service.pool):
             return ()
-        return self._keeper.writes(service, iso(self._wall_ms()) or "", self._in_group)
+        writes = list(self._keeper.writes(service, iso(self._wall_ms()) or "", self._in_group))
+        if not writes and service.metadata.uid not in self._marker_sent:
+            writes += _service_patches.for_marker(service)
+        return [_service_patches.with_pin_marker(service, write, self._in_group) for write in writes]
 
     def _plan(self, subject: WorkItem) -> Iterable[patches.Write]:
         kind, key = subject
@@ -230,7 +278,9 @@ class ServiceController:
                 return ()
             metallb, lb_class = self._pools.metallb(), self._served_class(service)
             reason = service_annotations.pending_reason(service, spec, self.used, metallb, lb_class)
-            if reason is None and (before := self.released.of(service.pool, key)):
+            if reason is None or reason[0] == "NotAssigned":
+                reason = self._keeper.handover.pending_reason(service) or reason
+            if reason is None and (before := self._keeper.previous(service)):
                 # This write also makes MetalLB retry, which it does not when another Service moves off the address.
                 hint = "if that lasts, see the Service's events and the pool's serviceAllocation"
                 reason = "Restoring", f"MetalLB has not yet given back {' and '.join(before)}; {hint}"

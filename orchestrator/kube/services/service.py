@@ -18,6 +18,8 @@ from orchestrator.kube.api.resources import BasicMetadata
 
 POOL_ANNOTATION, METALLB_ANNOTATION = f"{GROUP}/eip-pool", "metallb.io/address-pool"
 ADDRESSES_ANNOTATION = "metallb.io/loadBalancerIPs"
+PINNED_ANNOTATION = f"{GROUP}/pinned"
+"""A copy of the addresses that bgplb has requested. Unlike the field manager, it survives an export."""
 ANNOTATION_MANAGER = "bgplb-pool"
 """The field manager of the annotations that pass a Service's pool and address to MetalLB."""
 VERSIONS = {"IPv4": 4, "IPv6": 6}
@@ -116,6 +118,12 @@ class Service(msgspec.Struct, frozen=True):
     """The (reason, message) of its AddressChanged condition."""
     cilium_proxy: bool = False
     """Cilium made it for a Gateway or an Ingress."""
+    allocated_from: str = ""
+    """MetalLB's pool of its addresses."""
+    marked: bool = False
+    """It has the annotation `PINNED_ANNOTATION`."""
+    restored: bool = False
+    """bgplb's annotations were applied from an export, so another field manager owns them."""
 
     @property
     def probe_interval_s(self) -> int | None:
@@ -136,6 +144,7 @@ class _Annotations(msgspec.Struct, frozen=True):
     public: str = msgspec.field(name=PUBLIC_ANNOTATION, default="")
     outbound: str = msgspec.field(name=OUTBOUND_ANNOTATION, default="false")
     probe_interval: str = msgspec.field(name=PROBE_ANNOTATION, default="")
+    pinned: str = msgspec.field(name=PINNED_ANNOTATION, default="")
     forwarding_mode: str = msgspec.field(name="service.cilium.io/forwarding-mode", default="")
     source_ranges: str = msgspec.field(name="service.beta.kubernetes.io/load-balancer-source-ranges", default="")
     metallb_pool: str | None = msgspec.field(name=METALLB_ANNOTATION, default=None)
@@ -211,6 +220,7 @@ def _decoder(group: str) -> Callable[[bytes | msgspec.Raw], _RawService]:
         public: str = msgspec.field(name=f"{group}/public-address", default="")
         outbound: str = msgspec.field(name=f"{group}/outbound", default="false")
         probe_interval: str = msgspec.field(name=f"{group}/probe-interval", default="")
+        pinned: str = msgspec.field(name=f"{group}/pinned", default="")
 
     class Metadata(_Metadata, frozen=True):
         annotations: Annotations = Annotations()
@@ -226,9 +236,14 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
     raw = _decoder(group)(data)
     head, annotations, spec = raw.metadata, raw.metadata.annotations, raw.spec
     assigned = raw.status.load_balancer.ingress[:MAX_ASSIGNED]
-    ours = bytes(head.managed_fields).partition(_OURS)[2].partition(_NEXT)[0]
+    managed, marker = bytes(head.managed_fields), f'"f:{group}/pinned"'.encode()
+    fields = managed.partition(_OURS)[2].partition(_NEXT)[0]
+    is_our_pin = bool(annotations.pinned) and annotations.pinned == annotations.addresses
+    ours = frozenset(
+        each for each in (METALLB_ANNOTATION, ADDRESSES_ANNOTATION) if is_our_pin or each.encode() in fields
+    )
     other = annotations.legacy_addresses or spec.load_balancer_ip
-    overrides_pin = bool(other) and (not annotations.addresses or ADDRESSES_ANNOTATION.encode() in ours)
+    overrides_pin = bool(other) and (not annotations.addresses or ADDRESSES_ANNOTATION in ours)
     requested = (other if overrides_pin else annotations.addresses)[:MAX_ADDRESSES_LENGTH].split(",", 2)[:2]
     served_type, public = SERVED.replace(GROUP, group), annotations.public[:MAX_MESSAGE_LENGTH]
     served = next((each for each in raw.status.conditions if each.type == served_type), None)
@@ -242,7 +257,7 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
         pool=annotations.pool[:MAX_NAME_LENGTH],
         metallb_pool=annotations.metallb_pool[:MAX_NAME_LENGTH] if annotations.metallb_pool is not None else None,
         asked=tuple(_addresses(requested)),
-        ours=frozenset(each for each in (METALLB_ANNOTATION, ADDRESSES_ANNOTATION) if each.encode() in ours),
+        ours=ours,
         versions=tuple(VERSIONS[each] for each in spec.ip_families[:2] if each in VERSIONS) or (4,),
         balancer=spec.load_balancer_class[:MAX_CLASS_LENGTH],
         addresses=frozenset(_addresses(each.ip for each in assigned)),
@@ -267,6 +282,9 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
         prefers_dual=spec.ip_family_policy == "PreferDualStack",
         sharing=_sharing(annotations, spec),
         address_changed=_reason(raw.status, _ADDRESS_CHANGED.replace(GROUP, group)),
+        allocated_from=annotations.allocated_from[:MAX_NAME_LENGTH],
+        marked=bool(annotations.pinned),
+        restored=is_our_pin and (marker not in fields or managed.count(marker) > 1),
     )
 
 

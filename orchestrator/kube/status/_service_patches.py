@@ -9,6 +9,7 @@ from orchestrator.kube.services.service import (
     ADDRESSES_ANNOTATION,
     ANNOTATION_MANAGER,
     METALLB_ANNOTATION,
+    PINNED_ANNOTATION,
     PUBLIC_ANNOTATION,
     SERVED,
     WAITING,
@@ -42,6 +43,31 @@ def for_service(service: Service, desired: Mapping[str, str]) -> Iterator[Write]
         # A pin must not overwrite an address that the user has just requested.
         version = service.metadata.resource_version if service.addresses and ADDRESSES_ANNOTATION in desired else ""
         yield replace(_service_write(service, body, ANNOTATION_MANAGER), resource_version=version)
+
+
+def with_pin_marker(service: Service, write: Write, in_group: Callable[[str], str]) -> Write:
+    """Complete a write of `for_service` with the annotation that shows whose pin an exported Service has."""
+    if write.manager != ANNOTATION_MANAGER:
+        return write
+    annotations, marker = (
+        dict((write.body or {}).get("metadata", {}).get("annotations", {})),
+        in_group(PINNED_ANNOTATION),
+    )
+    if ADDRESSES_ANNOTATION in annotations:
+        annotations[marker] = annotations[ADDRESSES_ANNOTATION]
+    if service.restored:  # a field is removed only by its sole manager, so empty it first
+        annotations = dict.fromkeys((*service.ours, marker), "") | annotations
+    return replace(write, body={"metadata": {"annotations": annotations}}) if annotations else write
+
+
+def for_marker(service: Service) -> Iterator[Write]:
+    """Yield the API write, if any, that marks an earlier release's pin, or unmarks one that the user has replaced."""
+    is_our_pin = ADDRESSES_ANNOTATION in service.ours
+    if service.ours and service.addresses and service.marked != is_our_pin:
+        current = {METALLB_ANNOTATION: service.metallb_pool, ADDRESSES_ANNOTATION: ",".join(sorted(service.asked))}
+        body = {"metadata": {"annotations": {name: current[name] for name in service.ours}}}
+        write = _service_write(service, body, ANNOTATION_MANAGER)
+        yield replace(write, resource_version=service.metadata.resource_version)
 
 
 def for_waiting(service: Service, cause: tuple[str, str] | None, now: str, type_: str = WAITING) -> Iterator[Write]:

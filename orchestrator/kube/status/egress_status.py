@@ -9,6 +9,7 @@ from fsm.policy.table import SERVED, UNCONFIRMED, PolicyState
 from orchestrator.kube.api.resources import NETWORK_GATEWAYS, POLICIES, Json, Node, Object
 from orchestrator.kube.inputs.source import key_of
 from orchestrator.kube.status import patches
+from orchestrator.kube.status._assignments import assignment_fields
 from orchestrator.kube.status.events import egress_events
 from orchestrator.kube.status.pools import condition, mark_unconfirmed
 from orchestrator.store.cache import StoreCache
@@ -70,18 +71,20 @@ def for_policy(
     now: str,
     with_state: bool = True,
     unconfirmed: Collection[str] = (),
+    with_time: bool = True,
 ) -> Iterator[patches.Write]:
     """Yield the API write, if any, that updates a NetworkEgressPolicy's status.
 
-    `owned` says whether its namespace owns its VPC. `with_state` is False if the installed CRD lacks `status.state`.
+    `owned` says whether its namespace owns its VPC. `with_state` is False if the installed CRD lacks `status.state`,
+    and `with_time` if it lacks `status.assignedTime`.
     """
     key, generation, vpc = key_of(obj), obj.metadata.generation, obj.spec.get("vpcRef")
     spec = cache.egress_policies().get(key) if owned else None
     gateway = cache.network_gateways().get(spec.gateway) if spec is not None else None
     record = cache.pools.get(gateway.pool) if gateway is not None else None
     status: Json = {"observedGeneration": generation}
-    if spec is not None and spec.gateway:
-        status["assignedGatewayNode"] = spec.gateway
+    if owned:
+        status |= assignment_fields(obj, spec, with_time)
     if record is not None and record.owner:
         status["servingGatewayNode"] = record.owner
     errors = problems.get((POLICIES.kind, key), ())

@@ -1,7 +1,7 @@
 """Pure functions that compare Kubernetes objects with their desired state and yield the API writes needed."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from fsm.keys import MachineId
@@ -10,12 +10,14 @@ from fsm.text import name_list
 from orchestrator.kube.api.client import MANAGER
 from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, Json, Object, Resource
 from orchestrator.kube.inputs.source import FINALIZER
-from orchestrator.kube.metallb.address_ranges import _listed_last, free_text
+from orchestrator.kube.metallb._offers import Offer
+from orchestrator.kube.metallb.address_ranges import _listed_last, free_count, free_text
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import worker_status
 from orchestrator.kube.status.events import move_events, pool_events
 from orchestrator.kube.status.pools import (
     HANDSHAKE_TIME,
+    MAX_FREE,
     RESERVED_SUFFIX,
     GatewayViews,
     address_pools,
@@ -101,6 +103,8 @@ class StatusContext:
     """False if the installed EIPPool CRD lacks the field for it."""
     assigned: Sequence[Json] = ()
     """The pool's Services whose addresses bgplb keeps."""
+    offer: Offer | None = field(default_factory=Offer)
+    """The pool's claimed addresses; None while they are unknown."""
 
     def observed_generation(self, obj: Object) -> int:
         """Return the generation that a status describes. `kubectl wait` trusts conditions with the current one."""
@@ -121,7 +125,7 @@ def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
     if not objects.metallb_unavailable[0]:
         if spec is not None and not spec.deleted:
             yield from _metallb_pools(spec, objects, context)
-        elif obj is not None and _is_finalised(obj, cleaned_up):
+        elif _is_finalised(obj, cleaned_up) if obj is not None else managed and _was_deleted(name, cache):
             yield from (_metallb_pool(each, None, objects) for each in managed)
     yield from _route(name, cache, objects, context)
     problems = context.problems.get((POOLS.kind, name), ())
@@ -129,7 +133,14 @@ def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
         metallb = _allocatable(name, objects, pool, context.metallb_error)
         if spec is not None and spec.locator:
             metallb = condition("Allocatable", False, "EgressPool", "a NetworkGateway uses it for SNAT")
-        status = pool_status(cache, name, context.observed_generation(obj), problems, context.used, metallb)
+        offer, generation = context.offer or Offer(), context.observed_generation(obj)
+        if offer.withheld and metallb["reason"] == "Pending":
+            metallb = condition("Allocatable", False, "AddressClaimed", offer.message)
+        status = pool_status(cache, name, generation, problems, context.used, metallb)
+        if offer.message and spec is not None and context.used is not None:
+            spec = replace(spec, excluded=(*spec.excluded, *sorted(offer.withheld)))
+            status["addressesFree"] = min(sum(free_count(spec, context.used, each) for each in (4, 6)), MAX_FREE)
+            status["conditions"].append(condition("Claimed", True, "ObjectsVanished", offer.message, generation))
         for shard in cache.shard_records(name):
             mark_unconfirmed(status, shard, context.unconfirmed)
         if context.free_by_family and spec and context.used is not None and (free := free_text(spec, context.used)):
@@ -147,6 +158,11 @@ def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
         yield from status_write(POOLS, obj, status, context.now, tuple(pool_events(obj, status)))
 
 
+def _was_deleted(name: str, cache: StoreCache) -> bool:
+    """Whether etcd shows that a pool without an object was deleted, as opposed to not being restored yet."""
+    return name in cache.pool_specs() or any(each.name == name for each in cache.deleted_pools().values())
+
+
 def _pool_names(name: str) -> tuple[str, str]:
     return name, name + RESERVED_SUFFIX
 
@@ -156,8 +172,8 @@ def _metallb_pools(spec: PoolSpec, cluster: ClusterObjects, context: StatusConte
 
     An address is removed from one before it is added to the other, because MetalLB rejects overlapping pools.
     """
-    used = context.used
-    if used is None and (spec.excluded or spec.reservations or spec.leaving or context.released):
+    used, offer = context.used, context.offer
+    if offer is None or (used is None and (spec.excluded or spec.reservations or spec.leaving or context.released)):
         return  # the Services have not been listed yet
     specs = address_pools(spec, used or AddressesInUse())
     main, reserved = _pool_names(spec.name)
@@ -165,6 +181,10 @@ def _metallb_pools(spec: PoolSpec, cluster: ClusterObjects, context: StatusConte
     if main in specs and used is not None and spec.keep_addresses and not context.announced:
         released = (each for entry in context.released for each in entry["addresses"])
         specs[main]["addresses"] = _listed_last(specs[main]["addresses"], released, used)
+    if main in specs and offer.message:
+        specs[main]["addresses"] = offer.apply(specs[main]["addresses"])
+        if not specs[main]["addresses"]:
+            del specs[main]
     held = (cluster.address_pools.get(reserved) or Object()).spec.get("addresses", ())
     freed = set(held) - set(specs.get(reserved, {}).get("addresses", ()))
     for name in (reserved, main) if freed else (main, reserved):

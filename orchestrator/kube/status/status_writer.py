@@ -7,6 +7,7 @@ from typing import Any
 
 from fsm.keys import AgentKey, DesiredKey, Key, MachineKey, ObservedKey, SpecKey
 from fsm.ports import Clock
+from fsm.records._claims import CLAIMS_KIND
 from fsm.shards import pool_name
 from orchestrator.daemon.clock import iso
 from orchestrator.kube import egress_controller
@@ -18,6 +19,7 @@ from orchestrator.kube.metallb import advertisements
 from orchestrator.kube.metallb.metallb_queue import MetalLBQueue
 from orchestrator.kube.status import patches
 from orchestrator.kube.status import pools as status
+from orchestrator.kube.status._assignments import TIME_FIELD
 from orchestrator.kube.status.pools import RESERVED_SUFFIX
 from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
 from orchestrator.status.confirmation import confirmed_gateways
@@ -30,6 +32,7 @@ OLD_PEER_CRD_S = 600.0
 """How long an optional status field is left out after an outdated CRD rejected it."""
 OLD_METALLB_PAUSE_S = 60.0
 """How long writes to MetalLB pause after it rejects an unknown field. They then resume, in case it was upgraded."""
+_NEWER_POLICY_FIELDS = ("status.state", f"status.{TIME_FIELD}")
 
 
 class StatusWriter:
@@ -88,8 +91,10 @@ class StatusWriter:
                 self._watched.egress.on_key_changed(key)
                 if isinstance(key, AgentKey):
                     self._feed.invalidate()  # a gateway without a Node is kept while its agent is registered
-                accepted |= isinstance(key, SpecKey)
+                accepted |= isinstance(key, SpecKey) and key.kind != CLAIMS_KIND
             self._feed.tick()
+            for name in services.claim_sync.tick(self._cache.pool_specs().values(), self._clock.now()):
+                self.queue.add((POOLS.kind, name), 0.0)
             if accepted:
                 self._feed.wake.set()
                 self._feed.update_problems()
@@ -165,6 +170,7 @@ class StatusWriter:
                 context = replace(context, assigned=assigned)
             error = self.address_pools.errors().get(name, "")
             context = replace(context, released=released, announced=announced, metallb_error=error)
+            context = replace(context, offer=self._watched.services.offer(name))
             if self._clock.now() < self._old_pool_crd_until_s:
                 context = replace(context, free_by_family=False)
         elif self._clock.now() < self._old_peer_crd_until_s:
@@ -177,8 +183,8 @@ class StatusWriter:
         if isinstance(response, bytes):
             if not self._watched.egress.on_response(write.resource, response):
                 self._watched.objects.get(write.resource, metallb).update(response)
-        elif response.unknown_field == "status.state" and write.resource.kind in egress_controller.KINDS:
-            self._watched.egress.crd_outdated()
+        elif response.unknown_field in _NEWER_POLICY_FIELDS and write.resource.kind in egress_controller.KINDS:
+            self._watched.egress.crd_outdated(response.unknown_field.removeprefix("status."))
         elif response.unknown_field.endswith(status.HANDSHAKE_TIME):
             self._old_peer_crd_until_s = self._clock.now() + OLD_PEER_CRD_S
         elif response.unknown_field.endswith(patches.FREE_BY_FAMILY):

@@ -24,6 +24,7 @@ from fsm.keys import (
 )
 from fsm.kinds import KINDS, machine_of
 from fsm.records._address_lists import PackedList
+from fsm.records._claims import CLAIMS_KIND, ClaimBucket
 from fsm.records._servers import RECORD_TYPES
 from fsm.records.outages import OUTAGE_TYPE, Outage
 
@@ -67,6 +68,7 @@ LAYOUT: Mapping[type[Key], tuple[str, Mapping[str, type]]] = {
             IDENTITY_KIND: records.Identity,
             LEADER_STATUS_KIND: records.LeaderStatus,
             DELETED_POOL_KIND: records.DeletedPool,
+            CLAIMS_KIND: ClaimBucket,
             **RECORD_TYPES,
         },
     ),

@@ -80,6 +80,10 @@ spec:
                 x-kubernetes-validations:
                 - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
+              assignedTime:
+                description: 'When it was assigned; after a restore, the later one counts. Allowed: an RFC 3339 time.'
+                type: string
+                maxLength: 32
               servingGatewayNode:
                 description: 'Gateway that forwards its packets now. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'',
                   joined by dots, 63 characters at most.'
@@ -100,12 +104,13 @@ spec:
                     the edges announce the pool. `Progressing`: a change is under way. `Degraded`: the object works, but may
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
                     `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
-                    source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway.'
+                    source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway. `Claimed`:
+                    addresses are kept for objects that the cluster has lost.'
                   type: object
                   properties:
                     type:
                       description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
-                        Shrinking, Accepted or PortsAvailable.'
+                        Shrinking, Claimed, Accepted or PortsAvailable.'
                       type: string
                       maxLength: 316
                     status:

@@ -121,12 +121,13 @@ spec:
                     the edges announce the pool. `Progressing`: a change is under way. `Degraded`: the object works, but may
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
                     `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
-                    source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway.'
+                    source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway. `Claimed`:
+                    addresses are kept for objects that the cluster has lost.'
                   type: object
                   properties:
                     type:
                       description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
-                        Shrinking, Accepted or PortsAvailable.'
+                        Shrinking, Claimed, Accepted or PortsAvailable.'
                       type: string
                       maxLength: 316
                     status:

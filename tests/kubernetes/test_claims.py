@@ -1,0 +1,115 @@
+"""Egress assignments outlast the loss of the cluster or of etcd's recent state, with a running orchestrator."""
+
+import pytest
+
+from fsm.placement import rank
+from fsm.records import EgressPolicySpec
+from fsm.records._claims import CLAIMS_KIND, RELEASE_VERB, ClaimBucket
+from orchestrator.kube.api.resources import GROUPS, NAMESPACES, NETWORK_GATEWAYS, POLICIES, POOLS
+from orchestrator.store.port import Delete
+from tests.kubernetes import test_controller
+from tests.kubernetes.kubectl import GROUP, METALLB, WEB, ready
+from tests.leader.model import KEYS
+
+fake_server, operator_on_fake_api = test_controller.fake_server, test_controller.operator_on_fake_api
+TEAM, KEY = POLICIES.in_namespace("team"), KEYS.spec(POLICIES.kind, "team.web")
+HASHED, OTHER = rank("team.web", ("out-1", "out-2"))
+
+
+async def request(operator, *words):
+    world = operator.orchestrators.world
+    name = world.submit(*words, "a test")
+    await operator.orchestrators.until(lambda: world.answer(name).answer, "an answer")
+    return world.answer(name)
+
+
+async def release(operator, owner):
+    kind, _, name = owner.partition("/")
+    await operator.orchestrators.until(lambda: owner in vanished(operator), "the claim is stored")
+    return await request(operator, RELEASE_VERB, name.replace("/", "."), kind)
+
+
+def vanished(operator):
+    world = operator.orchestrators.world
+    buckets = (world.read(key, ClaimBucket) for key in world.keys_under(f"spec/{CLAIMS_KIND}/"))
+    return {owner for bucket in buckets for owner, claim in bucket.claims.items() if claim.vanished_ms}
+
+
+def stored(operator):
+    return operator.orchestrators.world.read(KEY, EgressPolicySpec)
+
+
+async def add_pool(operator, name):
+    await operator.apply(GROUPS, "group", GROUP)
+    await operator.apply(POOLS, name, WEB | {"addresses": [f"192.0.2.20{name[-1]}/32"]})
+
+
+async def add_gateway(operator, name):
+    await add_pool(operator, name)
+    spec = {"poolRef": name, "egressSID": f"2001:db8:a{name[-1]}::/48", "inner": [f"100.7{name[-1]}.0.0/18"]}
+    await operator.apply(NETWORK_GATEWAYS, name, spec)
+    await operator.until(NETWORK_GATEWAYS, name, ready, "it is served")
+
+
+async def add_policy(operator):
+    """Apply the policy, and return its first assignment."""
+    head = {"name": "team", "labels": {"vpc.networking.example.net/vpc-1": ""}}
+    await operator.api.apply(f"{NAMESPACES.path}/team", {"metadata": head}, "kubectl")
+    await operator.apply(TEAM, "web", {"vpcRef": "vpc-1", "vpcAttachmentRef": "lan"})
+    return assigned(await operator.until(TEAM, "web", assigned, "it is assigned"))
+
+
+def assigned(policy):
+    return policy.get("status", {}).get("assignedGatewayNode")
+
+
+@pytest.fixture
+async def site(operator_on_fake_api):
+    """A policy whose NetworkGateway is not the one that a new policy would get."""
+    operator, _ = operator_on_fake_api
+    await operator.start()
+    await add_gateway(operator, OTHER)
+    await add_policy(operator)
+    await add_gateway(operator, HASHED)
+    return operator_on_fake_api
+
+
+async def test_a_vanished_policy_loses_its_routes_and_waits_for_its_own_gateway(site):
+    operator, server = site
+    await server.forget()
+    await operator.orchestrators.until(lambda: stored(operator) is None, "it may no longer send")
+    assert "NetworkEgressPolicy/team/web" in vanished(operator)
+    await operator.orchestrators.kill("orch-1")
+    await operator.start("orch-2")
+    await add_gateway(operator, HASHED)
+    assert await add_policy(operator) == OTHER
+    await add_pool(operator, OTHER)
+    await operator.until(POOLS, OTHER, lambda found: f"release NetworkGateway/{OTHER}" in str(found), "it is claimed")
+    assert await operator.get(METALLB, OTHER) is None
+    await add_gateway(operator, OTHER)
+    await operator.orchestrators.until(lambda: not vanished(operator), "all claims have ended")
+    assert stored(operator).gateway == OTHER
+
+
+async def test_a_deleted_policy_claims_nothing(site):
+    operator, _ = site
+    await operator.delete(TEAM, "web")
+    await operator.orchestrators.until(lambda: stored(operator) is None, "it is deleted")
+    assert (vanished(operator), await add_policy(operator)) == (set(), HASHED)
+
+
+async def test_the_cluster_remembers_what_an_older_backup_lacks(site):
+    operator, _ = site
+    orchestrators = operator.orchestrators
+    await orchestrators.kill("orch-1")
+    orchestrators.world.server.commit([Delete(KEY)])
+    await operator.start("orch-2")
+    await orchestrators.until(lambda: stored(operator), "it is stored again")
+    backup = stored(operator)
+    assert backup.gateway == OTHER
+    assert (await request(operator, "egress-reassign", "team.web", HASHED)).accepted
+    await operator.until(TEAM, "web", lambda found: assigned(found) == HASHED, "it is published")
+    await orchestrators.kill("orch-2")
+    orchestrators.world.put(KEY, backup)
+    await operator.start("orch-3")
+    await orchestrators.until(lambda: stored(operator).gateway == HASHED, "the later assignment counts")

@@ -1,0 +1,94 @@
+"""What a new leader makes of the Services' claims. test_claimed_addresses.py runs them against MetalLB."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace as edited
+
+from fsm.records import Reservation
+from fsm.records._claims import Claim
+from orchestrator.kube.api.resources import BasicMetadata, Metadata, Object
+from orchestrator.kube.services._handover import MAX_WAIT_S
+from orchestrator.kube.services.allocation import ANNOTATE, PoolLookup, ServiceController
+from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, PINNED_ANNOTATION
+from orchestrator.store._claims import ClaimBook
+from tests.kubernetes.test_address_keeper import NEW, OLD, POOL, PREFER, TCP, UDP, service
+
+SHOP = "Service/shops/shop"
+LISTED = {"assigned": [{"service": "shops/shop", "addresses": [OLD]}]}
+
+
+def shop(uid="new", version="200", **fields):
+    return edited(service(**fields), metadata=BasicMetadata("shop", "shops", uid, version), created="2030")
+
+
+class Leader:
+    """A Service controller whose claims say that `shop` had OLD."""
+
+    def __init__(self, pool=POOL, pool_uid="new", status=None):
+        self.pool, self.book = pool, ClaimBook()
+        self.book.put(SHOP, Claim((OLD,), "web", uid="old", created="2030", version=100, pool_uid="old"))
+        obj = Object(Metadata("web", uid=pool_uid), status=status or {})
+        pools = PoolLookup(
+            {"web": pool}.get, bool, lambda: ("", ""), "", lambda _: obj.status, self.book, lambda _: obj
+        )
+        api, clock = SimpleNamespace(in_group=str, group="networking.example.net"), SimpleNamespace(now=float)
+        self.controller = ServiceController(api, clock, lambda: 1, print, pools, list)
+
+    async def lists(self, *services, now_s=0.0):
+        await self.controller.informer._replace_cache({("shops", x.metadata.name): x for x in services}, "1")
+        self.controller.claim_sync.tick([self.pool], now_s)
+        return self.controller.offer("web")
+
+    def annotation(self, name, annotation=ADDRESSES_ANNOTATION):
+        bodies = (write.body for write in self.controller._plan((ANNOTATE, f"shops/{name}")))
+        return next((body["metadata"]["annotations"].get(annotation) for body in bodies if "metadata" in body), None)
+
+
+CASES = {
+    "rebuilt": ({}, [], True),
+    "deleted while there was no leader": ({"pool_uid": "old", "status": LISTED}, [], False),
+    "newer than the snapshot": ({"pool_uid": "old"}, [], True),
+    "only the pool is restored, with its status": ({"status": LISTED}, [], True),
+    "a newcomer has just got it": ({}, [service("other", OLD)], True),
+    "two newcomers share it": ({}, [service("a", OLD, **TCP), service("b", OLD, **UDP)], True),
+    "another is in service with it": ({}, [service("other", OLD, OLD)], False),
+    "the same without a pin": ({"status": {"owner": "gw-a"}}, [service("other", OLD, **PREFER)], False),
+    "reserved": ({"pool": replace(POOL, reservations=(Reservation(OLD, "a", "b"),))}, [], False),
+    "keepAddresses is off": ({"pool": replace(POOL, keep_addresses=False)}, [], False),
+    "it now requests another": ({}, [shop(asked=(NEW,))], False),
+}
+
+
+@pytest.mark.parametrize(("options", "services", "withheld"), CASES.values(), ids=CASES)
+async def test_whether_the_address_is_withheld(options, services, withheld):
+    assert (await Leader(**options).lists(*services)).withheld == ({OLD} if withheld else set())
+
+
+@pytest.mark.parametrize(("uid", "version", "expected"), [("old", "50", OLD), ("old", "200", NEW), ("new", "5", NEW)])
+async def test_a_pinned_service_moves_only_if_the_cluster_went_back(uid, version, expected):
+    await (leader := Leader()).lists(shop(uid, version, has=NEW, pin=NEW))
+    assert leader.book.get(SHOP).addresses == (expected,)
+    assert leader.annotation("shop") == leader.annotation("shop", PINNED_ANNOTATION) == expected
+
+
+async def test_a_stale_claim_does_not_block_the_service_that_has_had_the_address_since():
+    await (leader := Leader()).lists(other := service("other", OLD, OLD))
+    del leader.controller.informer.objects["shops", "other"]
+    leader.controller._on_service(other, None)
+    assert not (await leader.lists(service("other"))).withheld
+    assert leader.annotation("other") == OLD
+
+
+@pytest.mark.parametrize(("named", "now_s"), [("web.claimed", 0.0), ("web", MAX_WAIT_S)])
+async def test_an_address_returns_once_its_owner_requests_it_and_newcomers_are_parked(named, now_s):
+    leader = Leader(replace(POOL, addresses=(f"{OLD}/32",)))
+    assert leader.controller.offer("web") is None
+    assert not (await leader.lists(shop())).returning
+    assert not (await leader.lists(shop(pin=OLD), service("other"))).returning
+    assert leader.annotation("other", METALLB_ANNOTATION) == "web.claimed"
+    offer = await leader.lists(shop(pin=OLD), edited(service("other"), metallb_pool=named), now_s=now_s)
+    assert offer.apply(["192.0.2.0/30"]) == ["192.0.2.1-192.0.2.3", f"{OLD}/32"]
+    await leader.lists(shop(has=OLD, pin=OLD))
+    assert (leader.book.vanished, leader.book.get(SHOP).uid) == ({}, "new")
