@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 import msgspec
 
-from orchestrator.kube.api.informer import deep_recursion
 from orchestrator.kube.api.resources import SERVICES, Json
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.services.service import PUBLIC_ANNOTATION
@@ -34,8 +33,7 @@ def removal_patch(write: Write, response: bytes, in_group: Callable[[str], str])
     is_own_status = write.subresource == "status" and write.resource.kind != SERVICES.kind
     if not (is_own_status or write.manager in (FINALIZER_MANAGER, *CONDITION_BY_MANAGER)):
         return None
-    with deep_recursion():
-        found = msgspec.json.decode(response, type=_Applied)
+    found = msgspec.json.decode(response, type=_Applied)
     sent_metadata, sent_status = ((write.body or {}).get(part, {}) for part in ("metadata", "status"))
     metadata: Json = {}
     status: Json = {}
