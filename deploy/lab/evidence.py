@@ -9,7 +9,7 @@ from bgplb_lab import observe
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab
 
-LOG_PATTERNS = ("*/log/*.log", "*/var-log/pods/*/*/*.log")
+LOG_PATTERNS = ("*/log/*.log", "*/var-log/*.log", "*/var-log/pods/*/*/*.log")
 """The logs of services and pods. Nothing else is copied, because the hosts' disks hold keys."""
 QUERIES: dict[str, dict[str, object]] = {
     "status.json": {"cmd": "status"},

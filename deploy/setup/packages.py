@@ -30,7 +30,9 @@ NEEDED = {
 }
 # For the tests on a stock kernel in a VM; too large to install by default.
 NEEDED_FOR_VM = {
+    "apparmor": "the container runtime's default profile in the virtual nodes",
     "busybox-static": "the virtual machine's early user space",
+    "e2fsprogs": "the virtual nodes' disks",
     "ipvsadm": "IPVS services",
     "kmod": "indexing the arm64 kernel's modules",
     "linux-image-amd64": "the stock kernel; it is booted in the virtual machine only",

@@ -41,11 +41,10 @@ def gateway_node(machine: Host) -> Host:
     return replace(machine, ports=ports, nft=CLUSTER_FIREWALL + openings)
 
 
-def topology(mode: ProxyMode, network: Conditions = NETWORK, servers: int = 1) -> Topology:
+def topology(mode: ProxyMode, network: Conditions = NETWORK, servers: int = 1, gateways: int = 2) -> Topology:
     """The lab with real nodes, without its etcd. The edges are plain servers, and the first has a routed prefix."""
-    lab = standard.topology(
-        standard.Options(servers, pods=True, profile=standard.HOME.profile, proxy_mode=mode, network=network)
-    )
+    options = standard.Options(servers, pods=True, profile=standard.HOME.profile, proxy_mode=mode, network=network)
+    lab = standard.topology(replace(options, gateways=gateways))
     machines = {name: machine for name, machine in lab.machines.items() if machine.role is not Role.ETCD}
     machines |= {name: gateway_node(machines[name]) for name in lab.gateways}
     worker = machines["worker-1"]

@@ -2,12 +2,12 @@
 
 import json
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 from bgplb_lab import control
-from bgplb_lab.egress.tenants import PORT, SERVER, SERVER_IPV6, TENANTS
+from bgplb_lab.egress.tenants import PORT, SERVER, SERVER_IPV6, TENANTS, Tenant
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab
 
@@ -49,7 +49,10 @@ def summary(work: WorkloadStats) -> str:
 
 @contextmanager
 def run_workload(
-    lab: Lab, connections: int = CONNECTIONS, datagram_interval_s: float | None = None
+    lab: Lab,
+    connections: int = CONNECTIONS,
+    datagram_interval_s: float | None = None,
+    tenants: Sequence[Tenant] = TENANTS,
 ) -> Iterator[Callable[[str, str], WorkloadStats]]:
     """Run TCP and UDP traffic from the tenants, and yield a function that stops it and returns loss statistics.
 
@@ -67,7 +70,7 @@ def run_workload(
             stderr=subprocess.PIPE,
             text=True,
         )
-        for tenant in TENANTS
+        for tenant in tenants
     ]
 
     def finish(event: str, owner: str) -> WorkloadStats:
