@@ -70,7 +70,7 @@ test-slow: setup-system site ## the system and chaos tests that are owed, stales
 	@$(PYTHON) deploy/setup/setup.py --rivals --traffic --rpm
 	env --unset=MAKEFLAGS $(BIN)/python -m tests.slow $(if $(AREA),--area $(AREA)) $(OPTIONS)
 
-test-debian13: setup ## setup, demo, BIRD 2 and 3, etcd and packages inside a fresh Debian 13 (root; STEPS=...: only these)
+test-debian13: setup ## setup, 'test', demo, BIRD 2 and 3, etcd and packages inside a fresh Debian 13 (root; STEPS=...: only these)
 	$(BIN)/python -m tests.debian13 $(STEPS)
 
 quick: setup ## the tests of 'check', without lint

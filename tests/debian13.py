@@ -16,7 +16,7 @@ from tests.style.sources import REPOSITORY
 
 INSTALL = "apt-get install -qq -o Dpkg::Use-Pty=0 --no-install-recommends"
 BIRD_TESTS = ".venv/bin/pytest -q tests/contract/bird tests/birdctl"
-COMMIT = "git init -q; git add -A; git commit -qm test --allow-empty"
+COMMIT = "git add -A; git commit -qm test --allow-empty"
 """The package build takes its version from git."""
 STEPS = {
     "setup": f"apt-get update; {INSTALL} git make python3 bird3; make setup; bird --version 2>&1 | grep 'version 3'",
@@ -24,6 +24,7 @@ STEPS = {
     "demo-bird3": f"{INSTALL} bird3; make demo",
     "bird2": f"{INSTALL} bird2; {BIRD_TESTS}",
     "demo-bird2": f"{INSTALL} bird2; make demo",
+    "test": f"{INSTALL} bird2; make test",
     "etcd": ".venv/bin/pytest -q -m 'not system and not chaos' tests/contract/store tests/contract/auth",
     "etcd-setup": ".venv/bin/pytest -q tests/contract/site",
     "packages": f"{COMMIT}; .venv/bin/pytest -q tests/packages --ignore=tests/packages/test_platforms.py",
@@ -80,13 +81,15 @@ def copy(source: Path, target: Path, follow_symlinks: bool = True) -> None:
 
 
 def copy_checkout(clone: Path) -> None:
-    """Copy the working tree, with uncommitted changes and without ignored files."""
+    """Copy the working tree, with uncommitted changes and without ignored files, and the releases' history."""
     for old in clone.glob("[!.]*"):
         shutil.rmtree(old) if old.is_dir() else old.unlink()
     command = ["git", "ls-files", "--cached", "--others", "--exclude-standard"]
     for name in subprocess.check_output(command, cwd=REPOSITORY, text=True).splitlines():
         if (REPOSITORY / name).exists():
             copy(REPOSITORY / name, clone / name, follow_symlinks=False)
+    for verb, *words in (["init"], ["fetch", REPOSITORY], ["reset", "FETCH_HEAD"]):
+        subprocess.run(["git", "-C", clone, verb, "--quiet", *words], check=True)
 
 
 def run(root: Path, minimal: Path, script: str) -> bool:
