@@ -125,6 +125,7 @@ AREAS = {
         *_files("packages", "built installed notify repository wheel"),
         *_labs("host_lifecycle quick_start quick_start_wheel"),
     ),
+    "own-python": _files("packages", "own_python"),
     "platforms": _files("packages", "known_faults platforms"),
     "host-defaults": _files("packages", "host_defaults"),
     "busy-clients": _files("packages", "busy_clients"),
