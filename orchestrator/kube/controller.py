@@ -93,7 +93,8 @@ class Controller:
                 await api.close()
             for (namespace, service), each in lister.objects.items():
                 used.update(f"{namespace}/{service}", frozenset(), each.addresses)
-        return occupancy(pool, used)
+        buckets = self.leader.cache.claim_buckets().values()
+        return occupancy(pool, used, (each for bucket in buckets for each in bucket.claims.items()))
 
     async def run(self) -> NoReturn:
         """Run the informers and work queues whenever this replica is the leader, restarting them after any error."""

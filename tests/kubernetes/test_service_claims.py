@@ -11,6 +11,7 @@ from fsm.records._claims import Claim
 from orchestrator.kube.api.resources import BasicMetadata, Metadata, Object
 from orchestrator.kube.services._handover import MAX_WAIT_S
 from orchestrator.kube.services.allocation import ANNOTATE, PoolLookup, ServiceController
+from orchestrator.kube.services.occupancy import occupancy
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, PINNED_ANNOTATION
 from orchestrator.store._claims import ClaimBook
 from tests.kubernetes.test_address_keeper import NEW, OLD, POOL, PREFER, TCP, UDP, service
@@ -92,3 +93,9 @@ async def test_an_address_returns_once_its_owner_requests_it_and_newcomers_are_p
     assert offer.apply(["192.0.2.0/30"]) == ["192.0.2.1-192.0.2.3", f"{OLD}/32"]
     await leader.lists(shop(has=OLD, pin=OLD))
     assert (leader.book.vanished, leader.book.get(SHOP).uid) == ({}, "new")
+
+
+async def test_a_claimed_address_is_not_reported_as_free():
+    await (leader := Leader()).lists()
+    report = occupancy(POOL, leader.controller.used, leader.book.items())
+    assert (report["claimed"], report["free"], report["of"]) == ([OLD], {"IPv4": 7}, {"IPv4": 8})

@@ -127,6 +127,8 @@ def addresses(
     for what, label in (("excluded", "Excluded"), ("leaving", "Pending removal (still in use)")):
         if found[what]:
             print(f"{label}: {', '.join(found[what])}")
+    if claimed := found.get("claimed"):
+        print(f"Claimed (see 'bgplb claim list'): {', '.join(claimed)}")
 
 
 def _query_orchestrator(env: Environment, socket: Path | None, request: dict[str, object]) -> dict[str, Any]:

@@ -159,8 +159,8 @@ class ServiceClaims:
 
     def _reindex(self, owner: str) -> None:
         before = self._indexed.pop(owner, frozenset())
-        if (claim := self.book.vanished.get(owner)) is not None and not owner.startswith(SERVING_KINDS):
-            self._indexed[owner] = frozenset(claim.addresses).difference(claim.taken)
+        if (claim := self.book.vanished.get(owner)) is not None:
+            self._indexed[owner] = kept_addresses(owner, claim)
         self._index.update(owner, before, self._indexed.get(owner, frozenset()))
 
     # ---- queries ---------------------------------------------------------------------------------------------------
@@ -197,7 +197,7 @@ class ServiceClaims:
         if not owners or self._is_entitled(service, address) or self._is_in_service(address, service.key):
             return ""
         pool = self.pool(service.pool or service.allocated_from)
-        return owners[0] if pool is not None and _is_withheld(pool, address, owners) else ""
+        return owners[0] if pool is not None and is_withheld(pool, address, owners) else ""
 
     def _is_entitled(self, service: Service, address: str) -> bool:
         own = self.book.get(PREFIX + service.key)
@@ -207,7 +207,7 @@ class ServiceClaims:
         """Yield the pool's addresses that wait for the owners of their claims, with those."""
         for prefix in pool.addresses if self.book.vanished else ():
             for address, owners in self._vanished().holders(span(prefix)):
-                if _is_withheld(pool, address, owners) and not self._is_in_service(address):
+                if is_withheld(pool, address, owners) and not self._is_in_service(address):
                     yield address, owners
 
     def is_outstanding(self, address: str) -> bool:
@@ -248,7 +248,13 @@ class ServiceClaims:
         return self._index
 
 
-def _is_withheld(pool: PoolSpec, address: str, owners: tuple[str, ...]) -> bool:
+def kept_addresses(owner: str, claim: Claim) -> frozenset[str]:
+    """Return the addresses that wait for a vanished owner."""
+    waits = claim.vanished_ms and not owner.startswith(SERVING_KINDS)
+    return frozenset(claim.addresses if waits else ()).difference(claim.taken)
+
+
+def is_withheld(pool: PoolSpec, address: str, owners: tuple[str, ...]) -> bool:
     """A reservation outranks a claim, and `keepAddresses: false` ends those of Services."""
     if pool.locator or any(each.address == address for each in pool.reservations):
         return False
