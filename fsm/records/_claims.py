@@ -34,6 +34,8 @@ class Claim:
     gateway: str = ""
     """A policy's NetworkGateway."""
     assigned_ms: int = 0
+    ports: tuple[tuple[str, str, int], ...] = ()
+    """A vanished Service's ports of the edges' own address, as (EdgeGateway, protocol, port)."""
 
 
 @dataclass(frozen=True, slots=True)

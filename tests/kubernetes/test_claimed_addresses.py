@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from orchestrator.kube.api.resources import GROUPS, POOLS
-from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, PINNED_ANNOTATION, POOL_ANNOTATION, WAITING
+from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, PINNED_ANNOTATION, POOL_ANNOTATION, SERVED, WAITING
 from tests.kubernetes import test_metallb
 from tests.kubernetes.generated_services import manifest
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, ready
@@ -143,3 +143,21 @@ async def test_exported_services_can_be_changed_like_the_originals(operator, clu
     await has(operator, "asks", "192.0.2.3")
     ours = {ADDRESSES_ANNOTATION, PINNED_ANNOTATION, "metallb.io/address-pool"}
     await operator.until(OURS, "leaves", lambda found: ours.isdisjoint(annotations(found)), "nothing is left")
+
+
+async def test_a_port_of_the_servers_address_waits_for_its_service(operator, cluster):
+    async def told(name, text):
+        await operator.until(OURS, name, lambda found: reason(found, SERVED) and text in str(found["status"]), text)
+
+    sharing = SMALL | {"sharedPorts": [{"protocol": "TCP", "port": 80}]}
+    shop, admin = manifest("shop", "web"), manifest("admin", "web")
+    await with_pool(operator, sharing)
+    await created(operator, shop, admin)
+    await told("admin", "belongs to the Service default/shop")
+    await lose_cluster(operator, cluster)
+    await operator.start("orch-2")
+    await with_pool(operator, sharing)
+    await apply(operator, admin)
+    await told("admin", "bgplb claim release Service/default/shop")
+    await apply(operator, shop)
+    await told("admin", "belongs to the Service default/shop")

@@ -8,11 +8,13 @@ from msgspec.structs import replace as edited
 
 from fsm.records import Reservation
 from fsm.records._claims import Claim
+from fsm.records.forwarding import PortMapping
+from fsm.records.services import PoolServices, PortClaim
 from orchestrator.kube.api.resources import BasicMetadata, Metadata, Object
 from orchestrator.kube.services._handover import MAX_WAIT_S
 from orchestrator.kube.services.allocation import ANNOTATE, PoolLookup, ServiceController
 from orchestrator.kube.services.occupancy import occupancy
-from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, PINNED_ANNOTATION
+from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, PINNED_ANNOTATION, Served
 from orchestrator.store._claims import ClaimBook
 from tests.kubernetes.test_address_keeper import NEW, OLD, POOL, PREFER, TCP, UDP, service
 
@@ -99,3 +101,11 @@ async def test_a_claimed_address_is_not_reported_as_free():
     await (leader := Leader()).lists()
     report = occupancy(POOL, leader.controller.used, leader.book.items())
     assert (report["claimed"], report["free"], report["of"]) == ([OLD], {"IPv4": 7}, {"IPv4": 8})
+
+
+@pytest.mark.parametrize(("reason", "kept"), [("PortTaken", (("group", "tcp", 53),)), ("Served", ())])
+async def test_a_shared_port_is_kept_unless_another_service_has_it_by_now(reason, kept):
+    claim = PortClaim("shops/shop", PortMapping("", "tcp", 53, 53, OLD))
+    leader = Leader(POOL.with_services(PoolServices(claims=(claim,))))
+    await leader.lists(service("other", NEW, NEW, served=Served(reason, "", "203.0.113.1"), **TCP))
+    assert leader.book.get(SHOP).ports == kept

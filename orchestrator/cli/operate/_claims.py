@@ -35,7 +35,7 @@ def list_claims(ctx: typer.Context, output: FormatOption = Format.TABLE, config:
     if print_structured(document, output):
         return
     rows = [
-        (each["owner"], each["network_gateway"] or each["addresses"], each["expires"] or "released")
+        (each["owner"], each["network_gateway"] or each["addresses"] + each["ports"], each["expires"] or "released")
         for each in document["claims"]
     ]
     table(("OBJECT", "CLAIMS", "UNTIL"), rows, "No object has vanished.")
@@ -80,6 +80,7 @@ async def _read(store: Store, cli: CliConfig) -> dict[str, Any]:
         {
             "owner": owner,
             "addresses": [address for address in claim.addresses if address not in claim.taken],
+            "ports": [f"{port}/{protocol}" for _, protocol, port in claim.ports],
             "network_gateway": claim.gateway or None,
             "vanished": iso(claim.vanished_ms),
             "expires": iso(expires_ms(owner, claim)),

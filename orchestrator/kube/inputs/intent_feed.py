@@ -69,6 +69,7 @@ class IntentFeed:
         """The EIPPools and EdgeGateways from which `_intent` was built, by kind."""
         self._pools: Mapping[str, PoolSpec] = {}
         self._vanished = VanishedObjects(watched, leader.cache, leader.claims, wall_ms)
+        self._claims_revision = leader.claims.revision
         self._tracker = ServiceTracker()
         self.targets = TargetSelector()
         self._pods_changed_s = -inf
@@ -87,6 +88,9 @@ class IntentFeed:
         """Act on Nodes that have been NotReady for long enough, and choose the pods to probe."""
         self._follow_plugin()
         self._follow_missed_pods()
+        if self._claims_revision != self._leader.claims.revision and self._watched.services.claim_sync.is_ready():
+            self._claims_revision = self._leader.claims.revision
+            self.wake.set()
         if self._lifecycle.tick(self._cache.groups().values(), self._clock.now(), not self._watched.nodes.error):
             self.wake.set()
 
@@ -207,8 +211,8 @@ class IntentFeed:
                 # Validating a thousand new pools takes about 100 ms, too long to block the leader's event loop.
                 declared = await asyncio.to_thread(index.build_intent, *inputs, *accepted, egress)
                 egress_objects = {(resource.kind, key_of(each)): each for resource, each in egress}
-            while not self._leader.claims.is_open:
-                await self._clock.sleep(POLL_INTERVAL_S)
+            while not self._leader.claims.is_open or self._watched.services.informer.replacing:
+                await self._clock.sleep(MIN_INTERVAL_S)
             intent = self._vanished.apply(declared, egress_objects)
             intent = self._with_services(apply_usage(intent, self._watched.used(), self._cache.pool_specs()))
             if self._follow_nodes:
@@ -238,6 +242,8 @@ class IntentFeed:
         gateways = {group.name: set(group.gateways) for group in self._cache.groups().values()}
         for group in intent.edge_gateways:
             gateways.setdefault(group.name, set()).update(group.gateways)
+        if self._watched.services.claim_sync.is_ready():  # it reads vanished Services' ports from the stored specs
+            self._tracker.kept_ports.update(self._leader.claims.vanished, self._cache.pool_specs().values())
         services = self._watched.services.informer
         endpoints = self._watched.endpoints.of if self._watched.endpoints.synced else None
         pods, used = self._pod_view(intent), self._watched.services.used

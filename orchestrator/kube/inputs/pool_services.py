@@ -18,6 +18,7 @@ from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.inputs.service_targets import _is_proxied
+from orchestrator.kube.services._kept_ports import KeptPorts
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import PodView, assign_sources
 from orchestrator.kube.services.port_claims import Assignment, PoolMember, assign, excess_port_reasons
@@ -65,6 +66,7 @@ class ServiceTracker:
         self._demanding = Derived[ObjectKey, Service](lambda service: service if _concerns_any_pool(service) else None)
         self._addresses = Derived[str, tuple[str, ...]](lambda pool: pool.addresses)
         self._indexed: tuple[object, PrefixIndex[str] | None] = None, None
+        self.kept_ports = KeptPorts()
         self.due_s = inf
         """When `apply` must be called again, because an endpoint stops counting as starting."""
         self.pools: dict[str, str] | None = None
@@ -128,7 +130,9 @@ class ServiceTracker:
         members = self._members(pools, cluster)
         sharing = [member for pool_members in members.values() for member in pool_members if member.pool.shared_ports]
         without_manifest = (pool for name, pool in stored.items() if name not in pools)
-        ports = assign(sharing, (*pools.values(), *without_manifest), stored) if sharing else Assignment()
+        ports = (
+            assign(sharing, (*pools.values(), *without_manifest), stored, self.kept_ports) if sharing else Assignment()
+        )
         outbound = [each for found in members.values() for each in found if each.service.outbound is not None]
         sources = assign_sources(outbound, cluster.pods, gateways, stored)
         self.outbound_namespaces = {member.service.metadata.namespace for member in outbound}

@@ -36,7 +36,7 @@ class ClaimSync:
             return False
         if (before := self._compared) != (book.loads, informer.replacements):
             self._compared, self._revision = (book.loads, informer.replacements), -1
-            self.claims.find_vanished(new_leader=before is None)
+            self.claims.find_vanished(informer.objects.values(), new_leader=before is None)
             for service in informer.objects.values():
                 self.claims.observe(service, listed=service.key not in self.claims.intruders)
         return True

@@ -11,7 +11,7 @@
 A Service in service is never evicted. Only an *intruder* is, to which MetalLB has just given a claimed address.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from msgspec.structs import replace as edited
@@ -22,6 +22,7 @@ from fsm.records._claims import SERVING_KINDS, Claim, expires_ms, release_comman
 from orchestrator.daemon.clock import iso
 from orchestrator.kube.api.resources import Object
 from orchestrator.kube.services import _retention
+from orchestrator.kube.services._kept_ports import ports_to_keep
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.released_addresses import MAX_RELEASED, ReleasedAddresses
 from orchestrator.kube.services.service import Service
@@ -51,7 +52,7 @@ class ServiceClaims:
 
     # ---- updates ---------------------------------------------------------------------------------------------------
 
-    def find_vanished(self, *, new_leader: bool) -> None:
+    def find_vanished(self, services: Collection[Service], *, new_leader: bool) -> None:
         """Compare the claims with a complete list of Services. Then `observe` each Service."""
         for owner, claim in self.book.items():
             if claim.vanished_ms or not owner.startswith(PREFIX):
@@ -69,7 +70,8 @@ class ServiceClaims:
                 self.rolled_back.add(key)
             elif service.metadata.uid == claim.uid or (self._was_accepted(service) and not service.restored):
                 continue
-            self._put(owner, replace(claim, vanished_ms=self.wall_ms()))
+            ports = ports_to_keep(key, pool, services) if (pool := self.pool(claim.pool)) is not None else ()
+            self._put(owner, replace(claim, vanished_ms=self.wall_ms(), ports=ports))
 
     def forget(self, key: str) -> None:
         """End the claim of a deleted Service. One that had not got its addresses back yet may be created again."""

@@ -1,20 +1,19 @@
 """Assigns ports of the edges' own address to the Services of pools with `sharedPorts`. No I/O."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from fsm.records import PoolSpec
+from fsm.records._claims import release_command
 from fsm.records.forwarding import PortMapping, format_ports
 from fsm.records.services import PortClaim
 from fsm.text import name_list
+from orchestrator.kube.services._kept_ports import KeptPorts, Port, holdings
 from orchestrator.kube.services.service import MAX_PORTS, Service
 from orchestrator.kube.services.service_annotations import Reason
 
 MAX_CLAIMS = 256
 """Derived mappings per pool. Each is an nftables rule on the edge, and part of every routing command for the pool."""
-
-_Port = tuple[str, str, int]
-"""(EdgeGateway, protocol, port). A port has one holder for both IP versions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,26 +38,35 @@ class Assignment:
     denied: dict[tuple[str, str], list[Reason]] = field(default_factory=dict)
 
 
-def assign(members: Iterable[PoolMember], fixed: Iterable[PoolSpec], stored: Mapping[str, PoolSpec]) -> Assignment:
+def assign(
+    members: Iterable[PoolMember],
+    fixed: Iterable[PoolSpec],
+    stored: Mapping[str, PoolSpec],
+    kept: KeptPorts | None = None,
+) -> Assignment:
     """Decide which of their ports the Services `members` get. Each port is decided separately.
 
     The port mappings of the pools `fixed` take precedence. Then a port stays with the Service that has it according to
-    the specs in etcd (`stored`), and a free one goes to the oldest Service.
+    the specs in etcd (`stored`) or had it when it vanished (`kept`), and a free one goes to the oldest Service.
     """
     mapped: dict[str, list[tuple[str, PortMapping]]] = {}
     for pool in fixed:
         mapped.setdefault(pool.gateway_ref, []).extend((pool.name, each) for each in pool.port_mappings)
-    held = set(_holdings(stored.values()))
+    kept = kept or KeptPorts()
+    held = holdings(stored.values()) | kept.preferred
     requests = [
         (member, (member.pool.gateway_ref, *port))
         for member in sorted(members, key=lambda each: each.seniority)
         for port in member.service.ports
     ]
     requests.sort(key=lambda request: (request[0].service.key, request[1]) not in held)
-    result, holders = Assignment(), dict[_Port, str]()
+    result, holders = Assignment(), dict[Port, str]()
     for member, port in requests:
         key, claims = member.service.key, result.claims.setdefault(member.pool.name, [])
         reason = _forbidden(member, port, mapped.get(port[0], ())) or _unavailable(member, port, holders, len(claims))
+        if reason is None and (key, port) not in held and (owner := kept.withheld.get(port)):
+            text = f"port {port[2]}/{port[1]} is kept for the Service {owner}, which the cluster has lost"
+            reason = "PortTaken", f"{text}; restore it, or run {release_command(f'Service/{owner}')}"
         if reason is not None:
             result.denied.setdefault((member.pool.name, key), []).append(reason)
             continue
@@ -69,13 +77,7 @@ def assign(members: Iterable[PoolMember], fixed: Iterable[PoolSpec], stored: Map
     return result
 
 
-def _holdings(pools: Iterable[PoolSpec]) -> Iterator[tuple[str, _Port]]:
-    for pool in pools:
-        for claim in pool.services.claims if pool.services is not None else ():
-            yield claim.service, (pool.gateway_ref, claim.mapping.protocol, claim.mapping.port)
-
-
-def _forbidden(member: PoolMember, port: _Port, mapped: Sequence[tuple[str, PortMapping]]) -> Reason | None:
+def _forbidden(member: PoolMember, port: Port, mapped: Sequence[tuple[str, PortMapping]]) -> Reason | None:
     """Return why the administrator's manifests deny the Service this port, or None."""
     (_, protocol, number), pool = port, member.pool
     if not any(each.includes(protocol, number) for each in pool.shared_ports):
@@ -86,7 +88,7 @@ def _forbidden(member: PoolMember, port: _Port, mapped: Sequence[tuple[str, Port
     return ("PortTaken", f"port {number}/{protocol} is in portMappings of EIPPool {holder}") if holder else None
 
 
-def _unavailable(member: PoolMember, port: _Port, holders: Mapping[_Port, str], claims: int) -> Reason | None:
+def _unavailable(member: PoolMember, port: Port, holders: Mapping[Port, str], claims: int) -> Reason | None:
     """Return why other Services leave no room for this port, or None. The pool has `claims` mappings so far."""
     label = f"port {port[2]}/{port[1]}"
     if holders.get(port, member.service.key) != member.service.key:
