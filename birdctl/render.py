@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from ipaddress import IPv4Address
 from pathlib import Path
+from zlib import crc32
 
 from birdctl import names
 from birdctl.commands import Address, Network
@@ -84,6 +85,9 @@ class EdgeConfig:
     operator's filter statements, such as `if net = 192.0.2.240/28 then accept;`. They run after ours in the import
     filters of both IP versions. `local_include` is a file of top-level statements, included last. Both must exist.
     If `signal_only` is not empty, the kernel table gets only those prefixes and what `import_extra` accepts.
+
+    `checksums` adds a checksum of its prefixes to each filter, in a test that never matches. BIRD takes some prefix
+    sets for equal, such as a /26 and its /25, and would not ask again for a route that the old filter had rejected.
     """
 
     router_id: IPv4Address
@@ -96,6 +100,7 @@ class EdgeConfig:
     import_extra: Path | None = None
     local_include: Path | None = None
     signal_only: tuple[Network, ...] = ()
+    checksums: bool = False
 
     def __post_init__(self) -> None:
         _check_bgp(self.asn, self.bgp_port, self.hold_time_s, self.sessions)
@@ -215,7 +220,7 @@ def edge_text(config: EdgeConfig) -> str:
     for session in config.sessions:
         session_versions = _versions(session.accept)
         parts += [
-            _filter(names.import_filter(session.name, version), session.accept, version, config.import_extra)
+            _filter(names.import_filter(session.name, version), session.accept, version, config)
             for version in session_versions
         ]
         channels = [
@@ -311,7 +316,7 @@ def _fabric(config: GatewayConfig, fabric: Fabric) -> str:
 def _signal(version: int, config: EdgeConfig) -> str:
     name, selection, export = names.signal_protocol(version), "", "all"
     if config.signal_only:
-        selection = _filter(f"{name}_out", config.signal_only, version, config.import_extra)
+        selection = _filter(f"{name}_out", config.signal_only, version, config)
         export = f"filter {name}_out"
     return (
         f"{selection}protocol kernel {name} {{\n"
@@ -333,9 +338,11 @@ def _bfd(bfd: Bfd, sessions: Sequence[BgpSession], *others: str) -> str:
     return f"protocol bfd {names.PREFIX}bfd {{\n\taccept direct;\n\tstrict bind on;\n{interfaces}}}\n"
 
 
-def _filter(name: str, prefixes: Iterable[Network], version: int, extra: Path | None) -> str:
+def _filter(name: str, prefixes: Iterable[Network], version: int, config: EdgeConfig) -> str:
     accept = ", ".join(str(prefix) for prefix in _of_version(prefixes, version))
-    hook = f'\tinclude "{_include_path(extra)}";\n' if extra is not None else ""
+    hook = f'\tinclude "{_include_path(config.import_extra)}";\n' if config.import_extra is not None else ""
+    if config.checksums:
+        hook += f"\tif net.len = {crc32(accept.encode()) >> 1 | 256} then reject;\n"
     return f"filter {name} {{\n\tif net ~ [ {accept} ] then accept;\n{hook}\treject;\n}}\n"
 
 

@@ -241,6 +241,7 @@ def bird_config(config: EdgeAgentConfig, tunnel_config: TunnelConfig) -> EdgeCon
         import_extra=config.bird.import_extra,
         local_include=config.bird.local_include,
         signal_only=probes if is_polled(tunnel_config) else (),
+        checksums=True,
     )
 
 

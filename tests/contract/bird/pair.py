@@ -127,6 +127,7 @@ class Pair:
             sessions=(session,),
             bfd=BFD,
             import_extra=extra,
+            checksums=True,
         )
 
     def gateway_config(self) -> GatewayConfig:

@@ -204,8 +204,13 @@ async def test_changed_accept_list_takes_effect_without_a_session_reset(
     before = await until_up(edge, EDGE_SESSION)
     await on_edge.configure(edge_text(config))
     await until_seen(real, {*PROBES, POOL_4, POOL_6})
+    wider = POOL_4.supernet()  # without a checksum, BIRD sees no difference between the two filters
+    await applier.announce(Announcements((replace(WEB, prefixes=(wider, POOL_6)),)))
+    await until_seen(real, {POOL_6}, {POOL_4, wider})
+    await on_edge.configure(edge_text(replace(config, sessions=(replace(session, accept=(*PROBES, wider, POOL_6)),))))
+    await until_seen(real, {wider, POOL_6})
     await on_edge.configure(edge_text(replace(config, sessions=(replace(session, accept=PROBES),))))
-    await until_seen(real, set(PROBES), {POOL_4, POOL_6})
+    await until_seen(real, set(PROBES), {wider, POOL_6})
     assert same_timestamp(await until_up(edge, EDGE_SESSION), before)
 
 
