@@ -91,7 +91,7 @@ AREAS = {
     "security": (*_folders("trust"), *_labs("keys login secrets")),
     "failover": _labs("busy failover gateway_losses long_path lost_and_frozen manual outside_ipv6 stalled_tunnel"),
     "server": _labs("server_faults"),
-    "spread": _labs("spread spread_paths"),
+    "spread": _labs("resizing spread spread_paths"),
     "edges": _labs("edge_paths edges second_server"),
     "control-plane": _labs("clocks control_plane_losses leadership withdraw"),
     "health": _labs("gray_failure ipv6 pool_health telemetry"),

@@ -6,6 +6,10 @@ another is rerouted first too, since that lets no further gateway send.
 
 WireGuard takes microseconds for each prefix. A mass failover therefore grants a *cover* first: the same addresses,
 aggregated. Once the traffic has moved, the pools' own prefixes replace it.
+
+When a pool is resized, its new prefixes get their routes and AllowedIPs before the old ones lose theirs. An old prefix
+inside a new one stays in the gateway's AllowedIPs as a *remnant*, until the new one is revoked. Removing it earlier
+would drop packets: on the parking peer it would be the longest match, and replacing a peer's list is not atomic.
 """
 
 import asyncio
@@ -19,6 +23,8 @@ from dataplane.errors import KernelTimeout, suppress_errno
 from dataplane.model import Route
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.wireguard.port import PeerState, PeerUpdate, WireGuard
+from fsm.fence import overlapping
+from fsm.overlap import span
 from fsm.ports import Clock
 from fsm.records import EdgePool
 from fsm.shards import MAX_SPREAD
@@ -84,6 +90,10 @@ class Steering:
         """By tunnel interface, the pool prefixes in its gateway's AllowedIPs."""
         self._covered: dict[str, tuple[AbstractSet[str], AbstractSet[str]]] = {}
         """By tunnel interface, the aggregates of a cover that may be in force, and the prefixes that it stands for."""
+        self._remnants: dict[str, dict[str, str]] = {}
+        """By tunnel interface, each remnant with the pool prefix that contains it. They are not in `_allowed`."""
+        self._shadowed: set[str] = set()
+        """The tunnel interfaces whose parking peer may have a former prefix, which would hide part of a wider one."""
 
     def routes_of(self, shard: int) -> PoolRoutes:
         return self._shard_routes[shard] if shard else self.routes
@@ -91,7 +101,7 @@ class Steering:
     async def sync_allowed_ips(self, links: Mapping[str, TunnelLink], held: frozenset[str]) -> None:
         """Read each tunnel's AllowedIPs into the cache, and revoke those not in `held`, the current pool prefixes.
 
-        A gateway's own tunnel and probe addresses are kept.
+        A gateway's own tunnel and probe addresses are kept, and so are remnants.
         """
         found: dict[str, set[str]] = {}
         for tunnel in links.values():
@@ -100,6 +110,10 @@ class Steering:
             allowed = peers[tunnel.public_key].allowed_ips if tunnel.public_key in peers else frozenset()
             parked = peers[self._parking_key].allowed_ips if self._parking_key in peers else frozenset()
             surplus = allowed - tunnel.permanent_ips - held
+            known = self._remnants.get(tunnel.device, {}).items()
+            remnants = {prefix: wider for prefix, wider in known if prefix in allowed and wider in held}
+            remnants |= _inside(surplus.difference(remnants), allowed & held)
+            self._remnants[tunnel.device], surplus = remnants, surplus.difference(remnants)
             if surplus:
                 await self._wireguard.update(tunnel.device, [PeerUpdate(self._parking_key, add_allowed_ips=surplus)])
             # A long list is dropped, because a cover would have to clear it during a failover.
@@ -108,7 +122,7 @@ class Steering:
                 # The parking peer carries no traffic, so replacing its list is safe.
                 update = PeerUpdate(self._parking_key, replace_allowed_ips=retained)
                 await self._wireguard.update(tunnel.device, [update])
-            found[tunnel.device] = set(allowed & held)
+            found[tunnel.device] = set(allowed & held).difference(remnants)
         self._allowed = found
 
     async def _peers(self, tunnel: TunnelLink) -> Mapping[str, PeerState]:
@@ -136,12 +150,33 @@ class Steering:
             (targets.setdefault(command.owner, set()) if command.owner else ownerless).update(command.prefixes)
         removed = ownerless.difference(*targets.values())
         routes = self.routes_of(commands[0].shard if commands else 0)
+        resized = _overlapped(removed, set[str]().union(*targets.values())) if removed else set()
+        if removed - resized:
+            await routes.remove(removed - resized)
         if removed:
-            await routes.remove(removed)
+            draining = {prefix for command in commands if command.planned for prefix in command.prefixes} - removed
+            for name, tunnel in links.items():
+                await self._carry_over(
+                    tunnel, removed, draining.union(targets.get(name, ()), self.shared.needed_by(name))
+                )
         unplanned = [c for c in commands if not c.planned or c.owner is None]
         revocation = self.park(unplanned, links, gone=removed)
         phases = await self._switch(revocation, routes, targets, {}, links, mtu, await_revocation=True)
+        if resized:
+            await routes.remove(resized)
         return await self.read_back([(c, phases if c.owner is not None else {}) for c in commands], links)
+
+    async def _carry_over(self, tunnel: TunnelLink, removed: set[str], kept: set[str]) -> None:
+        """Prepare the revocation of `removed`, so that it spares the addresses in `kept`. This admits no new source."""
+        await self._replace_cover(tunnel)
+        allowed, remnants = self._allowed.setdefault(tunnel.device, set()), self._remnants.setdefault(tunnel.device, {})
+        leaving = (allowed & removed).union(prefix for prefix, wider in remnants.items() if wider in removed)
+        if narrower := _inside(kept, leaving).keys():
+            allowed.update(narrower)  # first, since a grant that fails may have been applied
+            await self._grant(tunnel, narrower, None)
+        remnants |= _inside(leaving - kept, kept)
+        allowed.difference_update(remnants)
+        self._shadowed.add(tunnel.device)
 
     async def fail_over(
         self, targets: Targets, links: Mapping[str, TunnelLink], mtu: int, covers: Targets
@@ -210,14 +245,22 @@ class Steering:
         return {"withdraw": (withdrawn - started) * 1000, "peer_move": (moved - started) * 1000}
 
     async def _grant(self, tunnel: TunnelLink, prefixes: AbstractSet[str], cover: AbstractSet[str] | None) -> None:
+        unpark = PeerUpdate(self._parking_key, replace_allowed_ips=frozenset())  # a longer prefix there would win
         if cover is None or tunnel.device in self._covered:
-            updates = [PeerUpdate(tunnel.public_key, add_allowed_ips=frozenset(prefixes))]
+            updates = [unpark] if tunnel.device in self._shadowed else []
+            updates.append(PeerUpdate(tunnel.public_key, add_allowed_ips=frozenset(prefixes)))
         else:
             allowed = self._allowed.get(tunnel.device, ())
             self._covered[tunnel.device] = {p for p in cover if p not in prefixes and p not in allowed}, prefixes
-            unpark = PeerUpdate(self._parking_key, replace_allowed_ips=frozenset())  # a longer prefix there would win
             updates = [unpark, PeerUpdate(tunnel.public_key, add_allowed_ips=frozenset(cover))]
         await self._wireguard.update(tunnel.device, updates)
+        self._shadowed.discard(tunnel.device)
+        self._forget_remnants(tunnel, prefixes)
+
+    def _forget_remnants(self, tunnel: TunnelLink, prefixes: AbstractSet[str]) -> None:
+        remnants = self._remnants.get(tunnel.device, {})
+        for prefix in [prefix for prefix in remnants if prefix in prefixes]:
+            del remnants[prefix]
 
     async def _replace_cover(self, tunnel: TunnelLink) -> None:
         """Grant the prefixes that the tunnel's cover stands for, if it has one, and then revoke the cover."""
@@ -260,17 +303,23 @@ class Steering:
         allowed = self._allowed.get(tunnel.device, set())
         contained = any(allowed <= prefixes for prefixes in others)  # the usual case, which needs no copy
         revoked = allowed if contained else set[str]().union(*(allowed & prefixes for prefixes in others))
-        if revoked and not dead and (needed := self.shared.needed_by(tunnel.gateway)):  # `fail_over` moves no shard
-            revoked = revoked - needed
-        if not revoked:
+        known = self._remnants.get(tunnel.device, {})
+        remnants = {prefix for prefix, wider in known.items() if any(wider in prefixes for prefixes in others)}
+        # `fail_over` moves no shard.
+        if (revoked or remnants) and not dead and (needed := self.shared.needed_by(tunnel.gateway)):
+            revoked, remnants = revoked - needed, {prefix for prefix in remnants if known[prefix] not in needed}
+        if remnants:
+            self._shadowed.add(tunnel.device)
+        elif not revoked:
             return
         revokes_all = len(revoked) == len(allowed)
         if dead and revokes_all and len(revoked) >= MIN_CLEAR_PREFIXES:
             update = PeerUpdate(tunnel.public_key, replace_allowed_ips=tunnel.permanent_ips)
         else:
-            update = PeerUpdate(self._parking_key, add_allowed_ips=frozenset(revoked))
+            update = PeerUpdate(self._parking_key, add_allowed_ips=frozenset((*revoked, *remnants)))
         with suppress_errno(errno.ENODEV):  # a missing interface accepts nothing
             await self._wireguard.update(tunnel.device, [update])
+        self._forget_remnants(tunnel, remnants)
         if revokes_all:
             self._allowed[tunnel.device] = set()
         else:
@@ -295,7 +344,8 @@ class Steering:
         for tunnel in links.values():
             peer = (await self._peers(tunnel)).get(tunnel.public_key)
             allowed[tunnel.gateway] = peer.allowed_ips if peer else frozenset()
-            self._allowed[tunnel.device] = set(allowed[tunnel.gateway] - tunnel.permanent_ips)
+            others = tunnel.permanent_ips.union(self._remnants.get(tunnel.device, ()))
+            self._allowed[tunnel.device] = set(allowed[tunnel.gateway] - others)
         owners = {command.owner for command, _ in commands}
         exclusive = {owner: _exclusive_prefixes(owner, links, routes, allowed) for owner in owners if owner}
         results = []
@@ -309,6 +359,22 @@ class Steering:
             else:
                 results.append(_read_back(command, links, routes, allowed, phases, self.ipv6_disabled))
         return results
+
+
+def _overlapped(prefixes: AbstractSet[str], others: AbstractSet[str]) -> set[str]:
+    """Return those of `prefixes` that share addresses with one of `others`."""
+    return {prefix for prefix, found in overlapping(prefixes, others).items() if not others.isdisjoint(found)}
+
+
+def _inside(prefixes: AbstractSet[str], others: AbstractSet[str]) -> dict[str, str]:
+    """Map each of `prefixes` that is a proper subnet of one of `others` to that one."""
+    overlaps = overlapping(prefixes, others).items() if prefixes and others else ()
+    return {x: other for x, found in overlaps for other in found if other in others and _size(other) > _size(x)}
+
+
+def _size(prefix: str) -> int:
+    _, first, last = span(prefix)
+    return last - first + 1
 
 
 def _exclusive_prefixes(
