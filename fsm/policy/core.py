@@ -162,7 +162,7 @@ def _removal_event(policy: EgressPolicySpec, view: PolicyView) -> Trigger | None
 
 
 def _is_removed(retired: RetiredRoute, policy: EgressPolicySpec, view: PolicyView) -> bool:
-    if retired.node not in view.attachments.reports or not view.is_published(policy, retired.node):
+    if view.current_report(retired.node) is None or not view.is_published(policy, retired.node):
         return False
     if view.attachments.reports[retired.node].flushing:
         return False
@@ -205,6 +205,8 @@ def _route_health_event(policy: EgressPolicySpec, view: PolicyView) -> Trigger:
         keeping = {key.agent for key, x in view.desired.items() if isinstance(x, GatewayEgress) and x.released}
         if behind := keeping - view.attachments.reports.keys():
             text += f", or start the agent on {name_list(behind)}, which has yet to release former addresses"
+        if hint := view.restore_hint():
+            text += f"; {hint}"
         return Trigger(E.ROUTE_ERROR, text)
     if failure:
         return Trigger(E.ROUTE_ERROR, failure)

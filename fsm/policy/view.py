@@ -1,14 +1,17 @@
 """Inputs of the egress policy state machine: NetworkGateways, pools, agent reports."""
 
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from hashlib import blake2b
 from ipaddress import ip_interface, ip_network
+from itertools import chain
 
 from fsm.health._egress_paths import PathIndex
 from fsm.keys import DesiredKey
+from fsm.overlap import PrefixIndex, span
 from fsm.policy import srv6
+from fsm.policy._recovery import first_index, tenant_id
 from fsm.records import (
     Attachment,
     EgressPolicySpec,
@@ -20,7 +23,8 @@ from fsm.records import (
     PoolRecord,
     TenantSlot,
 )
-from fsm.records._egress import DEFAULT_CONNECTION_LIMIT
+from fsm.records._egress import DEFAULT_CONNECTION_LIMIT, EgressRecovery
+from fsm.text import name_list
 
 SHARED_PORTS = 32_256
 """Half of a public address's ports, which a tenant's nodes share unless the operator has set another limit."""
@@ -80,7 +84,7 @@ class Attachments:
 class PolicyView:
     """A snapshot of NetworkGateways, pools and agent reports, against which all egress policies are evaluated.
 
-    `desired` is the nodes' desired egress state as stored in etcd.
+    `desired` is the nodes' desired egress state as stored in etcd. `recovery` is None unless the store was restored.
     """
 
     gateways: Mapping[str, NetworkGatewaySpec]
@@ -88,6 +92,7 @@ class PolicyView:
     attachments: Attachments
     desired: Mapping[DesiredKey, object]
     agent_reports: Mapping[tuple[str, str], object]
+    recovery: EgressRecovery | None = None
 
     def route(self, policy: EgressPolicySpec, node: str) -> EgressRoute | None:
         """Return the egress route that the policy needs on `node`; None if the tenant has no source address there."""
@@ -134,7 +139,48 @@ class PolicyView:
 
     def is_published(self, policy: EgressPolicySpec, node: str) -> bool:
         """Return whether the egress route stored in etcd for `node` equals the one that the policy now needs there."""
-        return self.desired.get(DesiredKey("node", node, "tenant", policy.name)) == self.route(policy, node)
+        stored = self.desired.get(DesiredKey("node", node, "tenant", policy.name))
+        return (replace(stored, generation="") if isinstance(stored, EgressRoute) else None) == self.route(policy, node)
+
+    def current_report(self, host: str) -> EgressReport | None:
+        """Return the host's report, unless it was made for the store that a restore has replaced."""
+        report = self.attachments.reports.get(host)
+        return None if report and self.recovery and report.generation not in ("", self.recovery.generation) else report
+
+    def inherited_index(self, policy: EgressPolicySpec, node: str) -> int | None:
+        """Return the index of the address that a lost store gave the policy, if `node` reports still using it."""
+        report, gateway = self.current_report(node), self.gateways.get(policy.gateway)
+        if report is None or gateway is None or not report.inherited_routes:
+            return None
+        address = report.inherited_routes.get(tenant_id(policy.name, policy.vpc, policy.attachment))
+        indices = (span(address)[1] - span(block)[1] - 1 for block in gateway.inner if address)
+        return next((index for index in indices if address in _host_prefixes(gateway.inner, index)), None)
+
+    def is_in_use(self, policy: EgressPolicySpec, node: str) -> bool:
+        """Return whether `node` has the address that the policy lists for it. An older agent takes it unchecked."""
+        report, route = self.current_report(node), self.route(policy, node)
+        attachment = self.attachments.of(policy.vpc, policy.attachment).get(node)
+        if report is None or route is None or attachment is None:
+            return False
+        if not report.generation or attachment.route == route_id(policy.name, route):
+            return True
+        return self.inherited_index(policy, node) == policy.places[node].number
+
+    def awaited_hosts(self) -> set[str]:
+        """Return the hosts for whose sake inner addresses are kept back since a restore."""
+        if self.recovery is None:
+            return set()
+        gateways = {key.agent for key in self.desired if key.type == "egress"}
+        return gateways.difference(self.recovery.verified, self.recovery.forgotten).union(self.recovery.held.hosts)
+
+    def restore_hint(self) -> str:
+        """Name the silent hosts for which inner addresses are kept back, and the fix; empty if there are none."""
+        if not (silent := self.awaited_hosts() - self.attachments.reports.keys()):
+            return ""
+        return (
+            f"inner addresses from before the restore are held for {name_list(silent)}: start the node agent, or run "
+            "'bgplb egress forget' for a decommissioned host"
+        )
 
     def confirmation(self, policy: EgressPolicySpec, node: str) -> tuple[bool, str]:
         """Return (confirmed, error): whether `node` reports the policy's route, and why it cannot install or use it."""
@@ -158,17 +204,23 @@ class InnerAddressAllocator:
 
     Each is an index into the CIDR blocks in `NetworkGatewaySpec.inner`. An instance is valid for one reconcile pass
     over the policies. An address is free once no policy has it, its compute node has confirmed its removal, and no
-    record in the nodes' stored `desired` state lists it, not even as released.
+    record in the nodes' stored `desired` state lists it, not even as released. After a restore, the rules of
+    `fsm.policy._recovery` apply as well.
     """
 
     def __init__(
-        self, policies: Iterable[EgressPolicySpec], desired: Mapping[DesiredKey, object] | None = None
+        self,
+        policies: Iterable[EgressPolicySpec],
+        desired: Mapping[DesiredKey, object] | None = None,
+        recovery: EgressRecovery | None = None,
     ) -> None:
+        self._recovery, self._verified = recovery, frozenset(recovery.verified if recovery else ())
+        self._held = PrefixIndex({prefix: {True} for prefix in recovery.held.prefixes} if recovery else {})
         self._desired, self._retired = desired or {}, set[str]()
         self._in_use: set[str] | None = None
         self._next_probe: dict[str, int] = {}
         self._holders: dict[tuple[str, int], tuple[str, str] | None] = {}
-        self._next: dict[str, int] = {}
+        self._candidates: dict[str, Iterator[int]] = {}
         for policy in policies:
             for node, slot in policy.places.items():
                 self._holders[policy.gateway, slot.number] = policy.name, node
@@ -183,24 +235,41 @@ class InnerAddressAllocator:
         keeps its address, because tenant traffic does not depend on the agent.
         """
         gateway = view.gateways[policy.gateway]
-        slots = {node: slot for node, slot in policy.places.items() if node not in view.attachments.reports}
+        slots = {node: slot for node, slot in policy.places.items() if view.current_report(node) is None}
         for node, attachment in view.attachments.of(policy.vpc, policy.attachment).items():
-            holder, slot = (policy.name, node), policy.places.get(node)
-            if slot and view.route(policy, node) and self._holders.get((gateway.name, slot.number)) == holder:
-                slots[node] = TenantSlot(slot.number, attachment.sid)
-            elif (index := self._allocate(gateway, holder)) is not None:
+            if view.current_report(node) is not None and (index := self._index_for(policy, node, view)) is not None:
+                self._holders[gateway.name, index] = policy.name, node
                 slots[node] = TenantSlot(index, attachment.sid)
         return slots
 
-    def _allocate(self, gateway: NetworkGatewaySpec, holder: tuple[str, str]) -> int | None:
-        index = self._next.get(gateway.name, 0)
-        while not self._is_free(gateway, index):
-            index += 1
-        self._next[gateway.name] = index
-        if not _host_prefixes(gateway.inner, index):
+    def _index_for(self, policy: EgressPolicySpec, node: str, view: PolicyView) -> int | None:
+        gateway, slot = view.gateways[policy.gateway], policy.places.get(node)
+        is_verified = self._recovery is None or node in self._verified
+        is_holder = slot is not None and self._holders.get((gateway.name, slot.number)) == (policy.name, node)
+        if slot and is_holder and view.route(policy, node) and (is_verified or view.is_in_use(policy, node)):
+            return slot.number
+        inherited = view.inherited_index(policy, node) if self._recovery else None
+        if inherited is not None and self._is_unassigned(gateway, inherited):
+            return inherited
+        if not is_verified:
             return None
-        self._holders[gateway.name, index] = holder
-        return index
+        if gateway.name not in self._candidates:
+            self._candidates[gateway.name] = self._search_order(gateway, view)
+        return next((index for index in self._candidates[gateway.name] if self._is_free(gateway, index)), None)
+
+    def _search_order(self, gateway: NetworkGatewaySpec, view: PolicyView) -> Iterator[int]:
+        """Return the indices to try. After a restore, all need one gateway's report, and the lower ones everyone's."""
+        capacity = min(map(srv6.capacity, gateway.inner), default=0)
+        if self._recovery is None:
+            return iter(range(capacity))
+        hosts = {key.agent for key in self._desired if (key.type, key.name) == ("egress", gateway.name)}
+        if hosts.isdisjoint(self._verified):
+            return iter(())
+        first = first_index(self._recovery.generation, capacity)
+        is_complete = hosts <= self._verified.union(self._recovery.forgotten)
+        routed = {x for report in view.attachments.reports.values() for x in report.inherited_routes.values()}
+        indices = chain(range(first, capacity), range(first if is_complete else 0))
+        return (index for index in indices if routed.isdisjoint(_host_prefixes(gateway.inner, index)))
 
     def allocate_probe(
         self, gateway: NetworkGatewaySpec, before: EgressRoute | None, ipv6: Collection[bool]
@@ -221,6 +290,11 @@ class InnerAddressAllocator:
         return (_host_prefixes(blocks, indices[0]), _host_prefixes(blocks, indices[1])) if len(indices) == 2 else None
 
     def _is_free(self, gateway: NetworkGatewaySpec, index: int) -> bool:
+        if not self._is_unassigned(gateway, index):
+            return False
+        return not any(map(self._held.holders, _host_prefixes(gateway.inner, index)))
+
+    def _is_unassigned(self, gateway: NetworkGatewaySpec, index: int) -> bool:
         if (gateway.name, index) in self._holders:
             return False
         if self._in_use is None:  # most passes allocate nothing

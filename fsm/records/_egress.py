@@ -1,6 +1,8 @@
-"""Parts of the egress records that concern path probes and connection limits."""
+"""Parts of the egress records that concern path probes, connection limits and restores."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from fsm.records.schema import SCHEMA
 
 EGRESS_CHECKS = "egress-checks"
 """The capability of a node agent that deletes outdated translations, and sends or passes path probes."""
@@ -11,6 +13,11 @@ DEFAULT_CONNECTION_LIMIT = 8192
 """Connections of one tenant on one compute node: an eighth of a public address's ports."""
 MAX_UNANSWERED = 512
 """The most failed spot checks that one compute node reports."""
+
+RECOVERY_KIND = "EgressRecovery"
+MAX_CLAIMED_PREFIXES, MAX_CLAIMED_HOSTS = 1024, 4096
+MAX_INHERITED_ROUTES = 2048
+"""The most routes of a lost store that one compute node reports. Any others may get new addresses."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,3 +52,27 @@ class PathResult:
     gateway: str
     family: str
     result: str
+
+
+@dataclass(frozen=True, slots=True)
+class InnerClaim:
+    """Inner addresses, as aggregated prefixes, and the compute nodes and gateways that may be using some of them."""
+
+    prefixes: tuple[str, ...] = ()
+    hosts: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class EgressRecovery:
+    """What the leader of a restored store has learnt about the inner addresses that the lost store had allocated.
+
+    Stored in etcd under `spec/EgressRecovery/site`. A store that was never restored has none.
+    """
+
+    generation: str
+    held: InnerClaim = field(default_factory=InnerClaim)
+    """These addresses get no new holder until each of these hosts has caught up, or is forgotten."""
+    verified: tuple[str, ...] = ()
+    """The hosts that have reported in this generation, and whose addresses in the policies agreed with that report."""
+    forgotten: tuple[str, ...] = ()
+    schema: int = SCHEMA

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from fsm.records._egress import PathProbe
+from fsm.records._egress import InnerClaim, PathProbe
 from fsm.records.cluster import Backend, PodTarget
 from fsm.records.forwarding import Forward, PortMapping, digest
 from fsm.records.outbound import SourceNat
@@ -207,6 +207,12 @@ class GatewayEgress:
     connection_limit: int = 0
     """The limit of each tenant's connections on one compute node, or 0."""
     limit_enforced: bool = False
+    generation: str = ""
+    """The generation of the store for which the leader wrote this. Empty from an older leader."""
+    reserved: InnerClaim | None = None
+    """For the gateway to remember: the site's addresses that await their removal, and all hosts that have any."""
+    unverified: tuple[str, ...] = ()
+    """Prefixes of the `tenants` that only a backup vouches for. A gateway may keep them, but not begin to serve one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +235,8 @@ class EgressRoute:
     ports: int = 0
     """The most TCP ports that it may use from this node towards one service, or 0."""
     probe: PathProbe | None = None
+    generation: str = ""
+    """As in `GatewayEgress`; empty for a probe."""
 
 
 HANDOVER = "handover"

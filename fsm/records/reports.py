@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from fsm.records._egress import PathResult
+from fsm.records._egress import InnerClaim, PathResult
 from fsm.records.checks import PLAIN, CheckBasis
 from fsm.records.cluster import ClusterReport
 from fsm.records.desired import Plan
@@ -302,6 +302,14 @@ class EgressReport:
     """On a gateway, the policies that exceed a connection limit which is not enforced."""
     unanswered: tuple[str, ...] = ()
     """On a compute node, the tenants' inner addresses that get no replies although its path probes' addresses do."""
+    generation: str = ""
+    """The generation of the store that this report is for. Empty from an older agent."""
+    outdated: bool = False
+    """Whether the host still uses desired state of another generation."""
+    inherited: InnerClaim | None = None
+    """On a gateway, the inner addresses that other generations had allocated."""
+    inherited_routes: Mapping[str, str] = field(default_factory=dict)
+    """On a compute node, the first inner address of each route from another generation, by `tenant_id`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,6 +76,11 @@ class StoreSession:
         return self._store_identity.refusal
 
     @property
+    def generation(self) -> str:
+        """The generation of the store that the agent last used; empty if it knows none."""
+        return self._store_identity.latest_generation
+
+    @property
     def save_error(self) -> str:
         """The error from saving the etcd store's generation ID and revision to local disk; empty if there is none."""
         return self._store_identity.save_error

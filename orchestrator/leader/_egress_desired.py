@@ -9,10 +9,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from fsm.keys import DesiredKey
+from fsm.overlap import aggregate
+from fsm.policy._recovery import UNVERIFIED, merge_claims
 from fsm.policy.srv6 import PROBE_REPLIES, sid
 from fsm.policy.view import InnerAddressAllocator, display_name
 from fsm.records import EdgeGatewaySpec, EgressRoute, GatewayEgress, NetworkGatewaySpec
-from fsm.records._egress import EGRESS_CHECKS, PathProbe, ProbedGateway
+from fsm.records._egress import EGRESS_CHECKS, InnerClaim, PathProbe, ProbedGateway
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.egress import policy_view
 from orchestrator.store.schema.records import encode
@@ -30,6 +32,9 @@ def desired_state(cache: StoreCache) -> Desired:
     return_sids: dict[str, dict[str, str]] = defaultdict(dict)
     holders: dict[str, dict[str, str]] = defaultdict(dict)
     nodes: dict[str, set[str]] = defaultdict(set)
+    unverified: dict[str, list[str]] = defaultdict(list)
+    generations = defaultdict[str, str](lambda: UNVERIFIED if view.recovery else cache.meta.generation)
+    generations |= dict.fromkeys(view.recovery.verified if view.recovery else (), cache.meta.generation)
     for policy in cache.egress_policies().values():
         for node, slot in policy.places.items():
             if (route := view.route(policy, node)) is not None:
@@ -37,8 +42,9 @@ def desired_state(cache: StoreCache) -> Desired:
                 return_sids[policy.gateway] |= dict.fromkeys(route.inner, slot.sid)
                 holders[policy.gateway] |= dict.fromkeys(route.inner, holder)
                 nodes[policy.gateway].add(node)
-                desired[DesiredKey("node", node, "tenant", policy.name)] = route
-    addresses = InnerAddressAllocator(cache.egress_policies().values(), view.desired)
+                desired[DesiredKey("node", node, "tenant", policy.name)] = replace(route, generation=generations[node])
+                unverified[policy.gateway] += route.inner if generations[node] == UNVERIFIED else ()
+    addresses = InnerAddressAllocator(cache.egress_policies().values(), view.desired, view.recovery)
     for gateway in view.gateways.values():
         pool = pools.get(gateway.pool)
         group = groups.get(pool.gateway_ref) if pool is not None else None
@@ -52,14 +58,28 @@ def desired_state(cache: StoreCache) -> Desired:
             holders=holders[gateway.name],
             connection_limit=gateway.connection_limit,
             limit_enforced=gateway.limit_enforced,
+            unverified=aggregate(unverified[gateway.name]),
         )
         stored = {node: view.probe(node, gateway.name) for node in sorted(nodes[gateway.name])}
         probes = _probes(cache, gateway, group, stored, snat, addresses)
         desired |= {DesiredKey("node", node, "tenant", gateway.name): route for node, (route, _) in probes.items()}
         snat = _with_probes(snat, probes)
         desired |= {DesiredKey("node", node, "egress", gateway.name): snat for node in group.gateways}
-    desired |= dict(_with_releases(cache, desired))
-    return {key: _fitted(value) if isinstance(value, GatewayEgress) else value for key, value in desired.items()}
+    reserved = _reserved(cache, desired) if cache.meta.generation else None
+    desired |= dict(_with_releases(cache, desired, keep=bool(reserved and reserved.prefixes)))
+    for key, value in desired.items():
+        if isinstance(value, GatewayEgress):
+            desired[key] = _fitted(replace(value, generation=generations[key.agent], reserved=reserved))
+    return desired
+
+
+def _reserved(cache: StoreCache, desired: Desired) -> InnerClaim:
+    """Return what gateways must know, besides their own tenants, to tell a restored store what may be in use."""
+    retired = [route for policy in cache.egress_policies().values() for route in policy.retired]
+    hosts = {key.agent for key in desired}.union(route.node for route in retired)
+    hosts.update(key.agent for key in cache.egress if key.type == "egress")
+    own, recovery = InnerClaim(tuple(x for route in retired for x in route.inner), (*hosts,)), cache.egress_recovery()
+    return merge_claims((own, recovery.held if recovery else None))
 
 
 def _fitted(snat: GatewayEgress) -> GatewayEgress:
@@ -119,11 +139,11 @@ def _with_probes(snat: GatewayEgress, probes: Mapping[str, tuple[EgressRoute, st
     return replace(snat, tenants={**snat.tenants, **served, **direct}, probes=(*served,), direct_probes=(*direct,))
 
 
-def _with_releases(cache: StoreCache, desired: Desired) -> Iterator[tuple[DesiredKey, GatewayEgress]]:
+def _with_releases(cache: StoreCache, desired: Desired, keep: bool) -> Iterator[tuple[DesiredKey, GatewayEgress]]:
     """Yield each gateway's desired state with the former inner addresses that it or a peer has yet to flush.
 
     Until its last peer has, a gateway can get new replicas. The record of a deleted NetworkGateway stays, without
-    prefixes, for as long as it has such addresses.
+    prefixes, for as long as it has such addresses, or `keep` is set.
     """
     listed = {name for group in cache.groups().values() for name in group.gateways}
     stored = {key: x for key, x in cache.egress.items() if isinstance(x, GatewayEgress) and key.agent in listed}
@@ -134,7 +154,7 @@ def _with_releases(cache: StoreCache, desired: Desired) -> Iterator[tuple[Desire
         gone = before.tenants.keys() - now.tenants.keys()
         released = gone.union(before.released if key.name in pending else ()) - now.tenants.keys()
         released = released if _can_flush(cache, key.agent) else set()
-        if released or key in desired:
+        if released or keep or key in desired:
             release = before.release + bool(released & gone)
             yield key, replace(now, released=tuple(sorted(released)), release=release)
 

@@ -11,6 +11,7 @@ from fsm.policy.view import InnerAddressAllocator, PolicyView, display_name
 from fsm.pool.effects import Write
 from fsm.records import EgressPolicySpec, NetworkGatewaySpec
 from orchestrator.leader._egress_desired import desired_state as desired_state
+from orchestrator.leader._egress_recovery import RECOVERY_KEY, recovery_writes
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.egress import policy_view
@@ -60,7 +61,7 @@ def _policy_writes(
     now_ms: int,
 ) -> Iterator[Write]:
     stored, desired = cache.egress_policies(), {policy.name: policy for policy in manifests}
-    addresses = InnerAddressAllocator(stored.values(), view.desired)
+    addresses = InnerAddressAllocator(stored.values(), view.desired, view.recovery)
     for name, before in {**desired, **stored}.items():
         if name not in stored and before.gateway:  # a remembered assignment is adopted by a transition
             before = replace(before, gateway="")
@@ -86,7 +87,7 @@ def with_policy_guards(batch: Batch, cache: StoreCache, keys: Keys) -> Batch:
     """
     unchanged = []
     for key_ref in (write.key for write in batch.writes):
-        if isinstance(key_ref, SpecKey) and key_ref.kind == EGRESS_POLICY_KIND:
+        if isinstance(key_ref, SpecKey) and key_ref.kind in (EGRESS_POLICY_KIND, RECOVERY_KEY.kind):
             key = keys.path(key_ref)
             unchanged.append((key, cache.mod_revision(key)))
     return replace(batch, unchanged=tuple(unchanged)) if unchanged else batch
@@ -102,6 +103,7 @@ def log_fields(policy: EgressPolicySpec) -> Iterator[dict[str, object]]:
 
 def desired_writes(cache: StoreCache) -> Iterator[Write]:
     """Yield the writes that bring the nodes' desired egress state in etcd up to date."""
+    yield from recovery_writes(cache)
     desired = desired_state(cache)
     yield from (Write(key, value) for key, value in desired.items() if cache.egress.get(key) != value)
     yield from (Write(key, None) for key in cache.egress if key not in desired)

@@ -18,6 +18,7 @@ from fsm.shards import machine_name, pool_name, shard_label
 from fsm.text import name_list
 from fsm.types import MANUAL, POOL_VERBS, STABLE, PoolState, Probe
 from orchestrator.leader import _server_requests, egress
+from orchestrator.leader._egress_recovery import forget_writes
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import DRAIN_KIND
 
@@ -266,11 +267,13 @@ def _forget_node(request: Request, cache: StoreCache) -> Decision:
         return refuse(f"node {node} still reports; remove its attachments from egress.tenants instead")
     policies = cache.egress_policies().values()
     affected = [p for p in policies if node in p.places or any(item.node == node for item in p.retired)]
-    if not affected:
+    released = forget_writes(cache, node)
+    if not affected and not released:
         return refuse(f"no policy has a route on {node}; see 'bgplb egress status'")
     trigger = Trigger(PolicyEvent.NODE_FORGOTTEN, f"{node}: {_cause(request)}", node)
     writes = tuple(egress.transition(cache, item, trigger, request.at_ms) for item in affected[:_FORGET_BATCH_SIZE])
-    return Decision(True, f"node {node} is removed from all policies", writes=writes, more=len(affected) > len(writes))
+    answer = f"node {node} is removed from all policies" if affected else f"no inner address is held for {node} now"
+    return Decision(True, answer, writes=(*writes, *released), more=len(affected) > len(writes))
 
 
 def _cause(request: Request) -> str:

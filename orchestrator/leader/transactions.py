@@ -77,7 +77,9 @@ def _op_count(write: Write) -> int:
     if isinstance(write.value, TunnelConfig):
         return 1 + len(write.value.accept) // PREFIXES_PER_OP
     if isinstance(snat := write.value, GatewayEgress):  # a holder is about as long as three prefixes
-        return 1 + (len(snat.tenants) + 3 * len(snat.holders) + len(snat.released)) // PREFIXES_PER_OP
+        reserved = len(snat.reserved.prefixes) + len(snat.reserved.hosts) if snat.reserved else 0
+        listed = len(snat.tenants) + len(snat.released) + len(snat.unverified) + reserved
+        return 1 + (listed + 3 * len(snat.holders)) // PREFIXES_PER_OP
     if isinstance(write.value, EdgePool | PoolSpec):
         return (
             1

@@ -121,7 +121,7 @@ def unchecked_nodes(cache: StoreCache) -> list[str]:
 
 
 def egress_notes(cache: StoreCache) -> Iterator[str]:
-    """Yield notes on connection limits, and on paths without probes. No tenant's load can degrade the site."""
+    """Yield notes on connection limits, held addresses and unprobed paths. No tenant's load can degrade the site."""
     view, at_limit = policy_view(cache), dict[str, list[str]]()
     unprobed: dict[str, set[str]] = {}
     for name, policy in sorted(cache.egress_policies().items()):
@@ -134,6 +134,8 @@ def egress_notes(cache: StoreCache) -> Iterator[str]:
     for gateway, nodes in unprobed.items():
         causes = "its spec.inner has no room for probes, or its gateways run an older version"
         yield f"the path from {name_list(nodes)} through NetworkGateway {gateway} is not probed: {causes}"
+    if hint := view.restore_hint():
+        yield hint
     if unlimited := [x.name for x in view.gateways.values() if x.connection_limit and not x.limit_enforced]:
         yield f"one tenant can use up the ports of NetworkGateway {name_list(unlimited)}: set {SETTING}"
     if full := {key.name for key, x in cache.egress.items() if isinstance(x, GatewayEgress) and _lacks_names(x)}:

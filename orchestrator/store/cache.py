@@ -2,6 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from copy import copy
 from enum import StrEnum
 from itertools import islice
@@ -19,6 +20,7 @@ from fsm.keys import (
     Key,
     MachineId,
     MachineKey,
+    MetaKey,
     ObservedKey,
     ReportKey,
     RequestKey,
@@ -54,10 +56,11 @@ from fsm.records import (
 )
 from fsm.records._address_lists import PackedList
 from fsm.records._claims import CLAIMS_KIND, ClaimBucket
-from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
+from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS, RECOVERY_KIND, EgressRecovery
 from fsm.records._servers import PROBES_KIND, RECORD_TYPES, STATE_KIND, PortProbes, ServerMark, ServerRecord
 from fsm.shards import SHARDS_CAPABILITY, pool_name, shard_index, shard_names
 from fsm.types import Heartbeat
+from orchestrator.store.identity.generation import Meta, read_meta
 from orchestrator.store.idle import IDLE_HEARTBEAT_S
 from orchestrator.store.port import Change
 from orchestrator.store.rate_limit import RateLimiter
@@ -133,6 +136,8 @@ class StoreCache:
         """Each agent's tunnel and BGP configuration, per EdgeGateway."""
         self.egress: dict[DesiredKey, GatewayEgress | EgressRoute] = {}
         """Desired egress state of gateways and compute nodes."""
+        self.meta = Meta("")
+        """The store's identity; its generation is empty until it is known."""
         self.address_lists: dict[DesiredKey, PackedList] = {}
         self.drills: dict[DesiredKey, FailureDrill] = {}
         """Pending requests for gateways to simulate a failure."""
@@ -289,6 +294,10 @@ class StoreCache:
         if isinstance(key, CounterKey):
             self._apply_counter(change)
             return set()
+        if isinstance(key, MetaKey):
+            with suppress(RecordError):  # `StoreIdentity` reports it
+                self.meta = read_meta(change.value or b"", change.key)
+            return {Job.CONFIG} if self.egress or self.attachments else set()
         value: object | None = None
         if change.value is not None:
             try:
@@ -315,7 +324,7 @@ class StoreCache:
                 self._specs_by_kind.pop(kind, None)
                 if kind in (LEADER_STATUS_KIND, CLAIMS_KIND) or kind in RECORD_TYPES:
                     return _put(self.specs, (kind, name), value, set())  # no pool depends on it
-                if kind in (NETWORK_GATEWAY_KIND, EGRESS_POLICY_KIND, DELETED_POOL_KIND):
+                if kind in (NETWORK_GATEWAY_KIND, EGRESS_POLICY_KIND, RECOVERY_KIND, DELETED_POOL_KIND):
                     return _put(self.specs, (kind, name), value, {Job.CONFIG})
                 self._shards = None
                 return _put(self.specs, (kind, name), value, {Job.CONFIG, machine_of(kind, name) or Job.ALL_POOLS})
@@ -475,6 +484,13 @@ class StoreCache:
     def egress_policies(self) -> Mapping[str, EgressPolicySpec]:
         """Return the accepted NetworkEgressPolicy specs by NAMESPACE.NAME."""
         return self._specs(EGRESS_POLICY_KIND, EgressPolicySpec)
+
+    def egress_recovery(self) -> EgressRecovery | None:
+        """Return the record of the latest restore, or None if there was none. A new one inherits the held addresses."""
+        stored, meta = next(iter(self._specs(RECOVERY_KIND, EgressRecovery).values()), None), self.meta
+        if stored is None:
+            return EgressRecovery(meta.generation) if meta.accepts or meta.restored_ms else None
+        return stored if meta.generation in ("", stored.generation) else EgressRecovery(meta.generation, stored.held)
 
     def accepted_specs(self) -> Mapping[str, Mapping[str, ManifestSpec]]:
         """Return the specs accepted from manifests, by kind and name."""

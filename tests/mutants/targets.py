@@ -95,7 +95,12 @@ GROUPS = {
     ),
     "policy": Group(
         {"fsm/policy/table.py": (), "fsm/policy/failover.py": (), "fsm/policy/core.py": (), "fsm/policy/view.py": ()},
-        ("tests/fsm/test_policy_table.py", "tests/fsm/test_policy_reconcile.py", "tests/fsm/test_policy_paths.py"),
+        (
+            "tests/fsm/test_policy_table.py",
+            "tests/fsm/test_policy_reconcile.py",
+            "tests/fsm/test_policy_paths.py",
+            "tests/leader/test_egress_recovery.py",
+        ),
     ),
     "servers": Group(
         {f"fsm/_server/{name}.py": () for name in ("table", "core", "services", "listing", "history")},

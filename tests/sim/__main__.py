@@ -54,7 +54,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--only", default="", help="with --seed: the faults that happen, by number, such as 0,3")
     parser.add_argument("--plant", choices=PLANTED, default="", help="a bug to plant in the product and detect")
     parser.add_argument("--network", choices=CASES, default="", help="this case, at round trips of 0 to 300 ms")
-    parser.add_argument("--egress", action="store_true", help="trials with compute nodes and egress policies")
+    parser.add_argument("--egress", action="store_true", help="trials with egress policies; restores from seed 9000")
     parser.add_argument("--partitions", action="store_true", help="trials that cut single edge-gateway links")
     parser.add_argument("--shared-faults", action="store_true", help="trials with pauses and faults of all gateways")
     parser.add_argument("--idle", action="store_true", help="faults of an idle site; several servers from seed 1000")

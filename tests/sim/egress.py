@@ -75,6 +75,7 @@ class EgressInstallation(Installation):
     GATEWAY, CHECKER = FabricHost, EgressChecker
 
     def __init__(self, seed, folder, **size):
+        self.seed = seed
         self.network_gateways = {1: network_gateway(1)}
         self.policies = {tenant: policy(tenant) for tenant in TENANTS}
         super().__init__(seed, folder, **size)

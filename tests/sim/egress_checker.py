@@ -1,4 +1,4 @@
-"""Checks S6 and S7 on etcd's writes, the gateways' announcements and the hosts' kernels, and the policies' states."""
+"""Checks S6 to S8 on etcd's writes, the gateways' announcements and the hosts' kernels, and the policies' states."""
 
 from collections import defaultdict
 from itertools import pairwise
@@ -90,6 +90,7 @@ class EgressChecker(InvariantChecker):
         self.report(f"S6: {claim} is announced with no transition" for claim in claimed - self._holders)
         translations.send(self._world)
         self.report(translations.leaks(self._world))
+        self.report(translations.shared_addresses(self._world))
         false = set()
         for name, node in self._world.nodes.items():
             for tenant, route in default_routes(node).items():

@@ -14,6 +14,7 @@ from fsm import fence
 from fsm.kinds import KINDS
 from fsm.placement import rank
 from fsm.policy import core as policy_core
+from fsm.policy import view as policy_view
 from fsm.pool import _move_causes, balance, desired, edge_epochs, evaluate, split
 from fsm.pool import actions as pool_acts
 from fsm.pool.affinity import move_epoch
@@ -29,8 +30,9 @@ from orchestrator.agents.edge.moves import PoolMover
 from orchestrator.agents.edge.shared_prefixes import SharedPrefixes
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.steering import Steering
+from orchestrator.agents.node import _egress_recovery
 from orchestrator.agents.node.egress import TenantEgress
-from orchestrator.leader import gateway_health, shared_faults, transactions
+from orchestrator.leader import _egress_desired, gateway_health, shared_faults, transactions
 from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.transactions import TransactionWriter
 from orchestrator.store.cache import StoreCache
@@ -381,5 +383,26 @@ PLANTED: dict[str, Planted] = {
     ),
     "translations outlive their rule": Planted(
         _returns_async(TenantEgress, "_delete_outdated"), ("S7",), (Step("replace_policy", 0.0, "node-1"),), egress=True
+    ),
+    "gateways do not tell a restored store its inner addresses": Planted(
+        _returns(_egress_recovery, "inherited_claim"), ("S8",), (Step("unknown_node"),), egress=True
+    ),
+    "gateways do not learn of routes that await removal": Planted(
+        _returns(_egress_desired, "_reserved"), ("S8",), (Step("unknown_node", victim="policy"),), egress=True
+    ),
+    "agents apply a backup's inner addresses": Planted(
+        _returns(_egress_recovery.RestoreGate, "admits", True), ("S8",), (Step("reused_address", victim="gw-a"),),
+        egress=True,
+    ),
+    "the leader trusts a backup's inner addresses": Planted(
+        _returns(policy_view.PolicyView, "is_in_use", True), ("S8",), (Step("reused_address", victim="node-2"),),
+        egress=True,
+    ),
+    "gateways serve a silent node's addresses from a backup": Planted(
+        _patch(_egress_recovery, "without_unverified", lambda spec, _: spec), ("S8",),
+        (Step("reused_address", victim="node-1 node-2"),), egress=True,
+    ),
+    "a restored store allocates where the lost one did": Planted(
+        _returns(policy_view, "first_index", 0), ("S8",), (Step("unseen_address"),), egress=True
     ),
 }  # fmt: skip

@@ -77,6 +77,17 @@ def leaks(world):
                     yield f"S7: {name} serves tenant {now} at {flow.inner}, and has a flow of tenant {flow.tenant}"
 
 
+def shared_addresses(world):
+    """Yield a finding for each inner address that two hosts use for different tenants."""
+    first = {}
+    for hosts, served in ((world.nodes, senders), (world.gateways, receivers)):
+        for name, host in hosts.items():
+            for inner, tenant in served(host).items() if host.powered else ():
+                other, other_tenant = first.setdefault(inner, (name, tenant))
+                if other_tenant != tenant:
+                    yield f"S8: {inner} is tenant {other_tenant} on {other}, and tenant {tenant} on {name}"
+
+
 def leftovers(world):
     """Return the entries without a rule, by host."""
     live = {pair for node in world.nodes.values() for pair in senders(node).items()}

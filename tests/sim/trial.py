@@ -10,6 +10,7 @@ from random import Random
 
 from fsm.records import HistoryEntry
 from tests.sim.egress import EGRESS_STEPS, EgressInstallation
+from tests.sim.egress_restores import CASES, RESTORE_STEPS
 from tests.sim.faults import FAULTS, FaultContext
 from tests.sim.installation import Installation, StopTrial
 from tests.sim.operator_actions import OPERATOR_ACTIONS
@@ -30,6 +31,8 @@ QUIET_S = 2.0
 """How long the system must stay converged, since a planned move may still follow."""
 CONVERGE_TIMEOUT_S = 150.0
 """Deadlines, back-off and the time that etcd's leases need, in sum."""
+FIRST_RESTORE_SEED = 9000
+"""From this seed on, egress trials play the cases of `tests.sim.egress_restores`."""
 
 
 @dataclass
@@ -91,6 +94,9 @@ def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
     Each half of a pool trial aims at one row of the pool's table. The other faults are of `KINDS` random types.
     """
     random = Random(f"trial {task.seed}")
+    if task.egress and task.seed >= FIRST_RESTORE_SEED:
+        kind, victim = CASES[task.seed // 3 % len(CASES)]
+        task = replace(task, steps=(Step(kind, victim=victim),))
     size = {"gateways": random.choice((2, 3)), "edges": random.choice((1, 1, 2)), "pools": random.choice((1, 2, 3))}
     rows = sorted(ROWS)
     row, other = rows[task.seed % len(rows)], rows[(task.seed + len(rows) // 2) % len(rows)]
@@ -135,7 +141,7 @@ def _random_step(random: Random, kinds: Sequence[str]) -> Step:
 class Trial:
     """One execution of a `Task`."""
 
-    STEPS = FAULTS | OPERATOR_ACTIONS | EGRESS_STEPS
+    STEPS = FAULTS | OPERATOR_ACTIONS | EGRESS_STEPS | RESTORE_STEPS
 
     def __init__(self, task: Task) -> None:
         self.task, self.seed = task, task.seed

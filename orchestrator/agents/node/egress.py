@@ -18,6 +18,7 @@ from fsm.keys import DesiredKey
 from fsm.records import Attachment, EgressReport, EgressRoute, GatewayEgress, PathFault, Precondition, TunnelConfig
 from fsm.types import Feature, Probe
 from orchestrator.agents.controller import Controller, DesiredState
+from orchestrator.agents.node import _egress_recovery as recovery
 from orchestrator.agents.node import egress_routes, preconditions
 from orchestrator.agents.node import egress_state as project
 from orchestrator.agents.node._egress_firewall import TenantFirewall
@@ -29,6 +30,7 @@ from orchestrator.agents.node.egress_state import EgressState, ProbeTarget, Upli
 from orchestrator.agents.persistence import PersistedState
 from orchestrator.agents.problems import FABRIC_MTU, PORTS, REJECTED, NoRetry
 from orchestrator.agents.runtime import AgentRuntime
+from orchestrator.agents.store_session import StoreSession
 from orchestrator.config.egress import Egress, TenantNetwork
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.port import Change
@@ -104,25 +106,39 @@ class TenantEgress(Controller):
         self._verified_s = float("-inf")
         self._orphaned = HoldDown[tuple[str, str]]()
         self._unlisted = HoldDown[str]()
+        self._gate = recovery.RestoreGate()
+        self._applied = self.persisted.state
+        self._inheritance: tuple[EgressState | None, EgressReport] = None, EgressReport()
+        """A state, and the part of the report that tells a restored store about it."""
+
+    @property
+    def _generation(self) -> str:
+        return getattr(self.runtime.store_session, "generation", "")
 
     def on_update(self, key: DesiredKey, change: Change) -> None:
-        if change.value is None:
-            (self._gateways if key.type == "egress" else self._tenants).pop(key.name, None)
-        elif key.type == "egress":
-            gateway = decode(change.value, GatewayEgress, change.key)
-            project.check_gateway(gateway)
-            self._gateways[key.name] = gateway
+        record: recovery.Record | None = None
+        if change.value is not None and key.type == "egress":
+            project.check_gateway(record := decode(change.value, GatewayEgress, change.key))
+        elif change.value is not None:
+            project.check_egress_route(record := decode(change.value, EgressRoute, change.key))
+        if self._gate.admits((key.type, key.name), record, self.persisted.state, self._generation):
+            self._accept(key.type, key.name, record)
+
+    def _accept(self, type_: str, name: str, record: recovery.Record | None) -> None:
+        if record is None:
+            (self._gateways if type_ == "egress" else self._tenants).pop(name, None)
+        elif isinstance(record, GatewayEgress):
+            self._gateways[name] = recovery.without_unverified(record, self._gateways.get(name))
         else:
-            tenant = decode(change.value, EgressRoute, change.key)
-            project.check_egress_route(tenant)
-            self._tenants[key.name] = tenant
+            self._tenants[name] = record
 
     def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
         """Validate and persist the egress state received from etcd, and start a reconcile pass if it changed."""
         first, self._synced = not self._synced, True
         gateways, errors = project.validate_gateways(self._config, self._gateways)
         self.runtime.problems.replace_all(INVALID_TENANTS, errors)
-        state = replace(self.persisted.state, gateways=gateways, tenants=dict(self._tenants))
+        inherited = recovery.claim_to_keep(self.persisted.state, gateways, self._generation)
+        state = replace(self.persisted.state, gateways=gateways, tenants=dict(self._tenants), inherited=inherited)
         if first or state != self.persisted.state:
             self._save(state)
             self.runtime.wake.set()
@@ -188,7 +204,9 @@ class TenantEgress(Controller):
             self._save(release(self.persisted.state, addresses))
         if session is None or session.refusal or not session.mirror.ready.is_set():
             self._orphaned.clear()
+            self._gate.pause()
             return
+        self._follow_generation(session, now)
         if not self._synced and self.persisted.state.tables and self._uplink() is None and self._config.address is None:
             runtime.on_desired(())  # a compute node without policies gets no update, but must still clean up
         keys = [*(("egress", name) for name in self._gateways), *(("tenant", name) for name in self._tenants)]
@@ -199,6 +217,19 @@ class TenantEgress(Controller):
             runtime.log("removing egress state that etcd no longer lists", object=f"{type_}/{name}")
             (self._gateways if type_ == "egress" else self._tenants).pop(name)
         if expired:
+            self.on_batch_end(None)
+
+    def _follow_generation(self, session: StoreSession, now: float) -> None:
+        """Report to a new generation of the store, and apply the records that need wait for its leader no longer."""
+        runtime = self.runtime
+        if session.generation != self._inheritance[1].generation:
+            runtime.wake.set()
+        if session.lease_remaining_s() <= 0:
+            self._gate.pause()
+        if due := self._gate.due(session.generation, now):
+            for key, record in due.items():
+                if session.mirror.get(runtime.keys.desired("node", runtime.name, *key)) is not None:
+                    self._accept(*key, record)
             self.on_batch_end(None)
 
     def desired_state(self) -> DesiredState:
@@ -239,9 +270,9 @@ class TenantEgress(Controller):
         if self._ledger is not self._prepared:
             return  # the routes may be those of an earlier state; the update has requested another pass
         with self.runtime.problems.capture("translations"):
-            ledger, gateways = self._ledger, self.persisted.state.gateways
+            ledger, state = self._ledger, self.persisted.state
             await self._delete_outdated(ledger)
-            self._flushed = {name: spec.release for name, spec in gateways.items()}
+            self._applied, self._flushed = state, {name: spec.release for name, spec in state.gateways.items()}
             if ledger.stale_on_node or ledger.stale_on_gateway:
                 before = self._admitted
                 self._save(ledger.flushed(self.persisted.state))
@@ -344,10 +375,12 @@ class TenantEgress(Controller):
         port_warning = project.port_usage_warning(self._sync_status()) if self._gateways else ""
         self.runtime.problems.set_or_clear(PORTS, port_warning)
         address = self._config.locator.partition("/")[0]
-        report = EgressReport(
-            self._with_drops(self._attachments),
-            port_warning,
-            address,
+        report = replace(
+            self._inherited(),
+            attachments=self._with_drops(self._attachments),
+            crowded=port_warning,
+            srv6_address=address,
+            outdated=recovery.is_outdated(self._applied, self._generation),
             error=self._error,
             locator=self._config.locator,
             flushing=bool(self._ledger.leaving),
@@ -355,6 +388,13 @@ class TenantEgress(Controller):
             over_limit=over_limit(self._gateways, self._sync_status()) if self._gateways else (),
         )
         self.runtime.publish(self._with_paths(report), "egress", "node")
+
+    def _inherited(self) -> EgressReport:
+        state, generation = self.persisted.state, self._generation
+        if state is not self._inheritance[0] or generation != self._inheritance[1].generation:
+            claim, routes = recovery.inherited_claim(state, generation), recovery.inherited_routes(state, generation)
+            self._inheritance = state, EgressReport(generation=generation, inherited=claim, inherited_routes=routes)
+        return self._inheritance[1]
 
     def _with_drops(self, attachments: tuple[Attachment, ...]) -> tuple[Attachment, ...]:
         limits = self.runtime.controller_of(TenantLimits)

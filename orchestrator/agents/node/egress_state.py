@@ -12,6 +12,7 @@ from dataplane.nft.egress import PORTS, PROBE_ZONE, ComputeEgressRules, GatewayE
 from dataplane.probe import _tenant as stand_in
 from fsm.policy import srv6
 from fsm.records import Attachment, EgressRoute, GatewayEgress
+from fsm.records._egress import InnerClaim
 from fsm.text import name_list
 from orchestrator.agents.controller import DesiredState, merge_desired
 from orchestrator.agents.node.state import SOURCE_RULE
@@ -50,6 +51,8 @@ class EgressState:
     """False on a node that had tenants before it could probe, until all probes have passed."""
     passed: tuple[tuple[str, str, str], ...] = ()
     """Until then, the `ProbeTarget.key` of those that have. Only they count: a firewall may drop only probes."""
+    inherited: InnerClaim | None = None
+    """On a gateway, the addresses of a lost store's records that are gone, until the new store's leader has them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +95,8 @@ def tables(config: Egress) -> frozenset[int]:
 def check_gateway(spec: GatewayEgress) -> None:
     """Raise ValueError if a gateway's desired state has a malformed prefix or SID."""
     srv6.locator(spec.locator)
-    for prefix in (*spec.addresses, *spec.inner, *spec.probes, *spec.direct_probes, *spec.released):
+    remembered = (*spec.released, *spec.unverified, *(spec.reserved.prefixes if spec.reserved else ()))
+    for prefix in (*spec.addresses, *spec.inner, *spec.probes, *spec.direct_probes, *remembered):
         ip_network(prefix)
     for address, sid in spec.tenants.items():
         ip_network(address)

@@ -79,6 +79,8 @@ def forget(
     Until then its policies stay NodeSilent or Terminating. Power the node off or run `bgplb node-agent cleanup` on it
     first, because other tenants will get these addresses. The request is refused while the node's agent reports.
 
+    After a restore, it also frees the addresses that are held for a compute node or gateway that has not returned.
+
     \b
     Example:
       bgplb egress forget node-7 --reason "decommissioned"

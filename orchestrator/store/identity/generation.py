@@ -156,6 +156,7 @@ class StoreIdentity:
         """How often a replacement store was accepted. Each time invalidates everything cached from the old one."""
         self.checks = 0
         """The number of completed identity checks."""
+        self._successor = ""
 
     @property
     def current(self) -> SavedIdentity:
@@ -172,6 +173,11 @@ class StoreIdentity:
     def generation(self) -> str:
         """The UUID that identifies the etcd store this daemon uses; empty until a leader has initialised the store."""
         return self._current.generation
+
+    @property
+    def latest_generation(self) -> str:
+        """Like `generation`, but it also follows a `bgplb store accept` that did not interrupt this daemon."""
+        return self._successor or self.generation
 
     async def verify(self, store: Store) -> bool:
         """Check that etcd was not replaced or restored and has a supported format; return whether it may be used.
@@ -210,7 +216,7 @@ class StoreIdentity:
             self.adoptions += 1
         else:
             verdict = replace(verdict, revision=max(verdict.revision, self.current.revision))
-        self.current = verdict
+        self.current, self._successor = verdict, ""
         await self.persist()
         return True
 
@@ -253,11 +259,18 @@ class StoreIdentity:
         async for _ in Periodic(clock, SAVE_INTERVAL_S, pace, IDLE_REREAD_S, at_once=False, background=True):
             try:
                 with suppress(Unavailable):
-                    await check_format(store, self._keys)
+                    await self._reread_meta(store)
                     await self.load_generation(store)
             except UnsupportedFormat as error:
                 raise self._reject(error) from error
             await self.persist()
+
+    async def _reread_meta(self, store: Store) -> None:
+        if kv := await store.get(self._keys.meta):
+            require_format(kv.value, kv.key)
+            with suppress(RecordError):
+                meta = decode(kv.value, Meta, kv.key)
+                self._successor = meta.generation if self.generation in meta.accepts else ""
 
     async def load_generation(self, store: Store) -> bool:
         """Read the store's generation UUID from the `meta` key if it is unknown. Returns whether it is known now."""

@@ -44,7 +44,14 @@ from fsm.records._clients import (
     PoolClients,
     Reason,
 )
-from fsm.records._egress import MAX_UNANSWERED, PathResult
+from fsm.records._egress import (
+    MAX_CLAIMED_HOSTS,
+    MAX_CLAIMED_PREFIXES,
+    MAX_INHERITED_ROUTES,
+    MAX_UNANSWERED,
+    InnerClaim,
+    PathResult,
+)
 from fsm.records._servers import ServerRecord, ServerTransition
 from fsm.records._usage import MAX_NETWORKS, MAX_USES, PortUse, UsageReport
 from fsm.records.checks import CheckBasis
@@ -418,7 +425,12 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "unchecked": text,
         "over_limit": first_texts(64),
         "unanswered": first_texts(MAX_UNANSWERED),
+        "generation": name,
+        "outdated": unchecked,
+        "inherited": nested(InnerClaim),
+        "inherited_routes": mapping_of(prefix, MAX_INHERITED_ROUTES),
     },
+    InnerClaim: {"prefixes": tuple_of(prefix, MAX_CLAIMED_PREFIXES), "hosts": tuple_of(name, MAX_CLAIMED_HOSTS)},
     PathResult: {"network_gateway": name, "gateway": name, "family": one_of(Feature), "result": one_of(Probe)},
     Attachment: {"vpc": name, "name": name, "sid": segment, "route": name, "error": text, "limited": number},
     NodePoolReport: {

@@ -25,6 +25,7 @@ from fsm.keys import (
 from fsm.kinds import KINDS, machine_of
 from fsm.records._address_lists import PackedList
 from fsm.records._claims import CLAIMS_KIND, ClaimBucket
+from fsm.records._egress import RECOVERY_KIND, EgressRecovery
 from fsm.records._servers import RECORD_TYPES
 from fsm.records.outages import OUTAGE_TYPE, Outage
 
@@ -64,6 +65,7 @@ LAYOUT: Mapping[type[Key], tuple[str, Mapping[str, type]]] = {
             EDGE_GATEWAY_KIND: records.EdgeGatewaySpec,
             NETWORK_GATEWAY_KIND: records.NetworkGatewaySpec,
             EGRESS_POLICY_KIND: records.EgressPolicySpec,
+            RECOVERY_KIND: EgressRecovery,
             DRAIN_KIND: records.GatewayDrain,
             IDENTITY_KIND: records.Identity,
             LEADER_STATUS_KIND: records.LeaderStatus,
