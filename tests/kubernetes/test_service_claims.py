@@ -36,6 +36,7 @@ class Leader:
         pools = PoolLookup(
             {"web": pool}.get, bool, lambda: ("", ""), "", lambda _: obj.status, self.book, lambda _: obj
         )
+        self.ranges, pools = [], replace(pools, metallb_ranges=lambda _: self.ranges)
         api, clock = SimpleNamespace(in_group=str, group="networking.example.net"), SimpleNamespace(now=float)
         self.controller = ServiceController(api, clock, lambda: 1, print, pools, list)
 
@@ -109,3 +110,12 @@ async def test_a_shared_port_is_kept_unless_another_service_has_it_by_now(reason
     leader = Leader(POOL.with_services(PoolServices(claims=(claim,))))
     await leader.lists(service("other", NEW, NEW, served=Served(reason, "", "203.0.113.1"), **TCP))
     assert leader.book.get(SHOP).ports == kept
+
+
+async def test_newcomers_are_parked_while_a_restored_metallb_pool_has_a_claimed_address():
+    """MetalLB's webhook is down with its controller, so the pool can be corrected only once that assigns again."""
+    leader = Leader()
+    for ranges, expected in ((["192.0.2.0/30"], "web.claimed"), (["192.0.2.1-192.0.2.3"], "web")):
+        leader.ranges = ranges
+        await leader.lists(edited(service("other"), metallb_pool=None))
+        assert leader.annotation("other", METALLB_ANNOTATION) == expected

@@ -1,9 +1,10 @@
 """Edits an IPAddressPool's ranges for the addresses that vanished objects claim. No I/O."""
 
+from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from fsm.overlap import Span, span
+from fsm.overlap import Span, intersects, span
 from orchestrator.intent.addresses import prefixes_of
 from orchestrator.kube.metallb.address_ranges import merge, range_text, subtract
 
@@ -24,12 +25,18 @@ class Offer:
         return [range_text(each) for each in (*others, *merge(map(span, self.returning)))]
 
 
-def covers(ranges: Iterable[str], addresses: Iterable[str]) -> bool:
-    """Whether an IPAddressPool's ranges, which anybody may have edited, contain all of the addresses."""
+def offered(ranges: Iterable[str], addresses: Iterable[str]) -> set[str]:
+    """Return those of the addresses that an IPAddressPool's ranges contain, which anybody may have edited."""
     try:
-        return not subtract(map(span, addresses), _spans(ranges))
+        spans = merge(_spans(ranges))
     except (ValueError, TypeError):
-        return False
+        return set()
+
+    def is_offered(address: Span) -> bool:
+        index = bisect_right(spans, address[:2], key=lambda each: each[:2])
+        return index > 0 and intersects(spans[index - 1], address)
+
+    return {each for each in addresses if is_offered(span(each))}
 
 
 def _spans(ranges: Iterable[str]) -> list[Span]:

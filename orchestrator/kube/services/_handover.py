@@ -12,7 +12,7 @@ from fsm.overlap import span
 from fsm.records import PoolSpec
 from fsm.records._claims import release_command
 from fsm.text import name_list
-from orchestrator.kube.metallb._offers import Offer, covers
+from orchestrator.kube.metallb._offers import Offer, offered
 from orchestrator.kube.metallb.address_ranges import free_count
 from orchestrator.kube.services import _retention
 from orchestrator.kube.services._claims import PREFIX, ServiceClaims
@@ -35,6 +35,8 @@ class _PoolState:
     returning: set[str] = field(default_factory=set)
     known: set[str] = field(default_factory=set)
     """The returning addresses that MetalLB has had time to read."""
+    exposed: set[str] = field(default_factory=set)
+    """The withheld addresses that the IPAddressPool still has, as after a restore while MetalLB's webhook is down."""
     free: dict[int, int] = field(default_factory=dict)
     """Unclaimed free addresses, by IP version."""
     admitted: set[str] = field(default_factory=set)
@@ -81,9 +83,13 @@ class Handover:
             state.returning = state.returning | ready
             state.timers = HoldDown()
         state.known = state.known & state.returning
-        written = state.known != state.returning and covers(self.ranges(pool.name), state.returning)
+        in_metallb = offered(self.ranges(pool.name), claimed)
+        written = state.known != state.returning and state.returning <= in_metallb
         if state.timers.observe("MetalLB", written, now_s, METALLB_READS_S):
             state.known = state.returning
+        was_exposed, state.exposed = state.exposed, in_metallb - state.returning
+        if state.exposed != was_exposed:
+            return True
         return before != (state.claimed, state.wanted, state.returning, state.known, state.free, state.admitted)
 
     def _returned_owner(self, pool: PoolSpec, address: str, owners: Iterable[str]) -> Service | None:
@@ -113,20 +119,20 @@ class Handover:
         return not self.claims.is_outstanding(address) or address in self._pools.get(pool, _PoolState()).known
 
     def guarded(self, service: Service, annotations: Mapping[str, str]) -> Mapping[str, str]:
-        """Return the Service's annotations, changed to park it if MetalLB could give it a returning address."""
+        """Return the Service's annotations, changed to park it if MetalLB could give it another's address."""
         state = self._pools.get(service.pool)
-        if state is None or not state.wanted or service.addresses or self._is_returning(service, state):
+        if state is None or not (state.wanted or state.exposed) or service.addresses:
             return annotations
+        own = {each for each in self.claims.previous(service) if PREFIX + service.key in state.claimed.get(each, ())}
         if _retention.is_chosen_by_user(service):
-            safe = state.wanted.isdisjoint(service.asked)
-        elif not (safe := ADDRESSES_ANNOTATION in annotations or service.key in state.admitted):
+            safe = not any(each in state.wanted or each in state.exposed for each in set(service.asked) - own)
+        elif ADDRESSES_ANNOTATION in annotations or not state.exposed <= own:
+            safe = ADDRESSES_ANNOTATION in annotations
+        elif not (safe := state.wanted <= own or service.key in state.admitted):
             contested = {span(each)[0] for each in state.wanted}.intersection(service.versions)
             if safe := all(state.free[version] > len(state.admitted) for version in contested):
                 state.admitted.add(service.key)
         return annotations if safe else {METALLB_ANNOTATION: service.pool + PARKED_SUFFIX}
-
-    def _is_returning(self, service: Service, state: _PoolState) -> bool:
-        return any(PREFIX + service.key in state.claimed.get(each, ()) for each in self.claims.previous(service))
 
     def pending_reason(self, service: Service) -> Reason | None:
         """Return the (reason, message) of a pending Service that a claim blocks, or None."""
