@@ -112,6 +112,7 @@ AREAS = {
         *_files("kubernetes", "claimed_addresses claims disturbed_addresses kept_addresses"),
         *_labs("pods_addresses"),
     ),
+    "recovery-model": _files("kubernetes", "recovery_model"),
     "neighbours": _files("kubernetes", "admission_updates gitops load_balancers network_policies"),
     "chart": (
         *_files("kubernetes", "admission chart cluster_member egress_pods enrolment gateway_pods install pod_checks"),
