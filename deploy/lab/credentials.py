@@ -108,6 +108,6 @@ class Issuer:
 def write(folder: Path, relative: str, text: str) -> None:
     """Write a credential file with mode 0600."""
     path = folder / relative
-    path.parent.mkdir(mode=0o700, exist_ok=True)
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     path.touch(mode=0o600)
     path.write_text(text, encoding="utf-8")

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import replace
 
+from bgplb_lab._metallb import WEBHOOK_PORT
 from bgplb_lab.addresses import POD, POD_IPV6
 from bgplb_lab.pods.nodes import OVERLAY, VXLAN_PORT
 from bgplb_lab.topology import Role, Topology
@@ -50,10 +51,14 @@ RULES: dict[Role, dict[str, tuple[str, ...]]] = {
     },
 }
 CLUSTER_RULES = {
-    "input": (f'iifname "lan0" udp dport {VXLAN_PORT}', 'iifname "lan0" tcp dport 10250'),
+    "input": (
+        f'iifname "lan0" udp dport {VXLAN_PORT}',
+        'iifname "lan0" tcp dport 10250',
+        f'iifname "mgmt0" tcp dport {WEBHOOK_PORT}',
+    ),
     "forward": (f'iifname {{ "cni0", "{OVERLAY}" }}',),
 }
-"""What a real node needs without bgplb: the overlay, kubelet's port and its pods' traffic."""
+"""What a real node needs without bgplb: the overlay, kubelet's port, MetalLB's webhook and its pods' traffic."""
 NODE_RULES: dict[Role, dict[str, tuple[str, ...]]] = {
     Role.GATEWAY: {"input": RULES[Role.GATEWAY]["input"], "forward": ('iifname "bgplb-*"', 'oifname "bgplb-*"')},
     Role.WORKER: {"input": ('iifname "lan0" icmp type echo-request',), "forward": ()},

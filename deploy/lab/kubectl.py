@@ -6,8 +6,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from bgplb_lab import cluster, control
-from bgplb_lab.addresses import SERVICE, UDP_PORT
+from bgplb_lab import _metallb, cluster, control
+from bgplb_lab.addresses import SERVICE, UDP_PORT, WORKER_MANAGEMENT
 from bgplb_lab.errors import LabError
 from bgplb_lab.programs import DEPLOY
 from bgplb_lab.topology import ProxyMode, Role
@@ -27,7 +27,7 @@ METALLB_KINDS = (
     *("Namespace", "CustomResourceDefinition", "ServiceAccount"),
     *("Role", "RoleBinding", "ClusterRole", "ClusterRoleBinding"),
 )
-"""The kinds applied from MetalLB's manifest. Its speakers and webhook do not run."""
+"""The kinds of MetalLB's chart that are applied unchanged."""
 
 
 def kubectl(lab: "Lab", *args: str, given: str = "", timeout_s: float = TIMEOUT_S) -> str:
@@ -47,9 +47,12 @@ def install(lab: "Lab") -> None:
     With kubelets, only MetalLB and the Service's namespace are installed.
     """
     started = time.monotonic()
+    chart = _metallb.render(lab.programs_folder / "helm", lab.programs_folder / "metallb-chart")
+    ca = lab.path_in(CONTROL_PLANE, f"{cluster.FOLDER}/ca.pem").read_bytes()
+    webhooks = _metallb.webhooks_at(chart, WORKER_MANAGEMENT, ca)
     control.wait_for("the API server to be ready", lambda: is_ready(lab), START_TIMEOUT_S, 0.2)
     lab.log(f"API server ready after {time.monotonic() - started:.1f} s; installing CRDs")
-    documents = [obj for obj in objects(lab.programs_folder / "metallb-manifest") if kind_of(obj) in METALLB_KINDS]
+    documents = [cluster.serialise([*(each for each in chart if each["kind"] in METALLB_KINDS), webhooks])]
     namespace = {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": cluster.NAMESPACE}}
     if lab.topology.kubelets:
         apply(lab, "\n---\n".join([*documents, cluster.serialise([namespace])]))

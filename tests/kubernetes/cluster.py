@@ -3,6 +3,8 @@
 There is no kubelet: a pod runs once the test says so in its status.
 """
 
+import copy
+import functools
 import http.client
 import json
 import os
@@ -11,17 +13,21 @@ import signal
 import ssl
 import subprocess
 import time
-from collections.abc import Mapping, Sequence
+from base64 import b64decode
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import trustme
 import yaml
+from bgplb_lab import _metallb
+from bgplb_lab.kubectl import METALLB_KINDS
 
 from orchestrator.kube.metallb._classes import RECOMMENDED_CLASS
 from tests.contract.store.cluster import EtcdCluster, free_ports, need_etcd
 from tests.freezing import freeze
-from tests.pinned import pinned
+from tests.kubernetes.pod_network import LOOPBACK, PodNetwork
+from tests.pinned import pinned, unavailable
 from tests.style.sources import REPOSITORY
 
 START_LIMIT_S = 240.0
@@ -29,6 +35,16 @@ START_LIMIT_S = 240.0
 CRDS = REPOSITORY / "deploy" / "kubernetes" / "chart" / "crds"
 MANAGER = "system:kube-controller-manager"
 NAMES = ("localhost", "kubernetes", "kubernetes.default", "kubernetes.default.svc", "10.96.0.1")
+
+
+@functools.cache
+def _metallb_chart() -> list[dict[str, Any]]:
+    return _metallb.render(Path(pinned("helm")), Path(pinned("metallb-chart")))
+
+
+def metallb_objects(*kinds: str) -> list[dict[str, Any]]:
+    """The objects of MetalLB's chart with the manual's values, in the order of `kinds`."""
+    return [copy.deepcopy(each) for kind in kinds for each in _metallb_chart() if each["kind"] == kind]
 
 
 class Refused(Exception):
@@ -60,6 +76,7 @@ class ControlPlane:
         self._certify("accounts", "accounts.example")
         self._port = port
         self._tls: ssl.SSLContext | None = None
+        self._metallb_network: PodNetwork | None = None
 
     def _keep(self, key: trustme.Blob, name: str) -> Path:
         path = self.folder / f"{name}.key"
@@ -96,10 +113,13 @@ class ControlPlane:
             "--feature-gates=MutatingAdmissionPolicy=true",
             "--runtime-config=admissionregistration.k8s.io/v1beta1=true",
         )  # fmt: skip
+        self._until("kube-apiserver", lambda: self.run("get", "--raw=/readyz").returncode == 0)
+
+    def _until(self, server: str, is_ready: Callable[[], object]) -> None:
         end = time.monotonic() + START_LIMIT_S
-        while self.run("get", "--raw=/readyz").returncode != 0:
-            if time.monotonic() > end or self._running["kube-apiserver"].poll() is not None:
-                raise RuntimeError(f"the API server is not ready:\n{self.log('kube-apiserver')[-3000:]}")
+        while not is_ready():
+            if time.monotonic() > end or self._running[server].poll() is not None:
+                raise RuntimeError(f"{server} is not ready:\n{self.log(server)[-3000:]}")
             time.sleep(0.2)
 
     def start_controllers(self) -> None:
@@ -118,12 +138,11 @@ class ControlPlane:
             "--controllers=*,-node-lifecycle-controller",
         )  # fmt: skip
 
-    def _run(self, name: str, *options: str) -> None:
-        environment = {**os.environ, "METALLB_NAMESPACE": "metallb-system", "METALLB_POD_NAME": "controller-0"}
+    def _run(self, name: str, *options: str, prefix: Sequence[str] = ()) -> None:
         with (self.folder / f"{name}.log").open("ab") as log:
             self._running[name] = subprocess.Popen(
-                [*self._inside, pinned(name), *options],
-                env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
+                [*self._inside, *prefix, pinned(name), *options],
+                stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
             )  # fmt: skip
 
     def log(self, name: str) -> str:
@@ -161,6 +180,8 @@ class ControlPlane:
         """Kill all servers and remove their data."""
         for name in list(self._running):
             self.kill(name)
+        if self._metallb_network is not None:
+            self._metallb_network.close()
         self._etcd.close()
 
     def kubeconfig(self, user: str = "admin", group: str = "") -> Path:
@@ -234,21 +255,46 @@ class ControlPlane:
         self.kubectl("wait", "--for=condition=Established", "--timeout=60s", "-f", str(CRDS))
 
     def install_metallb(self) -> None:
-        """Install the CRDs and roles from MetalLB's manifest, without its workloads."""
-        found = list(yaml.safe_load_all(Path(pinned("metallb-manifest")).read_text()))
-        kept = ("Namespace", "CustomResourceDefinition", "ServiceAccount", "Role", "RoleBinding", "ClusterRole",
-                "ClusterRoleBinding")  # fmt: skip
-        for kind in kept:  # a namespace first
-            self.apply(*(each for each in found if each and each["kind"] == kind))
+        """Install the CRDs and roles of MetalLB's chart. Its webhook comes with `start_metallb`."""
+        self.apply(*metallb_objects(*METALLB_KINDS))
         self.kubectl("wait", "--for=condition=Established", "--timeout=60s", "crd", "--all")
 
     def start_metallb(self, lb_class: str = RECOMMENDED_CLASS) -> None:
-        """Start MetalLB's controller for Services of this load balancer class, by default the manual's."""
-        config = self.account_kubeconfig("metallb-system", "controller")
-        self._run(
-            "metallb-controller", f"-kubeconfig={config}", "-namespace=metallb-system", "-webhook-mode=disabled",
-            "-disable-cert-rotation", f"-lb-class={lb_class}", f"-port={free_ports(1)[0]}",
-        )  # fmt: skip
+        """Start MetalLB's controller for Services of this load balancer class, by default the manual's.
+
+        It has the chart's options and account, and issues its webhook's certificate. While it is killed, the API server
+        refuses writes to its pools.
+        """
+        network = self._metallb_network or self._install_webhook()
+        (deployment,) = metallb_objects("Deployment")
+        pod, certificates = deployment["spec"]["template"]["spec"], self.folder / _metallb.CERTIFICATES
+        config = self.account_kubeconfig(_metallb.NAMESPACE, pod["serviceAccountName"])
+        options = [each.replace(RECOMMENDED_CLASS, lb_class) for each in pod["containers"][0]["args"]]
+        options += [f"--kubeconfig={config}", f"--namespace={_metallb.NAMESPACE}", f"--cert-dir={certificates}"]
+        self._run("metallb-controller", *options, prefix=(*network.enter, "env", f"TMPDIR={self.folder}"))
+        secret = f"/api/v1/namespaces/{_metallb.NAMESPACE}/secrets/{pod['volumes'][0]['secret']['secretName']}"
+        self._until("metallb-controller", lambda: self.call("GET", secret)[1].get("data"))
+        certificates.mkdir(parents=True, exist_ok=True)
+        for name in ("tls.key", "tls.crt"):  # as a kubelet would; the controller waits for the second
+            (certificates / "new").write_bytes(b64decode(self.call("GET", secret)[1]["data"][name]))
+            (certificates / "new").rename(certificates / name)
+        pools = f"/apis/metallb.io/v1beta1/namespaces/{_metallb.NAMESPACE}/ipaddresspools?dryRun=All"
+        invalid = {"apiVersion": "metallb.io/v1beta1", "kind": "IPAddressPool", "metadata": {"name": "invalid"}}
+        invalid["spec"] = {"addresses": ["none"]}
+        self._until("metallb-controller", lambda: "denied the request" in str(self.call("POST", pools, invalid)))
+
+    def _install_webhook(self) -> PodNetwork:
+        """Apply the chart's webhook, with a Service that leads to the returned network."""
+        if os.geteuid() != 0:
+            unavailable("needs root for the network namespace of MetalLB's controller")
+        network = self._metallb_network = PodNetwork()
+        network.reach(self._port)
+        port = network.publish(_metallb.WEBHOOK_PORT)
+        secret, service, configuration = metallb_objects("Secret", "Service", _metallb.WEBHOOK_KIND)
+        for webhook in configuration["webhooks"]:
+            webhook["clientConfig"]["service"]["port"] = port
+        self.apply(secret, service | {"spec": {"type": "ExternalName", "externalName": LOOPBACK}}, configuration)
+        return network
 
     def get(self, *words: str) -> Any:
         """The parsed output of `kubectl get`."""

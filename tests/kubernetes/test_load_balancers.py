@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import yaml
+from bgplb_lab import _metallb
 from bgplb_lab import cluster as lab_cluster
 from typer.testing import CliRunner
 
@@ -38,11 +39,16 @@ PAGE = read_page("docs/load-balancers.md")
 
 def test_the_lab_runs_metallb_with_the_manuals_values() -> None:
     (values,) = map(yaml.safe_load, read_page("docs/kubernetes.md").section("MetalLB").blocks("yaml"))
-    off = {"enabled": False}
-    assert values == {"loadBalancerClass": RECOMMENDED_CLASS, "speaker": off, "frrk8s": off}
-    outside_a_pod = ("-kubeconfig", "-namespace", "-port", "-webhook-mode", "-disable-cert-rotation")
+    assert values == _metallb.VALUES
+    outside_a_pod = ("-kubeconfig", "-namespace", "-port", "-disable-cert-rotation")
     options = [each for each in lab_cluster.METALLB.argv if each.startswith("-") and not each.startswith(outside_a_pod)]
     assert options == [f"-lb-class={RECOMMENDED_CLASS}"]
+
+
+def test_the_manual_installs_the_metallb_chart_that_the_tests_use() -> None:
+    version = yaml.safe_load(Path(pinned("metallb-chart"), "Chart.yaml").read_text())["version"]
+    command = f"helm install {_metallb.RELEASE} metallb/metallb --version {version} --namespace {_metallb.NAMESPACE} "
+    assert command in read_page("docs/kubernetes.md").section("MetalLB").text
 
 
 def test_every_service_in_the_manual_has_metallbs_class() -> None:

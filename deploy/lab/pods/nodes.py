@@ -11,7 +11,7 @@ from bgplb_lab import addresses, cluster, configs
 from bgplb_lab.topology import LAN, Host, Port, Programs, Role, Service, Topology
 
 RUNTIME = "container-runtime"
-PINNED = ("kube-scheduler", "kubelet", "helm", RUNTIME)
+PINNED = ("kube-scheduler", "kubelet", RUNTIME)
 PRIVATE = ("kubelet", "containerd", "cni", "bgplb-images")
 """Directories in /var/lib that each node has for itself."""
 ON_DISK = ("/var/lib/kubelet", "/var/lib/containerd", "/var/log")
