@@ -32,7 +32,7 @@ SYSTEM = (
     "tests/egress/",
     *_files("kubernetes", "admission chart cluster_member controller enrolment existing_cluster gateway_pods informer"),
     *_files("kubernetes", "egress_pods install local_and_shared metallb platform_settings plugin pod_checks rights"),
-    *_files("kubernetes", "network_policies tenant_roles"),
+    *_files("kubernetes", "network_policies tenant_roles uninstall"),
     *_files("kubernetes", "admission_updates load_balancers"),
     *_files("kubernetes", "claimed_addresses claims disturbed_addresses kept_addresses"),
     "tests/lab/test_lab_",
@@ -116,10 +116,10 @@ AREAS = {
     "neighbours": _files("kubernetes", "admission_updates gitops load_balancers network_policies"),
     "chart": (
         *_files("kubernetes", "admission chart cluster_member egress_pods enrolment gateway_pods install pod_checks"),
-        *_files("kubernetes", "rights tenant_roles"),
+        *_files("kubernetes", "rights tenant_roles uninstall"),
     ),
     "pods": _labs("pods pods_outbound pods_server pods_upgrade"),
-    "pods-neighbours": _labs("pods_gitops pods_load_balancers pods_observed"),
+    "pods-neighbours": _labs("pods_gitops pods_load_balancers pods_observed pods_uninstall"),
     "pods-servers": _labs("pods_two_servers"),
     "cni": (*_folders("cni"), *_labs("autodetection ebpf")),
     "packages": (

@@ -1,6 +1,7 @@
 """Kubernetes checks: the platform's settings, the status of bgplb's resources, and their consistency with MetalLB's."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 
 from msgspec.json import Decoder
 
@@ -13,9 +14,11 @@ from orchestrator.doctor._cluster_keys import check_keys
 from orchestrator.doctor.finding import Finding, Severity, fail, ok, skipped, warn
 from orchestrator.doctor.platform_objects import read_platform
 from orchestrator.doctor.platforms import check_platform
+from orchestrator.kube._detach import BINDING, is_installed
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, Object, Resource
+from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.metallb.address_ranges import merge, subtract
 from orchestrator.kube.metallb.advertisements import EXCLUDE_SELECTOR, KINDS, METALLB, selects_any
 from orchestrator.kube.services.service import Service
@@ -64,7 +67,8 @@ async def _check_objects(api: Api, clock: Clock, metallb_namespace: str, service
         groups, pools, routes, peers = [await read(kind) for kind in (GROUPS, POOLS, ROUTES, PEERS)]
     except ApiError as error:
         return [_api_failure("cluster", error)]
-    findings = [*check_ready(groups, pools, routes), *check_peers(routes, peers), *check_services(services, pools)]
+    findings = await _check_abandoned(api, clock, (*groups.values(), *pools.values()))
+    findings += [*check_ready(groups, pools, routes), *check_peers(routes, peers), *check_services(services, pools)]
     try:
         findings.append(check_addresses(pools, await read_metallb("IPAddressPool")))
         for kind in KINDS:
@@ -72,6 +76,15 @@ async def _check_objects(api: Api, clock: Clock, metallb_namespace: str, service
     except ApiError as error:
         findings.append(_api_failure("metallb", error))
     return findings
+
+
+async def _check_abandoned(api: Api, clock: Clock, objects: Iterable[Object]) -> list[Finding]:
+    """Find what an uninstall without hooks leaves. It only warns, because orchestrators may have a custom role."""
+    with suppress(ApiError):  # an orchestrator's own account may not list bindings
+        if any(FINALIZER in each.metadata.finalizers for each in objects) and not await is_installed(api, clock):
+            text = f"the ClusterRoleBinding {BINDING} is missing, so statuses may be stale and deletions may hang"
+            return [warn("chart", text, "install the chart again, or run 'bgplb cluster detach --kubeconfig FILE'")]
+    return []
 
 
 def _api_failure(part: str, error: ApiError) -> Finding:

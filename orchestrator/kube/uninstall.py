@@ -6,11 +6,14 @@ import msgspec
 import structlog
 
 from fsm.ports import Clock
+from orchestrator.kube._detach import MERGE_PATCH
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import BasicMetadata
 
 POLL_S = 0.5
 CLEANUP = "cleanup"
+_AGENTS, _COMPUTE = ("gateway", "enrolment"), ("compute", "compute-enrolment")
+_NO_NODES = {"spec": {"template": {"spec": {"nodeSelector": {"bgplb-cleanup": "finished"}}}}}
 
 
 class _Exit(msgspec.Struct, frozen=True, rename="camel"):
@@ -65,16 +68,23 @@ class Uninstall:
 
     async def stop(self, *, compute: bool = False) -> None:
         """End the agents, and the enrolment pods, which would write the certificates again."""
-        more = ("compute", "compute-enrolment") if compute else ()
-        await self._remove(("gateway", "enrolment", *more), self._timeout_s)
+        await self._remove(_AGENTS + _COMPUTE if compute else _AGENTS, self._timeout_s)
 
-    async def finish(self) -> None:
-        """Wait until the clean-up has succeeded on every node, name those where it has not, and end it."""
+    async def finish(self, *, keep: bool = False) -> None:
+        """Wait until the clean-up has succeeded on every node, name those where it has not, and end it.
+
+        With `keep`, its DaemonSet stays without pods, because Argo CD recreates a hook that is missing.
+        """
+        await self._until_gone(_AGENTS + _COMPUTE, self._timeout_s)  # Argo CD starts both steps at once
         await self._until(self._cleaned, self._timeout_s)
         for pod in await self._pods_of((CLEANUP,)):
             if not pod.succeeded:
                 self._log.warning("node not cleaned", node=pod.spec.node_name, pod=pod.metadata.name)
-        await self._remove((CLEANUP,), self._timeout_s / 10)
+        if keep:
+            await self._api.call("PATCH", f"{self._sets}/{CLEANUP}", body=_NO_NODES, content=MERGE_PATCH)
+            await self._end_pods((CLEANUP,), self._timeout_s / 10)
+        else:
+            await self._remove((CLEANUP,), self._timeout_s / 10)
 
     async def _cleaned(self) -> bool:
         status = msgspec.json.decode(await self._api.call("GET", f"{self._sets}/{CLEANUP}"), type=_Object).status
@@ -83,14 +93,20 @@ class Uninstall:
         return all_created and all(pod.succeeded for pod in pods)
 
     async def _remove(self, sets: tuple[str, ...], timeout_s: float) -> None:
-        """Delete DaemonSets and their pods. A pod that no kubelet confirms would block the namespace's deletion."""
+        """Delete DaemonSets and their pods."""
+        for name in sets:
+            await self._delete(f"{self._sets}/{name}", {"propagationPolicy": "Background"})
+        await self._end_pods(sets, timeout_s)
 
+    async def _until_gone(self, sets: tuple[str, ...], timeout_s: float) -> None:
         async def gone() -> bool:
             return not await self._pods_of(sets)
 
-        for name in sets:
-            await self._delete(f"{self._sets}/{name}", {"propagationPolicy": "Background"})
         await self._until(gone, timeout_s)
+
+    async def _end_pods(self, sets: tuple[str, ...], timeout_s: float) -> None:
+        """Wait for ending pods. One that no kubelet confirms would block the namespace's deletion."""
+        await self._until_gone(sets, timeout_s)
         for pod in await self._pods_of(sets):
             self._log.warning("pod did not end; deleting it by force", node=pod.spec.node_name, pod=pod.metadata.name)
             await self._delete(f"{self._pods}/{pod.metadata.name}", {"gracePeriodSeconds": "0"})

@@ -134,7 +134,7 @@ def test_gateway_pods_readiness_probe_targets_the_metrics_listen_address() -> No
 
 def test_chart_renders_no_gateway_or_cleanup_workloads_when_agents_run_on_the_hosts() -> None:
     names = {each["metadata"]["name"] for each in objects(SERVER, HOOKS, "--set=gateways.inPods=false")}
-    assert "enrolment" in names and not names & {"gateway", "cleanup", "uninstall"}
+    assert {"enrolment", "stop-all"} <= names and not names & {"gateway", "cleanup", "await-purge"}
 
 
 @pytest.mark.parametrize(("option", "said"), [("nodes=false", "`nodes`"), ("nodes=true", "`gateways.etcdEndpoints`")])

@@ -38,8 +38,9 @@ compute:
   tolerations: [{operator: Exists}]
   priorityClassName: system-node-critical
 
-# The hooks with which `helm uninstall` cleans the nodes. null: only if Helm is connected to a cluster, so not for
-# `helm template`, kustomize or Argo CD. Applied as plain objects, they uninstall the gateways at once.
+# The hooks with which `helm uninstall` cleans the nodes and removes bgplb's finalizers. null: only if Helm is connected
+# to a cluster, so not for `helm template`, kustomize or Argo CD.
+# Applied as plain objects, they uninstall the gateways at once.
 uninstallHooks: null
 
 # Services whose pods reach the internet from the Service's address.

@@ -1,9 +1,9 @@
 """`bgplb node-agent pod`: what the Helm chart runs in gateway and compute pods, and when it is uninstalled."""
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, NoReturn
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
@@ -11,6 +11,9 @@ from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.run.enrolment import DEFAULT_GROUP, GroupOption, KubeconfigOption
 from orchestrator.cli.run.imports import import_structlog_without_rich
 from orchestrator.client.errors import BgplbError, ExitCode
+
+if TYPE_CHECKING:
+    from orchestrator.kube.api.client import Api
 
 app = command_group("Commands that the Helm chart runs in gateway pods.\n\n\b\nExample:\n  bgplb node-agent pod bird")
 
@@ -153,6 +156,13 @@ def stop_all(
     wait: WaitOption = 40,
     kubeconfig: KubeconfigOption = None,
     compute: Annotated[bool, typer.Option("--compute", help="Also `compute` and `compute-enrolment`.")] = False,
+    detach: Annotated[
+        bool,
+        typer.Option(
+            "--detach", envvar="BGPLB_DETACH", help="Then revoke the orchestrators' role, and do as `cluster detach`."
+        ),
+    ] = False,
+    group: GroupOption = DEFAULT_GROUP,
 ) -> None:
     """Delete the DaemonSets `gateway` and `enrolment`, and wait until their pods have ended.
 
@@ -160,12 +170,29 @@ def stop_all(
     Example:
       bgplb node-agent pod stop-all
     """
-    _uninstall("stop", namespace, wait, kubeconfig, compute=compute)
+    import structlog
+
+    from orchestrator.daemon.clock import BootClock, iso, wall_ms
+    from orchestrator.kube._detach import Detacher, revoke_orchestrators
+    from orchestrator.kube.uninstall import Uninstall
+
+    async def stop(api: "Api") -> None:
+        await Uninstall(api, BootClock(), namespace, wait).stop(compute=compute)
+        if detach:
+            await revoke_orchestrators(api)
+            # A tenant's object or a broken webhook must not keep the nodes from being cleaned.
+            for name, cause in (await Detacher(api, BootClock(), iso(wall_ms()) or "").run()).items():
+                structlog.get_logger().warning("object not detached", object=name, reason=cause)
+
+    _uninstall("stop", kubeconfig, group, stop)
 
 
 @app.command("await-purge")
 def await_purge(
-    namespace: NamespaceOption = "bgplb-nodes", wait: WaitOption = 60, kubeconfig: KubeconfigOption = None
+    namespace: NamespaceOption = "bgplb-nodes",
+    wait: WaitOption = 60,
+    kubeconfig: KubeconfigOption = None,
+    keep: Annotated[bool, typer.Option("--keep", envvar="BGPLB_KEEP_CLEANUP", help="Only end its pods.")] = False,
 ) -> None:
     """Wait until the DaemonSet `cleanup` has purged every node that responds, then delete it.
 
@@ -173,21 +200,24 @@ def await_purge(
     Example:
       bgplb node-agent pod await-purge
     """
-    _uninstall("finish", namespace, wait, kubeconfig)
-
-
-def _uninstall(step: str, namespace: str, wait_s: float, kubeconfig: Path | None, *, compute: bool = False) -> None:
-    import asyncio
-
     from orchestrator.daemon.clock import BootClock
-    from orchestrator.kube.api.client import Api, ApiError
     from orchestrator.kube.uninstall import Uninstall
 
+    async def finish(api: "Api") -> None:
+        await Uninstall(api, BootClock(), namespace, wait).finish(keep=keep)
+
+    _uninstall("finish", kubeconfig, DEFAULT_GROUP, finish)
+
+
+def _uninstall(step: str, kubeconfig: Path | None, group: str, action: "Callable[[Api], Awaitable[None]]") -> None:
+    import asyncio
+
+    from orchestrator.kube.api.client import Api, ApiError
+
     async def main() -> None:
-        api = Api(kubeconfig)
-        uninstall = Uninstall(api, BootClock(), namespace, wait_s)
+        api = Api(kubeconfig, group)
         try:
-            await (uninstall.stop(compute=compute) if step == "stop" else uninstall.finish())
+            await action(api)
         except ApiError as error:
             raise BgplbError(ExitCode.UNREACHABLE, str(error)) from error
         finally:

@@ -39,6 +39,43 @@ def remove(ctx: typer.Context) -> None:
     print("the edge keeps forwarding to it; to stop that: systemctl stop bgplb-edge-agent && bgplb edge-agent cleanup")
 
 
+@app.command("detach")
+def _detach(kubeconfig: KubeconfigOption = None, group: GroupOption = DEFAULT_GROUP) -> None:
+    """After an uninstall without hooks: make the remaining objects deletable, and set their Ready to Unknown.
+
+    Addresses and assignments stay for a new installation. It refuses while the chart is installed. Safe to run again.
+
+    \b
+    Example:
+      bgplb cluster detach --kubeconfig ~/.kube/config
+    """
+    from fsm.text import name_list
+    from orchestrator.daemon.clock import BootClock, iso, wall_ms
+    from orchestrator.kube._detach import BINDING, Detacher, has_crds, is_installed
+    from orchestrator.kube.api.client import Api, ApiError
+
+    async def main() -> dict[str, str]:
+        api, clock = Api(kubeconfig, group), BootClock()
+        try:
+            if await is_installed(api, clock):
+                raise BgplbError(
+                    ExitCode.REFUSED, f"uninstall the chart first: its ClusterRoleBinding {BINDING} exists"
+                )
+            if not await has_crds(api):
+                raise BgplbError(
+                    ExitCode.BAD_INPUT, f"the cluster has no API group {group}; name yours with --api-group"
+                )
+            return await Detacher(api, clock, iso(wall_ms()) or "").run()
+        except ApiError as error:
+            raise BgplbError(ExitCode.UNREACHABLE, str(error)) from error
+        finally:
+            await api.close()
+
+    if left := asyncio.run(main()):
+        raise BgplbError(ExitCode.REFUSED, f"cannot detach {name_list(left)}: {left[min(left)]}")
+    print("the remaining objects can be deleted, or kept for a new installation")
+
+
 @app.command()
 def enroller(
     server: Annotated[str, typer.Argument(metavar="SERVER", help="The server's address or host name, or HOST:PORT.")],

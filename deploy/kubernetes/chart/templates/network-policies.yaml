@@ -86,7 +86,7 @@ spec:
 {{- include "bgplb.networkPolicy" (list $settings "bgplb-nodes" "bgplb-compute-enrolment") }}
 {{- end }}
 {{- /* Not a hook, so that it is in force before the Jobs start, also when they are applied without Helm. */}}
-{{- if or (include "bgplb.gatewaysInPods" .) (include "bgplb.compute" .) }}
+{{- if or (include "bgplb.gatewaysInPods" .) (include "bgplb.compute" .) (and .Values.server (include "bgplb.uninstallHooks" .)) }}
 {{- include "bgplb.networkPolicy" (list $settings "bgplb-nodes" "bgplb-uninstall") }}
 {{- end }}
 {{- end }}

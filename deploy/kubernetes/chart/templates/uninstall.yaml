@@ -1,7 +1,11 @@
 {{- /* The metadata of an object that exists only during `helm uninstall`. Arguments: its name and its turn. */}}
 {{- define "bgplb.uninstallHook" }}
-  name: {{ first . }}
   namespace: bgplb-nodes
+  {{- include "bgplb.clusterUninstallHook" . }}
+{{- end }}
+
+{{- define "bgplb.clusterUninstallHook" }}
+  name: {{ first . }}
   labels: {app.kubernetes.io/part-of: bgplb}
   annotations:
     helm.sh/hook: pre-delete
@@ -10,9 +14,11 @@
 {{- end }}
 
 {{- $compute := include "bgplb.compute" . }}
-{{- if and (or (include "bgplb.gatewaysInPods" .) $compute) (include "bgplb.uninstallHooks" .) }}
+{{- $inPods := or (include "bgplb.gatewaysInPods" .) $compute }}
+{{- if and (or $inPods .Values.server) (include "bgplb.uninstallHooks" .) }}
 {{- $values := include "bgplb.values" . | fromYaml }}
-# Cleans the gateway nodes: one Job ends the pods, a DaemonSet purges each node, and a second Job waits for that.
+# One Job ends the nodes' pods and detaches the objects that stay, a DaemonSet purges each node, and a second Job waits for
+# that. Each also waits for its predecessor by itself, because Argo CD and kubectl ignore the weights.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {{- include "bgplb.uninstallHook" (list "uninstall" 0) }}
@@ -23,13 +29,36 @@ metadata: {{- include "bgplb.uninstallHook" (list "uninstall" 0) }}
 rules:
   - {apiGroups: [apps], resources: [daemonsets], resourceNames: [gateway, enrolment, cleanup{{ if $compute }}, compute, compute-enrolment{{ end }}], verbs: [get, delete]}
   - {apiGroups: [""], resources: [pods], verbs: [list, delete]}
+  {{- if $inPods }}
+  - {apiGroups: [apps], resources: [daemonsets], resourceNames: [cleanup], verbs: [patch]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata: {{- include "bgplb.uninstallHook" (list "uninstall" 1) }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: uninstall}
 subjects: [{kind: ServiceAccount, name: uninstall, namespace: bgplb-nodes}]
-{{- range $command, $turn := dict "stop-all" 2 "await-purge" 4 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {{- include "bgplb.clusterUninstallHook" (list "bgplb-uninstall" 0) }}
+rules:
+  - {apiGroups: [rbac.authorization.k8s.io], resources: [clusterrolebindings], resourceNames: [bgplb-orchestrator], verbs: [delete]}
+  - {apiGroups: [networking.example.net], resources: [eippools, edgegateways], verbs: [list, patch]}
+  - {apiGroups: [networking.example.net], resources: [networkgateways, networkegresspolicies], verbs: [list]}
+  - {apiGroups: [networking.example.net], resources: [eippools/status, edgegateways/status, networkgateways/status, networkegresspolicies/status], verbs: [patch]}
+  - {apiGroups: [networking.example.net], resources: [tunnelpeers, routeadvertisements], verbs: [list, delete]}
+  - {apiGroups: [""], resources: [services], verbs: [list]}
+  - {apiGroups: [""], resources: [services/status], verbs: [patch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata: {{- include "bgplb.clusterUninstallHook" (list "bgplb-uninstall" 1) }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: bgplb-uninstall}
+subjects: [{kind: ServiceAccount, name: uninstall, namespace: bgplb-nodes}]
+{{- $jobs := dict "stop-all" 2 }}
+{{- if $inPods }}{{ $_ := set $jobs "await-purge" 4 }}{{ end }}
+{{- range $command, $turn := $jobs }}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -53,11 +82,15 @@ spec:
           image: {{ $values.image | quote }}
           {{- include "bgplb.fields" (list 10 (dict "imagePullPolicy" $values.imagePullPolicy "resources" $values.enrolmentResources)) }}
           command: [bgplb, node-agent, pod, {{ $command }}{{ if and $compute (eq $command "stop-all") }}, --compute{{ end }}]
+          env:  # not options, which an older image would reject
+            - {name: BGPLB_API_GROUP, value: networking.example.net}
+            - {name: {{ ternary "BGPLB_DETACH" "BGPLB_KEEP_CLEANUP" (eq $command "stop-all") }}, value: "true"}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
 {{- end }}
+{{- if $inPods }}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -72,6 +105,12 @@ spec:
       hostNetwork: true
       automountServiceAccountToken: false
       affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchExpressions:
+                  - {key: app.kubernetes.io/name, operator: In, values: [bgplb-gateway, bgplb-enrolment, bgplb-compute, bgplb-compute-enrolment]}
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:  # any value: a former gateway may be labelled "false"
@@ -111,4 +150,5 @@ spec:
         - {name: host-state, hostPath: {path: /var/lib, type: Directory}}
         - {name: host-run, hostPath: {path: /run, type: Directory}}
         - {name: sysctls, hostPath: {path: /proc/sys/net, type: Directory}}
+{{- end }}
 {{- end }}
