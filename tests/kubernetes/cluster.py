@@ -265,12 +265,13 @@ class ControlPlane:
         It has the chart's options and account, and issues its webhook's certificate. While it is killed, the API server
         refuses writes to its pools.
         """
-        network = self._metallb_network or self._install_webhook()
+        network = self._install_webhook()
         (deployment,) = metallb_objects("Deployment")
         pod, certificates = deployment["spec"]["template"]["spec"], self.folder / _metallb.CERTIFICATES
         config = self.account_kubeconfig(_metallb.NAMESPACE, pod["serviceAccountName"])
         options = [each.replace(RECOMMENDED_CLASS, lb_class) for each in pod["containers"][0]["args"]]
         options += [f"--kubeconfig={config}", f"--namespace={_metallb.NAMESPACE}", f"--cert-dir={certificates}"]
+        shutil.rmtree(certificates, ignore_errors=True)  # a rebuilt cluster has another CA
         self._run("metallb-controller", *options, prefix=(*network.enter, "env", f"TMPDIR={self.folder}"))
         secret = f"/api/v1/namespaces/{_metallb.NAMESPACE}/secrets/{pod['volumes'][0]['secret']['secretName']}"
         self._until("metallb-controller", lambda: self.call("GET", secret)[1].get("data"))
@@ -287,14 +288,15 @@ class ControlPlane:
         """Apply the chart's webhook, with a Service that leads to the returned network."""
         if os.geteuid() != 0:
             unavailable("needs root for the network namespace of MetalLB's controller")
-        network = self._metallb_network = PodNetwork()
-        network.reach(self._port)
-        port = network.publish(_metallb.WEBHOOK_PORT)
+        if self._metallb_network is None:
+            self._metallb_network = PodNetwork()
+            self._metallb_network.reach(self._port)
+            self._webhook_port = self._metallb_network.publish(_metallb.WEBHOOK_PORT)
         secret, service, configuration = metallb_objects("Secret", "Service", _metallb.WEBHOOK_KIND)
         for webhook in configuration["webhooks"]:
-            webhook["clientConfig"]["service"]["port"] = port
+            webhook["clientConfig"]["service"]["port"] = self._webhook_port
         self.apply(secret, service | {"spec": {"type": "ExternalName", "externalName": LOOPBACK}}, configuration)
-        return network
+        return self._metallb_network
 
     def get(self, *words: str) -> Any:
         """The parsed output of `kubectl get`."""
