@@ -119,3 +119,10 @@ async def test_newcomers_are_parked_while_a_restored_metallb_pool_has_a_claimed_
         leader.ranges = ranges
         await leader.lists(edited(service("other"), metallb_pool=None))
         assert leader.annotation("other", METALLB_ANNOTATION) == expected
+
+
+async def test_a_newcomer_stays_parked_when_an_address_of_the_other_family_returns_first():
+    leader = Leader(replace(POOL, addresses=(f"{OLD}/32", "2001:db8::1/128")))
+    leader.book.put("Service/shops/late", Claim(("2001:db8::1",), "web", uid="late"))
+    await leader.lists(shop(pin=OLD), edited(service("other"), versions=(6,)))
+    assert leader.annotation("other", METALLB_ANNOTATION) == "web.claimed"

@@ -74,7 +74,7 @@ class Handover:
         back = {x: owner for x, owners in claimed.items() if (owner := self._returned_owner(pool, x, owners))}
         pending = [each for each in members if not each.addresses or each.key in self.claims.intruders]
         state.claimed, state.wanted, state.free = claimed, set(back), self._free(pool, claimed)
-        state.admitted = state.admitted & {each.key for each in pending}
+        state.admitted = state.admitted & {each.key for each in pending if not each.addresses}
         vacant = {address for address in back if not self.claims.used.holder(address)}
         state.returning = state.returning & vacant
         ready = {address for address in vacant - state.returning if self.is_annotated(back[address])}
@@ -129,7 +129,7 @@ class Handover:
         elif ADDRESSES_ANNOTATION in annotations or not state.exposed <= own:
             safe = ADDRESSES_ANNOTATION in annotations
         elif not (safe := state.wanted <= own or service.key in state.admitted):
-            contested = {span(each)[0] for each in state.wanted}.intersection(service.versions)
+            contested = {span(each)[0] for each in state.claimed}.intersection(service.versions)
             if safe := all(state.free[version] > len(state.admitted) for version in contested):
                 state.admitted.add(service.key)
         return annotations if safe else {METALLB_ANNOTATION: service.pool + PARKED_SUFFIX}
