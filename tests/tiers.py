@@ -110,7 +110,7 @@ AREAS = {
     ),
     "addresses": (
         *_files("kubernetes", "claimed_addresses claims disturbed_addresses kept_addresses"),
-        *_labs("pods_addresses"),
+        *_labs("pods_addresses pods_rebuild"),
     ),
     "recovery-model": _files("kubernetes", "recovery_model"),
     "neighbours": _files("kubernetes", "admission_updates gitops load_balancers network_policies"),
