@@ -153,6 +153,7 @@ class Term:
             controller.leader.claims,
             objects[POOLS].get,
             lambda name: (self._watched.metallb.get(name) or Object()).spec.get("addresses", ()),
+            lambda name: self._feed.has_caught_up(name),
         )
         return Informers(
             objects,

@@ -1,13 +1,14 @@
-"""Egress assignments outlast the loss of the cluster or of etcd's recent state, with a running orchestrator."""
+"""Assignments and pools outlast the loss of the cluster or of etcd's recent state, with a running orchestrator."""
 
 import pytest
 
 from fsm.placement import rank
-from fsm.records import EgressPolicySpec
+from fsm.records import EgressPolicySpec, PoolSpec
 from fsm.records._claims import CLAIMS_KIND, RELEASE_VERB, ClaimBucket
-from orchestrator.kube.api.resources import GROUPS, NAMESPACES, NETWORK_GATEWAYS, POLICIES, POOLS
+from orchestrator.kube.api.resources import GROUPS, NAMESPACES, NETWORK_GATEWAYS, NODES, POLICIES, POOLS
 from orchestrator.store.port import Delete
 from tests.kubernetes import test_controller
+from tests.kubernetes.fake_api import refusal
 from tests.kubernetes.kubectl import GROUP, METALLB, WEB, ready
 from tests.leader.model import KEYS
 
@@ -113,3 +114,22 @@ async def test_the_cluster_remembers_what_an_older_backup_lacks(site):
     orchestrators.world.put(KEY, backup)
     await operator.start("orch-3")
     await orchestrators.until(lambda: stored(operator).gateway == HASHED, "the later assignment counts")
+
+
+async def test_metallb_is_not_given_the_narrower_pool_of_a_backup(operator_on_fake_api):
+    operator, server = operator_on_fake_api
+    await operator.serving()
+    world, key, wide = operator.orchestrators.world, KEYS.spec(POOLS.kind, "web"), ["192.0.2.0/25"]
+    backup = world.read(key, PoolSpec)
+    await operator.apply(POOLS, "web", WEB | {"addresses": wide})
+    await operator.until(METALLB, "web", lambda found: found and found["spec"]["addresses"] == wide, "it is widened")
+    await operator.until(POOLS, "web", lambda found: found["status"]["addressesFree"] == 128, "it is published")
+    await operator.orchestrators.kill("orch-1")
+    world.put(key, backup)
+    server.writes.clear()
+    server.refuse = lambda request: refusal(500) if request.path == NODES.path else None  # delays the desired state
+    await operator.start("orch-2")
+    await operator.until(POOLS, "web", lambda found: found["status"].get("addressesFree") == 64, "the backup counts")
+    server.refuse = lambda request: None
+    await operator.until(POOLS, "web", lambda found: found["status"].get("addressesFree") == 128, "it has caught up")
+    assert not [each for each in server.writes if METALLB.plural in each]

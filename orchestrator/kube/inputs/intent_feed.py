@@ -70,6 +70,7 @@ class IntentFeed:
         self._pools: Mapping[str, PoolSpec] = {}
         self._vanished = VanishedObjects(watched, leader.cache, leader.claims, wall_ms)
         self._claims_revision = leader.claims.revision
+        self._caught_up: set[str] = set()
         self._tracker = ServiceTracker()
         self.targets = TargetSelector()
         self._pods_changed_s = -inf
@@ -227,6 +228,15 @@ class IntentFeed:
                 for (_, name), obj in informer.objects.items():
                     if obj.status.get("observedGeneration", obj.metadata.generation) != obj.metadata.generation:
                         self._on_problems((informer.resource.kind, name))
+
+    def has_caught_up(self, pool: str) -> bool:
+        """Whether this leader has brought the pool's spec in etcd up to date. Until then it may be a backup's."""
+        if pool in self._caught_up or (stored := self._cache.pool_specs().get(pool)) is None:
+            return True
+        is_stored = self._pools.get(pool, stored).as_declared() == stored.as_declared()
+        if self._intent is not None and (is_stored or (POOLS.kind, pool) in self.problems):
+            self._caught_up.add(pool)
+        return pool in self._caught_up
 
     def processed_generation(self, subject: WorkItem) -> int:
         """Return an object's last validated generation, or 0 if there is none or a pool is not yet in etcd as such."""

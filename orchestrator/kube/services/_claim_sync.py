@@ -21,6 +21,8 @@ class ClaimSync:
     """The Services that name a pool."""
     enqueue: Callable[[str], None]
     """Queues a Service for reconciling."""
+    has_caught_up: Callable[[str], bool]
+    """Whether a pool's stored spec is the cluster's. Acting on a backup's would take addresses away."""
     _compared: tuple[int, int] | None = None
     """The book's load and the informer's list that were last compared."""
     _postponed: set[str] = field(default_factory=set)
@@ -43,15 +45,17 @@ class ClaimSync:
 
     def may_plan(self, service: Service) -> bool:
         """Whether a Service's writes can be computed. If not, it is queued once they can."""
-        if not (ready := self.is_ready()) and (service.pool or service.ours or service.address_changed):
+        ready = self.is_ready() and self.has_caught_up(service.pool)
+        if not ready and (service.pool or service.ours or service.address_changed):
             self._postponed.add(service.key)
         return ready
 
     def may_offer(self, pool: str) -> bool:
         """Whether MetalLB may be given a pool's addresses. During an outage, the cluster may have been replaced."""
-        if not (ready := self.is_ready()):
+        ready, caught_up = self.is_ready(), self.has_caught_up(pool)
+        if not (ready and caught_up):
             self._postponed_pools.add(pool)
-        return ready or self.claims.book.is_empty
+        return caught_up and (ready or self.claims.book.is_empty)
 
     def on_service(self, old: Service | None, new: Service | None) -> None:
         self._revision = -1
@@ -76,8 +80,10 @@ class ClaimSync:
         """Advance the handovers, and return the pools whose IPAddressPool or status may need an update."""
         if not self.is_ready():
             return set()
-        book, due = self.claims.book, self._postponed
-        changed, self._postponed, self._postponed_pools = self._postponed_pools, set(), set()
+        book, changed = self.claims.book, set(filter(self.has_caught_up, self._postponed_pools))
+        self._postponed_pools -= changed
+        waiting = {each.key for each in self._services(self._postponed) if not self.has_caught_up(each.pool)}
+        due, self._postponed = self._postponed - waiting, waiting
         has_news = self._revision != book.revision or self.handover.is_under_way
         if has_news and (book.vanished or self.handover.pools or self.claims.intruders):
             unsettled = {owner.removeprefix(PREFIX) for owner in book.vanished} | self.claims.intruders

@@ -58,6 +58,7 @@ class PoolLookup:
     declared: Callable[[str], Object | None] = lambda name: None
     metallb_ranges: Callable[[str], Iterable[str]] = lambda name: ()
     """The addresses in an EIPPool's IPAddressPool."""
+    has_caught_up: Callable[[str], bool] = lambda name: True
 
 
 class ServiceController:
@@ -107,6 +108,7 @@ class ServiceController:
             lambda: pools.status("") is not None,
             lambda pool: self._dependents.get(pool, ()),
             self._enqueue,
+            pools.has_caught_up,
         )
         self._marker_sent: set[str] = set()
         """By UID. The pin marker alone is not written twice, as another controller may keep removing it."""
@@ -230,7 +232,7 @@ class ServiceController:
     def _load(self, pool: str) -> bool:
         """Load an accepted pool's address records once Services and pools are listed; return whether that is done."""
         ready = pool not in self._loaded and self.claim_sync.is_ready() and self._pools.accepted(pool) is not None
-        if ready and (status := self._pools.status(pool)) is not None:
+        if ready and self._pools.has_caught_up(pool) and (status := self._pools.status(pool)) is not None:
             self._loaded.add(pool)
             self._keeper.load(pool, status)
         return pool in self._loaded
