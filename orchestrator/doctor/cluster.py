@@ -172,7 +172,8 @@ def check_addresses(pools: Objects, metallb_pools: Objects) -> Finding:
 def _addresses_differ(pool: Object, metallb_pools: Iterable[Object]) -> bool:
     """Return True if an EIPPool's addresses differ from those of its MetalLB IPAddressPools.
 
-    Addresses that the EIPPool excludes are ignored, because they may still be in use.
+    Addresses that the EIPPool excludes are ignored, because they may still be in use. MetalLB rightly lacks claimed
+    addresses, and those of an egress pool.
     """
     if _shrinks(pool):
         return False
@@ -183,9 +184,11 @@ def _addresses_differ(pool: Object, metallb_pools: Iterable[Object]) -> bool:
         ]
     except ValueError:  # a malformed address, which MetalLB cannot parse either
         return True
-    return merge(subtract(actual, excluded)) != merge(
-        subtract(map(parse_range, pool.spec.get("addresses", ())), excluded)
-    )
+    declared = [*map(parse_range, pool.spec.get("addresses", ()))]
+    conditions = pool.status.get("conditions", ())
+    if any(each.get("type") == "Claimed" or each.get("reason") == "EgressPool" for each in conditions):
+        return bool(subtract(actual, declared))
+    return merge(subtract(actual, excluded)) != merge(subtract(declared, excluded))
 
 
 def check_advertisements(kind: str, advertisements: Objects, pools: Objects) -> Finding:

@@ -67,6 +67,13 @@ def test_doctor_compares_pool_addresses_with_metallb(
     assert cluster.check_addresses(objects_with("web", POOL | spec), theirs).word is word
 
 
+@pytest.mark.parametrize("condition", [{"type": "Claimed"}, {"type": "Allocatable", "reason": "EgressPool"}])
+def test_doctor_allows_withheld_addresses_but_no_extra_ones(condition) -> None:
+    pools = objects_with("web", POOL, {"conditions": [condition]})
+    assert cluster.check_addresses(pools, {}).word is Severity.OK
+    assert cluster.check_addresses(pools, {"web": Object(spec={"addresses": ["192.0.2.0/25"]})}).word is Severity.FAIL
+
+
 def test_doctor_allows_extra_metallb_addresses_while_a_pool_shrinks() -> None:
     pools = objects_with("web", POOL, {"conditions": [{"type": "Shrinking", "status": "True"}]})
     theirs = {"web": Object(spec={"addresses": ["192.0.2.0/25"]})}
