@@ -150,8 +150,8 @@ pool has `keepAddresses: false`. It also survives [the loss of the cluster](../c
   Service. To make the address your own choice, leave that annotation out of your manifest.
 - `status.released` of the pool lists its last 128 deleted Services. `status.assigned` lists the first 128 live ones
   by name, so that these can also be recreated while no orchestrator leads.
-- New Services get released addresses only when no other is free, unless the cluster uses more than 256 addresses.
-  Any Service can request one; only a reservation prevents that.
+- New Services get released addresses only when no other is free, unless the cluster uses more than 256 addresses
+  or MetalLB's webhook is down. Any Service can request one; only a reservation prevents that.
 - If MetalLB assigns an address before the leader acts, a recreated Service has that address for a moment.
 - MetalLB refuses a request that lacks one of the Service's families (`Waiting` with the reason `FamilyMismatch`). A
   `PreferDualStack` Service with one address therefore has no annotation. bgplb restores that address in the

@@ -143,12 +143,13 @@ async def test_services_restored_from_a_backup_while_metallb_restarts_keep_their
         each["metadata"] = {field: each["metadata"][field] for field in ("name", "annotations")}
         each.update(apiVersion="v1", kind="Service")
         del each["status"], each["spec"]["clusterIP"], each["spec"]["clusterIPs"]
-    await delete(operator, *services)
-    await operator.until(METALLB, "four", lambda found: found["spec"]["addresses"][-1] == f"{FIRST}/31", "last")
     cluster.kill("metallb-controller")
     try:
+        await delete(operator, *services)
+        await operator.until(POOLS, "four", lambda found: reason(found, "Allocatable") == "WriteFailed", "no webhook")
         given = yaml.safe_dump_all([manifest("new", "four"), *backup])
         await asyncio.to_thread(cluster.kubectl, "create", "-f-", given=given)
+        await wait_for_address(operator, "shop", FIRST)
     finally:
         await asyncio.to_thread(cluster.start_metallb)
     for name in ("new", *before):

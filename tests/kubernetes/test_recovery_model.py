@@ -31,6 +31,15 @@ SEQUENCES = {
         set service/s3 ask=192.0.2.0; set service/s4 ask=192.0.2.1
         release service/s1
     """,
+    "half-served-in-a-full-pool": f"""
+        set group/group; set pool/dual length=30
+        set {many("service/s", 4)} pool=dual family=6
+        set service/s4 service/s5 pool=dual family=prefer
+        stop orchestrator; rebuild; start orchestrator; apply group/* pool/* service/s4
+        apply service/s0
+        apply service/s5 service/s1 service/s2
+        release service/s3
+    """,
     "tenants-before-their-gateway": f"""
         set group/group pool/out-1 gateway/out-1 {many("policy/p", 8)}
         set pool/out-2 gateway/out-2

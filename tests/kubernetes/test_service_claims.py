@@ -126,3 +126,24 @@ async def test_a_newcomer_stays_parked_when_an_address_of_the_other_family_retur
     leader.book.put("Service/shops/late", Claim(("2001:db8::1",), "web", uid="late"))
     await leader.lists(shop(pin=OLD), edited(service("other"), versions=(6,)))
     assert leader.annotation("other", METALLB_ANNOTATION) == "web.claimed"
+
+
+async def test_a_service_that_lacks_a_family_is_frozen_until_that_familys_address_has_returned():
+    six = "2001:db8::1"
+    leader, half = Leader(replace(POOL, addresses=(f"{OLD}/32", f"{six}/128"))), service("half", six, **PREFER)
+    assert not (await leader.lists(shop(pin=OLD), half)).returning
+    assert leader.annotation("half") == f"{six},{six}"
+    frozen = edited(service("half", six, six, **PREFER), asked=(six, six))
+    assert (await leader.lists(shop(pin=OLD), frozen)).returning == {OLD}
+    await leader.lists(shop(has=OLD, pin=OLD), frozen)
+    assert (leader.annotation("half", METALLB_ANNOTATION), leader.annotation("half")) == ("web", None)
+
+
+@pytest.mark.parametrize(("reason", "expected"), [("WriteFailed", ["a"]), ("PoolWritten", [])])
+async def test_one_recreated_service_takes_its_address_while_metallb_is_down(reason, expected):
+    released = [{"service": f"shops/{name}", "addresses": [NEW]} for name in "ab"]
+    leader = Leader(status={"released": released, "conditions": [{"type": "Allocatable", "reason": reason}]})
+    leader.ranges = [f"{NEW}/32"]
+    await leader.lists(service("a", pin=NEW), service("b", pin=NEW))
+    writes = (write for name in "ab" for write in leader.controller._plan((ANNOTATE, f"shops/{name}")))
+    assert [write.name for write in writes if "status" in write.body] == expected

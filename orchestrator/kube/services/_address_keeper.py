@@ -8,6 +8,7 @@ from functools import partial
 from fsm.records import PoolSpec
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.kube.api.resources import Json, Object
+from orchestrator.kube.metallb._offers import offered
 from orchestrator.kube.services import _retention, service_annotations
 from orchestrator.kube.services._claims import ServiceClaims
 from orchestrator.kube.services._handover import Handover
@@ -41,6 +42,8 @@ class AddressKeeper:
     pool_object: Callable[[str], Object | None] = lambda name: None
     metallb_ranges: Callable[[str], Iterable[str]] = lambda name: ()
     wall_ms: Callable[[], int] = wall_ms
+    requesters: Callable[[str], Iterable[str]] = lambda address: ()
+    """The Services that request an address and lack it."""
 
     def __post_init__(self, book: ClaimBook | None) -> None:
         lookups = self.service, self.pool, self.pool_object
@@ -87,7 +90,7 @@ class AddressKeeper:
     def on_restored(self, service: Service) -> None:
         """Remember the pin of an exported Service, so that it is told if that address is gone."""
         if service.restored and not service.addresses:
-            self._remember(service.pool, service.key, service.asked)
+            self._remember(service.pool, service.key, set(service.asked))
 
     def previous(self, service: Service) -> tuple[str, ...]:
         """Return the addresses that the Service had. Its claim outranks a pool's status, which may be a snapshot's."""
@@ -152,6 +155,20 @@ class AddressKeeper:
             return True
         return _retention.is_surely_admitted(service, pool) and not self.status_writes[uid]
 
+    def is_unwritable(self, pool: str) -> bool:
+        """Whether the pool's IPAddressPool cannot be updated, for instance to list released addresses last."""
+        conditions = (self.pool_object(pool) or Object()).status.get("conditions", ())
+        return any(each.get("reason") == patches.WRITE_FAILED for each in conditions)
+
+    def _should_preassign(self, service: Service, wanted: list[str]) -> bool:
+        """Whether a recreated Service should take its free addresses without waiting for MetalLB."""
+        if service.addresses or self.status_writes[service.metadata.uid] or not self.is_unwritable(service.pool):
+            return False
+        # Writes run concurrently, so only one of those that request an address may take it.
+        is_first = all(min(self.requesters(each), default="") == service.key for each in wanted)
+        is_free = not any(self.used.rivals(each, service) or self.claims.is_outstanding(each) for each in wanted)
+        return is_first and is_free and offered(self.metallb_ranges(service.pool), wanted) == set(wanted)
+
     def writes(self, service: Service, now: str, in_group: Callable[[str], str]) -> Iterator[patches.Write]:
         """Yield the API writes for the Service's address, its MetalLB annotations and its AddressChanged condition."""
         service = self.claims.effective(service)
@@ -165,6 +182,8 @@ class AddressKeeper:
                 annotations = self._annotations(service, pool, ())
             elif not self.used.rivals(wanted[0], service) and self.handover.is_known(service.pool, wanted[0]):
                 yield _service_patches.assignment(service, wanted[0])
+        elif restoring and self._should_preassign(service, wanted) and self._may_write_status(service, pool):
+            yield _service_patches.assignment(service, *wanted)
         yield from _service_patches.for_service(service, self.handover.guarded(service, annotations))
         change = _retention.current_change(service)
         if pool is not None and not restoring and (lost := self._missing(service)) and self.is_assigned(service):

@@ -8,6 +8,7 @@ from fsm.records import PoolSpec
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.services._claims import PREFIX, ServiceClaims
 from orchestrator.kube.services._handover import Handover
+from orchestrator.kube.services._retention import lacks_family
 from orchestrator.kube.services.service import Service
 
 
@@ -92,7 +93,7 @@ class ClaimSync:
             if advanced := self._advance(pools, now_s):
                 changed |= advanced
                 members = self._services(key for pool in advanced for key in self.members(pool))
-                due |= unsettled | {each.key for each in members if not each.addresses}
+                due |= unsettled | {each.key for each in members if lacks_family(each)}
         self._revision = book.revision
         for service in self._services(due):
             self.enqueue(service.key)

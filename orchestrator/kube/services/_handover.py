@@ -2,6 +2,7 @@
 
 MetalLB cannot keep an address for one Service. So it learns of a claimed address only when the owner requests it, and
 when every other pending Service requests its own, has a free one to get, or is *parked* on a pool that does not exist.
+A PreferDualStack Service that lacks the address's family is *frozen* meanwhile.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -72,7 +73,7 @@ class Handover:
         state = self._pools.setdefault(pool.name, _PoolState())
         before = state.claimed, state.wanted, state.returning, state.known, state.free, state.admitted
         back = {x: owner for x, owners in claimed.items() if (owner := self._returned_owner(pool, x, owners))}
-        pending = [each for each in members if not each.addresses or each.key in self.claims.intruders]
+        pending = [each for each in members if _retention.lacks_family(each) or each.key in self.claims.intruders]
         state.claimed, state.wanted, state.free = claimed, set(back), self._free(pool, claimed)
         state.admitted = state.admitted & {each.key for each in pending if not each.addresses}
         vacant = {address for address in back if not self.claims.used.holder(address)}
@@ -119,9 +120,14 @@ class Handover:
         return not self.claims.is_outstanding(address) or address in self._pools.get(pool, _PoolState()).known
 
     def guarded(self, service: Service, annotations: Mapping[str, str]) -> Mapping[str, str]:
-        """Return the Service's annotations, changed to park it if MetalLB could give it another's address."""
+        """Return the Service's annotations, changed if MetalLB could give it another's address."""
         state = self._pools.get(service.pool)
-        if state is None or not (state.wanted or state.exposed) or service.addresses:
+        if state is None or not (state.wanted or state.exposed):
+            return annotations
+        if address := self._to_freeze(service, annotations, state):
+            # MetalLB finds two addresses of one family invalid. It then keeps what the status has, and adds nothing.
+            return {**annotations, ADDRESSES_ANNOTATION: f"{address},{address}"}
+        if service.addresses:
             return annotations
         own = {each for each in self.claims.previous(service) if PREFIX + service.key in state.claimed.get(each, ())}
         if _retention.is_chosen_by_user(service):
@@ -133,6 +139,18 @@ class Handover:
             if safe := all(state.free[version] > len(state.admitted) for version in contested):
                 state.admitted.add(service.key)
         return annotations if safe else {METALLB_ANNOTATION: service.pool + PARKED_SUFFIX}
+
+    def _to_freeze(self, service: Service, annotations: Mapping[str, str], state: _PoolState) -> str:
+        """Return the only address of a Service to which MetalLB could add a claimed one of the other family, or ""."""
+        is_managed = annotations.get(METALLB_ANNOTATION) and not _retention.is_chosen_by_user(service)
+        if not (service.prefers_dual and is_managed) or service.key in self.claims.intruders:
+            return ""
+        addresses = service.addresses.union(annotations.get(ADDRESSES_ANNOTATION, "").split(",")) - {""}
+        if len(addresses) != 1:
+            return ""
+        (address,) = addresses
+        lacking = set(service.versions) - {span(address)[0]}
+        return address if any(span(each)[0] in lacking for each in state.wanted | state.exposed) else ""
 
     def pending_reason(self, service: Service) -> Reason | None:
         """Return the (reason, message) of a pending Service that a claim blocks, or None."""

@@ -6,6 +6,7 @@
 | has them again, in each of its families | forget them |
 | can have one | request it in MetalLB's annotation |
 | can have one, but MetalLB would refuse the request | also write it to the status, from which MetalLB adopts it |
+| can have one, but MetalLB's webhook is down | the same, or MetalLB could serve a new Service first when it starts |
 | can no longer share one with its partners | keep requesting it for a while, in case they get the same edit |
 | cannot have one, and was given another | set the condition AddressChanged, then forget them |
 """
@@ -23,6 +24,11 @@ from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, Service
 def by_version(service: Service, addresses: Iterable[str]) -> dict[int, str]:
     """Return the addresses of the Service's families, by IP version."""
     return {version: address for address in sorted(addresses) if (version := span(address)[0]) in service.versions}
+
+
+def lacks_family(service: Service) -> bool:
+    """Whether MetalLB would give the Service an address as soon as one is free."""
+    return len(service.addresses) < len(service.versions)
 
 
 def is_chosen_by_user(service: Service) -> bool:

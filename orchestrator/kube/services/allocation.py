@@ -100,6 +100,7 @@ class ServiceController:
             pool_object=pools.declared,
             metallb_ranges=pools.metallb_ranges,
             wall_ms=wall_ms,
+            requesters=lambda address: self._dependents.get(address, ()),
         )
         self.claim_sync = ClaimSync(
             self.informer,
@@ -200,7 +201,7 @@ class ServiceController:
         spec = self._pools.accepted(pool)
         self.claim_sync.on_pool(pool, spec)
         has_free = [free_count(spec, self.used, version) > 0 for version in (4, 6)] if spec is not None else []
-        state = spec, self._pools.metallb(), self._load(pool), *has_free
+        state = spec, self._pools.metallb(), self._load(pool), self._keeper.is_unwritable(pool), *has_free
         if self._pool_states.get(pool) != state:
             self._pool_states[pool] = state
             self._enqueue_dependents(pool)

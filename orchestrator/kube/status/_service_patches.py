@@ -98,9 +98,10 @@ def _true_condition(kind: str, cause: tuple[str, str], now: str) -> Json:
     return {"status": {"conditions": [entry]}}
 
 
-def assignment(service: Service, address: str) -> Write:
-    """Return the API write that puts an address into a Service's status. MetalLB keeps it only if its rules allow."""
-    return _service_write(service, {"status": {"loadBalancer": {"ingress": [{"ip": address}]}}}, ASSIGNMENT_MANAGER)
+def assignment(service: Service, *addresses: str) -> Write:
+    """Return the API write that puts addresses into a Service's status. MetalLB keeps them only if its rules allow."""
+    ingress = [{"ip": address} for address in addresses]
+    return _service_write(service, {"status": {"loadBalancer": {"ingress": ingress}}}, ASSIGNMENT_MANAGER)
 
 
 def for_served(service: Service, desired: Served | None, now: str, in_group: Callable[[str], str]) -> Iterator[Write]:

@@ -33,6 +33,7 @@ from orchestrator.kube.status.service_status import public_address
 from orchestrator.store.cache import StoreCache
 
 FREE_BY_FAMILY = "freeByFamily"
+WRITE_FAILED = "WriteFailed"
 MANAGED_LABELS = {"app.kubernetes.io/managed-by": "bgplb"}
 """The label on the IPAddressPools that bgplb manages."""
 FINALIZER_MANAGER = "bgplb-finalizer"
@@ -219,7 +220,7 @@ def _allocatable(name: str, cluster: ClusterObjects, pool: Object | None, error:
         text = f"IPAddressPool {cluster.metallb.namespace}/{name} is not managed by bgplb; rename it or this pool"
         return condition("Allocatable", False, "ForeignPool", text)
     if error:
-        return condition("Allocatable", False, "WriteFailed", error)
+        return condition("Allocatable", False, WRITE_FAILED, error)
     if pool is None:
         return condition("Allocatable", False, "Pending", "the IPAddressPool has not been created yet")
     return condition("Allocatable", True, "PoolWritten", f"{cluster.metallb.namespace}/{name}")
