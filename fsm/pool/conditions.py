@@ -99,6 +99,7 @@ def pool_conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]
         )
     if view.intent_missing:
         text = "its manifest is missing; restore it, or delete the pool with 'bgplb manifests apply DIR --prune'"
+        text += " (in Kubernetes, see 'bgplb claim list')"
         conditions.append(Condition("IntentMissing", "NotInFolder", text))
     if is_damped(record, view.now_s):
         text = f"it has moved repeatedly, so flap damping lasts {record.backoff_ms / 1000:g} s from its last move"

@@ -1,9 +1,11 @@
 """Assignments and pools outlast the loss of the cluster or of etcd's recent state, with a running orchestrator."""
 
+from dataclasses import replace
+
 import pytest
 
 from fsm.placement import rank
-from fsm.records import EgressPolicySpec, PoolSpec
+from fsm.records import EgressPolicySpec, NetworkGatewaySpec, PoolSpec
 from fsm.records._claims import CLAIMS_KIND, RELEASE_VERB, ClaimBucket
 from orchestrator.kube.api.resources import GROUPS, NAMESPACES, NETWORK_GATEWAYS, NODES, POLICIES, POOLS
 from orchestrator.store.port import Delete
@@ -90,6 +92,19 @@ async def test_a_vanished_policy_loses_its_routes_and_waits_for_its_own_gateway(
     await add_gateway(operator, OTHER)
     await operator.orchestrators.until(lambda: not vanished(operator), "all claims have ended")
     assert stored(operator).gateway == OTHER
+
+
+async def test_a_rebuild_does_not_start_to_enforce_the_connection_limit_of_an_old_gateway(site):
+    operator, server = site
+    world, keys = operator.orchestrators.world, [KEYS.spec(NETWORK_GATEWAYS.kind, name) for name in (OTHER, HASHED)]
+    await operator.orchestrators.kill("orch-1")
+    world.put(keys[0], replace(world.read(keys[0], NetworkGatewaySpec), default_enforced=False))
+    await server.forget()
+    await operator.start("orch-2")
+    await operator.orchestrators.until(lambda: not world.read(keys[0], NetworkGatewaySpec), "it has vanished")
+    for name in (OTHER, HASHED):
+        await add_gateway(operator, name)
+    assert [world.read(key, NetworkGatewaySpec).limit_enforced for key in keys] == [False, True]
 
 
 async def test_a_deleted_policy_claims_nothing(site):

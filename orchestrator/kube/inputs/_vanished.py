@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from fsm.overlap import PrefixIndex
 from fsm.policy.table import PolicyState
 from fsm.policy.view import display_name
-from fsm.records import EgressPolicySpec
+from fsm.records import EgressPolicySpec, NetworkGatewaySpec
 from fsm.records._claims import SERVING_KINDS, Claim, release_command
 from orchestrator.config.problems import Problem
 from orchestrator.intent.loader import Intent
@@ -39,7 +39,9 @@ class VanishedObjects:
                 self.book.put(owner, None)
         self.watched.egress.forget_deletions()
         policies = (self._assigned(each, objects[POLICIES.kind, each.name]) for each in intent.egress_policies)
-        return self._without_successors(replace(intent, egress_policies=tuple(policies)), serving)
+        gateways = tuple(map(self._with_previous_limit, intent.network_gateways))
+        intent = replace(intent, egress_policies=tuple(policies), network_gateways=gateways)
+        return self._without_successors(intent, serving)
 
     def _still_serving(self) -> Iterator[tuple[str, Claim]]:
         pools, groups = self.watched.objects[POOLS].objects, self.watched.objects[GROUPS].objects
@@ -57,7 +59,8 @@ class VanishedObjects:
             elif kind == NETWORK_GATEWAYS.kind and (gateway := self.cache.network_gateways().get(name)) is not None:
                 pool = self.cache.pool_specs().get(gateway.pool)
                 addresses = tuple(prefix.partition("/")[0] for prefix in pool.addresses) if pool is not None else ()
-                yield f"{kind}/{name}", Claim(addresses, gateway.pool)
+                only_warns = gateway.max_connections is None and not gateway.default_enforced
+                yield f"{kind}/{name}", Claim(addresses, gateway.pool, limit_only_warns=only_warns)
 
     def _live_policy(self, name: str) -> EgressPolicySpec | None:
         policy = self.cache.egress_policies().get(name)
@@ -75,6 +78,10 @@ class VanishedObjects:
         if policy is None or policy.assigned_ms < self.book.vanished[owner].assigned_ms:
             return False
         return published_assignment(objects[ref]).gateway == policy.gateway
+
+    def _with_previous_limit(self, gateway: NetworkGatewaySpec) -> NetworkGatewaySpec:
+        claim = self.book.vanished.get(f"{NETWORK_GATEWAYS.kind}/{gateway.name}")
+        return replace(gateway, default_enforced=False) if claim is not None and claim.limit_only_warns else gateway
 
     def _assigned(self, policy: EgressPolicySpec, obj: Object) -> EgressPolicySpec:
         """Return the policy with the latest assignment that its claim or its status remembers."""
