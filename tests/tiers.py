@@ -34,7 +34,7 @@ SYSTEM = (
     *_files("kubernetes", "egress_pods install local_and_shared metallb platform_settings plugin pod_checks rights"),
     *_files("kubernetes", "network_policies tenant_roles uninstall"),
     *_files("kubernetes", "admission_updates load_balancers"),
-    *_files("kubernetes", "claimed_addresses claims disturbed_addresses kept_addresses"),
+    *_files("kubernetes", "claimed_addresses claims disturbed_addresses disturbed_rebuilds kept_addresses"),
     "tests/lab/test_lab_",
     *_files("monitoring", "alerts"),
     *_files("notify", "dns_providers sender"),
@@ -109,7 +109,7 @@ AREAS = {
         *_labs("kubernetes"),
     ),
     "addresses": (
-        *_files("kubernetes", "claimed_addresses claims disturbed_addresses kept_addresses"),
+        *_files("kubernetes", "claimed_addresses claims disturbed_addresses disturbed_rebuilds kept_addresses"),
         *_labs("pods_addresses pods_rebuild"),
     ),
     "recovery-model": _files("kubernetes", "recovery_model"),
