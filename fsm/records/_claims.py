@@ -36,6 +36,8 @@ class Claim:
     assigned_ms: int = 0
     ports: tuple[tuple[str, str, int], ...] = ()
     """A vanished Service's ports of the edges' own address, as (EdgeGateway, protocol, port)."""
+    service_ports: tuple[tuple[str, int], ...] = ()
+    """The (protocol, port) of a Service with a sharing key. They stay claimed while partners use its address."""
     limit_only_warns: bool = False
     """A NetworkGateway predates the default connection limit, so that its tenants may be above it."""
 

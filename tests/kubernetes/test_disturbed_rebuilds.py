@@ -1,12 +1,13 @@
 """Claimed addresses return although other tools copy, reorder or reinstall the objects of a rebuilt cluster."""
 
 from orchestrator.kube.api.resources import POOLS
-from orchestrator.kube.services.service import PINNED_ANNOTATION
+from orchestrator.kube.services.service import PINNED_ANNOTATION, WAITING
 from tests.kubernetes import test_metallb
 from tests.kubernetes.generated_services import SHARING, manifest
 from tests.kubernetes.kubectl import METALLB, OURS
 from tests.kubernetes.test_claimed_addresses import has, lose_cluster, with_pool
-from tests.kubernetes.test_kept_addresses import CHANGED, apply, created, settled
+from tests.kubernetes.test_claims import release
+from tests.kubernetes.test_kept_addresses import CHANGED, apply, created, either_first, settled
 from tests.kubernetes.test_metallb import INGRESS, annotations, reason
 
 cluster, operator = test_metallb.cluster, test_metallb.operator
@@ -59,3 +60,18 @@ async def test_claims_outlast_a_pool_that_is_reinstalled(operator, cluster):
     await operator.until(POOLS, "web", lambda found: found is None, "it is gone")
     await with_pool(operator)
     assert (await created(operator, manifest("new", "web"), mail, shop)).items() >= before.items()
+
+
+@either_first
+async def test_a_newcomer_gets_a_vanished_partners_port_only_after_its_release(operator, cluster, eager):
+    await with_pool(operator)
+    before = await created(operator, http := sharing("http", 80), https := sharing("https", 443), sharing("mail", 25))
+    await rebuild(operator, cluster)
+    assert (await created(operator, http, sharing("dns", 53)))["dns"] == before["http"]
+    await apply(operator, sharing("admin", 443), sharing("smtp", 25), eager=eager)
+    for name in ("admin", "smtp"):
+        await operator.until(OURS, name, lambda found: reason(found, WAITING) == "AddressClaimed", "it is told")
+    await apply(operator, https)
+    assert (await release(operator, "Service/default/mail")).accepted
+    after = await settled(operator)
+    assert after["https"] == after["smtp"] == before["http"] != after["admin"]

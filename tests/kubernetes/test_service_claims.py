@@ -147,3 +147,10 @@ async def test_one_recreated_service_takes_its_address_while_metallb_is_down(rea
     await leader.lists(service("a", pin=NEW), service("b", pin=NEW))
     writes = (write for name in "ab" for write in leader.controller._plan((ANNOTATE, f"shops/{name}")))
     assert [write.name for write in writes if "status" in write.body] == expected
+
+
+async def test_addresses_return_one_by_one_to_owners_whose_annotations_are_removed():
+    leader = Leader()
+    leader.book.put("Service/shops/mail", Claim((NEW,), "web", uid="old"))
+    for now_s, count in ((0.0, 0), (MAX_WAIT_S, 1)):
+        assert len((await leader.lists(shop(), service("mail"), now_s=now_s)).returning) == count

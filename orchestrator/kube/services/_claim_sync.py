@@ -86,6 +86,9 @@ class ClaimSync:
         waiting = {each.key for each in self._services(self._postponed) if not self.has_caught_up(each.pool)}
         due, self._postponed = self._postponed - waiting, waiting
         has_news = self._revision != book.revision or self.handover.is_under_way
+        if has_news:
+            due |= self.handover.port_waiters
+            self.handover.port_waiters.clear()
         if has_news and (book.vanished or self.handover.pools or self.claims.intruders):
             unsettled = {owner.removeprefix(PREFIX) for owner in book.vanished} | self.claims.intruders
             for service in self._services(unsettled):

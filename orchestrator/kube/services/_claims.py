@@ -119,7 +119,7 @@ class ServiceClaims:
         if before is not None and (before.uid, before.addresses) == (head.uid, addresses):
             version = min(version, before.version)
         identity = head.uid, service.created, version, self._uid_of(pool.name), service.balancer
-        return Claim(addresses, pool.name, 0, (), *identity)
+        return Claim(addresses, pool.name, 0, (), *identity, service_ports=service.ports if service.sharing else ())
 
     def _is_settled(self, service: Service, claim: Claim) -> bool:
         if _retention.is_chosen_by_user(service) and set(service.asked).isdisjoint(claim.addresses):
@@ -196,10 +196,24 @@ class ServiceClaims:
     def blocker(self, service: Service, address: str) -> str:
         """Return the owner of a claim that keeps `address` from the Service, or ""."""
         owners = self._claimants(address)
-        if not owners or self._is_entitled(service, address) or self._is_in_service(address, service.key):
+        if owners and self._is_in_service(address, service.key):
+            ports = set(() if self.used.rivals(address, service) else service.ports)
+            owners = tuple(each for each in owners if ports.intersection(self.book.vanished[each].service_ports))
+        if not owners or self._is_entitled(service, address):
             return ""
         pool = self.pool(service.pool or service.allocated_from)
         return owners[0] if pool is not None and is_withheld(pool, address, owners) else ""
+
+    def port_conflict(self, service: Service, requested: Collection[str]) -> tuple[str, str] | None:
+        """Return (address, owner) if MetalLB could give a pending Service the place of a vanished sharing partner."""
+        if service.addresses or not service.sharing or (pool := self.pool(service.pool)) is None:
+            return None
+        claimed = (address for prefix in pool.addresses for address, _ in self._vanished().holders(span(prefix)))
+        for address in requested or claimed:
+            is_shared = span(address)[0] in service.versions and self._is_in_service(address, service.key)
+            if is_shared and (owner := self.blocker(service, address)):
+                return address, owner
+        return None
 
     def _is_entitled(self, service: Service, address: str) -> bool:
         own = self.book.get(PREFIX + service.key)

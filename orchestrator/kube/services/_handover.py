@@ -22,7 +22,7 @@ from orchestrator.kube.services.service_annotations import Reason
 
 PARKED_SUFFIX = ".claimed"
 MAX_WAIT_S = 10.0
-"""How long an owner waits for the annotations of other Services, which another controller may keep removing."""
+"""How long an address waits for the annotations of the Services, which another controller may keep removing."""
 METALLB_READS_S = 0.5
 """The time for MetalLB to read a changed IPAddressPool. Until then it would revoke an address written to a status."""
 
@@ -52,6 +52,8 @@ class Handover:
     """Whether the Service has the annotations that it should have."""
     ranges: Callable[[str], Iterable[str]]
     """The addresses in a pool's IPAddressPool."""
+    port_waiters: set[str] = field(default_factory=set)
+    """The Services that are parked for a claimed port, until they are queued again."""
     _pools: dict[str, _PoolState] = field(default_factory=dict)
 
     @property
@@ -79,9 +81,11 @@ class Handover:
         vacant = {address for address in back if not self.claims.used.holder(address)}
         state.returning = state.returning & vacant
         ready = {address for address in vacant - state.returning if self.is_annotated(back[address])}
-        overdue = state.timers.observe("others", bool(ready), now_s, MAX_WAIT_S)
-        if ready and (overdue or all(map(self.is_annotated, pending))):
-            state.returning = state.returning | ready
+        overdue = state.timers.observe("annotations", vacant != state.returning, now_s, MAX_WAIT_S)
+        if overdue or (ready and all(map(self.is_annotated, pending))):
+            # Without their requests, MetalLB would mix up the addresses of several owners.
+            first = back[min(vacant - state.returning)].key
+            state.returning = state.returning | (ready or {each for each in vacant if back[each].key == first})
             state.timers = HoldDown()
         state.known = state.known & state.returning
         in_metallb = offered(self.ranges(pool.name), claimed)
@@ -121,6 +125,11 @@ class Handover:
 
     def guarded(self, service: Service, annotations: Mapping[str, str]) -> Mapping[str, str]:
         """Return the Service's annotations, changed if MetalLB could give it another's address."""
+        parked = {METALLB_ANNOTATION: service.pool + PARKED_SUFFIX}
+        requested = service.asked if _retention.is_chosen_by_user(service) else _pin(annotations)
+        if self.claims.port_conflict(service, requested):
+            self.port_waiters.add(service.key)
+            return parked
         state = self._pools.get(service.pool)
         if state is None or not (state.wanted or state.exposed):
             return annotations
@@ -138,19 +147,24 @@ class Handover:
             contested = {span(each)[0] for each in state.claimed}.intersection(service.versions)
             if safe := all(state.free[version] > len(state.admitted) for version in contested):
                 state.admitted.add(service.key)
-        return annotations if safe else {METALLB_ANNOTATION: service.pool + PARKED_SUFFIX}
+        return annotations if safe else parked
 
     def _to_freeze(self, service: Service, annotations: Mapping[str, str], state: _PoolState) -> str:
         """Return the only address of a Service to which MetalLB could add a claimed one of the other family, or ""."""
         is_managed = annotations.get(METALLB_ANNOTATION) and not _retention.is_chosen_by_user(service)
         if not (service.prefers_dual and is_managed) or service.key in self.claims.intruders:
             return ""
-        addresses = service.addresses.union(annotations.get(ADDRESSES_ANNOTATION, "").split(",")) - {""}
+        addresses = service.addresses.union(_pin(annotations))
         if len(addresses) != 1:
             return ""
         (address,) = addresses
         lacking = set(service.versions) - {span(address)[0]}
         return address if any(span(each)[0] in lacking for each in state.wanted | state.exposed) else ""
+
+    def port_reason(self, service: Service) -> Reason | None:
+        """Return the (reason, message) of a Service that is parked for a claimed port, or None."""
+        conflict = self.claims.port_conflict(service, service.asked)
+        return ("AddressClaimed", f"its port on {self.claims.describe(*conflict)}") if conflict else None
 
     def pending_reason(self, service: Service) -> Reason | None:
         """Return the (reason, message) of a pending Service that a claim blocks, or None."""
@@ -166,3 +180,7 @@ class Handover:
             if span(address)[0] in exhausted and (owner := self.claims.blocker(service, address)):
                 return "AddressClaimed", f"no other address is free, and {self.claims.describe(address, owner)}"
         return None
+
+
+def _pin(annotations: Mapping[str, str]) -> tuple[str, ...]:
+    return tuple(filter(None, annotations.get(ADDRESSES_ANNOTATION, "").split(",")))

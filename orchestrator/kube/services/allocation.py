@@ -281,6 +281,7 @@ class ServiceController:
                 return ()
             metallb, lb_class = self._pools.metallb(), self._served_class(service)
             reason = service_annotations.pending_reason(service, spec, self.used, metallb, lb_class)
+            reason = self._keeper.handover.port_reason(service) or reason
             if reason is None or reason[0] == "NotAssigned":
                 reason = self._keeper.handover.pending_reason(service) or reason
             if reason is None and (before := self._keeper.previous(service)):
