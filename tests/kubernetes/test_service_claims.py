@@ -154,3 +154,12 @@ async def test_addresses_return_one_by_one_to_owners_whose_annotations_are_remov
     leader.book.put("Service/shops/mail", Claim((NEW,), "web", uid="old"))
     for now_s, count in ((0.0, 0), (MAX_WAIT_S, 1)):
         assert len((await leader.lists(shop(), service("mail"), now_s=now_s)).returning) == count
+
+
+@pytest.mark.parametrize(("second", "stays"), [("2001:db8::50", True), ("2001:db8::5", False)])
+async def test_a_reported_change_outlasts_a_second_address_unless_that_is_the_lost_one(second, stays):
+    why = "because its previous address 2001:db8::5 is reserved"
+    told = service("other", NEW, address_changed=("AddressExcluded", f"it has {NEW} {why}"), **PREFER)
+    await (leader := Leader()).lists(edited(told, addresses=frozenset((NEW, second))))
+    *_, write = leader.controller._plan((ANNOTATE, "shops/other"))
+    assert (f"it has {NEW} and {second} {why}" in str(write.body), bool(write.body)) == (stays, stays)

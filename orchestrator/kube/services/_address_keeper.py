@@ -185,7 +185,7 @@ class AddressKeeper:
         elif restoring and self._should_preassign(service, wanted) and self._may_write_status(service, pool):
             yield _service_patches.assignment(service, *wanted)
         yield from _service_patches.for_service(service, self.handover.guarded(service, annotations))
-        change = _retention.current_change(service)
+        change = _retention.current_change(service) or _retention.extended_change(service)
         if pool is not None and not restoring and (lost := self._missing(service)) and self.is_assigned(service):
             claimant = self.claims.blocker(service, lost[0])
             change = _retention.change_reason(service, pool, self.used, lost[0], claimant)

@@ -94,5 +94,13 @@ def current_change(service: Service) -> tuple[str, str] | None:
     return change if change is not None and change[1].startswith(_has(service)) else None
 
 
+def extended_change(service: Service) -> tuple[str, str] | None:
+    """Return the AddressChanged condition of a Service that has since got a second address, but not the lost one."""
+    reason, message = service.address_changed or ("", "")
+    had, _, why = message.removeprefix("it has ").partition(" because")
+    is_back = any(why.startswith(f" its previous address {each} ") for each in service.addresses)
+    return (reason, _has(service) + why) if had in service.addresses and not is_back else None
+
+
 def _has(service: Service) -> str:
     return f"it has {' and '.join(sorted(service.addresses))} because"
