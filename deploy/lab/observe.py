@@ -109,7 +109,9 @@ def _settling_s(lab: Lab) -> float:
     return (WINDOW + PROBE_SETTLED_AFTER) * lab.topology.profile.interval_ms / 1000
 
 
-def wait_settled(lab: Lab, timeout_s: float, owner: str | None = None, with_standby: bool = True) -> dict[str, Any]:
+def wait_settled(
+    lab: Lab, timeout_s: float, owner: str | None = None, with_standby: bool = True, *, poll_s: float = 0.05
+) -> dict[str, Any]:
     """Wait until the pool is healthy, on gateway `owner` if given, and return its state and history.
 
     With `with_standby`, both owner and standby must also be ready, and the edge's time to probe a recovered gateway is
@@ -125,12 +127,12 @@ def wait_settled(lab: Lab, timeout_s: float, owner: str | None = None, with_stan
     description += " with a ready standby" if with_standby else ""
     timeout_s += _settling_s(lab) if with_standby else 0
     try:
-        return control.wait_for(description, probe, timeout_s, 0.05)
+        return control.wait_for(description, probe, timeout_s, poll_s)
     except LabError as error:
         raise type(error)(f"{error}; last seen: {last[0]}") from error
 
 
-def wait_ready(lab: Lab, timeout_s: float) -> None:
+def wait_ready(lab: Lab, timeout_s: float, *, poll_s: float = 0.05) -> None:
     """Wait until an orchestrator reports every gateway as ready. The timeout is extended as in `wait_settled`."""
 
     def probe() -> bool | None:
@@ -140,7 +142,7 @@ def wait_ready(lab: Lab, timeout_s: float) -> None:
             return None
         return {gateway["name"] for gateway in gateways if gateway["ready"]}.issuperset(lab.topology.gateways) or None
 
-    control.wait_for("every gateway to be ready", probe, timeout_s + _settling_s(lab), 0.05)
+    control.wait_for("every gateway to be ready", probe, timeout_s + _settling_s(lab), poll_s)
 
 
 def wait_armed(lab: Lab, timeout_s: float, owner: str) -> dict[str, Any]:

@@ -4,7 +4,7 @@
 tenant-1, tenant-2 - node-1 - router-1 - gw-a, gw-b - NAT - the server - transit - client
 ```
 
-All nodes get their pods from real kubelets. node-1 and the gateways then reboot into virtual machines, for SRv6, where
+All nodes get their pods from real kubelets. node-1 and the gateways then reboot into guest kernels, for SRv6, where
 runc runs the agents' containers. The orchestrator stays on worker-1. Both tenants have the same addresses.
 """
 
@@ -21,7 +21,7 @@ from bgplb_lab.topology import Host, Port, ProxyMode, Role, Service, Topology
 
 from tests.docs.pages import read_page
 from tests.lab import rented_server
-from tests.vm import node_machine
+from tests.vm import node_containers, node_machine
 from tests.vm.failover import LEASE
 
 MANUAL = read_page("docs/egress.md")
@@ -38,7 +38,7 @@ add rule inet filter input ip6 saddr 2001:db8:f0::1 udp dport 3784 accept
 
 
 def values() -> dict:
-    """The manual's values with a second tenant, and with long leases for emulated CPUs."""
+    """The manual's values with a second tenant, and with long leases for slow guests."""
     found = yaml.safe_load(IN_PODS.blocks("yaml")[0])
     second = {"vpc": "vpc-2", "name": "lan", "interface": "tenant2", "vrf": "vrf2", "table": 1002}
     found["compute"]["perNode"][NODE]["egress"]["tenants"].append(second)
@@ -108,8 +108,8 @@ class EgressLab(node_machine.LabWithGuests):
     def install_chart(self) -> None:
         super().install_chart()
         for name, containers in GUESTS.items():
-            node_machine.convert(self, name, containers, _tenant_networks() if name == NODE else "")
+            node_containers.convert(self, name, containers, _tenant_networks() if name == NODE else "")
         self.log("booting the virtual nodes")
         for name in GUESTS:
             self.power_on(name)
-        observe.wait_ready(self, node_machine.START_TIMEOUT_S)
+        observe.wait_ready(self, node_machine.START_TIMEOUT_S, poll_s=node_machine.POLL_S)

@@ -1,4 +1,4 @@
-"""The first process of a node's virtual machine: boots the node, then runs commands from its second serial port.
+"""Boots a node in a guest kernel, then runs commands from its second serial port.
 
 Run as `python -I -S node_init.py SPEC`, where SPEC is the JSON from `node_machine.py`; standard library only.
 """
@@ -11,19 +11,22 @@ import time
 import tty
 from pathlib import Path
 
-MOUNTS = """
+QEMU_MOUNTS = """
 mount -t proc proc /proc
 mount -t sysfs sys /sys
 mount -t securityfs security /sys/kernel/security
-mount -t cgroup2 cgroup /sys/fs/cgroup
-mkdir /dev/pts /dev/shm /run/disk /sys/fs/cgroup/system
+mkdir /dev/pts /dev/shm /run/disk
 mount -t devpts pts /dev/pts
 mount -t tmpfs shm /dev/shm
 mount -t 9p -o trans=virtio logs /var/log
 mount -t ext4 /dev/vda /run/disk
+"""
+MOUNTS = """
+mount -t cgroup2 cgroup /sys/fs/cgroup
+mkdir /sys/fs/cgroup/system
 for name in bgplb containerd kubelet; do mkdir -p /run/disk/$name; mount --bind /run/disk/$name /var/lib/$name; done
 mount --make-rshared /
-echo 1 >/sys/fs/cgroup/system/cgroup.procs
+echo $PPID >/sys/fs/cgroup/system/cgroup.procs
 """
 
 
@@ -33,7 +36,7 @@ def start(name: str, argv: list[str]) -> None:
 
 
 def boot(spec: dict) -> None:
-    subprocess.run(["sh", "-ec", MOUNTS], check=True)
+    subprocess.run(["sh", "-ec", spec.get("mounts", QEMU_MOUNTS) + MOUNTS], check=True)
     for name, value in spec["sysctls"].items():
         Path("/proc/sys", name.replace(".", "/")).write_text(f"{value}\n")
     for argv, given in spec["commands"]:
@@ -57,8 +60,8 @@ def serve() -> None:
 
 
 def main(spec_file: str) -> None:
-    if os.getpid() != 1:
-        sys.exit("this script changes mounts and links: it runs only as the init of a virtual machine")
+    if os.getpid() != 1 and "User Mode Linux" not in Path("/proc/cpuinfo").read_text():
+        sys.exit("this script changes mounts and links: it runs only in a guest kernel")
     spec = json.loads(Path(spec_file).read_text())
     os.environ.update(spec["environment"])
     boot(spec)

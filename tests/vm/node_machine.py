@@ -2,9 +2,6 @@
 
 The lab host remains as the machine's case: it runs qemu, and bridges each of its ports to the guest. So the lab's power
 and link cuts work unchanged. The guest sees that host's files, and keeps the node's state on a disk image.
-
-An emulated kubelet takes minutes to start pods. So a guest can instead give runc the OCI bundles that the node's
-kubelet and containerd made before the reboot, with their users, capabilities, seccomp filters and mounts.
 """
 
 import json
@@ -14,7 +11,6 @@ import subprocess
 import sys
 import zlib
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -56,6 +52,8 @@ KERNEL_OPTIONS = (
 """The second line speeds up emulation, where Go's short sleeps and code at changing addresses are expensive."""
 COMMAND_TIMEOUT_S = 120.0
 START_TIMEOUT_S = 900.0
+POLL_S = 3.0
+"""Faster polling takes the CPU from a booting guest."""
 VALUES = {
     "orchestrators": 1,
     "nodeSelector": {"kubernetes.io/hostname": "worker-1"},
@@ -68,7 +66,6 @@ add rule inet filter input iifname "bgplb-*" tcp dport {addresses.TCP_PORT} acce
 add rule inet filter input iifname "bgplb-*" udp dport {addresses.UDP_PORT} accept
 """
 """The Service's ports, which docs/firewall.md opens on a gateway with IPVS."""
-BUNDLES = "/run/containerd/io.containerd.runtime.v2.task/k8s.io"
 
 
 def need_guests() -> None:
@@ -101,63 +98,36 @@ class LabWithGuests(RentedServerLab):
         self.wait_ok()
 
 
-def convert(lab: Lab, name: str, containers: Sequence[str] = (), boot_script: str = "") -> None:
-    """Power a node off, and make it a virtual machine for `lab.power_on`. It runs `containers`, or else a kubelet."""
+def convert(lab: Lab, name: str) -> None:
+    """Power a node off, and make it a virtual machine with a kubelet for `lab.power_on`."""
     node, disk = lab.host(name), lab.disk_folder / name
-    content = disk / "guest"
-    (content / "bin").mkdir(parents=True)
-    if containers:
-        services = _copy_bundles(lab, name, containers, content)
-        boot_script += "\ntouch /run/bgplb-network.lock"  # the pods' FileOrCreate volume
-    else:
-        _import_images(lab, content / "containerd")
-        boot = json.loads(node.files["kubernetes/boot-spec"])
-        services = {each: boot[each] for each in ("containerd", "kubelet")}
+    content = copy_programs(lab, name, "kubelet", *images.RUNTIME_PROGRAMS)
+    _import_images(lab, content / "containerd")
     cut_power(lab, name, None)
-    _copy(disk / "lib", content / "bgplb")
-    if containers:
-        _copy(disk / "var-lib-kubelet", content / "kubelet")
-        _copy(disk / "var-lib-containerd/io.containerd.grpc.v1.cri", content / "containerd/io.containerd.grpc.v1.cri")
-    for program in (cluster.PROXY, *(["runc"] if containers else ["kubelet", *images.RUNTIME_PROGRAMS])):
-        shutil.copy(lab.programs_folder / program, content / "bin")  # they load faster from a disk
+    copy(disk / "lib", content / "bgplb")
     control.run(["mke2fs", "-q", "-t", "ext4", "-d", str(content), f"{disk}/disk", "2G"], timeout_s=COMMAND_TIMEOUT_S)
     _write_initrd(disk / "initrd")
-    lab.machines[name] = _case(lab, node, _guest_spec(node, services, boot_script))
-    for path, text in lab.host(name).files.items():
-        (disk / "etc" / path).write_text(text)
+    boot = json.loads(node.files["kubernetes/boot-spec"])
+    spec = guest_spec(node, {each: boot[each] for each in ("containerd", "kubelet")})
+    spec["sysctls"] |= KUBELET_SYSCTLS
+    install_guest(lab, node, spec, _qemu(lab, node))
 
 
-def _copy(source: Path, target: Path) -> None:
+def copy_programs(lab: Lab, name: str, *programs: str) -> Path:
+    """Create and return the folder that the guest sees as /run/disk."""
+    content = lab.disk_folder / name / "guest"
+    (content / "bin").mkdir(parents=True)
+    for program in (cluster.PROXY, *programs):
+        shutil.copy(lab.programs_folder / program, content / "bin")
+    return content
+
+
+def copy(source: Path, target: Path) -> None:
     target.parent.mkdir(exist_ok=True)
     control.run(["cp", "--archive", str(source), str(target)], timeout_s=COMMAND_TIMEOUT_S)
 
 
-def _copy_bundles(lab: Lab, name: str, containers: Sequence[str], content: Path) -> dict[str, list[str]]:
-    """Copy running containers of bgplb's image, detached from their sandbox, and return the command for each."""
-    found = {}
-
-    def all_found() -> bool | None:
-        for file in lab.path_in(name, BUNDLES).glob("*/config.json"):
-            with suppress(OSError, ValueError):  # a container that is starting or ending
-                config = json.loads(file.read_text())
-                found[config["annotations"].get("io.kubernetes.cri.container-name")] = file.parent, config
-        enrolled = (lab.disk_folder / name / "lib/pki/etcd.pem").exists()
-        return (enrolled and found.keys() >= {*containers, "enrolment"}) or None
-
-    control.wait_for(f"the certificate and the containers of {name}", all_found, COMMAND_TIMEOUT_S, 0.2)
-    _copy(found["enrolment"][0] / "rootfs", content / "rootfs")
-    for container in containers:
-        _, config = found[container]
-        config["root"]["path"] = "/run/disk/rootfs"
-        config["linux"]["namespaces"] = [{"type": kind} for kind in ("pid", "ipc", "mount", "cgroup")]
-        next(each for each in config["mounts"] if each["destination"] == "/dev/shm")["source"] = "/dev/shm"
-        (content / container).mkdir()
-        (content / container / "config.json").write_text(json.dumps(config))
-    return {each: ["runc", "run", f"--bundle=/run/disk/{each}", each] for each in containers}
-
-
-def _case(lab: Lab, node: Host, spec: dict) -> Host:
-    """The lab host that runs the node's virtual machine."""
+def _qemu(lab: Lab, node: Host) -> list[str]:
     disk, shared = lab.disk_folder / node.name, "security_model=none,multidevs=remap"
     qemu = [
         *("qemu-system-x86_64", "-nodefaults", "-display", "none", "-no-reboot", "-m", "2G", "-cpu", "qemu64,+rdrand"),
@@ -167,11 +137,16 @@ def _case(lab: Lab, node: Host, spec: dict) -> Host:
         *("-virtfs", f"local,path=/,mount_tag=files,readonly=on,{shared}"),
         *("-virtfs", f"local,path=/var/log,mount_tag=logs,{shared}"),
     ]
+    for n in range(len(node.ports)):
+        qemu += ["-netdev", f"tap,id=n{n},ifname=tap{n},script=no,downscript=no"]
+        qemu += ["-device", f"virtio-net-pci,netdev=n{n},romfile="]
+    return qemu
+
+
+def install_guest(lab: Lab, node: Host, spec: dict, command: Sequence[str]) -> None:
+    """Replace a powered-off node by a host that runs `command`, with a tap device for each port."""
     wiring = []
     for n, port in enumerate(node.ports):
-        mac = "02:01:" + zlib.crc32(f"{node.name}.{port.name}".encode()).to_bytes(4).hex(":")
-        qemu += ["-netdev", f"tap,id=n{n},ifname=tap{n},script=no,downscript=no"]
-        qemu += ["-device", f"virtio-net-pci,netdev=n{n},mac={mac},romfile="]
         wiring += [f"link add wire{n} up type bridge mcast_snooping 0", f"tuntap add tap{n} mode tap"]
         wiring += [f"link set {each} mtu {port.mtu} master wire{n} up" for each in (f"tap{n}", port.name)]
     files = {
@@ -182,17 +157,21 @@ def _case(lab: Lab, node: Host, spec: dict) -> Host:
     }
     services = (
         Service("wiring", ("ip", "-batch", "/etc/kubernetes/wiring"), restart_after_s=None, blocking=True),
-        Service("qemu", tuple(qemu), restart_after_s=None),
+        Service("guest", tuple(command), restart_after_s=None),
     )
     ports = tuple(replace(port, addresses=()) for port in node.ports)
     sysctls = {"net.ipv6.conf.default.disable_ipv6": "1"}
-    return Host(node.name, node.role, ports, (), sysctls, services, files=files)
+    lab.machines[node.name] = Host(node.name, node.role, ports, (), sysctls, services, files=files)
+    for path, text in files.items():
+        (lab.disk_folder / node.name / "etc" / path).write_text(text)
 
 
-def _guest_spec(node: Host, services: dict[str, list[str]], boot_script: str) -> dict:
+def guest_spec(node: Host, services: dict[str, list[str]], boot_script: str = "") -> dict:
     boot = json.loads(node.files["kubernetes/boot-spec"])
     network = ["link set lo up", *(f"link set eth{n} name port{n}" for n in range(len(node.ports)))]
-    network += [f"link set port{n} name {port.name} mtu {port.mtu} up" for n, port in enumerate(node.ports)]
+    for n, port in enumerate(node.ports):
+        mac = "02:01:" + zlib.crc32(f"{node.name}.{port.name}".encode()).to_bytes(4).hex(":")
+        network.append(f"link set port{n} name {port.name} address {mac} mtu {port.mtu} up")
     assigned = [
         f"address add {address} dev {port.name}{' nodad' if ':' in address else ''}"
         for port in node.ports
@@ -204,7 +183,7 @@ def _guest_spec(node: Host, services: dict[str, list[str]], boot_script: str) ->
     (proxy,) = (each.argv for each in node.services if each.name == cluster.PROXY)
     return {
         "environment": {"PATH": f"/run/disk/bin:{control.SERVICE_PATH}", "GOGC": "400"},
-        "sysctls": node.sysctls | KUBELET_SYSCTLS | {"kernel.hostname": node.name},
+        "sysctls": node.sysctls | {"kernel.hostname": node.name},
         "commands": commands,
         "services": {cluster.PROXY: proxy, **services},
     }

@@ -37,7 +37,7 @@ class UsualNodeLab(node_machine.LabWithGuests):
         node_machine.convert(self, OWNER)
         self.power_on(OWNER)
         self.log("booting the virtual node")
-        observe.wait_settled(self, START_TIMEOUT_S, STANDBY)
+        observe.wait_settled(self, START_TIMEOUT_S, STANDBY, poll_s=node_machine.POLL_S)
         chart.wait_for_rollout(self, chart.NODE_NAMESPACE, chart.GATEWAYS)
 
 

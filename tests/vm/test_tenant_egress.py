@@ -15,7 +15,7 @@ from bgplb_lab.faults import catalog as faults
 
 from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.vm.egress_site import MANUAL, TENANTS, EgressLab
-from tests.vm.node_machine import START_TIMEOUT_S, need_guests
+from tests.vm.node_machine import START_TIMEOUT_S
 
 pytestmark = [pytest.mark.root, pytest.mark.vm, pytest.mark.timeout(2 * START_TIMEOUT_S)]
 
@@ -45,7 +45,6 @@ for family, server in (socket.AF_INET, "{tenants.SERVER}"), (socket.AF_INET6, "{
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
     need_machine()
-    need_guests()
     lab = EgressLab(f"nep{os.getpid()}", tmp_path_factory.mktemp("pods"))
     with closing(lab.server), or_skip(), running_lab(lab):
         yield lab
