@@ -13,7 +13,7 @@ from orchestrator.daemon.clock import iso
 from orchestrator.kube import egress_controller
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES
-from orchestrator.kube.api.workqueue import WorkItem, WorkQueue
+from orchestrator.kube.api.workqueue import DOWN_PAUSE_S, WorkItem, WorkQueue
 from orchestrator.kube.inputs.intent_feed import IntentFeed
 from orchestrator.kube.metallb import advertisements
 from orchestrator.kube.metallb.metallb_queue import MetalLBQueue
@@ -61,7 +61,7 @@ class StatusWriter:
         self._old_metallb = float("-inf"), ""
         """Until when MetalLB counts as too old, and the field that it did not know."""
         self._old_peer_crd_until_s = self._old_pool_crd_until_s = self._no_assigned_until_s = float("-inf")
-        self.address_pools = MetalLBQueue(api, self._plan, self._on_response, clock, wall_ms, log)
+        self.address_pools = MetalLBQueue(api, self._plan, self._on_metallb_response, clock, wall_ms, log)
         self.queue = WorkQueue(api, self._status_writes, self._on_response, clock, wall_ms, log)
 
     async def run(self, changed_keys: Callable[[], Iterable[Key]]) -> None:
@@ -176,6 +176,13 @@ class StatusWriter:
         elif self._clock.now() < self._old_peer_crd_until_s:
             context = replace(context, handshake_times=False)
         return planner(name, self._cache, cluster, context)
+
+    def _on_metallb_response(self, write: patches.Write, response: bytes | ApiError) -> None:
+        """MetalLB assigns addresses as soon as its webhook is back, so withholding claimed ones must not back off."""
+        is_down = isinstance(response, ApiError) and response.code >= 500
+        if is_down and (offer := self._watched.services.offer(write.name)) is not None and offer.withheld:
+            self.address_pools.queue.add((POOLS.kind, write.name), DOWN_PAUSE_S)
+        self._on_response(write, response)
 
     def _on_response(self, write: patches.Write, response: bytes | ApiError) -> None:
         """Cache the object that a Kubernetes write returned, or note an outdated CRD if a field was unknown."""

@@ -222,6 +222,7 @@ class Player:
             if time.monotonic() - began_s > SEEN_WITHIN_S:
                 return ["the leader does not see a new Service"]
             await asyncio.sleep(0.25)
+        print(f"the leader saw a new Service after {time.monotonic() - began_s:.1f} s")
         await self._api.call("DELETE", f"{path}/c0")
         return []
 

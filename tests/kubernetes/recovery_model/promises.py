@@ -152,6 +152,8 @@ def _pool(model, objects, server, ref):
             yield f"has the wrong condition Shrinking for {sorted(used)}"
         if objects.get(f"route/{name}", {}).get("status", {}).get("activePeer") != status.get("owner"):
             yield "disagrees with its RouteAdvertisement"
+        if "WriteFailed" in str(status):
+            yield "cannot update MetalLB, although that runs"
         if condition(found, "Claimed") and not model.may_claim:
             yield "reports claims, although nothing has vanished"
 
