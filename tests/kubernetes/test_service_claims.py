@@ -11,7 +11,7 @@ from fsm.records._claims import Claim
 from fsm.records.forwarding import PortMapping
 from fsm.records.services import PoolServices, PortClaim
 from orchestrator.kube.api.resources import BasicMetadata, Metadata, Object
-from orchestrator.kube.services._handover import MAX_WAIT_S
+from orchestrator.kube.services._handover import MAX_WAIT_S, QUIET_S
 from orchestrator.kube.services.allocation import ANNOTATE, PoolLookup, ServiceController
 from orchestrator.kube.services.occupancy import occupancy
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, PINNED_ANNOTATION, Served
@@ -85,7 +85,7 @@ async def test_a_stale_claim_does_not_block_the_service_that_has_had_the_address
     assert leader.annotation("other") == OLD
 
 
-@pytest.mark.parametrize(("named", "now_s"), [("web.claimed", 0.0), ("web", MAX_WAIT_S)])
+@pytest.mark.parametrize(("named", "now_s"), [("web.claimed", QUIET_S), ("web", MAX_WAIT_S)])
 async def test_an_address_returns_once_its_owner_requests_it_and_newcomers_are_parked(named, now_s):
     leader = Leader(replace(POOL, addresses=(f"{OLD}/32",)))
     assert leader.controller.offer("web") is None
@@ -96,6 +96,13 @@ async def test_an_address_returns_once_its_owner_requests_it_and_newcomers_are_p
     assert offer.apply(["192.0.2.0/30"]) == ["192.0.2.1-192.0.2.3", f"{OLD}/32"]
     await leader.lists(shop(has=OLD, pin=OLD))
     assert (leader.book.vanished, leader.book.get(SHOP).uid) == ({}, "new")
+
+
+async def test_no_address_returns_while_services_are_still_arriving():
+    leader, both = Leader(), (shop(pin=OLD), service("mail", pin=NEW))
+    assert not (await leader.lists(both[0])).returning
+    assert not (await leader.lists(*both, now_s=QUIET_S)).returning
+    assert (await leader.lists(*both, now_s=2 * QUIET_S)).returning == {OLD}
 
 
 async def test_a_claimed_address_is_not_reported_as_free():
@@ -131,10 +138,11 @@ async def test_a_newcomer_stays_parked_when_an_address_of_the_other_family_retur
 async def test_a_service_that_lacks_a_family_is_frozen_until_that_familys_address_has_returned():
     six = "2001:db8::1"
     leader, half = Leader(replace(POOL, addresses=(f"{OLD}/32", f"{six}/128"))), service("half", six, **PREFER)
-    assert not (await leader.lists(shop(pin=OLD), half)).returning
+    for now_s in (0.0, QUIET_S):
+        assert not (await leader.lists(shop(pin=OLD), half, now_s=now_s)).returning
     assert leader.annotation("half") == f"{six},{six}"
     frozen = edited(service("half", six, six, **PREFER), asked=(six, six))
-    assert (await leader.lists(shop(pin=OLD), frozen)).returning == {OLD}
+    assert (await leader.lists(shop(pin=OLD), frozen, now_s=QUIET_S)).returning == {OLD}
     await leader.lists(shop(has=OLD, pin=OLD), frozen)
     assert (leader.annotation("half", METALLB_ANNOTATION), leader.annotation("half")) == ("web", None)
 

@@ -23,6 +23,8 @@ from orchestrator.kube.services.service_annotations import Reason
 PARKED_SUFFIX = ".claimed"
 MAX_WAIT_S = 10.0
 """How long an address waits for the annotations of the Services, which another controller may keep removing."""
+QUIET_S = 1.0
+"""How long no Service must have arrived. One that arrives while an address returns could get it first."""
 METALLB_READS_S = 0.5
 """The time for MetalLB to read a changed IPAddressPool. Until then it would revoke an address written to a status."""
 
@@ -42,6 +44,8 @@ class _PoolState:
     """Unclaimed free addresses, by IP version."""
     admitted: set[str] = field(default_factory=set)
     """The pending Services for which those are enough."""
+    pending: set[str] = field(default_factory=set)
+    last_arrival_s: float = 0.0
     timers: HoldDown[str] = field(default_factory=HoldDown)
 
 
@@ -78,11 +82,14 @@ class Handover:
         pending = [each for each in members if _retention.lacks_family(each) or each.key in self.claims.intruders]
         state.claimed, state.wanted, state.free = claimed, set(back), self._free(pool, claimed)
         state.admitted = state.admitted & {each.key for each in pending if not each.addresses}
+        if (keys := {each.key for each in pending}) - state.pending:
+            state.last_arrival_s = now_s
+        state.pending, is_quiet = keys, now_s - state.last_arrival_s >= QUIET_S
         vacant = {address for address in back if not self.claims.used.holder(address)}
         state.returning = state.returning & vacant
         ready = {address for address in vacant - state.returning if self.is_annotated(back[address])}
         overdue = state.timers.observe("annotations", vacant != state.returning, now_s, MAX_WAIT_S)
-        if overdue or (ready and all(map(self.is_annotated, pending))):
+        if overdue or (ready and is_quiet and all(map(self.is_annotated, pending))):
             # Without their requests, MetalLB would mix up the addresses of several owners.
             first = back[min(vacant - state.returning)].key
             state.returning = state.returning | (ready or {each for each in vacant if back[each].key == first})
