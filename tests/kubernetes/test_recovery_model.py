@@ -65,6 +65,13 @@ SEQUENCES = {
         delete service/s0 service/s1
         delete pool/web pool/dual group/group
     """,
+    "restored-status-with-an-empty-list": """
+        set group/group pool/web service/s0 service/s1
+        save export; stop orchestrator; rebuild export managers status; apply group/* pool/* service/*
+        start orchestrator
+        delete service/s0
+        set service/s0
+    """,
     "renamed-pool": """
         set group/group pool/web service/s0 service/s1
         stop orchestrator; rebuild; start orchestrator; apply group/*; set pool/public

@@ -9,7 +9,7 @@ from fsm.ports import Clock
 from orchestrator.daemon.clock import iso
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import EVENTS, Json
-from orchestrator.kube.status._leftovers import removal_patch
+from orchestrator.kube.status._leftovers import emptied_fields, removal_patch
 from orchestrator.kube.status.patches import Write
 from orchestrator.store.tasks import wait_for_event
 
@@ -176,9 +176,15 @@ class WorkQueue:
             metadata["resourceVersion"] = write.resource_version
         api_version = self._api.in_group(write.resource.api_version)
         head = {"apiVersion": api_version, "kind": write.resource.kind, "metadata": metadata}
-        response = await self._api.apply(path, write.body | head, write.manager)
+        query, content = {"fieldManager": write.manager}, "application/merge-patch+json"
+        try:
+            response = await self._api.apply(path, write.body | head, write.manager)
+        except ApiError as error:
+            if error.code != 422 or not (emptied := emptied_fields(str(error))):
+                raise
+            await self._api.call("PATCH", path, query, head | {"status": dict.fromkeys(emptied)}, content=content)
+            response = await self._api.apply(path, write.body | head, write.manager)
         if (patch := removal_patch(write, response, self._api.in_group)) is not None:
-            query, content = {"fieldManager": write.manager}, "application/merge-patch+json"
             try:
                 response = await self._api.call("PATCH", path, query, patch, content=content)
             except ApiError as error:

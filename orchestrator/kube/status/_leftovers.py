@@ -3,6 +3,7 @@
 Whoever restores an exported object becomes a manager of bgplb's finalizer, status and conditions in it.
 """
 
+import re
 from collections.abc import Callable
 
 import msgspec
@@ -53,6 +54,14 @@ def removal_patch(write: Write, response: bytes, in_group: Callable[[str], str])
     # A merge patch replaces whole lists, so it must not overtake another writer.
     metadata["resourceVersion"] = found.metadata.resource_version
     return {"metadata": metadata} | ({"status": status} if status else {})
+
+
+def emptied_fields(refusal: str) -> list[str]:
+    """Return the status fields for which the API server refused an apply because it would empty them.
+
+    If another manager owns a list but none of its entries, removing the last entry leaves a null, which is invalid.
+    """
+    return re.findall(r'\bstatus\.(\w+)[\w.]*: Invalid value: "null"', refusal)
 
 
 def _omitted_fields(found: Json, sent: Json) -> Json:
