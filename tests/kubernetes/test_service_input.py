@@ -61,6 +61,7 @@ def best_duration_s(data: bytes, times: int) -> float:
     return min(found)
 
 
+@pytest.mark.benchmark
 @pytest.mark.parametrize("kind", HOSTILE)
 def test_parsing_a_hostile_service_costs_time_proportional_to_its_size(kind: str) -> None:
     """The size is bounded too, because objects above `MAX_OBJECT_BYTES` are not parsed."""
