@@ -106,6 +106,15 @@ def edge_filter(ends: TunnelEnds, peers: Collection[str], pools: Collection[str]
     )
 
 
+def closed_filter(prefixes: Collection[str]) -> str | None:
+    """Render the rules by which an edge forwards nothing to `prefixes`, also from a mapped port.
+
+    They drop instead of rejecting, so that a client's next retransmission can succeed. The edge's own probes pass.
+    """
+    drops = [[match, *_REFUSE] for match in _addresses("daddr", prefixes)]
+    return ruleset_of([chain("closed", "filter", "forward", MANGLE)], rules("closed", drops)) if drops else None
+
+
 def target_filter(ends: TunnelEnds, responder_device: str, targets: Sequence[Target]) -> str:
     """Render the rules that let requests from the tunnels and from the health checks reach only `targets`.
 

@@ -23,6 +23,7 @@ from fsm.records import (
     Tunnel,
     TunnelConfig,
 )
+from fsm.records.service_probes import ServiceTarget
 from fsm.shards import shard_index
 from fsm.types import PROFILES, PoolState
 
@@ -34,6 +35,9 @@ ARMED = (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED)
 EDGE, NODE = "edge", "node"
 AgentId = tuple[str, str]
 """(role, agent)"""
+
+_REWRITE_MARKER = ServiceTarget("", "", 0)
+"""Edges ignore this target. It makes a leader that knows no closed addresses rewrite the command, which opens them."""
 
 
 def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
@@ -51,6 +55,7 @@ def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
         return EdgePool(
             (), owner, epoch, record.switched, plan, service_targets=spec.service_targets, shard=shard, watched=watched
         )
+    closed = spec.services.closed if spec.services is not None else ()
     return EdgePool(
         spec.addresses,
         owner,
@@ -60,12 +65,13 @@ def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
         port_mappings=spec.port_mappings,
         proxy_neighbors=spec.proxy_neighbors,
         source_nat=spec.source_nat,
-        service_targets=spec.service_targets,
+        service_targets=(*spec.service_targets, _REWRITE_MARKER) if closed else spec.service_targets,
         spread=spec.spread,
         # A leader that knows no shards cannot fail them over. This makes it rewrite the command, which ends them.
         notify=spec.spread > 1,
         egress=bool(spec.locator),
         watched=watched,
+        closed=closed,
     )
 
 

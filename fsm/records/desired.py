@@ -124,6 +124,8 @@ class EdgePool:
     """Whether tenants' connections come from its addresses. They reach the edge's port mappings as clients do."""
     watched: tuple[ServiceTarget, ...] = ()
     """The Services that each get a probe of their own."""
+    closed: tuple[str, ...] = ()
+    """Parts of `prefixes` to which the edge forwards nothing."""
 
     @property
     def is_sharded(self) -> bool:

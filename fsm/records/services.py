@@ -73,3 +73,5 @@ class PoolServices:
     """Why an address family that has Services has no target."""
     watched: tuple[ServiceTarget, ...] = ()
     """The Services for which another's answer proves nothing, so that the edges probe each of them."""
+    closed: tuple[str, ...] = ()
+    """The prefixes that wait for vanished Services, and to which the edges forward nothing."""

@@ -17,6 +17,7 @@ from fsm.policy import srv6
 from fsm.pool.desired import MAX_EDGES, MAX_GATEWAYS
 from fsm.records import EdgePool, HealthCheck, NodePool, Tunnel, TunnelConfig
 from fsm.records._address_lists import DIGEST_PATTERN, MAX_LISTS
+from fsm.records._claims import MAX_CLOSED
 from fsm.records.cluster import MAX_HOST_BACKENDS, MAX_PODS, Backend, PodTarget, is_pod_address
 from fsm.records.forwarding import (
     MAX_ALLOWED,
@@ -169,6 +170,13 @@ def valid_service_targets(targets: tuple[ServiceTarget, ...], prefixes: tuple[st
         if any(_is_within(each.address, prefix) for prefix in prefixes)
         if 0 < each.port < 65536 and INTERVAL_S <= each.interval_s <= MAX_INTERVAL_S
     )
+
+
+@lru_cache(maxsize=64)
+def valid_closed_prefixes(closed: tuple[str, ...], prefixes: tuple[str, ...]) -> tuple[str, ...]:
+    """Return those of `closed` that are part of the pool. An invalid one must not keep the pool from being routed."""
+    parsed = (each for each in closed[:MAX_CLOSED] if "%" not in each and not _is_rejected({}, "", ip_network, each))
+    return tuple(str(ip_network(each)) for each in parsed if any(_is_within(each, prefix) for prefix in prefixes))
 
 
 def _is_within(text: str, prefix: str) -> bool:

@@ -17,6 +17,7 @@ from fsm.shards import SHARDS_CAPABILITY
 from orchestrator.agents._clients.controller import ClientGuard
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge._address_lists import AddressLists
+from orchestrator.agents.edge._closed import ClosedPrefixes
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.journal import EdgeJournal, journal_path
 from orchestrator.agents.edge.owner_notices import OwnerNotices
@@ -90,7 +91,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     guard = _client_guard(pools)
     runtime.controllers = (pools, OwnerNotices(config, pools), guard, mappings, lists, path_controller)
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
-    runtime.controllers += (*_edge_telemetry(config, pools), EdgeSnapshots(config, pools))
+    runtime.controllers += (ClosedPrefixes(pools), *_edge_telemetry(config, pools), EdgeSnapshots(config, pools))
     store = open_store(config.etcd, clock)
     host = HostMonitor(config, wall_ms, store.status, more=lambda: (*inspector.warnings, *guard.warnings()))
 

@@ -1,14 +1,25 @@
 """Claimed addresses return although other tools copy, reorder or reinstall the objects of a rebuilt cluster."""
 
+import asyncio
+import json
+from contextlib import asynccontextmanager
+from ipaddress import ip_network
+
+import pytest
+
+from fsm.records import EdgePool
+from orchestrator.kube.api.informer import LineSplitter
 from orchestrator.kube.api.resources import POOLS
-from orchestrator.kube.services.service import PINNED_ANNOTATION, WAITING
+from orchestrator.kube.services.service import METALLB_ANNOTATION, PINNED_ANNOTATION, POOL_ANNOTATION, WAITING
 from tests.kubernetes import test_metallb
 from tests.kubernetes.generated_services import SHARING, manifest
 from tests.kubernetes.kubectl import METALLB, OURS
 from tests.kubernetes.test_claimed_addresses import has, lose_cluster, with_pool
 from tests.kubernetes.test_claims import release
+from tests.kubernetes.test_disturbed_addresses import annotate
 from tests.kubernetes.test_kept_addresses import CHANGED, apply, created, either_first, settled
-from tests.kubernetes.test_metallb import INGRESS, annotations, reason
+from tests.kubernetes.test_metallb import INGRESS, address, annotations, reason
+from tests.leader.model import KEYS
 
 cluster, operator = test_metallb.cluster, test_metallb.operator
 
@@ -75,3 +86,69 @@ async def test_a_newcomer_gets_a_vanished_partners_port_only_after_its_release(o
     assert (await release(operator, "Service/default/mail")).accepted
     after = await settled(operator)
     assert after["https"] == after["smtp"] == before["http"] != after["admin"]
+
+
+def closed(operator):
+    command = operator.orchestrators.world.read(KEYS.desired("edge", "edge-1", "pool", "web"), EdgePool)
+    return {str(each) for prefix in command.closed for each in ip_network(prefix)}
+
+
+@asynccontextmanager
+async def stripping(operator, names):
+    """Keep resetting these Services' annotations. Yields each (Service, address) that was open to clients."""
+    template, reachable = {POOL_ANNOTATION: "web", METALLB_ANNOTATION: "web"}, set()
+
+    async def strip(name):
+        while True:
+            if (found := await operator.get(OURS, name)) and annotations(found) != template:
+                await annotate(operator, name, dict.fromkeys(annotations(found)) | template)
+            await asyncio.sleep(0.02)
+
+    async def watch():
+        lines = LineSplitter()
+        async with operator.api.open("GET", OURS.path, {"watch": "true"}, idle_timeout_s=120) as response:
+            async for chunk in response:
+                for found in (json.loads(line)["object"] for line in lines.feed(chunk)):
+                    if address(found) and address(found) not in closed(operator):
+                        reachable.add((found["metadata"]["name"], address(found)))
+
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(each) for each in (watch(), *map(strip, names))]
+        yield reachable
+        for task in tasks:
+            task.cancel()
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("stripped", [("a", "b"), ("new",), ("a", "new")], ids="+".join)
+async def test_a_full_pool_returns_although_a_controller_removes_unknown_annotations(operator, cluster, stripped):
+    await with_pool(operator)
+    before = await created(operator, *(manifest(name, "web") for name in "abcd"))
+    await rebuild(operator, cluster)
+    await operator.orchestrators.until(lambda: len(closed(operator)) == 4, "the edge is told")
+    async with stripping(operator, stripped) as reachable:
+        await apply(operator, *(manifest(name, "web") for name in ("new", "c", "b", "a")), eager=True)
+        for name in "cab":
+            await has(operator, name, *before[name])
+        await operator.orchestrators.until(lambda: closed(operator) == {*before["d"]}, "the others are open")
+        assert [[address(await operator.get(OURS, name))] for name in "abc"] == [before[name] for name in "abc"]
+    assert reachable <= {(name, *before[name]) for name in "abc"}
+    assert (await release(operator, "Service/default/d")).accepted
+    await operator.orchestrators.until(lambda: not closed(operator), "all are open")
+
+
+async def test_withholding_does_not_back_off_while_metallbs_webhook_is_down(operator, cluster, monkeypatch):
+    await with_pool(operator)
+    await created(operator, manifest("shop", "web"))
+    await lose_cluster(operator, cluster)
+    for name in ("MIN_BACKOFF_S", "MAX_BACKOFF_S"):
+        monkeypatch.setattr(f"orchestrator.kube.api.workqueue.{name}", 600)
+    cluster.kill("metallb-controller")
+    try:
+        await operator.start("orch-2")
+        await with_pool(operator)
+        await operator.until(POOLS, "web", lambda found: reason(found, "Allocatable") == "WriteFailed", "no webhook")
+    finally:
+        await asyncio.to_thread(cluster.start_metallb)
+    found = await operator.until(METALLB, "web", bool, "MetalLB has the pool")
+    assert found["spec"]["addresses"] == ["192.0.2.1-192.0.2.3"]

@@ -23,7 +23,7 @@ from tests.lab.test_lab_pods_upgrade import wait_ok
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(1200)]
 
-PORTS = {"shop": 8001, "mail": 8002, "admin": 8003, "newcomer": 8004}
+PORTS = {"shop": 8001, "mail": 8002, "admin": 8003, "newcomer": 8004, "intruder": 8005}
 """A client tells the Services apart by their ports."""
 CONNECT = """
 import json, select, socket, sys, time
@@ -45,10 +45,11 @@ def lab(tmp_path_factory):
         yield lab
 
 
-def apply(lab, name):
+def apply(lab, name, **spec):
     service = manifest(name, lab.topology.pool)
     service["metadata"]["namespace"] = cluster.NAMESPACE
     service["spec"] |= {"selector": cluster.APP, "ports": [{"port": PORTS[name], "targetPort": addresses.TCP_PORT}]}
+    service["spec"] |= spec
     kubectl.apply(lab, cluster.serialise([service]))
 
 
@@ -101,12 +102,16 @@ def test_services_of_a_rebuilt_cluster_have_the_same_addresses(lab):
         apply(lab, "newcomer")
         lab.helm_install(f"--set=token={token}")
         chart.start_workloads(lab)
+        faults.inject(lab, "power-cut", "gw-b")
         kubectl.kubectl(lab, "apply", "--server-side", f"--filename={kubectl.MANIFESTS}")
         assert served(lab, "newcomer") not in before.values()
+        apply(lab, "intruder", type="ClusterIP", externalIPs=[before["mail"]])  # like a holder that nothing evicts
         assert [served(lab, name) for name in ("admin", "shop")] == [before["admin"], before["shop"]]
+        faults.heal(lab, "power-cut", "gw-b")
         wait_ok(lab)
     assert reached == {(before[name], PORTS[name]) for name in ("admin", "shop")}
     _, claim = lab.server.type(list_claims).strip().splitlines()
     assert claim.split()[:2] == [f"Service/{cluster.NAMESPACE}/mail", before["mail"]]
     lab.server.run("bgplb", "claim", "release", claim.split()[0], "--reason=closed")
     assert "No object" in lab.server.type(list_claims)
+    control.wait_for("the released address", lambda: reachable(lab, [before["mail"]]) or None, chart.TIMEOUT_S, 1)

@@ -205,6 +205,11 @@ class EdgePoolController(Controller):
             for name, (command, _) in self.command_queue.pending.items()
             if command.port_mappings
         )
+        held = self.state.fence.pools
+        changes_filters |= any(
+            command.closed != (held[name].command.closed if name in held else ())
+            for name, (command, _) in self.command_queue.pending.items()
+        )
         pools, failed = await self.command_queue.apply()
         if changes_filters or spread_pools(self.state.fence) != before or self.state.new_ports:
             self.runtime.wake.set()

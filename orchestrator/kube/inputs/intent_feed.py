@@ -20,6 +20,7 @@ from orchestrator.intent.loader import Intent
 from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.api.resources import GROUPS, POOLS, Object
 from orchestrator.kube.api.workqueue import WorkItem
+from orchestrator.kube.inputs._closed import ClosedAddresses
 from orchestrator.kube.inputs._missed_pods import MissedPods
 from orchestrator.kube.inputs._pod_network import addresses_beside
 from orchestrator.kube.inputs._vanished import VanishedObjects
@@ -72,6 +73,7 @@ class IntentFeed:
         self._claims_revision = leader.claims.revision
         self._caught_up: set[str] = set()
         self._tracker = ServiceTracker()
+        self._closed = ClosedAddresses(watched.services.claim_sync.claims.outstanding)
         self.targets = TargetSelector()
         self._pods_changed_s = -inf
         self._calico_ebpf = False
@@ -89,7 +91,8 @@ class IntentFeed:
         """Act on Nodes that have been NotReady for long enough, and choose the pods to probe."""
         self._follow_plugin()
         self._follow_missed_pods()
-        if self._claims_revision != self._leader.claims.revision and self._watched.services.claim_sync.is_ready():
+        is_due = self._claims_revision != self._leader.claims.revision or self._closed.due_s <= self._clock.now()
+        if is_due and self._watched.services.claim_sync.is_ready():
             self._claims_revision = self._leader.claims.revision
             self.wake.set()
         if self._lifecycle.tick(self._cache.groups().values(), self._clock.now(), not self._watched.nodes.error):
@@ -252,8 +255,7 @@ class IntentFeed:
         gateways = {group.name: set(group.gateways) for group in self._cache.groups().values()}
         for group in intent.edge_gateways:
             gateways.setdefault(group.name, set()).update(group.gateways)
-        if self._watched.services.claim_sync.is_ready():  # it reads vanished Services' ports from the stored specs
-            self._tracker.kept_ports.update(self._leader.claims.vanished, self._cache.pool_specs().values())
+        closed = self._follow_claims(intent)
         services = self._watched.services.informer
         endpoints = self._watched.endpoints.of if self._watched.endpoints.synced else None
         pods, used = self._pod_view(intent), self._watched.services.used
@@ -262,7 +264,17 @@ class IntentFeed:
         stored, now_s = self._cache.pool_specs(), self._clock.now()
         pools = chain(stored.values(), intent.pools)
         targets = self.targets.select(pools, gateways, found, now_s) if (found := self._candidates()) else None
-        return self._tracker.apply(intent, stored, gateways, cluster, now_s, targets)
+        return self._tracker.apply(intent, stored, gateways, cluster, now_s, targets, closed)
+
+    def _follow_claims(self, intent: Intent) -> dict[str, tuple[str, ...]] | None:
+        """Update the ports that are kept for vanished Services. Return the closed prefixes, or None while unknown."""
+        if not self._watched.services.claim_sync.is_ready():  # it reads vanished Services' ports from the stored specs
+            self._claims_revision = -1
+            return None
+        vanished, stored = self._leader.claims.vanished, self._cache.pool_specs()
+        self._tracker.kept_ports.update(vanished, stored.values())
+        pools = {**stored, **{pool.name: pool for pool in intent.pools}} if vanished else {}
+        return self._closed.update(pools.values(), self._clock.now())
 
     def _candidates(self) -> Candidates | None:
         services, policies = self._watched.services, self._watched.policy_checksums()

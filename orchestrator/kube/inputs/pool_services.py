@@ -84,11 +84,13 @@ class ServiceTracker:
         cluster: Cluster | None,
         now_s: float,
         targets: Mapping[str, PoolServices] | None = None,
+        closed: Mapping[str, tuple[str, ...]] | None = None,
     ) -> Intent:
         """Return the desired configuration with each pool's Services recorded. `gateways` is by EdgeGateway.
 
         While `cluster` is None, pools keep what their specs in etcd (`stored`) have, and likewise for `targets`,
-        the result of `TargetSelector`. A pool whose latest edit was rejected is updated from its stored spec.
+        the result of `TargetSelector`, and for `closed`. A pool whose latest edit was rejected is updated from its
+        stored spec.
         """
         live = stored
         if deleted := {pool.name for pool in stored.values() if pool.deleted}:
@@ -100,7 +102,10 @@ class ServiceTracker:
         else:
             services = dict(self._derive(pools, live, gateways, cluster, now_s))
         chosen = dict(targets) if targets is not None else {name: pool.services for name, pool in live.items()}
-        return replace(intent, pools=tuple(map(self._specs.of(pools, services, chosen).__getitem__, pools)))
+        if closed is None:
+            closed = {name: x.services.closed for name, x in live.items() if x.services and x.services.closed}
+        specs = self._specs.of(pools, services, chosen, closed)
+        return replace(intent, pools=tuple(map(specs.__getitem__, pools)))
 
     def _members(self, pools: Mapping[str, PoolSpec], cluster: Cluster) -> dict[str, list[PoolMember]]:
         """Return, by pool and oldest first, the Services that have an address of it and require something of it."""
@@ -192,13 +197,17 @@ class ServiceTracker:
         )
 
 
-def _combined(pool: PoolSpec | None, services: PoolServices | None, chosen: PoolServices | None) -> PoolSpec | None:
+def _combined(
+    pool: PoolSpec | None, services: PoolServices | None, chosen: PoolServices | None, closed: tuple[str, ...] | None
+) -> PoolSpec | None:
     if pool is None:
         return None
     if chosen is not None:
         services = replace(
             services or PoolServices(), targets=chosen.targets, unprobed=chosen.unprobed, watched=chosen.watched
         )
+    if closed or (services is not None and services.closed):
+        services = replace(services or PoolServices(), closed=closed or ())
     return pool.with_services(services)
 
 

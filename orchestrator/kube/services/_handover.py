@@ -23,6 +23,8 @@ from orchestrator.kube.services.service_annotations import Reason
 PARKED_SUFFIX = ".claimed"
 MAX_WAIT_S = 10.0
 """How long an address waits for the annotations of the Services, which another controller may keep removing."""
+CONTEST_S = 3.0
+"""How long it then stays on offer although an intruder has it. Each eviction gives the owner another chance."""
 QUIET_S = 1.0
 """How long no Service must have arrived. One that arrives while an address returns could get it first."""
 METALLB_READS_S = 0.5
@@ -46,6 +48,7 @@ class _PoolState:
     """The pending Services for which those are enough."""
     pending: set[str] = field(default_factory=set)
     last_arrival_s: float = 0.0
+    contest_ends_s: float | None = None
     timers: HoldDown[str] = field(default_factory=HoldDown)
 
 
@@ -67,7 +70,7 @@ class Handover:
 
     @property
     def is_under_way(self) -> bool:
-        return any(state.wanted != state.known for state in self._pools.values())
+        return any(state.wanted != state.known or state.contest_ends_s is not None for state in self._pools.values())
 
     def drop(self, pool: str) -> bool:
         return self._pools.pop(pool, None) is not None
@@ -86,14 +89,18 @@ class Handover:
             state.last_arrival_s = now_s
         state.pending, is_quiet = keys, now_s - state.last_arrival_s >= QUIET_S
         vacant = {address for address in back if not self.claims.used.holder(address)}
-        state.returning = state.returning & vacant
+        if state.contest_ends_s is not None and now_s >= state.contest_ends_s:
+            state.contest_ends_s = None
+        state.returning = state.returning & (vacant if state.contest_ends_s is None else state.wanted)
         ready = {address for address in vacant - state.returning if self.is_annotated(back[address])}
-        overdue = state.timers.observe("annotations", vacant != state.returning, now_s, MAX_WAIT_S)
+        overdue = state.timers.observe("annotations", not vacant <= state.returning, now_s, MAX_WAIT_S)
         if overdue or (ready and is_quiet and all(map(self.is_annotated, pending))):
             # Without their requests, MetalLB would mix up the addresses of several owners.
             first = back[min(vacant - state.returning)].key
             state.returning = state.returning | (ready or {each for each in vacant if back[each].key == first})
             state.timers = HoldDown()
+            if overdue:
+                state.contest_ends_s = now_s + CONTEST_S
         state.known = state.known & state.returning
         in_metallb = offered(self.ranges(pool.name), claimed)
         written = state.known != state.returning and state.returning <= in_metallb

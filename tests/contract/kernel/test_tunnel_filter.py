@@ -10,14 +10,14 @@ import pytest
 
 from dataplane.conntrack import query, wire
 from dataplane.host.namespace import in_namespace
-from dataplane.nft.forwarding import forward_rules
+from dataplane.nft.forwarding import forward_rules, mapping_rules
 from dataplane.nft.rules import parts_of, ruleset_of
 from dataplane.nft.table import Nft
-from dataplane.nft.tunnel_filter import edge_filter, gateway_filter, target_filter
+from dataplane.nft.tunnel_filter import closed_filter, edge_filter, gateway_filter, target_filter
 from dataplane.probe.service import attempt, by_node_port
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from fsm.records import HealthCheck
-from fsm.records.forwarding import Forward
+from fsm.records.forwarding import Forward, PortMapping
 from fsm.targets import Target
 from orchestrator.agents.tunnel_ends import tunnel_ends
 from tests.contract.kernel.conftest import inside, ip, need
@@ -130,6 +130,19 @@ async def test_a_gateway_admits_only_pool_addresses_and_replies(net):
     assert net.connects(net.pool, 1)
     assert net.connects(net.pool, 3)
     assert net.connects(net.peer_end, 80, namespace=net.lan)
+
+
+async def test_a_closed_address_is_reached_only_by_the_edge_itself(net):
+    def reached():
+        return [net.connects(address, 80, namespace=net.lan) for address in (net.pool, net.own, net.peer_end)]
+
+    net.add(net.peer, net.pool, net.peer_end)
+    mapped = mapping_rules([PortMapping(net.own, "tcp", 80, 80, net.pool)], "t")
+    await net.apply(mapped, closed_filter([net.pool]))
+    assert reached() == [False, False, True]
+    assert net.connects(net.pool, 80, namespace=net.host)
+    await net.apply(mapped)
+    assert all(reached())
 
 
 async def test_allowed_targets_hold_against_forwards_and_a_pool_that_covers_the_lan(net):

@@ -1,0 +1,23 @@
+"""Keeps clients away from the addresses that wait for a vanished Service."""
+
+from dataplane.model import KernelState
+from dataplane.nft.tunnel_filter import closed_filter
+from orchestrator.agents.controller import Controller, DesiredState
+from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.validation import valid_closed_prefixes
+
+
+class ClosedPrefixes(Controller):
+    """Applies `closed` of the commands in the edge's saved state."""
+
+    def __init__(self, pools: EdgePoolController) -> None:
+        self._pools = pools
+        self._closed: set[str] = set()
+        self._desired = DesiredState()
+
+    def desired_state(self) -> DesiredState:
+        commands = (each.command for each in self._pools.state.fence.pools.values() if each.command.closed)
+        closed = {prefix for x in commands if not x.deleted for prefix in valid_closed_prefixes(x.closed, x.prefixes)}
+        if closed != self._closed:
+            self._closed, self._desired = closed, DesiredState(KernelState(nft=closed_filter(closed)))
+        return self._desired

@@ -1,0 +1,49 @@
+"""Which claimed addresses the edges are told to close, and when they open again."""
+
+from dataclasses import replace
+from math import inf
+
+from fsm.keys import MachineId
+from fsm.pool.core import new_record
+from fsm.pool.desired import edge_pool
+from fsm.records.forwarding import Forward
+from fsm.records.outbound import Outbound, SourceNat
+from fsm.records.services import PoolServices
+from fsm.types import Instant
+from orchestrator.agents.validation import valid_service_targets
+from orchestrator.kube.inputs._closed import PROXY_SYNC_S, ClosedAddresses
+from tests.kubernetes.test_pool_services import WEB, Leader
+
+CLOSED = WEB.with_services(PoolServices(closed=("10.79.0.2/31",)))
+
+
+def test_an_address_opens_once_kube_proxy_has_had_time():
+    claimed = {"10.79.0.2": ("Service/ns/a",), "10.79.0.3": ("Service/ns/b",)}
+    closed = ClosedAddresses(lambda _: claimed.items())
+    assert closed.update([WEB], 0) == {"web": ("10.79.0.2/31",)}
+    del claimed["10.79.0.2"]
+    assert closed.update([WEB], 100) == closed.update([WEB], 101) == {"web": ("10.79.0.2/31",)}
+    assert closed.due_s == 100 + PROXY_SYNC_S
+    assert (closed.update([WEB], closed.due_s), closed.due_s) == ({"web": ("10.79.0.3/32",)}, inf)
+
+
+def test_addresses_that_carry_other_traffic_stay_open():
+    claimed = {"10.79.0.1": ("NetworkGateway/a",), "10.79.0.2": ("Service/ns/a",), "10.79.0.3": ("Service/ns/b",)}
+    forward, host = Forward("10.79.0.2", "tcp", 22, 22, "10.0.0.9", 22), SourceNat("10.0.0.9/32", "10.79.0.3")
+    pool = replace(WEB, forwards=(forward,), outbound=Outbound((host,)))
+    assert ClosedAddresses(lambda _: claimed.items()).update([pool], 0) == {}
+
+
+def test_a_new_leader_opens_nothing_before_it_knows_the_claims():
+    leader = Leader(WEB)
+    leader.stored = {"web": CLOSED}
+    assert leader.apply(None) == leader.observe() == CLOSED
+    assert leader.tracker.apply(leader.intent, leader.stored, {}, None, 0, closed={}).pools == (WEB,)
+
+
+def test_a_leader_that_ignores_the_field_finds_the_command_outdated():
+    record = new_record(MachineId("pool", "web"), Instant(0, 0), "orch-1", 1)
+    command = edge_pool(record, CLOSED)
+    assert command.closed == CLOSED.services.closed
+    assert replace(command, closed=()) != edge_pool(record, WEB)
+    assert not valid_service_targets(command.service_targets, command.prefixes)
