@@ -32,6 +32,7 @@ class FakeAgents:
         self.churn = 0
         self._beats = 0
         self._churned: dict[str, float] = {}
+        self.closed: dict[str, tuple[str, ...]] = {}
         self._due: dict[str, None] = {}
         """The pools whose reports may have changed, in order."""
         self._published: dict[str, bytes] = {}
@@ -56,10 +57,12 @@ class FakeAgents:
                 continue
             self._due[key.name] = None
             if key.role == "edge":
+                self.closed.pop(key.name, None)
                 if change.value is None:
                     self._edge.drop(self._edge.routes.keys() - {key.name})
                 else:
                     commands[key.name] = decode(change.value, EdgePool, change.key), change.mod_revision
+                    self.closed[key.name] = commands[key.name][0].closed
                 continue
             order = None if change.value is None else decode(change.value, NodePool, change.key)
             if order is None:

@@ -7,7 +7,7 @@ import pytest
 
 from dataplane.nft.matches import port
 from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, is_
-from dataplane.nft.tunnel_filter import TunnelEnds, edge_filter, gateway_filter, target_filter
+from dataplane.nft.tunnel_filter import TunnelEnds, closed_filter, edge_filter, gateway_filter, target_filter
 from fsm.targets import Target
 from tests.contract.kernel.router import ACK, FIN, SYN, Router, packet, tcp, udp
 
@@ -95,6 +95,15 @@ def test_an_edge_passes_only_apparent_replies_to_its_private_networks(host, at, 
     assert host.send("t0", at.pool, at.server, udp(53), fragment=1)
     assert host.send("t0", at.client, at.pool, tcp(22))
     assert not host.send("t0", at.pool, at.end, tcp(22))
+
+
+def test_an_edge_forwards_nothing_to_a_closed_address(host, at):
+    host.load(ruleset := closed_filter([at.peer]))
+    for segment in (tcp(443), tcp(443, ACK), udp(53)):
+        assert not host.send("lan", at.client, at.peer, segment)
+        assert host.send("lan", at.client, at.other_peer, segment)
+    assert host.listed_differently(ruleset) == []
+    assert closed_filter([]) is None
 
 
 def test_an_edge_keeps_a_gateways_own_packets_in_the_tunnels(host, at, ends):

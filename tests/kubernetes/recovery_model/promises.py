@@ -1,5 +1,6 @@
 """Compares the cluster and the agents with the model. Each function yields violations."""
 
+from ipaddress import ip_network
 from itertools import combinations
 
 from tests.kubernetes.recovery_model.manifests import (
@@ -94,6 +95,9 @@ def _service(model, objects, server, ref):
         return
     if waiting:
         yield f"has {sorted(has)}, but says {waiting['message']}"
+    closed = {str(x) for prefixes in server.agents.closed.values() for each in prefixes for x in ip_network(each)}
+    if has & closed:
+        yield f"has {sorted(has & closed)}, which the edge keeps closed"
     if not has <= addresses_in(options["pool"]) or ("ask" in options and has != {options["ask"]}):
         yield f"has {sorted(has)}, although it asks for {options}"
     if len(has) not in {"both": (2,), "prefer": (1, 2)}.get(options["family"], (1,)):
