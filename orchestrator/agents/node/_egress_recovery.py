@@ -14,7 +14,7 @@ from orchestrator.agents.node.egress_state import EgressState
 Record = GatewayEgress | EgressRoute
 
 OLDER_LEADER_AFTER_S = 300.0
-"""How long a backup's records wait to be rewritten. A leader of an older version never does that."""
+"""How long a backup's records wait for an active leader to rewrite them. One of an older version never does that."""
 
 
 class RestoreGate:
@@ -28,6 +28,10 @@ class RestoreGate:
         self._state: EgressState | None = None
         self._generations: set[str] = set()
         """Those of the records in `_state`."""
+
+    @property
+    def is_waiting(self) -> bool:
+        return bool(self._waiting)
 
     def admits(self, key: tuple[str, str], record: Record | None, state: EgressState, generation: str) -> bool:
         """Return whether an update may be applied now; otherwise keep it for `due`. None is a deletion."""

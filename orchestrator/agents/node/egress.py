@@ -224,7 +224,7 @@ class TenantEgress(Controller):
         runtime = self.runtime
         if session.generation != self._inheritance[1].generation:
             runtime.wake.set()
-        if session.lease_remaining_s() <= 0:
+        if session.lease_remaining_s() <= 0 or (self._gate.is_waiting and not session.has_heard_from_leader()):
             self._gate.pause()
         if due := self._gate.due(session.generation, now):
             for key, record in due.items():
