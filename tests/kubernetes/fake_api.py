@@ -133,7 +133,7 @@ class FakeApiServer:
         if uid is not None and (before is None or before["metadata"]["uid"] != uid):
             return refusal(409, "uid mismatch")
         made: Json = {"name": name, "uid": f"{name}-{self.revision}", "generation": 1}
-        made["creationTimestamp"] = "2030-03-17T10:00:00Z"
+        made["creationTimestamp"] = "2020-03-17T10:00:00Z"
         if namespace:
             made["namespace"] = namespace
         after: Json = json.loads(json.dumps(before or {"metadata": made}))

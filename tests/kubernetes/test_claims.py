@@ -7,7 +7,11 @@ import pytest
 from fsm.placement import rank
 from fsm.records import EgressPolicySpec, NetworkGatewaySpec, PoolSpec
 from fsm.records._claims import CLAIMS_KIND, RELEASE_VERB, ClaimBucket
+from orchestrator.daemon.clock import wall_ms
 from orchestrator.kube.api.resources import GROUPS, NAMESPACES, NETWORK_GATEWAYS, NODES, POLICIES, POOLS
+from orchestrator.kube.status import egress_status
+from orchestrator.kube.status._assignments import assignment_fields
+from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Delete
 from tests.kubernetes import test_controller
 from tests.kubernetes.fake_api import refusal
@@ -129,6 +133,22 @@ async def test_the_cluster_remembers_what_an_older_backup_lacks(site):
     orchestrators.world.put(KEY, backup)
     await operator.start("orch-3")
     await orchestrators.until(lambda: stored(operator).gateway == HASHED, "the later assignment counts")
+
+
+async def test_a_reassignment_outlasts_a_restore_although_the_crd_lacks_its_time(site, monkeypatch):
+    operator, _ = site
+    orchestrators, world, backup = operator.orchestrators, operator.orchestrators.world, stored(operator)
+    monkeypatch.setattr(egress_status, "assignment_fields", lambda x, spec, _: assignment_fields(x, spec, False))
+    assert (await request(operator, "egress-reassign", "team.web", HASHED)).accepted
+    found = await operator.until(TEAM, "web", lambda found: assigned(found) == HASHED, "it is published")
+    assert "assignedTime" not in found["status"]
+    await orchestrators.kill("orch-1")
+    world.put(KEY, backup)
+    world.put(KEYS.meta, replace(world.read(KEYS.meta, Meta), restored_ms=wall_ms()))
+    await operator.start("orch-2")
+    await orchestrators.until(lambda: stored(operator).gateway == HASHED, "the cluster's assignment counts")
+    assert (await request(operator, "egress-reassign", "team.web", OTHER)).accepted
+    await operator.until(TEAM, "web", lambda found: assigned(found) == OTHER, "a later one counts again")
 
 
 async def test_metallb_is_not_given_the_narrower_pool_of_a_backup(operator_on_fake_api):

@@ -13,9 +13,10 @@ from fsm.policy.view import display_name
 from fsm.records import EgressPolicySpec, NetworkGatewaySpec
 from fsm.records._claims import SERVING_KINDS, Claim, release_command
 from orchestrator.config.problems import Problem
+from orchestrator.daemon.clock import iso
 from orchestrator.intent.loader import Intent
 from orchestrator.kube.api.resources import GROUPS, NETWORK_GATEWAYS, POLICIES, POOLS, Object
-from orchestrator.kube.status._assignments import GATEWAY_FIELD, published_assignment
+from orchestrator.kube.status._assignments import GATEWAY_FIELD, dated_assignment, published_assignment
 from orchestrator.kube.views import Informers
 from orchestrator.store._claims import ClaimBook
 from orchestrator.store.cache import StoreCache
@@ -88,7 +89,7 @@ class VanishedObjects:
         claim = self.book.vanished.get(f"{POLICIES.kind}/{display_name(policy.name)}")
         if claim is None and (live := self._live_policy(policy.name)) and live.gateway == obj.status.get(GATEWAY_FIELD):
             return policy
-        at_ms, gateway = published_assignment(obj)
+        at_ms, gateway = dated_assignment(obj, self.cache.meta.restored_ms, iso(self.wall_ms()) or "")
         if claim is not None and claim.assigned_ms >= at_ms:
             at_ms, gateway = claim.assigned_ms, claim.gateway
         return replace(policy, gateway=gateway, assigned_ms=at_ms) if gateway else policy

@@ -24,16 +24,31 @@ def published_assignment(policy: Object) -> Assignment:
     gateway = policy.status.get(GATEWAY_FIELD)
     if not isinstance(gateway, str) or not _NAME.fullmatch(gateway):
         return Assignment()
+    return Assignment(_time_ms(policy.status.get(TIME_FIELD, "")), gateway)
+
+
+def _time_ms(text: str) -> int:
     try:
-        at_ms = round(datetime.fromisoformat(policy.status.get(TIME_FIELD, "")).timestamp() * 1000)
+        at_ms = round(datetime.fromisoformat(text).timestamp() * 1000)
     except (TypeError, ValueError, OverflowError):
-        at_ms = 0
-    return Assignment(at_ms if 0 < at_ms < _MAX_MS else 0, gateway)
+        return 0
+    return at_ms if 0 < at_ms < _MAX_MS else 0
 
 
-def assignment_fields(policy: Object, stored: EgressPolicySpec | None, with_time: bool) -> Json:
-    """Return the status fields. A published assignment that etcd has yet to adopt stays, as it is the only copy."""
+def dated_assignment(policy: Object, restored_ms: int, now: str) -> Assignment:
+    """Return the published assignment. Without a time, as under an older CRD, it is as recent as etcd's restore.
+
+    That holds only for an object that existed then. A restore with a future date would undo every reassignment.
+    """
     at_ms, gateway = published_assignment(policy)
+    if gateway and not at_ms and _time_ms(policy.metadata.creation_timestamp) < restored_ms <= _time_ms(now):
+        at_ms = restored_ms
+    return Assignment(at_ms, gateway)
+
+
+def assignment_fields(published: Assignment, stored: EgressPolicySpec | None, with_time: bool) -> Json:
+    """Return the status fields. A published assignment that etcd has yet to adopt stays, as it is the only copy."""
+    at_ms, gateway = published
     is_live = stored is not None and stored.gateway and stored.state != PolicyState.TERMINATING
     if stored is not None and is_live and stored.assigned_ms >= at_ms:
         at_ms, gateway = stored.assigned_ms, stored.gateway

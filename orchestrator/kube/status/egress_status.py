@@ -9,7 +9,7 @@ from fsm.policy.table import SERVED, UNCONFIRMED, PolicyState
 from orchestrator.kube.api.resources import NETWORK_GATEWAYS, POLICIES, Json, Node, Object
 from orchestrator.kube.inputs.source import key_of
 from orchestrator.kube.status import patches
-from orchestrator.kube.status._assignments import assignment_fields
+from orchestrator.kube.status._assignments import assignment_fields, dated_assignment
 from orchestrator.kube.status.events import egress_events
 from orchestrator.kube.status.pools import condition, mark_unconfirmed
 from orchestrator.store.cache import StoreCache
@@ -84,7 +84,7 @@ def for_policy(
     record = cache.pools.get(gateway.pool) if gateway is not None else None
     status: Json = {"observedGeneration": generation}
     if owned:
-        status |= assignment_fields(obj, spec, with_time)
+        status |= assignment_fields(dated_assignment(obj, cache.meta.restored_ms, now), spec, with_time)
     if record is not None and record.owner:
         status["servingGatewayNode"] = record.owner
     errors = problems.get((POLICIES.kind, key), ())
