@@ -154,6 +154,7 @@ class Term:
             objects[POOLS].get,
             lambda name: (self._watched.metallb.get(name) or Object()).spec.get("addresses", ()),
             lambda name: self._feed.has_caught_up(name),
+            lambda: self._cache.pool_specs().values(),
         )
         return Informers(
             objects,

@@ -1,5 +1,6 @@
 """What a new leader makes of the Services' claims. test_claimed_addresses.py runs them against MetalLB."""
 
+import json
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -10,8 +11,9 @@ from fsm.records import Reservation
 from fsm.records._claims import Claim
 from fsm.records.forwarding import PortMapping
 from fsm.records.services import PoolServices, PortClaim
+from orchestrator.kube.api.informer import MAX_OBJECT_BYTES
 from orchestrator.kube.api.resources import BasicMetadata, Metadata, Object
-from orchestrator.kube.services._handover import MAX_WAIT_S, QUIET_S
+from orchestrator.kube.services._handover import CONTEST_S, MAX_WAIT_S, QUIET_S
 from orchestrator.kube.services.allocation import ANNOTATE, PoolLookup, ServiceController
 from orchestrator.kube.services.occupancy import occupancy
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, PINNED_ANNOTATION, Served
@@ -36,7 +38,7 @@ class Leader:
         pools = PoolLookup(
             {"web": pool}.get, bool, lambda: ("", ""), "", lambda _: obj.status, self.book, lambda _: obj
         )
-        self.ranges, pools = [], replace(pools, metallb_ranges=lambda _: self.ranges)
+        self.ranges, pools = [], replace(pools, metallb_ranges=lambda _: self.ranges, all_accepted=lambda: [pool])
         api, clock = SimpleNamespace(in_group=str, group="networking.example.net"), SimpleNamespace(now=float)
         self.controller = ServiceController(api, clock, lambda: 1, print, pools, list)
 
@@ -44,6 +46,11 @@ class Leader:
         await self.controller.informer._replace_cache({("shops", x.metadata.name): x for x in services}, "1")
         self.controller.claim_sync.tick([self.pool], now_s)
         return self.controller.offer("web")
+
+    def watches(self, new):
+        objects, key = self.controller.informer.objects, ("shops", new.metadata.name)
+        old, objects[key] = objects.get(key), new
+        self.controller._on_service(old, new)
 
     def annotation(self, name, annotation=ADDRESSES_ANNOTATION):
         bodies = (write.body for write in self.controller._plan((ANNOTATE, f"shops/{name}")))
@@ -171,3 +178,60 @@ async def test_a_reported_change_outlasts_a_second_address_unless_that_is_the_lo
     await (leader := Leader()).lists(edited(told, addresses=frozenset((NEW, second))))
     *_, write = leader.controller._plan((ANNOTATE, "shops/other"))
     assert (f"it has {NEW} and {second} {why}" in str(write.body), bool(write.body)) == (stays, stays)
+
+
+async def test_a_service_that_is_too_large_to_read_has_not_vanished():
+    async def call(*_, **__):
+        head = {"name": "shop", "namespace": "shops", "annotations": {"note": "x" * MAX_OBJECT_BYTES}}
+        return json.dumps({"metadata": {"resourceVersion": "300"}, "items": [{"metadata": head}]}).encode()
+
+    await (leader := Leader()).lists(shop("old", has=OLD, pin=OLD))
+    leader.controller.informer._api.call = call
+    await leader.controller.informer.relist()
+    assert not leader.controller.offer("web").withheld
+
+
+async def test_a_service_that_wins_the_race_for_a_returning_address_by_requesting_it_is_evicted():
+    leader = Leader()
+    for now_s in (0, QUIET_S):
+        await leader.lists(shop(pin=OLD), now_s=now_s)
+    leader.watches(edited(service("other", OLD), asked=(OLD,)))
+    leader.controller.claim_sync.tick([POOL], QUIET_S)
+    assert leader.controller.offer("web").withheld == {OLD}
+    assert leader.annotation("other", METALLB_ANNOTATION) == "web.claimed"
+
+
+async def test_an_overdue_address_stays_on_offer_while_its_intruder_is_being_evicted():
+    leader = Leader()
+    for now_s in (0, MAX_WAIT_S):
+        await leader.lists(shop(), now_s=now_s)
+    leader.watches(service("other", OLD))
+    for after_s, returning in ((1, {OLD}), (CONTEST_S, set())):
+        leader.controller.claim_sync.tick([POOL], MAX_WAIT_S + after_s)
+        assert leader.controller.offer("web").returning == returning
+
+
+async def test_a_service_that_names_no_pool_follows_its_address_into_a_renamed_one():
+    leader = Leader(replace(POOL, auto_assign=True))
+    leader.book.put(SHOP, replace(leader.book.get(SHOP), pool="before"))
+    await leader.lists(edited(shop(), pool="", metallb_pool=None, ours=frozenset()))
+    assert leader.annotation("shop") == OLD
+
+
+@pytest.mark.parametrize(
+    ("pool_uid", "created", "version", "evicted"),
+    [
+        ("old", "2031", "50", True),
+        ("old", "2029", "50", False),
+        ("old", "2031", "150", False),
+        ("new", "2031", "50", False),
+    ],
+    ids=["after a snapshot", "in the snapshot", "after the server's backup", "after that and a rebuild"],
+)
+async def test_a_holder_that_names_no_pool_is_evicted_only_on_evidence(pool_uid, created, version, evicted):
+    leader = Leader(replace(POOL, auto_assign=True), pool_uid, {"owner": "gw-a"})
+    head = BasicMetadata("admin", "shops", "admin", version)
+    offer = await leader.lists(
+        edited(service("admin", OLD), metadata=head, created=created, pool="", allocated_from="web")
+    )
+    assert bool(offer.withheld) == evicted

@@ -4,6 +4,7 @@ Oversized objects are skipped, to limit the time spent parsing any object that a
 """
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Generic, NoReturn, Protocol, TypeVar
 
 import msgspec
@@ -117,6 +118,8 @@ class Informer(Generic[T]):
         self._selector = {key: text for key, text in (("fieldSelector", selector), ("labelSelector", labels)) if text}
         self._read = read
         self.objects: dict[ObjectKey, T] = {}
+        self.skipped: set[ObjectKey] = set()
+        """The oversized or malformed objects of the last list. They exist, but are not in `objects`."""
         self.listed = False
         """Whether the initial list has completed."""
         self.synced = False
@@ -177,6 +180,7 @@ class Informer(Generic[T]):
         self.lists += 1
         self._listed_s, self._skipped_event = self._clock.now(), False
         objects: dict[ObjectKey, T] = {}
+        skipped: set[ObjectKey] = set()
         query, limit = dict(self._selector), PAGE_SIZE
         while True:
             try:
@@ -192,8 +196,12 @@ class Informer(Generic[T]):
             for item in page.items:
                 if (obj := self._decode(item)) is not None:
                     objects[obj.metadata.namespace, obj.metadata.name] = obj
+                else:
+                    with suppress(msgspec.MsgspecError):
+                        head = msgspec.json.decode(item, type=_Bookmark).metadata
+                        skipped.add((head.namespace, head.name))
             if not page.metadata.continue_:
-                self.absent = False
+                self.absent, self.skipped = False, skipped
                 self._schedule.listed(self._clock.now())
                 await self._replace_cache(objects, page.metadata.resource_version)
                 return

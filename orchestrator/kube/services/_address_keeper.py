@@ -44,10 +44,11 @@ class AddressKeeper:
     wall_ms: Callable[[], int] = wall_ms
     requesters: Callable[[str], Iterable[str]] = lambda address: ()
     """The Services that request an address and lack it."""
+    pools: Callable[[], Iterable[PoolSpec]] = tuple
 
     def __post_init__(self, book: ClaimBook | None) -> None:
         lookups = self.service, self.pool, self.pool_object
-        self.claims = ServiceClaims(book or ClaimBook(), self.used, self.released, *lookups, self.wall_ms)
+        self.claims = ServiceClaims(book or ClaimBook(), self.used, self.released, *lookups, self.wall_ms, self.pools)
         self.handover = Handover(self.claims, self._is_annotated, self.metallb_ranges)
 
     def load(self, pool: str, status: Json) -> None:

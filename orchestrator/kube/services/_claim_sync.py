@@ -39,7 +39,8 @@ class ClaimSync:
             return False
         if (before := self._compared) != (book.loads, informer.replacements):
             self._compared, self._revision = (book.loads, informer.replacements), -1
-            self.claims.find_vanished(informer.objects.values(), new_leader=before is None)
+            unreadable = set(map("/".join, informer.skipped))
+            self.claims.find_vanished(informer.objects.values(), unreadable, new_leader=before is None)
             for service in informer.objects.values():
                 self.claims.observe(service, listed=service.key not in self.claims.intruders)
         return True
@@ -63,7 +64,7 @@ class ClaimSync:
         if new is None and old is not None and not self.informer.replacing:
             self.claims.forget(old.key)
         elif new is not None and self.is_ready():
-            self.claims.observe(new)
+            self.claims.observe(new, gained=bool(new.addresses.difference(old.addresses if old else ())))
 
     def on_pool(self, name: str, pool: PoolSpec | None) -> None:
         """Record the Services that had their addresses before their pool was accepted or changed."""

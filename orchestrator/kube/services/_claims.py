@@ -13,6 +13,7 @@ A Service in service is never evicted. Only an *intruder* is, to which MetalLB h
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
+from itertools import chain
 
 from msgspec.structs import replace as edited
 
@@ -42,6 +43,7 @@ class ServiceClaims:
     pool: Callable[[str], PoolSpec | None]
     pool_object: Callable[[str], Object | None]
     wall_ms: Callable[[], int]
+    pools: Callable[[], Iterable[PoolSpec]] = tuple
     intruders: set[str] = field(default_factory=set)
     rolled_back: set[str] = field(default_factory=set)
     """The Services that come from a snapshot, so that even their pins are outdated."""
@@ -52,10 +54,10 @@ class ServiceClaims:
 
     # ---- updates ---------------------------------------------------------------------------------------------------
 
-    def find_vanished(self, services: Collection[Service], *, new_leader: bool) -> None:
+    def find_vanished(self, services: Collection[Service], unreadable: Collection[str], *, new_leader: bool) -> None:
         """Compare the claims with a complete list of Services. Then `observe` each Service."""
         for owner, claim in self.book.items():
-            if claim.vanished_ms or not owner.startswith(PREFIX):
+            if claim.vanished_ms or not owner.startswith(PREFIX) or owner.removeprefix(PREFIX) in unreadable:
                 continue
             service = self.service(key := owner.removeprefix(PREFIX))
             if service is None:
@@ -87,11 +89,12 @@ class ServiceClaims:
         times_ms = [self.book.vanished[x].vanished_ms for address in ending.addresses for x in self._claimants(address)]
         return replace(ending, vanished_ms=max(times_ms)) if times_ms else None
 
-    def observe(self, service: Service, *, listed: bool = False) -> None:
-        """Update the Service's claim. `listed` means that it may have had its addresses for long."""
+    def observe(self, service: Service, *, listed: bool = False, gained: bool = False) -> None:
+        """Update the Service's claim. If `listed`, it may have had its addresses for long; if `gained`, one is new."""
         key, claim = service.key, self.book.get(PREFIX + service.key)
+        is_recent = gained or (key in self.intruders and not listed)
         self.intruders.discard(key)
-        if self.book.vanished and self._intrudes(service, listed):
+        if self.book.vanished and self._intrudes(service, listed, is_recent):
             self.intruders.add(key)
             return
         if claim is not None and claim.vanished_ms:
@@ -130,9 +133,18 @@ class ServiceClaims:
             return False
         return not _retention.missing(service, pool, self.previous(service)) or bool(_retention.current_change(service))
 
-    def _intrudes(self, service: Service, listed: bool) -> bool:
-        foreign = any(self.blocker(service, each) for each in service.addresses.difference(service.asked))
-        return foreign and not (listed and self._was_accepted(service))
+    def _intrudes(self, service: Service, listed: bool, is_recent: bool) -> bool:
+        suspects = service.addresses if is_recent else service.addresses.difference(service.asked)
+        owners = [owner for each in suspects if (owner := self.blocker(service, each))]
+        if owners and listed and self._was_accepted(service):
+            # Without an EIPPool's name, it has neither a pin nor an entry in the pool's status to prove that.
+            return not service.pool and self._follows_snapshot(service, self.book.vanished[owners[0]])
+        return bool(owners)
+
+    def _follows_snapshot(self, service: Service, claim: Claim) -> bool:
+        """Whether the Service was created after the cluster went back to a time before the claim."""
+        is_same_cluster = claim.pool_uid == self._uid_of(claim.pool)
+        return is_same_cluster and service.created > claim.created and _version(service) < claim.version
 
     def _was_accepted(self, service: Service) -> bool:
         """Whether the Service was in service with its addresses, as opposed to being served while no leader watched."""
@@ -188,10 +200,16 @@ class ServiceClaims:
         claim = self.awaited(service.key)
         if claim is None or service.pool or service.balancer != claim.balancer or _retention.is_chosen_by_user(service):
             return service
-        pool = self.pool(claim.pool)
+        pool = self._pool_of(claim)
         if pool is not None and (service.metallb_pool == pool.name or (pool.auto_assign and not service.metallb_pool)):
             return edited(service, pool=pool.name)
         return service
+
+    def _pool_of(self, claim: Claim) -> PoolSpec | None:
+        """Return the pool that has the claimed addresses now, or else the one that had them."""
+        named = self.pool(claim.pool)
+        live = (pool for pool in chain((named,), self.pools()) if pool is not None and not pool.deleted)
+        return next((pool for pool in live if any(_retention.is_in_pool(pool, x) for x in claim.addresses)), named)
 
     def blocker(self, service: Service, address: str) -> str:
         """Return the owner of a claim that keeps `address` from the Service, or ""."""

@@ -59,6 +59,7 @@ class PoolLookup:
     metallb_ranges: Callable[[str], Iterable[str]] = lambda name: ()
     """The addresses in an EIPPool's IPAddressPool."""
     has_caught_up: Callable[[str], bool] = lambda name: True
+    all_accepted: Callable[[], Iterable[PoolSpec]] = tuple
 
 
 class ServiceController:
@@ -101,6 +102,7 @@ class ServiceController:
             metallb_ranges=pools.metallb_ranges,
             wall_ms=wall_ms,
             requesters=lambda address: self._dependents.get(address, ()),
+            pools=pools.all_accepted,
         )
         self.claim_sync = ClaimSync(
             self.informer,
