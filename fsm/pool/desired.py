@@ -55,7 +55,6 @@ def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
         return EdgePool(
             (), owner, epoch, record.switched, plan, service_targets=spec.service_targets, shard=shard, watched=watched
         )
-    closed = spec.services.closed if spec.services is not None else ()
     return EdgePool(
         spec.addresses,
         owner,
@@ -65,13 +64,13 @@ def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
         port_mappings=spec.port_mappings,
         proxy_neighbors=spec.proxy_neighbors,
         source_nat=spec.source_nat,
-        service_targets=(*spec.service_targets, _REWRITE_MARKER) if closed else spec.service_targets,
+        service_targets=(*spec.service_targets, _REWRITE_MARKER) if spec.closed else spec.service_targets,
         spread=spec.spread,
         # A leader that knows no shards cannot fail them over. This makes it rewrite the command, which ends them.
         notify=spec.spread > 1,
         egress=bool(spec.locator),
         watched=watched,
-        closed=closed,
+        closed=spec.closed,
     )
 
 

@@ -205,6 +205,15 @@ class PoolSpec:
         return replace(self, services=services, port_mappings=(*self.port_mappings, *derived))
 
     @property
+    def closed(self) -> tuple[str, ...]:
+        return self.services.closed if self.services is not None else ()
+
+    def with_closed(self, closed: tuple[str, ...]) -> "PoolSpec":
+        if closed == self.closed:
+            return self
+        return self.as_declared().with_services(replace(self.services or PoolServices(), closed=closed))
+
+    @property
     def gateway_check(self) -> HealthCheck | None:
         """The health check as the gateways run it."""
         if self.health_check is None or self.services is None:

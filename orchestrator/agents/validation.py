@@ -13,6 +13,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from dataplane.model import canonical
 from dataplane.wireguard.keys import public_key_bytes
 from fsm.fence import FenceState, resolve_overlaps
+from fsm.overlap import aggregate
 from fsm.policy import srv6
 from fsm.pool.desired import MAX_EDGES, MAX_GATEWAYS
 from fsm.records import EdgePool, HealthCheck, NodePool, Tunnel, TunnelConfig
@@ -176,7 +177,8 @@ def valid_service_targets(targets: tuple[ServiceTarget, ...], prefixes: tuple[st
 def valid_closed_prefixes(closed: tuple[str, ...], prefixes: tuple[str, ...]) -> tuple[str, ...]:
     """Return those of `closed` that are part of the pool. An invalid one must not keep the pool from being routed."""
     parsed = (each for each in closed[:MAX_CLOSED] if "%" not in each and not _is_rejected({}, "", ip_network, each))
-    return tuple(str(ip_network(each)) for each in parsed if any(_is_within(each, prefix) for prefix in prefixes))
+    joined = aggregate(prefixes)
+    return tuple(str(ip_network(each)) for each in parsed if any(_is_within(each, prefix) for prefix in joined))
 
 
 def _is_within(text: str, prefix: str) -> bool:

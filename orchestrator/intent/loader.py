@@ -68,6 +68,8 @@ class Intent:
     """One line for each skipped file or object."""
     address_lists: Mapping[str, Ranges] = field(default_factory=dict)
     """By name."""
+    closed: Mapping[str, tuple[str, ...]] | None = None
+    """`PoolServices.closed` by pool, also for those whose stored specs stay; None if unknown."""
 
     def pools_of(self, group: EdgeGatewaySpec) -> list[PoolSpec]:
         return [pool for pool in self.pools if pool.gateway_ref == group.name]

@@ -258,7 +258,18 @@ class IntentReconciler:
             for kind, name in sorted(self._deleted)
             if kind != EGRESS_POLICY_KIND and name in specs[kind] and not _is_deleting(specs[kind][name])
         ]
+        if self._intent.closed is not None:
+            written = {write.key for write in writes}
+            staying = (pools[n] for n in self._differing(cache) if n in pools and SpecKey(POOL_KIND, n) not in written)
+            writes += _closing_writes(staying, self._intent.closed)
         return tuple(writes)
+
+
+def _closing_writes(pools: Iterable[PoolSpec], closed: Mapping[str, tuple[str, ...]]) -> Iterator[Write]:
+    """Services also return to a pool whose manifest is missing or cannot be applied."""
+    for pool in pools:
+        if not pool.deleted and (updated := pool.with_closed(closed.get(pool.name, ()))) != pool:
+            yield Write(SpecKey(POOL_KIND, pool.name), updated)
 
 
 def _session_conflicts(

@@ -1,17 +1,22 @@
 """Which claimed addresses the edges are told to close, and when they open again."""
 
 from dataclasses import replace
+from datetime import UTC, datetime
 from math import inf
 
 from fsm.keys import MachineId
 from fsm.pool.core import new_record
 from fsm.pool.desired import edge_pool
+from fsm.records import EdgePool, PoolSpec
 from fsm.records.forwarding import Forward
 from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.services import PoolServices
 from fsm.types import Instant
-from orchestrator.agents.validation import valid_service_targets
+from orchestrator.agents.validation import valid_closed_prefixes, valid_service_targets
 from orchestrator.kube.inputs._closed import PROXY_SYNC_S, ClosedAddresses
+from orchestrator.site.backup.archive import FORMAT, Backup, EtcdContent, Header
+from orchestrator.site.backup.restore import KEYS, _restored_keys
+from orchestrator.store.schema.records import decode, encode
 from tests.kubernetes.test_pool_services import WEB, Leader
 
 CLOSED = WEB.with_services(PoolServices(closed=("10.79.0.2/31",)))
@@ -47,3 +52,16 @@ def test_a_leader_that_ignores_the_field_finds_the_command_outdated():
     assert command.closed == CLOSED.services.closed
     assert replace(command, closed=()) != edge_pool(record, WEB)
     assert not valid_service_targets(command.service_targets, command.prefixes)
+
+
+def test_a_closed_prefix_may_span_several_of_the_pools_entries():
+    assert valid_closed_prefixes(CLOSED.closed, ("10.79.0.2/32", "10.79.0.3/32")) == CLOSED.closed
+
+
+def test_a_backup_closes_nothing():
+    spec, command = KEYS.spec("EIPPool", "web"), KEYS.desired("edge", "edge-1", "pool", "web")
+    opened = EdgePool(WEB.addresses, "gw-a", 1)
+    content = EtcdContent({spec: encode(CLOSED), command: encode(replace(opened, closed=CLOSED.closed))}, {}, {})
+    restored = _restored_keys(Backup(Header(FORMAT, "0.7.0", datetime.now(UTC)), content, {}))
+    assert decode(restored[spec], PoolSpec) == replace(WEB, services=PoolServices())
+    assert decode(restored[command], EdgePool) == opened

@@ -14,7 +14,7 @@ from orchestrator.kube.services.service import METALLB_ANNOTATION, PINNED_ANNOTA
 from tests.kubernetes import test_metallb
 from tests.kubernetes.generated_services import SHARING, manifest
 from tests.kubernetes.kubectl import METALLB, OURS
-from tests.kubernetes.test_claimed_addresses import has, lose_cluster, with_pool
+from tests.kubernetes.test_claimed_addresses import SMALL, has, lose_cluster, with_pool
 from tests.kubernetes.test_claims import release
 from tests.kubernetes.test_disturbed_addresses import annotate
 from tests.kubernetes.test_kept_addresses import CHANGED, apply, created, either_first, settled
@@ -152,3 +152,31 @@ async def test_withholding_does_not_back_off_while_metallbs_webhook_is_down(oper
         await asyncio.to_thread(cluster.start_metallb)
     found = await operator.until(METALLB, "web", bool, "MetalLB has the pool")
     assert found["spec"]["addresses"] == ["192.0.2.1-192.0.2.3"]
+
+
+async def test_addresses_close_and_open_in_a_pool_that_is_not_applied_yet(operator, cluster):
+    await with_pool(operator)
+    before = await created(operator, shop := manifest("shop", "web"))
+    await lose_cluster(operator, cluster)
+    await operator.start("orch-2")
+    await operator.orchestrators.until(lambda: closed(operator) == {*before["shop"]}, "it is closed")
+    await apply(operator, shop)
+    await has(operator, "shop", *before["shop"])
+    await operator.orchestrators.until(lambda: not closed(operator), "it is open")
+
+
+async def test_services_that_name_no_pool_follow_their_addresses_into_a_renamed_one(operator, cluster):
+    await with_pool(operator, automatic := SMALL | {"autoAssign": True})
+    before = {}
+    for name in ("shop", "admin"):
+        await operator.apply(OURS, name, spec := manifest(name, "web")["spec"])
+        before[name] = address(await operator.until(OURS, name, address, "it has an address"))
+    await operator.until(POOLS, "web", lambda found: found["status"].get("addressesUsed") == 2, "both are seen")
+    await lose_cluster(operator, cluster)
+    await operator.start("orch-2")
+    await with_pool(operator, automatic, "public")
+    assert (await release(operator, "EIPPool/web")).accepted
+    await operator.until(METALLB, "public", bool, "MetalLB has it")
+    for name in ("admin", "shop"):
+        await operator.apply(OURS, name, spec)
+        await has(operator, name, before[name])

@@ -503,3 +503,18 @@ def test_address_lists_are_those_of_the_last_valid_manifests():
     keeper.submit(Intent((WEB,), (GROUP,), address_lists={"blocked": ranges}))
     keeper.submit(INVALID)
     assert keeper.address_lists == {ranges.digest: ranges}
+
+
+@pytest.mark.parametrize(("before", "after"), [((), ("192.0.2.1/32",)), (("192.0.2.1/32",), ())])
+def test_closed_addresses_follow_the_claims_in_a_pool_whose_spec_stays(before, after):
+    stored, closed = WEB.with_closed(before), {"web": after} if after else {}
+    cache, updated = store(STORED_GROUP, stored, running(WEB)), WEB.with_closed(after)
+
+    def writes(*pools, cache=cache, closed=closed, deleting=frozenset()):
+        return leader(manifests(GROUP, *pools, closed=closed, deleting=deleting)).writes(cache)
+
+    assert writes() == writes(updated) == writes(replace(WEB, gateway_ref="other")) == (put(updated),)
+    assert writes(MAIL) == (put(MAIL), put(updated))
+    assert writes(deleting={key(WEB)}) == (mark_deleted(stored, "deleted through the Kubernetes API"),)
+    assert writes(closed=None) == writes(cache=store(STORED_GROUP, updated)) == ()
+    assert writes(cache=store(STORED_GROUP, replace(stored, deleted=True))) == ()

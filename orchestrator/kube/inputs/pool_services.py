@@ -103,9 +103,9 @@ class ServiceTracker:
             services = dict(self._derive(pools, live, gateways, cluster, now_s))
         chosen = dict(targets) if targets is not None else {name: pool.services for name, pool in live.items()}
         if closed is None:
-            closed = {name: x.services.closed for name, x in live.items() if x.services and x.services.closed}
+            closed = {name: pool.closed for name, pool in live.items() if pool.closed}
         specs = self._specs.of(pools, services, chosen, closed)
-        return replace(intent, pools=tuple(map(specs.__getitem__, pools)))
+        return replace(intent, pools=tuple(map(specs.__getitem__, pools)), closed=closed)
 
     def _members(self, pools: Mapping[str, PoolSpec], cluster: Cluster) -> dict[str, list[PoolMember]]:
         """Return, by pool and oldest first, the Services that have an address of it and require something of it."""
@@ -206,9 +206,7 @@ def _combined(
         services = replace(
             services or PoolServices(), targets=chosen.targets, unprobed=chosen.unprobed, watched=chosen.watched
         )
-    if closed or (services is not None and services.closed):
-        services = replace(services or PoolServices(), closed=closed or ())
-    return pool.with_services(services)
+    return pool.with_services(services).with_closed(closed or ())
 
 
 def _invalid_annotations(service: Service) -> list[Reason]:

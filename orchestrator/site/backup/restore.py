@@ -16,6 +16,7 @@ from typing import Literal
 import msgspec
 
 from dataplane.host import atomic_file
+from fsm.keys import DesiredKey, SpecKey
 from fsm.records.outages import OVERDUE_MS, Checkpoint
 from orchestrator.site.backup.archive import MAX_VALUE_BYTES, Backup, Entry
 from orchestrator.site.install import InstallConflict
@@ -27,8 +28,10 @@ from orchestrator.store.identity.generation import FORMAT, Meta, read_meta
 from orchestrator.store.identity.revisions import continued_after, with_revision
 from orchestrator.store.port import MAX_TXN_OPS, CreatedAt, Put, Store
 from orchestrator.store.schema.admission import MAX_EPOCH_LEAD
+from orchestrator.store.schema.keys import POOL_KIND
 from orchestrator.store.schema.records import RecordError, decode, encode
 
+_POOL_PREFIXES = KEYS.prefix_of(SpecKey, POOL_KIND), KEYS.prefix_of(DesiredKey, "edge")
 PROGRESS = "site/restore.json"
 """Within the configuration directory. `bgplb reset` deletes it with the site."""
 EPOCHS_SKIPPED, EPOCHS_SKIPPED_PER_S = 10_000, 4
@@ -128,11 +131,22 @@ def _restored_keys(backup: Backup) -> dict[str, bytes]:
     """Return the keys to write, history and requests first and by time, because readers order them by revision."""
     keys = {key: value for key, value in backup.etcd.keys.items() if key not in (KEYS.epoch_counter, KEYS.meta)}
     keys |= {key: with_revision(keys[key], revision) for key, revision in backup.etcd.revisions.items() if key in keys}
+    keys |= {key: _opened(value) for key, value in keys.items() if key.startswith(_POOL_PREFIXES)}
     # The site was watched until the backup, unless its leader had stopped. The header's time is rounded down.
     created_ms, watched_ms = int(backup.header.created.timestamp() + 1) * 1000, _time_ms(keys.get(KEYS.checkpoint, b""))
     keys[KEYS.checkpoint] = encode(Checkpoint(watched_ms if 0 < watched_ms < created_ms - OVERDUE_MS else created_ms))
     events = (key for key in keys if key.startswith((KEYS.histories_prefix, KEYS.requests_prefix)))
     return {key: keys[key] for key in sorted(events, key=lambda key: (_time_ms(keys[key]), key))} | keys
+
+
+def _opened(value: bytes) -> bytes:
+    """Return a pool's spec or command without its closed addresses. Their Services may be back since the backup."""
+    with suppress(RecordError):
+        record = decode(value, dict)
+        for part in (record, record.get("services")):
+            if isinstance(part, dict) and part.pop("closed", None):
+                return encode(record)
+    return value
 
 
 class _Timed(msgspec.Struct):
