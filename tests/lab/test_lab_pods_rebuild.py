@@ -49,7 +49,7 @@ def apply(lab, name, **spec):
     service = manifest(name, lab.topology.pool)
     service["metadata"]["namespace"] = cluster.NAMESPACE
     service["spec"] |= {"selector": cluster.APP, "ports": [{"port": PORTS[name], "targetPort": addresses.TCP_PORT}]}
-    service["spec"] |= spec
+    service["spec"] = {field: value for field, value in (service["spec"] | spec).items() if value is not None}
     kubectl.apply(lab, cluster.serialise([service]))
 
 
@@ -105,7 +105,8 @@ def test_services_of_a_rebuilt_cluster_have_the_same_addresses(lab):
         faults.inject(lab, "power-cut", "gw-b")
         kubectl.kubectl(lab, "apply", "--server-side", f"--filename={kubectl.MANIFESTS}")
         assert served(lab, "newcomer") not in before.values()
-        apply(lab, "intruder", type="ClusterIP", externalIPs=[before["mail"]])  # like a holder that nothing evicts
+        # To kube-proxy, this is an interim holder of the address that nothing evicts.
+        apply(lab, "intruder", type="ClusterIP", loadBalancerClass=None, externalIPs=[before["mail"]])
         assert [served(lab, name) for name in ("admin", "shop")] == [before["admin"], before["shop"]]
         faults.heal(lab, "power-cut", "gw-b")
         wait_ok(lab)
