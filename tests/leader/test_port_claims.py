@@ -5,9 +5,11 @@ from dataclasses import replace
 import pytest
 
 from fsm.records import PoolSpec
+from fsm.records._claims import Claim
 from fsm.records.forwarding import PortMapping
 from fsm.records.services import PoolServices, PortClaim, PortRange
 from orchestrator.kube.api.resources import BasicMetadata
+from orchestrator.kube.services._kept_ports import KeptPorts
 from orchestrator.kube.services.port_claims import PoolMember, assign, excess_port_reasons
 from orchestrator.kube.services.service import Service
 
@@ -59,6 +61,14 @@ def test_service_keeps_its_assigned_port_when_an_older_service_claims_it():
 def test_pools_compete_for_a_port_only_on_the_same_edges(edges, denied):
     other = replace(POOL, name="mail", gateway_ref=edges)
     assert reasons(assign([member("a", HTTPS), member("b", HTTPS, pool=other)], [], {})) == denied
+
+
+def test_a_vanished_services_port_is_kept_for_it_alone():
+    kept = KeptPorts()
+    kept.update({"Service/ns/lost": Claim(ports=(("edges", *HTTPS),))}, [])
+    ((reason, message),) = assign([member("a", HTTPS, ("tcp", 80))], [], {}, kept).denied["web", "ns/a"]
+    assert reason == "PortTaken" and "443/tcp" in message and "claim release Service/ns/lost" in message
+    assert assign([member("a", HTTPS), member("lost", HTTPS)], [], {}, kept).claims == {"web": [claim("lost", *HTTPS)]}
 
 
 def test_a_service_keeps_its_port_in_a_second_pool_for_the_other_ip_version():
