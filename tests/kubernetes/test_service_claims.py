@@ -17,6 +17,7 @@ from orchestrator.kube.services._handover import CONTEST_S, MAX_WAIT_S, QUIET_S
 from orchestrator.kube.services.allocation import ANNOTATE, PoolLookup, ServiceController
 from orchestrator.kube.services.occupancy import occupancy
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, PINNED_ANNOTATION, Served
+from orchestrator.kube.status._service_patches import CHANGE_MANAGER
 from orchestrator.store._claims import ClaimBook
 from tests.kubernetes.test_address_keeper import NEW, OLD, POOL, PREFER, TCP, UDP, service
 
@@ -235,3 +236,11 @@ async def test_a_holder_that_names_no_pool_is_evicted_only_on_evidence(pool_uid,
         edited(service("admin", OLD), metadata=head, created=created, pool="", allocated_from="web")
     )
     assert bool(offer.withheld) == evicted
+
+
+async def test_a_reported_change_outlasts_a_brief_loss_of_the_new_address():
+    told = service("other", NEW, NEW, address_changed=("AddressClaimed", f"it has {NEW} because {OLD} is kept"))
+    await (leader := Leader()).lists(told)
+    for version in (edited(told, addresses=frozenset()), told):
+        leader.watches(version)
+        assert CHANGE_MANAGER not in {write.manager for write in leader.controller._plan((ANNOTATE, "shops/other"))}

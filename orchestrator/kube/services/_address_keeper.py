@@ -187,6 +187,8 @@ class AddressKeeper:
             yield _service_patches.assignment(service, *wanted)
         yield from _service_patches.for_service(service, self.handover.guarded(service, annotations))
         change = _retention.current_change(service) or _retention.extended_change(service)
+        if not service.addresses and self.previous(service) and self.claims.awaited(service.key) is None:
+            change = service.address_changed  # it may get that address back, and nothing else records the change
         if pool is not None and not restoring and (lost := self._missing(service)) and self.is_assigned(service):
             claimant = self.claims.blocker(service, lost[0])
             change = _retention.change_reason(service, pool, self.used, lost[0], claimant)
