@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fsm.keys import DesiredKey
+from fsm.policy._recovery import tenant_id
 from fsm.policy.core import current_state, handle, is_finished, settle
 from fsm.policy.table import PolicyEvent, Trigger
 from fsm.policy.view import Attachments, InnerAddressAllocator, PolicyView, belongs_to, display_name, route_id
@@ -13,6 +14,7 @@ from fsm.records import (
     EgressPolicySpec,
     EgressReport,
     EgressRoute,
+    GatewayEgress,
     NetworkGatewaySpec,
     NodeReport,
     PolicyTransition,
@@ -21,6 +23,7 @@ from fsm.records import (
     RetiredRoute,
     TenantSlot,
 )
+from fsm.records._egress import EgressRecovery, InnerClaim
 
 NOW, SID = 1234, "2001:db8:c1::"
 GATEWAY = NetworkGatewaySpec("net", "out", "2001:db8:a1::/48", ("100.64.0.0/29", "fd64::/64"))
@@ -236,3 +239,83 @@ def test_egress_address_allocator_replaces_a_duplicate_or_out_of_range_address()
 
 def test_compute_nodes_get_no_egress_address_once_the_address_block_is_exhausted():
     assert sorted(numbers(InnerAddressAllocator([]), UNATTACHED, view(*[node()] * 9)).values()) == list(range(6))
+
+
+@pytest.mark.parametrize(("before_ms", "after_ms"), [(5, NOW), (9000, 9001)])
+def test_a_reassignment_is_dated_later_than_the_last_even_if_the_clock_went_back(before_ms, after_ms):
+    policy = replace(ACTIVE, gateway="old", assigned_ms=before_ms)
+    assert handle(policy, Trigger(PolicyEvent.REASSIGNED, "why", "net"), view(), NOW).assigned_ms == after_ms
+    assert handle(policy, Trigger(PolicyEvent.ROUTE_OUTDATED, "why"), view(), NOW).assigned_ms == before_ms
+
+
+@pytest.mark.parametrize(
+    ("stored", "gateway", "at_ms", "expected"),
+    [
+        (ACTIVE, "other", 6, ("other", 6)),
+        (ACTIVE, "other", 5, ("net", 5)),
+        (ACTIVE, "", 6, ("net", 5)),
+        (MANIFEST, "other", 0, ("other", 0)),
+    ],
+)
+def test_the_later_of_the_stored_and_the_clusters_assignment_counts(stored, gateway, at_ms, expected):
+    policy, manifest = replace(stored, assigned_ms=5), replace(MANIFEST, gateway=gateway, assigned_ms=at_ms)
+    after = settled(policy, view(), manifest)
+    assert (after.gateway, after.assigned_ms) == expected
+    assert ("Reassigned" in events(policy, view(), manifest)) == (after.gateway == "other")
+
+
+def test_a_routes_generation_does_not_make_it_unpublished():
+    assert view(published=replace(ROUTE, generation="new")).is_published(ACTIVE, "node-1")
+
+
+INHERITED = {tenant_id("team.web", "vpc", "lan"): "100.64.0.3/32"}
+
+
+def restored(seen, **fields):
+    """Return the view of a restored store with the gateways gw-a and gw-b."""
+    snat = GatewayEgress(GATEWAY.locator, (), GATEWAY.inner)
+    desired = {DesiredKey("node", name, "egress", "net"): snat for name in ("gw-a", "gw-b")}
+    return replace(seen, desired=desired, recovery=EgressRecovery("new", **fields))
+
+
+def allocated(seen):
+    slots = InnerAddressAllocator([], seen.desired, seen.recovery).allocate_slots(UNATTACHED, seen)
+    return [slot.number for slot in slots.values()]
+
+
+@pytest.mark.parametrize(
+    ("seen", "in_use"),
+    [
+        (view(node(generation="new")), True),
+        (view(node(OUTDATED)), True),
+        (view(node(OUTDATED, generation="new")), False),
+        (view(node(generation="old")), False),
+        (view(EgressReport()), False),
+        (view(node(), gateway=None), False),
+    ],
+)
+def test_whether_a_node_vouches_for_the_backups_address(seen, in_use):
+    assert restored(seen).is_in_use(ACTIVE, "node-1") == in_use
+
+
+def test_an_address_is_inherited_only_in_a_restored_store_from_a_report_on_an_existing_gateway():
+    seen = view(node(inherited_routes=INHERITED), published=None)
+    assert (allocated(restored(seen)), allocated(seen)) == ([2], [0])
+    for lacking in (view(), replace(seen, gateways={})):
+        assert lacking.inherited_index(ACTIVE, "node-1") is None
+
+
+def test_the_lowest_address_waits_for_the_last_gateway_which_the_policy_names():
+    held = InnerClaim(("100.64.0.2/31", "100.64.0.4/30"))
+    waiting = restored(view(node()), held=held, verified=("gw-a", "node-1"))
+    assert (allocated(waiting), waiting.awaited_hosts()) == ([], {"gw-b"})
+    _, text = current_state(replace(ACTIVE, places={}), waiting)
+    assert "no inner address yet" in text and "held for gw-b" in text
+    done = replace(waiting, recovery=replace(waiting.recovery, forgotten=("gw-b",)))
+    assert (allocated(done), done.restore_hint()) == ([0], "")
+    only_gateways = {DesiredKey("node", "node-1", "egress", "net"): None}
+    assert allocated(replace(restored(view(node()), held=held, verified=("node-1",)), desired=only_gateways)) == [0]
+
+
+def test_a_network_gateway_without_inner_prefixes_allocates_nothing():
+    assert allocated(view(node(), gateway=replace(GATEWAY, inner=()))) == []
