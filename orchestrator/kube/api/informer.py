@@ -195,7 +195,8 @@ class Informer(Generic[T]):
                 raise ApiError(0, f"{self.resource.path}: invalid list response: {error}") from None
             for item in page.items:
                 if (obj := self._decode(item)) is not None:
-                    objects[obj.metadata.namespace, obj.metadata.name] = obj
+                    cached = self.objects.get(key := (obj.metadata.namespace, obj.metadata.name), obj)
+                    objects[key] = cached if cached == obj else obj  # a relist must not double the cache's memory
                 else:
                     with suppress(msgspec.MsgspecError):
                         head = msgspec.json.decode(item, type=_Bookmark).metadata
