@@ -4,10 +4,11 @@ The API server allows 256 KiB of annotations and tens of thousands of ports, lab
 package sees Services only through `read_service`.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import suppress
-from functools import cache
+from functools import cache, lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from typing import TypeVar, cast
 from zlib import crc32
 
 import msgspec
@@ -253,20 +254,20 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
     ranges = [each.strip() for each in ranges[:MAX_RANGES] if each.strip()]
     closed = spec.ports[:MAX_PORTS] if ranges else []
     return Service(
-        metadata=BasicMetadata(head.name, head.namespace, head.uid, head.resource_version),
-        pool=annotations.pool[:MAX_NAME_LENGTH],
+        metadata=BasicMetadata(head.name, _shared(head.namespace), head.uid, head.resource_version),
+        pool=_shared(annotations.pool[:MAX_NAME_LENGTH]),
         metallb_pool=annotations.metallb_pool[:MAX_NAME_LENGTH] if annotations.metallb_pool is not None else None,
         asked=tuple(_addresses(requested)),
-        ours=ours,
-        versions=tuple(VERSIONS[each] for each in spec.ip_families[:2] if each in VERSIONS) or (4,),
-        balancer=spec.load_balancer_class[:MAX_CLASS_LENGTH],
+        ours=_shared(ours),
+        versions=_shared(tuple(VERSIONS[each] for each in spec.ip_families[:2] if each in VERSIONS) or (4,)),
+        balancer=_shared(spec.load_balancer_class[:MAX_CLASS_LENGTH]),
         addresses=frozenset(_addresses(each.ip for each in assigned)),
         waits=_reason(raw.status, WAITING.replace(GROUP, group)),
         overrides_pin=overrides_pin,
         allocated=bool(annotations.allocated_from and assigned),
         created=head.creation_timestamp,
         local=spec.external_traffic_policy == "Local",
-        ports=tuple(dict.fromkeys((each.protocol.lower(), each.port) for each in spec.ports[:MAX_PORTS])),
+        ports=_shared(tuple(dict.fromkeys((each.protocol.lower(), each.port) for each in spec.ports[:MAX_PORTS]))),
         more_ports=len(spec.ports) > MAX_PORTS,
         served=Served(served.reason, served.message[:MAX_MESSAGE_LENGTH], public) if served is not None else None,
         outbound=outbound,
@@ -277,15 +278,28 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
         probe_interval=annotations.probe_interval[:MAX_NAME_LENGTH],
         dsr=annotations.forwarding_mode.lower() == "dsr",
         cilium_proxy=bool(head.labels.ingress or head.labels.gateway) and not spec.selector,
-        selector=frozenset(spec.selector.items() if selects else ()),
+        selector=frozenset(spec.selector.items()) if selects else _shared(frozenset()),
         restricted=tuple((each.port, each.node_port) for each in closed if each.protocol == "TCP"),
         prefers_dual=spec.ip_family_policy == "PreferDualStack",
         sharing=_sharing(annotations, spec),
         address_changed=_reason(raw.status, _ADDRESS_CHANGED.replace(GROUP, group)),
-        allocated_from=annotations.allocated_from[:MAX_NAME_LENGTH],
+        allocated_from=_shared(annotations.allocated_from[:MAX_NAME_LENGTH]),
         marked=bool(annotations.pinned),
         restored=is_our_pin and (marker not in fields or managed.count(marker) > 1),
     )
+
+
+_T = TypeVar("_T", bound=Hashable)
+
+
+def _shared(value: _T) -> _T:
+    """Return an equal object that other Services already use, to save memory."""
+    return cast(_T, _first_equal(value))
+
+
+@lru_cache(maxsize=1024)
+def _first_equal(value: Hashable) -> Hashable:
+    return value
 
 
 def _reason(status: _Status, kind: str) -> tuple[str, str] | None:
