@@ -11,7 +11,7 @@ FILE = Path(__file__).resolve().parent / "reference" / "problems.md"
 
 PAGE = """# Problems
 
-Generated from the catalogue in `fsm/_problems.py` (`make docs`); do not edit.
+Generated from the catalogue in `fsm/_problems` (`make docs`); do not edit.
 
 This page lists the codes in `bgplb status -o json`, with the fixes that `bgplb doctor` prints. Words in capitals stand
 for your own names. A daemon of another version may send other codes, which are shown with its message. To start from a
@@ -39,14 +39,14 @@ These are the `type` of a pool's `conditions`. They can also appear in `verdict.
 
 ## Faults
 
-These are the `kind` of a host's `faults`, and give the reason `PathFault`. The agent words the fix for its host. A
+These are the `kind` of a host's `faults`, and give the reason `PathFault`. The agent may give the exact command. A
 fault is an OUTAGE only if it is [certain](faults.md#faults) and on a pool's current path, and DEGRADED otherwise.
 
 {faults}
 
 ## Host warnings
 
-These are the `kind` of the status's `warnings`, each of which brings its fix. A warning is a note until it becomes
+These are the `kind` of the status's `warnings`. A warning is a note until it becomes
 [urgent](checks.md#host-thresholds), and then gives the reason `HostWarning`.
 
 {warnings}
@@ -85,8 +85,8 @@ def generated() -> dict[Path, str]:
         reasons=_problems(REASONS, "severity", "meaning", "fix", "causes"),
         shared=_table(("message", "fix"), symptoms),
         conditions=_problems(CONDITIONS, "severity", "meaning", "fix", "causes"),
-        faults=_problems(FAULTS, "severity", "meaning"),
-        warnings=_problems(WARNINGS, "meaning"),
+        faults=_problems(FAULTS, "severity", "meaning", "fix"),
+        warnings=_problems(WARNINGS, "meaning", "fix"),
         not_ready=_problems(NOT_READY, "meaning"),
         preconditions=_problems(PRECONDITIONS, "meaning", "fix"),
     )
@@ -113,8 +113,8 @@ def _cell(column: str, key: str, problem: Problem) -> str:
         return ", ".join(dict.fromkeys(_code("PathFault" if each in FAULTS else each) for each in earlier))
     if key == "SharedFault":
         return "see [below](#shared-faults)"
-    fix = problem.fix.format(host="HOST", **UNDER_SYSTEMD) or default_fix(problem.layer, "HOST")
-    return "" if problem.severity is Level.OK else fix
+    fix = re.sub(r"{(\w+)}", lambda field: UNDER_SYSTEMD.get(field[1], field[1].upper()), problem.fix)
+    return fix or ("" if problem.severity is Level.OK else default_fix(problem.layer, "HOST"))
 
 
 def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -2,12 +2,14 @@
 
 import json
 import sys
-from datetime import date
+from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import NamedTuple
 
 FILE = "share/bgplb/build.json"
 """Within Python's prefix."""
+MAX_AGE_DAYS = 90
+"""Debian publishes a point release about every two months."""
 
 
 class Build(NamedTuple):
@@ -17,6 +19,9 @@ class Build(NamedTuple):
     parts: dict[str, str]
     package: str = ""
     bird_digest: str = ""
+
+    def is_outdated(self, now_ms: int) -> bool:
+        return (datetime.fromtimestamp(now_ms / 1000, UTC).date() - self.parts_date).days > MAX_AGE_DAYS
 
 
 def read_build(prefix: Path | None = None) -> Build | None:

@@ -3,18 +3,18 @@
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from fsm._problems import FaultKind
+
 if TYPE_CHECKING:  # `bgplb status` needs the kinds, and starts without loading the records
     from fsm.records import PathFault
 
-NO_FAMILY = "no-family"
-KEPT_PORT = "kept-port"
+NO_FAMILY = str(FaultKind.NO_FAMILY)
+KEPT_PORT = str(FaultKind.KEPT_PORT)
 _ALL_ADDRESSES = {4: "0.0.0.0/0", 6: "::/0"}
 
 
 def no_family(version: int, reason: str, fix: str) -> "PathFault":
-    from fsm.records import PathFault
-
-    return PathFault(NO_FAMILY, f"IPv{version} is not served: {reason}", (_ALL_ADDRESSES[version],), fix=fix)
+    return FaultKind.NO_FAMILY.report(f"IPv{version} is not served: {reason}", (_ALL_ADDRESSES[version],), fix=fix)
 
 
 def lacking_versions(faults: Iterable["PathFault"]) -> frozenset[int]:

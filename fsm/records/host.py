@@ -16,3 +16,5 @@ class HostWarning:
     detail: str
     fix: str
     urgent: bool = False
+    subject: str = ""
+    """With `kind`, it identifies the warning on its host. Releases up to 0.6.0 leave it empty."""

@@ -4,6 +4,7 @@ import os
 from datetime import datetime, timedelta
 from pathlib import Path
 
+from fsm._problems import WarningKind
 from fsm.records.host import HostWarning
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.container import in_container
@@ -23,11 +24,11 @@ def expiry_warning(path: Path, etcd: Etcd, now: datetime) -> HostWarning | None:
     elif in_container():
         fix = "the container's log shows why it was not renewed"
     elif renewal_units(etcd):
-        fix = "run 'bgplb renew' there; 'journalctl -u bgplb-renew' shows why the timer did not"
+        fix = ""
     else:
         fix = "issue a new one, as with 'bgplb pki renew', and copy it over the old one"
-    detail = f"the certificate {path} {'expires' if now < end else 'expired'} on {end:%Y-%m-%d}"
-    return HostWarning("certificate", detail, fix, end - now <= min(EXPIRY_URGENT, (end - begin) / 6))
+    urgent, expires = end - now <= min(EXPIRY_URGENT, (end - begin) / 6), "expires" if now < end else "expired"
+    return WarningKind.CERTIFICATE.report(path, urgent=urgent, fix=fix, expires=expires, date=end.date())
 
 
 def renewal_units(etcd: Etcd) -> tuple[str, ...]:

@@ -14,8 +14,10 @@ from pathlib import Path
 from dataplane.errors import DataplaneError
 from dataplane.host import usage
 from dataplane.host.programs import run
+from fsm._problems import WarningKind
 from fsm.ports import Clock
 from fsm.records.host import MAX_WARNINGS, HostWarning
+from orchestrator._build import read_build
 from orchestrator.config._etcd_service import BUNDLED, etcd_service
 from orchestrator.config.sections import DaemonConfig
 from orchestrator.daemon.certificates import expiry_warning, renewal_units
@@ -31,6 +33,7 @@ LOW_BYTES, CRITICAL_BYTES, LOW_INODES = 2**30, 256 * 2**20, 1000
 """On small file systems these shrink to 10 % and 5 % of the size. etcd allocates its log in files of 64 MB."""
 DEFAULT_QUOTA_BYTES = 2 * 2**30
 ETCD_DEFAULTS = Path("/etc/default/etcd")
+_FULLNESS = {1: "filling up", 2: "nearly full"}
 
 
 def _defaults() -> Path:
@@ -64,6 +67,7 @@ class HostMonitor:
         """Certificates that are not checked."""
         self._config, self._wall_ms, self._etcd_status, self._forwards = config, wall_ms, etcd_status, forwards
         self._etc = config.etcd.cert.parent if config.etcd.cert is not None else None
+        self._build = read_build()
         self._levels: dict[str, int] = {}
         self._renewal: list[HostWarning] = []
         self._quota: list[HostWarning] = []
@@ -92,6 +96,8 @@ class HostMonitor:
     def _update(self) -> None:
         warnings = [*self._certificates(), *self._conntrack(), *self._disks(), *self._renewal, *self._quota]
         warnings += self._more()
+        if self._build and self._build.is_outdated(self._wall_ms()):
+            warnings.append(WarningKind.OUTDATED_PARTS.report(date=self._build.parts_date))
         self.warnings = tuple(sorted(warnings, key=lambda warning: not warning.urgent)[:MAX_WARNINGS])
 
     def _has_file(self, name: str) -> bool:
@@ -121,11 +127,9 @@ class HostMonitor:
         for unit in renewal_units(self._config.etcd):
             if await _is_off(unit):
                 whose = "this host's" if unit.endswith(".timer") else "the gateways'"
-                detail = f"{unit} is off, so {whose} certificates are not renewed"
-                warnings.append(HostWarning("renewal", detail, f"systemctl enable --now {unit}"))
+                warnings.append(WarningKind.RENEWAL_OFF.report(unit, whose=whose))
         if self._has_file("sync.enabled") and await _is_off("bgplb-sync"):
-            detail = "bgplb-sync is off, so this server's manifests are not updated, and edits of them are not applied"
-            warnings.append(HostWarning("shared-files", detail, "systemctl enable --now bgplb-sync"))
+            warnings.append(WarningKind.SYNC_OFF.report())
         return warnings
 
     def _conntrack(self) -> Iterator[HostWarning]:
@@ -133,9 +137,9 @@ class HostMonitor:
         if table is None or not table.limit:
             return
         if level := self._level("conntrack", table.entries / table.limit, CONNTRACK_THRESHOLDS):
-            detail = f"the conntrack table is {'nearly full' if level > 1 else 'filling up'} ({table.limit} at most)"
-            fix = f"sysctl net.netfilter.nf_conntrack_max={table.limit * 4}, also in /etc/sysctl.d"
-            yield HostWarning("conntrack", detail, fix, level > 1)
+            yield WarningKind.CONNTRACK.report(
+                urgent=level > 1, state=_FULLNESS[level], limit=table.limit, size=table.limit * 4
+            )
 
     def _etcd_setting(self, name: str) -> str:
         """Return a setting of the etcd member that bgplb runs on this host, or "" if there is none."""
@@ -153,11 +157,10 @@ class HostMonitor:
             seen.add(disk.device)
             limits = min(LOW_BYTES, disk.size_bytes / 10), min(CRITICAL_BYTES, disk.size_bytes / 20)
             if level := self._level(folder, 1 / max(disk.free_bytes, 1), (1 / limits[0], 1 / limits[1])):
-                detail = f"the disk of {folder} is {'nearly full' if level > 1 else 'filling up'}"
-                yield HostWarning("disk", detail, "free up space, as with 'journalctl --vacuum-size=100M'", level > 1)
+                yield WarningKind.DISK.report(folder, urgent=level > 1, state=_FULLNESS[level])
             min_inodes = min(LOW_INODES, disk.inodes / 20)
             if min_inodes and self._level(f"inodes {folder}", min_inodes / max(disk.free_inodes, 1), (1, 1)):
-                yield HostWarning("disk", f"the disk of {folder} is running out of inodes", "delete small files", True)
+                yield WarningKind.INODES.report(folder)
 
     async def _check_quota(self) -> list[HostWarning]:
         if self._etcd_status is None or not self._has_file("etcd.env"):
@@ -166,6 +169,5 @@ class HostMonitor:
         quota = (int(configured) if configured.isdecimal() else 0) or DEFAULT_QUOTA_BYTES
         if not (level := self._level("quota", (await self._etcd_status()).db_size_bytes / quota, QUOTA_THRESHOLDS)):
             return []
-        detail = f"etcd's database {'has nearly reached' if level > 1 else 'is approaching'} its {quota >> 20} MB quota"
-        fix = f"defragment it (docs/health.md), or raise ETCD_QUOTA_BACKEND_BYTES in {_defaults()} and restart etcd"
-        return [HostWarning("etcd-quota", detail, fix, level > 1)]
+        state = "has nearly reached" if level > 1 else "is approaching"
+        return [WarningKind.ETCD_QUOTA.report(urgent=level > 1, state=state, size=quota >> 20, file=_defaults())]

@@ -9,7 +9,7 @@ from importlib import import_module
 import pytest
 
 from docs.generate_problems import causes_of
-from fsm._problems import CONDITIONS, FAULTS, NOT_READY, PRECONDITIONS, REASONS, WARNINGS, Part
+from fsm._problems import CONDITIONS, FAULTS, NOT_READY, PRECONDITIONS, REASONS, FaultKind, Part, WarningKind
 from fsm.types import ANSWERS_ONLY_CLIENTS, INFORMATIONAL_CONDITIONS, UNSERVED_CONDITIONS, NotReady
 from orchestrator.doctor.members import check_all_hosts
 from orchestrator.status.document import ReasonCode
@@ -60,11 +60,9 @@ def values_of(node, source):
     ("table", "makers"),
     [
         (CONDITIONS, {"Condition": 0}),
-        (FAULTS, {"PathFault": 0, "warning": 0, ".fault": 0, "._fault": 1}),
-        (WARNINGS, {"HostWarning": 0}),
         (PRECONDITIONS, {"Precondition": 0, ".matches_desired": 0}),
     ],
-    ids=["conditions", "faults", "warnings", "preconditions"],
+    ids=["conditions", "preconditions"],
 )
 def test_catalogue_has_exactly_the_codes_that_records_are_made_with(table, makers):
     assert set(emitted(makers)) - {""} == codes(table)
@@ -74,6 +72,33 @@ def test_catalogue_has_exactly_the_codes_that_records_are_made_with(table, maker
 def test_catalogue_has_exactly_the_enum_members_that_are_used(table, enum):
     used = {enum[name] for source in product() for name in re.findall(rf"{enum.__name__}\.([A-Z_]+)", source.text)}
     assert used == set(enum) == codes(table)
+
+
+@pytest.mark.parametrize("kinds", [FaultKind, WarningKind])
+def test_every_declaration_is_used_and_has_a_fix(kinds):
+    used = {name for source in product() for name in re.findall(rf"{kinds.__name__}\.(?!NAME)([A-Z_]+)", source.text)}
+    assert used == set(kinds.__members__)
+    assert all(kind.problem.fix for kind in kinds)
+
+
+def test_faults_and_warnings_are_raised_only_by_their_declarations():
+    by_hand = re.compile(r'(?<!\w)(PathFault|HostWarning)\((?!"",)|(\.fault|report_fault|(?<![\w.])warning)\(\s*"')
+    found = [source.path for source in product() if by_hand.search(source.text)]
+    assert sorted(found) == ["fsm/_problems/faults.py", "fsm/_problems/warnings.py"]
+
+
+def test_every_warning_is_given_the_values_of_its_texts():
+    for source in (each for each in product() if "WarningKind." in each.text):
+        for call in (node for node in source.nodes if isinstance(node, ast.Call)):
+            if name := re.fullmatch(r"WarningKind\.(\w+)\.report", ast.unparse(call.func)):
+                problem = WarningKind[name[1]].problem
+                given = {each.arg for each in call.keywords} | ({"subject"} if call.args else set())
+                assert set(re.findall(r"{(\w+)", problem.text + problem.fix)) <= given, f"{source.path}:{call.lineno}"
+
+
+def test_only_a_fault_that_is_declared_an_outage_can_be_certain():
+    assert FaultKind.DROPPED.report("").certain and not FaultKind.DROPPED.report("", certain=False).certain
+    assert not FaultKind.CLOSED.report("", certain=True).certain
 
 
 def test_every_case_of_a_code_is_used():

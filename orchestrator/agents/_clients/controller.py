@@ -14,6 +14,7 @@ from dataplane.nft._client_limits import ClientLimits, Rules, budget_rules, limi
 from fsm import _budgets
 from fsm._budgets import Holder, Plan
 from fsm._pressure import REPORT_S, Activity, Level, state_of
+from fsm._problems import WarningKind
 from fsm.records.forwarding import PortMapping
 from fsm.records.host import HostWarning
 from orchestrator.agents._clients.reporting import ClientReports
@@ -60,9 +61,11 @@ class ClientGuard(Controller):
         self._level = Level(IDLE_TICK_S)
 
     def warnings(self) -> list[HostWarning]:
-        fix = "check that the kernel has the modules nft_limit, nft_connlimit and nf_conntrack_netlink"
         is_needed = bool(self._limits.lines or self._budgets.lines)
-        errors = (HostWarning("clients", f"{what}: {text}", fix, is_needed) for what, text in [*self._errors.items()])
+        errors = (
+            WarningKind.UNLIMITED_CLIENTS.report(what, urgent=is_needed, error=text)
+            for what, text in [*self._errors.items()]
+        )
         return [*self.reports.warnings(), *errors]
 
     async def prepare(self) -> None:

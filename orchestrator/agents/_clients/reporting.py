@@ -9,6 +9,7 @@ from prometheus_client.core import Metric
 from dataplane.conntrack._census import Census
 from dataplane.nft._client_limits import NAMED_S
 from fsm._budgets import OTHERS, OUTBOUND, Entries, Holder, Plan
+from fsm._problems import WarningKind
 from fsm.ports import Clock
 from fsm.records._clients import MAX_CLIENTS, MAX_REPORTED, Client, ClientsReport, Overload, PoolClients, Reason, latest
 from fsm.records.host import HostWarning
@@ -97,10 +98,10 @@ class ClientReports:
             names = ", ".join(f"{client} at {pool}" for pool, client in sorted(holders[:3]))
             names += " and others" if len(holders) > 3 else ""
             effect = "so it refuses new connections of" if refused else "mostly with the connections of"
-            fix = "see 'bgplb clients', then 'bgplb expose --limit' or '--deny' (docs/busy-clients.md)"
+            fix = ""
             if all(each.client == OUTBOUND for each in holders):
                 fix = "find the host that opens them with 'conntrack -L --src-nat' on the pool's owner"
-            yield HostWarning("clients", f"the conntrack table fills up, {effect} {names}", fix, bool(refused))
+            yield WarningKind.BUSY_CLIENTS.report(urgent=bool(refused), fix=fix, effect=effect, clients=names)
 
 
 def client_metrics(reports: ClientReports | None = None, *, on_edge: bool) -> Iterator[Metric]:

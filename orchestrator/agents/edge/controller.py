@@ -20,6 +20,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from birdctl.commands import Bird
 from dataplane.rtnetlink.events import RouteChange, RouteEvents
 from dataplane.wireguard.port import WireGuard
+from fsm._problems import FaultKind
 from fsm.fence import spread_pools
 from fsm.keys import DesiredKey
 from fsm.records import EdgePool, PathFault, TunnelConfig
@@ -175,8 +176,8 @@ class EdgePoolController(Controller):
             try:
                 self.check_new_pool(command)
             except ValueError as error:
-                self._refusals[key.name] = PathFault(
-                    "in-use", str(error), command.prefixes[:1], fix="give --pool-address"
+                self._refusals[key.name] = FaultKind.IN_USE.report(
+                    str(error), command.prefixes[:1], fix="give --pool-address"
                 )
                 raise
         if (state := _precedence.with_new_ports(self.state, key.name, command)) is not self.state:

@@ -36,8 +36,9 @@ from dataplane.rtnetlink.lookup import Hop, RouteLookup
 from dataplane.rtnetlink.proxies import Proxy, ensure_proxies
 from dataplane.wireguard.resolver import Resolver, host_name
 from fsm._hold_down import HoldDown
+from fsm._problems import FaultKind
 from fsm.fence import spread_pools
-from fsm.health._skipped import KEPT_PORT, no_family
+from fsm.health._skipped import no_family
 from fsm.health.causes import tunnel_conflict
 from fsm.overlap import intersects, span
 from fsm.records import EdgePool, PathFault
@@ -370,13 +371,13 @@ class PortMappings(Controller):
         if rule.to and not is_lacking:
             if (problem := self._unusable(rule.to)) is None:
                 return rule
-            kind, text, fix = "in-use", f"from {rule.to}: {problem[0]}", problem[1]
+            kind, text, fix = FaultKind.IN_USE, f"from {rule.to}: {problem[0]}", problem[1]
         elif not is_lacking and (own := self._host.sources.get(rule.version, "")) in self._host.addresses:
             return replace(rule, to=own)
         else:
-            kind, fix = "uplink", "add one to its uplink"
+            kind, fix = FaultKind.UPLINK, "add one to its uplink"
             text = f"the edge: it has no IPv{rule.version} address with a default route"
-        self._faults.append(PathFault(kind, f"outbound traffic cannot leave {text}", (rule.source,), fix=fix))
+        self._faults.append(kind.report(f"outbound traffic cannot leave {text}", (rule.source,), fix=fix))
         return replace(rule, to="")
 
     def _usable(self, mapping: PortMapping) -> Iterator[PortMapping]:
@@ -388,25 +389,28 @@ class PortMappings(Controller):
         if mapping.version in self._lacking:
             return
         if problem := self._unusable(mapping.address):
-            self._fault(mapping, "in-use", *problem)
+            self._fault(mapping, FaultKind.IN_USE, *problem)
             return
         if not mapping.address and not any(_is_reachable(address, mapping.version) for address in host.addresses):
-            self._fault(mapping, "uplink", f"the edge has no IPv{mapping.version} address", "add one to its uplink")
+            self._fault(
+                mapping, FaultKind.UPLINK, f"the edge has no IPv{mapping.version} address", "add one to its uplink"
+            )
         is_local = mapping.address in {"", *host.addresses}
         kept = shared_ports(self._kept, mapping) if is_local else set()
         taken = [port for port in ports_in_use(mapping, host.listening) if port not in kept] if is_local else []
         redirected = _precedence.older_rules(self._controller.state, mapping, self._redirected)
         if conflict := tunnel_conflict(mapping.protocol, taken, [x.port for x in self._controller.state.base.tunnels]):
-            self._fault(mapping, "in-use", *conflict)
+            self._fault(mapping, FaultKind.IN_USE, *conflict)
         elif lasting := self._lasting(mapping, taken):
             fix = f"choose another port, or stop the program that 'ss -lnp sport = {lasting[0]}' shows"
-            self._fault(mapping, "in-use", f"the edge itself listens on port {name_list(map(str, lasting))}", fix)
+            self._fault(
+                mapping, FaultKind.IN_USE, f"the edge itself listens on port {name_list(map(str, lasting))}", fix
+            )
         elif port := min(redirected.keys() - kept, default=None):
             fix = "choose another port, or remove that rule"
-            self._fault(mapping, "in-use", f"port {port} belongs to the older NAT rule {redirected[port]}", fix)
+            self._fault(mapping, FaultKind.IN_USE, f"port {port} belongs to the older NAT rule {redirected[port]}", fix)
         elif kept:
-            fix = "to forward it, see docs/reference/exposures.md#kept-ports"
-            self._fault(mapping, KEPT_PORT, f"this server keeps port {name_list(map(str, kept))} for itself", fix)
+            self._fault(mapping, FaultKind.KEPT_PORT, f"this server keeps port {name_list(map(str, kept))} for itself")
         for below, above in pairwise([mapping.port - 1, *sorted({*taken, *kept, *redirected}), mapping.end_port + 1]):
             if above - below > 1:
                 yield replace(mapping, port=below + 1, end_port=above - 1)
@@ -417,9 +421,9 @@ class PortMappings(Controller):
             return taken
         return ports_in_use(mapping, self._bound.lasted(LISTENER_AFTER_S, self._runtime.observed_clock.now()))
 
-    def _fault(self, mapping: PortMapping, kind: str, reason: str, fix: str) -> None:
+    def _fault(self, mapping: PortMapping, kind: FaultKind, reason: str, fix: str = "") -> None:
         target = str(ip_network(mapping.to))
-        self._faults.append(PathFault(kind, mapping.decline_message(reason), (target,), fix=fix, mapping=mapping.label))
+        self._faults.append(kind.report(mapping.decline_message(reason), (target,), fix=fix, mapping=mapping.label))
 
     def _routes(self, extra: set[str]) -> Iterator[Route]:
         """Yield routes into a tunnel for `extra`, the public addresses in use that the edge does not have.

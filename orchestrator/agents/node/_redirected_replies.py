@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from dataplane._fragmenter import Fragmenter, TunnelLimit
 from dataplane.errors import DataplaneError
+from fsm._problems import WarningKind
 from fsm.records.host import HostWarning
 from fsm.records.replacement import Replacement
 from orchestrator.agents.controller import Controller
@@ -15,11 +16,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 
 ETHERNET_HEADER = 14
 MAX_RETRY_S = 600.0
-UNFRAGMENTED = HostWarning(
-    "reply-mtu",
-    "Cilium's large UDP replies bypass the tunnel's MTU, and are lost if the uplink drops fragments",
-    'look for "cannot fragment" in the agent\'s log, and see docs/reference/mtu.md',
-)
+UNFRAGMENTED = WarningKind.REPLY_MTU.report()
 
 
 class RedirectedReplies(Controller):

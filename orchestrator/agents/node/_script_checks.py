@@ -7,7 +7,7 @@ from ipaddress import ip_network
 from dataplane.nft.return_routes import check_alias, return_route_rules
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.probe.return_route import RouteResult, check_route
-from fsm.health.causes import OUTDATED_SCRIPT
+from fsm._problems import FaultKind
 from fsm.records import PathFault
 from fsm.records._two_way import RoutedPort, ScriptCheck
 from orchestrator.agents.node.return_routes import MAX_PREFIXES
@@ -74,7 +74,7 @@ class ScriptChecks:
                 "does not leave from its public port"
             )
             fix = f"run on {host} the script that 'bgplb expose routes {host}' prints"
-            yield PathFault(OUTDATED_SCRIPT, detail, prefixes[:MAX_PREFIXES], certain=False, fix=fix, subject=host)
+            yield FaultKind.OUTDATED_SCRIPT.report(detail, prefixes[:MAX_PREFIXES], fix=fix, subject=host)
 
     async def close(self) -> None:
         for task in self._tasks.values():

@@ -13,6 +13,7 @@ from dataplane.diff import CreateLink, SetLink
 from dataplane.errors import Conflict
 from dataplane.model import ADDRESS_HOLDER, Link
 from dataplane.rtnetlink.netlink import Netlink
+from fsm._problems import FaultKind
 from fsm.health.platform_settings import CALICO_MTU, CILIUM_MTU
 from fsm.records import PathFault
 
@@ -54,5 +55,5 @@ def mtu_faults(links: Collection[Link], tunnel_mtu: int) -> tuple[PathFault, ...
         derived = {tunnel_mtu - each for each in overheads} - {mtu - each for mtu in others for each in overheads}
         if found := [link.mtu for link in links if link.mtu in derived and interfaces.fullmatch(link.name)]:
             detail = f"{plugin} limits the pods' MTU to {min(found)}, which matches the tunnels' {tunnel_mtu}"
-            return (PathFault("pod-mtu", f"{detail}: {fix}", certain=False, fix=fix),)
+            return (FaultKind.POD_MTU.report(f"{detail}: {fix}", fix=fix),)
     return ()

@@ -9,6 +9,7 @@ from dataplane.errors import DataplaneError
 from dataplane.model import KernelState
 from dataplane.probe.kube_proxy import KubeProxy
 from dataplane.probe.pods import PodProbe
+from fsm._problems import FaultKind
 from fsm.health.cluster import NO_KUBE_PROXY, addresses_by_path, path_of
 from fsm.records import PathFault, Precondition, TunnelConfig
 from fsm.records.cluster import ClusterReport, PodTarget
@@ -122,8 +123,7 @@ class ClusterChecks(Controller):
         """Name what fails here even if it fails on every gateway, when no pool moves and no gateway is impaired."""
         found = []
         if self._pods is not None and (self._synced is False or self._unsynced()) and not self._has_other_proxy:
-            fix = "start kube-proxy on this node, and check in its log that it reaches the API server and syncs"
-            found.append(PathFault("kube-proxy", NO_KUBE_PROXY, certain=False, fix=fix))
+            found.append(FaultKind.KUBE_PROXY.report(NO_KUBE_PROXY))
         persistent, expected = self._probe.results.persistent, self._expected()
         uneven = {path_of(pod) for pod in self._pods or () if pod.uneven}
         own = {pod.address for pod in self._pods or () if pod.is_node}
@@ -135,7 +135,7 @@ class ClusterChecks(Controller):
             fix = f"check the CNI plugin here and on that node, firewalls between them, and the pod at {address}"
             if any(pod.excused and pod.address == address for pod in self._pods or ()):
                 fix += "; if a network policy drops the check, admit pings from the gateways"
-            found.append(PathFault("pods", f"ready pods on {nodes} do not answer", certain=False, fix=fix))
+            found.append(FaultKind.PODS.report(f"ready pods on {nodes} do not answer", fix=fix))
         return found
 
     async def close(self) -> None:

@@ -14,6 +14,7 @@ from dataplane.host.sockets import Listener, default_source, ephemeral_ports, li
 from dataplane.model import TABLE_MAIN, KernelState, Route
 from dataplane.nft.forwarding import forward_rules
 from dataplane.probe.responder import ProbeNamespace
+from fsm._problems import FaultKind
 from fsm.records import PathFault
 from fsm.records.forwarding import Forward
 from fsm.records.return_routes import gateway_digest
@@ -89,7 +90,7 @@ class PortForwards(Controller):
             device = self._pools.lan_device() or "INTERFACE"
             command = f"{shell_name('ip')} -{version} route add default dev {device} metric 4096"
             fix = f"{command}  # it needs no router; add it to the network configuration too"
-            yield PathFault("no-route", detail, tuple(prefixes[:MAX_PREFIXES]), certain=False, fix=fix)
+            yield FaultKind.NO_ROUTE.report(detail, tuple(prefixes[:MAX_PREFIXES]), fix=fix)
 
     def report(self) -> None:
         for pool in self._checks:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from dataplane.model import Link
 from fsm._numbers import Mark
+from fsm._problems import FaultKind
 from fsm.records import PathFault, TunnelConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Marks
@@ -64,4 +65,4 @@ def overlap_faults(config: NodeAgentConfig, links: Iterable[Link]) -> tuple[Path
         return ()
     detail = f"{plugin.name} uses the mark bits {plugin.bits:#x}, which overlap marks.mask {config.marks.mask:#x}"
     fix = f"set marks.mask to other bits, such as {CNI_SAFE_MARKS.mask:#x} for up to seven edges; see docs/cni.md"
-    return (PathFault("cni-marks", detail, certain=False, fix=fix),)
+    return (FaultKind.CNI_MARKS.report(detail, fix=fix),)

@@ -18,6 +18,7 @@ from dataplane.conntrack import query, wire
 from dataplane.conntrack.control import PrefixSet
 from dataplane.model import OUTBOUND_RULES, KernelState, Rule, canonical
 from dataplane.nft.outbound import OutboundPool, outbound_rules
+from fsm._problems import FaultKind
 from fsm.overlap import aggregate
 from fsm.records import PathFault
 from fsm.records.outbound import INTERNAL_NETWORKS
@@ -95,10 +96,10 @@ class OutboundSources(Controller):
         for name, source in ((name, each.source) for name, pool in self._pools.items() for each in pool.sources):
             if source in own:
                 detail = f"the outbound source {source} of {name} is this gateway, whose own traffic keeps its route"
-                return (warning("outbound-source", detail, "run the program on another host"),)
+                return (warning(FaultKind.OUTBOUND_SOURCE, detail, "run the program on another host"),)
             if (first := listed_by.setdefault(source, name)) != name:
                 detail = f"{source} is an outbound source of both {first} and {name}"
-                return (warning("outbound-source", detail, "remove it from one of them"),)
+                return (warning(FaultKind.OUTBOUND_SOURCE, detail, "remove it from one of them"),)
         return ()
 
 

@@ -12,8 +12,8 @@ from dataplane.model import POD_RULES, KernelState
 from dataplane.nft.pod_outbound import PodGroup, pod_marks, pod_rules
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
 from fsm._numbers import RouteTable, table_overlap
+from fsm._problems import FaultKind
 from fsm.records import PathFault
-from fsm.records.services import OUTBOUND_PODS
 from orchestrator.agents import pod_routes
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.controller import GatewayPoolController
@@ -71,7 +71,7 @@ class GatewayPods(Controller):
         remote = [each.source for each in pods if each.node != self._config.name]
         clash = f"outbound pods need the routing tables from {GATEWAY_NUMBERS.sink}, but {overlap}", "renumber it"
         found = [clash] if overlap else self._obstacles(host, remote, mask)
-        self._faults = tuple(PathFault(OUTBOUND_PODS, detail, certain=False, fix=fix) for detail, fix in found)[:1]
+        self._faults = tuple(FaultKind.OUTBOUND_PODS.report(detail, fix=fix) for detail, fix in found)[:1]
         if self._groups:
             self._changed.set()
 

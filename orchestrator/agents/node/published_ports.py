@@ -12,6 +12,7 @@ from ipaddress import ip_network
 from dataplane.errors import DataplaneError
 from dataplane.nft.firewall import Firewall, Packets
 from dataplane.nft.handshakes import Handshakes
+from fsm._problems import FaultKind
 from fsm.overlap import span
 from fsm.records import PathFault
 from fsm.records.forwarding import Forward
@@ -57,4 +58,4 @@ def _fault(forward: Forward) -> PathFault:
         f"publish the container's port as {forward.port} and expose that; or publish it on a port whose neighbours "
         "are not published, since Podman joins consecutive ports into a range"
     )
-    return PathFault("published-range", detail, (str(ip_network(forward.address)),), certain=True, fix=fix)
+    return FaultKind.PUBLISHED_RANGE.report(detail, (str(ip_network(forward.address)),), fix=fix)

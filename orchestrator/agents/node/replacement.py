@@ -10,6 +10,7 @@ from dataplane.nft.replacement import masquerading
 from dataplane.probe.kube_proxy import KubeProxy
 from dataplane.probe.responder import ProbeNamespace
 from fsm._hold_down import HoldDown
+from fsm._problems import FaultKind
 from fsm.health.platform_settings import CALICO_TUNNELS, CILIUM_TUNNELS
 from fsm.health.replacement import INTERFACES, NAMES
 from fsm.records import PathFault, Precondition, TunnelConfig
@@ -114,7 +115,7 @@ class ProxyReplacement(Controller):
         named = () if len(affected) == len(pools) else prefixes({name: pools[name] for name in affected})
         detail = f"{NAMES[report.plugin]} has no program on {name_list(bare)}, so no Service answers there"
         fix = _FIXES[report.plugin].replace("bgplb-e", f"{self._config.wireguard.interface_prefix}e")
-        yield PathFault("cni-unattached", detail, named[:MAX_PREFIXES], certain=total, fix=fix)
+        yield FaultKind.CNI_UNATTACHED.report(detail, named[:MAX_PREFIXES], certain=total, fix=fix)
 
     def faults(self) -> Sequence[PathFault]:
         return self._faults

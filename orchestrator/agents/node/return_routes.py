@@ -13,9 +13,10 @@ from dataplane.model import KernelState
 from dataplane.nft.return_routes import check_alias, return_route_rules
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.probe.return_route import RouteResult, check_route
+from fsm._problems import FaultKind
 from fsm.records import PathFault
 from fsm.records.forwarding import CHECK_INTERVAL_S, HOST, NO_CHECK
-from fsm.records.return_routes import OUTBOUND_ROUTE, RETURN_ROUTE, ReturnRoute, direct_forwards, return_routes
+from fsm.records.return_routes import ReturnRoute, direct_forwards, return_routes
 from fsm.targets import Target, permits
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.check_backoff import WINDOW_S
@@ -112,7 +113,7 @@ class ReturnRoutes(Controller):
         if further := [fault for fault in found[MAX_DETAILED:] if fault.certain]:
             prefixes = tuple(islice(dict.fromkeys(x for fault in further for x in fault.prefixes), MAX_PREFIXES))
             detail = f"{len(further)} more forwards lack their return route"
-            return (*found[:MAX_DETAILED], PathFault(RETURN_ROUTE, detail, prefixes, subject="more"))
+            return (*found[:MAX_DETAILED], FaultKind.RETURN_ROUTE.report(detail, prefixes, subject="more"))
         return found[:MAX_DETAILED]
 
     def _faults(self) -> Iterator[PathFault]:
@@ -144,7 +145,7 @@ def _fault(route: ReturnRoute, pool_address: str, reason: str, fix: str, *, cert
     prefixes, forward = (str(ip_network(pool_address)),), route.forward
     if forward is None:
         detail = f"{route.host} {'does' if certain else 'may'} not leave from the pool's address: {reason}"
-        return PathFault(OUTBOUND_ROUTE, detail, prefixes, certain=False, fix=fix, subject=route.host)
+        return FaultKind.OUTBOUND_ROUTE.report(detail, prefixes, fix=fix, subject=route.host)
     subject = f"{forward.target}/{forward.protocol}"
     detail = f"the replies of {subject} {'do' if certain else 'may'} not reach clients: {reason}"
-    return PathFault(RETURN_ROUTE, detail, prefixes, certain, fix, subject=subject)
+    return FaultKind.RETURN_ROUTE.report(detail, prefixes, certain=certain, fix=fix, subject=subject)

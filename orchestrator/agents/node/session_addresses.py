@@ -21,6 +21,7 @@ from dataplane.nft.service_check import with_checks
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.owner_notices import PORT, Channel, Notice, pool_id
 from dataplane.probe.responder import ProbeNamespace
+from fsm._problems import FaultKind
 from fsm.keys import DesiredKey
 from fsm.records import NodePool, PathFault, TunnelConfig
 from orchestrator.agents.controller import Controller, DesiredState
@@ -397,18 +398,18 @@ class SessionAddresses(Controller):
         yield from self._audit.faults(self._held_since())
         if self._channels and now - self._notice_s > NOTICES_MISSING_S:
             yield warning(
-                "owner-notices-missing",
+                FaultKind.OWNER_NOTICES_MISSING,
                 "connections will not survive a failover without a leader: no owner notices arrive from the edge",
                 f"allow UDP port {PORT} inside the tunnel, and upgrade the edge and the orchestrators",
             )
         for address, user in sorted(self._taken.items())[:1]:
             detail = f"connections will not survive a failover: session address {address} belongs to {user}"
-            yield warning("session-address-taken", detail, "choose a free address outside the router's DHCP range")
+            yield warning(FaultKind.SESSION_ADDRESS_TAKEN, detail)
         self._conflicts = {a: conflict for a, conflict in self._conflicts.items() if now - conflict[2] < LIFETIME_S}
         for address, (mac, first_s, last_s) in sorted(self._conflicts.items()):
             if last_s - first_s > CONFLICT_AFTER_S:
                 detail = f"session address {address} is also in use by {mac}"
-                yield warning("session-address-conflict", detail, "choose an address that no other host uses")
+                yield warning(FaultKind.SESSION_ADDRESS_CONFLICT, detail)
                 break
 
 

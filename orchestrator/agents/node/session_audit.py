@@ -19,6 +19,7 @@ from dataplane.model import TABLE_MAIN, UNMATCHABLE_PORT
 from dataplane.nft.sessions import SessionNat
 from dataplane.probe.connect import Rejected, handshake
 from dataplane.rtnetlink.netlink import Netlink
+from fsm._problems import FaultKind, report_fault
 from fsm.ports import Clock
 from fsm.records import PathFault
 from orchestrator.agents.node.state import MIN_SERVICE_PREFIX_LENGTH
@@ -124,25 +125,21 @@ class SessionAudit:
         """Yield warnings about connections that work now but would break if their pool moved to another gateway."""
         if exempt := {backend for address, backend in self.exempt if address in held}:
             yield warning(
-                "session-address-refused",
+                FaultKind.SESSION_ADDRESS_REFUSED,
                 f"connections to backend {_summarise(exempt)} will not survive a move: it does not answer the session "
                 "address, so they do not use it",
-                "on the backend's node set net.ipv4.conf.all.rp_filter=2, and allow and route the session address",
             )
         if held and self._unprotected:
             yield warning(
-                "connections-unprotected",
+                FaultKind.CONNECTIONS_UNPROTECTED,
                 f"some open connections to {_summarise(self._unprotected)} will not survive a move: they do not use "
                 "the session address",
-                "let connections from before the address was in use end; put a server that listens on the pool "
-                "address itself behind DNAT to the gateway's LAN address",
             )
         if self._unreachable:
             yield warning(
-                "backend-unreachable",
+                FaultKind.BACKEND_UNREACHABLE,
                 f"connections to backend {_summarise(self._unreachable)} will not survive a move to this gateway: it "
                 "has no route to the backend",
-                "add a route to the backend on every gateway",
             )
 
     def _without_snat(
@@ -200,9 +197,9 @@ class SessionAudit:
         return 0
 
 
-def warning(kind: str, detail: str, fix: str) -> PathFault:
+def warning(kind: str, detail: str, fix: str = "") -> PathFault:
     """Build a forwarding fault that only degrades the reported status, because clients are still served."""
-    return PathFault(kind, detail, certain=False, fix=fix)
+    return report_fault(kind, detail, certain=False, fix=fix)
 
 
 @lru_cache(maxsize=SAMPLE_SIZE)

@@ -8,6 +8,7 @@ from dataplane.nft.replacement import host_requests, translated_requests
 from dataplane.nft.rules import joined
 from dataplane.nft.tunnel_filter import gateway_filter, target_filter
 from dataplane.probe.responder import ProbeNamespace
+from fsm._problems import FaultKind
 from fsm.records import PathFault
 from fsm.records.forwarding import Forward, format_ports
 from fsm.targets import GATEWAY, Target, permits
@@ -80,4 +81,4 @@ def _fault(forward: Forward, local: bool) -> PathFault:
         "or add that to allowed_targets in node-agent.yaml and restart the agent"
     )
     detail = f"{target} is not among the gateway's allowed targets"
-    return PathFault("target-refused", detail, (str(ip_network(forward.address)),), fix=fix, subject=target)
+    return FaultKind.TARGET_REFUSED.report(detail, (str(ip_network(forward.address)),), fix=fix, subject=target)

@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from dataplane.host.loop_thread import in_side_thread
+from fsm._problems import FaultKind
 from fsm.records import PathFault
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.path.inspector import TOO_BIG, Inspector
@@ -63,7 +64,7 @@ class PathController(Controller, Generic[T]):
         except Exception as error:  # noqa: BLE001 - reported; a diagnosis must not end the agent or cost its readiness
             again, self._failed = self._failed, True  # once is normal: an interface may vanish between two lookups
             detail = f"the forward path can't be checked: {error}"[:MAX_TEXT]
-            return (PathFault("unchecked", detail, certain=False),) if again else self._faults
+            return (FaultKind.UNCHECKED.report(detail),) if again else self._faults
         self._failed = False
         # Leave room in the report for another controller's fault.
         return tuple(sorted(found, key=lambda fault: not fault.certain))[: MAX_FAULTS - 1]

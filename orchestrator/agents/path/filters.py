@@ -10,13 +10,13 @@ from dataplane.nft.firewall import Drop, Firewall, Packets, is_private
 from dataplane.nft.host_rules import manager
 from dataplane.nft.listing import STRICT_RPF
 from dataplane.probe import connect
+from fsm._problems import FaultKind, WarningKind
 from fsm.health.availability import blocks
 from fsm.overlap import span
 from fsm.records import PathFault
 from fsm.records.forwarding import PortMapping, PortRule
 from fsm.records.host import HostWarning
-from fsm.text import printable
-from orchestrator.agents.path.layout import MAX_TEXT, RESPONDER, Layout, Port
+from orchestrator.agents.path.layout import RESPONDER, Layout, Port
 
 _FORWARD = ("forward",)
 
@@ -29,7 +29,9 @@ def cause(drop: Drop) -> str:
 def drop_fault(layout: Layout, what: str, drop: Drop, prefixes: Iterable[str], *, certain: bool) -> PathFault:
     """Build the fault for forwarded packets that the firewall drops. `what` names the packets in its message."""
     fix = allow_forwarding(drop, layout.interface_prefix)
-    return layout.fault("dropped", f"{what} are dropped by {cause(drop)}", prefixes, fix, certain=certain, subject=what)
+    return layout.fault(
+        FaultKind.DROPPED, f"{what} are dropped by {cause(drop)}", prefixes, fix, certain=certain, subject=what
+    )
 
 
 def closed_ports(
@@ -49,15 +51,14 @@ def closed_ports(
             device = f"{interface_prefix}*" if port.device.startswith(interface_prefix) else port.device
             detail = f"{port.protocol.upper()} port {port.number} ({port.purpose}) is closed by {cause(drop)}"
             fix = allow_input(drop, port.protocol, port.number, device)
-            yield PathFault("closed", detail, certain=False, fix=fix, subject=f"{port.protocol}/{port.number}")
+            yield FaultKind.CLOSED.report(detail, fix=fix, subject=f"{port.protocol}/{port.number}")
 
 
 def nat_conflicts(firewall: Firewall, mappings: Iterable[PortMapping], own: Sequence[str]) -> Iterator[HostWarning]:
     """Yield a warning for each mapping that hides a foreign NAT rule, such as a port that Docker published later."""
     for mapping in mappings:
         if found := firewall.nat_conflict(mapping, own):
-            detail = f"the exposed port {found[0]}/{mapping.protocol} takes the clients of the NAT rule {found[1]}"
-            yield HostWarning("nat-conflict", printable(detail)[:MAX_TEXT], "give one of them another port or address")
+            yield WarningKind.NAT_CONFLICT.report(f"{found[0]}/{mapping.protocol}", rule=found[1])
 
 
 def edge_faults(firewall: Firewall, layout: Layout, clients: Packets, *, certain: bool) -> Iterator[PathFault]:

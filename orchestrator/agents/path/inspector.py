@@ -17,6 +17,7 @@ from dataplane.nft._zones import bindings
 from dataplane.nft.advice import allow_forwarding, allow_in_legacy
 from dataplane.nft.firewall import Firewall, Outcome, Packets
 from dataplane.rtnetlink.lookup import RouteLookup
+from fsm._problems import FaultKind
 from fsm.health.availability import blocks
 from fsm.overlap import span
 from fsm.ports import Clock
@@ -121,7 +122,7 @@ class Inspector:
     def _too_big(self, layout: Layout) -> Iterator[PathFault]:
         recorded = (str(ip_network(address)) for address in self._nft.too_big())
         if ours := sorted(filter(layout.index.holders, recorded))[:MAX_PREFIXES]:
-            yield PathFault(TOO_BIG, f"UDP datagrams exceed the MTU of {layout.mtu}", tuple(ours), certain=False)
+            yield FaultKind.TOO_BIG.report(f"UDP datagrams exceed the MTU of {layout.mtu}", tuple(ours))
 
     async def close(self) -> None:
         self._nft.close()
@@ -231,7 +232,7 @@ class Inspector:
             suspects = erasers[: 1 if erasers[0].proven else 2]
             detail += printable(f", probably because {' or '.join(each.rule.description for each in suspects)}")
             fix = f"make that rule keep the mark bits {mask:#x}, or set marks.mask to bits that it keeps"
-        return here.fault("misrouted", detail, fix, certain=False, subject="marks")
+        return here.fault(FaultKind.MISROUTED, detail, fix, certain=False, subject="marks")
 
     def _loss_fault(self, host_routes: Routes, what: str, outcome: Outcome) -> PathFault:
         prefix = host_routes.layout.interface_prefix
@@ -244,7 +245,7 @@ class Inspector:
         else:
             suspect, fix = "routing or rp_filter", f"{host_routes.ip} route get CLIENT must find a route"
         detail = f"{what} enter this host and do not leave it, probably because of {suspect}"
-        return host_routes.fault("lost", detail, fix, certain=False)
+        return host_routes.fault(FaultKind.LOST, detail, fix, certain=False)
 
 
 async def _collect_in_thread(faults: Iterator[PathFault]) -> tuple[PathFault, ...]:

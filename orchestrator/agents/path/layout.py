@@ -8,6 +8,7 @@ from dataplane.conntrack.control import GROUP as SYNC_GROUP
 from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.probe.responder import ProbeNamespace
 from fsm._numbers import Mark
+from fsm._problems import report_fault
 from fsm.health._skipped import lacking_versions
 from fsm.health.conntrack_sync import sync_peers
 from fsm.overlap import PrefixIndex, span
@@ -97,7 +98,7 @@ class Layout:
                 affected = affected.difference(family) | {DEFAULT_PREFIX[version]}
         named = tuple(sorted(affected, key=span)[:MAX_PREFIXES])
         fix = fix if len(fix) <= MAX_TEXT else ""
-        return PathFault(kind, detail[:MAX_TEXT], named, certain, fix, subject=subject[:MAX_TEXT])
+        return report_fault(kind, detail[:MAX_TEXT], named, certain=certain, fix=fix, subject=subject[:MAX_TEXT])
 
 
 def edge_layout(config: EdgeAgentConfig, state: edge_state.EdgeState) -> Layout:

@@ -9,6 +9,7 @@ from dataplane.host._distribution import shell_name
 from dataplane.host.sysctl import IPV4_FORWARDING, Sysctls
 from dataplane.model import TABLE_MAIN, Link, Rule
 from dataplane.rtnetlink.lookup import CLIENTS, Hop, RouteLookup
+from fsm._problems import FaultKind
 from fsm.overlap import intersects, span
 from fsm.records import PathFault
 from fsm.text import name_list
@@ -85,7 +86,7 @@ def gateway_faults(routes: Routes, foreign_mark: int = 0) -> Iterator[PathFault]
             fix = f"{routes.ip} rule add priority {earlier[0] - 1} fwmark {mark:#x}/{layout.mask:#x} goto {MARK_RULE}"
         detail = f"replies to clients {routes.describe(misrouted[0])} instead of entering {tunnel}"
         certain = len(misrouted) == len(hops) and bool(earlier) and not foreign_mark
-        yield routes.fault("misrouted", detail, fix, certain=certain, subject=tunnel)
+        yield routes.fault(FaultKind.MISROUTED, detail, fix, certain=certain, subject=tunnel)
 
 
 def _foreign_mark_faults(routes: Routes, devices: Collection[str]) -> Iterator[PathFault]:
@@ -116,7 +117,7 @@ def lan_faults(lookup: RouteLookup, layout: Layout, links: Mapping[int, Link]) -
         if rules := [rule.priority for rule in routes.rules() if rule.table == hop.table != TABLE_MAIN]:
             fix = f"{routes.ip} rule add priority {rules[0] - 1} to {address.network} lookup main"
         detail = f"packets to its LAN {address.network} {routes.describe(hop)} instead of {device}"
-        yield PathFault("lan-route", detail, certain=False, fix=f"{fix}  # or exclude the LAN in the VPN's settings")
+        yield FaultKind.LAN_ROUTE.report(detail, fix=f"{fix}  # or exclude the LAN in the VPN's settings")
         return
 
 
@@ -166,11 +167,13 @@ class EdgeRoutes:
             # A private installation may have routes to its clients only.
             if self._had_route or (self._had_route is None and ip_network(prefix).is_global):
                 fix = f"bring the uplink up, or: {routes.ip} route add default via ROUTER"
-                yield routes.fault("uplink", "replies have no route to clients", fix, certain=bool(self._had_route))
+                yield routes.fault(
+                    FaultKind.UPLINK, "replies have no route to clients", fix, certain=bool(self._had_route)
+                )
             return
         errors = [_uplink_error(routes, hop) for hop in hops]
         if all(errors):
-            yield routes.fault("uplink", f"uplink {errors[0]}", "check the link and the router", certain=True)
+            yield routes.fault(FaultKind.UPLINK, f"uplink {errors[0]}", "", certain=True)
             return
         if fault := self._forwarding_off(routes, self.uplinks, family):
             yield fault
@@ -192,7 +195,7 @@ class EdgeRoutes:
         if routes.version == 4 and self._sysctls.read([IPV4_FORWARDING]) == {IPV4_FORWARDING: "0"}:
             names = [IPV4_FORWARDING]
         detail = f"IPv{routes.version} forwarding is off: {names[0]} = 0"
-        return routes.layout.fault("forwarding-off", detail, prefixes, f"sysctl {names[0]}=1", certain=True)
+        return routes.layout.fault(FaultKind.FORWARDING_OFF, detail, prefixes, f"sysctl {names[0]}=1", certain=True)
 
     def _steering(self, routes: Routes, client: str, uplink: int) -> Iterator[PathFault]:
         """Yield a fault if the kernel would not route a client's requests for a pool prefix into a tunnel.
@@ -212,7 +215,7 @@ class EdgeRoutes:
             fix = f"remove the conflicting route or rule: {routes.ip} route show table all match {_sample(prefix)}"
             if before:
                 fix = _bypass(routes, before[0], prefix)
-            yield layout.fault("misrouted", detail, self._misrouted, fix, certain=bool(before), subject=prefix)
+            yield layout.fault(FaultKind.MISROUTED, detail, self._misrouted, fix, certain=bool(before), subject=prefix)
         if not self._misrouted:
             yield from islice(_hidden_shards(routes, client, uplink), 1)
 
@@ -235,7 +238,9 @@ class EdgeRoutes:
             detail = f"{name_list(inside)} is in the subnet of {device}, with no proxy {'ARP' if ipv4 else 'NDP'} entry"
             fix = f"{routes.ip} neigh add proxy {_sample(min(inside))} dev {device}"
             fix += "  # for each address in use, or set proxyNeighbors in the pool"
-            yield layout.fault("on-link", detail, inside, fix if ipv4 else f"sysctl {names[0]}=1; {fix}", certain=False)
+            yield layout.fault(
+                FaultKind.ON_LINK, detail, inside, fix if ipv4 else f"sysctl {names[0]}=1; {fix}", certain=False
+            )
 
 
 def _hidden_shards(routes: Routes, client: str, uplink: int) -> Iterator[PathFault]:
@@ -250,7 +255,7 @@ def _hidden_shards(routes: Routes, client: str, uplink: int) -> Iterator[PathFau
             if hop and rule and not hop.local and (device := routes.device(hop)) != tunnel:
                 detail = f"a shard's requests to {prefix} {routes.describe(hop)} instead of entering {tunnel}"
                 fix, certain = _bypass(routes, rule.priority, prefix), device not in layout.tunnels
-                yield layout.fault("misrouted", detail, [prefix], fix, certain=certain, subject=prefix)
+                yield layout.fault(FaultKind.MISROUTED, detail, [prefix], fix, certain=certain, subject=prefix)
 
 
 def _bypass(routes: Routes, priority: int, prefix: str) -> str:
@@ -266,7 +271,7 @@ def _own_addresses(layout: Layout, own_addresses: Mapping[str, str]) -> Iterator
                 f"pool prefix {prefix} contains the edge's own address {address} ({device}), which is not forwarded"
             )
             fix = f"remove {address} from {device} or from the pool; to share its ports, use 'bgplb expose'"
-            yield layout.fault("own-address", detail, [prefix], fix, certain=span(prefix) == span(address))
+            yield layout.fault(FaultKind.OWN_ADDRESS, detail, [prefix], fix, certain=span(prefix) == span(address))
 
 
 def _uplink_error(routes: Routes, hop: Hop) -> str:
@@ -284,7 +289,7 @@ def _detour(routes: Routes, hop: Hop, prefix: str) -> PathFault | None:
         return None
     fix = f"{routes.ip} rule add priority {rules[0].priority - 1} from {prefix} lookup main  # for each prefix"
     detail = f"replies to clients {routes.describe(hop)}, where no requests arrive"
-    return routes.fault("misrouted", detail, fix, certain=False, subject="replies")
+    return routes.fault(FaultKind.MISROUTED, detail, fix, certain=False, subject="replies")
 
 
 def _is_point_to_point(routes: Routes, hop: Hop) -> bool:

@@ -7,6 +7,7 @@ from typing import Any
 
 import structlog
 
+from fsm._problems import WarningKind
 from fsm._server.listing import Listing
 from fsm.health.servers import ServerState, next_records
 from fsm.ports import Clock
@@ -168,11 +169,9 @@ class RecordKeeper:
         limit = WARN_AFTER if self.settings.server else WARN_AFTER - 1  # a provider's third attempt may be minutes away
         if not self._mismatch and self._failures < limit:
             unknown = _unknown_fields(self.settings)
-            return HostWarning("dns", unknown, "correct the file, or upgrade this host", False) if unknown else None
-        detail = f"the DNS records of {self.settings.name} cannot be updated: {self._mismatch or self._error}"
-        return HostWarning(
-            "dns", detail, "correct that, or repeat 'bgplb dns set'", bool(self._mismatch) or not self._is_right()
-        )
+            return WarningKind.DNS_FIELDS.report(self.settings.name, error=unknown) if unknown else None
+        urgent = bool(self._mismatch) or not self._is_right()
+        return WarningKind.DNS_FAILING.report(self.settings.name, urgent=urgent, error=self._mismatch or self._error)
 
     def may_list(self, server: str) -> bool:
         """Return whether the name has one of a server's addresses, or has not been read yet."""

@@ -10,6 +10,7 @@ from typing import Any, cast
 import msgspec
 import structlog
 
+from fsm._problems import WarningKind
 from fsm.health.servers import ServerState
 from fsm.ports import Clock
 from fsm.records import AgentRecord
@@ -41,7 +42,6 @@ _SILENT_SENDER_S = 60.0
 """After this long without etcd, a server whose tunnels answer is no longer trusted to send the notifications."""
 HAS_DNS, HAS_RECEIVERS = "dns:", "receivers"
 """Capabilities in an orchestrator's registration, by which the others notice what they lack."""
-_FIX = "if this lasts, run the same 'bgplb {}' on each host"
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,7 +226,7 @@ class ServerWatch:
 
     def warnings(self) -> list[HostWarning]:
         """Return the warnings for `bgplb status` and `bgplb doctor`."""
-        found = [HostWarning("dns", self._file.problem, "correct the file")] if self._file.problem else []
+        found = [WarningKind.DNS_FILE.report(error=self._file.problem)] if self._file.problem else []
         found += filter(None, (keeper.warning() for keeper in self._keepers.values()))
         return [*found, *self._differences(), *(self._events.warnings() if self._receivers() else ())]
 
@@ -237,10 +237,9 @@ class ServerWatch:
         if hosts := [name for name, each in lacking if each.startswith(HAS_DNS)]:
             detail = f"it lacks the DNS settings and key of {name_list(hosts)}, so it cannot update records"
             detail = f"its DNS settings differ from those of {name_list(hosts)}" if self._keepers else detail
-            yield HostWarning("dns", detail, _FIX.format("dns set"))
+            yield WarningKind.DNS_DIFFERS.report(difference=detail)
         if hosts := [name for name, each in lacking if each == HAS_RECEIVERS]:
-            detail = f"it lacks the receivers of {name_list(hosts)}, so it cannot report a failure"
-            yield HostWarning("notifications", detail, _FIX.format("notify add"))
+            yield WarningKind.RECEIVERS_MISSING.report(hosts=name_list(hosts))
 
     async def report(self, request: Mapping[str, Any]) -> dict[str, Any]:
         """Answer the admin socket's `dns` command. With `{"wait": true}`, updates under way may finish first."""

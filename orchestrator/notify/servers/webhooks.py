@@ -10,6 +10,7 @@ from typing import Any
 
 import structlog
 
+from fsm._problems import WarningKind
 from fsm.health.servers import REACHED, ServerState, next_listed
 from fsm.ports import Clock
 from fsm.records.host import HostWarning
@@ -126,9 +127,8 @@ class ServerEvents:
         return [each.name for each, p in self._progress.items() if p.error or any(x.name == server for x in p.known)]
 
     def warnings(self) -> list[HostWarning]:
-        fix = "correct that cause; 'bgplb notify test' checks the result"
         return [
-            HostWarning("notifications", f"receiver {each.name} has missed a change of the servers: {p.error}", fix)
+            WarningKind.RECEIVER_FAILING.report(each.name, error=p.error)
             for each, p in self._progress.items()
             if p.error
         ]

@@ -15,10 +15,10 @@ import structlog
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from fsm._problems import WarningKind
 from fsm.health.path_mtu import NEW_SITE_MAX_MTU
 from fsm.ports import Clock
 from fsm.records.host import HostWarning
-from fsm.text import printable
 from orchestrator.daemon.process import wait_first
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import GROUPS, Json
@@ -104,7 +104,7 @@ class ClusterMember:
 
     async def _warning(self, error: Exception) -> HostWarning | None:
         """Describe a failed refresh for the operator. With intact keys, an outage of the server needs no action."""
-        fix = _report.logs_hint(self._namespace)
+        fix = ""
         has_key = bool(self._identity.versions(await self._identity.read()))
         mounted, *_ = (await self._logins.read()).values()
         has_logins = _secrets.LOGINS.is_intact(mounted.data)
@@ -118,7 +118,9 @@ class ClusterMember:
             return None
         else:
             effect = "the enroller cannot renew certificates"
-        return HostWarning("cluster-keys", printable(f"{effect} ({error})"), fix, not (has_key and has_logins))
+        return WarningKind.CLUSTER_KEYS.report(
+            urgent=not (has_key and has_logins), fix=fix, effect=effect, error=error, namespace=self._namespace
+        )
 
     async def refresh(self) -> None:
         """Restore the Secrets, join if necessary, and renew the logins if due. Raises what `run` logs."""

@@ -9,6 +9,7 @@ import structlog
 
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
+from fsm._problems import WarningKind
 from fsm.records.host import HostWarning
 from orchestrator.client.environment import Environment
 from orchestrator.config.problems import ConfigError
@@ -21,7 +22,7 @@ from orchestrator.store.port import CreatedAt, Indeterminate, ModifiedAt, StoreE
 
 RECONNECT_S = 300.0
 """A new connection has a new certificate and the current members, and begins with a full comparison."""
-KIND = _conflicts.KIND
+KIND = str(WarningKind.SYNC_FAILING)
 
 
 class SyncDaemon:
@@ -44,8 +45,7 @@ class SyncDaemon:
                     self._log.warning("etcd does not answer", error=str(error))
                 self._reachable = False
             except (StoreError, ConfigError, OSError, ValueError) as error:
-                fix = "correct that; see docs/server-files.md"
-                self._report([_conflicts.host_warning(f"the shared files are not kept up to date: {error}", fix)])
+                self._report([WarningKind.SYNC_FAILING.report(error=error)])
             await self._env.clock.sleep(POLL_MS / 1000)
 
     def _inodes(self) -> list[int]:
@@ -107,6 +107,5 @@ class SyncDaemon:
 def _warnings_of(files: Replicator) -> Iterator[HostWarning]:
     for folder in files.folders:
         if problem := files.problems.get(folder.name):
-            detail = f"the edits in {folder.path} are not applied: {problem}"
-            yield _conflicts.host_warning(detail, "see docs/server-files.md")
+            yield WarningKind.EDITS_REFUSED.report(folder.path, error=problem)
         yield from _conflicts.warnings_of(folder.path)

@@ -18,6 +18,7 @@ from cryptography.fernet import Fernet, InvalidToken
 
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
+from fsm._problems import WarningKind
 from fsm.ports import Clock
 from fsm.records.host import HostWarning
 from orchestrator.config import _schema
@@ -260,11 +261,9 @@ class SecretSharing:
         warnings = list(_conflicts.warnings_of(self._etc))
         for (server, _), problem in sorted(self._problems.items()):
             if problem and server == self._name:
-                detail = f"DNS settings or receivers are not shared: {problem}"
-                warnings.append(_conflicts.host_warning(detail, "correct that; see docs/server-files.md"))
-            elif problem and server in servers:  # not urgent, because an upgrade or a join passes through this
-                detail = f"DNS settings or receivers are not shared with {server}: {problem}"
-                warnings.append(_conflicts.host_warning(detail, "run the same version on all servers", urgent=False))
+                warnings.append(WarningKind.SECRETS_UNSHARED.report(error=problem))
+            elif problem and server in servers:
+                warnings.append(WarningKind.SECRETS_UNREAD.report(server, error=problem))
         for each in warnings:
             if each not in self._warnings:
                 self._report(f"{each.detail}; {each.fix}")

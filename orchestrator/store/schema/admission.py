@@ -279,7 +279,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "sync_certificate": certificate,
         "warnings": tuple_of(nested(HostWarning), MAX_WARNINGS),
     },
-    HostWarning: {"kind": name, "detail": text, "fix": text, "urgent": unchecked},
+    HostWarning: {"kind": name, "detail": text, "fix": text, "urgent": unchecked, "subject": text},
     DuplicateReport: {"hostname": name, "address": address},
     EdgeReport: {
         "instance": name,

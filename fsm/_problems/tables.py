@@ -1,89 +1,14 @@
-"""The catalogue of problems: each code's meaning, severity, wording, fix and causes.
+"""The problems that the leader and the status find, and the reasons why a gateway is not ready."""
 
-Other modules detect a problem and supply its details. docs/reference/problems.md is generated from these tables.
-An agent of another version may send a code that is not listed, which then counts as `UNLISTED`.
-"""
-
-from enum import Enum, IntEnum, StrEnum, auto
 from functools import partial
-from typing import NamedTuple
 
-
-class Level(StrEnum):
-    """Verdict severity, from best to worst."""
-
-    OK = "OK"
-    """Everything works as it was set up, which may be without a standby."""
-    DEGRADED = "DEGRADED"
-    """Every pool is served, but something is impaired: the next failure may cause a long outage."""
-    UNKNOWN = "UNKNOWN"
-    """The data is stale, or there is no evidence that a pool is served."""
-    OUTAGE = "OUTAGE"
-    """At least one pool is not served."""
-
-
-class Layer(IntEnum):
-    """What a reason is about. A fault tends to cause faults in later layers, so reasons are listed in this order."""
-
-    CONFIGURATION = auto()
-    EDGE = auto()
-    SHARED = auto()
-    DEAD_GATEWAY = auto()
-    GATEWAY_PATH = auto()
-    GATEWAY = auto()
-    ETCD = auto()
-    ORCHESTRATOR = auto()
-    PROBE = auto()
-    POOL = auto()
-    EGRESS = auto()
-    CONSEQUENCE = auto()
-
-
-class Part(Enum):
-    """Something that a fault can break. The comments say whose."""
-
-    LEADER = auto()  # the site's, like the following
-    HEARTBEATS = auto()
-    EDGE_AGENT = auto()  # a group's
-    STANDBYS = auto()  # a group's
-    ALL_TUNNELS = auto()  # an edge's
-    LINE = auto()  # a gateway's, like the following
-    SESSION = auto()
-    FORWARDING = auto()
-    LAN = auto()
-    READINESS = auto()
-    CHECKS = auto()
-    STANDBY = auto()  # a pool's, like the following
-    CHECK = auto()
-    SERVICE = auto()
-
-
-class Problem(NamedTuple):
-    """One kind of problem. `fix`, `text` and `brief` are format strings, which are filled in where it is detected."""
-
-    meaning: str
-    fix: str = ""
-    """Empty if the host that reports it words the fix, or if `default_fix` applies."""
-    layer: Layer = Layer.POOL
-    severity: Level = Level.DEGRADED
-    """OK makes it a note."""
-    text: str = "{detail}"
-    brief: str = ""
-    """A short form for the summary line. `text` may include it."""
-    causes: tuple[Part, ...] = ()
-    """It is shown as a consequence of a problem that `breaks` one of these for the same pool, host or group."""
-    breaks: tuple[Part, ...] = ()
-    blocks: bool = False
-    """The pool is not served, whatever its state and its owner's health."""
-    transient: bool = False
-    """It usually ends or gets worse within seconds, so a notification waits longer."""
-
+from fsm._problems.model import UNLISTED, Layer, Level, Part, Problem
 
 PROBE_FIX = "that gateway must forward ICMP and TCP 443 from its tunnels to bgplb-p0: see docs/firewall.md"
 _OR_REMOVE = "if it is gone for good: bgplb gateway remove {host}"
 LAYER_FIXES = {
     Layer.CONFIGURATION: "correct what the message names; on a host that it names, 'bgplb doctor' says more",
-    Layer.ETCD: "on that host: systemctl status etcd",
+    Layer.ETCD: "on that host: systemctl status bgplb-etcd; without that unit: systemctl status etcd",
     Layer.ORCHESTRATOR: (
         "on each orchestrator's host: systemctl status bgplb-orchestrator; for pods: bgplb doctor --kubeconfig FILE"
     ),
@@ -116,8 +41,6 @@ _gateway = partial(
     causes=(Part.LINE, Part.EDGE_AGENT, Part.SESSION, Part.FORWARDING, Part.LAN),
     breaks=(Part.SERVICE, Part.READINESS, Part.STANDBYS, Part.CHECKS),
 )
-
-UNLISTED = Problem("This version does not know the code.")
 
 REASONS = {
     "Problem": Problem("A daemon reports an error, such as a rejected manifest.", layer=Layer.CONFIGURATION),
@@ -335,68 +258,6 @@ CONDITIONS = {
     "FragmentsDropped": _note("The owner's CNI plugin cannot translate fragments."),
 }
 """By the `type` of a pool's `Condition`, or by TYPE/REASON."""
-
-FAULTS = {
-    "dropped": _outage(
-        "No rule accepts any TCP or UDP request to a pool prefix or to one exposed port, or its replies.",
-        breaks=(Part.FORWARDING, *_CLIENTS),
-    ),
-    "closed": Problem(
-        "An input chain blocks WireGuard, BGP, BFD or conntrack sync.", breaks=(Part.ALL_TUNNELS, Part.SESSION)
-    ),
-    "misrouted": _outage("Requests or replies leave by the wrong interface.", breaks=(Part.FORWARDING,)),
-    "uplink": _outage(
-        "The edge has no route to clients, no carrier, or a router that ignores ARP or NDP.", breaks=(Part.ALL_TUNNELS,)
-    ),
-    "own-address": _outage("A pool contains an address of the edge. To share that address, expose single ports."),
-    "in-use": _outage(
-        "A mapping names a port or network that the edge uses, its router, or its public address behind 1:1 NAT."
-    ),
-    "kept-port": _outage("A server keeps an exposed port for itself. It is a note while another server serves it."),
-    "no-family": _outage("An edge lacks IPv6 or IPv4. It is a note while another server serves those pools."),
-    "forwarding-off": _outage("IP forwarding is off on an edge's uplink or tunnel."),
-    "on-link": Problem("A pool in the uplink's subnet needs `proxyNeighbors`, so that the edge answers ARP or NDP."),
-    "lost": Problem("Replies, or requests to a service that replied in the last hour, enter the host and none leaves."),
-    "too-big": _note("UDP datagrams exceed the tunnel's MTU. Only the notes show this."),
-    "unchecked": Problem("The checks themselves fail."),
-    "no-route": Problem("A gateway has no default route, so its own services cannot reply.", breaks=_CLIENTS),
-    "lan-route": Problem("Another route, such as a VPN's, hides a gateway's LAN.", breaks=(Part.LAN, *_CLIENTS)),
-    "published-range": _outage("A forward leads into a container's port range from another port number."),
-    "target-refused": _outage("The gateway does not allow a forward's target (docs/firewall.md#allowed-targets)."),
-    "return-route": _outage("A service does not reply via the session address (docs/client-addresses.md#the-check)."),
-    "outdated-script": _note("A host routes only the replies of a UDP port (docs/client-addresses.md#the-check)."),
-    "outbound-route": Problem("An outbound host does not route via the session address (docs/outbound.md)."),
-    "outbound-source": Problem("An outbound source is a gateway, or is listed in two pools."),
-    "outbound-pods": Problem("A gateway cannot route pods' outbound traffic (docs/services.md#outbound-traffic)."),
-    "session-address-refused": Problem("A backend ignores the session address, so it is served without it."),
-    "session-address-taken": Problem("Another device answers for a session address."),
-    "session-address-conflict": Problem("Another device keeps announcing a session address."),
-    "connections-unprotected": Problem("TCP connections predate the session address, or end at the pool address."),
-    "backend-unreachable": Problem("A standby has no route to a backend."),
-    "owner-notices-missing": Problem("A stateless filter drops owner notices, or an edge or leader runs 0.2.0."),
-    "kube-proxy": Problem("kube-proxy has not programmed a gateway's Services.", breaks=(Part.FORWARDING,)),
-    "pods": Problem("The ready pods of a node do not answer a gateway.", breaks=(Part.FORWARDING,)),
-    "cni-unattached": _outage("The CNI plugin has no eBPF program on a tunnel.", breaks=(Part.FORWARDING,)),
-    "cni-marks": Problem("The CNI plugin uses bits of `marks.mask`."),
-    "pod-mtu": Problem("The CNI plugin has derived the pods' MTU from that of the tunnels."),
-}
-"""By the `kind` of a `PathFault`. OUTAGE applies only if the fault is `certain`."""
-
-WARNINGS = {
-    "certificate": _note("A certificate expires soon, or has expired."),
-    "renewal": _note("A unit that renews certificates is off."),
-    "cluster-keys": _note("A Kubernetes cluster has lost its keys, or the server refuses them (docs/gitops.md)."),
-    "conntrack": _note("The conntrack table is filling up."),
-    "clients": _note("Clients put the conntrack table under pressure, or cannot be limited (docs/busy-clients.md)."),
-    "disk": _note("A disk is running out of space or inodes."),
-    "etcd-quota": _note("etcd's database is approaching its quota."),
-    "nat-conflict": _note("An exposed port takes the clients of another program's NAT rule."),
-    "reply-mtu": _note("A gateway cannot keep the tunnel's MTU for Cilium's replies (docs/reference/mtu.md)."),
-    "shared-files": _note("A server cannot keep its files in sync with the others (docs/server-files.md)."),
-    "dns": _note("A server cannot update DNS records (docs/dns.md)."),
-    "notifications": _note("A server cannot notify a receiver."),
-}
-"""By the `kind` of a `HostWarning`. An `urgent` one also gives the reason HostWarning."""
 
 NOT_READY = {
     "HeartbeatLate": Problem("Its agent's heartbeat is stale or has expired."),

@@ -1,0 +1,181 @@
+"""The warnings that a daemon gives about its host."""
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from fsm._problems.model import Declaration, Level, Problem
+from fsm.text import printable
+
+if TYPE_CHECKING:  # `bgplb status` starts without loading the records
+    from fsm.records.host import HostWarning
+
+
+def _warning(key: str, meaning: str, text: str, fix: str, severity: Level = Level.OK) -> tuple[str, Problem]:
+    return key, Problem(meaning, fix, severity=severity, text=text)
+
+
+_urgent = partial(_warning, severity=Level.DEGRADED)
+
+
+class WarningKind(Declaration):
+    """Raise one with `WarningKind.NAME.report(...)`. A key KIND/CASE is a case of that kind with its own wording."""
+
+    CERTIFICATE = _warning(
+        "certificate",
+        "A certificate expires soon, or has expired.",
+        "the certificate {subject} {expires} on {date}",
+        "run 'bgplb renew' there; 'journalctl -u bgplb-renew' shows why the timer did not",
+    )
+    RENEWAL_OFF = _warning(
+        "renewal",
+        "A unit that renews certificates is off.",
+        "{subject} is off, so {whose} certificates are not renewed",
+        "systemctl enable --now {subject}",
+    )
+    CLUSTER_KEYS = _urgent(
+        "cluster-keys",
+        "A Kubernetes cluster has lost its keys, or the server refuses them (docs/gitops.md).",
+        "{effect} ({error})",
+        "'kubectl logs -n {namespace} deployment/enroller' says more",
+    )
+    OUTDATED_PARTS = _warning(
+        "build",
+        "The parts that the packages or the image bring have had no security updates for 90 days.",
+        "its Python, OpenSSL, BIRD and other parts have the security updates up to {date}",
+        "install newer packages and run 'bgplb upgrade', or run a newer image; see docs/upgrades.md#security-updates",
+    )
+    CONNTRACK = _warning(
+        "conntrack",
+        "The conntrack table is filling up.",
+        "the conntrack table is {state} ({limit} at most)",
+        "sysctl net.netfilter.nf_conntrack_max={size}, also in /etc/sysctl.d",
+    )
+    BUSY_CLIENTS = _warning(
+        "clients",
+        "Clients put the conntrack table under pressure.",
+        "the conntrack table fills up, {effect} {clients}",
+        "see 'bgplb clients', then 'bgplb expose --limit' or '--deny' (docs/busy-clients.md)",
+    )
+    UNLIMITED_CLIENTS = _warning(
+        "clients/kernel",
+        "Clients cannot be counted or limited.",
+        "{subject}: {error}",
+        "check that the kernel has the modules nft_limit, nft_connlimit and nf_conntrack_netlink",
+    )
+    DISK = _warning(
+        "disk",
+        "A disk is running out of space.",
+        "the disk of {subject} is {state}",
+        "free up space, as with 'journalctl --vacuum-size=100M'",
+    )
+    INODES = _urgent(
+        "disk/inodes",
+        "A disk is running out of inodes.",
+        "the disk of {subject} is running out of inodes",
+        "delete small files",
+    )
+    ETCD_QUOTA = _warning(
+        "etcd-quota",
+        "etcd's database is approaching its quota.",
+        "etcd's database {state} its {size} MB quota",
+        "defragment it (docs/health.md), or raise ETCD_QUOTA_BACKEND_BYTES in {file} and restart etcd",
+    )
+    NAT_CONFLICT = _warning(
+        "nat-conflict",
+        "An exposed port takes the clients of another program's NAT rule.",
+        "the exposed port {subject} takes the clients of the NAT rule {rule}",
+        "give one of them another port or address",
+    )
+    REPLY_MTU = _warning(
+        "reply-mtu",
+        "A gateway cannot keep the tunnel's MTU for Cilium's replies.",
+        "Cilium's large UDP replies bypass the tunnel's MTU, and are lost if the uplink drops fragments",
+        'look for "cannot fragment" in the agent\'s log, and see docs/reference/mtu.md',
+    )
+    SYNC_FAILING = _urgent(
+        "shared-files",
+        "A server cannot keep its files in sync with the others.",
+        "the shared files are not kept up to date: {error}",
+        "correct that; see docs/server-files.md",
+    )
+    SYNC_OFF = _warning(
+        "shared-files/off",
+        "The unit that keeps them in sync is off.",
+        "bgplb-sync is off, so this server's manifests are not updated, and edits of them are not applied",
+        "systemctl enable --now bgplb-sync",
+    )
+    EDITS_REFUSED = _urgent(
+        "shared-files/refused",
+        "Edits of shared files are invalid.",
+        "the edits in {subject} are not applied: {error}",
+        "see docs/server-files.md",
+    )
+    EDITS_CONFLICT = _urgent(
+        "shared-files/conflict",
+        "Edits on two servers conflicted.",
+        "edits in {subject} conflicted with the other servers' and are kept in {copies}",
+        "copy what you need to the current files, then delete these",
+    )
+    SECRETS_UNSHARED = _urgent(
+        "shared-files/secrets",
+        "A server cannot share its DNS settings or receivers.",
+        "DNS settings or receivers are not shared: {error}",
+        "correct that; see docs/server-files.md",
+    )
+    SECRETS_UNREAD = _warning(
+        "shared-files/peer",
+        "It cannot exchange them with one server, as during an upgrade or a join.",
+        "DNS settings or receivers are not shared with {subject}: {error}",
+        "run the same version on all servers",
+    )
+    DNS_FAILING = _warning(
+        "dns",
+        "A server cannot update DNS records (docs/dns.md).",
+        "the DNS records of {subject} cannot be updated: {error}",
+        "correct that, or repeat 'bgplb dns set'",
+    )
+    DNS_FILE = _warning("dns/file", "Its DNS settings are invalid.", "{error}", "correct the file")
+    DNS_FIELDS = _warning(
+        "dns/fields", "They have unknown fields.", "{error}", "correct the file, or upgrade this host"
+    )
+    DNS_DIFFERS = _warning(
+        "dns/differs",
+        "They differ from another orchestrator's.",
+        "{difference}",
+        "if this lasts, run the same 'bgplb dns set' on each host",
+    )
+    RECEIVER_FAILING = _warning(
+        "notifications",
+        "A server cannot notify a receiver.",
+        "receiver {subject} has missed a change of the servers: {error}",
+        "correct that cause; 'bgplb notify test' checks the result",
+    )
+    RECEIVERS_MISSING = _warning(
+        "notifications/missing",
+        "It lacks the receivers that another orchestrator has.",
+        "it lacks the receivers of {hosts}, so it cannot report a failure",
+        "if this lasts, run the same 'bgplb notify add' on each host",
+    )
+
+    def report(
+        self, subject: object = "", *, urgent: bool | None = None, fix: str = "", **values: object
+    ) -> "HostWarning":
+        """Return the record of a warning. `subject` tells it from others of its kind, and `values` fill in its texts.
+
+        `urgent` is for a warning that has two levels. `fix` replaces the declared one where that does not apply.
+        """
+        from fsm.records.host import HostWarning
+
+        (kind, _, case), problem = self.partition("/"), self.problem
+        values["subject"] = subject
+        return HostWarning(
+            kind,
+            printable(problem.text.format_map(values)),
+            printable(fix or problem.fix.format_map(values)),
+            problem.severity is not Level.OK if urgent is None else urgent,
+            printable("/".join(filter(None, (case, str(subject))))),
+        )
+
+
+WARNINGS = {str(kind): kind.problem for kind in WarningKind}
+"""By the `kind` of a `HostWarning`, or by KIND/CASE. An `urgent` one also gives the reason HostWarning."""
