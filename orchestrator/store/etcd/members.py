@@ -1,6 +1,7 @@
 """gRPC channels to etcd's members: endpoint rotation, deadlines, login and error classification."""
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -70,7 +71,7 @@ class Member:
         if separator and (scheme == "https") != (tls is not None):
             raise ValueError(f"etcd endpoint {endpoint!r}: https needs a CA, and a CA needs https")
         self.endpoint = rest.rstrip("/")
-        self._previous_channel: grpc.aio.Channel | None = None
+        self._closing: set[asyncio.Task[None]] = set()
         self._connect(tls)
 
     def _connect(self, tls: Tls | None) -> None:
@@ -94,17 +95,22 @@ class Member:
     async def reconnect(self, tls: Tls | None) -> None:
         """Replace this member's gRPC channel with one that uses the certificates in `tls`.
 
-        The old channel stays open until the next renewal or `close`, so that requests in flight are not cancelled.
+        The old channel closes once its calls have ended. Left open, it would keep connecting with the old certificate.
         """
-        previous, self._previous_channel = self._previous_channel, self.channel
+        self._replace_channel(tls)
+
+    def _replace_channel(self, tls: Tls | None) -> None:
+        # A limited grace would cancel the tasks that read its streams. Those end with the connection.
+        closing = asyncio.create_task(self.channel.close(grace=math.inf), name="closing a replaced channel")
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
         self._connect(tls)
-        if previous is not None:
-            await previous.close()
 
     async def close(self) -> None:
-        """Close this member's current and previous gRPC channels. Requests in flight fail."""
-        channels = self.channel, self._previous_channel
-        await asyncio.gather(*(channel.close() for channel in channels if channel is not None))
+        """Close this member's gRPC channel. Requests in flight fail, except on a channel that was replaced."""
+        await self.channel.close()
+        if self._closing:
+            await asyncio.wait(self._closing, timeout=_MAX_BACKOFF_S)
 
     async def wait_connected(self, timeout_s: float) -> None:
         """Wait for the gRPC channel to connect. Raises `NotConnected` on the first failure or after `timeout_s`.
@@ -200,7 +206,7 @@ class MemberPool:
         self.clock = clock
         self._members = [Member(endpoint, credentials.tls) for endpoint in endpoints]
         self._dropped: dict[str, Member] = {}
-        """Their channels stay open, because closing one would cancel the tasks that use it."""
+        """They are kept, without a connection, because tasks may still refer to them."""
         self._current = 0
         self.lease_stream: _LeaseStream | None = None
         self._authenticator = Authenticator(credentials, clock, attempt_timeout_s, reload)
@@ -227,6 +233,7 @@ class MemberPool:
             self._members.remove(member)
             self._timed_out.discard(member)
             self._dropped[member.endpoint] = member
+            member._replace_channel(member.tls)
             self._current = 0 if current is member else self._members.index(current)
 
     def _scale(self, scale: float) -> None:
@@ -263,11 +270,13 @@ class MemberPool:
             raise NotConnected(f"{error}{self._authenticator.reload_error}") from error
 
     async def _reload(self, member: Member) -> None:
-        """Read the credential files again, and reconnect to the member if its certificates have changed."""
+        """Read the credential files again. If they have changed, use them for `member` and all unconnected ones."""
         self._authenticator.reload()
         tls = self._authenticator.credentials.tls
-        if member.tls != tls:
-            await member.reconnect(tls)
+        for each in (member, *self._members):
+            state = each.channel.get_state()
+            if each.tls != tls and (each is member or state is not grpc.ChannelConnectivity.READY):
+                await each.reconnect(tls)
 
     async def metadata(self, member: Member) -> Metadata:
         """Return a request's gRPC metadata, logging in first if needed. Raises AioRpcError, `Refused`, `NotConnected`.
@@ -360,7 +369,7 @@ class MemberPool:
 
         async def is_unreachable(member: Member) -> bool:
             try:
-                await member.wait_connected(self.attempt_timeout_s)
+                await self.wait_ready(member, self.attempt_timeout_s)
             except NotConnected:
                 return True
             return False
