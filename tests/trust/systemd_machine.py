@@ -35,6 +35,7 @@ PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/usr/lib/bg
 """The last folder lets tests inspect a host that has no nft or birdc of its own. bgplb ignores PATH."""
 NAMESPACES = ("--mount", "--pid", "--net", "--uts", "--ipc", "--cgroup", "--fork", "--kill-child")
 BOOT = str(Path(__file__).with_name("boot.py"))
+MKFS = "mkfs.ext4", "-q", "-b4096", "-Elazy_itable_init=0"
 BOOT_S = 30.0
 COMMAND_S = 120.0
 """The longest are installations, on several machines at a time."""
@@ -63,7 +64,7 @@ class SystemdMachine:
     def __init__(self, folder: Path, name: str, debian: str = "", on_disk: bool = False) -> None:
         """Boot the host. `debian` is a root file system to use instead of this host's programs.
 
-        With `on_disk`, a Debian host writes its files to `folder` instead of memory.
+        With `on_disk`, a Debian host writes its files to an ext4 image in `folder` instead of memory.
         """
         need("unshare", "nsenter", "ip", *(() if debian else ("etcd", "bird", "wireguard-go")))
         if not debian and not SYSTEMD.exists():
@@ -91,7 +92,10 @@ class SystemdMachine:
         self._spec.write_text(json.dumps(document))
         self.log = folder / f"{name}.log"
         # The disk is mounted in a mount namespace that lasts through reboots, until this process's input closes.
-        source = '--bind "$0"' if on_disk else "-t tmpfs -o mode=755 disk"
+        if on_disk:
+            subprocess.run([*MKFS, f"{root}.img", "3G"], check=True, stdout=subprocess.DEVNULL)
+        self._root = root
+        source = '-o loop "$0.img"' if on_disk else "-t tmpfs -o mode=755 disk"
         hold = ["unshare", "--mount", "sh", "-ec", f'mount {source} "$0"; echo; exec cat', str(root)]
         self._disk = subprocess.Popen(hold, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self._disk.stdout.readline(), "cannot mount the disk"
@@ -186,6 +190,11 @@ class SystemdMachine:
     def main_pid(self, unit: str) -> int:
         """The unit's main PID inside the machine, or 0 if there is none."""
         return int(self.property(unit, "MainPID"))
+
+    def written_bytes(self) -> int:
+        """What has reached the block device of a host that is `on_disk`, including the file system's journal."""
+        device = Path(f"/proc/{self._disk.pid}/root{self._root}").stat().st_dev
+        return 512 * int(Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat").read_text().split()[6])
 
     def save_evidence(self, folder: Path) -> None:
         """Write the journal, and the status and history that this host can see, to `folder`/host-NAME."""

@@ -1,0 +1,109 @@
+"""Measure the disk writes and CPU time of a stable site, healthy and then with a host off. Needs root.
+
+With --baseline, a second site runs that commit's packages at the same time, so that both meet the same load.
+"""
+
+import argparse
+import multiprocessing
+import os
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from threading import Barrier
+
+from tests.notify.receivers import HttpReceiver, inside
+from tests.packages import built
+from tests.packages.figures import DAY_S, Site, by_program, cpu_s, report_power_cut
+from tests.packages.home_site import CLIENT, GATEWAYS, SERVER
+from tests.packages.upgrading import released_packages
+
+NOT_PYTHON = ("etcd", "bird", "wireguard-go", "in all")
+SETTLE_S = 55
+"""A gateway becomes ready after 15 s, and the site idle 30 s later."""
+Figures = dict[str, float]
+
+
+class RestingSite(Site):
+    """It has a webhook and a heartbeat, as a site that nobody watches would."""
+
+    on_disk = (SERVER, *GATEWAYS)
+
+    def set_up(self, packages: Path | None, servers: int) -> None:
+        super().set_up(packages, servers)
+        if servers == 1:
+            self.web = self.enter_context(inside(self.client.pid, HttpReceiver, None, CLIENT))
+            self.enter(SERVER, f"bgplb notify add {self.web.url}")
+        self.enter(SERVER, f"bgplb notify add --heartbeat {self.web.url}/alive")
+        self.active = self.owner()
+
+    def counters(self) -> Counter[str]:
+        """Each is scaled so that its increase in a second has the unit in its name."""
+        found = Counter({"etcd, revisions a second": self.etcdctl(SERVER, "get /")["header"]["revision"]})
+        for role, host in (("server", SERVER), ("gateway", self.active)):
+            found[f"{role}, GB written a day"] = self[host].written_bytes() * DAY_S / 1e9
+            for name, seconds in by_program(self, host, cpu_s).items():
+                found[f"{role}, % of a core, {name}"] = 100 * seconds
+                found[f"{role}, % of a core, all Python"] += 0 if name.endswith(NOT_PYTHON) else 100 * seconds
+        return found
+
+    def rates(self, seconds: float, wait_for_other: Callable[[], object]) -> Figures:
+        time.sleep(SETTLE_S)
+        self.in_parallel(lambda host: host.run("sync", "-f", "/etc"), (SERVER, self.active))
+        wait_for_other()
+        earlier, began_s = self.counters(), time.monotonic()
+        time.sleep(seconds)
+        later, elapsed_s = self.counters(), time.monotonic() - began_s
+        return {name: (later[name] - earlier[name]) / elapsed_s for name in later} | {"load": os.getloadavg()[0]}
+
+
+def measure(packages: Path, servers: int, seconds: float, barrier: Barrier) -> dict[str, Figures]:
+    """Return the figures by state."""
+    try:
+        with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, RestingSite(Path(folder)) as site:
+            site.set_up(packages, servers)
+            figures = {"healthy": site.rates(seconds, barrier.wait)}
+            site.power_off(site.servers.pop() if servers > 1 else next(x for x in GATEWAYS if x != site.active))
+            figures["a server off" if servers > 1 else "standby off"] = site.rates(seconds, barrier.wait)
+            site.wait_served(*site.servers)
+            assert site.owner() == site.active, site.diagnosis()
+            if servers > 1:
+                report_power_cut(site)
+            return figures
+    finally:
+        barrier.abort()
+
+
+def report(own: dict[str, Figures], baseline: dict[str, Figures] | None = None) -> None:
+    for state, figures in own.items():
+        print(f"\n{state:<60}    this" + " baseline    ratio" * bool(baseline))
+        for name, value in sorted(figures.items()):
+            row = [value]
+            with suppress(KeyError, ZeroDivisionError):
+                row.append((baseline or {})[state][name])
+                row.append(value / row[1])
+            print(f"{name:<59}" + "".join(f"{each:9.2f}" for each in row))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--servers", type=int, choices=(1, 2, 3), default=1)
+    parser.add_argument("--seconds", type=float, default=300, help="in each state")
+    parser.add_argument("--packages", type=Path, help="the output of 'make packages'; by default they are built")
+    parser.add_argument("--baseline", help="a release or commit")
+    options = parser.parse_args()
+    folders = [options.packages or built.packages()[0].parent]
+    if options.baseline:
+        with tempfile.TemporaryDirectory() as scratch:
+            folders.append(released_packages(options.baseline, Path(scratch)))
+    with multiprocessing.Manager() as manager, ProcessPoolExecutor(len(folders)) as pool:  # hosts are named by process
+        barrier = manager.Barrier(len(folders))
+        runs = [pool.submit(measure, each, options.servers, options.seconds, barrier) for each in folders]
+        report(*(run.result() for run in runs))
+
+
+if __name__ == "__main__":
+    main()
