@@ -20,6 +20,7 @@ from orchestrator.store.port import Guard, KeyValue, Put, Store, StoreError
 from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import RecordError, encode
+from orchestrator.store.session.heartbeat import decode_beat
 
 T = TypeVar("T")
 
@@ -115,11 +116,14 @@ class GapRecorder:
                 self._saved, self._due_s = gaps, self.clock.now() + CHECKPOINT_S
 
     def _another_leads(self) -> bool:
-        """Whether a leader is at work. Its key alone proves nothing, because it outlasts a reboot."""
+        """Whether a leader is at work. Its key alone proves nothing, because it outlasts a reboot.
+
+        An idle one is taken at its word: after a start or stall, `is_live` waits until its lease would have ended.
+        """
         leader = (self.read(self.keys.leader, dict) or {}).get("name")
         beat = self.stored(self.keys.heartbeat("orchestrator", leader)) if leader not in (None, self.name) else None
         before, self._leader_beat = self._leader_beat, beat.mod_revision if beat else 0
-        return 0 < before < self._leader_beat
+        return 0 < before < self._leader_beat or (beat is not None and decode_beat(beat.value).idle)
 
     def _gap_before_term(self, now: Instant) -> Outage | None:
         last, meta = self.read(self.keys.checkpoint, Checkpoint), self.read(self.keys.meta, Meta) or Meta("")

@@ -1,4 +1,6 @@
-"""Decides when a site is idle, and permits its agents to slow their heartbeats and rereads.
+"""Decides when a site is idle, and permits its daemons to slow their heartbeats and rereads.
+
+A site is idle when it is stable, healthy or not. With a daemon of 0.6.0 or earlier it must also be healthy.
 
 Leases keep their TTL, so they still show a dead or hung daemon. The permits are attached to the leader's lease,
 and so never pass to a successor, which may be of a version that does not know them.
@@ -13,9 +15,10 @@ from math import inf
 from fsm.ports import Clock
 from fsm.records import EdgeGatewaySpec, EdgeReport, NodeReport
 from fsm.types import SETTLED, Heartbeat, Session
+from orchestrator.leader._roll_call import ANSWER_S, RollCall
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.idle import _SEVERAL_EDGES_CAPABILITY, IDLE_AFTER_S, IDLE_CAPABILITY, Pace
+from orchestrator.store.idle import _SEVERAL_EDGES_CAPABILITY, _STABLE_CAPABILITY, IDLE_AFTER_S, IDLE_CAPABILITY, Pace
 from orchestrator.store.port import MAX_TXN_OPS, Change, Delete, Guard, Op, Put, Store, StoreError
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE
@@ -30,8 +33,8 @@ PASS_S = 0.05
 class IdleCoordinator:
     """Runs in every replica, and writes while it `leads`. `is_well` covers the gateways and the replica's etcd session.
 
-    `pace` is the orchestrator's own. It slows down only if there is no other, which would take over, and only
-    one edge. With several, a gap in its own heartbeats tells it that they may have acted in its absence.
+    `pace` is the orchestrator's own. `health` returns a value that changes with the gateways' health, or None if
+    the site must stay awake. A follower is idle while it `is_live`, and the leader is idle and answers its `roll_call`.
     """
 
     store: Store
@@ -43,10 +46,15 @@ class IdleCoordinator:
     leads: Callable[[], bool]
     guard: Callable[[], Guard]
     is_well: Callable[[], bool]
+    health: Callable[[], object | None] = lambda: None
+    is_live: Callable[[], bool] = lambda: False
+    roll_call: RollCall | None = None
+    on_wake: Callable[[], None] = lambda: None
     changes: int = field(default=0, init=False)
     """Counts the changes in etcd, other than routine ones such as heartbeats."""
     _permits: set[str] = field(default_factory=set, init=False)
     _calm_since_s: float = field(default=inf, init=False)
+    _situation: object = field(default=None, init=False)
     _changed: asyncio.Event = field(default_factory=asyncio.Event, init=False)
 
     def __post_init__(self) -> None:
@@ -57,6 +65,8 @@ class IdleCoordinator:
     def on_changes(self, changes: Iterable[Change]) -> None:
         """Follow the etcd watch. Reports change routinely, so they count only through what the leader makes of them."""
         for change in changes:
+            if self.roll_call is not None:
+                self.roll_call.on_change(change)
             if change.key.startswith(self._routine):
                 continue
             self.changes += 1
@@ -78,8 +88,8 @@ class IdleCoordinator:
         ticks = Periodic(self.clock, TICK_S)
         while True:
             if await ticks.wait(self._changed):
-                await self.clock.sleep(PASS_S)
-            self._changed.clear()
+                self._changed.clear()
+                await self.clock.sleep(PASS_S if self.leads() else ANSWER_S)
             await self.tick()
 
     async def tick(self) -> None:
@@ -88,6 +98,10 @@ class IdleCoordinator:
 
     def _wanted_permits(self) -> set[str]:
         now = self.clock.now()
+        if not self.leads() and self._may_follow_idly():
+            self._calm_since_s = inf
+            self.pace.slow_down()
+            return set()
         if not (self.leads() and self._is_calm(now)):
             self._wake()
             return set()
@@ -95,26 +109,44 @@ class IdleCoordinator:
         if now - self._calm_since_s < IDLE_AFTER_S:
             return set()
         permits = {self.keys.idle_permit(role, name) for role, name in self.cache.agents if role != ROLE}
-        if len(self.cache.agents) - len(permits) == 1 and not self._independent_groups():
+        is_alone = len(self.cache.agents) - len(permits) == 1 and not self._independent_groups()
+        if is_alone or self._all_have(_STABLE_CAPABILITY):
             self.pace.slow_down()
         return permits
 
     def _wake(self) -> None:
         self._calm_since_s = inf
-        self.pace.wake()
+        if self.pace.is_idle:
+            self.pace.wake()
+            self.on_wake()
+
+    def _may_follow_idly(self) -> bool:
+        is_led = self.roll_call is not None and self.roll_call.leader_is_idle()
+        return is_led and self.session.late_in_s() > 0 and self.is_live()
+
+    def _all_have(self, capability: str) -> bool:
+        return all(capability in agent.capabilities for agent in self.cache.agents.values())
 
     def _is_calm(self, now: float) -> bool:
         cache = self.cache
         return (
             all(map(_may_idle, cache.groups().values()))
             and not cache.egress_policies()
-            and all(IDLE_CAPABILITY in agent.capabilities for agent in cache.agents.values())
+            and self._all_have(IDLE_CAPABILITY)
             and all(cache.liveness(role, name, now).heartbeat is Heartbeat.FRESH for role, name in cache.agents)
-            and all(record.state in SETTLED for record in cache.timed.values())
-            and all(self._edges_are_calm(group) for group in self._independent_groups())
+            and all(record.state in SETTLED or record.deadline_s is None for record in cache.timed.values())
             and self.session.late_in_s() > 0
-            and self.is_well()
+            and (self._is_unchanged() if self._all_have(_STABLE_CAPABILITY) else self._is_healthy())
         )
+
+    def _is_unchanged(self) -> bool:
+        """Whether the gateways' health, and each tunnel's as seen from both ends, is as at the last call."""
+        health, tunnels = self.health(), {agent: _broken_tunnels(each) for agent, each in self.cache.reports.items()}
+        before, self._situation = self._situation, (health, tunnels)
+        return health is not None and before == self._situation
+
+    def _is_healthy(self) -> bool:
+        return all(map(self._edges_are_calm, self._independent_groups())) and self.is_well()
 
     def _independent_groups(self) -> list[EdgeGatewaySpec]:
         return [group for group in self.cache.groups().values() if group.independent_edges]
@@ -126,7 +158,7 @@ class IdleCoordinator:
         """
         cache = self.cache
         return (
-            all(_SEVERAL_EDGES_CAPABILITY in agent.capabilities for agent in cache.agents.values())
+            self._all_have(_SEVERAL_EDGES_CAPABILITY)
             and all(_has_all_sessions(cache.reports.get(("edge", edge.name))) for edge in group.edges)
             and all(_hears_all_edges(cache.reports.get(("node", gateway))) for gateway in group.gateways)
         )
@@ -149,8 +181,14 @@ def _may_idle(group: EdgeGatewaySpec) -> bool:
     return group.profile == "wan" and edges_decide and group.suspect_action != "move"
 
 
+def _broken_tunnels(report: EdgeReport | NodeReport) -> set[str]:
+    if isinstance(report, NodeReport):
+        return set(report.silent_edges)
+    return {name for name, each in report.gateways.items() if each.session != Session.UP}
+
+
 def _has_all_sessions(report: EdgeReport | NodeReport | None) -> bool:
-    return isinstance(report, EdgeReport) and all(each.session == Session.UP for each in report.gateways.values())
+    return isinstance(report, EdgeReport) and not _broken_tunnels(report)
 
 
 def _hears_all_edges(report: EdgeReport | NodeReport | None) -> bool:

@@ -102,6 +102,13 @@ class ViewBuilder:
         views = (view for tracker in self._all_trackers() for view in tracker.views.values())
         return all((view.ready or view.only_drained) and not view.catching_up for view in views)
 
+    def lasting_health(self) -> object | None:
+        """Return a value that changes with any gateway's health, or None while the leader awaits news of one."""
+        views = [view for tracker in self._all_trackers() for view in tracker.views.values()]
+        if any(view.catching_up for view in views):
+            return None
+        return [(v.name, v.health, v.not_ready_codes, v.impairment_codes, v.down_at, v.unproven) for v in views]
+
     def _tracker_for(self, group: EdgeGatewaySpec, required: Requirements, now: float) -> HealthTracker:
         trackers = self._trackers.setdefault(group.name, {})
         if (tracker := trackers.get(required)) is None:

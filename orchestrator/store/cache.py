@@ -270,6 +270,11 @@ class StoreCache:
         due_s = now_s + self._stale_after_s
         self._idle_until_s = {agent_id: min(until_s, due_s) for agent_id, until_s in self._idle_until_s.items()}
 
+    def keep_contact(self, now_s: float) -> None:
+        """Let a response of the etcd watch stand in for a heartbeat of this orchestrator, which is idle."""
+        if not self._is_cut_off(now_s):
+            self._last_beat_s = now_s
+
     def _is_cut_off(self, now_s: float) -> bool:
         return now_s - self._last_beat_s >= self._stale_after_s
 

@@ -8,8 +8,10 @@ IDLE_CAPABILITY = "idle"
 """In a registration: the daemon understands idle heartbeats, and has the default timers."""
 _SEVERAL_EDGES_CAPABILITY = "idle-edges"
 """It can also be idle on a site with several edges."""
+_STABLE_CAPABILITY = "idle-stable"
+"""It can also be idle during a lasting fault, and beside other orchestrators that are."""
 IDLE_AFTER_S = 30.0
-"""How long all must have been well."""
+"""How long nothing must have changed."""
 IDLE_HEARTBEAT_S = 30.0
 IDLE_REREAD_S = 300.0
 """The extra pause between two reads that only confirm what is known."""

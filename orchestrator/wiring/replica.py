@@ -22,6 +22,7 @@ from orchestrator.daemon.process import VERSION, new_id, tune_gc, utc_timestamp,
 from orchestrator.intent.folder import IntentFolder
 from orchestrator.intent.loader import Intent
 from orchestrator.leader._overloads import record_overloads
+from orchestrator.leader._roll_call import RollCall
 from orchestrator.leader._upgrades import TurnResponder
 from orchestrator.leader.gaps import GapRecorder
 from orchestrator.leader.idle import IdleCoordinator
@@ -91,7 +92,7 @@ class Replica:
         self.heartbeat = self._heartbeat_writer()
         self._renewals = Renewals(self.keys, self.heartbeat, lease.stale_after_ms / 1000)
         self.mirror = self._store_mirror()
-        self.mirror.on_progress = self._renewals.on_watch_progress
+        self.mirror.on_progress = self._on_watch_progress
         self.election = self._election(instance)
         self.gaps = self._gap_recorder()
         self.loop = self._leader_loop(interpreter)
@@ -194,6 +195,10 @@ class Replica:
             leads=self._is_leader,
             guard=self.election.guard,
             is_well=lambda: self._is_live() and self.loop.is_well() and not self.gaps.is_overdue(),
+            health=lambda: self.loop.lasting_health() if self._is_live() and not self.gaps.is_overdue() else None,
+            is_live=self._is_live,
+            roll_call=RollCall(self.keys, self.clock, self.heartbeat, self._is_leader),
+            on_wake=lambda: self.loop.pacer.schedule([Job.HEALTH]),
         )
 
     def _turn_responder(self) -> TurnResponder:
@@ -300,6 +305,11 @@ class Replica:
         """
         agents, _ = decode_registrations(self.keys, self.mirror.items(self.keys.agents_prefix))
         return tuple(f"{agent.role} {agent.name}" for agent in agents if agent.generation)
+
+    def _on_watch_progress(self, now_s: float) -> None:
+        self._renewals.on_watch_progress(now_s)
+        if self.pace.is_idle:
+            self.cache.keep_contact(now_s)
 
     def _on_changes(self, changes: Any) -> None:
         self.store_identity.check_changes(changes)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from tests.sim.idle import FIRST_SERVERS_SEED, idle_task
+from tests.sim.idle import FIRST_SERVERS_SEED, FIRST_UNHEALTHY_SEED, idle_task
 from tests.sim.moves import seed_for
 from tests.sim.networks import CASES, network_task
 from tests.sim.partitions import partition_task
@@ -57,7 +57,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--egress", action="store_true", help="trials with egress policies; restores from seed 9000")
     parser.add_argument("--partitions", action="store_true", help="trials that cut single edge-gateway links")
     parser.add_argument("--shared-faults", action="store_true", help="trials with pauses and faults of all gateways")
-    parser.add_argument("--idle", action="store_true", help="faults of an idle site; several servers from seed 1000")
+    parser.add_argument("--idle", action="store_true", help="idle sites; servers from seed 1000, unhealthy from 2000")
     parser.add_argument("--shards", action="store_true", help="trials with active-active pools")
     parser.add_argument("--causes", action="store_true", help="trials of each cause of a planned move in turn")
     return parser.parse_args()
@@ -72,6 +72,8 @@ def task_for_plant(plant: str, seed: int) -> Task:
     bug = PLANTED[plant]
     if bug.idle_servers:
         return replace(idle_task(FIRST_SERVERS_SEED + seed), plant=plant, only=bug.idle_servers)
+    if bug.idle_unhealthy:
+        return replace(idle_task(FIRST_UNHEALTHY_SEED + 4 * seed), plant=plant, only=bug.idle_unhealthy)
     if bug.cause:
         return Task(seed_for(bug.cause, seed), steps=bug.steps, plant=plant, causes=True)
     return Task(seed, steps=bug.steps, edges=bug.edges, plant=plant, egress=bug.egress, shards=bug.shards)

@@ -1,6 +1,6 @@
 """Trials in which every fault finds the site idle. The rules of `tests.sim.shared_faults` apply, and these:
 
-I1  A site on which all is well becomes idle, stays so, and then writes little.
+I1  All daemons of a stable site become idle, stay so, and then write little.
 I2  Every agent is back to its normal heartbeats soon after a fault or a request.
 I3  Neither falling idle nor waking up makes a live agent look stale, or changes the leader.
 """
@@ -17,12 +17,17 @@ from tests.sim.shared_faults import SharedFaultTrial
 from tests.sim.trial import Task
 
 IDLE_WITHIN_S = 150
-MAX_WRITES_PER_MINUTE = 15
+MAX_WRITES_PER_MINUTE = 4
+"""For each daemon."""
 FIRST_SERVERS_SEED = 1000
 """From here on, the seeds are those of `tests.sim.idle_servers`."""
+FIRST_UNHEALTHY_SEED = 2000
+"""And from here on, those of `tests.sim.idle_unhealthy`."""
 
 
 def idle_task(seed):
+    if seed >= FIRST_UNHEALTHY_SEED:
+        return Task(seed, idle=True, edges=(1, 3, 1, 2)[seed % 4], rtt_ms=(1, 30, 160)[seed % 3])
     if seed >= FIRST_SERVERS_SEED:
         return Task(seed, idle=True, edges=3 - seed % 2, rtt_ms=(1, 30, 160)[seed % 3])
     return Task(seed, idle=True, rtt_ms=(1, 30, 160)[seed % 3])
@@ -52,10 +57,13 @@ class IdleTrial(SharedFaultTrial):
 
     def _before_phase(self):
         for _ in range(IDLE_WITHIN_S):
-            if self._idlers() >= {*self.world.gateways, *self.world.edges}:
+            if self._idlers() >= self._running():
                 return
             self.world.run(1.0)
         self.world.report_violation(f"I1: only {sorted(self._idlers())} are idle")
+
+    def _running(self):
+        return {name for name, host in self.world.hosts.items() if host.process is not None}
 
     def _idlers(self):
         beats = (kv for key, kv in self.world.etcd.items.items() if key.startswith(KEYS.heartbeats_prefix))
@@ -77,10 +85,8 @@ class IdleTrial(SharedFaultTrial):
     def _stay_idle(self, _random):
         world, before = self.world, self.world.etcd.revision
         self._expect_no_change(partial(world.run, 115.0))
-        if len(world.orchestrators) > 1:
-            self._expect_awake(0.0, *world.gateways, *world.edges)
-        elif (writes := (world.etcd.revision - before) / 2) > MAX_WRITES_PER_MINUTE:
-            self.world.report_violation(f"I1: {writes} writes a minute")
+        if (writes := (world.etcd.revision - before) / 2) > MAX_WRITES_PER_MINUTE * max(len(self._running()), 3):
+            self.world.report_violation(f"I1: {writes} writes a minute in {self.done[-1]}")
 
     def _request(self, _random):
         self.world.run(10.0)

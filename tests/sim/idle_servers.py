@@ -2,7 +2,7 @@
 
 I4  The routes of an edge that reaches the owner stay as they are, unless another edge has lost it for long.
 I5  Every live edge leaves a dead owner within `FAILOVER_S`, whatever else has just failed.
-I6  Gateways report a dead server as lost within `LOST_WITHIN_S`, and the site stays awake until it is back.
+I6  Gateways report a dead server as lost within `LOST_WITHIN_S`.
 I7  Every orchestrator sees idle agents as fresh.
 """
 
@@ -90,7 +90,7 @@ class IdleServersTrial(IdleTrial):
         agents = {*self.world.gateways, *self.world.edges}
         for _ in range(130):
             self.world.run(0.5)
-            if self._idlers() != agents:
+            if self._idlers() != self._running():
                 self.world.report_violation(f"I1: {sorted(self._idlers())} are idle")
             for host in self.world.orchestrators.values():
                 host.leader_loop.catch_up()
@@ -128,7 +128,7 @@ class IdleServersTrial(IdleTrial):
         with self._undisturbed(self._others(edge)):
             self._cut(*((gateway, edge.name) for gateway in self.world.gateways))
             self._expect_awake(2.0)
-            self._expect_awake(IDLE_AFTER_S + 10)
+            self._before_phase()
             self._cut()
 
     def _split_without_etcd(self, random):
@@ -154,11 +154,11 @@ class IdleServersTrial(IdleTrial):
                 world.etcd.elect(random.choice((0.0, 0.0 if self.voter else 2.0)))
                 self._expect_awake(LOST_WITHIN_S, edge.name)
                 self._expect_lost(edge)
-                self._expect_awake(IDLE_AFTER_S + 10)
+                self._before_phase()
             self._set_power(edge, True)
 
     def _expect_lost(self, edge):
-        for name in self.world.gateways:
+        for name in self.world.gateways.keys() & self._running():
             view = decode(self.world.etcd.items[KEYS.host_report("node", name)].value, NodeReport).edges
             if view.lost != (edge.name,):
                 self.world.report_violation(f"I6: {name} reports {view} in {self.done[-1]}")

@@ -34,6 +34,7 @@ from orchestrator.agents.node import _egress_recovery
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.agents.store_session import StoreSession
 from orchestrator.leader import _egress_desired, gateway_health, shared_faults, transactions
+from orchestrator.leader._roll_call import RollCall
 from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.transactions import TransactionWriter
 from orchestrator.store.cache import StoreCache
@@ -67,6 +68,7 @@ class Planted:
     """The trial of `tests.sim.moves` that exposes it."""
     idle_servers: tuple[int, ...] = ()
     """The phases of `tests.sim.idle_servers` that expose it."""
+    idle_unhealthy: tuple[int, ...] = ()
 
 
 def _patch(owner: Any, name: str, value: object) -> Callable[[], None]:
@@ -354,8 +356,15 @@ PLANTED: dict[str, Planted] = {
         idle_servers=(2,),
     ),
     "idle agents hide the leader's absence": Planted(_returns(StoreCache, "_is_cut_off"), ("I4",), idle_servers=(6,)),
-    "a site falls idle with an isolated edge": Planted(
-        _patch(IdleCoordinator, "_edges_are_calm", lambda *_: True), ("I2",), idle_servers=(5,)
+    "a site stays idle when an edge is isolated": Planted(
+        _patch(IdleCoordinator, "_wake", lambda _: None), ("I2",), idle_servers=(5,)
+    ),
+    "an idle leader does not answer": Planted(_returns(RollCall, "_answer"), ("I3",), idle_unhealthy=(1,)),
+    "idle followers wait for a dead leader's lease": Planted(
+        _returns(RollCall, "_may_need_leader"), ("I9",), idle_unhealthy=(6,)
+    ),
+    "an idle leader's rest counts as its absence": Planted(
+        _returns(StoreCache, "keep_contact"), ("I4",), idle_servers=(2,)
     ),
     "balance undoes affinity": Planted(
         _cause(MoveReason.BALANCE, vetoes=()), ("O1",), (Step("drain"),), cause=MoveReason.BALANCE

@@ -10,8 +10,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from types import FrameType
 
-from tests.sim.idle import IdleTrial
+from tests.sim.idle import FIRST_UNHEALTHY_SEED, IdleTrial
 from tests.sim.idle_servers import IdleServersTrial
+from tests.sim.idle_unhealthy import UnhealthyServersTrial, UnhealthyTrial
 from tests.sim.moves import MoveTrial
 from tests.sim.partitions import PartitionTrial
 from tests.sim.planted import PLANTED
@@ -63,6 +64,8 @@ def start(task: Task) -> RunningTrial:
         trial = MoveTrial if task.causes else trial
         if task.idle:
             trial = IdleServersTrial if task.edges > 1 else IdleTrial
+        if task.idle and task.seed >= FIRST_UNHEALTHY_SEED:
+            trial = UnhealthyServersTrial if task.edges > 1 else UnhealthyTrial
         verdict = (ShardTrial if task.shards else trial)(task).run()
     except BaseException:  # noqa: BLE001 - a fault of the simulation itself is reported, too
         verdict = TrialResult(task.seed, [], [f"simulation: {traceback.format_exc()[-1500:]}"])

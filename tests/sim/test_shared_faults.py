@@ -3,7 +3,7 @@
 import pytest
 
 from tests.sim.batches import run
-from tests.sim.idle import FIRST_SERVERS_SEED
+from tests.sim.idle import FIRST_SERVERS_SEED, FIRST_UNHEALTHY_SEED
 
 
 @pytest.mark.many
@@ -34,4 +34,14 @@ def test_an_idle_site_wakes_up_for_every_fault(first, seeds):
 )
 def test_an_idle_site_with_several_servers_fails_over_in_time_and_only_if_needed(first, seeds):
     answer = run("--idle", "--first", str(FIRST_SERVERS_SEED + first), "--seeds", str(seeds))
+    assert answer.returncode == 0, answer.stdout + answer.stderr
+
+
+@pytest.mark.many
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("first", "seeds"), [pytest.param(0, 2, marks=pytest.mark.system), pytest.param(2, 6, marks=pytest.mark.chaos)]
+)
+def test_a_site_with_a_lasting_fault_becomes_idle_and_handles_the_next_in_time(first, seeds):
+    answer = run("--idle", "--first", str(FIRST_UNHEALTHY_SEED + first), "--seeds", str(seeds))
     assert answer.returncode == 0, answer.stdout + answer.stderr

@@ -25,7 +25,7 @@ from orchestrator.store.port import (
     Unavailable,
 )
 from orchestrator.store.schema.keys import Keys
-from orchestrator.store.session.heartbeat import HeartbeatWriter
+from orchestrator.store.session.heartbeat import HeartbeatWriter, decode_beat
 from orchestrator.store.session.lease import LeaseSession
 from orchestrator.store.tasks import run_until_first_exit
 
@@ -62,7 +62,8 @@ class Election:
     - The orchestrator that creates etcd's leader key, attached to its lease, is the leader. All its writes are
       conditional on that key's create revision, so they fail once the leader changes.
     - A follower takes over before the lease expires if etcd has committed ``takeover_beats`` of the follower's
-      heartbeats since the leader's last one. A follower that cannot write therefore never takes over.
+      heartbeats since the leader's last one. A follower that cannot write therefore never takes over. An idle leader
+      writes one only in answer to the first, and so may miss one more.
     - The takeover deletes the leader key only if that key and the leader's heartbeat are unchanged, so a lagging watch
       cannot depose a live leader. It then revokes the old leader's lease.
     - A leader key left by this orchestrator's previous process is deleted immediately.
@@ -220,7 +221,8 @@ class Election:
         beat = self._heartbeats.get(beat_key)
         beat_revision = 0 if beat is None else beat.mod_revision
         last_seen_revision = max(kv.create_revision, beat_revision)
-        if self._heartbeat.committed_since(last_seen_revision) < self._takeover_beats + self._extra_beats():
+        is_idle = beat is not None and decode_beat(beat.value).idle
+        if self._heartbeat.committed_since(last_seen_revision) < self._takeover_beats + self._extra_beats() + is_idle:
             return
         guards: list[Guard] = [CreatedAt(kv.key, kv.create_revision), ModifiedAt(beat_key, beat_revision)]
         if not await self._remove(kv, guards):

@@ -14,6 +14,7 @@ from orchestrator.store._periodic import Periodic
 from orchestrator.store.idle import IDLE_HEARTBEAT_S, Pace
 from orchestrator.store.port import Indeterminate, LeaseLost, Store, StoreError, Unavailable
 from orchestrator.store.session.lease import LeaseSession
+from orchestrator.store.tasks import run_until_first_exit
 
 SCHEMA = 1
 _MAX_TRACKED_COMMITS = 64
@@ -79,6 +80,7 @@ class HeartbeatWriter:
         self._progress = progress
         self.pace, self._stale_after_ms = pace or Pace(), stale_after_ms
         self._resting = False
+        self._prompted = asyncio.Event()
         self._commits: deque[int] = deque(maxlen=_MAX_TRACKED_COMMITS)
         self.on_commit = on_commit
         self._sent_s: float | None = None
@@ -92,7 +94,7 @@ class HeartbeatWriter:
         """The error of the last failed beat."""
 
     def committed_since(self, revision: int) -> int:
-        """Return how many of this daemon's last 64 confirmed heartbeats were committed after `revision`."""
+        """Return how many of this daemon's last 64 heartbeats while awake were committed after `revision`."""
         return sum(1 for committed in self._commits if committed > revision)
 
     async def run(self) -> None:
@@ -100,6 +102,7 @@ class HeartbeatWriter:
         due = self._clock.now()
         while True:
             announces_rest = self.pace.is_idle
+            self._prompted.clear()
             if not await self.beat():
                 self.pace.wake()
             elif announces_rest:
@@ -107,10 +110,14 @@ class HeartbeatWriter:
             due = max(due + self._interval_s, self._clock.now())
             await self._clock.sleep(due - self._clock.now())
 
+    def prompt(self) -> None:
+        """Write the next heartbeat now, even if the daemon is idle. It stays so."""
+        self._prompted.set()
+
     async def _rest(self) -> None:
         self._resting = True
         try:
-            await self.pace.rest(IDLE_HEARTBEAT_S)
+            await run_until_first_exit({"rest": self.pace.rest(IDLE_HEARTBEAT_S), "prompt": self._prompted.wait()})
         finally:
             self._resting, self._confirmed_s = False, self._clock.now()
 
@@ -156,7 +163,7 @@ class HeartbeatWriter:
         lease_id = self._session.lease_id
         if lease_id == 0:
             return False
-        self._sent_s = self._clock.now()
+        self._sent_s, is_idle = self._clock.now(), self.pace.is_idle
         try:
             revision = await self._store.put(self.key, self._next_value(), lease_id)
         except LeaseLost:
@@ -169,7 +176,8 @@ class HeartbeatWriter:
             return False
         finally:
             self._sent_s = None
-        self._commits.append(revision)
+        if not is_idle:
+            self._commits.append(revision)
         self._confirmed_s = self._clock.now()
         if self.on_commit is not None:
             self.on_commit(revision)
