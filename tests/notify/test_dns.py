@@ -207,10 +207,22 @@ async def test_a_webhook_is_retried_with_only_the_present_state(site):
 
 async def test_the_records_of_an_ip_version_without_exposed_ports_are_removed(knot):
     knot.edit("set www 30 AAAA 2001:db8::1", "set www 30 AAAA 2001:db8::99")
-    keeper = RecordKeeper(settings(knot, addresses={"a": ["2001:db8::1"]}), (), InstantClock())
-    keeper.observe([Server("a", "g", A, (A,))], {}, {4: {"a": Listing(ServerState.UP)}, 6: {}})
+    keeper = RecordKeeper(settings(knot), (), InstantClock())
+    up = {"a": Listing(ServerState.UP)}
+    keeper.observe([Server("a", "g", A, (A, "2001:db8::1"))], {}, {0: up, 4: up, 6: {}})
     await keeper.reconcile()
     assert knot.addresses() == {A, "2001:db8::99"} and "no port" in keeper.report()["records"][0]["reason"]
+
+
+async def test_a_given_address_follows_its_server_though_its_ip_version_has_no_port(site, knot, monkeypatch):
+    observer = site.watch._machines.observer
+    only_ipv4 = tuple(each for each in observer.services("g") if each.version == 4)
+    monkeypatch.setattr(observer, "services", lambda _: only_ipv4)
+    site.configure(addresses={"a": ["2001:db8::1"], "b": ["2001:db8::2"]})
+    await site.run(2)
+    assert knot.addresses() == {A, B, C, "2001:db8::1", "2001:db8::2"}
+    await site.run(lost="a")
+    assert knot.addresses() == {B, C, "2001:db8::2"}
 
 
 async def test_a_server_counts_as_listed_until_the_webhook_has_taken_its_removal(site):

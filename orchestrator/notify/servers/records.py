@@ -77,7 +77,10 @@ class RecordKeeper:
         states: Mapping[str, ServerState],
         by_version: Mapping[int, Mapping[str, Listing]] | None = None,
     ) -> bool:
-        """Take the servers' states, or their listings for each IP version, and return whether `reconcile` is due."""
+        """Take the servers' states, or their listings for each IP version, and return whether `reconcile` is due.
+
+        The listings for any version, under 0, apply to a given address whose own version has no exposed port.
+        """
         self._mismatch = mismatch(self.settings, servers)
         chosen = [each for each in servers if self.settings.group in (None, each.group) and not self._mismatch]
         plain = {name: Listing(state) for name, state in states.items()}
@@ -88,7 +91,7 @@ class RecordKeeper:
             (address, each.name, listing)
             for each in chosen
             for address in addresses_for(self.settings, each)
-            if (listing := by_version[6 if ":" in address else 4].get(each.name))
+            if (listing := self._listing(by_version, each.name, address))
         ]
         found.sort(key=lambda entry: _WORST_FIRST.index(entry[2].state))  # a shared address gets the best state
         self._servers |= {address: name for address, name, _ in found}
@@ -98,6 +101,10 @@ class RecordKeeper:
         if self._states != before:
             self._due_s = 0.0
         return not self.busy and self._clock.now() >= self._due_s
+
+    def _listing(self, by_version: Mapping[int, Mapping[str, Listing]], server: str, address: str) -> Listing | None:
+        fallback = by_version.get(0, {}) if address in self.settings.addresses.get(server, ()) else {}
+        return by_version[6 if ":" in address else 4].get(server) or fallback.get(server)
 
     async def reconcile(self) -> None:
         """Read the records, and correct them."""

@@ -144,7 +144,8 @@ class ServerWatch:
         states = {name: listing.state for name, listing in self._machines.listings().items()}
         keepers = self._keepers.values()
         for keeper in keepers:
-            by_version = {version: self._machines.listings(keeper.settings.ports, version) for version in (4, 6)}
+            versions = (0, 4, 6) if keeper.settings.addresses else (4, 6)
+            by_version = {version: self._machines.listings(keeper.settings.ports, version) for version in versions}
             if keeper.observe(servers, states, by_version):
                 yield keeper.reconcile()
         if due := self._events.observe(list(map(self._as_published, servers)), states, self._receivers()):
