@@ -133,7 +133,8 @@ def _enter_state(draft: PoolDraft, before: PoolRecord) -> PoolRecord:
     state_changed = draft.state != before.state
     same_move = not state_changed or {draft.state, before.state} <= set(MOVING)
     record, retries = draft.record, draft.record.retries if same_move else 0
-    advanced = state_changed or record.epoch != before.epoch
+    # A held pool's cause is the reason for the hold, whatever else gives it a new epoch.
+    advanced = state_changed or (record.epoch != before.epoch and draft.state != PoolState.HELD)
     # `makeshift` is the stored name of the gateway that took over without being ready.
     last_move, last_resort, reason = dict(record.last_move), record.makeshift, record.move_reason
     if record.epoch != before.epoch and record.target is not None:

@@ -295,6 +295,13 @@ def test_each_pool_transition_reaches_its_expected_state_and_fields(
     assert (entry.epoch, entry.owner, entry.target) == (step.record.epoch, step.record.owner, step.record.target)
 
 
+@pytest.mark.parametrize("name", [E.EDGE_RENEWED, E.NUMBER_REFUSED, E.ADDRESSES_CHANGED])
+@pytest.mark.parametrize(("state", "cause"), [(S.HELD, "maintenance"), (S.ACTIVE_HEALTHY, "new")])
+def test_a_new_epoch_keeps_the_reason_for_a_hold(name: E, state: str, cause: str) -> None:
+    step = handle(replace(record_in(state), cause="maintenance"), replace(event(name), cause="new"), NOW, COUNTER)
+    assert (step.record.epoch, step.record.cause, step.entries[0].cause) == (8, cause, "new")
+
+
 def test_every_pool_state_transition_has_a_test_case() -> None:
     """A row that no case takes is untested: each (event, source, destination) of the table is expected somewhere."""
     rows = {(row.event, source, row.dest) for row in ROWS for source in row.sources}
