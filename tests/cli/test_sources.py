@@ -90,6 +90,7 @@ def test_status_without_etcd_on_a_gateway_comes_from_its_agent(bgplb: Run, cli_s
         shown = bgplb("status").stdout.splitlines()
     assert shown[0] == "DEGRADED: gateway gw-a is not ready; gw-a announces 1 of 1 pool."
     assert next(line for line in shown if line.startswith(POOL)).split()[3] == "?", "it does not know the standby"
+    assert next(line for line in shown if line.startswith("gw-a")).split()[3:5] == ["-", "-"], "only edges measure them"
     assert shown[2] == "  gateway gw-a is not ready: forwarding: net.ipv4.ip_forward is 0"
 
 

@@ -92,7 +92,10 @@ def parse_endpoint(address: str) -> str:
 def running_message(server: Server, openings: Sequence[Opening]) -> str:
     """Return the closing message, with the ports that must be reachable from the internet."""
     public = ", ".join(f"{each.protocol.upper()} {each.ports('-')}" for each in openings if not each.in_tunnel)
-    return f"\n{server.name} is running at {server.endpoint}. A provider's firewall must allow {public}."
+    return (
+        f"\n{server.name} is running at {server.endpoint}. A provider's firewall must allow {public}.\n"
+        f"Keep TCP {server.port} open after the gateways have joined: they renew their certificates there."
+    )
 
 
 def move_instructions(before: Server, server: Server) -> str:

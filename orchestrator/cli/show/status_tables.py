@@ -36,7 +36,7 @@ def show(status: Status, now_ms: int, *, wide: bool) -> None:
     print()
     _print_pools(status, now_ms, wide=wide)
     print()
-    _print_gateways(status["gateways"], wide=wide)
+    _print_gateways(status["gateways"], wide=wide, local=on_gateway(status))
     print()
     if "servers" in status:
         show_servers(status["servers"])
@@ -100,17 +100,21 @@ def _print_pools(status: Status, now_ms: int, *, wide: bool) -> None:
     _print_lines(line for pool in status["pools"] for line in outbound_lines(pool["name"], pool.get("outbound", ())))
 
 
-def _print_gateways(gateways: Sequence[GatewayStatus], *, wide: bool) -> None:
+def _print_gateways(gateways: Sequence[GatewayStatus], *, wide: bool, local: bool = False) -> None:
+    """`local`: the status is a gateway's own, which lacks what only the edges measure."""
     columns = ["GATEWAY", "READY", "AGENT", "SESSION", "PROBE", "CARRIES"]
     if wide:
         columns += ["GROUP", "HEALTH", "WHY NOT READY"]
     rows = []
     for gateway in gateways:
         row = [gateway["name"], gateway["ready"], gateway["agent"], gateway["session"], gateway["probe"]]
+        if local:
+            row[3:] = None, None
         health = gateway.get("shutdown", gateway["judgement"])
         extra = [carried_by(gateway), gateway["group"], health, gateway["not_ready"]]
         rows.append([*row, *extra] if wide else [*row, _pools_cell(gateway)])
     table(columns, rows, "no gateways")
+    _print_lines(["The server's status has the standby, the session and the probe."] * local)
 
 
 def _pools_cell(gateway: GatewayStatus) -> str:

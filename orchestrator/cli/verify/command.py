@@ -182,6 +182,8 @@ def failover(
     took_s, good = env.clock.now() - began_s, all(step.ok for step in test.steps)
     passed = f"PARTLY TESTED ({'; '.join(test.gaps)})" if test.gaps else "PASSED"
     print(f"{passed if good else 'FAILED'} in {took_s:.0f} s", flush=True)
+    if good and not unplanned:
+        print_progress("These were planned moves. To test a sudden power cut too, repeat this with --unplanned.")
     if any(map(clients.is_edge_of, pools)):
         note = "A test on the edge cannot see your provider's firewall or routing: also connect once from outside."
         print_progress(note)
