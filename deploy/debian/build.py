@@ -113,6 +113,8 @@ def pack(root: Path, stanza: str, version: str, scripts: dict[str, str], out: Pa
     (control := root / "DEBIAN").mkdir()
     text = stanza.replace("Depends:", f"Version: {version}\nInstalled-Size: {size}\n{COMMON_FIELDS}Depends:", 1)
     (control / "control").write_text(text.strip() + "\n")
+    if settings := sorted(f"/{path.relative_to(root)}\n" for path in files if path.is_relative_to(root / "etc")):
+        (control / "conffiles").write_text("".join(settings))
     for script, text in scripts.items():
         (control / script).write_text(text)
         (control / script).chmod(0o755)

@@ -60,6 +60,8 @@ def install(root: Path, parts: Parts, version: str, etcd: list[Component]) -> li
     parts.describe(home, components, package=version, bird_digest=runtime.digest("bird"))
     (documents / "sbom.cdx.json").write_text(contents.sbom(components))
     (root / "etc/bgplb").mkdir(parents=True)
+    needrestart = ensure_parent(root / "etc/needrestart/conf.d/bgplb.conf")
+    shutil.copyfile(Path(__file__).with_name("needrestart.conf"), needrestart)
     _install_docs(root)
     return components
 

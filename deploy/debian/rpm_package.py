@@ -62,12 +62,14 @@ def pack(root: Path, stanza: str, version: str, scripts: dict[str, str], out: Pa
     lines = [*(f"{tag}: {value}" for tag, value in tags.items()), "%description", textwrap.dedent(description)]
     lines += ["%install", 'mkdir -p "%{buildroot}"', f'cp --archive --link {shlex.quote(str(root))}/. "%{{buildroot}}"']
     # rpm would reset the owner and mode of a folder that it owns, which setup changes.
-    if folders := sorted(f"/{path.relative_to(root)}" for path in root.glob("etc/*/**")):
+    if folders := sorted(f"/{path.relative_to(root)}" for path in root.glob("etc/bgplb/**")):
         lines += ["%post", f"mkdir -p {' '.join(folders)}"]
     for script, (section, arguments) in SCRIPTLETS.items():
         if script in scripts:
             lines += [f"%{section}", arguments, scripts[script].replace("%", "%%")]
-    (spec := root.with_suffix(".spec")).write_text("\n".join([*lines, "%files", *_owned(root / "usr", root), ""]))
+    lines += ["%files", *_owned(root / "usr", root)]
+    lines += sorted(f"%config(noreplace) /{path.relative_to(root)}" for path in root.glob("etc/**/*") if path.is_file())
+    (spec := root.with_suffix(".spec")).write_text("\n".join([*lines, ""]))
     macros = MACROS | {"_topdir": root.with_suffix(".rpmbuild"), "_rpmdir": out}
     options = [f"--target={arch}-linux", *(f"--define={key} {value}" for key, value in macros.items())]
     run_logged(["rpmbuild", "-bb", "--nodeps", *options, str(spec)], contents.LOG, f"cannot pack {name}")
