@@ -10,7 +10,7 @@ import tarfile
 import zlib
 from collections import deque
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import PurePosixPath
 from typing import Annotated, BinaryIO, TypeVar
@@ -41,6 +41,8 @@ FORMAT = 1
 """The version of the archive's layout. Raise it if an earlier release would restore a new backup incorrectly."""
 HEADER, ETCD, FILES = "bgplb-backup.json", "etcd.json", "etc"
 """The archive's top-level members."""
+_HOST = "host"
+"""The prefix of the members for files outside the configuration directory."""
 MAX_BYTES = 2 << 30
 """The largest archive, uncompressed. A pool with a full history takes about 65 KiB, and a site has up to 15,000."""
 _SMALL_BYTES, _MAX_RATIO = 256 << 20, 200
@@ -64,6 +66,8 @@ class Header(msgspec.Struct, frozen=True):
     created: Annotated[datetime, msgspec.Meta(tz=True)]
     manifests_valid: bool = True
     """Whether that version accepted the manifests. If not, they are restored for the operator to correct."""
+    omitted: dict[str, str] = {}
+    """The operator's files that the backup only names: a description by absolute path."""
 
 
 class _Format(msgspec.Struct):
@@ -104,6 +108,8 @@ class Backup:
     header: Header
     etcd: EtcdContent
     files: Mapping[str, Entry]
+    host_files: Mapping[str, Entry] = field(default_factory=dict)
+    """The operator's files outside that directory, by absolute path."""
 
     def read(self, path: str) -> bytes:
         """Return a file's content. Raises BadBackup if it is missing."""
@@ -132,6 +138,7 @@ def pack(backup: Backup) -> bytes:
         HEADER: Entry(msgspec.json.encode(backup.header), 0o600),
         ETCD: Entry(msgspec.json.encode(backup.etcd), 0o600),
         **{f"{FILES}/{path}": entry for path, entry in sorted(backup.files.items())},
+        **{_HOST + path: entry for path, entry in sorted(backup.host_files.items())},
     }
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=6) as archive:
@@ -155,7 +162,8 @@ def unpack(data: bytes) -> Backup:
         raise BadBackup("not a bgplb backup: it is no valid tar archive") from None
     etcd = _decode(ETCD, members[ETCD].data if ETCD in members else None, EtcdContent)
     files = {name.removeprefix(f"{FILES}/"): member for name, member in members.items() if name.startswith(f"{FILES}/")}
-    backup = Backup(header, etcd, files)
+    host_files = {name.removeprefix(_HOST): member for name, member in members.items() if name.startswith(f"{_HOST}/")}
+    backup = Backup(header, etcd, files, host_files)
     _check_etcd(etcd)
     _check_files(backup)
     return backup
@@ -228,17 +236,18 @@ def _members(archive: tarfile.TarFile) -> dict[str, Entry]:
     members: dict[str, Entry] = {}
     for member in archive:
         path, error_prefix = PurePosixPath(member.name), f"damaged: member {printable(member.name, 80)}:"
-        if str(path) in (".", FILES) and member.isdir():
+        if (str(path) in (".", FILES) or path.is_relative_to(_HOST)) and member.isdir():
             continue
         lengths = [len(part.encode(errors="surrogateescape")) for part in path.parts]
-        inside = len(path.parts) > 1 and path.parts[0] == FILES and ".." not in path.parts and "\0" not in member.name
+        top = path.parts[0] if len(path.parts) > 1 else ""
+        inside = top in (FILES, _HOST) and ".." not in path.parts and "\0" not in member.name
         if str(path) not in (HEADER, ETCD) and not inside:
-            raise BadBackup(f"{error_prefix} must be {HEADER}, {ETCD} or a path below {FILES}/")
+            raise BadBackup(f"{error_prefix} must be {HEADER}, {ETCD} or a path below {FILES}/ or {_HOST}/")
         if max(lengths) > _MAX_NAME_BYTES or sum(lengths) > _MAX_PATH_BYTES:
             raise BadBackup(f"{error_prefix} its name is too long")
         if str(path) in members:
             raise BadBackup(f"{error_prefix} occurs twice")
-        if len(path.parts) > 2 and members.get(str(path.parent), Entry(b"", 0)).data is not None:
+        if top == FILES and len(path.parts) > 2 and members.get(str(path.parent), Entry(b"", 0)).data is not None:
             raise BadBackup(f"{error_prefix} must follow its directory")
         members[str(path)] = _entry(archive, member)
     return members

@@ -15,12 +15,10 @@ from dataplane.host.atomic_file import NO_LINK
 from fsm.keys import HistoryKey
 from fsm.text import printable
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.intent import shared
-from orchestrator.site import firewall
-from orchestrator.site.backup import archive
+from orchestrator.site.backup import _host_files, archive
+from orchestrator.site.backup._inventory import LOCAL_FILES, Handling, handling_of
 from orchestrator.site.backup.archive import FORMAT, MAX_BYTES, Backup, Entry, EtcdContent, Header, manifest_problem
-from orchestrator.site.backup.outside import outside_paths
-from orchestrator.site.backup.restore import PROGRESS, require_finished
+from orchestrator.site.backup.restore import require_finished
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd.users import root_access
@@ -28,24 +26,13 @@ from orchestrator.site.join.access import KEYS, EtcdAccess
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import REGISTRY_DIR, Server
 from orchestrator.site.setup.host import require_server, setup_lock, utc_now
-from orchestrator.site.shared.folders import BASE_FILE
-from orchestrator.site.shared.replicator import SNAPSHOT_FILE
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.identity.generation import read_meta
 from orchestrator.store.identity.revisions import entry_revision
 from orchestrator.store.port import KeyValue, Refused
 from orchestrator.version import build_version
 
-_SHARING = (shared.ENABLED_FILE, *(f"{folder}/{BASE_FILE}" for folder in (shared.MANIFESTS, shared.RECORDS)))
-HOST_FILES = (
-    *_SHARING,
-    f"{shared.RECORDS}/{SNAPSHOT_FILE}",
-    firewall.ADDED_FILE,
-    firewall.CLOSED_FILE,
-    "suspended",
-    PROGRESS,
-)
-"""These describe what was done to this host, and would be wrong on another."""
+HOST_FILES = LOCAL_FILES
 MAX_DEPTH = 16
 READ_TIMEOUT_S = 60.0
 """For one page. etcd counts all keys of the range for it, and a site at the pool limit has millions."""
@@ -91,11 +78,14 @@ async def collect(etc: Path, server: Server, access: EtcdAccess, now: datetime, 
         raise Refused("etcd is empty, so there is nothing to back up; 'bgplb status' says why")
     if problem := "" if server.kubernetes else manifest_problem(files):
         warn(f"a restore will stop until you correct this manifest: {problem}")
-    for path, setting in outside_paths(files, etc).items():
-        warn(
-            f"{printable(path)} ({printable(setting)}) is not in the backup; copy it too, or name a link to it in {etc}"
-        )
-    return Backup(Header(FORMAT, build_version(), now.replace(microsecond=0), not problem), etcd, files)
+    host_files, named = _host_files.collect(etc)
+    backup = Backup(
+        Header(FORMAT, build_version(), now.replace(microsecond=0), not problem, named), etcd, files, host_files
+    )
+    for path, text in _host_files.omitted(backup, etc).items():
+        link = "" if handling_of(path) in (Handling.INSTALLED, Handling.NAMED) else f", or name a link to it in {etc}"
+        warn(f"{printable(path)} ({printable(text)}) is not in the backup; copy it too{link}")
+    return backup
 
 
 def durable_keys(items: Iterable[KeyValue]) -> dict[str, bytes]:

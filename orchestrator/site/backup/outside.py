@@ -1,4 +1,4 @@
-"""Finds the paths that a server's configuration names outside its configuration directory, which no backup holds."""
+"""Finds the paths that a server's configuration names outside its configuration directory."""
 
 import os.path
 import re
@@ -6,12 +6,17 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from orchestrator.config._etcd_service import BUNDLED, HOST
+from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import YamlError, documents
+from orchestrator.notify.servers import settings as dns
+from orchestrator.notify.servers._providers.hook import FOLDER as HOOKS
+from orchestrator.site.backup._inventory import REBUILT_SETTINGS
 from orchestrator.site.backup.archive import Entry
 
 _CONFIGURATION = ("orchestrator.yaml", "edge-agent.yaml", "node-agent.yaml", "cli.yaml")
-_WRITTEN_AGAIN = ("socket", "config_dir", "private_key_file", "state_dir", "run_dir", "net_sysctl_dir", "prefix")
-"""Settings whose paths the daemons create, and etcd's key prefix, which only looks like a path."""
+_WRITTEN_AGAIN = (*REBUILT_SETTINGS, "prefix")
+"""etcd's key prefix only looks like a path."""
 _ETCD_FILE = re.compile(r"""(?m)^(ETCD_\w+_FILE)=["']?(/[^"'\r\n]*)""")
 
 
@@ -20,8 +25,11 @@ def outside_paths(files: Mapping[str, Entry], etc: Path) -> dict[str, str]:
     named: dict[str, str] = {}
     for name, entry in files.items():
         settings = list[tuple[str, str]]()
-        if name == "etcd.env":
+        if name in ("etcd.env", str(HOST.defaults), str(BUNDLED.defaults)):
             settings += _ETCD_FILE.findall((entry.data or b"").decode(errors="replace"))
+        elif name == dns.FILE:
+            with suppress(ConfigError):
+                settings += (("hook", str(HOOKS / x.hook)) for x in dns.parse(entry.data or b"", etc / name) if x.hook)
         elif name in _CONFIGURATION:
             with suppress(YamlError):  # `doctor` reports it, and a backup must not fail for it
                 settings += (pair for each in documents(entry.data or b"") for pair in _paths(each.value, ()))

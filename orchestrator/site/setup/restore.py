@@ -1,24 +1,23 @@
 """Rebuilds a server from a backup, with the steps of `bgplb init`."""
 
 import asyncio
-import os
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
 from typing import BinaryIO
 
-from fsm.text import name_list, printable
+from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config import servers
 from orchestrator.config.sections import UNIT_USER
 from orchestrator.pki.authority import LEAF_DAYS
 from orchestrator.pki.folder import renew_folder
 from orchestrator.site import firewall, install, local_network, preflight, systemd
-from orchestrator.site.backup import archive
-from orchestrator.site.backup.outside import outside_paths
+from orchestrator.site.backup import _host_files, archive
 from orchestrator.site.backup.restore import Progress, load_etcd, next_step, write_files
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors, folder_errors
+from orchestrator.site.etcd import _alias
 from orchestrator.site.etcd.users import root_access
 from orchestrator.site.gateway_lists import valid_manifests
 from orchestrator.site.join.registry import Registry
@@ -67,7 +66,10 @@ def restore_server(
     if reset:
         asyncio.run(preflight.check_server(env, None, saved.kubernetes))
         open_firewall |= (env.etc / firewall.ADDED_FILE).exists()  # the reset removes those rules
+        had_alias = _alias.exists()
         reset()
+        if had_alias:
+            asyncio.run(_alias.add())
     if not step:
         _require_no_site(env)
     units = asyncio.run(preflight.check_server(env, None if step else saved.port, saved.kubernetes))
@@ -110,15 +112,13 @@ def _write_files(env: SetupEnv, backup: archive.Backup, digest: str) -> None:
         env.report(
             f"note: this is the only server now; run 'bgplb reset' on {name_list(others)} before they join again"
         )
+        env.report("note: a single server has no state or drain, so those of the backup end, with their history")
     write_servers(env, ())
     with folder_errors(pki := env.etc / PKI):
         list(renew_folder(pki, utc_now(env), LEAF_DAYS))
+    for text in _host_files.restore(backup, env.etc):
+        env.progress(f"warning: {text}")
     Progress(digest, "services").save(env.etc)
-    for path, setting in outside_paths(backup.files, env.etc).items():
-        if not os.access(path, os.F_OK):
-            env.progress(
-                f"warning: {printable(path)} ({printable(setting)}) is not in the backup; copy it to this host"
-            )
 
 
 def notes_after_restore(env: SetupEnv, server: Server) -> list[str]:
