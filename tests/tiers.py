@@ -141,6 +141,7 @@ AREAS = {
     "lost-data": (*_files("packages", "lost_data"), *_files("compat", "mixed_sharing shared_formats")),
     "upgrades": (*_labs("upgrade"), *_files("packages", "upgrade")),
     "upgrade-command": _files("packages", "upgrade_one_server upgrade_separate_hosts upgrade_three_servers"),
+    "etcd-alias": _files("packages", "etcd_alias"),
     "releases": _files("compat", "released_suite shards"),
     "older-releases": _files("compat", "older_suites"),
     "tooling": (*_folders("docs style"), *_labs("cli demos evidence itself rivals soak tutorial")),

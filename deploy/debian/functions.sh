@@ -3,6 +3,10 @@
 SUSPENDED=/etc/bgplb/suspended
 LIB=/usr/lib/bgplb
 ETCD_DROP_IN=/etc/systemd/system/etcd.service.d/bgplb.conf
+# Written by 'bgplb upgrade' (orchestrator/site/etcd/_alias.py).
+ETCD_ALIAS=/usr/local/lib/systemd/system/etcd.service
+ETCD_ALIAS_DROP_IN=/usr/local/lib/systemd/system/bgplb-etcd.service.d/bgplb-alias.conf
+BUNDLED_ETCD_UNIT=/usr/lib/systemd/system/bgplb-etcd.service
 
 has_systemd() { [ -d /run/systemd/system ]; }
 
@@ -72,6 +76,33 @@ revert_etcd_for_downgrade() {
     bgplb upgrade --revert-etcd --force && return 0
     echo "warning: bgplb $2 cannot start this host's etcd, whose data stays in /var/lib/bgplb-etcd." >&2
     echo "Install the newer packages again before a reboot, and see docs/etcd.md#the-way-back" >&2
+}
+
+has_etcd_alias() { [ "$(readlink $ETCD_ALIAS)" = $BUNDLED_ETCD_UNIT ]; }
+
+suspend_etcd_alias() {
+    has_etcd_alias || return 0
+    mkdir -p $SUSPENDED
+    : >$SUSPENDED/etcd-alias
+    rm $ETCD_ALIAS
+    systemctl daemon-reload
+}
+
+# Not if the host's own etcd has come into use meanwhile.
+resume_etcd_alias() {
+    [ -e $SUSPENDED/etcd-alias ] || return 0
+    forget_units etcd-alias
+    if is_enabled etcd || systemctl --quiet is-active etcd bgplb-etcd || [ -e $ETCD_ALIAS ]; then return 0; fi
+    ln -s $BUNDLED_ETCD_UNIT $ETCD_ALIAS
+    systemctl daemon-reload
+}
+
+remove_etcd_alias() {
+    if has_etcd_alias; then rm $ETCD_ALIAS; fi
+    [ -e $ETCD_ALIAS_DROP_IN ] || return 0
+    rm $ETCD_ALIAS_DROP_IN
+    rmdir --ignore-fail-on-non-empty "$(dirname $ETCD_ALIAS_DROP_IN)"
+    ! has_systemd || systemctl daemon-reload
 }
 
 forget_boot_activation() {

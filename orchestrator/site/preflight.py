@@ -69,6 +69,10 @@ async def etcd_in_use(clock: Clock) -> str:
         return f"{file} configures it"
     if await systemd.show(HOST.unit, "ActiveState") in ("inactive", "failed"):
         return ""  # its data directory is left alone
+    return await _running_etcd_in_use(clock)
+
+
+async def _running_etcd_in_use(clock: Clock) -> str:
     with suppress(StoreError):
         async with aclosing(EtcdStore([STOCK_ETCD], clock)) as store:
             return "clients have stored data in it" if (await store.status()).revision > 1 else ""

@@ -45,7 +45,7 @@ def test_all_hosts_upgrade_at_once_without_losing_a_packet(site):
     with no_packet_lost(site), ThreadPoolExecutor(len(site.machines)) as pool:
         assert set(pool.map(upgrade, site.machines.values())) == {0}
     assert all(members(site))
-    assert not any(members(site, "etcd"))
+    assert members(site, "etcd") == members(site)
     site["orch-1"].type("bgplb status; bgplb doctor --all")
 
 
@@ -58,4 +58,4 @@ def test_new_join_files_leave_the_moved_members_alone(site):
     site.change_pool("  autoAssign: true\n")
     site["orch-1"].type("bgplb status --wait 60")
     assert members(site) == before
-    assert not any(members(site, "etcd"))
+    assert members(site, "etcd") == members(site)

@@ -175,7 +175,7 @@ def test_documented_commands_replace_debians_etcd_under_a_running_site(hosts: di
     server.wait(lambda: "OK: 1 of 1" in server.ask("bgplb", "status").stdout, "a served pool", 90)
     assert "lacks security fixes" in server.bgplb("doctor")
     before = owner(server)
-    (commands,) = re.findall(r"(?s)```sh\n(.*?)```", (REPOSITORY / "docs/etcd.md").read_text())
+    (commands,) = re.findall(r"(?s)```sh\n(dpkg-divert.*?)```", (REPOSITORY / "docs/etcd.md").read_text())
     server.type(commands)
     server.wait(lambda: "OK: 1 of 1" in server.ask("bgplb", "status").stdout, "a served pool", 90)
     assert "etcd 3.5.36 has the security fixes" in server.bgplb("doctor")

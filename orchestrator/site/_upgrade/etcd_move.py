@@ -17,6 +17,7 @@ from orchestrator.config._etcd_service import BUNDLED, HOST, HOST_DROP_IN, EtcdS
 from orchestrator.resources import resource_directory
 from orchestrator.site import systemd
 from orchestrator.site.environment import SetupEnv
+from orchestrator.site.etcd import _alias
 from orchestrator.site.etcd._env_file import adapt, read_settings
 from orchestrator.site.etcd._restore import DATABASE, RESTORE_TIMEOUT_S, flush, hand_over, restore
 from orchestrator.site.etcd.data_dir import previous_dir, restored_dir
@@ -66,13 +67,26 @@ async def move(env: SetupEnv, source: EtcdService, target: EtcdService, *, conve
             await finish(env)
 
 
+async def add_alias(env: SetupEnv) -> None:
+    """Restart the packages' etcd with etcd.service as its second name. An interruption counts as an unfinished move."""
+    with setup_lock(env):
+        await systemd.install_units({_guard(BUNDLED): ""})
+        try:
+            await systemd.systemctl("stop", BUNDLED.unit, *await systemd.loaded_units([HOST.unit]))
+            await _alias.add()
+        except OSError as error:
+            env.report(f"warning: {HOST.unit} is no name of the site's etcd: {error}")
+        finally:
+            await finish(env)
+
+
 async def finish(env: SetupEnv) -> None:
     """Start the service that etcd.env names. Only once it serves, remove what the other one has of the site."""
     other = HOST if (current := etcd_service()) == BUNDLED else BUNDLED
     shutil.rmtree(restored_dir(other.data_dir), ignore_errors=True)  # first: a failed copy may have filled the disk
     snapshot_path(other).with_suffix(".new").unlink(missing_ok=True)
     await start(env, "start")
-    if await systemd.loaded_units([other.unit]):
+    if not _alias.exists() and await systemd.loaded_units([other.unit]):
         await systemd.systemctl("disable", "--quiet", other.unit)
     _give_key(env, current, current)
     for folder in (other.data_dir, previous_dir(other.data_dir)):
@@ -96,6 +110,7 @@ async def start(env: SetupEnv, verb: str) -> None:
 
 async def _prepare(env: SetupEnv, source: EtcdService, target: EtcdService) -> None:
     """Make both services able to start at boot."""
+    await _alias.remove()
     condition = "[Service]\nExecCondition=grep -qx ETCD_DATA_DIR={} {}\n"
     files = {_guard(each): condition.format(each.data_dir, env.etc / ENV_FILE) for each in (BUNDLED, HOST)}
     if not HOST_DROP_IN.exists():

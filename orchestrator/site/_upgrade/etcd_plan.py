@@ -10,9 +10,10 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config._etcd_service import BUNDLED, HOST, EtcdService, etcd_service
 from orchestrator.config.servers import read_servers
 from orchestrator.site import preflight, systemd
-from orchestrator.site._upgrade import etcd_move
+from orchestrator.site._upgrade import etcd_move, etcd_name
 from orchestrator.site._upgrade.services import Step, main_pid, runs_other
 from orchestrator.site.environment import SetupEnv
+from orchestrator.site.etcd import _alias
 from orchestrator.site.etcd._env_file import read_settings
 from orchestrator.site.etcd._restore import choose_tool
 from orchestrator.site.etcd._versions import Version, installed, mismatch, parse, shown
@@ -32,25 +33,44 @@ async def upgrade_steps(env: SetupEnv, *, keep_service: bool) -> list[Step]:
     if service == HOST and not keep_service:
         version = await installed(BUNDLED.name)
         if not (reason := await _reason_to_stay(env, version)):
-            return [_move(env, HOST, BUNDLED, version)]
+            return [_move(env, HOST, BUNDLED, version), *_alias_steps(env, after_move=True)]
         env.report(f"etcd stays with {HOST.unit}: {reason}")
-    if not runs_other(pid, service.name):
-        return []
-    version = await installed(service.name)
-    return [
-        _step(env, f"restart {service.name} as {shown(version)}", version, partial(etcd_move.start, env, "restart"))
-    ]
+    steps = []
+    if runs_other(pid, service.name):
+        version, restart = await installed(service.name), partial(etcd_move.start, env, "restart")
+        steps.append(_step(env, f"restart {service.name} as {shown(version)}", version, restart))
+    if service == BUNDLED and not _alias.exists() and etcd_name.was_moved(env.etc) and await _may_alias(env):
+        steps += _alias_steps(env)
+    return steps
+
+
+def _alias_steps(env: SetupEnv, *, after_move: bool = False) -> list[Step]:
+    async def run() -> None:
+        if await _may_alias(env, after_move=after_move):
+            await etcd_move.add_alias(env)
+
+    return [Step(f"restart {BUNDLED.name} with the second name {HOST.unit}", run)] if etcd_name.DEBIAN.exists() else []
+
+
+async def _may_alias(env: SetupEnv, *, after_move: bool = False) -> bool:
+    """Report what prevents the alias. The rest of the upgrade does not depend on it."""
+    down = ", ".join(name for name, version in (await _members(env)).items() if not version)
+    foreign = "" if after_move else await etcd_name.obstacle(env)
+    if reason := foreign or (down and f"that needs a restart, which must wait for {down}"):
+        env.report(f"note: {HOST.unit} is no name of the site's etcd: {reason}; see docs/etcd.md#the-name-etcd")
+    return not reason
 
 
 async def revert_steps(env: SetupEnv) -> list[Step]:
     """Give the member, with its current data, back to the distribution's etcd."""
     if not (env.etc / ENV_FILE).exists() or etcd_service() == HOST:
         return []
-    if not await systemd.loaded_units([HOST.unit]):
+    is_alias = _alias.exists() and await systemd.show(HOST.unit, "Id") == BUNDLED.unit
+    if not ((_alias.PACKAGED_UNITS / HOST.unit).exists() if is_alias else await systemd.loaded_units([HOST.unit])):
         raise BgplbError(ExitCode.PREREQUISITE, f"{HOST.unit} is missing or masked: install the package etcd-server")
     if not is_prepared(BUNDLED.data_dir):
         raise BgplbError(ExitCode.REFUSED, f"{BUNDLED.data_dir} has no data; nothing was changed")
-    if await main_pid(HOST.unit) and (reason := await preflight.etcd_in_use(env.clock)):
+    if not is_alias and await main_pid(HOST.unit) and (reason := await preflight.etcd_in_use(env.clock)):
         raise BgplbError(ExitCode.REFUSED, f"this host's own etcd is in use: {reason}; nothing was changed")
     version, is_sole = await installed(HOST.name), len(await _members(env)) == 1 and not read_servers(env.etc)
     if is_sole and (version[:2], (await installed(BUNDLED.name))[:2]) == ((3, 4), (3, 5)):

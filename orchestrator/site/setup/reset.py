@@ -23,6 +23,7 @@ from orchestrator.notify.servers import settings as dns_settings
 from orchestrator.site import firewall, install, systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
+from orchestrator.site.etcd import _alias
 from orchestrator.site.etcd.data_dir import previous_dir, restored_dir, scratch_dir
 from orchestrator.site.etcd.settings import DATA_DIR
 from orchestrator.site.host_bundle import MANIFESTS
@@ -97,6 +98,7 @@ async def _stop(env: SetupEnv, has_etcd: bool, cleanup: Cleanup) -> None:
         await cleanup.node(load(file, NodeAgentConfig))
     for error in await firewall.remove_added(env.etc):
         env.report(f"warning: a firewall rule may remain: {error}")
+    await _alias.remove()
     await systemd.remove_units()
 
 
