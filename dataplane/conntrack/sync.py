@@ -46,6 +46,7 @@ class Sync:
     ) -> None:
         self._folder, self._config, self._clock = folder, config, clock
         self.status = SyncStatus()
+        self.on_tick: Callable[[], None] = lambda: None
         self._interface = socket.if_nametoindex(config.interface)
         self._table = Table(config.mask)
         self._event_watch: PollEntry = self._table.event_socket, select.POLLIN, self._send_events
@@ -86,6 +87,7 @@ class Sync:
             before, now = now, self._clock.now()
             if now - before > _TICK_S + STALL_S:
                 self._recover_from_stall()
+                self.on_tick()
                 continue
             for source, _, handle in ready:
                 if source.fileno() >= 0:  # an earlier handler may have closed it
@@ -95,6 +97,7 @@ class Sync:
                 if not self._reload(now):
                     return
                 self._tick(now)
+                self.on_tick()
             else:
                 self._between_ticks(now)
 

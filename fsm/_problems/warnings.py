@@ -44,6 +44,12 @@ class WarningKind(Declaration):
         "its Python, OpenSSL, BIRD and other parts have the security updates up to {date}",
         "install newer packages and run 'bgplb upgrade', or run a newer image; see docs/upgrades.md#security-updates",
     )
+    HUNG = _warning(
+        "hung",
+        "The watchdog has restarted a hung process within the last day (docs/watchdog.md).",
+        "{subject} hung and was restarted within the last day",
+        "if that happens again, report it with the log; see docs/watchdog.md",
+    )
     CONNTRACK = _warning(
         "conntrack",
         "The conntrack table is filling up.",

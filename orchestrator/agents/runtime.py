@@ -23,6 +23,7 @@ from orchestrator.agents.problems import REJECTED, STORE_IDENTITY, Problems
 from orchestrator.agents.reconciler import Reconciler
 from orchestrator.agents.store_session import StoreSession
 from orchestrator.agents.validation import validate_tunnel_config
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store._periodic import ObservedClock, Periodic
 from orchestrator.store.identity.migrations import legacy_config_owner
 from orchestrator.store.idle import Pace
@@ -172,6 +173,7 @@ class AgentRuntime:
             for controller in self.controllers:
                 await controller.close()
 
+    @main_loop()
     async def _reconcile_loop(self, observed: KernelState | None) -> None:
         """Check, report, wait and reconcile, until cancelled. `observed` is the result of the first `reconcile`."""
         reconciled = RECONCILIATION not in self.problems

@@ -18,6 +18,7 @@ COMMANDS = {
     "orchestrator": "orchestrator.cli.run.daemons:orchestrator",
     "edge-agent": "orchestrator.cli.run.daemons:edge_app",
     "node-agent": "orchestrator.cli.run.daemons:node_app",
+    "watchdog": "orchestrator.cli.run._watchdog:watchdog",
     "container": "orchestrator.cli.run.container:container",
     "expose": "orchestrator.cli.expose.command:app",
     "status": "orchestrator.cli.show.status:status",
@@ -64,6 +65,7 @@ SHORT_HELP = {
     "orchestrator": "Run an orchestrator: it decides which gateway owns each pool.",
     "edge-agent": "Run an edge agent: it sends each pool to one gateway.",
     "node-agent": "Run a node agent: it makes this host a gateway.",
+    "watchdog": "Restart this host's hung daemons.",
     "container": "Join a server and run a gateway, in a container.",
     "expose": "Forward public ports to a service behind the gateways.",
     "status": "Show overall health, and what the next failure will do.",
@@ -105,7 +107,7 @@ _GROUPS = {
     "Maintain a site": ("pool", "gateway", "upgrade", "backup", "restore", "store", "renew", "firewall", "reset"),
     "Grow a site": ("token", "server", "dns", "cluster", "claim"),
     "Set up from your own files": ("site", "manifests", "config", "pki", "etcd"),
-    "Run a daemon": ("orchestrator", "edge-agent", "node-agent"),
+    "Run a daemon": ("orchestrator", "edge-agent", "node-agent", "watchdog"),
 }
 """The headings of `bgplb --help` with their commands. Other packages' commands follow under "Plug-ins"."""
 

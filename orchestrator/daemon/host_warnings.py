@@ -11,6 +11,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
+from dataplane._watchdog import restarts
 from dataplane.errors import DataplaneError
 from dataplane.host import usage
 from dataplane.host.programs import run
@@ -96,6 +97,7 @@ class HostMonitor:
     def _update(self) -> None:
         warnings = [*self._certificates(), *self._conntrack(), *self._disks(), *self._renewal, *self._quota]
         warnings += self._more()
+        warnings += map(WarningKind.HUNG.report, restarts.recent())
         if self._build and self._build.is_outdated(self._wall_ms()):
             warnings.append(WarningKind.OUTDATED_PARTS.report(date=self._build.parts_date))
         self.warnings = tuple(sorted(warnings, key=lambda warning: not warning.urgent)[:MAX_WARNINGS])

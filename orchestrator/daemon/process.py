@@ -8,13 +8,16 @@ import sys
 import time
 import uuid
 from collections.abc import Coroutine
+from contextlib import closing
 from typing import Any
 
 import structlog
 import uvloop
 
 from birdctl.errors import BirdError
+from dataplane._watchdog.container import fork_if_first
 from dataplane.errors import DataplaneError, FeatureMissing, KeyFileError, ProgramMissing
+from orchestrator.daemon._progress import with_progress
 from orchestrator.daemon.admin_client import AdminError
 from orchestrator.daemon.hardening import Privileges, harden
 from orchestrator.daemon.http import HttpError
@@ -77,6 +80,13 @@ def run(main: Coroutine[Any, Any, int], privileges: Privileges | None = None) ->
         return exit_code_for(error)
     finally:
         main.close()  # avoids a warning if it was never started
+
+
+def run_daemon(main: Coroutine[Any, Any, int], privileges: Privileges) -> int:
+    """Like `run`, for a process that the watchdog restarts if it hangs."""
+    fork_if_first()
+    with closing(main):
+        return run(with_progress(main), privileges)
 
 
 def exit_code_for(error: BaseException) -> int:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from dataplane._watchdog.beacon import Beacon
 from dataplane.conntrack.control import (
     CONFIG_FILE,
     HEARTBEAT_FILE,
@@ -128,6 +129,7 @@ def main(arguments: list[str]) -> int:
         return 1
     (folder / STATUS_FILE).unlink(missing_ok=True)  # left by a process that was killed
     daemonise()
+    sync.on_tick = Beacon().advance
     try:
         sync.run()
     except (OSError, DataplaneError):

@@ -25,6 +25,7 @@ from orchestrator.notify.state import Delivery, QueuedEvent, Recipient, SharedSt
 from orchestrator.status.document import Status
 from orchestrator.status.mute import Mute
 from orchestrator.status.verdict import Level
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store._periodic import Periodic
 
 TICK_S = 1.0
@@ -123,6 +124,7 @@ class Notifier:
         """It has taken over without proof that the sender is down, and has reached no receiver since."""
         self._batches: set[asyncio.Task[None]] = set()
 
+    @main_loop()
     async def run(self) -> None:
         """Run until cancelled. No error ends it, because that would end the orchestrator."""
         last_error = ""

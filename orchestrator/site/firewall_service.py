@@ -9,12 +9,14 @@ from dataplane.errors import DataplaneError
 from dataplane.nft.handshakes import Handshakes
 from fsm.ports import Clock
 from orchestrator.site import firewall
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store._periodic import Periodic
 
 T = TypeVar("T")
 POLL_S, RETRY_S = 0.25, 5.0
 
 
+@main_loop()
 async def watch(etc: Path, clock: Clock, log: Callable[[str], None], namespace: str | None = None) -> None:
     """Restore the added rules now and after each change of the rule set, whoever makes it. Runs until cancelled."""
     checked, last_error = b"", ""

@@ -24,7 +24,11 @@ SERVER_SERVICE = "bgplb-server.service"
 WITHOUT_BIRD = {f"bgplb-bird.service.d/{DROP_IN}": "[Unit]\nConditionPathExists=!/\n"}
 """The drop-in for a compute node. The node agent's unit wants BIRD's, and no drop-in can take that back."""
 AGENT_UNITS = ("bgplb-node-agent", "bgplb-edge-agent", "bgplb-bird")
-_WANTED = {"bgplb-node-agent": ("bgplb-isolation",)}
+_WANTED = {
+    "bgplb-node-agent": ("bgplb-isolation", "bgplb-watchdog"),
+    "bgplb-edge-agent": ("bgplb-watchdog",),
+    "bgplb-orchestrator": ("bgplb-watchdog",),
+}
 """Units that another pulls in, and that are therefore installed with it but never enabled."""
 TIMEOUT_S = 60.0
 _HIDDEN_DIRS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108

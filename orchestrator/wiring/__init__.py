@@ -9,28 +9,28 @@ from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.hardening import EDGE, NODE, ORCHESTRATOR
-from orchestrator.daemon.process import run
+from orchestrator.daemon.process import run, run_daemon
 
 
 def run_orchestrator(config: OrchestratorConfig, folder: Path | None = None) -> int:
     """Run an orchestrator until SIGTERM. `folder` holds its configuration file."""
     from orchestrator.wiring.orchestrator import main
 
-    return run(main(config, folder), ORCHESTRATOR)
+    return run_daemon(main(config, folder), ORCHESTRATOR)
 
 
 def run_edge_agent(config: EdgeAgentConfig) -> int:
     """Run an edge agent until SIGTERM. Routes and tunnels stay installed after it exits."""
     from orchestrator.wiring.edge_agent import edge_main
 
-    return run(edge_main(config), EDGE)
+    return run_daemon(edge_main(config), EDGE)
 
 
 def run_node_agent(config: NodeAgentConfig, config_file: Path | None = None) -> int:
     """Run a node agent until SIGTERM. With `shutdown: drain` its pools move to other gateways before it exits."""
     from orchestrator.wiring.node_agent import node_main
 
-    return run(node_main(config, config_file), NODE)
+    return run_daemon(node_main(config, config_file), NODE)
 
 
 def cleanup_edge(config: EdgeAgentConfig) -> int:

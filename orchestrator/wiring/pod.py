@@ -11,7 +11,9 @@ from pathlib import Path
 
 import structlog
 
+from dataplane._watchdog.container import fork_if_first
 from dataplane.host import atomic_file
+from dataplane.host._signals import wait_for_signal
 from dataplane.host.capabilities import Capability
 from dataplane.host.namespace import process_namespace
 from dataplane.host.programs import path_of
@@ -54,8 +56,9 @@ def run_bird() -> int:
     program, paths = path_of("bird"), Bird()
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP)
     while not paths.config_file.exists():
-        if signal.sigtimedwait(STOP, 0.1) is not None:
+        if wait_for_signal(STOP, 0.1) is not None:
             return DONE
+    fork_if_first()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP)
     os.execv(program, ["bird", "-f", "-c", str(paths.config_file), "-s", str(paths.socket)])
 

@@ -23,6 +23,7 @@ from orchestrator.kube.api.client import Api
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import POOLS, BasicMetadata, Resource
 from orchestrator.kube.inputs.pods import AGENT_NAMESPACE, AGENT_SET
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store.tasks import wait_for_event
 
 RESYNC_S = 2.0
@@ -85,6 +86,7 @@ class OutboundAgent:
         if self._uninstalled:
             await self._worker.apply([])
 
+    @main_loop()
     async def _loop(self) -> None:
         while True:
             await wait_for_event(self._wake, RESYNC_S)

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 
 import structlog
 
+from dataplane._watchdog.container import watch_descendants
+from dataplane.host._signals import wait_for_signal
 from orchestrator.daemon.process import DONE
 
 STABLE_S = 10.0
@@ -42,15 +44,16 @@ class Child:
 
 
 def supervise(command: Sequence[str], sidecars: Sequence[Child] = ()) -> tuple[int, float | None]:
-    """Keep the agent's `command` running, and the `sidecars` until it has ended.
+    """Keep the agent's `command` running, and the `sidecars` until it has ended. Whatever hangs is killed.
 
     Returns its last exit code, and the Unix time of the stop signal if one arrived.
     """
     agent, stopped_at = Child(command), None
-    children = agent, *sidecars
+    children, watchdog = (agent, *sidecars), watch_descendants()
     try:
         while True:
-            if signum := _next_signal(children):
+            watchdog.check_if_due()
+            if signum := _next_signal(children, watchdog.due_s):
                 stopped_at = stopped_at or time.time()
                 if not agent.pid:
                     return DONE, stopped_at
@@ -66,11 +69,11 @@ def supervise(command: Sequence[str], sidecars: Sequence[Child] = ()) -> tuple[i
         _stop(sidecars)
 
 
-def _next_signal(children: Sequence[Child]) -> int | None:
-    """Wait until a child ends or is due, or for a stop signal, which is returned."""
-    signals, due = {*STOP, signal.SIGCHLD}, [child.due_s for child in children if not child.pid]
-    info = signal.sigtimedwait(signals, max(min(due) - time.monotonic(), 0)) if due else signal.sigwaitinfo(signals)
-    return info.si_signo if info is not None and info.si_signo in STOP else None
+def _next_signal(children: Sequence[Child], until_s: float) -> int | None:
+    """Wait until `until_s`, until a child ends or is due, or for a stop signal, which is returned."""
+    due_s = min([until_s, *(child.due_s for child in children if not child.pid)])
+    signum = wait_for_signal({*STOP, signal.SIGCHLD}, due_s - time.monotonic())
+    return signum if signum in STOP else None
 
 
 def _reap(children: Sequence[Child]) -> Iterator[tuple[Child, int]]:

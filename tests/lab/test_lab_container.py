@@ -6,6 +6,7 @@ gw-a has ufw and runs the page's `podman run`. gw-b has Docker's firewall rules 
 import shlex
 import subprocess
 import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -207,6 +208,30 @@ def test_the_container_recovers_from_crashes_and_a_firewall_reload(site):
     site.wait(lambda: "registered" in site.log("gw-a").partition("restarting it")[2], "the new agent")
     site.wait_healthy()
     assert host.type("podman inspect --format '{{.RestartCount}}' bgplb-gateway") == "0\n"
+
+
+def test_frozen_processes_work_again_without_a_restart_of_the_container(site):
+    def freeze(*processes):
+        def running(name, pattern):
+            return site[name].ask("pgrep", "--runstates", "R,S,D", "-f", pattern).stdout.split()
+
+        began = time.monotonic()
+        for name, pattern in processes:
+            site[name].run("kill", "-STOP", *running(name, pattern))
+            site.wait(lambda: not running(name, pattern), "the freeze")  # noqa: B023
+        site.wait(lambda: all(running(*each) for each in processes), "the restarts", 60)
+        site.wait_healthy()
+        print(f"recovered from the freeze of {processes} in {time.monotonic() - began:.0f} s")
+
+    owner = site.owner()
+    (standby,) = set(GATEWAYS) - {owner}
+    with site.no_packet_lost():
+        freeze((owner, "node-agent --config"), (standby, "bin/bgplb container"))
+        freeze((standby, "^bird "), (standby, "wireguard-go"), ("gw-b", "firewall watch"))
+    assert site.owner() == owner
+    assert sum(site.log(name).count("killed a hung process") for name in GATEWAYS) == 4
+    for name in GATEWAYS:
+        assert site[name].type("podman inspect --format '{{.RestartCount}}' bgplb-gateway") == "0\n"
 
 
 def test_a_killed_container_fails_over_and_its_next_stop_cleans_up(site):

@@ -44,6 +44,7 @@ from orchestrator.agents.readings import EdgeReadings
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.validation import check_pool
 from orchestrator.config.edge_agent import EdgeAgentConfig
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store._periodic import IDLE_TICK_S
 from orchestrator.store.port import Change
 from orchestrator.store.schema.records import decode
@@ -184,6 +185,7 @@ class EdgePoolController(Controller):
             self.persisted.save_async(state)
         self.command_queue.add(key.name, command, change.mod_revision)
 
+    @main_loop(lambda self: self.progress)
     async def _command_loop(self) -> None:
         pause_s = TICK_S
         while True:

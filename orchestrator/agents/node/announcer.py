@@ -12,6 +12,7 @@ from orchestrator.agents.bursts import batch_delay_s
 from orchestrator.agents.node.state import MAX_DEDICATED_PROTOCOLS, announcements
 from orchestrator.agents.problems import format_error
 from orchestrator.agents.runtime import AgentRuntime
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store._periodic import IDLE_TICK_S, Periodic
 
 READ_BACK_INTERVAL_S = 10.0
@@ -52,6 +53,7 @@ class Announcer:
         except BirdError:
             return True
 
+    @main_loop(lambda self: self.progress)
     async def run(self, is_configured: Callable[[], bool], is_isolated: Callable[[], bool]) -> None:
         """Announce while the gateway is `is_configured`. `is_isolated`: whether it receives nothing from any edge."""
         ticks = Periodic(self._runtime.clock, TICK_S, self._runtime.pace, IDLE_TICK_S)

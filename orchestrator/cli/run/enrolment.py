@@ -80,7 +80,7 @@ def run_until_signal(role: str, name: str, main: Coroutine[Any, Any, int]) -> No
     """Run the main coroutine of an enrolment pod without privileges, and exit with its code."""
     from orchestrator.daemon import log
     from orchestrator.daemon.hardening import ORCHESTRATOR
-    from orchestrator.daemon.process import run
+    from orchestrator.daemon.process import run_daemon
 
     log.configure("info", "json", role=role, name=name)
-    raise typer.Exit(run(main, ORCHESTRATOR))
+    raise typer.Exit(run_daemon(main, ORCHESTRATOR))

@@ -30,6 +30,7 @@ def serve(ctx: typer.Context) -> None:
     import uvloop
 
     from orchestrator.daemon import hardening, log
+    from orchestrator.daemon._progress import with_progress
     from orchestrator.site.join.admission import Admission
     from orchestrator.site.join.endpoint import Endpoint, server_context
     from orchestrator.site.setup.host import utc_now
@@ -45,4 +46,6 @@ def serve(ctx: typer.Context) -> None:
         raise BgplbError(ExitCode.BAD_INPUT, f"cannot load the site's CA: {error}") from error
     admission = Admission(env.etc, ca, key, env.clock, partial(utc_now, env))
     with socket.socket(fileno=LISTEN_FD) as listener:
-        uvloop.run(Endpoint(admission.process, ca, tls, env.clock, Inbox(env.etc, key).put).serve(listener))
+        uvloop.run(
+            with_progress(Endpoint(admission.process, ca, tls, env.clock, Inbox(env.etc, key).put).serve(listener))
+        )

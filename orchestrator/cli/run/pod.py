@@ -130,7 +130,7 @@ def outbound(
 
     with _logged("outbound", name):
         main = pod_outbound.main(name, f"127.0.0.1:{port}", kubeconfig, group)
-        raise typer.Exit(process.run(main, Privileges(frozenset({Capability.NET_ADMIN}))))
+        raise typer.Exit(process.run_daemon(main, Privileges(frozenset({Capability.NET_ADMIN}))))
 
 
 @app.command("purge")

@@ -30,8 +30,9 @@ def sync(ctx: typer.Context) -> None:
     import uvloop
 
     from orchestrator.daemon import hardening, log
+    from orchestrator.daemon._progress import with_progress
     from orchestrator.site.shared.daemon import SyncDaemon
 
     hardening.harden(hardening.Privileges())
     log.configure("info", "json", role="sync", name=os.uname().nodename)
-    uvloop.run(SyncDaemon(env, sys.stdin.buffer.read(), WARNINGS_FILE).run())
+    uvloop.run(with_progress(SyncDaemon(env, sys.stdin.buffer.read(), WARNINGS_FILE).run()))

@@ -7,6 +7,7 @@ import typer
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.setup.common import as_root, reporting
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.daemon._progress import with_progress
 from orchestrator.site import _firewalld, firewall, firewall_service
 
 app = command_group("""Withdraw or restore the firewall rules that --open-firewall added on this host.
@@ -75,4 +76,4 @@ def watch(ctx: typer.Context) -> None:
     """
     if not (env := reporting(environment(ctx))).is_root():
         raise BgplbError(ExitCode.PREREQUISITE, "only root may run this command: use sudo")
-    asyncio.run(firewall_service.watch(env.etc, env.clock, env.report))
+    asyncio.run(with_progress(firewall_service.watch(env.etc, env.clock, env.report)))

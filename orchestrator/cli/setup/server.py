@@ -136,8 +136,9 @@ def follow(ctx: typer.Context) -> None:
       bgplb server follow
     """
     with as_root(environment(ctx)) as env:
+        from orchestrator.daemon._progress import with_progress
         from orchestrator.site.servers.follower import Follower
         from orchestrator.site.shared.secret_files import share
         from orchestrator.store.tasks import run_until_first_exit
 
-        asyncio.run(run_until_first_exit({"roster": Follower(env).run(), "secrets": share(env)}))
+        asyncio.run(with_progress(run_until_first_exit({"roster": Follower(env).run(), "secrets": share(env)})))

@@ -22,6 +22,7 @@ from orchestrator.kube.api.resources import PEERS, Json, Object
 from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER, Request, validate_request
 from orchestrator.pki.authority import Authority
 from orchestrator.pki.keys import InvalidRequest
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store.port import StoreError
 
 RETRY_S = 5.0
@@ -82,6 +83,7 @@ class Approver:
             if not (request.status.certificate or request.has_condition("Denied") or request.has_condition("Failed")):
                 yield request
 
+    @main_loop(longest_wait_s=90.0)
     async def _process(self, request: Request) -> None:
         name = request.metadata.name
         try:

@@ -30,6 +30,7 @@ from orchestrator.notify.servers.records import RecordKeeper, addresses_for
 from orchestrator.notify.servers.webhooks import ServerEvents
 from orchestrator.status._server_views import LocalView
 from orchestrator.status.document import RawStatus
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.session.election import ROLE
@@ -92,6 +93,7 @@ class ServerWatch:
         self._lock = asyncio.Lock()
         self._last_error = ""
 
+    @main_loop()
     async def run(self) -> None:
         """Run until cancelled."""
         try:

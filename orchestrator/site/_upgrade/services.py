@@ -37,7 +37,7 @@ def runs_other(pid: int, program: Program) -> bool:
 
 async def control_steps() -> list[Step]:
     """The restart of the daemons that carry no traffic."""
-    return _restart([unit for unit in CONTROL if await _is_outdated(unit)])
+    return _restart([unit for unit in (*CONTROL, "bgplb-watchdog") if await _is_outdated(unit)])
 
 
 async def agent_steps() -> list[Step]:

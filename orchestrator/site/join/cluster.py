@@ -36,6 +36,7 @@ from orchestrator.site.join.protocol import (
     Token,
     Unreachable,
 )
+from orchestrator.store._main_loops import main_loop
 
 IDENTITY_SECRET, LOGINS_SECRET = _secrets.IDENTITY.spare, _secrets.LOGINS.spare
 """Names of the Secrets that the chart declares."""
@@ -122,6 +123,7 @@ class ClusterMember:
             urgent=not (has_key and has_logins), fix=fix, effect=effect, error=error, namespace=self._namespace
         )
 
+    @main_loop(longest_wait_s=90.0)
     async def refresh(self) -> None:
         """Restore the Secrets, join if necessary, and renew the logins if due. Raises what `run` logs."""
         identities = await self._identity.restore()

@@ -15,6 +15,7 @@ from orchestrator.site.servers.survey import Leader, Surveyor
 from orchestrator.site.setup.host import require_server, setup_lock, utc_now
 from orchestrator.site.setup.tokens import server_registry
 from orchestrator.site.shared import service as sharing
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store.port import Refused
 
 INTERVAL_S, BUSY_INTERVAL_S = 3.0, 0.5
@@ -31,6 +32,7 @@ class Follower:
         self._members = MemberReconciler(env.clock, env.report)
         self._applied = Roster()
 
+    @main_loop(longest_wait_s=systemd.TIMEOUT_S)
     async def run(self) -> None:
         """Run until this server is removed, or is the only one and expects no other."""
         last_error = ""

@@ -18,6 +18,7 @@ from orchestrator.intent.shared import MANIFESTS, RECORDS
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.shared import _conflicts, replicator
 from orchestrator.site.shared.replicator import Overtaken, Replicator
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store.port import CreatedAt, Indeterminate, ModifiedAt, StoreError, Unavailable
 
 RECONNECT_S = 300.0
@@ -35,6 +36,7 @@ class SyncDaemon:
         self._reachable = True
         self._mounted = self._inodes()
 
+    @main_loop()
     async def run(self) -> None:
         """Run until a folder is replaced. The unit can write to the new one only after a restart."""
         while self._inodes() == self._mounted:
