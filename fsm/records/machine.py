@@ -22,6 +22,8 @@ class Identity:
     sync_certificate: str = ""
     supports_shards: bool = False
     lacks_egress: bool = False
+    certificate_ends_ms: int = 0
+    """As in its last registration."""
 
 
 @dataclass(frozen=True, slots=True)

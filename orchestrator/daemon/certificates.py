@@ -19,12 +19,12 @@ def expiry_warning(path: Path, etcd: Etcd, now: datetime) -> HostWarning | None:
     begin, end = validity(path, etcd, now)
     if end - now > min(EXPIRY_WARNING, (end - begin) / 3):
         return None
-    if path == etcd.ca:
-        fix = "a CA is not renewed: issue all certificates from a new one, or set the site up again"
-    elif in_container():
+    if in_container():
         fix = "the container's log shows why it was not renewed"
     elif renewal_units(etcd):
         fix = ""
+    elif path == etcd.ca:
+        fix = "a CA is not renewed on this host: extend it with 'bgplb pki renew' where its key is, and copy it here"
     else:
         fix = "issue a new one, as with 'bgplb pki renew', and copy it over the old one"
     urgent, expires = end - now <= min(EXPIRY_URGENT, (end - begin) / 6), "expires" if now < end else "expired"

@@ -397,6 +397,7 @@ def identity_writes(cache: StoreCache) -> tuple[Write, ...]:
         identity = Identity(role, name, agent.public_key, agent.lan_address, sync_certificate=agent.sync_certificate)
         identity = replace(identity, supports_shards=SHARDS_CAPABILITY in agent.capabilities)
         identity = replace(identity, lacks_egress=NO_EGRESS in agent.capabilities)
+        identity = replace(identity, certificate_ends_ms=agent.certificate_ends_ms)
         if agent.public_key and before.get((role, name)) != identity:
             writes.append(Write(SpecKey(IDENTITY_KIND, f"{role}.{name}"), identity))
     return tuple(writes)

@@ -1,10 +1,12 @@
 """The certificate authority (CA) that signs every certificate of etcd's members and clients."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
 from hashlib import sha256
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
@@ -12,14 +14,15 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from orchestrator.pki.keys import MEMBER, USER, key_pem, new_key, subject_of
+from orchestrator.store._certificate_dates import EARLIEST, FOLDER_LIFETIME, REQUESTED_LIFETIME, SKEW
 
 CA = "ca"
 """File stem of the CA. `ca.pem` is copied to every host, `ca.key` to none."""
-CA_DAYS, LEAF_DAYS = 3650, 825
+CA_DAYS, LEAF_DAYS = 3650, FOLDER_LIFETIME.days
 """Default lifetimes of the CA, and of the certificates in its folder."""
-LIFETIME = timedelta(days=90)
+LIFETIME = REQUESTED_LIFETIME
 """The lifetime of a certificate that its holder requests, and renews by itself."""
-CLOCK_SKEW = timedelta(minutes=5)
+CLOCK_SKEW = SKEW
 CA_KEY_USAGE, LEAF_KEY_USAGE = (
     x509.KeyUsage(
         digital_signature=not authority,
@@ -53,12 +56,20 @@ class Authority:
     """A CA. The certificates that it signs are valid for `days` days from `now`."""
 
     def __init__(
-        self, name: str, now: datetime, days: float, existing: tuple[bytes | None, bytes] | None = None
+        self,
+        name: str,
+        now: datetime,
+        days: float,
+        existing: tuple[bytes | None, bytes] | None = None,
+        *,
+        backdate: bool = False,
     ) -> None:
         """Create a CA, or load the PEM certificate and key in `existing`. Raises ValueError if they are invalid.
 
         Given only a key, it issues itself a new certificate, and the certificates that it signed stay valid.
+        With `backdate`, certificates start in 1970, and `renew` never shortens one.
         """
+        self._backdate = backdate
         self._now, self._lifetime = now, timedelta(days=days)
         pem, key = existing or (None, new_key())
         if not isinstance(private := load_pem_private_key(key, None), ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
@@ -101,9 +112,22 @@ class Authority:
         pem = self._certify(x509.Name(parts), public_key, names, serial=serial)
         return {f"{stem}.pem": pem, f"{stem}.key": key.decode()}
 
-    def certify(self, common_name: str, key: ec.EllipticCurvePublicKey) -> str:
-        """Return a PEM client certificate for a key that was made on another host."""
-        return self._certify(subject_of(common_name), key, serial=serial_of(common_name))
+    def certify(self, common_name: str, key: ec.EllipticCurvePublicKey, previous: str | None = None) -> str:
+        """Return a PEM client certificate for a key that was made on another host.
+
+        Given the key's `previous` certificate, or "" if it has none, the new one starts in 1970 and ends no earlier.
+        """
+        covers = None if previous is None else self._end_of(previous, key)
+        return self._certify(subject_of(common_name), key, serial=serial_of(common_name), covers=covers)
+
+    def _end_of(self, pem: str, key: PublicKey) -> datetime:
+        """Return the end of a certificate if this CA has issued it for `key`, or else EARLIEST."""
+        with suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
+            certificate = x509.load_pem_x509_certificate(pem.encode())
+            certificate.verify_directly_issued_by(self._certificate)
+            if certificate.public_key() == key:
+                return certificate.not_valid_after_utc
+        return EARLIEST
 
     def sign(self, csr: x509.CertificateSigningRequest, now: datetime) -> bytes:
         """Answer a Kubernetes node's CSR with a PEM client certificate valid from `now`, followed by the CA's."""
@@ -115,11 +139,16 @@ class Authority:
         return pem.encode() + self._certificate.public_bytes(Encoding.PEM)
 
     def renew(self, old: x509.Certificate) -> str:
-        """Return a PEM certificate with the subject, key and extensions of `old`. A gateway's keeps its serial."""
+        """Return a PEM certificate with the subject, key and extensions of `old`.
+
+        A gateway's keeps its serial number for the CRL, and the CA's for certificates that name their issuer by it.
+        """
         extensions = [(each.value, each.critical) for each in old.extensions]
         names = old.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-        serial = old.serial_number if any(str(each.value).startswith(USER) for each in names) else None
-        return self._sign(old.subject, old.public_key(), extensions, self._now, serial)
+        keeps_serial = old == self._certificate or any(str(each.value).startswith(USER) for each in names)
+        serial = old.serial_number if keeps_serial else None
+        covers = old.not_valid_after_utc if self._backdate else None
+        return self._sign(old.subject, old.public_key(), extensions, self._now, serial, covers)
 
     def sign_crl(self, revoked: Mapping[int, datetime], number: int) -> str:
         """Return the PEM CRL with this `number`, of serial numbers with their times of revocation."""
@@ -144,6 +173,7 @@ class Authority:
         *,
         is_ca: bool = False,
         serial: int | None = None,
+        covers: datetime | None = None,
     ) -> str:
         extensions: list[_Extension] = [
             (x509.BasicConstraints(ca=is_ca, path_length=None), True),
@@ -153,7 +183,7 @@ class Authority:
         ]
         if names:
             extensions.append((x509.SubjectAlternativeName(names), False))
-        return self._sign(subject, key, extensions, self._now, serial)
+        return self._sign(subject, key, extensions, self._now, serial, covers)
 
     def _sign(
         self,
@@ -162,15 +192,17 @@ class Authority:
         extensions: Iterable[_Extension],
         now: datetime,
         serial: int | None = None,
+        covers: datetime | None = None,
     ) -> str:
+        """With `covers`, the certificate is valid at least from EARLIEST until then."""
         builder = (
             x509.CertificateBuilder()
             .subject_name(subject)
             .issuer_name(self._name)
             .public_key(key)
             .serial_number(serial or x509.random_serial_number())
-            .not_valid_before(now - CLOCK_SKEW)
-            .not_valid_after(now + self._lifetime)
+            .not_valid_before(EARLIEST if covers or self._backdate else now - CLOCK_SKEW)
+            .not_valid_after(max(now + self._lifetime, covers) if covers else now + self._lifetime)
         )
         for extension, critical in extensions:
             builder = builder.add_extension(extension, critical)

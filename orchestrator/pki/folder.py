@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
-from datetime import datetime
+from datetime import datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
 from orchestrator.pki.authority import CA, Authority
-from orchestrator.pki.keys import MEMBER, USER, is_member, renewal_time
+from orchestrator.pki.keys import MEMBER, USER, _is_due, is_member
 from orchestrator.store.auth import NAME_PREFIX
 
 
@@ -28,8 +28,9 @@ class Issued(NamedTuple):
 class Folder:
     """A directory with a CA and the certificates that it issued. Methods raise OSError and ValueError."""
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
+    def __init__(self, path: Path, *, backdate: bool = False) -> None:
+        """`backdate` is as for `Authority`."""
+        self.path, self._backdate = path, backdate
 
     def lock(self) -> AbstractContextManager[None]:
         """Create the directory if needed, and return an exclusive lock on it.
@@ -48,12 +49,13 @@ class Folder:
         key, signed = self.path / f"{CA}.key", {path.stem for path in self.path.glob("*.pem")}
         if CA in signed or (signed and not key.exists()):
             raise FileExistsError(f"{self.path} has an authority")
-        authority = Authority("bgplb-ca", now, days, (None, atomic_file.read(key)) if key.exists() else None)
+        existing = (None, atomic_file.read(key)) if key.exists() else None
+        authority = Authority("bgplb-ca", now, days, existing, backdate=self._backdate)
         self._write({f"{CA}.pem": authority.pem, f"{CA}.key": authority.key})
 
     def authority(self, now: datetime, days: float) -> Authority:
         pair = atomic_file.read(self.path / f"{CA}.pem"), atomic_file.read(self.path / f"{CA}.key")
-        return Authority(CA, now, days, pair)
+        return Authority(CA, now, days, pair, backdate=self._backdate)
 
     def issue(self, authority: Authority, name: str, addresses: Sequence[str] = ()) -> None:
         """Issue a certificate and key for `name`, replacing any existing ones."""
@@ -123,7 +125,7 @@ def read_certificate(path: Path) -> x509.Certificate:
     return x509.load_pem_x509_certificate(atomic_file.read(path))
 
 
-def renew_folder(pki: Path, now: datetime, days: int, *, force: bool = False) -> Iterator[str]:
+def renew_folder(pki: Path, now: datetime, days: int, *, force: bool = False, backdate: bool = False) -> Iterator[str]:
     """Renew each certificate that is due or not valid yet, but no CA's, and yield its file name.
 
     Keys are kept, so a crash never leaves a mismatched pair. Raises OSError and ValueError.
@@ -131,8 +133,9 @@ def renew_folder(pki: Path, now: datetime, days: int, *, force: bool = False) ->
     certificates = {path: read_certificate(path) for path in sorted(pki.glob("*.pem"))}
     authorities = {each.subject: path for path, each in certificates.items() if each.subject == each.issuer}
     for path, old in certificates.items():
-        due = force or not old.not_valid_before_utc <= now < renewal_time(old)
+        due = force or _is_due(old, now, timedelta(days=days))
         if due and old.subject not in authorities and (ca := authorities.get(old.issuer)):
-            authority = Authority(CA, now, days, (atomic_file.read(ca), atomic_file.read(ca.with_suffix(".key"))))
+            pair = atomic_file.read(ca), atomic_file.read(ca.with_suffix(".key"))
+            authority = Authority(CA, now, days, pair, backdate=backdate)
             atomic_file.write(path, authority.renew(old).encode(), mode=0o644)
             yield path.name

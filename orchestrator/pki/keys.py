@@ -1,6 +1,6 @@
 """What a certificate's holder does: create a key, request a certificate, check it, and decide when to renew it."""
 
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -9,6 +9,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from cryptography.x509.oid import NameOID
+
+from orchestrator.store._certificate_dates import REQUESTED_LIFETIME, due_time
 
 MEMBER = "bgplb-etcd-member"
 """The common name of every etcd member's certificate, and of no user's. The peer port requires it, and etcd 3.4 can
@@ -61,15 +63,19 @@ def node_csr(node: str, key: bytes) -> bytes:
 
 def renewal_time(certificate: x509.Certificate) -> datetime:
     """Return when a certificate is due for renewal: at half its lifetime."""
+    return due_time(certificate.not_valid_before_utc, certificate.not_valid_after_utc)
+
+
+def _is_due(certificate: x509.Certificate, now: datetime, lifetime: timedelta = REQUESTED_LIFETIME) -> bool:
     begin = certificate.not_valid_before_utc
-    return begin + (certificate.not_valid_after_utc - begin) / 2
+    return not begin <= now < due_time(begin, certificate.not_valid_after_utc, lifetime)
 
 
 def needs_renewal(certificate: bytes, key: bytes, now: datetime) -> bool:
-    """Whether the certificate needs renewal: it is unreadable, does not match the key, or is past `renewal_time`."""
+    """Whether the certificate is unreadable, does not match the key, is not valid yet, or is past `renewal_time`."""
     try:
         parsed = x509.load_pem_x509_certificate(certificate)
-        return parsed.public_key() != _load_key(key).public_key() or now >= renewal_time(parsed)
+        return parsed.public_key() != _load_key(key).public_key() or _is_due(parsed, now)
     except (ValueError, InvalidRequest):
         return True
 

@@ -193,7 +193,7 @@ def bundle_files(bundle: HostBundle, etc: Path, servers: Sequence[ListedServer] 
     members = tuple(map(host_of, servers)) or bundle.orchestrators
     voters = voters_for(bundle.name, servers) or bundle.orchestrators
     owners = {"login": "bgplb" if bundle.role == "orchestrator" else "root", "member": "etcd"}
-    files = {"ca.pem": File(bundle.ca)}
+    files = {"ca.pem": File(bundle.ca, unit="etcd" if bundle.member else "")}  # etcd reads it only at its start
     for field, name, pair in bundle.pairs():
         files[f"{name}.pem"] = File(pair.cert)
         files[f"{name}.key"] = File(pair.key, owners.get(field, "root"), secret=True)

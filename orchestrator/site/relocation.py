@@ -40,7 +40,7 @@ def relocate(etc: Path, old: Server, new: ControlHost, now: datetime, days: int)
     if record := install.read_record(etc):
         units = {unit for name, unit in _RESTARTS.items() if etc / name in texts}
         install.write_record(etc, replace(record, restart=tuple(sorted({*record.restart, *units}))))
-    with (pki := Folder(etc / PKI)).lock():
+    with (pki := Folder(etc / PKI, backdate=True)).lock():
         pki.issue(pki.authority(now, days), member_name(new.name), tuple(dict.fromkeys((new.address, new.public))))
     for path, text in texts.items():
         status = path.stat()

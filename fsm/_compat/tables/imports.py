@@ -288,6 +288,7 @@ IMPORTS: dict[str, str] = {
     "orchestrator.notify.sender": "orchestrator.notify.jobs:is_http",
     "orchestrator.notify.servers.settings": "orchestrator.intent.fields:ENDPOINT_RULE",
     "orchestrator.notify.servers.watch": "fsm.health.servers:REACHED",
+    "orchestrator.pki.folder": "orchestrator.pki.keys:renewal_time",
     "orchestrator.site.backup.create": "orchestrator.site.backup.outside:outside_paths orchestrator.site.backup.restore:PROGRESS orchestrator.site.shared.folders:BASE_FILE orchestrator.site.shared.replicator:SNAPSHOT_FILE",
     "orchestrator.site.description": "orchestrator.config.problems:refuse",
     "orchestrator.site.etcd.growth": "orchestrator.site.description:Decider orchestrator.store.etcd.cluster:serves orchestrator.store.etcd.login:Login",

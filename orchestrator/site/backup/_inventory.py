@@ -8,6 +8,7 @@ from fnmatch import fnmatchcase
 from pathlib import PurePosixPath
 
 from orchestrator.config._etcd_service import BUNDLED, ETC, HOST
+from orchestrator.daemon import _renewal_state
 from orchestrator.intent import shared
 from orchestrator.notify.servers._providers.hook import FOLDER as HOOKS
 from orchestrator.site import firewall
@@ -41,6 +42,7 @@ LOCAL_FILES = (
     firewall.CLOSED_FILE,
     "suspended",
     PROGRESS,
+    _renewal_state.FILE,
 )
 """Within the configuration directory."""
 STATE_FILES = (

@@ -24,7 +24,7 @@ def issue_certificates(
     connected: first all members get certificates with one shared common name, then they require that name of peers.
     Raises ConfigError, OSError and ValueError.
     """
-    folder = Folder(pki)
+    folder = Folder(pki, backdate=True)
     check_members(description, pki, desired, folder.issued())
     state = next_state(read_state(pki), desired, folder.issued())
     write_state(pki, state)  # first: a member counts as added only while it has no certificate

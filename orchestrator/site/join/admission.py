@@ -9,6 +9,7 @@ from datetime import datetime
 from pathlib import Path
 
 import structlog
+from msgspec import structs
 
 from dataplane.errors import KernelError
 from dataplane.host.networks import host_networks
@@ -38,6 +39,7 @@ from orchestrator.site.server import LABEL_COMMAND, REGISTRY_DIR, Server, read_s
 from orchestrator.site.servers._exposures import site_exposures
 from orchestrator.site.servers.admission import admit_server
 from orchestrator.site.shared.transaction import latest_records
+from orchestrator.store._certificate_dates import EARLIEST, TIMELESS_DAYS
 from orchestrator.store.auth import ROOT
 from orchestrator.store.etcd.login import Tls
 
@@ -52,6 +54,11 @@ class Admission:
 
     async def process(self, request: JoinRequest) -> JoinReply:
         """Answer a request. Raises Denied; or ConfigError, OSError or StoreError for a fault of the server."""
+        reply = await self._answer(request)
+        ca = self._ca[0].decode() if reply.certificate or reply.certificates else ""
+        return structs.replace(reply, ca=ca, time_s=int(self._utc_now().timestamp()))
+
+    async def _answer(self, request: JoinRequest) -> JoinReply:
         applicant = None if request.server else read_csr(request.csr)
         if is_enabled(self._etc):  # a stranger must not get the lock for which all servers wait
             _deny_stranger(request, applicant, await latest_records(self._etc, self._ca[1]))
@@ -100,10 +107,14 @@ class Admission:
             member = Member(applicant.key, listed=compute, unlisted_until=now, compute=compute)
         access = self._access(server)
         if token is not None:
-            if name in records.gateways or name in _names_in_use(server) or await access.users(name):
+            taken = _names_in_use(server)
+            if name in records.returning and not member.compute and name in _listed_gateways(server):
+                member.listed = True
+                taken.discard(name)
+            if name in records.gateways or name in taken or await access.users(name):
                 fix = f"choose another with --name, or run 'bgplb gateway remove {name}' on the server"
                 raise Denied(f"the name {name} is taken; {fix}")
-            if not member.compute:
+            if not member.listed:
                 edit_group(server.manifests, server.group, name, member=True, dry_run=True)
         hosts = [host.model_dump(exclude_defaults=True) for host in server.all_hosts]
         needs_ranges = not member.compute and (request.dry_run or token is not None)
@@ -116,6 +127,7 @@ class Admission:
                 structlog.get_logger().info("tunnel ranges changed", gateway=name, ranges=changed)
             token.used_by.append(name)
             records.gateways[name] = member
+            records.returning = [each for each in records.returning if each != name]
             self._registry.save(records)
         if member.unlisted_until is None:
             member.unlisted_until = self._utc_now() + LIFETIME
@@ -127,13 +139,13 @@ class Admission:
             self._registry.save(records)
         joined = "compute node joined" if member.compute else "gateway joined"
         structlog.get_logger().info(joined if token else "certificate renewed", gateway=name)
-        certificate = self._authority().certify(user_of(name, member.key), applicant.public_key)
+        certificate = self._authority().certify(user_of(name, member.key), applicant.public_key, request.previous)
         servers = [each.model_dump() for each in server.servers]
         return JoinReply(hosts, certificate, servers=servers, compute=member.compute)
 
     def _access(self, server: Server) -> EtcdAccess:
         """Return etcd access as root, with a certificate that exists only in memory."""
-        root = Authority(CA, self._utc_now(), 1, self._ca).issue(ROOT, ROOT)
+        root = Authority(CA, EARLIEST, TIMELESS_DAYS, self._ca).issue(ROOT, ROOT)
         tls = Tls(self._ca[0], root[f"{ROOT}.pem"].encode(), root[f"{ROOT}.key"].encode())
         section = etcd_section(server.etcd_hosts, self._etc, ROOT, server.name)
         return EtcdAccess(section["endpoints"], self._clock, tls)
@@ -178,6 +190,10 @@ def _ranges(server: Server, avoid: Sequence[str]) -> tuple[dict[str, str], dict[
     others = (address_plan.ranges_of(each) for each in intent.edge_gateways if each is not group)
     taken += [prefix for ranges in others for prefix in ranges.values()]
     return before, address_plan.avoid_overlaps(before, taken)
+
+
+def _listed_gateways(server: Server) -> set[str]:
+    return {name for group in valid_manifests(server.manifests).edge_gateways for name in group.gateways}
 
 
 def _names_in_use(server: Server) -> set[str]:

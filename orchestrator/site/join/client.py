@@ -41,6 +41,8 @@ from orchestrator.site.join.protocol import (
 CONNECT_TIMEOUT_S, REQUEST_TIMEOUT_S = 10.0, 60.0
 """Timeouts of the TCP connect, and of a whole request, which includes the start of the socket-activated server."""
 HEAD_START_S = 0.5
+_NO_CHECK_TIME = 0x200000
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not name."""
 _MAX_REPLY_BYTES = 4 << 20
 """From a verified server, which may list thousands of exposures."""
 
@@ -109,7 +111,7 @@ class JoinClient:
         except aiohttp.ClientConnectorCertificateError as error:
             reason = getattr(error.certificate_error, "verify_message", "invalid")
             text = f"{self} failed verification against the site's CA ({reason}), so nothing was sent"
-            raise Denied(f"{text}; check the address and both hosts' clocks") from error
+            raise Denied(f"{text}; check the address, or join again if the site has new keys") from error
         except (aiohttp.ClientError, OSError) as error:
             text = f"no bgplb server answers at {self._authority} ({describe_error(error)})"
             raise Unreachable(f"{text}; check the address, and 'journalctl -u bgplb-join' there") from error
@@ -158,7 +160,12 @@ async def first_reachable(servers: Iterable[JoinClient]) -> JoinClient:
 
 
 def _verifying(ca: str) -> ssl.SSLContext:
+    """Verify signature and name, but no dates: a host with a wrong clock or an ended CA comes here for its repair.
+
+    The endpoint's key exists only beside the CA's, so whoever had an expired one could sign a new one.
+    """
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.verify_flags |= _NO_CHECK_TIME
     tls.minimum_version, tls.hostname_checks_common_name = ssl.TLSVersion.TLSv1_3, False
     tls.load_verify_locations(cadata=ca)
     return tls

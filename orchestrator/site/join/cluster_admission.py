@@ -50,8 +50,10 @@ class ClusterAdmission:
         self._registry.save(self._records)
         await access.set_cluster_users(cluster.users())  # all of them, because etcd may have been restored
         structlog.get_logger().info("cluster logins issued", users=users)
-        keys = (applicant.public_key for _, applicant in applicants)
-        certificates = [authority.certify(user, public_key) for user, public_key in zip(users, keys, strict=True)]
+        certificates = [
+            authority.certify(user, applicant.public_key, login.previous)
+            for user, (_, applicant), login in zip(users, applicants, request.logins, strict=True)
+        ]
         group = group_manifest(self._server, new_tunnel(self._server.tunnel_port))
         return JoinReply(hosts, certificates=certificates, group=group)
 

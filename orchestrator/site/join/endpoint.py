@@ -30,6 +30,7 @@ from orchestrator.site.join.protocol import (
     JoinReply,
     JoinRequest,
 )
+from orchestrator.store._certificate_dates import TIMELESS_DAYS
 from orchestrator.store.port import StoreError
 
 WINDOW_S, MAX_REQUESTS_PER_WINDOW = 10.0, 30
@@ -38,13 +39,13 @@ MAX_OPEN, MAX_OPEN_PER_SOURCE, MAX_SOURCES = 128, 16, 4096
 HANDSHAKE_TIMEOUT_S, CONNECTION_TIMEOUT_S = 10.0, 45.0
 IDLE_TIMEOUT_S = WINDOW_S
 """Not below WINDOW_S, because the request counters end with the process."""
-CERTIFICATE_DAYS = 7
-"""Longer than the unit's RuntimeMaxSec."""
+CERTIFICATE_DAYS = TIMELESS_DAYS
+"""Gateways up to 0.6.0 check its dates, by a clock that may be wrong."""
 
 
 def server_context(ca: bytes, ca_key: bytes, now: datetime) -> ssl.SSLContext:
     """Return TLS settings with a new certificate for the endpoint. Its key never reaches a disk."""
-    authority = Authority(CA, now, CERTIFICATE_DAYS, (ca, ca_key))
+    authority = Authority(CA, now, CERTIFICATE_DAYS, (ca, ca_key), backdate=True)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     with os.fdopen(os.memfd_create("join"), "w") as file:

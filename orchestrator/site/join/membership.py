@@ -1,7 +1,7 @@
 """What a gateway that joined by token keeps: the server's address, its name, its key and the site's CA."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -28,6 +28,7 @@ from orchestrator.store.known_members import KnownMembers
 from orchestrator.store.secret_files import read_secret
 
 FILE = "membership.yaml"
+_MAX_CERTIFICATE_CHARS = 2048
 
 
 class _MembershipFile(Section):
@@ -44,6 +45,8 @@ class Membership:
     name: str
     ca: str
     key: str
+    certificate: str = field(default="", compare=False)
+    """The installed one, if any."""
 
     @classmethod
     def read(cls, etc: Path) -> "Membership | None":
@@ -52,7 +55,11 @@ class Membership:
             return None
         saved = load(etc / FILE, _MembershipFile)
         ca, key = atomic_file.read(etc / "ca.pem"), read_secret(etc / f"{USER}{saved.name}.key")
-        return cls(JoinClient(saved.server, saved.port), saved.name, ca.decode(), key.decode())
+        try:
+            certificate = atomic_file.read(etc / f"{USER}{saved.name}.pem").decode("ascii", "ignore")
+        except OSError:  # the next renewal replaces it
+            certificate = ""
+        return cls(JoinClient(saved.server, saved.port), saved.name, ca.decode(), key.decode(), certificate)
 
     @property
     def certificate_file(self) -> str:
@@ -72,7 +79,11 @@ class Membership:
     ) -> JoinReply:
         """Ask the server for a certificate, and verify it. Raises Denied and Unreachable."""
         key, proof = self.key.encode(), (token.id, token.secret) if token else ("", "")
-        request = JoinRequest(make_csr(self.name, key), *proof, dry_run, avoid=avoid, compute=compute)
+        # A damaged file must not make the request too large.
+        previous = self.certificate.replace("\0", "")[:_MAX_CERTIFICATE_CHARS]
+        request = JoinRequest(
+            make_csr(self.name, key), *proof, dry_run, avoid=avoid, compute=compute, previous=previous
+        )
         reply = await self.server.join(self.ca, request)
         if not dry_run:
             try:

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, Literal
 
@@ -16,7 +17,8 @@ from cryptography.x509.oid import NameOID
 
 from fsm.records.forwarding import PortMapping
 from orchestrator.config.sections import NODE_NAME
-from orchestrator.pki.keys import USER, node_csr
+from orchestrator.pki.authority import LIFETIME
+from orchestrator.pki.keys import USER, expiry_of, node_csr
 
 SERVER_NAME = "join.bgplb.invalid"
 """The DNS name in the endpoint's certificate. No other certificate has it, so no member can pose as the endpoint."""
@@ -70,6 +72,8 @@ class LoginRequest(msgspec.Struct, frozen=True):
     role: Literal["orchestrator", "node"]
     name: str
     csr: str
+    previous: str | None = None
+    """As in a `JoinRequest`."""
 
 
 class JoinRequest(msgspec.Struct, frozen=True):
@@ -90,6 +94,8 @@ class JoinRequest(msgspec.Struct, frozen=True):
     """From a new server of 0.6.0 or later: the version of its etcd."""
     wants_exposures: bool = False
     """From a new server that can read a reply longer than MAX_BODY_BYTES."""
+    previous: str | None = None
+    """The host's certificate, or "" if it has none. Hosts up to 0.6.0 omit it, and must get no backdated one."""
 
 
 class _Exposures(msgspec.Struct, frozen=True):
@@ -120,6 +126,15 @@ class JoinReply(msgspec.Struct, frozen=True):
     """Whether the host is a compute node. A server that does not know that role never sets it."""
     exposures: _Exposures | None = None
     """For a server's dry run that asks for them. None from a release before 0.6.0."""
+    ca: str = ""
+    time_s: int | None = None
+    """The CA's certificate, which may have been extended, and the server's Unix time. Both are absent up to 0.6.0."""
+
+    def _server_time(self) -> datetime:
+        """Return the time by which etcd judges the certificates in this reply."""
+        if self.time_s is None:
+            return expiry_of(self.certificate or self.certificates[0]) - LIFETIME
+        return datetime.fromtimestamp(self.time_s, UTC)
 
 
 @dataclass(frozen=True, slots=True)

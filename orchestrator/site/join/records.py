@@ -93,6 +93,8 @@ class Records(msgspec.Struct):
     gateways: dict[str, Member] = {}
     revoked: list[str] = []
     cluster: Cluster | None = None
+    returning: list[str] = []
+    """The members from before `restore --new-keys`. They may join again, although the manifests have their names."""
 
     def etcd_users(self) -> dict[str, str]:
         """Map the etcd user of each joined gateway, and of the cluster's daemons, to its etcd role."""

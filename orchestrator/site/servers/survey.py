@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from orchestrator.client.environment import Environment
+from orchestrator.client.errors import BgplbError
 from orchestrator.config.servers import ListedServer, read_servers
 from orchestrator.pki.crl import revoked_serials
 from orchestrator.site.description import host_of
@@ -17,6 +18,7 @@ from orchestrator.site.servers.roster import Entry, Roster, StoredRoster, _Later
 from orchestrator.site.shared.transaction import read_ca_key
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.cluster import ClusterMember
+from orchestrator.store.etcd.login import Credentials
 from orchestrator.store.port import StoreError
 
 ATTEMPT_S, CALL_S = 1.5, 2.0
@@ -62,11 +64,25 @@ class Surveyor:
         if self._stores.keys() != set(urls.values()):
             await self.aclose()
             self._stores = {
-                each: EtcdStore([each], self._env.clock, self._tls, attempt_timeout_s=ATTEMPT_S, call_timeout_s=CALL_S)
+                each: EtcdStore(
+                    [each],
+                    self._env.clock,
+                    self._tls,
+                    attempt_timeout_s=ATTEMPT_S,
+                    call_timeout_s=CALL_S,
+                    reload=self._reload,
+                )
                 for each in urls.values()
             }
         await asyncio.gather(*(self._ask(name, self._stores[each], found) for name, each in urls.items()))
         return found
+
+    def _reload(self, previous: Credentials) -> Credentials:
+        """A server that was off for long starts with an expired certificate or CA, which is renewed soon after."""
+        try:
+            return Credentials(root_access(self._env).tls)
+        except BgplbError:
+            return previous
 
     async def aclose(self) -> None:
         await asyncio.gather(*(each.close() for each in self._stores.values()))

@@ -69,7 +69,7 @@ def write_root_login(plan: SitePlan, description: Path) -> None:
 
 
 def _issue_certificates(env: SetupEnv, plan: SitePlan, description: Path, pki: Path) -> None:
-    folder, desired = Folder(pki), plan.certificates()
+    folder, desired = Folder(pki, backdate=True), plan.certificates()
     with folder_errors(pki), folder.lock():
         if not (pki / f"{CA}.pem").exists():
             folder.create_ca(utc_now(env), CA_DAYS)

@@ -20,8 +20,10 @@ from orchestrator.config.files import load
 from orchestrator.config.node_agent import Lan, NodeAgentConfig
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.servers import ListedServer
+from orchestrator.daemon._renewal_state import RenewalState
 from orchestrator.daemon.admin_client import pending_standby_reason
 from orchestrator.daemon.container import RESET, in_container
+from orchestrator.pki._extension import longer_ca
 from orchestrator.pki.keys import new_key
 from orchestrator.site import address_plan, firewall, install, local_network, preflight, systemd
 from orchestrator.site.description import ControlHost
@@ -221,6 +223,7 @@ async def _enrol(
         if saved is None:
             install.uninstall(env.etc)
         raise
+    member = replace(member, ca=longer_ca(member.ca, reply.ca))
     if saved is None and len(reply.orchestrators) > 1 and not (reply.servers or compute):
         env.report(f"next, on the server: {DISTRIBUTE_MANIFESTS}")
     fields = {"schema": 1, "name": member.name, "role": "node-agent", "orchestrators": reply.orchestrators, "lan": lan}
@@ -231,6 +234,7 @@ async def _enrol(
         agent = files["node-agent.yaml"]
         files["node-agent.yaml"] = agent._replace(text=agent.text + as_yaml(extra))
     restart = await install_files(env, bundle, files)
+    RenewalState().save(env.etc)
     path = env.etc / "node-agent.yaml"
     if allowed_targets and load(path, NodeAgentConfig).allowed_targets != allowed_targets:
         text = f"--allow-target has no effect, because {path} was modified locally"

@@ -14,7 +14,7 @@ from orchestrator.config._etcd_service import BUNDLED, etcd_service
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.files import load
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.daemon import log
+from orchestrator.daemon import _renewal_state, log
 from orchestrator.daemon.container import GUIDE, RESET, in_container
 from orchestrator.daemon.network_lock import LOCK_FILE
 from orchestrator.intent.shared import ENABLED_FILE
@@ -118,7 +118,7 @@ def _delete(env: SetupEnv, has_etcd: bool, is_server: bool) -> None:
     for folder in folders:
         with suppress(FileNotFoundError):
             shutil.rmtree(folder)
-    names = VERSIONS_FILE, receivers.FILE, dns_settings.FILE, page.FILE, servers.FILE, ENABLED_FILE
+    names = VERSIONS_FILE, receivers.FILE, dns_settings.FILE, page.FILE, servers.FILE, ENABLED_FILE, _renewal_state.FILE
     for file in (LOCK_FILE, *(env.etc / name for name in names), *env.etc.glob(_conflicts.COPIES)):
         file.unlink(missing_ok=True)
     install.uninstall(env.etc)

@@ -3,7 +3,6 @@
 import hmac
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from datetime import UTC, datetime
 from pathlib import Path
 
 from cryptography.hazmat.primitives import hashes, serialization
@@ -20,6 +19,7 @@ from orchestrator.site.join.access import KEYS
 from orchestrator.site.server import SITE_FILE, read_server
 from orchestrator.site.shared import history
 from orchestrator.site.shared.folders import Files, ManifestFolder, RecordFolder
+from orchestrator.store._certificate_dates import EARLIEST, TIMELESS_DAYS
 from orchestrator.store.auth import ROOT
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.login import Tls
@@ -36,11 +36,11 @@ class Overtaken(StoreError):
 
 
 def connect(env: Environment, ca_key: bytes) -> Store:
-    """Open etcd as root, with a certificate for one day that exists only in memory. Raises ConfigError and OSError."""
+    """Open etcd as root, with a certificate that exists only in memory. Raises ConfigError and OSError."""
     if (server := read_server(env.etc)) is None:
         raise Refused(f"{env.etc / SITE_FILE} does not describe a server")
-    ca, now = (env.etc / "ca.pem").read_bytes(), datetime.fromtimestamp(env.wall_ms() / 1000, UTC)
-    root = Authority(CA, now, 1, (ca, ca_key)).issue(ROOT, ROOT)
+    ca = (env.etc / "ca.pem").read_bytes()
+    root = Authority(CA, EARLIEST, TIMELESS_DAYS, (ca, ca_key)).issue(ROOT, ROOT)
     tls = Tls(ca, root[f"{ROOT}.pem"].encode(), root[f"{ROOT}.key"].encode())
     endpoints = list(endpoints_from(server.name, server.etcd_hosts).values())
     return EtcdStore(endpoints, env.clock, tls, attempt_timeout_s=ATTEMPT_TIMEOUT_S, call_timeout_s=CALL_TIMEOUT_S)

@@ -463,7 +463,12 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "alone": unchecked,
         "at_ms": timestamp,
     },
-    Identity: {"public_key": public_key, "lan_address": address, "sync_certificate": certificate},
+    Identity: {
+        "public_key": public_key,
+        "lan_address": address,
+        "sync_certificate": certificate,
+        "certificate_ends_ms": timestamp,
+    },
     Outage: {"cause": text, "start_ms": timestamp, "end_ms": timestamp, "duration_ms": number},
     Overloads: {"periods": tuple_of(nested(Overload), 1000)},
     Gaps: {"periods": tuple_of(nested(Outage), 1000)},

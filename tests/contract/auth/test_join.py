@@ -28,6 +28,7 @@ from orchestrator.pki.crl import read_crl
 from orchestrator.pki.keys import build_csr, expiry_of, new_key, node_csr
 from orchestrator.site import install
 from orchestrator.site.description import ControlHost, Join
+from orchestrator.site.etcd import _ca_reload
 from orchestrator.site.etcd.settings import CRL_FILE, ENV_FILE, crl_setting
 from orchestrator.site.generate import read
 from orchestrator.site.host_bundle import File, crl_file
@@ -349,6 +350,26 @@ async def test_gateway_renews_its_certificate_after_half_its_lifetime(
         await site.store(new, host.key).get(KEYS.meta)
 
 
+@pytest.mark.parametrize("months", [-11, 11])
+async def test_gateway_replaces_a_ca_that_its_clock_rejects(site: Site, tmp_path: Path, months: int) -> None:
+    host, now = site.host(f"ca{months}"), datetime.now(UTC)
+    await host.request(await site.token())
+    invalid = Authority("bgplb-ca", now + timedelta(days=months * 30), 100, (None, site.key)).pem
+    install.apply_change(tmp_path, install.plan_change(tmp_path, host.name, replace(host, ca=invalid).files()))
+    await site.run("renew", etc=tmp_path)
+    assert (tmp_path / "ca.pem").read_bytes() == site.ca
+    await site.store((tmp_path / host.certificate_file).read_text(), host.key).get(KEYS.meta)
+
+
+async def test_one_server_at_a_time_restarts_etcd_and_only_while_all_serve(site: Site, monkeypatch) -> None:
+    env, closed = reporting(Environment(etc=site.etc)), site.enter_context(socket.socket())
+    closed.bind((HOST, 0))
+    access, (up,) = _ca_reload.root_access(env), site.etcd.endpoints
+    for other, has_turn in ((f"https://{HOST}:{closed.getsockname()[1]}", False), (up, True), (up, False)):
+        monkeypatch.setattr(_ca_reload, "root_access", lambda _, other=other: replace(access, endpoints=[up, other]))
+        assert await _ca_reload.take_turn(env) == has_turn
+
+
 async def test_server_renews_certificates_without_an_etcd_restart(site: Site) -> None:
     before = site.files()
     assert "no certificate is due" in await site.run("renew", days=400)
@@ -356,7 +377,7 @@ async def test_server_renews_certificates_without_an_etcd_restart(site: Site) ->
     changed = {path for path, content in site.files().items() if content != before[path]}
     leaves = {path for path in before if path.suffix == ".pem" and path.stem != "ca"}
     assert changed == {*leaves, site.etc / install.RECORD_FILE}
-    await site.run("renew")  # the clock is right again, and the certificates are not valid yet
+    await site.run("renew")  # the clock is right again
     tls = ssl.create_default_context(cadata=site.ca.decode())
     tls.load_cert_chain(site.etc / "site/pki/root.pem", site.etc / "site/pki/root.key")
     _, writer = await asyncio.open_connection(HOST, int(site.etcd.endpoints[0].rpartition(":")[2]), ssl=tls)
