@@ -133,6 +133,7 @@ AREAS = {
     "publishing": _files("packages", "release"),
     "container": _labs("container docker"),
     "restore": _files("packages", "restore"),
+    "certificates": _files("packages", "ca_extension certificates"),
     "reboot": _files("packages", "reboot"),
     "servers": _files("packages", "dns three_servers"),
     "server-states": _files("packages", "server_states"),

@@ -10,10 +10,12 @@ from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config import servers
 from orchestrator.config.sections import UNIT_USER
+from orchestrator.pki._extension import extend_ca
 from orchestrator.pki.authority import LEAF_DAYS
 from orchestrator.pki.folder import renew_folder
 from orchestrator.site import firewall, install, local_network, preflight, systemd
 from orchestrator.site.backup import _host_files, archive
+from orchestrator.site.backup._new_keys import tunnel_key_file, with_new_keys
 from orchestrator.site.backup.restore import Progress, load_etcd, next_step, write_files
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors, folder_errors
@@ -54,11 +56,16 @@ def restore_server(
     options: ServerOptions,
     generation: str,
     reset: Callable[[], None] | None,
+    new_keys: bool = False,
 ) -> RunningServer:
     """Restore `backup`, or complete the interrupted restore of the file with this `digest`.
 
     `generation` is the new identity of etcd's content. `reset`, if given, removes the site on this host first.
+    With `new_keys`, the site gets another CA, and all other hosts must join again.
     """
+    old_key = tunnel_key_file(backup) if new_keys else None
+    if new_keys:  # with another digest, so that neither kind of restore continues the other
+        backup, digest = with_new_keys(backup, utc_now(env)), f"{digest} with new keys"
     step = "" if reset else next_step(env.etc, digest)
     saved, open_firewall = server_of(env.etc, backup.site()), options.open_firewall
     current = require_server(env) if step in ("services", "done") else saved
@@ -87,7 +94,7 @@ def restore_server(
         else:
             env.report(f"restoring {made}")
         if step in ("", "files"):
-            _write_files(env, backup, digest)
+            _write_files(env, backup, digest, old_key)
         server = move_server(env, current, location) if location else current
         set_up(env, server, units, None if step == "done" else fill_etcd)
         Progress(digest, "done").save(env.etc)
@@ -101,11 +108,13 @@ def _require_no_site(env: SetupEnv) -> None:
     require_unconfigured(env)
 
 
-def _write_files(env: SetupEnv, backup: archive.Backup, digest: str) -> None:
+def _write_files(env: SetupEnv, backup: archive.Backup, digest: str, old_key: Path | None = None) -> None:
     """Write the backup's files for this host's users. Certificates that have aged in the backup are renewed."""
     asyncio.run(systemd.create_users(UNIT_USER, systemd.JOIN_USER))
     Progress(digest).save(env.etc)
     write_files(env.etc, backup)
+    if old_key is not None:
+        old_key.unlink(missing_ok=True)
     server = require_server(env)
     if others := [each.name for each in server.servers if each.name != server.name]:
         remove_edges(server, others)
@@ -115,13 +124,14 @@ def _write_files(env: SetupEnv, backup: archive.Backup, digest: str) -> None:
         env.report("note: a single server has no state or drain, so those of the backup end, with their history")
     write_servers(env, ())
     with folder_errors(pki := env.etc / PKI):
-        list(renew_folder(pki, utc_now(env), LEAF_DAYS))
+        extend_ca(pki, utc_now(env))
+        list(renew_folder(pki, utc_now(env), LEAF_DAYS, backdate=True))
     for text in _host_files.restore(backup, env.etc):
         env.progress(f"warning: {text}")
     Progress(digest, "services").save(env.etc)
 
 
-def notes_after_restore(env: SetupEnv, server: Server) -> list[str]:
+def notes_after_restore(env: SetupEnv, server: Server, new_keys: bool = False) -> list[str]:
     """Return what the operator should check: the gateways that have access, and exposures on other addresses."""
     records = Registry(env.etc / REGISTRY_DIR).read()
     compute = {name for name, member in records.gateways.items() if member.compute}
@@ -132,6 +142,13 @@ def notes_after_restore(env: SetupEnv, server: Server) -> list[str]:
         "Any that joined after the backup must join again. "
         "Any that you removed after it has access again: remove it again."
     ]
+    if new_keys:
+        notes = [
+            "The CA and this server's keys are new. Replace the DNS credentials and the receivers' URLs yourself, and "
+            "make a new backup; see docs/certificates.md#replace-all-keys."
+        ]
+        if records.returning:
+            notes.append(f"These hosts trust the old CA until you reset them: {name_list(records.returning)}.")
     pools = () if server.kubernetes else valid_manifests(server.manifests).pools
     if foreign := {each.address for pool in pools for each in pool.port_mappings} - {"", *local_network.addresses()}:
         addresses = name_list(sorted(foreign))
