@@ -80,6 +80,15 @@ def test_another_backup_neither_continues_a_restore_nor_counts_as_restored(host,
     assert Progress.read(tmp_path) == Progress("same", step)
 
 
+@pytest.mark.parametrize("had_alias", [False, True])
+def test_a_forced_restore_keeps_the_name_etcd(host, monkeypatch, had_alias):
+    names = ["etcd"] * had_alias
+    monkeypatch.setattr(restore._alias, "exists", lambda: bool(names))
+    monkeypatch.setattr(restore._alias, "add", AsyncMock(side_effect=lambda: names.append("etcd")))
+    run(host, reset=names.clear)
+    assert names == ["etcd"] * had_alias
+
+
 @pytest.mark.parametrize(("had_rules", "asked"), [(False, False), (False, True), (True, False)])
 def test_a_forced_restore_checks_the_host_resets_it_and_runs_every_step(host, tmp_path, had_rules, asked):
     def reset():
