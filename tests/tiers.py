@@ -134,6 +134,7 @@ AREAS = {
     "container": _labs("container docker"),
     "restore": _files("packages", "restore"),
     "certificates": _files("packages", "ca_extension certificates"),
+    "lasting-faults": _files("packages", "lasting_faults"),
     "reboot": _files("packages", "reboot"),
     "servers": _files("packages", "dns three_servers"),
     "server-states": _files("packages", "server_states"),

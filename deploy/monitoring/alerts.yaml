@@ -16,7 +16,9 @@ groups:
           summary: "{{ $labels.pool }} has no service: its traffic goes to {{ $labels.gateway }}, which does not answer"
       - alert: BgplbPoolUnserved
         # BgplbStranded pages for that state, and without a delay.
-        expr: max by (pool, type) (bgplb_pool_unserved{type!="Stranded"}) == 1
+        expr: >-
+          max by (pool, type) (bgplb_pool_unserved{type!="Stranded"}) == 1
+          unless on (pool, type) (bgplb_pool_unserved{type=~"ServiceDown|NoLocalEndpoints"} and on (pool) bgplb_pool_optional)
         for: 5s
         labels: {severity: page}
         annotations:

@@ -18,9 +18,8 @@ def _fault(
     *,
     severity: Level = Level.DEGRADED,
     breaks: tuple[Part, ...] = (),
-    service_off: bool = False,
 ) -> tuple[str, Problem]:
-    return code, Problem(meaning, fix, severity=severity, breaks=breaks, service_off=service_off)
+    return code, Problem(meaning, fix, severity=severity, breaks=breaks)
 
 
 _outage = partial(_fault, severity=Level.OUTAGE)
@@ -148,7 +147,6 @@ class FaultKind(Declaration):
         "return-route",
         "A service does not reply via the session address (docs/client-addresses.md#the-check).",
         "start that host, and run there the script that 'bgplb expose routes HOST' prints",
-        service_off=True,
     )
     OUTDATED_SCRIPT = _note(
         "outdated-script",
@@ -159,7 +157,6 @@ class FaultKind(Declaration):
         "outbound-route",
         "An outbound host does not route via the session address (docs/outbound.md).",
         "start that host, and run there the script that 'bgplb expose routes HOST' prints",
-        service_off=True,
     )
     OUTBOUND_SOURCE = _fault(
         "outbound-source",

@@ -41,7 +41,8 @@ class Part(Enum):
     HEARTBEATS = auto()
     EDGE_AGENT = auto()  # a group's
     STANDBYS = auto()  # a group's
-    ALL_TUNNELS = auto()  # an edge's
+    ALL_TUNNELS = auto()  # an edge's, like the following
+    SERVER = auto()
     LINE = auto()  # a gateway's, like the following
     SESSION = auto()
     FORWARDING = auto()
@@ -74,8 +75,6 @@ class Problem(NamedTuple):
     """It usually ends or gets worse within seconds, so a notification waits longer."""
     topic: str = ""
     """Replaces the code in a problem's ID, so that the stages of one failure are one problem."""
-    service_off: bool = False
-    """A service or its host that is switched off gives this problem, so it is no fault of an optional pool."""
 
 
 UNLISTED = Problem("This version does not know the code.")

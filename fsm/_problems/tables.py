@@ -31,13 +31,16 @@ _outage = partial(Problem, severity=Level.OUTAGE)
 _blocking = partial(_outage, blocks=True, breaks=(Part.SERVICE,))
 _failed_owner = partial(_outage, layer=Layer.CONSEQUENCE, causes=OWNER, breaks=(Part.SERVICE,))
 _consequence = partial(Problem, layer=Layer.CONSEQUENCE)
-_silent_edge = partial(Problem, layer=Layer.EDGE, causes=(Part.HEARTBEATS,), breaks=(Part.EDGE_AGENT, Part.SERVICE))
+_silent_edge = partial(
+    Problem, layer=Layer.EDGE, causes=(Part.HEARTBEATS,), breaks=(Part.EDGE_AGENT, Part.SERVICE), topic="ServerDown"
+)
 _failed_check = partial(Problem, causes=(Part.CHECK, Part.CHECKS), breaks=(Part.STANDBY,), transient=True)
 _gateway = partial(
     Problem,
     layer=Layer.GATEWAY,
     text="{brief}: {detail}",
     brief="gateway {host} is {state}",
+    topic="GatewayDown",
     causes=(Part.LINE, Part.EDGE_AGENT, Part.SESSION, Part.FORWARDING, Part.LAN),
     breaks=(Part.SERVICE, Part.READINESS, Part.STANDBYS, Part.CHECKS),
 )
@@ -53,7 +56,7 @@ REASONS = {
         layer=Layer.EDGE,
         text="{brief}; {detail}",
         brief="server {host} is down: no gateway hears it",
-        breaks=(Part.ALL_TUNNELS,),
+        breaks=(Part.ALL_TUNNELS, Part.SERVER),
     ),
     "ServerFaulty": Problem(
         "A server fails a port that another serves.", layer=Layer.PROBE, text="server {host}: {detail}"
@@ -126,7 +129,9 @@ REASONS = {
         brief="etcd refuses the orchestrator",
         breaks=(Part.LEADER, Part.HEARTBEATS),
     ),
-    "EtcdMemberDown": Problem("An etcd member is silent.", layer=Layer.ETCD, text="etcd {member} does not answer"),
+    "EtcdMemberDown": Problem(
+        "An etcd member is silent.", layer=Layer.ETCD, text="etcd {member} does not answer", causes=(Part.SERVER,)
+    ),
     "OrchestratorNotReporting": Problem(
         "An orchestrator sends no heartbeats.",
         layer=Layer.ORCHESTRATOR,

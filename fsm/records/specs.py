@@ -189,6 +189,8 @@ class PoolSpec:
     """Whether it uses the same gateway as other pools with the same backend."""
     spread: int = 1
     """Into how many shards its clients are divided; see `fsm.shards`."""
+    optional: bool = False
+    """Its service may be off without that being a fault."""
 
     def as_declared(self) -> "PoolSpec":
         """Return the spec without `services` and the port mappings that were derived from them."""

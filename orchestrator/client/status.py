@@ -13,7 +13,7 @@ from orchestrator.client.sources import fetch_document, read_keys, require_reada
 from orchestrator.status.document import PoolStatus, RawStatus, Status
 from orchestrator.status.legacy import upgraded
 from orchestrator.status.shards import by_shard
-from orchestrator.status.verdict import with_verdict
+from orchestrator.status.verdict import verdict, with_verdict
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig
@@ -27,9 +27,11 @@ def fetch_status(env: Environment, pool: str | None, config: Path | None, socket
     """Fetch the site's status from etcd or a daemon, and add its overall health as `verdict`. Raises BgplbError."""
     document = fetch_document(env, config, socket, {"cmd": "status"}, partial(_read, env), prefer_cache=True)
     status = upgraded(require_readable(document, pool))
-    if pool is not None:
-        _filter_to_pool(status, pool)
-    return with_verdict(status)
+    if pool is None:
+        return with_verdict(status)
+    _filter_to_pool(status, pool)
+    required = [each | {"optional": False} for each in status["pools"]]  # the question is whether this one is served
+    return {**status, "verdict": verdict(status | {"pools": required})}
 
 
 def wait_for_pool(

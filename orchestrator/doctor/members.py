@@ -10,6 +10,7 @@ from fsm._problems import default_fix
 from fsm.text import name_list
 from orchestrator.doctor.files import EXPIRY_WARNING_DAYS
 from orchestrator.doctor.finding import Finding, Severity, fail, ok, warn
+from orchestrator.status._problem_list import acknowledged_notes, acknowledgement, warning_id
 from orchestrator.status.document import DaemonStatus, ReasonCode, Status
 from orchestrator.status.incidents import Incident, Layer, Reason
 from orchestrator.status.units import count
@@ -31,11 +32,13 @@ def check_all_hosts(status: Status, now_ms: int) -> Iterator[Finding]:
     if verdict["word"] == "OK":
         yield ok("pools", verdict["text"])
     for warning in status.get("warnings", ()):
-        yield (fail if warning["urgent"] else warn)(warning["host"], warning["detail"], warning["fix"])
+        is_fault = warning["urgent"] and not acknowledgement(status, [warning_id(warning)])
+        yield (fail if is_fault else warn)(warning["host"], warning["detail"], warning["fix"])
     found = incidents(status) if verdict["reasons"] else []
     yield from (_finding(each) for each in found if each.cause.code != ReasonCode.HOST_WARNING)  # listed above
     reasons = (reason for each in found for reason in (each.cause, *each.consequences))
     gone = {reason.host for reason in reasons if reason.layer is Layer.DEAD_GATEWAY}
+    yield from (ok("note", note) for note in acknowledged_notes(verdict.get("problems", ())))
     if status.get("pools"):
         yield from (ok("note", note) for note in pool_notes(status))
     agents = status.get("agents", [])  # absent in the status of older daemons

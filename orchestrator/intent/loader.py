@@ -100,6 +100,7 @@ class Intent:
         encoded = encoded.replace(b',"check_interval_s":2}', b"}").replace(b',"host_backends":{}', b"")
         encoded = encoded.replace(b',"tls":false,"verify_certificate":false', b"")
         encoded = encoded.replace(b',"shared_ports":[],"services":null', b"").replace(b',"backend_affinity":true', b"")
+        encoded = encoded.replace(b',"optional":false', b"")
         encoded = encoded.replace(b',"spread":1}', b"}").replace(b',"decided_by":"leader"', b"")
         encoded = encoded.replace(b',"assigned_ms":0', b"")
         # No manifest sets this field, and replicas of earlier versions hash the specs without it.

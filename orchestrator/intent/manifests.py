@@ -81,6 +81,7 @@ class EIPPool(Manifest):
             backend_affinity=spec.backend_affinity,
             outbound=spec.outbound_record(),
             label=spec.label,
+            optional=spec.optional,
             spread=spec.spread,
         )
 

@@ -343,6 +343,7 @@ class EIPPoolSpec(Manifest):
     )
     gateway_ref: Name = setting(..., "Name of the EdgeGateway", allowed=NAME_RULE)
     label: PoolLabel = setting("", "What status and notifications call the pool's service", allowed=LABEL_RULE)
+    optional: bool = flag(False, "The pool's service may be off: status shows that, but stays OK")
     auto_assign: bool = flag(False, "Services that name no pool may get addresses of this one")
     avoid_buggy_ips: bool = flag(False, "Leave out IPv4 addresses that end in .0 or .255", alias="avoidBuggyIPs")
     excluded: Annotated[tuple[Entry, ...], Field(strict=False), Keyed()] = setting(

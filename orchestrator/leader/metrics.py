@@ -83,6 +83,7 @@ class ReplicaSnapshot:
     policy_states: Mapping[str, int] = field(default_factory=dict)
     confirmed_gateways: Collection[str] = ()
     """The gateways that are observed to work."""
+    optional_pools: Collection[str] = ()
 
 
 def replica_metrics(source: ReplicaSnapshot) -> Iterator[Metric]:
@@ -99,6 +100,8 @@ def replica_metrics(source: ReplicaSnapshot) -> Iterator[Metric]:
     text = "Problems with manifests or with data in etcd; 'bgplb status' names them"
     yield gauge("problems", text, value=source.problems)
     yield from _pools(source)
+    text = "1 for a pool whose service may be off"
+    yield gauge("pool_optional", text, ("pool",), [((name,), 1) for name in source.optional_pools])
     states = [((str(state),), source.policy_states.get(state, 0)) for state in PolicyState]
     yield gauge("egress_policies", "Number of egress policies in each state", ("state",), states)
     text = "Always 1; the labels name the tenant of each inner address in bgplb_tenant_connections"

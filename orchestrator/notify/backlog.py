@@ -15,7 +15,8 @@ def combined_message(waiting: Sequence[Event]) -> dict[str, Any]:
         return combined
     missed = [message(event) for event in older]
     lines = [f"{each['event']['time'][:19].replace('T', ' ')} UTC {each['title']}" for each in missed]
-    event = message(replace(newest, moves=_latest_moves(waiting)))["event"]
+    kind = "change" if any(event.kind == "change" for event in older) else newest.kind
+    event = message(replace(newest, kind=kind, moves=_latest_moves(waiting)))["event"]
     return combined | {
         "message": "\n".join([combined["message"], "", "Earlier messages that could not be delivered:", *lines]),
         "event": event | {"missed": [each["event"] for each in missed]},

@@ -7,6 +7,7 @@ from math import inf
 from fsm._problems import NOT_READY, UNLISTED, condition_problem
 from fsm.shards import machine_name, pool_name
 from fsm.types import Health, PoolState
+from orchestrator.status._optional import without_pools_off
 from orchestrator.status._servers import FAILED, in_state, is_undecided
 from orchestrator.status.document import Status
 from orchestrator.status.labels import labels_of, whole_pools
@@ -84,15 +85,16 @@ class Observation:
 def observe(status: Status, reported: Snapshot, at_ms: int) -> Observation:
     """Reduce the status JSON to a snapshot. Stale data shows nothing new, so it keeps the facts last `reported`."""
     level = status["verdict"]["word"]
-    servers = () if level == Level.OK else tuple(in_state(status, *FAILED))
+    is_well = level == Level.OK and not any(each["urgent"] for each in status["verdict"].get("problems", ()))
+    servers = () if is_well else tuple(in_state(status, *FAILED))
     if not 0 <= status["store"]["age_ms"] <= STALE_CACHE_MS:
         return Observation(replace(reported, verdict=level, store_down=True, failed_servers=servers), status, at_ms)
     if status.get("unrenewed"):
         return Observation(replace(reported, verdict=level), status, at_ms)
-    failed = () if level == Level.OK else sorted({each["name"] for each in status["gateways"] if gateway_problem(each)})
+    failed = () if is_well else sorted({each["name"] for each in status["gateways"] if gateway_problem(each)})
     pools = (pool for pool in by_shard(status["pools"]) if pool["state"] != PoolState.TERMINATING)
     owners = {machine_name(pool["name"]): pool["owner"] for pool in pools if pool["owner"]}
-    unserved = tuple(sorted(whole_pools(unserved_pools(status), labels_of(status))))
+    unserved = tuple(sorted(whole_pools(unserved_pools(without_pools_off(status)), labels_of(status))))
     snapshot = Snapshot(
         level, owners, unserved, tuple(failed), failed_servers=servers, without_etcd=status.get("without_etcd", False)
     )
@@ -176,6 +178,10 @@ class Debouncer:
         """Forget the observations, because another orchestrator is reporting. A takeover needs no grace period."""
         self._last = self._worst = None
         self._grace.reset()
+
+    def is_settled(self, observation: Observation, reported: Snapshot, now_s: float) -> bool:
+        """Whether the site is as reported, and not expected to be coming up."""
+        return not (observation.snapshot.differs_from(reported) or self._grace.covers(observation, reported, now_s))
 
     def update(self, observation: Observation, reported: Snapshot, now_s: float, hold_s: float) -> Observation | None:
         """Take one observation, and return the one to report now, if any. `hold_s` comes from `hold_down_s`."""

@@ -10,7 +10,9 @@ from fsm._problems import REASONS
 from fsm.shards import machine_name, pool_name
 from fsm.text import name_list, printable
 from orchestrator.daemon.clock import iso
+from orchestrator.notify._problem_tracker import Item
 from orchestrator.notify.changes import Observation, Snapshot
+from orchestrator.status._optional import pools_off
 from orchestrator.status._servers import WORKING, in_state, with_server_reasons
 from orchestrator.status.document import MoveStatus
 from orchestrator.status.history import format_reason
@@ -48,7 +50,7 @@ class Move:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A settled change, or with `kind` "test" a test message. `id` is the same in every retry."""
+    """`kind` is "change", "problem" if only problems began or ended, "reminder" or "test". Retries keep the `id`."""
 
     id: str
     kind: str
@@ -76,6 +78,9 @@ class Event:
     """The unserved shards of those `unserved_pools` that are partly served."""
     failed_servers: tuple[str, ...] = ()
     recovered_servers: tuple[str, ...] = ()
+    begun: tuple[Item, ...] = ()
+    ended: tuple[Item, ...] = ()
+    lasting: tuple[Item, ...] = ()
 
 
 def _pools(subjects: Iterable[str]) -> tuple[str, ...]:
@@ -102,7 +107,8 @@ def change_event(observation: Observation, before: Snapshot, id_: str, orchestra
     no_longer_failed = set(before.failed_gateways).difference(now.failed_gateways)
     consequences = {text for incident in verdict.get("incidents", ()) for text in incident["consequences"]}
     named = set(_pools({*now.unserved, *before.unserved}.union(*groups.values())))
-    recovered = set(_pools(before.unserved)).difference(_pools(now.unserved)) & now.owners.keys()
+    recovered = set(_pools(before.unserved)).difference(_pools(now.unserved), pools_off(observation.status))
+    recovered &= now.owners.keys()
     recorded = machines.values() if observation.status.get("leader") else ()
     ended = {name for name in before.unserved if pool_name(name) in recovered}
     outages_ms = [x.get("last_outage_ms", 0) for x in recorded if ended & {x["name"], pool_name(x["name"])}]
@@ -149,7 +155,8 @@ def message(event: Event) -> dict[str, Any]:
     if len(moves) > MAX_MOVES_SHOWN:
         moves[MAX_MOVES_SHOWN:] = [f"and {len(moves) - MAX_MOVES_SHOWN} more moves: 'bgplb history'"]
     reasons = (f"  - {text}" if text in event.consequences else text for text in event.reasons)
-    lines = [*reasons, *moves, *_recoveries(event), event.summary]
+    facts, problems = [*reasons, *moves, *_recoveries(event)], _problem_lines(event)
+    lines = [*(facts + problems if event.kind == "change" else problems + facts), event.summary]
     if event.hold_down_s:
         lines.append(FLAPPING_MESSAGE.format(duration(event.hold_down_s * 1000)))
     was = f", was {event.previous_verdict}" if event.previous_verdict != event.verdict else ""
@@ -157,9 +164,25 @@ def message(event: Event) -> dict[str, Any]:
     return {
         "title": printable(f"bgplb {event.verdict or 'test'}: {_headline(event)}", MAX_TITLE),
         "message": "\n".join(printable(line, 1000) for line in lines),
-        "type": "info" if event.kind == "test" else _TYPES.get(event.verdict, "warning"),
+        "type": _type(event),
         "event": msgspec.to_builtins(event),
     }
+
+
+def _type(event: Event) -> str:
+    if event.kind == "test":
+        return "info"
+    has_notes = event.verdict == Level.OK and (event.begun or event.lasting)
+    return "warning" if has_notes else _TYPES.get(event.verdict, "warning")
+
+
+def _problem_lines(event: Event) -> list[str]:
+    lines = [f"new: {each.text}; fix: {each.fix}" for each in event.begun]
+    lines += [f"ended: {each.text}" for each in event.ended]
+    lines += [f"since {each.since[:10]}: {each.text}; fix: {each.fix}" for each in event.lasting]
+    if len(lines) > MAX_REASONS:
+        lines[MAX_REASONS:] = [f"and {len(lines) - MAX_REASONS} more: 'bgplb problem list'"]
+    return lines + ["'bgplb problem ack' stops the reminders."] * bool(event.lasting)
 
 
 def _recoveries(event: Event) -> list[str]:
@@ -170,7 +193,10 @@ def _recoveries(event: Event) -> list[str]:
 
 
 def _headline(event: Event) -> str:
-    """Return the cause, and what it did to the pools."""
+    """Return the cause, and what it did to the pools. If neither is news, return the problem that is."""
+    for prefix, items in (("", event.begun), ("ended: ", event.ended), ("reminder: ", event.lasting)):
+        if items and event.kind != "change":
+            return prefix + items[0].text + f", and {len(items) - 1} more" * (len(items) > 1)
     headline = "; ".join(filter(None, (event.cause, _effect(event))))
     return headline or next(iter([*event.reasons, *_recoveries(event), event.summary]))
 

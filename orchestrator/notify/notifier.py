@@ -15,13 +15,15 @@ import structlog
 from fsm.ports import Clock
 from fsm.text import name_list
 from orchestrator.daemon.clock import iso
-from orchestrator.notify import events, receivers
+from orchestrator.notify import _acknowledging, events, receivers
+from orchestrator.notify._announcer import MUTE_ENDED_MESSAGE as MUTE_ENDED_MESSAGE
+from orchestrator.notify._announcer import Announcer
 from orchestrator.notify.backlog import combined_message
-from orchestrator.notify.changes import FLAP_WINDOW_MS, SETTLE_S, Debouncer, Observation, hold_down_s, observe
+from orchestrator.notify.changes import SETTLE_S, Observation, observe
 from orchestrator.notify.jobs import TIMEOUT_S, Job, Result, Transport
 from orchestrator.notify.receivers import Receiver
 from orchestrator.notify.secret_file import SecretFile
-from orchestrator.notify.state import Delivery, QueuedEvent, Recipient, SharedState, State
+from orchestrator.notify.state import Delivery, Recipient, SharedState
 from orchestrator.status.document import Status
 from orchestrator.status.mute import Mute
 from orchestrator.status.verdict import Level
@@ -41,10 +43,8 @@ TEST_TIMEOUT_S = 8.0
 DRAIN_S = 3.0
 EARLY_PING_SHARE, MAX_EARLY_PING_S = 0.1, 30.0
 """Pings are early by this share of their interval, because a monitor with the same interval may allow no delay."""
-MUTE_ENDED_MESSAGE = "Notifications were muted until now."
 _MAX_FAILED_CHECKS = 3
 """After this many, a URL gets its messages unchecked."""
-_LEVELS = {str(Level.OK): "info", str(Level.OUTAGE): "error"}
 
 
 class Site(Protocol):
@@ -115,7 +115,7 @@ class Notifier:
         self._log = structlog.get_logger()
         self._receivers: dict[Receiver, _Progress] = {}
         self._file = SecretFile(file, receivers.parse, "receivers refused")
-        self._debouncer = Debouncer(clock.now())
+        self._announcer = Announcer(name, clock, new_id)
         self._leader_seen_s = self._next_poll_s = clock.now()
         self._healthy = self._stopping = False
         self.succeeds: Callable[[str], bool] = lambda _sender: False
@@ -156,7 +156,7 @@ class Notifier:
         if is_reporter := self._is_reporter():
             await self._poll_site()
         else:
-            self._debouncer.reset()
+            self._announcer.reset()
             self._healthy = False
         await self._state.save(etcd=self._site.store_is_current())
         if not self._stopping and (attempts := list(self._due_attempts(is_reporter))):
@@ -197,43 +197,17 @@ class Notifier:
             if self._state.value.sender != self._name and not self._site.leads():
                 self._may_be_cut_off = self._state.value.sender not in observation.snapshot.failed_servers
             self._healthy = observation.snapshot.verdict == Level.OK
-        state, now_ms = replace(self._state.value, sender=self._name), self._wall_ms()
+        now_ms = self._wall_ms()
+        self._state.set_mute(self._state.value.mute.without(self._announcer.problems.over(), now_ms))
+        state = replace(self._state.value, sender=self._name)
         names = tuple(receiver.name for receiver in self.message_receivers())
-        if 0 < state.mute.until_ms <= now_ms:
-            self._state.set_mute(Mute(state.mute.serial + 1))
-            state = replace(state, mute=self._state.value.mute)
         if state.mute.is_active(now_ms) and state.before_mute is None:
             state = replace(state, before_mute=state.reported)
         if observation is not None:
-            state = self._with_observation(state, observation, names, now_ms)
+            state = self._announcer.update(state, observation, names, now_ms)
         still_queued = {name for each in state.queue for name in each.receivers} if self._file.problem else set()
-        self._state.update(state.pruned({*names, *still_queued}, now_ms), durable=bool(names or state.version))
-
-    def _with_observation(self, state: State, observation: Observation, names: tuple[str, ...], now_ms: int) -> State:
-        """Log a settled change, and queue it for the receivers `names` unless they are muted.
-
-        After a mute, the first settled state is queued unless it is OK and no news to them.
-        """
-        heard, was_muted = state.before_mute or state.reported, state.before_mute is not None
-        hold_s = 0.0 if was_muted else hold_down_s(state.sent_ms, now_ms)
-        change = self._debouncer.update(observation, state.reported, self._clock.now(), hold_s)
-        if change is not None:
-            self._log_change(change)
-        elif observation.snapshot.differs_from(state.reported):
-            return state
-        settled = change or observation
-        state = replace(state, reported=settled.snapshot)  # even without a change: pools are added and deleted
-        if state.mute.is_active(now_ms):
-            return state
-        state, still_wrong = replace(state, before_mute=None), was_muted and settled.snapshot.verdict != Level.OK
-        if not (still_wrong or settled.snapshot.differs_from(heard)):
-            return state
-        sent_ms = (*(at_ms for at_ms in state.sent_ms if 0 <= now_ms - at_ms < FLAP_WINDOW_MS), now_ms)
-        sent_ms = sent_ms if names else ()  # the log is not damped
-        event = events.change_event(settled, heard, self._new_id(), self._name, hold_down_s(sent_ms, now_ms))
-        if was_muted:
-            event = replace(event, summary=f"{event.summary} {MUTE_ENDED_MESSAGE}")
-        return replace(state, sent_ms=sent_ms, queue=(*state.queue, QueuedEvent(event, now_ms, names)))
+        durable = bool(names or state.version) or any(each.alive for each in self._receivers)
+        self._state.update(state.pruned({*names, *still_queued}, now_ms), durable=durable)
 
     def _poll_delay_s(self, observation: Observation) -> float:
         """Return how long the next examination can wait beyond a tick."""
@@ -241,17 +215,6 @@ class Notifier:
         if not self._receivers:
             return pause_s * LOG_ONLY_SLOWDOWN
         return min(pause_s, SETTLE_S) if observation.snapshot.differs_from(self._state.value.reported) else pause_s
-
-    def _log_change(self, change: Observation) -> None:
-        event = events.change_event(change, self._state.value.reported, "", self._name, 0.0)
-        getattr(self._log, _LEVELS.get(event.verdict, "warning"))(
-            "status changed",
-            verdict=event.verdict,
-            previous=event.previous_verdict,
-            summary=event.summary,
-            reasons=event.reasons,
-            moves=[f"{name_list(move.pools)}: {move.previous_owner} -> {move.owner}" for move in event.moves],
-        )
 
     def _due_attempts(self, is_reporter: bool) -> Iterator[_Attempt]:
         """Yield what is due. Followers only check URLs, so that they are ready to take over."""
@@ -264,7 +227,7 @@ class Notifier:
                 continue
             elif interval_s is None:
                 yield _Attempt(Job("check", receiver.name, receiver.url), receiver, own)
-            elif is_reporter and self._healthy:
+            elif is_reporter and (self._healthy or receiver.alive):
                 own.due_s = now_s + interval_s - min(interval_s * EARLY_PING_SHARE, MAX_EARLY_PING_S)
                 yield _Attempt(Job("ping", receiver.name, receiver.url), receiver, own)
 
@@ -367,9 +330,21 @@ class Notifier:
             self._state.refresh()
         now_ms = self._wall_ms()
         serial = max(now_ms, self._state.value.mute.serial + 1)  # the time orders commands given while etcd is down
-        self._state.set_mute(Mute(serial, now_ms, now_ms + duration_s * 1000) if duration_s else Mute(serial))
+        mute = Mute(serial, now_ms, now_ms + duration_s * 1000) if duration_s else Mute(serial)
+        self._state.set_mute(replace(mute, acknowledged=self._state.value.mute.acknowledged))
         self._log.info("notifications muted" if duration_s else "notifications unmuted", duration_s=duration_s)
         await self._state.save(etcd=self._site.store_is_current())
+
+    async def acknowledge(self, request: _acknowledging.Request) -> list[str]:
+        """Begin or end acknowledgements on all orchestrators, and return the IDs. Raises as `_acknowledging.apply`."""
+        problems = (await self._site.assessed())["verdict"].get("problems", ())
+        if self._site.store_is_current():
+            self._state.refresh()
+        mute, ids = _acknowledging.apply(request, self._state.value.mute, problems, self._wall_ms())
+        self._state.set_mute(mute)
+        self._log.info("acknowledgement", problems=name_list(ids), duration_s=request.seconds, reason=request.reason)
+        await self._state.save(etcd=self._site.store_is_current())
+        return ids
 
     async def test(self, name: str | None) -> list[Result]:
         """Send a test message or a ping to one receiver or all. Messages that wait for a working one are retried."""

@@ -35,7 +35,7 @@ def scheme_of(url: str) -> str:
 
 
 class Receiver(Section):
-    """Where messages go or, with `heartbeat_s`, what is pinged while the status is OK."""
+    """Where messages go or, with `heartbeat_s`, what is pinged."""
 
     name: str = setting(..., "Name in logs and commands", allowed=NAME_RULE, pattern=DNS_LABEL)
     url: str = setting(..., "Apprise URL, or an HTTP URL", allowed=URL_RULE, repr=False)
@@ -46,6 +46,7 @@ class Receiver(Section):
         ge=MIN_INTERVAL_S,
         le=MAX_INTERVAL_S,
     )
+    alive: bool = setting(False, "Send the heartbeat whatever the status", allowed="true or false")
 
     @model_validator(mode="after")
     def _check_url(self) -> Self:
@@ -53,6 +54,8 @@ class Receiver(Section):
             raise_if_invalid([("url", URL_RULE)])
         if self.heartbeat_s is not None and not is_http(self.url):
             raise_if_invalid([("url", "an http:// or https:// URL for a heartbeat")])
+        if self.alive and self.heartbeat_s is None:
+            raise_if_invalid([("alive", "false, unless heartbeat_s is set")])
         return self
 
 
@@ -139,7 +142,9 @@ def as_text(receivers: Sequence[Receiver]) -> str:
 
 def _content_after(before: bytes, receivers: Sequence[Receiver], file: Path) -> object:
     """Return the file's next content, with the schema and unknown fields of `before`. Raises ConfigError."""
-    content = {"receivers": [receiver.model_dump(exclude_defaults=True) for receiver in receivers]}
+    content: dict[str, object] = {"receivers": [receiver.model_dump(exclude_defaults=True) for receiver in receivers]}
+    if any(receiver.alive for receiver in receivers):  # with the schema, 0.6.0 skips that field
+        content = {_schema.FIELD: _schema.SCHEMA, **content}
     stored = None
     understood = None
     with suppress(ConfigError):  # only a later schema protects a file from being replaced

@@ -13,6 +13,7 @@ from pathlib import Path
 import structlog
 
 from orchestrator.daemon import state_file
+from orchestrator.notify._problem_tracker import Announced
 from orchestrator.notify.changes import Snapshot
 from orchestrator.notify.events import Event
 from orchestrator.notify.jobs import describe_errors
@@ -81,6 +82,8 @@ class State:
     mute: Mute = field(default_factory=Mute)
     before_mute: Snapshot | None = None
     """What the receivers last heard, until the end of a mute is reported. Meanwhile `reported` follows the log."""
+    problems: Mapping[str, Announced] = field(default_factory=dict)
+    """By ID."""
 
     def pending_for(self, recipient: Recipient) -> list[Event]:
         """Return the messages that a recipient has not got, oldest first."""

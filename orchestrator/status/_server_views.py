@@ -44,11 +44,13 @@ def _seen_by_edge(stale: RawStatus, local: LocalView) -> RawStatus:
             edge["endpoint"] = endpoints[edge["name"]]
     known = {pool["name"]: pool for pool in stale["pools"]}
     for pool in local.status["pools"]:
-        for key in ("label", "port_mappings", "forwards", "outbound"):
+        for key in ("label", "optional", "port_mappings", "forwards", "outbound"):
             if key in known.get(pool["name"], {}):
                 pool[key] = known[pool["name"]][key]
         for shard in (pool, *pool.get("shards", ())):
             if pool["name"] in local.down_services.get(shard["owner"] or "", ()):
                 message = f"its health check fails on {shard['owner']}, and without etcd that moves no pool"
-                shard["conditions"].append({"type": SERVICE_DOWN, "reason": "FailingOnOwner", "message": message})
+                is_off = pool.get("optional") and all(pool["name"] in each for each in local.down_services.values())
+                reason = "PassingNowhere" if is_off else "FailingOnOwner"
+                shard["conditions"].append({"type": SERVICE_DOWN, "reason": reason, "message": message})
     return {**local.status, "orchestrators": [], "agents": [], "without_etcd": True}

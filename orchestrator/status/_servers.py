@@ -7,7 +7,7 @@ from fsm._problems import REASONS, Part
 from fsm._server.states import Phase
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.text import name_list
-from orchestrator.status._reasons import reason_for
+from orchestrator.status._reasons import Scope, identified, ids_of, problem_id, reason_for
 from orchestrator.status.document import EdgeStatus, RawStatus, ReasonCode, ServerStatus
 from orchestrator.status.incidents import Reason
 
@@ -94,22 +94,37 @@ def with_server_reasons(status: RawStatus, reasons: Sequence[Reason]) -> list[Re
     """Add to the hosts' `reasons` what the servers' states say. A server's death replaces its agent's silence."""
     found = list(reasons)
     for name in in_state(status, Phase.DOWN):
-        down = reason_for(ReasonCode.SERVER_DOWN, {Part.ALL_TUNNELS: [name]}, host=name, detail=_advice(status, name))
+        scope = dict.fromkeys((Part.ALL_TUNNELS, Part.SERVER), (name,))
+        down = reason_for(ReasonCode.SERVER_DOWN, scope, host=name, detail=_advice(status, name))
         for silent in [x for x in found if (x.code, x.host) == (ReasonCode.EDGE_NOT_REPORTING, name)]:
             found.remove(silent)
-            down = silent._replace(text=down.text, brief=down.brief, fix=down.fix)
+            down = identified(
+                silent._replace(
+                    text=down.text, brief=down.brief, fix=down.fix, breaks=[*silent.breaks, (Part.SERVER, name)]
+                ),
+                ids_of(down),
+            )
         found.insert(0, down)
     for server in status.get("servers", ()):
         name = server["name"]
-        is_reported = any(x["detail"] == server["cause"] for edge in status["edges"] for x in edge.get("faults", ()))
+        faults = (x for edge in status["edges"] if edge["name"] == name for x in edge.get("faults", ()))
+        is_reported = any(fault["certain"] and fault["kind"] not in _SKIPS for fault in faults)
         if server["state"] == Phase.FAULTY and not is_reported:
             found.append(reason_for(ReasonCode.SERVER_FAULTY, host=name, detail=server["cause"]))
         if server["closed"] and server["state"] != Phase.DOWN:
-            problem = REASONS["ServerFaulty/closed"]
+            problem, id_ = REASONS["ServerFaulty/closed"], problem_id(ReasonCode.SERVER_FAULTY, name, "closed")
             found.append(
-                reason_for(ReasonCode.SERVER_FAULTY, problem=problem, host=name, detail=name_list(server["closed"]))
+                reason_for(
+                    ReasonCode.SERVER_FAULTY, problem=problem, id_=id_, host=name, detail=name_list(server["closed"])
+                )
             )
     return found
+
+
+def member_scope(status: RawStatus, member: str) -> Scope:
+    """Return the server that has the etcd member with this URL, if there is one."""
+    host = member.partition("//")[2].rpartition(":")[0].strip("[]")
+    return {Part.SERVER: [edge["name"] for edge in status["edges"] if edge.get("endpoint") == host]}
 
 
 def _advice(status: RawStatus, name: str) -> str:

@@ -171,6 +171,7 @@ class PoolHealth(TypedDict, total=False):
     service_lost_on: list[str]
     client_address_needs: str
     label: str
+    optional: bool
     last_outage_ms: int
     spread: int
     """The number of shards that its manifest asks for, unless that is 1."""
@@ -385,6 +386,16 @@ class WarningStatus(TypedDict):
     detail: str
     fix: str
     urgent: bool
+    subject: NotRequired[str]
+
+
+class AcknowledgementStatus(TypedDict):
+    """The operator knows of these problems. Unless it is `urgent`, that covers them only while they are notes."""
+
+    ids: list[str]
+    urgent: bool
+    until: str
+    reason: str
 
 
 class StoreStatus(TypedDict):
@@ -429,6 +440,7 @@ class RawStatus(TypedDict):
     problem_codes: NotRequired[list[str]]
     warnings: NotRequired[list[WarningStatus]]
     notes: NotRequired[list[str]]
+    acknowledged: NotRequired[list[AcknowledgementStatus]]
     etcd: NotRequired[EtcdStatus]
     instead: NotRequired[str]
     servers: NotRequired[list[ServerStatus]]
@@ -442,6 +454,21 @@ class IncidentStatus(TypedDict):
     code: str
     text: str
     consequences: list[str]
+
+
+class ProblemStatus(TypedDict):
+    """An incident's cause or, unless it is `urgent`, a note. It has an ID for each host or pool that it concerns."""
+
+    ids: list[str]
+    code: str
+    text: str
+    brief: str
+    fix: str
+    urgent: bool
+    consequences: list[str]
+    """The IDs of what follows from it."""
+    acknowledged_until: NotRequired[str]
+    acknowledged_because: NotRequired[str]
 
 
 class Survival(TypedDict):
@@ -464,6 +491,7 @@ class Verdict(TypedDict):
     incidents: list[IncidentStatus]
     notes: list[str]
     survival: NotRequired[Survival]
+    problems: NotRequired[list[ProblemStatus]]
 
 
 class Status(RawStatus):

@@ -3,12 +3,12 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from fsm._problems import FAULTS, REASONS, UNLISTED
+from fsm._problems import FAULTS, REASONS, UNLISTED, Level
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
-from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, OUTDATED_SCRIPT, Shutdown
+from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, Shutdown
 from fsm.overlap import intersects, span
 from fsm.types import EDGE_DOWN, PATH_BLOCKED, SERVICE_ABSENT, UNSERVED_CONDITIONS, Health, NotReady, PoolState
-from orchestrator.status._reasons import SITE, Scope, gateway_scope, reason_for
+from orchestrator.status._reasons import SITE, Scope, gateway_scope, problem_id, reason_for, source_id
 from orchestrator.status._servers import is_down
 from orchestrator.status.document import FaultStatus, GatewayStatus, HostStatus, PoolStatus, RawStatus, ReasonCode
 from orchestrator.status.incidents import Layer, Part, Reason
@@ -128,7 +128,7 @@ def _explains_outage(pool: PoolStatus, gateway: GatewayStatus) -> bool:
     return gateway["judgement"] in DOWN and (only_copy or gateway["name"] == pool["owner"])
 
 
-def _affected(status: RawStatus, host: HostStatus, fault: FaultStatus) -> list[PoolStatus]:
+def affected_pools(status: RawStatus, host: HostStatus, fault: FaultStatus) -> list[PoolStatus]:
     spans = [span(prefix) for prefix in fault.get("prefixes", ())]
     pools = (pool for pool in by_shard(status["pools"]) if pool["group"] == host["group"])
     return [x for x in pools if not spans or any(intersects(span(p), each) for p in x["prefixes"] for each in spans)]
@@ -141,7 +141,8 @@ def unused_ports(status: RawStatus) -> list[tuple[str, FaultStatus]]:
         for gateway in status.get("gateways", ())
         for fault in gateway.get("faults", ())
         if fault["kind"] in _PORT_FAULTS and not gateway.get("unproven") and gateway["judgement"] == Health.HEALTHY
-        if (pools := _affected(status, gateway, fault)) and all(_is_absent(pool, gateway["name"]) for pool in pools)
+        if (pools := affected_pools(status, gateway, fault))
+        and all(_is_absent(pool, gateway["name"]) for pool in pools)
     ]
 
 
@@ -152,14 +153,18 @@ def _left_to_others(status: RawStatus) -> list[tuple[str, FaultStatus]]:
         for edge in status.get("edges", ())
         for fault in edge.get("faults", ())
         if fault["kind"] in (NO_FAMILY, KEPT_PORT) and edge.get("independent")
-        if all(_is_served_without(edge["name"], pool, status) for pool in _affected(status, edge, fault))
+        if all(_is_served_without(edge["name"], pool, status) for pool in affected_pools(status, edge, fault))
     ]
 
 
-def _outdated_scripts(status: RawStatus) -> list[tuple[str, FaultStatus]]:
-    """Return these faults with their gateways. They are notes, because an upgrade causes them and must not stop."""
-    gateways = status.get("gateways", ())
-    return [(x["name"], fault) for x in gateways for fault in x.get("faults", ()) if fault["kind"] == OUTDATED_SCRIPT]
+def noted_faults(status: RawStatus) -> list[tuple[str, FaultStatus]]:
+    """Return the gateways' faults that are only notes, such as those that an upgrade causes."""
+    found = ((gateway["name"], fault) for gateway in status.get("gateways", ()) for fault in gateway.get("faults", ()))
+    return [(name, fault) for name, fault in found if FAULTS.get(fault["kind"], UNLISTED).severity is Level.OK]
+
+
+def fault_id(host: str, fault: FaultStatus) -> str:
+    return problem_id(fault["kind"], host, fault.get("subject") or fault.get("mapping", ""))
 
 
 def _is_served_without(server: str, pool: PoolStatus, status: RawStatus) -> bool:
@@ -176,14 +181,14 @@ def _is_absent(pool: PoolStatus, gateway: str) -> bool:
 
 def _path_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield a reason for each forwarding fault of an edge or gateway, and each gateway probe that has not passed."""
-    unused = [*unused_ports(status), *_left_to_others(status), *_outdated_scripts(status)]
+    unused = [*unused_ports(status), *_left_to_others(status), *noted_faults(status)]
     unserved = {pool["name"] for pool in lost}
     generic = REASONS[ReasonCode.PATH_FAULT]
     for role, hosts in (("edge", status["edges"]), ("gateway", status["gateways"])):
         for host in hosts:
             name, layer = host["name"], Layer.EDGE if role == "edge" else generic.layer
             for fault in (each for each in host.get("faults", ()) if (name, each) not in unused):
-                pools = _affected(status, host, fault)
+                pools = affected_pools(status, host, fault)
                 behind = (x for x in pools if x["name"] in unserved and (role == "edge" or x["owner"] == name))
                 outages = [pool["name"] for pool in behind if _cuts_off(fault, pool)]
                 scope = _edge_fault_scope(status, host, fault) if role == "edge" else _fault_scope(name, fault, pools)
@@ -193,6 +198,7 @@ def _path_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Rea
                     {**scope, Part.SERVICE: outages},
                     problem=generic._replace(layer=layer, breaks=breaks),
                     decisive=bool(outages),
+                    id_=fault_id(name, fault),
                     role=role,
                     host=name,
                     detail=fault["detail"],
@@ -226,6 +232,7 @@ def _fault_scope(gateway: str, fault: FaultStatus, pools: Sequence[PoolStatus]) 
 
 def _daemon_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield edge problems, a missing leader, and edges and orchestrators that have stopped reporting."""
+    seen = Counter[str]()
     for edge in status["edges"]:
         name = edge["name"]
         scope: Scope = {Part.ALL_TUNNELS: [name]} if edge.get("bird") != "up" else {}
@@ -236,11 +243,13 @@ def _daemon_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[R
             problem = REASONS["EdgeNotReporting/dead" if is_down(status, edge) else code]
             yield reason_for(code, scope, problem=problem, decisive=bool(outages), host=name, state=edge["agent"])
         for text in edge["problems"]:
-            yield reason_for(ReasonCode.EDGE_PROBLEM, scope, host=name, detail=text)
+            id_ = source_id(ReasonCode.EDGE_PROBLEM, f"{name}: {text}", seen)
+            yield reason_for(ReasonCode.EDGE_PROBLEM, scope, id_=id_, host=name, detail=text)
     leader: Scope = {Part.LEADER: [None]} if status["leader"] is None and "machine" not in status else {}
     for name in (each["name"] for each in status.get("orchestrators", []) if each["agent"] != "fresh"):
         dead = [edge["group"] for edge in status["edges"] if edge["name"] == name and is_down(status, edge)]
         scope = {Part.EDGE_AGENT: dead} if dead else {Part.HEARTBEATS: [None]}
-        yield reason_for(ReasonCode.ORCHESTRATOR_NOT_REPORTING, {**scope, **leader}, name=name)
+        code = ReasonCode.ORCHESTRATOR_NOT_REPORTING
+        yield reason_for(code, {**scope, **leader}, id_=problem_id(code, name), name=name)
     if leader:
         yield reason_for(ReasonCode.NO_LEADER, leader)

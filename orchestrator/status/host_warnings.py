@@ -1,6 +1,7 @@
 """Puts the daemons' warnings about their hosts into the status JSON. No I/O."""
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from fsm.records.host import HostWarning
 from fsm.text import limit_problems, name_list
@@ -12,10 +13,11 @@ from orchestrator.status.host_reasons import _left_to_others
 def add_host_warnings(status: RawStatus, reported: Iterable[tuple[str, Iterable[HostWarning]]]) -> RawStatus:
     """Add `warnings` from pairs of host name and warnings, and their texts to `problems` if urgent, else to `notes`.
 
-    Two daemons on one host report the same warning; it is listed once. This also sets `problem_codes`, and
-    notes what one server leaves to the others, and the clients that are refused.
+    Two daemons on one host report the same warning; it is listed once, even if only one knows subjects.
+    This also sets `problem_codes`, and notes what one server leaves to the others, and the clients that are refused.
     """
-    unique = list(dict.fromkeys((host, warning) for host, warnings in reported for warning in warnings))
+    pairs = sorted(((host, x) for host, warnings in reported for x in warnings), key=lambda pair: bool(pair[1].subject))
+    unique = list({(host, replace(each, subject="")): (host, each) for host, each in pairs}.values())
     problems = dict.fromkeys(status.get("problems", ()), str(ReasonCode.PROBLEM))
     urgent = [f"{host}: {warning.detail}; {warning.fix}" for host, warning in unique if warning.urgent]
     problems |= dict.fromkeys(limit_problems(urgent), str(ReasonCode.HOST_WARNING))
@@ -25,11 +27,13 @@ def add_host_warnings(status: RawStatus, reported: Iterable[tuple[str, Iterable[
     if notes := [*_notes(unique), *skipped, *limit_notes(status)]:
         status["notes"] = [*status.get("notes", ()), *notes]
     if unique:
-        status["warnings"] = [
-            WarningStatus(host=host, kind=warning.kind, detail=warning.detail, fix=warning.fix, urgent=warning.urgent)
-            for host, warning in unique
-        ]
+        status["warnings"] = [_warning_status(host, warning) for host, warning in unique]
     return status
+
+
+def _warning_status(host: str, warning: HostWarning) -> WarningStatus:
+    found = WarningStatus(host=host, kind=warning.kind, detail=warning.detail, fix=warning.fix, urgent=warning.urgent)
+    return found | {"subject": warning.subject} if warning.subject else found
 
 
 def _notes(warnings: Iterable[tuple[str, HostWarning]]) -> list[str]:

@@ -37,6 +37,7 @@ def service_probe_reasons(
             problem=problem if everywhere else problem._replace(brief=""),
             decisive=decisive and everywhere,
             detail=f"{full_names(messages, labels)}: {SERVICE_UNREACHABLE}: {min(messages.values())}",
+            pools=messages,
             pool=short_names(messages, labels),
             gateway=name_list(owners),
         )

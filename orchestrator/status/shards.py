@@ -9,7 +9,7 @@ from fsm.text import name_list
 from fsm.types import PoolState
 from orchestrator.status.document import GatewayStatus, PoolStatus, RawStatus
 
-_COMMON = ("port_mappings", "forwards", "outbound", "label", "health_check_spec", "traffic", "spread")
+_COMMON = ("port_mappings", "forwards", "outbound", "label", "optional", "health_check_spec", "traffic", "spread")
 """The keys that a shard's entry leaves to its pool's."""
 
 

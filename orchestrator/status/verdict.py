@@ -4,7 +4,6 @@ The input is the JSON of `orchestrator.status.view.status`, so the result is the
 """
 
 from collections.abc import Iterator, Sequence
-from itertools import zip_longest
 
 from fsm._problems import OWNER, REASONS, condition_problem
 from fsm._problems import Level as Level
@@ -12,21 +11,32 @@ from fsm.health.served import UNSERVED, Availability, availability
 from fsm.shards import pool_name
 from fsm.text import name_list
 from fsm.types import MANUAL, NOT_MAPPED, PATH_BLOCKED, SERVICE_UNREACHABLE, SINGLE_GATEWAY, PoolState, Probe, family_of
-from orchestrator.status._reasons import SITE, Scope, gateway_scope, reason_for
-from orchestrator.status._servers import may_be_cut_off, server_notes, with_server_reasons
-from orchestrator.status.document import EgressStatus, GatewayStatus, PoolStatus, RawStatus, ReasonCode, Status, Verdict
+from orchestrator.status._optional import is_off, pools_off, without_pools_off
+from orchestrator.status._problem_list import acknowledged_notes, is_excused, problem_list, reported_reasons
+from orchestrator.status._reasons import SITE, Scope, gateway_scope, identified, problem_id, reason_for
+from orchestrator.status._servers import may_be_cut_off, member_scope, server_notes, with_server_reasons
+from orchestrator.status.document import (
+    EgressStatus,
+    GatewayStatus,
+    PoolStatus,
+    ProblemStatus,
+    RawStatus,
+    ReasonCode,
+    Status,
+    Verdict,
+)
 from orchestrator.status.host_reasons import DOWN as DOWN
 from orchestrator.status.host_reasons import HEALTHY_SIGNALS as HEALTHY_SIGNALS
+from orchestrator.status.host_reasons import failing_signals as failing_signals
+from orchestrator.status.host_reasons import gateway_problem as gateway_problem
 from orchestrator.status.host_reasons import (
-    _outdated_scripts,
     has_blocking_fault,
     has_condition,
     host_reasons,
+    noted_faults,
     unused_ports,
 )
-from orchestrator.status.host_reasons import failing_signals as failing_signals
-from orchestrator.status.host_reasons import gateway_problem as gateway_problem
-from orchestrator.status.incidents import Incident, Layer, Part, Reason, fold
+from orchestrator.status.incidents import Incident, Part, Reason, fold
 from orchestrator.status.labels import full_names, labels_of, short_names
 from orchestrator.status.service_probe import is_unproven, service_probe_reasons
 from orchestrator.status.shards import by_shard, spread_notes
@@ -56,18 +66,22 @@ def verdict(status: RawStatus) -> Verdict:
     """Return the site's overall health from its status JSON: severity (`word`), summary (`text`), `reasons`, `notes`.
 
     A reason says why the severity is not OK, and the root cause comes first. `cause` is its short form, with which the
-    summary begins. A note is worth knowing but never changes the severity.
+    summary begins. A note is worth knowing but never changes the severity. Nor does an optional pool whose service
+    is off, or an acknowledged problem that keeps no pool from being served.
     """
-    found = incidents(status)
+    whole, status = status, without_pools_off(status)
+    every = _all_incidents(status)
+    found, problems = [each for each in every if not is_excused(status, each)], problem_list(status, every)
     reasons = [reason for each in found for reason in (each.cause, *each.consequences)]
     cause = _shortened(reasons[0].brief or reasons[0].text) if reasons else ""
     if status["store"]["age_ms"] < 0:
         level, text, notes = Level.UNKNOWN, f"No data yet: {NO_DATA}.", []
     else:
-        notes = [*status.get("notes", ()), *server_notes(status), *pool_notes(status)]
+        notes = [*acknowledged_notes(problems), *status.get("notes", ()), *server_notes(status), *pool_notes(whole)]
         at_least = Level.UNKNOWN if not is_live(status) else Level.DEGRADED if reasons else Level.OK
         level, text = _summary(status, at_least)
         text = f"{cause}; {text}" if cause else text
+        text = " ".join([text, *_exceptions(whole, problems)])
     if _is_stale(status):
         text = f"As of {duration(status['store']['age_ms'] // 1000 * 1000)} ago: {text}"
     result: Verdict = {
@@ -82,9 +96,19 @@ def verdict(status: RawStatus) -> Verdict:
         ],
         "notes": notes,
     }
-    if outlook := survival(status, live=is_live(status)):
+    if problems:
+        result["problems"] = problems
+    if outlook := survival(whole, live=is_live(status)):
         result["survival"] = outlook
     return result
+
+
+def _exceptions(status: RawStatus, problems: Sequence[ProblemStatus]) -> Iterator[str]:
+    """Yield sentences on what the operator has declared to be no fault."""
+    if off := pools_off(status):
+        yield f"Off, but optional: {short_names(off, labels_of(status))}."
+    if known := [each["brief"] for each in problems if each["urgent"] and "acknowledged_until" in each]:
+        yield f"Acknowledged: {_shortened(known[0])}{f', and {len(known) - 1} more' * (len(known) > 1)}."
 
 
 def _shortened(text: str) -> str:
@@ -151,7 +175,7 @@ def pool_notes(status: RawStatus) -> list[str]:
         notes.append("a gateway does not know the standby; 'bgplb status' on an orchestrator's host shows it")
     names: dict[str, list[str]] = {}
     for pool in status["pools"]:
-        for text in spread_notes(pool):
+        for text in (*spread_notes(pool), *["its service is off, and it is optional"] * is_off(pool)):
             names.setdefault(text, []).append(pool["name"])
     for pool in _pools(status):
         for condition in pool["conditions"]:
@@ -171,14 +195,13 @@ def pool_notes(status: RawStatus) -> list[str]:
             notes.append(f"if the service was removed from {name_list(gone)} on purpose, run: {command}")
     for gateway, fault in unused_ports(status):
         notes.append(f"gateway {gateway}: {fault['detail']}; to use it as a standby: {fault['fix']}")
-    notes += (f"{fault['detail']}; {fault['fix']}" for _, fault in _outdated_scripts(status))
+    notes += (f"{fault['detail']}; {fault['fix']}" for _, fault in noted_faults(status))
     labels = labels_of(status)
     return [*dict.fromkeys(notes), *(f"{full_names(pools, labels)}: {text}" for text, pools in names.items())]
 
 
 def problem_reasons(status: RawStatus) -> list[Reason]:
-    pairs = zip_longest(status.get("problem_codes", ()), status.get("problems", ()), fillvalue=ReasonCode.PROBLEM)
-    return [Reason(Layer.CONFIGURATION, code, text) for code, text in pairs]
+    return list(reported_reasons(status))
 
 
 def ranked_reasons(status: RawStatus) -> list[Reason]:
@@ -188,6 +211,10 @@ def ranked_reasons(status: RawStatus) -> list[Reason]:
 
 def incidents(status: RawStatus) -> list[Incident]:
     """Return each cause with its consequences, the most serious first. There is one unless the verdict is OK."""
+    return [each for each in _all_incidents(without_pools_off(status)) if not is_excused(status, each)]
+
+
+def _all_incidents(status: RawStatus) -> list[Incident]:
     reasons = problem_reasons(status)
     if status["store"]["age_ms"] < 0:
         return fold(reasons or [reason_for(ReasonCode.STORE_STALE, problem=_UNREAD)])
@@ -202,7 +229,7 @@ def incidents(status: RawStatus) -> list[Incident]:
     reasons += list(_unexplained_outages(status, lost, reasons))
     reasons += _doubts(status, decisive=not lost)
     if "tenants" in status:
-        reasons += [reason_for(ReasonCode.EGRESS_UNCONFIRMED, detail=x) for x in _egress_reasons(status["tenants"])]
+        reasons += _egress_reasons(status["tenants"])
     return fold(reasons)
 
 
@@ -211,7 +238,9 @@ def _store_reasons(status: RawStatus) -> Iterator[Reason]:
         yield reason_for(ReasonCode.STORE_STALE, problem=REASONS["StoreStale/alone"], host=status["machine"]["name"])
     silent = status["etcd"]["silent"] if "etcd" in status else []
     for member in silent:
-        yield reason_for(ReasonCode.ETCD_MEMBER_DOWN, decisive=_is_stale(status), member=member)
+        code, scope = ReasonCode.ETCD_MEMBER_DOWN, member_scope(status, member)
+        id_ = problem_id(code, member.rpartition("/")[2])
+        yield reason_for(code, scope, decisive=_is_stale(status), id_=id_, member=member)
     if (refusal := status["store"].get("refusal")) and not silent:
         yield reason_for(ReasonCode.STORE_STALE, SITE, problem=_REFUSED, decisive=True, detail=refusal)
     elif _is_stale(status) and not silent:
@@ -231,13 +260,20 @@ def _doubts(status: RawStatus, *, decisive: bool) -> Iterator[Reason]:
             ReasonCode.TCP_PROBE_FAILING,
             *map(gateway_scope, owners),
             decisive=decisive,
+            pools=unconfirmed,
             pool=full_names(unconfirmed, labels),
             gateway=name_list(owners),
             detail=NO_EVIDENCE,
         )
     if is_live(status) and (unseen := [pool for pool in _pools(status) if not pool.get("observed", True)]):
-        names = full_names((pool["name"] for pool in unseen), labels)
-        yield reason_for(ReasonCode.POOL_UNOBSERVED, *map(_pool_scope, unseen), decisive=decisive, pool=names)
+        names = [pool["name"] for pool in unseen]
+        yield reason_for(
+            ReasonCode.POOL_UNOBSERVED,
+            *map(_pool_scope, unseen),
+            decisive=decisive,
+            pools=names,
+            pool=full_names(names, labels),
+        )
 
 
 def displayed_states(status: RawStatus) -> dict[str, str]:
@@ -366,6 +402,7 @@ def _pool_reasons(status: RawStatus) -> Iterator[Reason]:
             problem=problem,
             decisive=problem.severity is Level.OUTAGE,
             detail=f"{full_names(names, labels)}: {'held' if held else kind}: {message}",
+            pools=names,
             pool=short_names(names, labels),
             brief=_out_of_service(status["gateways"]) if kind == _NO_STANDBY else "",
         )
@@ -413,14 +450,21 @@ def _unexplained_outages(status: RawStatus, lost: Sequence[PoolStatus], known: S
         answer = pool_availability(pool, status["gateways"])
         grouped.setdefault(f"{answer.reason}: {answer.message}", []).append(pool)
     for message, pools in grouped.items():
-        text = f"{full_names((pool['name'] for pool in pools), labels_of(status))}: {message}"
-        yield reason_for(ReasonCode.POOL_UNSERVED, *map(_pool_scope, pools), decisive=True, detail=text)
+        names = [pool["name"] for pool in pools]
+        text = f"{full_names(names, labels_of(status))}: {message}"
+        yield reason_for(ReasonCode.POOL_UNSERVED, *map(_pool_scope, pools), decisive=True, pools=names, detail=text)
 
 
-def _egress_reasons(tenants: EgressStatus) -> list[str]:
-    """List the egress policies that have no working egress path."""
+def _egress_reasons(tenants: EgressStatus) -> Iterator[Reason]:
+    """Yield the reasons about the egress policies that have no working egress path."""
     if "unconfirmed" in tenants:  # an older orchestrator reports no policy states
-        groups = tenants["unconfirmed"].items()
-        return [f"policy {name_list(group['policies'])} is {state}: {group['message']}" for state, group in groups]
-    causes = {"there is no NetworkGateway for it": tenants["no_way_out"], "no node has its network": tenants["no_node"]}
-    return [f"policy {name_list(policies)} has no egress: {reason}" for reason, policies in causes.items() if policies]
+        groups = {f"is {state}: {each['message']}": each["policies"] for state, each in tenants["unconfirmed"].items()}
+    else:
+        groups = {
+            "has no egress: there is no NetworkGateway for it": tenants["no_way_out"],
+            "has no egress: no node has its network": tenants["no_node"],
+        }
+    for text, policies in groups.items():
+        if policies:
+            reason = reason_for(ReasonCode.EGRESS_UNCONFIRMED, detail=f"policy {name_list(policies)} {text}")
+            yield identified(reason, (problem_id(reason.code, name) for name in policies))

@@ -58,7 +58,7 @@ from orchestrator.status.egress import dump_egress, egress_notes, summary, unche
 from orchestrator.status.exposures import outbound_sources
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.mtu import too_big_notes
-from orchestrator.status.mute import mute_notes
+from orchestrator.status.mute import acknowledgements, mute_notes
 from orchestrator.status.outages import OutageReport
 from orchestrator.status.records import Reader
 from orchestrator.status.service_history import service_changes
@@ -337,6 +337,8 @@ def status(
         document["problems"] = limit_problems(all_problems)
     if notes := [*mute_notes(items.get(keys.notifications)), *limit_problems(_pool_notes(cache, records, snapshot))]:
         document["notes"] = notes
+    if acknowledged := acknowledgements(items.get(keys.notifications)):
+        document["acknowledged"] = acknowledged
     return add_host_warnings(document, ((name, agent.warnings) for (_, name), agent in sorted(cache.agents.items())))
 
 
@@ -444,6 +446,8 @@ def _pool(
     }
     if spec is not None and spec.label:
         result["label"] = spec.label
+    if spec is not None and spec.optional:
+        result["optional"] = True
     if record.uptime and record.uptime.last_ms and record.uptime.current is None:
         result["last_outage_ms"] = record.uptime.last_ms
     if not result["port_mappings"]:

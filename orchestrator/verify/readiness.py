@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from fsm.types import MANUAL, SERVICE_ABSENT, SINGLE_GATEWAY, Health, PoolState
+from orchestrator.status._optional import is_off
 from orchestrator.status.document import GatewayStatus, PoolStatus
 from orchestrator.status.shards import by_shard
 from orchestrator.status.verdict import pool_availability
@@ -13,7 +14,7 @@ class ObstacleKind(Enum):
     """Why a pool cannot be tested."""
 
     BY_DESIGN = auto()
-    """It was set up without a standby."""
+    """It was set up without a standby, or is optional and off."""
     FAULT = auto()
     TRANSIENT = auto()
     """It is moving, or a gateway may be about to become ready."""
@@ -29,6 +30,8 @@ class Obstacle:
 
 def find_obstacle(pool: PoolStatus, gateways: list[GatewayStatus]) -> Obstacle | None:
     """Return why the pool's failover cannot be tested now, or None if it can."""
+    if is_off(pool):
+        return Obstacle(ObstacleKind.BY_DESIGN, "is optional, and its service is off")
     if "shards" in pool:
         return next(filter(None, (find_obstacle(shard, gateways) for shard in by_shard([pool]))), None)
     conditions = {each["type"]: each["message"] for each in pool["conditions"]}

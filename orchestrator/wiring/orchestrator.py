@@ -32,7 +32,7 @@ from orchestrator.daemon.process import DONE, VERSION, new_id, shutdown_event, w
 from orchestrator.daemon.registry import common_metrics
 from orchestrator.daemon.store_identity import load_store_identity
 from orchestrator.leader.metrics import InstrumentedWriter
-from orchestrator.notify import receivers, state
+from orchestrator.notify import _acknowledging, receivers, state
 from orchestrator.notify.notifier import Notifier
 from orchestrator.notify.servers._metrics import server_metrics
 from orchestrator.notify.servers._stored import Publisher
@@ -173,7 +173,8 @@ class _WatchedSite:
             silent = await replica.store.silent_members()
             self._members_due_s = 0.0 if silent else replica.clock.now() + MEMBERS_INTERVAL_S
         error = self._supervisor.error
-        inputs = replica.idle_version(), replica.unrenewed(), silent, error, replica.servers.records()
+        silenced = replica.mirror.get(replica.keys.notifications)
+        inputs = replica.idle_version(), silenced, replica.unrenewed(), silent, error, replica.servers.records()
         if self._assessed and replica.pace.is_idle and self._assessed[0] == inputs:
             return self._assessed[1]
         status = await replica.status_with_verdict(error, {"members": members, "silent": list(silent)})
@@ -217,6 +218,15 @@ async def _mute_command(notifier: Notifier, request: Mapping[str, Any]) -> objec
     return notifier.report()
 
 
+async def _acknowledge_command(notifier: Notifier, request: Mapping[str, Any]) -> object:
+    try:
+        return {"ids": await notifier.acknowledge(msgspec.convert(request, _acknowledging.Request))}
+    except msgspec.ValidationError as error:
+        raise CommandRefused(str(error)) from None
+    except (LookupError, OverflowError) as error:
+        return {"not_found" if isinstance(error, LookupError) else "refused": str(error)}
+
+
 def _admin_commands(supervisor: ReplicaSupervisor, site: PageSwitch, notifier: Notifier | None) -> dict[str, Command]:
     handlers: dict[str, Command] = {
         "dump": supervisor.dump,
@@ -229,6 +239,7 @@ def _admin_commands(supervisor: ReplicaSupervisor, site: PageSwitch, notifier: N
     if notifier is not None:
         handlers["notify"] = partial(_notify_command, notifier)
         handlers["mute"] = partial(_mute_command, notifier)
+        handlers["acknowledge"] = partial(_acknowledge_command, notifier)
     return handlers
 
 

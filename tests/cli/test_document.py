@@ -252,7 +252,13 @@ def test_status_document_with_optional_sections_matches_its_declared_type(cli_si
     cli_site.put(KEYS.agent("orchestrator", "orch-1"), leader)
     cli_site.put(KEYS.spec(STATE_KIND, "edge-1"), ServerRecord("edge-1", "edge-gateway"))
     found = fetch_status(cli_site.environment, None, None, None)
-    assert Status.__optional_keys__ - found.keys() == {"unrenewed", "machine", "instead", "without_etcd"}
+    assert Status.__optional_keys__ - found.keys() == {
+        "acknowledged",
+        "unrenewed",
+        "machine",
+        "instead",
+        "without_etcd",
+    }
     assert found["pools"][0]["traffic"]["owner"]
     assert found["gateways"][0]["conntrack_sync"]
     assert_conforms(found, Status)

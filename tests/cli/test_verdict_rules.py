@@ -130,7 +130,9 @@ def test_status_summary_states_how_many_pools_are_served_and_which_gateway_would
 
 def test_verdict_is_unknown_and_lists_only_problems_before_etcd_is_read():
     status = site(age_ms=-1, problems=["no etcd"], b=DEAD_B, notes=["full"])
-    assert with_verdict(status) == status | {
+    found = with_verdict(status)
+    assert [each["text"] for each in found["verdict"].pop("problems")] == ["no etcd"]
+    assert found == status | {
         "verdict": {
             "word": "UNKNOWN",
             "text": "No data yet: etcd has not been read since startup.",

@@ -743,6 +743,10 @@ spec:
                 x-kubernetes-validations:
                 - message: up to 40 printable characters without a space at either end, such as nextcloud
                   rule: self.matches('^([\\pL\\pM\\pN\\pP\\pS]( *[\\pL\\pM\\pN\\pP\\pS])*)?$')
+              optional:
+                description: 'The pool''s service may be off: status shows that, but stays OK. Allowed: true or false. Default:
+                  false.'
+                type: boolean
               autoAssign:
                 description: 'Services that name no pool may get addresses of this one. Allowed: true or false. Default: false.'
                 type: boolean

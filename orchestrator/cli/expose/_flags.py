@@ -19,6 +19,10 @@ To = Annotated[
 Label = Annotated[
     str | None, typer.Option(metavar="TEXT", help="What status and notifications call it. '' removes the label.")
 ]
+Optional = Annotated[
+    bool | None,
+    typer.Option("--optional/--no-optional", help="The service may be off: status shows that, but stays OK."),
+]
 Allow = Annotated[
     list[str] | None,
     typer.Option(

@@ -74,6 +74,7 @@ def add(
     *,
     to: _flags.To = None,
     label: _flags.Label = None,
+    optional: _flags.Optional = None,
     address: Address = None,
     ipv6: Ipv6 = False,
     allow: _flags.Allow = None,
@@ -119,6 +120,7 @@ def add(
       bgplb expose 80,443/tcp --to 192.168.1.20:8080,8443 --label nextcloud
       bgplb expose 443/tcp --to 192.168.1.20 --spread 3
       bgplb expose 53/tcp+udp --to 192.168.1.53
+      bgplb expose 25565/tcp --to 192.168.1.40 --optional
       bgplb expose 80/tcp --to gateway:8080 --http-path /healthz
       bgplb expose 443/tcp --to 192.168.1.20 --https-path / --http-host www.example.com
       bgplb expose 10000-10100/udp --to 192.168.1.30 --check host
@@ -139,7 +141,9 @@ def add(
             pool_address=exposures.parse_address("--pool-address", pool_address),
             ipv6=ipv6,
             build=partial(adding.build_exposures, settings=settings, udp_request=udp_request, http=http),
-            options=adding.Options(keep_connections, keep_client_address, share_pool, None, label, spread, clients),
+            options=adding.Options(
+                keep_connections, keep_client_address, share_pool, None, label, spread, clients, optional
+            ),
         )
     target = workflow.Target(manifests, group, config)
     command.run(reporting(environment(ctx)), target, dry_run=dry_run, open_firewall=open_firewall, wait_s=wait)

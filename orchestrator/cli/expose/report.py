@@ -46,6 +46,9 @@ def report(
     `own` are the edge's addresses, if they are known.
     """
     access = access or Access([spec for spec, _ in results], own, {})
+    for spec in (spec for spec, result in results if result.is_off):
+        print(f"The service of {spec.name} is off. It is optional, and will be served once it answers.")
+    results = [(spec, result) for spec, result in results if not result.is_off]
     _print_fixes(result for _, result in results)
     served = [(spec, result) for spec, result in results if result.state is State.SERVED]
     for spec, result in served:
@@ -238,6 +241,7 @@ def print_list(exposures: Sequence[Json], sources: Sequence[Json]) -> None:
     if any(row.get("spread", 1) > 1 for row in exposures):
         columns.insert(4, "spread")
     shown = (row | {"gateway": ",".join(sorted(set(row["shards"])))} if row.get("shards") else row for row in exposures)
+    shown = (row | {"state": f"{row['state']} (optional)"} if row.get("optional") else row for row in shown)
     clients = _access.columns(exposures)
     cells = [
         [*(row[column] for column in columns), _kept(row), *lists, row["check"]]
@@ -288,6 +292,7 @@ def rows(pool: PoolSpec, result: Outcome, access: Access | None = None) -> Itera
             "gateway": result.owner,
             "pool": pool.name,
             "label": pool.label,
+            "optional": pool.optional,
             "spread": pool.spread,
             "shards": list(result.shards),
             "check": "; ".join(check_text(pool, forward) for forward in forwards),

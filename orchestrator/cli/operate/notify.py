@@ -24,7 +24,7 @@ from orchestrator.site import receivers
 from orchestrator.status.mute import MAX_MUTE_S, describe_mute
 
 app = command_group(
-    """Get a message when the status or a pool's owner changes: by mail, ntfy, Slack, Telegram or a webhook.
+    """Get a message when a problem begins or ends, or a pool moves: by mail, ntfy, Slack, Telegram or a webhook.
 
     Run these commands on the server. They change notifications.yaml beside the orchestrator's configuration, and apply
     at once.
@@ -60,6 +60,9 @@ def add(
         ),
     ] = None,
     config: OrchestratorOption = None,
+    alive: Annotated[
+        bool, typer.Option("--alive", help="Send the heartbeat whatever the status: it stops if the server dies.")
+    ] = False,
 ) -> None:
     """Add a receiver. An HTTP URL that belongs to no known service gets each message as JSON.
 
@@ -70,21 +73,24 @@ def add(
       bgplb notify add ntfys://ntfy.example.net/bgplb
       bgplb notify add 'mailtos://USER:PASSWORD@example.net?smtp=mail.example.net&to=me@example.net'
       bgplb notify add --name dns https://hooks.example.net/bgplb
-      bgplb notify add --heartbeat https://monitor.example.net/ping/TOKEN
+      bgplb notify add --heartbeat --alive https://monitor.example.net/ping/TOKEN
       bgplb notify add - < url.txt
     """
-    if interval is not None and not heartbeat:
-        raise typer.BadParameter("--interval needs --heartbeat")
+    if (interval is not None or alive) and not heartbeat:
+        raise typer.BadParameter(f"{'--alive' if alive else '--interval'} needs --heartbeat")
     if name is not None and not re.fullmatch(DNS_LABEL, name):
         raise BgplbError(ExitCode.BAD_INPUT, f"--name must be {NAME_RULE}")
     interval_s = (interval or DEFAULT_INTERVAL_S) if heartbeat else None
     with local_orchestrator(environment(ctx), config, KUBERNETES_HINT) as local:
         url = _read_url() if url == "-" else url
-        service = _service(url, interval_s)
+        service = _service(url, interval_s, alive=alive)
         with local.locked():
             existing = receivers.read(local.folder / FILE)
             if duplicate := next((receiver for receiver in existing if receiver.url == url), None):
-                if duplicate.heartbeat_s != interval_s or name not in (None, duplicate.name):
+                if (duplicate.heartbeat_s, duplicate.alive) != (interval_s, alive) or name not in (
+                    None,
+                    duplicate.name,
+                ):
                     fix = f"to change it, first: bgplb notify remove {duplicate.name}"
                     raise BgplbError(ExitCode.REFUSED, f"receiver {duplicate.name} has this URL; {fix}")
                 print(f"receiver {duplicate.name} already has this URL")
@@ -96,7 +102,7 @@ def add(
             if len(existing) >= MAX_RECEIVERS:
                 raise BgplbError(ExitCode.REFUSED, f"at most {MAX_RECEIVERS} receivers are allowed; remove one first")
             name = name or receivers.default_name(url, taken, heartbeat=heartbeat)
-            added = Receiver(name=name, url=url, heartbeat_s=interval_s)
+            added = Receiver(name=name, url=url, heartbeat_s=interval_s, alive=alive)
             receivers.write(local.folder / FILE, [*existing, added], local.config)
         print(f"added receiver {name}: {service}")
         _check_applied(local)
@@ -109,14 +115,14 @@ def _read_url() -> str:
     return sys.stdin.buffer.read(2 * MAX_URL_LENGTH).decode(errors="replace").strip()
 
 
-def _service(url: str, interval_s: int | None) -> str:
+def _service(url: str, interval_s: int | None, *, alive: bool) -> str:
     """Return the name of the service that `url` belongs to, without contacting it. Raises BgplbError."""
     if not is_url(url):
         raise BgplbError(ExitCode.BAD_INPUT, f"the URL must be {URL_RULE}; 'bgplb notify add --help' has examples")
     if interval_s is not None:
         if not is_http(url):
             raise BgplbError(ExitCode.BAD_INPUT, "the URL of a heartbeat must be a valid http:// or https:// URL")
-        return f"a heartbeat every {interval_s} s while the status is OK"
+        return f"a heartbeat every {interval_s} s while the {'server is alive' if alive else 'status is OK'}"
     (result,) = _run([Job("check", "new", url)])
     if result.error:
         raise BgplbError(ExitCode.BAD_INPUT, f"URL: {result.error}; 'bgplb notify add --help' has examples")
@@ -157,6 +163,7 @@ def list_receivers(ctx: typer.Context, output: OutputOption = Format.TABLE, conf
     unknown = dict.fromkeys(("last_delivered", "queued", "dropped", "error"))
     rows = [
         {"name": receiver.name, "url": f"{scheme_of(receiver.url)}://***", "heartbeat_s": receiver.heartbeat_s}
+        | ({"alive": True} if receiver.alive else {})
         | deliveries.get(receiver.name, unknown)
         for receiver in existing
     ]
@@ -177,6 +184,7 @@ def list_receivers(ctx: typer.Context, output: OutputOption = Format.TABLE, conf
 
 def _row(receiver: dict[str, Any]) -> list[object]:
     gets = f"a ping every {receiver['heartbeat_s']} s" if receiver["heartbeat_s"] else "changes"
+    gets += " while alive" * receiver.get("alive", False)
     last = (receiver["last_delivered"] or "")[:19].replace("T", " ")
     return [receiver["name"], receiver["url"], gets, last, receiver["queued"], receiver["dropped"], receiver["error"]]
 

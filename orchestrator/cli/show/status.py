@@ -35,9 +35,10 @@ def status(
 ) -> None:
     """Show overall health, and what the next failure will do. Exit code 0 if the status is OK, else 1.
 
-    OK: everything works as you set it up, even if that is without a standby. DEGRADED: every pool is served, but
-    something is wrong, such as a lost standby. OUTAGE: at least one pool is not served. UNKNOWN: the data is stale, or
-    does not show whether a pool is served. The cause comes first; reasons, notes, pools, gateways and daemons follow.
+    OK: everything works as you set it up, even if that is without a standby; optional services may be off, and problems
+    acknowledged. DEGRADED: every pool is served, but something is wrong, such as a lost standby. OUTAGE: at least one
+    pool is not served. UNKNOWN: the data is stale, or does not show whether a pool is served. The cause comes first;
+    reasons, notes, pools, gateways and daemons follow.
 
     The data comes from the first source available: the orchestrator on this host; etcd, which takes up to a second
     if an agent is down; any daemon on this host. Without etcd, an orchestrator shows its cached state and an agent

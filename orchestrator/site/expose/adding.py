@@ -55,6 +55,7 @@ class Options:
     """The label of the ports' pools; empty for none."""
     spread: int | None = None
     clients: ClientOptions = field(default_factory=ClientOptions)
+    optional: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -88,6 +89,8 @@ class Change:
             return f"updated: no longer labelled {self.before.label}"
         if self.before.spread != self.spec.spread:
             return f"updated: spread is {self.spec.spread}, no longer {self.before.spread}"
+        if self.before.optional != self.spec.optional:
+            return f"updated: {'now' if self.spec.optional else 'no longer'} optional"
         return "updated"
 
 
@@ -215,6 +218,8 @@ class _Planner:
         document = self.options.clients.applied(document, index, self.folder.intent.address_lists)
         if self.options.label is not None:
             document = exposures.with_fields(document, {"label": self.options.label or None})
+        if self.options.optional is not None:
+            document = exposures.with_fields(document, {"optional": self.options.optional or None})
         if spread := self.options.spread:
             document = exposures.with_fields(document, {"spread": spread if spread > 1 else None})
         self.manifests[document["metadata"]["name"]] = document

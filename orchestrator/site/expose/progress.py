@@ -16,6 +16,7 @@ from fsm.types import _FILTERS_PENDING, CHECK_BACKED_OFF, SERVICE_ABSENT, SERVIC
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
+from orchestrator.status._optional import is_off
 from orchestrator.status.document import EdgeStatus, FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
 from orchestrator.status.shards import by_shard, spread_notes
 from orchestrator.status.survival import reaches_a_gateway
@@ -60,6 +61,8 @@ class Outcome:
     """The servers that do not serve it, although others do."""
     shards: tuple[str, ...] = ()
     """The owner of each placed shard of an active-active pool."""
+    is_off: bool = False
+    """It is optional, and only its service is missing."""
 
 
 def find_pool(status: Status, name: str) -> PoolStatus | None:
@@ -70,7 +73,7 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
     """Determine from the site's status whether the pool's port forward works. Other pools' faults are ignored."""
     pool = find_pool(status, spec.name)
     mapped = pool is not None and _matches_mappings(pool.get("port_mappings", []), spec.port_mappings)
-    mapped &= pool is not None and pool.get("spread", 1) == spec.spread
+    mapped &= pool is not None and (pool.get("spread", 1), pool.get("optional", False)) == (spec.spread, spec.optional)
     if pool is None or not (mapped and _matches_rules(pool.get("forwards", []), spec.forwards) and _routes(pool, spec)):
         return Outcome(State.PENDING, ("the leader has not accepted the manifest", *status.get("problems", ())))
     shards = by_shard([pool])
@@ -81,6 +84,7 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
         worst = replace(worst, state=State.PENDING, reasons=(f"{len(shards)} of {expected} shards are placed",))
     owners = tuple(each["owner"] for each in shards if each["owner"]) if "shards" in pool else ()
     notes = (*worst.notes, *spread_notes(pool))
+    worst = replace(worst, is_off=is_off(pool) and not any(_is_fatal(fault) for _, fault in worst.faults))
     return replace(worst, owner=pool["owner"], standby=pool["standby"], shards=owners, notes=notes)
 
 
@@ -88,7 +92,7 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
     """Return the outcome for the clients of `pool`, which is either `whole` or one of its shards."""
     edges = [x | {"faults": _faults(x, spec)} for x in status["edges"] if x["group"] == spec.gateway_ref]
     gateways = [x | {"faults": _faults(x, spec)} for x in status["gateways"] if x["group"] == spec.gateway_ref]
-    overall = verdict(status | {"pools": [whole], "edges": edges, "gateways": gateways})
+    overall = verdict(status | {"pools": [whole | {"optional": False}], "edges": edges, "gateways": gateways})
     hosts: list[HostStatus] = [*edges, *gateways]
     faults = tuple((host["name"], fault) for host in hosts for fault in host["faults"])
     check = pool.get("health_check", Probe.UNKNOWN if spec.has_service_check else Probe.PASSING)

@@ -1,0 +1,96 @@
+"""`bgplb problem`: list the site's problems, and acknowledge those that you know of."""
+
+from collections.abc import Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fsm.text import name_list
+from orchestrator.cli.durations import parse_duration
+from orchestrator.cli.environment import ConfigOption, command_group, environment
+from orchestrator.cli.operate.local_orchestrator import OrchestratorOption, local_orchestrator
+from orchestrator.cli.output import Format, OutputOption, print_structured
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.status import fetch_status
+from orchestrator.notify._acknowledging import MAX_DURATION_S, MAX_REASON
+from orchestrator.status._problem_list import acknowledged_notes
+
+app = command_group(
+    """List the site's problems, and acknowledge one for a time.
+
+    \b
+    Examples:
+      bgplb problem list
+      bgplb problem ack gw-b --for 30d --reason "away for repair"
+    """
+)
+Names = Annotated[
+    list[str],
+    typer.Argument(metavar="ID...", help="An ID from 'bgplb problem list', its first part, or a host or pool."),
+]
+
+
+@app.command("list")
+def list_problems(ctx: typer.Context, output: OutputOption = Format.TABLE, config: ConfigOption = None) -> None:
+    """List each problem with its ID and its fix. Consequences are left out.
+
+    \b
+    Example:
+      bgplb problem list
+    """
+    problems = fetch_status(environment(ctx), None, config, None)["verdict"].get("problems", [])
+    if print_structured({"schema": 1, "problems": problems}, output):
+        return
+    for each in problems:
+        print(", ".join(each["ids"]) if output is Format.WIDE else name_list(each["ids"]))
+        print(f"  {next(acknowledged_notes([each]), each['brief'])}\n  fix: {each['fix']}")
+    if not problems:
+        print("no problems")
+
+
+@app.command()
+def ack(
+    ctx: typer.Context,
+    names: Names,
+    duration: Annotated[str, typer.Option("--for", metavar="DURATION", help="Such as 12h or 30d; at most 365d.")],
+    reason: Annotated[str, typer.Option(metavar="TEXT", help="Why it stays; status shows this.")],
+    config: OrchestratorOption = None,
+) -> None:
+    """Acknowledge present problems: they get no reminders and, unless a pool is not served, leave the status OK.
+
+    Run it on the server. The acknowledgement ends with its time, or five minutes after its problem. Other problems are
+    reported as usual. For a service that is often off, use 'bgplb expose --optional' instead.
+
+    \b
+    Examples:
+      bgplb problem ack GatewayDown/gw-b --for 30d --reason "away for repair"
+      bgplb problem ack build --for 14d --reason "upgrade is planned"
+    """
+    seconds = int(parse_duration(duration, "--for", timedelta(seconds=MAX_DURATION_S)).total_seconds())
+    if not reason.strip() or len(reason) > MAX_REASON:
+        raise BgplbError(ExitCode.BAD_INPUT, f"--reason must have 1 to {MAX_REASON} characters")
+    print(f"acknowledged for {duration}: {name_list(_send(ctx, config, names, seconds, reason))}")
+
+
+@app.command()
+def unack(ctx: typer.Context, names: Names, config: OrchestratorOption = None) -> None:
+    """End an acknowledgement early.
+
+    \b
+    Example:
+      bgplb problem unack gw-b
+    """
+    print(f"no longer acknowledged: {name_list(_send(ctx, config, names, 0, ''))}")
+
+
+def _send(ctx: typer.Context, config: Path | None, names: Sequence[str], seconds: int, reason: str) -> list[str]:
+    with local_orchestrator(environment(ctx), config, "run it in an orchestrator's pod, with kubectl exec") as local:
+        reply = local.query({"cmd": "acknowledge", "names": names, "seconds": seconds, "reason": reason})
+    if reply is None:
+        raise BgplbError(ExitCode.UNREACHABLE, "the orchestrator is not running, so nothing was changed")
+    for key, code in (("not_found", ExitCode.NOT_FOUND), ("refused", ExitCode.REFUSED)):
+        if key in reply:
+            raise BgplbError(code, reply[key])
+    return list(reply["ids"])

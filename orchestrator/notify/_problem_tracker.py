@@ -1,0 +1,168 @@
+"""Follows each problem from its beginning to its end, whatever else is wrong. No I/O."""
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+
+from fsm.shards import pool_name
+from fsm.text import printable
+from orchestrator.daemon.clock import iso
+from orchestrator.notify.changes import SLOW_SETTLE_S, Observation
+from orchestrator.status._reasons import subject_of
+from orchestrator.status.document import ProblemStatus
+from orchestrator.status.mute import Mute
+
+BEGIN_S = {True: SLOW_SETTLE_S, False: 60.0}
+END_S = {True: SLOW_SETTLE_S, False: 120.0}
+"""By urgency. A restarted agent takes a minute to repeat some notes."""
+PATIENCE_S = 120.0
+"""How long a new problem waits for a site that does not settle."""
+FORGET_S = 60.0
+"""A problem that returns sooner goes on counting towards BEGIN_S."""
+ACKNOWLEDGEMENT_ENDS_S = 300.0
+"""After this long without its problem, so that it does not hide the next failure."""
+DAY_MS, MAX_REMINDER_DAYS = 86_400_000, 30
+MAX_IDS_EACH, MAX_ANNOUNCED, MAX_BRIEF = 20, 300, 200
+"""These keep the state within one etcd value."""
+
+
+@dataclass(frozen=True, slots=True)
+class Announced:
+    """A problem that the receivers know of. `told_ms` is the time of its announcement or its last reminder."""
+
+    code: str
+    brief: str
+    urgent: bool
+    since_ms: int
+    told_ms: int
+    reminders: int = 0
+
+    def is_due(self, now_ms: int) -> bool:
+        """The pause doubles. A clock that was set back does not suspend reminders for longer than one more pause."""
+        days = min(1 << min(self.reminders, 10), MAX_REMINDER_DAYS) if self.urgent else MAX_REMINDER_DAYS
+        return abs(now_ms - self.told_ms) >= days * DAY_MS
+
+
+Known = Mapping[str, Announced]
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """A problem in an event. Its fields are part of the webhook's interface."""
+
+    ids: tuple[str, ...]
+    code: str
+    text: str
+    fix: str
+    urgent: bool
+    since: str
+
+
+@dataclass(frozen=True, slots=True)
+class News:
+    """What a message says about problems, and what the receivers know after it."""
+
+    known: Known
+    begun: tuple[Item, ...] = ()
+    ended: tuple[Item, ...] = ()
+    lasting: tuple[Item, ...] = ()
+
+
+class ProblemTracker:
+    """Counts for how long each problem has been seen, or been missing. Times are seconds on a monotonic clock."""
+
+    def __init__(self) -> None:
+        self._causes: dict[str, ProblemStatus] = {}
+        self._lasted_s: dict[tuple[str, bool], float] = {}
+        self._missing_s: dict[str, float] = {}
+        self._seen_s = 0.0
+
+    def update(self, observation: Observation, known: Known, mute: Mute, now_s: float) -> None:
+        """Take one observation. A problem is not missing while something else hides it, such as its host's death."""
+        status, snapshot, before = observation.status, observation.snapshot, self._causes
+        step_s, self._seen_s = now_s - self._seen_s, now_s
+        is_stalled = bool(status.get("unrenewed")) and not snapshot.store_down
+        problems = () if is_stalled else status["verdict"].get("problems", ())
+        self._causes = {id_: each for each in reversed(problems) for id_ in each["ids"][:MAX_IDS_EACH]}
+        for id_, each in self._causes.items():
+            key = id_, each["urgent"]
+            self._lasted_s[key] = self._lasted_s[key] + step_s * (id_ in before) if key in self._lasted_s else 0.0
+            self._lasted_s.pop((id_, not each["urgent"]), None)
+        if is_stalled or snapshot.store_down or snapshot.without_etcd:
+            self._missing_s = {}
+            return
+        present = {id_ for each in problems for id_ in (*each["ids"], *each["consequences"])}
+        followed = {*known, *mute.acknowledged_ids(), *(id_ for id_, _ in self._lasted_s)} - present
+        hidden = _unobservable(observation) if followed else ()
+        missing = (id_ for id_ in followed if subject_of(id_) not in hidden)
+        self._missing_s = {id_: self._missing_s.get(id_, -step_s) + step_s for id_ in missing}
+        self._lasted_s = {
+            key: seconds
+            for key, seconds in self._lasted_s.items()
+            if key[0] in self._causes or self._missing_s.get(key[0], FORGET_S) < FORGET_S
+        }
+
+    def over(self) -> set[str]:
+        """Return the problems whose acknowledgements are no longer needed."""
+        return {id_ for id_, seconds in self._missing_s.items() if seconds >= ACKNOWLEDGEMENT_ENDS_S}
+
+    def is_due(self, known: Known, mute: Mute, now_ms: int, hold_s: float, *, is_settled: bool) -> bool:
+        """Whether there is news that deserves a message of its own. `hold_s` is the least that an end must last."""
+        lasted = (self._lasted_s[id_, self._causes[id_]["urgent"]] for id_ in self._begun(known, at_once=False))
+        if any(is_settled or seconds >= PATIENCE_S for seconds in lasted):
+            return True
+        has_ended = any(self._missing_s[id_] >= hold_s for id_ in self._ended(known, at_once=False))
+        return is_settled and (has_ended or bool(self._lasting(known, mute, now_ms)))
+
+    def news(self, known: Known, mute: Mute, now_ms: int, *, at_once: bool) -> News:
+        """Return the news for a message. With `at_once`, urgent problems need not have lasted: the site has settled."""
+        begun, ended = self._begun(known, at_once=at_once), self._ended(known, at_once=at_once)
+        lasting = [id_ for id_ in self._lasting(known, mute, now_ms) if id_ not in begun]
+        after = {id_: each for id_, each in known.items() if id_ not in ended}
+        for id_ in begun:
+            problem = self._causes[id_]
+            brief = printable(problem["brief"], MAX_BRIEF)
+            after[id_] = Announced(problem["code"], brief, problem["urgent"], now_ms, now_ms)
+        for id_ in lasting:
+            after[id_] = replace(known[id_], told_ms=now_ms, reminders=known[id_].reminders + 1)
+        return News(after, self._items(begun, after), self._items(ended, known), self._items(lasting, after))
+
+    def with_eased(self, known: Known) -> Known:
+        """Note the problems that are no longer urgent, so that they are announced if they become so again."""
+        eased = (id_ for id_ in known if known[id_].urgent and self._lasted_s.get((id_, False), 0) >= END_S[False])
+        return {**known, **{id_: replace(known[id_], urgent=False) for id_ in eased}}
+
+    def _begun(self, known: Known, *, at_once: bool) -> list[str]:
+        ripe = [
+            id_
+            for id_, each in reversed(self._causes.items())
+            if (at_once and each["urgent"]) or self._lasted_s[id_, each["urgent"]] >= BEGIN_S[each["urgent"]]
+        ]
+        worse = [id_ for id_ in ripe if id_ in known and self._causes[id_]["urgent"] > known[id_].urgent]
+        return worse + [id_ for id_ in ripe if id_ not in known][: max(0, MAX_ANNOUNCED - len(known))]
+
+    def _ended(self, known: Known, *, at_once: bool) -> list[str]:
+        missing = ((id_, each.urgent) for id_, each in known.items() if id_ in self._missing_s)
+        return [id_ for id_, urgent in missing if (at_once and urgent) or self._missing_s[id_] >= END_S[urgent]]
+
+    def _lasting(self, known: Known, mute: Mute, now_ms: int) -> list[str]:
+        """If one problem is due for a reminder, all share it. So there is at most one a day."""
+        shown = (id_ for id_ in known if id_ in self._causes and "acknowledged_until" not in self._causes[id_])
+        found = [id_ for id_ in shown if not mute.covers(id_, urgent=self._causes[id_]["urgent"])]
+        return found if any(known[id_].is_due(now_ms) for id_ in found) else []
+
+    def _items(self, ids: Iterable[str], known: Known) -> tuple[Item, ...]:
+        groups: dict[Item, list[str]] = {}
+        for id_ in ids:
+            entry, problem = known[id_], self._causes.get(id_)
+            text, fix = (problem["brief"], problem["fix"]) if problem else (entry.brief, "")
+            item = Item((), entry.code, printable(text), printable(fix), entry.urgent, iso(entry.since_ms) or "")
+            groups.setdefault(item, []).append(id_)
+        return tuple(replace(item, ids=tuple(sorted(members))) for item, members in groups.items())
+
+
+def _unobservable(observation: Observation) -> Collection[str]:
+    """Return the hosts that do not report, and the pools that are not served."""
+    status = observation.status
+    hosts = (*status["gateways"], *status["edges"], *status.get("orchestrators", ()))
+    silent = {each["name"] for each in hosts if each["agent"] != "fresh"}
+    return silent.union(map(pool_name, observation.snapshot.unserved))

@@ -1,0 +1,88 @@
+"""Lists a site's problems by their IDs, and applies the operator's acknowledgements. No I/O."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import zip_longest
+
+from fsm._problems import default_fix
+from fsm.text import MAX_PROBLEMS, name_list
+from orchestrator.status._reasons import identified, ids_of, problem_id, source_id
+from orchestrator.status.document import AcknowledgementStatus, ProblemStatus, RawStatus, ReasonCode, WarningStatus
+from orchestrator.status.host_reasons import fault_id, noted_faults
+from orchestrator.status.incidents import Incident, Layer, Reason
+
+
+def warning_id(warning: WarningStatus) -> str:
+    return problem_id(warning["kind"], warning["host"], warning.get("subject", ""))
+
+
+def reported_reasons(status: RawStatus) -> Iterator[Reason]:
+    """Yield a reason for each error and each urgent warning that a daemon reports."""
+    urgent = [each for each in status.get("warnings", ()) if each["urgent"]]
+    seen = Counter[str]()
+    pairs = zip_longest(status.get("problem_codes", ()), status.get("problems", ()), fillvalue=ReasonCode.PROBLEM)
+    for code, text in pairs:
+        if not (urgent and code == ReasonCode.HOST_WARNING):
+            yield identified(Reason(Layer.CONFIGURATION, code, text), [source_id(code, text, seen)])
+    for each in urgent[:MAX_PROBLEMS]:
+        text = f"{each['host']}: {each['detail']}; {each['fix']}"
+        reason = Reason(Layer.CONFIGURATION, ReasonCode.HOST_WARNING, text, fix=each["fix"])
+        yield identified(reason, [warning_id(each)])
+
+
+def acknowledgement(status: RawStatus, ids: Sequence[str], *, urgent: bool = True) -> AcknowledgementStatus | None:
+    """Return the first to end of the acknowledgements that cover all `ids`. That of a note covers nothing urgent."""
+    given = (each for each in status.get("acknowledged", ()) if each["urgent"] or not urgent)
+    by_id = {id_: each for each in given for id_ in each["ids"]}
+    if not ids or not by_id.keys() >= set(ids):
+        return None
+    return min((by_id[id_] for id_ in ids), key=lambda each: each["until"])
+
+
+def is_excused(status: RawStatus, incident: Incident) -> bool:
+    """Whether an incident leaves the verdict OK. An outage never does, and only a leader ends an acknowledgement."""
+    is_outage = any(reason.decisive for reason in (incident.cause, *incident.consequences))
+    return bool(acknowledgement(status, ids_of(incident.cause)) and status["leader"] and not is_outage)
+
+
+def problem_list(status: RawStatus, incidents: Iterable[Incident]) -> list[ProblemStatus]:
+    """Return each incident, and then the warnings and faults that are only notes."""
+    problems = [*map(_of_incident, incidents), *_notes(status)]
+    for problem in problems:
+        if given := acknowledgement(status, problem["ids"], urgent=problem["urgent"]):
+            problem["acknowledged_until"], problem["acknowledged_because"] = given["until"], given["reason"]
+    return problems
+
+
+def _of_incident(incident: Incident) -> ProblemStatus:
+    cause = incident.cause
+    return {
+        "ids": list(ids_of(cause)),
+        "code": str(cause.code),
+        "text": cause.text,
+        "brief": cause.brief or cause.text.removesuffix(f"; {cause.fix}"),
+        "fix": cause.fix or default_fix(cause.layer, cause.host),
+        "urgent": True,
+        "consequences": [id_ for each in incident.consequences for id_ in ids_of(each)],
+    }
+
+
+def _notes(status: RawStatus) -> Iterator[ProblemStatus]:
+    """Hosts that report the same share one entry."""
+    found: dict[tuple[str, str, str], dict[str, str]] = {}
+    for each in (warning for warning in status.get("warnings", ()) if not warning["urgent"]):
+        found.setdefault((ReasonCode.HOST_WARNING, each["detail"], each["fix"]), {})[each["host"]] = warning_id(each)
+    for host, fault in noted_faults(status):
+        found.setdefault((ReasonCode.PATH_FAULT, fault["detail"], fault["fix"]), {})[host] = fault_id(host, fault)
+    for (code, detail, fix), ids in found.items():
+        text = f"{name_list(ids)}: {detail}"
+        yield ProblemStatus(
+            ids=list(ids.values()), code=str(code), text=text, brief=text, fix=fix, urgent=False, consequences=[]
+        )
+
+
+def acknowledged_notes(problems: Iterable[ProblemStatus]) -> Iterator[str]:
+    for each in problems:
+        if until := each.get("acknowledged_until"):
+            when = until[:16].replace("T", " ")
+            yield f"acknowledged until {when} UTC ({each['acknowledged_because']}): {each['brief']}"

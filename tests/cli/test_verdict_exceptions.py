@@ -1,0 +1,102 @@
+"""Optional pools, acknowledgements and problem IDs in the verdict."""
+
+import pytest
+
+from orchestrator.doctor.members import check_all_hosts
+from orchestrator.status.verdict import verdict, with_verdict
+from tests.cli.test_verdict_rules import DEAD_B, MAIL, TAKEOVER, V4, V6, condition, edge, fault, gateway, pool, site
+
+OFF = condition("ServiceDown", reason="PassingNowhere")
+
+
+def game(*conditions, **fields):
+    return pool(*conditions, name="game", optional=True, prefixes=[V6], **fields)
+
+
+def known(*ids):
+    return [{"ids": list(ids), "urgent": True, "until": "2027-02-01T10:00:00.000Z", "reason": "in repair"}]
+
+
+def silent_host(prefix, certain=False):
+    return gateway("gw-a", faults=[fault("return-route", certain) | {"prefixes": [prefix]}])
+
+
+def test_an_optional_service_that_is_off_stays_visible():
+    found = verdict(site(MAIL, game(OFF), a=silent_host(V6)))
+    assert (found["word"], found["text"]) == ("OK", f"1 of 1 pools served. {TAKEOVER}. Off, but optional: game.")
+    assert found["notes"] == ["game: its service is off, and it is optional"]
+    assert verdict(site(MAIL, game()))["text"] == f"2 of 2 pools served. {TAKEOVER}."
+
+
+@pytest.mark.parametrize(
+    ("status", "word"),
+    [
+        (site(game(condition("ServiceDown", reason="FailingOnOwner"))), "OUTAGE"),
+        (site(game(OFF, "PathBlocked")), "OUTAGE"),
+        (site(game(OFF, state="Stranded")), "OUTAGE"),
+        (site(game(OFF, owner_judgement="dead")), "OUTAGE"),
+        (site(game(OFF), pool(OFF)), "OUTAGE"),
+        (site(game(shards=[pool(OFF, name="game.0", target=None), pool(name="game.1", target=None)])), "OUTAGE"),
+        (site(game(OFF), b=DEAD_B), "DEGRADED"),
+        (site(game(OFF), MAIL, a=silent_host(V4)), "DEGRADED"),
+        (site(game(OFF), a=silent_host(V6, certain=True)), "DEGRADED"),
+    ],
+)
+def test_optional_excuses_nothing_but_the_pools_own_service(status, word):
+    assert verdict(status)["word"] == word
+
+
+def test_an_acknowledged_fault_and_its_consequences_stay_visible():
+    status = site(pool("FewStandbys", standby=None), b=DEAD_B, acknowledged=known("GatewayDown/gw-b"))
+    status = with_verdict(status | {"leader": {"name": "orch-1"}})
+    found = status["verdict"]
+    assert (found["word"], found["reasons"]) == ("OK", [])
+    assert found["text"].endswith("The next failure of gw-a is an outage. Acknowledged: gateway gw-b is dead.")
+    assert found["notes"] == ["acknowledged until 2027-02-01 10:00 UTC (in repair): gateway gw-b is dead"]
+    assert found["problems"][0]["consequences"] == ["FewStandbys/web"]
+    assert [each.text for each in check_all_hosts(status, 0)] == [found["text"], *found["notes"]]
+
+
+@pytest.mark.parametrize(
+    ("status", "word"),
+    [
+        (site(pool(OFF), acknowledged=known("ServiceDown/web")), "OUTAGE"),
+        (site(leader=None, acknowledged=known("NoLeader")), "DEGRADED"),
+        (site(age_ms=9000, acknowledged=known("StoreStale")), "UNKNOWN"),
+        (site(pool("Damped"), pool("Damped", name="mail"), acknowledged=known("Damped/web")), "DEGRADED"),
+    ],
+)
+def test_what_an_acknowledgement_does_not_excuse(status, word):
+    found = verdict(status)
+    assert (found["word"], len(found["reasons"])) == (word, 1)
+
+
+def test_a_dead_servers_etcd_member_and_orchestrator_are_its_consequences():
+    server = {"name": "edge-1", "state": "Down", "closed": [], "faults": [], "drained": False}
+    status = site(
+        edges=[edge(agent="expired", endpoint="2001:db8::1")],
+        servers=[server],
+        orchestrators=[{"name": "edge-1", "agent": "expired"}],
+        etcd={"members": 5, "silent": ["https://[2001:db8::1]:2379", "https://192.0.2.9:2379"]},
+    )
+    dead, other = verdict(status)["problems"]
+    assert (dead["ids"], len(dead["consequences"])) == (["ServerDown/edge-1"], 2)
+    assert other["ids"] == ["EtcdMemberDown/192.0.2.9:2379"]
+
+
+@pytest.mark.parametrize(
+    ("status", "ids"),
+    [
+        (site(b=gateway("gw-b", "unfit")), ["GatewayDown/gw-b"]),
+        (site(edges=[edge(faults=[fault() | {"subject": "IPv4 $(requests)"}])]), ["dropped/edge-1/IPv4-requests"]),
+        (site(edges=[edge(problems=["nft: a", "nft: b"])]), ["EdgeProblem/edge-1/nft", "EdgeProblem/edge-1/nft/2"]),
+        (site(pool(state="Held"), pool(name="mail", state="Held")), ["PoolHeld/mail", "PoolHeld/web"]),
+        (site(pool(state="Stranded")), ["PoolUnserved/web"]),
+        (site(pool(observed=False)), ["PoolUnobserved/web"]),
+        (site(tenants={"no_way_out": ["shop/out"], "no_node": []}), ["EgressUnconfirmed/shop/out"]),
+    ],
+)
+def test_each_problem_has_an_id_and_a_fix(status, ids):
+    problems = verdict(status)["problems"]
+    assert [id_ for each in problems for id_ in each["ids"]] == ids
+    assert all(each["fix"] for each in problems)
