@@ -153,7 +153,7 @@ def test_a_gateway_without_its_standby_waits(site):
     site.enter(owner, "rm /usr/local/bin/wireguard-go")
     pid = site[owner].main_pid("bgplb-node-agent")
     site.wait(lambda: site[SERVER].ask("bgplb", "status").returncode, "the loss to show")
-    assert "DEGRADED" in site.enter(owner, "bgplb upgrade --timeout 5", ExitCode.TIMED_OUT)
+    assert "no standby" in site.enter(owner, "bgplb upgrade --timeout 5", ExitCode.TIMED_OUT)
     assert site[owner].main_pid("bgplb-node-agent") == pid
     with site.no_loss(SERVER):  # as on a site with one gateway
         site.enter(owner, "systemctl try-restart bgplb-node-agent bgplb-bird; sleep 10")

@@ -20,16 +20,19 @@ def upgrade(
     timeout_s: Annotated[
         int, typer.Option("--timeout", metavar="SECONDS", min=0, help="Maximum time to wait before each step.")
     ] = 600,
-    force: Annotated[bool, typer.Option("--force", help="Wait neither for other hosts nor for status OK.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Wait neither for other hosts nor for the site.")] = False,
     keep_etcd: Annotated[bool, typer.Option("--keep-etcd", help="Do not move etcd's data to bgplb-etcd.")] = False,
     revert_etcd: Annotated[
         bool, typer.Option("--revert-etcd", help="Only give etcd's data back to the distribution's etcd.")
     ] = False,
+    allow_interruption: Annotated[
+        bool, typer.Option("--allow-interruption", help="Accept a short gap if no other host can take the traffic.")
+    ] = False,
 ) -> None:
     """Put the version that apt or dnf has installed into service on this host. Safe to run again.
 
-    It restarts what is outdated, and waits for status OK before and after each step. A gateway hands its pools over
-    first. A server's data moves from the distribution's etcd to the packages' own, after a snapshot.
+    It restarts what is outdated, and after each step waits until the site is no worse than before. A gateway hands its
+    pools over first. A server's data moves from the distribution's etcd to the packages' own, after a snapshot.
 
     You can start it on all hosts at once: they take turns, the servers first. Exit code 7: the time is up.
 
@@ -48,7 +51,12 @@ def upgrade(
         # The operator's SSH session may run through the gateway that is about to hand over.
         env = replace(env, report=partial(_try_print, env.report), progress=partial(_try_print, env.progress))
         options = Options(
-            timeout_s=timeout_s, dry_run=dry_run, force=force, keep_etcd=keep_etcd, revert_etcd=revert_etcd
+            timeout_s=timeout_s,
+            dry_run=dry_run,
+            force=force,
+            keep_etcd=keep_etcd,
+            revert_etcd=revert_etcd,
+            allow_interruption=allow_interruption,
         )
         before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
         try:

@@ -18,10 +18,12 @@ NODE, EDGE, BIRD = systemd.AGENT_UNITS
 
 
 class Step(NamedTuple):
-    """One change, after which the site must be OK again."""
+    """One change, after which the site must be no worse than before."""
 
     text: str
     run: Callable[[], Awaitable[object]]
+    interrupts: bool = False
+    """Traffic that cannot leave this host first stops for a moment."""
 
 
 async def main_pid(unit: str) -> int:
@@ -47,10 +49,12 @@ async def agent_steps() -> list[Step]:
         # The agent hands its pools over as it stops, and systemd restarts BIRD only after that.
         units = [NODE, *bird]
         text = f"hand any pools over, and restart {', '.join([*units, *['wireguard-go'] * bool(tunnels)])}"
-        return [Step(text, partial(_restart_gateway, units))]
+        return [Step(text, partial(_restart_gateway, units), interrupts=bool(tunnels))]
     steps = _restart([EDGE] * await _is_outdated(EDGE)) + _restart(bird)
     if tunnels and await main_pid(EDGE):
-        steps.append(Step("replace wireguard-go, which interrupts this server's traffic", _end_tunnels))
+        steps.append(
+            Step("replace wireguard-go, which interrupts this server's traffic", _end_tunnels, interrupts=True)
+        )
     return steps
 
 

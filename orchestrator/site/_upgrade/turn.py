@@ -13,9 +13,10 @@ from orchestrator.client.environment import query_daemon
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.sources import read_keys
 from orchestrator.client.status import fetch_status
+from orchestrator.site._upgrade.baseline import Baseline
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.waiting import wait_until
-from orchestrator.status._turns import BUSY, Answer, answer, answer_key, ticket_key
+from orchestrator.status._turns import Answer, Unfinished, answer, answer_key, read_unfinished, ticket_key
 from orchestrator.status.document import EtcdStatus, Status
 from orchestrator.status.verdict import with_verdict
 from orchestrator.store.port import LeaseLost, Store, StoreError
@@ -24,7 +25,8 @@ from orchestrator.version import RELEASE
 
 LEASE_S, RENEW_S = 30, 5.0
 POLL_S, ANSWER_S, STABLE_S = 0.5, 10.0, 3.0
-"""The site must stay OK for STABLE_S, because the effect of a restart takes a moment to show."""
+"""The site must stay no worse than before for STABLE_S, because the effect of a restart takes a moment to show."""
+UNFINISHED_MS = 7 * 86_400_000
 
 
 class Turn:
@@ -34,37 +36,62 @@ class Turn:
         self._env, self._store, self._keys, self._role, self._name = env, store, keys, role, name
         self._socket, self._was_running = socket, socket.exists()
         self._key, self._lease, self._has_begun = ticket_key(keys, role, name), 0, False
+        self.is_ok = False
+        """Whether the status was OK at the end of the last wait."""
+        self._baseline, self._is_new = Baseline(), True
+        self._is_unverified = False
+        """A step may have run, and the site has not been seen to recover from it."""
         self._renewals = asyncio.create_task(self._renew())
 
-    async def wait(self, timeout_s: float) -> None:
-        """Wait until it is this host's turn and the site is OK. Raises BgplbError."""
+    async def wait(self, timeout_s: float, *, interrupts: bool = False) -> None:
+        """Wait until it is this host's turn and the site is no worse than before. Raises BgplbError.
+
+        With `interrupts`, also wait until the site's traffic does not depend on this host.
+        """
         clock, shown = self._env.clock, set[str]()
         began_s = clear_s = clock.now()
-        while (obstacle := await self._obstacle()) or clock.now() - clear_s < STABLE_S:
+        while True:
+            found = await self._ask()
+            obstacle = self._baseline.obstacle(found, clock.now(), self._env.wall_ms())
+            if not obstacle and interrupts and found.site and found.site.needed:
+                obstacle = f"the next step would interrupt traffic, because {found.site.needed}"
+                obstacle += "; --allow-interruption accepts that"
+                self._is_unverified = False
             if obstacle:
                 clear_s = clock.now()
                 topic = obstacle.partition(":")[0]  # the details of a fault change with each attempt
-                is_new, is_queued = topic not in shown, obstacle.endswith(BUSY)
-                if is_new and is_queued:  # a long queue is no fault while it moves
+                is_new = topic not in shown
+                if is_new and found.is_queued:  # a long queue is no fault while it moves
                     began_s = clear_s
                 if clear_s - began_s >= timeout_s:
                     done = "run this again to continue" if self._has_begun else "nothing was restarted"
                     text = f"{obstacle}; gave up after {timeout_s:.0f} s, and {done}. --force does not wait"
                     raise BgplbError(ExitCode.TIMED_OUT, text)
-                if is_new and (is_queued or not self._has_begun or clear_s - began_s > ANSWER_S):
+                if is_new and (found.is_queued or not self._has_begun or clear_s - began_s > ANSWER_S):
                     shown.add(topic)
                     self._env.progress(f"waiting: {obstacle}")
+            elif clock.now() - clear_s >= STABLE_S and self._baseline.settle(clock.now()):
+                break
             await clock.sleep(POLL_S)
-        self._has_begun = True
+        if found.missing and not self._has_begun:
+            self._env.progress(f"going on although {found.missing}")
+        self._has_begun, self._is_unverified, self.is_ok = True, False, not found.missing
+
+    def begin_step(self) -> None:
+        self._is_unverified = True
 
     async def aclose(self) -> None:
         self._renewals.cancel()
         with suppress(StoreError):  # it expires
+            if self._is_unverified:
+                left = Unfinished(self._env.wall_ms() + UNFINISHED_MS, self._baseline.faults)
+                await self._store.put(self._key, msgspec.json.encode(left if self._has_begun else self._baseline.own))
             if self._lease:
                 await self._store.revoke(self._lease)
 
-    async def _obstacle(self) -> str:
+    async def _ask(self) -> Answer:
         try:
+            await self._resume()
             self._lease = self._lease or (await self._store.grant(LEASE_S)).lease_id
             revision = await self._store.put(self._key, b"" if self._has_begun else RELEASE.encode(), self._lease)
             found = await (self._decide() if self._role == "orchestrator" else self._ask_leader(revision))
@@ -73,10 +100,17 @@ class Turn:
         except StoreError as error:
             if isinstance(error, LeaseLost):
                 self._lease = 0
-            return f"cannot use etcd: {error}"
+            return Answer("", f"cannot use etcd: {error}")
         except BgplbError as error:
-            return f"this host's {self._role} daemon is not ready: {error}"
-        return found.missing
+            return Answer("", f"this host's {self._role} daemon is not ready: {error}")
+        return found
+
+    async def _resume(self) -> None:
+        """Take over what an earlier run has left. Its key must go, or this host would jump the queue."""
+        if self._is_new and (left := read_unfinished(await self._store.get(self._key), self._name)):
+            self._baseline.own, self._is_unverified = left, True
+            await self._store.delete(self._key)
+        self._is_new = False
 
     async def _decide(self) -> Answer:
         """An orchestrator's host needs no answer, so it can go first while the leader is of an earlier release."""

@@ -1,4 +1,4 @@
-"""Runs the steps of an upgrade in order, each in this host's turn and while the site is OK."""
+"""Runs the steps of an upgrade in order, each in this host's turn and while the site is no worse than before."""
 
 import sys
 from collections.abc import AsyncIterator
@@ -33,6 +33,7 @@ class Options:
     force: bool
     keep_etcd: bool
     revert_etcd: bool
+    allow_interruption: bool = False
 
 
 async def upgrade_host(env: SetupEnv, options: Options) -> None:
@@ -57,7 +58,8 @@ async def upgrade_host(env: SetupEnv, options: Options) -> None:
         async with _queue(env, {} if options.force else configs) as turn:
             for step in steps:
                 if turn:
-                    await turn.wait(options.timeout_s)
+                    await turn.wait(options.timeout_s, interrupts=step.interrupts and not options.allow_interruption)
+                    turn.begin_step()
                 env.report(step.text)
                 await step.run()
             if turn:
@@ -70,7 +72,7 @@ async def upgrade_host(env: SetupEnv, options: Options) -> None:
         fix = "'systemctl cat' shows whether a unit starts another bgplb, such as one in /usr/local/bin"
         raise BgplbError(ExitCode.CHECK_FAILED, f"this had no effect: {left[0].text}; {fix}")
     done = f"etcd runs as {etcd_service().unit}" if options.revert_etcd else f"this host is at {build.package}"
-    env.report(done + (", and the site is OK" if turn else ""))
+    env.report(done + (f", and the site is {'OK' if turn.is_ok else 'no worse than before'}" if turn else ""))
 
 
 async def _resume(env: SetupEnv, options: Options) -> None:

@@ -1,0 +1,107 @@
+"""`bgplb upgrade` on a site that has faults, on virtual time."""
+
+import asyncio
+
+import pytest
+
+from orchestrator.client.errors import BgplbError
+from orchestrator.site._upgrade.baseline import Baseline
+from orchestrator.status._turns import Answer, Unfinished
+from orchestrator.status._upgrade_rules import SiteState, site_state
+from orchestrator.status.verdict import with_verdict
+from tests.cli.test_upgrade import LeaderClock
+from tests.cli.test_verdict_exceptions import OFF, known
+from tests.cli.test_verdict_rules import edge, gateway, pool, site
+
+GAME = pool(OFF, name="game")
+
+
+def status(*pools, b="healthy", **fields):
+    gateways = [gateway("gw-a", carries=["web"], agent="fresh"), gateway("gw-b", b, carries=[], agent="fresh")]
+    return with_verdict(site(*pools, gateways=gateways, **fields))
+
+
+@pytest.fixture
+def leader():
+    leader = LeaderClock()
+    leader.site = status(pool(), GAME)
+    leader.responder.status = lambda: asyncio.sleep(0, leader.site)
+    return leader
+
+
+async def test_an_old_outage_does_not_stop_it_and_agents_do_not_learn_which(leader):
+    async with leader.turn("gw-a") as turn:
+        await turn.wait(1, interrupts=True)
+        turn.begin_step()
+        await turn.wait(1)
+        assert not turn.is_ok and not any(b"game" in each.value for each in leader.etcd.items.values())
+    await leader.sleep(0)
+    assert not leader.etcd.items
+
+
+@pytest.mark.parametrize("worse", [status(pool(OFF)), status(pool(), GAME, b="unfit")], ids=["pool", "gateway"])
+async def test_damage_stops_this_host_its_next_run_and_the_other_hosts(leader, worse):
+    before = leader.site
+    async with leader.turn("gw-b") as turn:
+        await turn.wait(1)
+        turn.begin_step()
+        leader.site = worse
+        with pytest.raises(BgplbError, match=r"worse than before.*run this again"):
+            await turn.wait(30)
+    for name in ("gw-b", "gw-a"):
+        async with leader.turn(name) as turn:
+            with pytest.raises(BgplbError, match=r"unfinished upgrade of gw-b.*nothing was restarted"):
+                await turn.wait(30)
+    leader.site = before
+    for name in ("gw-a", "gw-b"):
+        async with leader.turn(name) as turn:
+            await turn.wait(1)
+    await leader.sleep(0)
+    assert not leader.etcd.items
+
+
+async def test_a_fault_that_ends_during_the_first_wait_is_not_an_old_one(leader):
+    leader.responder.status = lambda: asyncio.sleep(0, status(GAME, b="healthy" if 9 < leader.now() < 99 else "unfit"))
+    async with leader.turn("gw-b") as turn:
+        await turn.wait(1)
+        leader.seconds = 100
+        with pytest.raises(BgplbError, match="worse than before"):
+            await turn.wait(5)
+
+
+async def test_an_acknowledgement_lets_it_go_on(leader):
+    async with leader.turn("gw-a") as turn:
+        await turn.wait(1)
+        leader.site = status(pool(OFF), b="dead", acknowledged=known("ServiceDown/web", "GatewayDown/gw-b"))
+        await turn.wait(1)
+        assert not turn.is_ok
+
+
+@pytest.mark.parametrize("acknowledged", [[], known("GatewayDown/gw-b")])
+async def test_an_owner_without_its_standby_takes_only_the_lossless_steps(leader, acknowledged):
+    leader.site = status(pool("NoStandby", standby=None), b="dead", acknowledged=acknowledged)
+    async with leader.turn("gw-a") as turn:
+        await turn.wait(1)
+        with pytest.raises(BgplbError, match=r"no standby.*--allow-interruption"):
+            await turn.wait(30, interrupts=True)
+
+
+@pytest.mark.parametrize(
+    "unsettled", [status(leader=None), status(age_ms=9000), status(GAME, pool(state="FailureDetected"))]
+)
+async def test_it_waits_for_a_current_status_a_leader_and_the_end_of_a_move(leader, unsettled):
+    leader.site = unsettled
+    async with leader.turn("gw-a") as turn:
+        with pytest.raises(BgplbError, match="nothing was restarted"):
+            await turn.wait(30)
+
+
+@pytest.mark.parametrize(("others", "needed"), [([], False), (["fresh", "expired"], False), (["expired"], True)])
+def test_the_last_working_one_of_several_servers_is_needed(others, needed):
+    edges = [edge(), *(edge(name=f"edge-{n}", agent=agent) for n, agent in enumerate(others, 2))]
+    assert bool(site_state(status(GAME, edges=edges), "orchestrator", "edge-1").needed) == needed
+
+
+def test_an_unfinished_upgrade_is_forgotten_in_time():
+    answer = Answer("", "DEGRADED", site=SiteState(frozenset("a")), unfinished=(Unfinished(10, frozenset()),))
+    assert Baseline().obstacle(answer, 0, 9) and not Baseline().obstacle(answer, 0, 10)
