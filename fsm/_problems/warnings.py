@@ -32,6 +32,24 @@ class WarningKind(Declaration):
         "{subject} is off, so {whose} certificates are not renewed",
         "systemctl enable --now {subject}",
     )
+    RENEWAL_FAILING = _urgent(
+        "renewal/failing",
+        "Renewal has failed for 12 hours, or fails while it is overdue.",
+        "certificate renewal fails: {error}",
+        "it is retried automatically once you have corrected that",
+    )
+    RENEWAL_OVERDUE = _urgent(
+        "renewal/overdue",
+        "A certificate was not renewed within 36 hours, and no error is recorded.",
+        "certificate renewal has been due since {date}",
+        "run 'bgplb renew' there; 'journalctl -u bgplb-renew' shows why the timer did not",
+    )
+    CLOCK = _warning(
+        "clock",
+        "At the last renewal, a host's clock and the server's differed by a day or more.",
+        "its clock is a day or more {direction} the server's",
+        "start a time service on the host that is wrong; 'bgplb renew' compares them again",
+    )
     CLUSTER_KEYS = _urgent(
         "cluster-keys",
         "A Kubernetes cluster has lost its keys, or the server refuses them (docs/gitops.md).",

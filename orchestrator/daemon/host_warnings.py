@@ -21,7 +21,9 @@ from fsm.records.host import MAX_WARNINGS, HostWarning
 from orchestrator._build import read_build
 from orchestrator.config._etcd_service import BUNDLED, etcd_service
 from orchestrator.config.sections import DaemonConfig
+from orchestrator.daemon._renewal_warnings import renewal_warnings, server_time
 from orchestrator.daemon.certificates import expiry_warning, renewal_units
+from orchestrator.daemon.clock import BootClock
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.port import Status, StoreError
 
@@ -61,7 +63,9 @@ class HostMonitor:
         forwards: bool = True,
         ignored: Collection[Path | None] = (),
         more: Callable[[], Collection[HostWarning]] = tuple,
+        uptime_s: Callable[[], float] | None = None,
     ) -> None:
+        self._uptime_s = uptime_s or BootClock().now
         self._more = more
         """Returns the warnings of the daemon's other checks."""
         self._ignored = ignored
@@ -116,12 +120,14 @@ class HostMonitor:
 
     def _certificates(self) -> Iterator[HostWarning]:
         etcd = self._config.etcd
+        now = server_time(etcd, datetime.fromtimestamp(self._wall_ms() / 1000, UTC))
+        yield from renewal_warnings(etcd, now, self._uptime_s())
         paths = {path for path in (etcd.ca, etcd.cert) if path is not None}
         if self._etc is not None and self._has_file("joined.json"):
             paths.update(self._etc.glob("*.pem"))
         for path in sorted(paths.difference(self._ignored)):
             with suppress(OSError, ValueError):  # connecting reports an unusable file
-                if warning := expiry_warning(path, etcd, datetime.fromtimestamp(self._wall_ms() / 1000, UTC)):
+                if warning := expiry_warning(path, etcd, now):
                     yield warning
 
     async def _check_renewal(self) -> list[HostWarning]:

@@ -7,11 +7,14 @@ from pathlib import Path
 from cryptography.x509 import load_pem_x509_certificate
 from cryptography.x509.oid import NameOID
 
+from fsm._problems import WarningKind
 from orchestrator.config.cli import CliConfig
 from orchestrator.config.files import load
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.roles import MODELS
 from orchestrator.config.sections import DaemonConfig, Etcd
+from orchestrator.daemon._renewal_state import RenewalState
+from orchestrator.daemon._renewal_warnings import server_time
 from orchestrator.daemon.certificates import EXPIRY_WARNING, expiry_warning
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.store.auth import NAME_PREFIX
@@ -61,14 +64,18 @@ def check_login(role: str, config: Config, now_ms: int) -> Iterator[Finding]:
     except OSError as error:
         yield fail("log-in", f"{error.filename}: {error.strerror}", f"put it there, or change etcd in {role}.yaml")
         return
+    if etcd.cert is not None and (error_text := RenewalState.read(etcd.cert.parent).error):
+        warning = WarningKind.RENEWAL_FAILING.report(error=error_text)  # the daemons wait until it has lasted
+        yield warn(warning.kind, warning.detail, warning.fix)
     yield from _check_expiry(etcd, now_ms)
     if etcd.cert is not None:
         yield from _check_user(role, config, etcd.cert)
 
 
 def _check_expiry(etcd: Etcd, now_ms: int) -> Iterator[Finding]:
-    now = datetime.fromtimestamp(now_ms / 1000, UTC)
+    here = datetime.fromtimestamp(now_ms / 1000, UTC)
     for path in (path for path in (etcd.ca, etcd.cert) if path is not None):
+        now = here if path == etcd.ca else server_time(etcd, here)
         begin, end = validity(path, etcd, now)
         if now < begin:
             yield fail("certificates", f"{path} is not valid until {begin:%Y-%m-%d}", "check the system clock")

@@ -100,7 +100,10 @@ def run_gateway(config_file: Path, *, watch_firewall: bool) -> int:
     """Run the agent, BIRD and renewal until SIGTERM, then remove the kernel state. Raises ConfigError."""
     config = load(config_file, NodeAgentConfig)
     log.configure(config.log.level, config.log.format, role="container", name=config.name)
-    sidecars = [Child((*BGPLB, "node-agent", "pod", "bird")), Child((*BGPLB, "renew"), RENEW_INTERVAL_S, RENEW_RETRY_S)]
+    sidecars = [
+        Child((*BGPLB, "node-agent", "pod", "bird")),
+        Child((*BGPLB, "renew", "--strict"), RENEW_INTERVAL_S, RENEW_RETRY_S),
+    ]
     if watch_firewall:
         sidecars.append(Child((*BGPLB, "firewall", "watch")))
     with process_namespace(ProbeNamespace().name):

@@ -11,6 +11,7 @@ from orchestrator.cli.environment import command_group
 from orchestrator.cli.output import Format, FormatOption, print_structured, table
 from orchestrator.cli.setup.etcd import names_option
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.pki._extension import extend_ca
 from orchestrator.pki.authority import CA, CA_DAYS, LEAF_DAYS
 from orchestrator.pki.folder import Folder
 from orchestrator.site.errors import folder_errors
@@ -93,6 +94,8 @@ def renew(
 ) -> None:
     """Renew certificates that expire soon, with new keys. Copy them over the old ones; daemons need no restart.
 
+    It also extends a CA that is past half its lifetime. That keeps its key, and etcd needs a restart to read it.
+
     \b
     Example:
       bgplb pki renew --within 90
@@ -100,13 +103,15 @@ def renew(
     until = datetime.now(UTC) + timedelta(days=within)
     with folder_errors(folder):
         pki = Folder(folder)
+        if extended := extend_ca(folder, datetime.now(UTC)):
+            print(f"{folder}/{CA}.pem: extended; copy it to every host, and restart etcd's members one at a time")
         authority = pki.authority(datetime.now(UTC), days)
         outdated = pki.outdated_members() if members else []
         due = [each for each in pki.issued() if (each.ends < until and each.name != CA) or each in outdated]
         for each in due:
             pki.issue(authority, each.name, each.addresses)
             print(f"{folder}/{each.name}.pem and .key: until {datetime.now(UTC) + timedelta(days=days):%Y-%m-%d}")
-    if not due:
+    if not (due or extended):
         print(f"no certificate expires within {count(within, 'day')}")
 
 

@@ -9,10 +9,20 @@ from orchestrator.cli.setup.common import as_root
 
 
 def renew(
-    ctx: typer.Context, force: Annotated[bool, typer.Option("--force", help="Renew them whatever their age.")] = False
+    ctx: typer.Context,
+    force: Annotated[bool, typer.Option("--force", help="Renew them whatever their age.")] = False,
+    strict: Annotated[
+        bool,
+        typer.Option(
+            "--strict",
+            envvar="BGPLB_RENEW_STRICT",
+            help="Fail if the server does not answer or refuses, even if nothing is due.",
+        ),
+    ] = False,
 ) -> None:
-    """Renew this host's certificates that are past half their lifetime, even if expired. Nothing is restarted.
+    """Renew this host's certificates that are past half their lifetime, even if expired.
 
+    A server also extends the CA every five years, and then restarts its etcd. Nothing else is restarted.
     bgplb-renew.timer runs this on hosts that 'bgplb init' or 'bgplb join' has set up.
 
     \b
@@ -22,4 +32,4 @@ def renew(
     with as_root(environment(ctx)) as env:
         from orchestrator.site.renewal import renew_host
 
-        renew_host(env, force)
+        renew_host(env, force, strict)

@@ -12,9 +12,12 @@ from orchestrator.cli.setup.backup import STANDARD_STREAM
 from orchestrator.cli.setup.common import OpenFirewallOption, as_root
 from orchestrator.cli.setup.init import LocalAddressOption, move_instructions, parse_endpoint, running_message
 from orchestrator.cli.setup.reset import reset
+from orchestrator.cli.setup.token import DEFAULT_TTL, join_command, parse_ttl
+from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.servers import ListedServer
-from orchestrator.site.server import Server
+from orchestrator.site.server import HELM_UPGRADE, Server
+from orchestrator.site.setup.tokens import create_token
 
 
 def restore(
@@ -31,6 +34,9 @@ def restore(
     open_firewall: OpenFirewallOption = False,
     force: Annotated[
         bool, typer.Option("--force", help="Replace the site on this host, after what 'bgplb reset' does.")
+    ] = False,
+    new_keys: Annotated[
+        bool, typer.Option("--new-keys", help="After a leak: replace the CA and all keys. Other hosts must join again.")
     ] = False,
 ) -> None:
     """Make this host the server of a backup's site, with its CA, gateways, exposures and history.
@@ -53,15 +59,31 @@ def restore(
         backup, digest = read_backup(file, sys.stdin.buffer if file == STANDARD_STREAM else None)
         options = ServerOptions(address and parse_endpoint(address), local_address, open_firewall)
         reset_first = partial(reset, ctx, yes=True) if force else None
-        done = restore_server(env, backup, digest, options, str(uuid.uuid4()), reset_first)
-        print(running_message(done.server, done.openings), *notes_after_restore(env, done.server), sep="\n")
+        done = restore_server(env, backup, digest, options, str(uuid.uuid4()), reset_first, new_keys)
+        print(running_message(done.server, done.openings), *notes_after_restore(env, done.server, new_keys), sep="\n")
+        rejoin = _rejoin_message(env, done.server, open_firewall) if new_keys else ""
     if done.server.kubernetes and len(saved_servers(backup)) > 1:
         print(_as_only_server(done.server))
-    else:
+    elif not new_keys:
         print(move_instructions(done.before, done.server) or _reconnect_message(done.server))
+    elif done.server.kubernetes:
+        print(move_instructions(done.before, done.server))
+    elif done.server.endpoint != done.before.endpoint:
+        print(f"The address was {done.before.endpoint}; update the DNS records that lead to it.")
+    if rejoin:
+        print(rejoin)
     if not done.passable:
         text = "restored, but no client is served until you add the firewall rules above"
         raise BgplbError(ExitCode.CHECK_FAILED, text)
+
+
+def _rejoin_message(env: Environment, server: Server, open_firewall: bool) -> str:
+    if server.kubernetes:
+        token = create_token(env, parse_ttl(DEFAULT_TTL), 1, "")
+        return f"Run this for the cluster within {DEFAULT_TTL}:\n\n    {HELM_UPGRADE} --set token={token.text()}"
+    command = join_command(env, parse_ttl(DEFAULT_TTL)) + " --open-firewall" * open_firewall
+    text = f"After 'bgplb reset', run this on each gateway within {DEFAULT_TTL}, with the options of its first join"
+    return f"{text}:\n\n    {command}"
 
 
 def _as_only_server(server: Server) -> str:

@@ -15,12 +15,13 @@ from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER, USAGES, Request
 from orchestrator.pki.authority import LIFETIME
 from orchestrator.pki.keys import USER, InvalidRequest, needs_renewal, new_key, node_csr
-from orchestrator.store._main_loops import main_loop
 
 POLL_INTERVAL_S = 2.0
 CHECK_INTERVAL_S = 10.0
 """Short, because an ending gateway pod removes the certificate, also if the node is labelled again at once."""
 MAX_BACKOFF_S = 60.0
+_MIN_AGE_S, _MAX_AGE_S = 3600.0, 7 * 86_400.0
+"""Bounds on the time between renewals that hold even if this node's or the signer's clock is wrong."""
 PEM_END = b"-----END CERTIFICATE-----\n"
 _decode = msgspec.json.Decoder(Request).decode
 
@@ -32,6 +33,8 @@ class Enrolment:
         self._api, self._clock, self._node, self._now = api, clock, node, now
         self._key, self._certificate, self._ca = (folder / name for name in ("etcd.key", "etcd.pem", "ca.pem"))
         self._log = structlog.get_logger()
+        self._renewed_s = clock.now()
+        self._due_on_arrival: tuple[bytes, bytes] | None = None
 
     async def run(self, at_start: bool = False) -> Never:
         """Request a certificate whenever it is missing or due for renewal, and once `at_start`, until cancelled."""
@@ -48,9 +51,12 @@ class Enrolment:
             await self._clock.sleep(CHECK_INTERVAL_S)
 
     def _is_due(self) -> bool:
-        return needs_renewal(state_file.read(self._certificate) or b"", state_file.read(self._key) or b"", self._now())
+        pair = state_file.read(self._certificate) or b"", state_file.read(self._key) or b""
+        age_s = self._clock.now() - self._renewed_s
+        if pair == self._due_on_arrival and age_s < _MIN_AGE_S:
+            return False
+        return age_s >= _MAX_AGE_S or needs_renewal(*pair, self._now())
 
-    @main_loop(longest_wait_s=30.0)
     async def _renew(self) -> None:
         """Submit a CSR, wait for the certificate and save it. Raises ApiError, or InvalidRequest if it is denied."""
         key = state_file.read(self._key)
@@ -75,4 +81,6 @@ class Enrolment:
         own, end, ca = request.status.certificate.partition(PEM_END)
         state_file.write(self._ca, ca)
         state_file.write(self._certificate, own + end)
+        self._renewed_s = self._clock.now()
+        self._due_on_arrival = (own + end, key) if needs_renewal(own + end, key, self._now()) else None
         self._log.info("certificate installed", file=str(self._certificate))

@@ -5,6 +5,7 @@ other is mounted by the orchestrators, which so start without the enroller.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -19,11 +20,13 @@ from fsm._problems import WarningKind
 from fsm.health.path_mtu import NEW_SITE_MAX_MTU
 from fsm.ports import Clock
 from fsm.records.host import HostWarning
+from orchestrator.daemon._renewal_state import LASTING_S
 from orchestrator.daemon.process import wait_first
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import GROUPS, Json
 from orchestrator.kube.enrolment import _report, _secrets
 from orchestrator.kube.enrolment.enroller import TemporaryFailure
+from orchestrator.pki._extension import longer_ca
 from orchestrator.pki.keys import InvalidRequest, build_csr, needs_renewal, new_key
 from orchestrator.site.join.client import JoinClient, ask_any
 from orchestrator.site.join.protocol import (
@@ -67,6 +70,7 @@ class ClusterMember:
         self._changed = asyncio.Event()
         self._server, self._token, self._clock, self._utc_now = server, token, clock, utc_now
         self._log = structlog.get_logger()
+        self._refreshed_s, self._renewed_s = clock.now(), -math.inf
 
     async def run(self) -> Never:
         """Join, and keep the orchestrators' logins valid, until cancelled. Each new kind of failure is logged once."""
@@ -104,7 +108,7 @@ class ClusterMember:
             await wait_first(rest, asyncio.create_task(self._changed.wait()))
 
     async def _warning(self, error: Exception) -> HostWarning | None:
-        """Describe a failed refresh for the operator. With intact keys, an outage of the server needs no action."""
+        """Describe a failed refresh for the operator. With intact keys, a short outage of the server is none."""
         fix = ""
         has_key = bool(self._identity.versions(await self._identity.read()))
         mounted, *_ = (await self._logins.read()).values()
@@ -115,6 +119,8 @@ class ClusterMember:
                 fix = _report.LOST_KEY_FIX
         elif not has_logins:
             effect = f"the Secret {_secrets.LOGINS.name} has no keys, so no orchestrator can start"
+        elif self._clock.now() - self._refreshed_s >= LASTING_S:
+            return WarningKind.RENEWAL_FAILING.report(error=error)
         elif isinstance(error, Unreachable):
             return None
         else:
@@ -150,7 +156,7 @@ class ClusterMember:
             reply = await self._request(identity, [LoginRequest("node", node, csr.public_bytes(Encoding.PEM).decode())])
         except (Denied, InvalidRequest, Unreachable) as error:
             raise TemporaryFailure(str(error)) from error
-        return reply.certificates[0].encode() + identity["ca.pem"]
+        return reply.certificates[0].encode() + _ca_after(identity, reply)
 
     async def _redeem(self, token: Token) -> SecretData:
         """Join with a new key, and return the new identity. The old one stays until the server has accepted it."""
@@ -176,20 +182,30 @@ class ClusterMember:
         # After a removal, a new token comes with new keys.
         reusable: SecretData = next((each for each in saved if each["token-id"] == identity["token-id"]), {})
         keys = {name: reusable.get(f"{name}.key") or new_key() for name in ORCHESTRATORS}
-        requests = [LoginRequest("orchestrator", name, build_csr(name, key).decode()) for name, key in keys.items()]
+        previous = {name: reusable.get(f"{name}.pem", b"") for name in keys}
+        requests = [
+            LoginRequest("orchestrator", name, build_csr(name, key).decode(), previous[name].decode())
+            for name, key in keys.items()
+        ]
         reply = await self._request(identity, requests)
+        identity = {**identity, "ca.pem": _ca_after(identity, reply)}
         hosts = [each.get("endpoint") or each["address"] for each in reply.orchestrators]
         servers = " ".join(sorted(hosts)).encode() if len(hosts) > 1 else None
         await self._identity.update({**identity, "servers": servers, **_NOT_PENDING})
         installation = await self._finish_installation(saved[0] if saved else {}, reply.group)
         fresh = {"ca.pem": identity["ca.pem"], "token-id": identity["token-id"]}
-        due = False
+        due = reusable.get("ca.pem") != fresh["ca.pem"]
+        times = [reply._server_time()]
+        if self._clock.now() - self._renewed_s >= CHECK_INTERVAL_S:  # by a fast clock, each new one is due at once
+            times.append(self._utc_now())
         for (name, key), certificate in zip(keys.items(), map(str.encode, reply.certificates), strict=True):
-            old = reusable.get(f"{name}.pem", b"")
-            due = due or needs_renewal(old, key, self._utc_now()) or _subject(old) != _subject(certificate)
+            old = previous[name]
+            due = due or any(needs_renewal(old, key, now) for now in times) or _subject(old) != _subject(certificate)
             fresh |= {f"{name}.key": key, f"{name}.pem": certificate}
         await self._logins.update({**(fresh if due else reusable), "installation": installation})
+        self._refreshed_s = self._clock.now()
         if due:
+            self._renewed_s = self._refreshed_s
             self._log.info("orchestrators' certificates installed")
 
     async def _finish_installation(self, logins: SecretData, group: Json) -> bytes | None:
@@ -219,6 +235,10 @@ class ClusterMember:
             body = manifest | {"apiVersion": self._api.in_group(GROUPS.api_version), "spec": spec}
             await self._api.apply(path, body, _secrets.MANAGER)
             self._log.info("EdgeGateway created", group=manifest["metadata"]["name"])
+
+
+def _ca_after(identity: SecretData, reply: JoinReply) -> bytes:
+    return longer_ca(identity["ca.pem"].decode(), reply.ca).encode()
 
 
 def _subject(certificate: bytes) -> x509.Name:

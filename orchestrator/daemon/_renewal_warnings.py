@@ -1,0 +1,63 @@
+"""Warns when the automatic renewal of a host's certificates does not work."""
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime, timedelta
+from pathlib import Path
+
+from fsm._problems import WarningKind
+from fsm.records.host import HostWarning
+from orchestrator.config.sections import Etcd
+from orchestrator.daemon._renewal_state import LASTING_S, RenewalState
+from orchestrator.daemon.certificates import renewal_units
+from orchestrator.daemon.container import in_container
+from orchestrator.store._certificate_dates import EARLIEST, FOLDER_LIFETIME, REQUESTED_LIFETIME, SKEW, due_time
+from orchestrator.store.validity import validity
+
+OVERDUE = timedelta(hours=36)
+BOOT_GRACE_S = 900.0
+"""A host that was off for long gets this much time to renew."""
+_CONTAINER_FIX = "the container's log shows why"
+_POD_FIX = "see the logs of the enroller and of that node's enrolment pod, and check the node's clock"
+
+
+def server_time(etcd: Etcd, now: datetime) -> datetime:
+    """Correct `now`, in whole days, to the clock by which etcd judges this host's certificate."""
+    with suppress(OverflowError):
+        return now - timedelta(days=RenewalState.read(etcd.cert.parent).clock_ahead_days if etcd.cert else 0)
+    return now
+
+
+def renewal_warnings(etcd: Etcd, now: datetime, uptime_s: float) -> Iterator[HostWarning]:
+    """Yield the warnings at the `server_time` `now`. A renewal that never runs, or crashes, shows as overdue."""
+    if etcd.cert is None:
+        return
+    state = RenewalState.read(etcd.cert.parent)
+    if state.clock_ahead_days:
+        yield WarningKind.CLOCK.report(direction="ahead of" if state.clock_ahead_days > 0 else "behind")
+    due = _due_time(etcd.cert, etcd)
+    overdue_since = due if due and now - due >= OVERDUE and uptime_s >= BOOT_GRACE_S else None
+    if state.error and (overdue_since or state.failing_s >= LASTING_S):
+        yield WarningKind.RENEWAL_FAILING.report(error=state.error)
+    elif overdue_since:
+        fix = _CONTAINER_FIX if in_container() else "" if renewal_units(etcd) else _POD_FIX
+        yield WarningKind.RENEWAL_OVERDUE.report(fix=fix, date=overdue_since.date())
+
+
+def renews_itself(etcd: Etcd) -> bool:
+    """Whether bgplb renews this login's certificate."""
+    return etcd.cert is not None and _due_time(etcd.cert, etcd) is not None
+
+
+def _due_time(cert: Path, etcd: Etcd) -> datetime | None:
+    """Return when bgplb should renew the certificate, or None if that is left to the operator."""
+    try:
+        begin, end = validity(cert, etcd, EARLIEST)
+    except (OSError, ValueError):  # connecting reports it
+        return None
+    if os.access(cert.with_name("join"), os.F_OK):
+        return due_time(begin, end, FOLDER_LIFETIME)
+    is_enrolled = cert.name == "etcd.pem" and end - begin == REQUESTED_LIFETIME + SKEW
+    is_enrolled |= cert.match("orch-[123].pem") and begin == EARLIEST
+    return due_time(begin, end) if is_enrolled or renewal_units(etcd) else None
