@@ -18,9 +18,11 @@ from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.manifests import API_VERSION
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.enrolment.enroller import Approver
+from orchestrator.pki.authority import Authority
 from orchestrator.pki.keys import new_key, node_csr
 from orchestrator.site.join import cluster as joining
 from orchestrator.site.join.access import KEYS, EtcdAccess
+from orchestrator.site.join.admission import Admission
 from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import Denied, Token, Unreachable
 from orchestrator.store.port import Refused
@@ -143,6 +145,47 @@ async def test_enroller_recovers_and_renews_without_the_join_token(
     assert {name for name in first if first[name] != renewed[name]} == {"orch-1.pem", "orch-2.pem", "orch-3.pem"}
     assert (await site.may_lead(first), await site.may_lead(renewed)) == (True, True)
     assert site.cluster.run("get", "eg", "default").returncode != 0, "the operator has deleted it"
+
+
+async def test_enroller_brings_an_extended_ca_to_the_orchestrators_and_nodes(site: Installed) -> None:
+    await site.member(await new_token(site)).refresh()
+    later = datetime.now(UTC) + timedelta(days=6 * 365)
+    extended = Authority("bgplb-ca", later, 3650, (None, site.key), backdate=True).pem
+    site._admission = Admission(site.etc, extended.encode(), site.key, BootClock(), lambda: datetime.now(UTC))
+    member, csr = site.member(None), x509.load_pem_x509_csr(node_csr("gw-a", new_key()))
+    assert (await member.issue("gw-a", csr)).decode().endswith(extended)
+    await member.refresh()
+    site._admission = Admission(site.etc, site.ca, site.key, BootClock(), lambda: datetime.now(UTC))
+    await site.member(None).refresh()  # from a server that has not extended its copy yet
+    assert site.logins()["ca.pem"] == extended and await site.may_lead(site.logins())
+
+
+async def test_enroller_renews_by_the_servers_clock_and_not_endlessly_by_its_own(site: Installed) -> None:
+    await (fast := site.member(await new_token(site), days=200)).refresh()
+    first = site.logins()
+    await fast.refresh()
+    assert site.logins() == first
+    site._admission = Admission(site.etc, site.ca, site.key, BootClock(), lambda: datetime.now(UTC) + timedelta(46))
+    await site.member(None).refresh()
+    assert site.logins() != first and await site.may_lead(site.logins())
+
+
+async def test_enroller_reports_a_server_that_stays_unreachable(site: Installed) -> None:
+    await (member := site.member(await new_token(site))).refresh()
+    assert await member._warning(Unreachable("port closed")) is None
+    member._refreshed_s -= joining.LASTING_S
+    warning = await member._warning(Unreachable("port closed"))
+    assert warning.urgent and "port closed" in warning.detail
+
+
+async def test_a_new_token_moves_the_cluster_to_a_server_with_new_keys(site: Installed, tmp_path: Path) -> None:
+    await site.member(await new_token(site)).refresh()
+    before = site.logins()
+    etcd = await asyncio.to_thread(site.enter_context, cluster_server(tmp_path))
+    async with Installed(tmp_path, etcd) as renewed:
+        await site.member(await new_token(renewed), server=renewed.client).refresh()
+        assert (await renewed.may_lead(before), await renewed.may_lead(site.logins())) == (False, True)
+    assert {name for name, value in site.logins().items() if before[name] == value} == {"installation"}
 
 
 async def test_enroller_renews_through_another_server_while_its_own_is_gone(site: Installed) -> None:
