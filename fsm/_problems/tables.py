@@ -108,6 +108,15 @@ REASONS = {
         causes=(),
     ),
     "GatewayDrained": _gateway("A pool waits for a drained gateway.", "bgplb gateway undrain GATEWAY --reason TEXT"),
+    "CertificateExpired": Problem(
+        "A gateway's tunnel works, but its agent is absent, and the certificate that it last had has expired.",
+        "after a boot it renews within minutes, if it reaches the join port (TCP 7443); see 'bgplb doctor' on {host}",
+        layer=Layer.CONFIGURATION,
+        text="{brief} on {date}, so its agent cannot report",
+        brief="gateway {host}: its certificate expired",
+        breaks=(Part.LINE,),
+        transient=True,
+    ),
     "SharedFault": Problem(
         "An edge sees the same fault on all gateways, or they are returning from one.",
         layer=Layer.SHARED,

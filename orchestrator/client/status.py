@@ -84,7 +84,7 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str,
         items |= await read_keys(store, f"{keys.desired_all_prefix}node/")  # the policies' routes and probes
     age_ms = round((env.clock.now() - began) * 1000)
     cache = view.cache_from_snapshots(earlier, items, keys)
-    return dict(view.status(items, keys, cache, revision=revision, age_ms=age_ms))
+    return dict(view.status(items, keys, cache, revision=revision, age_ms=age_ms, now_ms=env.wall_ms()))
 
 
 def _stale_after_s(keys: "Keys", beats: "dict[str, KeyValue]") -> float:

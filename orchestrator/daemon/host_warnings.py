@@ -21,9 +21,10 @@ from fsm.records.host import MAX_WARNINGS, HostWarning
 from orchestrator._build import read_build
 from orchestrator.config._etcd_service import BUNDLED, etcd_service
 from orchestrator.config.sections import DaemonConfig
-from orchestrator.daemon._renewal_warnings import renewal_warnings, server_time
+from orchestrator.daemon._renewal_warnings import renewal_warnings, renews_itself, server_time
 from orchestrator.daemon.certificates import expiry_warning, renewal_units
 from orchestrator.daemon.clock import BootClock
+from orchestrator.store._certificate_dates import RENEWS
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.port import Status, StoreError
 
@@ -65,6 +66,8 @@ class HostMonitor:
         more: Callable[[], Collection[HostWarning]] = tuple,
         uptime_s: Callable[[], float] | None = None,
     ) -> None:
+        self.capabilities: tuple[str, ...] = ()
+        """For the daemon's registration."""
         self._uptime_s = uptime_s or BootClock().now
         self._more = more
         """Returns the warnings of the daemon's other checks."""
@@ -99,6 +102,7 @@ class HostMonitor:
         return self.warnings
 
     def _update(self) -> None:
+        self.capabilities = (RENEWS,) if renews_itself(self._config.etcd) else ()
         warnings = [*self._certificates(), *self._conntrack(), *self._disks(), *self._renewal, *self._quota]
         warnings += self._more()
         warnings += map(WarningKind.HUNG.report, restarts.recent())

@@ -26,6 +26,7 @@ class ReasonCode(StrEnum):
     GATEWAY_NOT_READY = "GatewayNotReady"
     GATEWAY_SHUT_DOWN = "GatewayShutDown"
     GATEWAY_DRAINED = "GatewayDrained"
+    CERTIFICATE_EXPIRED = "CertificateExpired"
     SHARED_FAULT = "SharedFault"
     STORE_STALE = "StoreStale"
     ETCD_MEMBER_DOWN = "EtcdMemberDown"
@@ -227,6 +228,9 @@ class HostStatus(TypedDict):
     faults: NotRequired[list[FaultStatus]]
     unproven: NotRequired[list[str]]
     traffic: NotRequired[TrafficStatus | None]
+    certificate_ends: NotRequired[str | None]
+    certificate_expired: NotRequired[bool]
+    """Both are from the last registration of an agent that is absent."""
 
 
 class SyncStatus(TypedDict):
@@ -351,6 +355,8 @@ class DaemonStatus(TypedDict):
     certificate_ends: str | None
     manifests: str | None
     refuses: NotRequired[str]
+    certificate_renews: NotRequired[bool]
+    """Whether bgplb renews it. Daemons up to 0.6.0 do not tell."""
 
 
 class OrchestratorStatus(TypedDict):

@@ -8,6 +8,7 @@ from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, Shutdown
 from fsm.overlap import intersects, span
 from fsm.types import EDGE_DOWN, PATH_BLOCKED, SERVICE_ABSENT, UNSERVED_CONDITIONS, Health, NotReady, PoolState
+from orchestrator.status._certificates import expired_reasons
 from orchestrator.status._reasons import SITE, Scope, gateway_scope, problem_id, reason_for, source_id
 from orchestrator.status._servers import is_down
 from orchestrator.status.document import FaultStatus, GatewayStatus, HostStatus, PoolStatus, RawStatus, ReasonCode
@@ -25,7 +26,7 @@ _PORT_FAULTS = ("dropped", "no-route")
 def host_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> list[Reason]:
     """Return the faults of all hosts. `lost` are the unserved pools."""
     found = [*_daemon_reasons(status, lost), *_path_reasons(status, lost), *shared_reasons(status)]
-    return [*found, *_gateway_reasons(status, lost)]
+    return [*found, *expired_reasons(status), *_gateway_reasons(status, lost)]
 
 
 def has_condition(pool: PoolStatus, condition: str) -> bool:

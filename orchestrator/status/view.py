@@ -33,6 +33,7 @@ from fsm.shards import outdated_edges, pool_name, selects, shard_index
 from fsm.text import limit_problems, name_list
 from fsm.types import GATEWAY_VERBS, PROFILES, SETTLED, STALE_AFTER_MS, PoolState
 from orchestrator.daemon.clock import iso
+from orchestrator.status._certificates import add_remembered_dates
 from orchestrator.status._clients import dump_overloads
 from orchestrator.status._mappings import mapping_status
 from orchestrator.status._servers import dump_servers, server_status
@@ -64,6 +65,7 @@ from orchestrator.status.records import Reader
 from orchestrator.status.service_history import service_changes
 from orchestrator.status.shards import nest_shards, shard_keys, spread_pools
 from orchestrator.status.telemetry import add_telemetry
+from orchestrator.store._certificate_dates import RENEWS
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.identity.generation import Meta
 from orchestrator.store.identity.revisions import entry_revision, site_revision
@@ -287,11 +289,13 @@ def status(
     problems: Iterable[str] = (),
     unrenewed: Sequence[str] = (),
     refusal: str = "",
+    now_ms: int = 0,
 ) -> RawStatus:
     """Return the `bgplb status` JSON for the pools, gateways, edges and daemons in the etcd snapshot `items`.
 
     `cache` is the decoded form of `items`, and `now_s` the time on its clock up to which it is current. `problems` adds
     errors that are not in the store, such as rejected manifests. `unrenewed` is the result of `Renewals.pending`.
+    `now_ms` is the Unix time, by which certificates expire.
     """
     reader, leader_status, snapshot = Reader(items, keys), cache.leader_status(), cache.health_snapshot(now_s)
     groups, specs = sorted(cache.groups().values(), key=lambda group: group.name), cache.specs_of("pool")
@@ -324,6 +328,7 @@ def status(
     if servers := _servers(cache, document["leader"]):
         document["servers"] = servers
     _mark_unrenewed(document, cache, unrenewed)
+    add_remembered_dates(document, cache.identities(), now_ms)
     _add_spread(nest_shards(document), cache)
     if refusal:
         document["store"]["refusal"] = refusal
@@ -415,6 +420,8 @@ def _agent(agent: AgentRecord, cache: StoreCache, now_s: float) -> DaemonStatus:
         "certificate_ends": iso(agent.certificate_ends_ms) if agent.certificate_ends_ms else None,
         "manifests": agent.manifests or None,
     }
+    if RENEWS in agent.capabilities:
+        result["certificate_renews"] = True
     if agent.refuses:
         result["refuses"] = agent.refuses
     return result

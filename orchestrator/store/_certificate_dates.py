@@ -13,6 +13,8 @@ REQUESTED_LIFETIME, FOLDER_LIFETIME = timedelta(days=90), timedelta(days=825)
 """Of a certificate that its holder requests, and of one in the CA's folder."""
 SKEW = timedelta(minutes=5)
 """How early a certificate starts that is not backdated."""
+RENEWS = "renews-certificate"
+"""The capability of a daemon whose certificate bgplb renews."""
 _BACKDATED_BEFORE = datetime(2000, 1, 1, tzinfo=UTC)
 
 

@@ -176,6 +176,7 @@ def attach_store_session(
     )
     if host is not None:
         registration.host_warnings = lambda: host.warnings
+        registration.configured = lambda: host.capabilities
     runtime.store_session = StoreSession(
         store=store,
         keys=keys,

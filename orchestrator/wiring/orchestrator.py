@@ -266,10 +266,13 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
     def warnings() -> tuple[HostWarning, ...]:
         return (*host.warnings, *(servers.warnings() if servers else ()))[:MAX_WARNINGS]
 
+    def capabilities() -> tuple[str, ...]:
+        return (*host.capabilities, *servers.capabilities(), CAPABILITY) if servers else host.capabilities
+
     def new_replica() -> Replica:
         replica = Replica(config, store, clock, instance.id, interpreter, store_identity, folder)
         replica.registration.host_warnings = warnings
-        replica.registration.configured = lambda: (*servers.capabilities(), CAPABILITY) if servers else ()
+        replica.registration.configured = capabilities
         replica.servers = views
         replica.loop.on_step_up = lambda cache: servers.learn_servers(cache) if servers else None
         return replica

@@ -14,6 +14,7 @@ from orchestrator.status.document import (
     EdgeStatus,
     EgressStatus,
     GatewayStatus,
+    HostStatus,
     MoveStatus,
     OrchestratorStatus,
     Status,
@@ -135,7 +136,7 @@ def _print_members(status: Status) -> None:
         print(f"{'etcd':<15}{members - len(silent)} of {members}{lost}")
     if "machine" not in status:
         _print_count("edges", status["edges"], "")
-        _print_certificates(status.get("agents", []))
+        _print_certificates(status.get("agents", []), [*status["edges"], *status["gateways"]])
         _print_tenants(status.get("tenants"))
         store = status["store"]
         print(f"{'store':<15}revision {store['revision']}, seen {format_age(store['age_ms'])} ago")
@@ -147,12 +148,15 @@ def _print_tenants(tenants: EgressStatus | None) -> None:
         print(f"{'egress':<15}{active} of {count} policies active")
 
 
-def _print_certificates(agents: Sequence[DaemonStatus]) -> None:
-    """Print the earliest expiry of the daemons' etcd certificates."""
-    expiries = [(agent["certificate_ends"], agent["name"]) for agent in agents if agent["certificate_ends"]]
+def _print_certificates(agents: Sequence[DaemonStatus], hosts: Sequence[HostStatus]) -> None:
+    """Print the earliest expiry of the daemons' etcd certificates, including those of absent agents."""
+    expiries = [(end, agent["name"]) for agent in agents if (end := agent["certificate_ends"])]
+    is_automatic = expiries and all(x.get("certificate_renews") for x in agents if x["certificate_ends"])
+    expiries += [(end, f"{host['name']}, absent") for host in hosts if (end := host.get("certificate_ends"))]
     if expiries:
         first, name = min(expiries)
-        print(f"{'certificates':<15}next expiry {first[:10]} ({name})")
+        event = "expired on" if any(host.get("certificate_expired") for host in hosts) else "next expiry"
+        print(f"{'certificates':<15}{'renewed automatically; ' if is_automatic else ''}{event} {first[:10]} ({name})")
 
 
 def _print_count(label: str, agents: Sequence[OrchestratorStatus | EdgeStatus], extra: str) -> None:

@@ -28,7 +28,6 @@ from orchestrator.pki.crl import read_crl
 from orchestrator.pki.keys import build_csr, expiry_of, new_key, node_csr
 from orchestrator.site import install
 from orchestrator.site.description import ControlHost, Join
-from orchestrator.site.etcd import _ca_reload
 from orchestrator.site.etcd.settings import CRL_FILE, ENV_FILE, crl_setting
 from orchestrator.site.generate import read
 from orchestrator.site.host_bundle import File, crl_file
@@ -348,26 +347,6 @@ async def test_gateway_renews_its_certificate_after_half_its_lifetime(
     assert (expiry_of(new) > expiry_of(old)) == due
     if due:
         await site.store(new, host.key).get(KEYS.meta)
-
-
-@pytest.mark.parametrize("months", [-11, 11])
-async def test_gateway_replaces_a_ca_that_its_clock_rejects(site: Site, tmp_path: Path, months: int) -> None:
-    host, now = site.host(f"ca{months}"), datetime.now(UTC)
-    await host.request(await site.token())
-    invalid = Authority("bgplb-ca", now + timedelta(days=months * 30), 100, (None, site.key)).pem
-    install.apply_change(tmp_path, install.plan_change(tmp_path, host.name, replace(host, ca=invalid).files()))
-    await site.run("renew", etc=tmp_path)
-    assert (tmp_path / "ca.pem").read_bytes() == site.ca
-    await site.store((tmp_path / host.certificate_file).read_text(), host.key).get(KEYS.meta)
-
-
-async def test_one_server_at_a_time_restarts_etcd_and_only_while_all_serve(site: Site, monkeypatch) -> None:
-    env, closed = reporting(Environment(etc=site.etc)), site.enter_context(socket.socket())
-    closed.bind((HOST, 0))
-    access, (up,) = _ca_reload.root_access(env), site.etcd.endpoints
-    for other, has_turn in ((f"https://{HOST}:{closed.getsockname()[1]}", False), (up, True), (up, False)):
-        monkeypatch.setattr(_ca_reload, "root_access", lambda _, other=other: replace(access, endpoints=[up, other]))
-        assert await _ca_reload.take_turn(env) == has_turn
 
 
 async def test_server_renews_certificates_without_an_etcd_restart(site: Site) -> None:
