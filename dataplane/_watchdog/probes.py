@@ -64,10 +64,10 @@ class TunnelProbe(SocketProbe):
         self._counter, self._delivered = f"/sys/class/net/{interface}/statistics/rx_packets", ""
 
     def has_progressed(self) -> bool | None:
-        before = self._delivered
+        before, answered = self._delivered, super().has_progressed()
         with suppress(OSError):
             self._delivered = procfs.read(self._counter)
-        return self._delivered != before or super().has_progressed()
+        return self._delivered != before or answered
 
 
 class Subject(NamedTuple):
