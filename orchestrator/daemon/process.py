@@ -17,8 +17,10 @@ import uvloop
 from birdctl.errors import BirdError
 from dataplane._watchdog.container import fork_if_first
 from dataplane.errors import DataplaneError, FeatureMissing, KeyFileError, ProgramMissing
+from orchestrator.daemon._garbage import collect_garbage
 from orchestrator.daemon._progress import with_progress
 from orchestrator.daemon.admin_client import AdminError
+from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.hardening import Privileges, harden
 from orchestrator.daemon.http import HttpError
 from orchestrator.daemon.instance import InstanceError
@@ -75,6 +77,7 @@ def run(main: Coroutine[Any, Any, int], privileges: Privileges | None = None) ->
             harden(privileges)
         sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            _collector = runner.get_loop().create_task(collect_garbage(BootClock()), name="garbage")
             return runner.run(main)
     except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001 - `exit_code_for` raises again what it does not know
         return exit_code_for(error)
@@ -124,6 +127,7 @@ def tune_gc() -> None:
 
     A full collection of a started daemon takes several milliseconds, which is as long as a whole failover's decision.
     """
+    gc.unfreeze()  # an earlier call may have frozen a replica that has since been replaced
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 50, 100)
