@@ -1,4 +1,4 @@
-"""The short-lived process that talks to receivers. Apprise takes 50 MB, so no daemon imports it.
+"""The process that talks to receivers. Apprise takes 50 MB, so no daemon imports it.
 
 It reads a JSON list of jobs from standard input, runs them in parallel, and prints one JSON result per line.
 """
@@ -17,7 +17,7 @@ import requests
 
 from dataplane.host.trust import DEBIAN_BUNDLE, ca_bundle
 from orchestrator.notify.failures import Failure, apprise_log, describe_error, http_failure
-from orchestrator.notify.jobs import _SAY_READY, HTTP_TIMEOUT_S, Job, Result, describe_errors
+from orchestrator.notify.jobs import _SAY_READY, _STAY, HTTP_TIMEOUT_S, Job, Result, describe_errors
 
 if TYPE_CHECKING:
     from orchestrator.notify.services import Plugin
@@ -136,7 +136,11 @@ def _choose_certificates() -> None:
 
 def main() -> None:
     _choose_certificates()
-    jobs = msgspec.json.decode(sys.stdin.buffer.read(), type=list[Job])
+    for batch in sys.stdin.buffer if _STAY in os.environ else [sys.stdin.buffer.read()]:
+        _run_all(msgspec.json.decode(batch, type=list[Job]))
+
+
+def _run_all(jobs: list[Job]) -> None:
     if _SAY_READY in os.environ:
         for job in (each for each in jobs if each.action != "ping"):
             run(replace(job, action="check"))  # loads Apprise and its plugins
