@@ -2,11 +2,12 @@
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from dataplane.host._folder_events import folder_events
 from fsm.ports import Clock
 from orchestrator.config.problems import Problem
 from orchestrator.intent import skipped
@@ -18,6 +19,8 @@ DEBOUNCE_MS = 200
 MAX_TRIES = 50
 """Number of DEBOUNCE_MS intervals (10 s) after which a folder that keeps changing is reported."""
 POLL_MS = 1000
+_AUDIT_S = 10.0
+"""Between two polls on an idle site, while the kernel reports no change."""
 READ_TIMEOUT_S = 10.0
 _TIMED_OUT = "did not answer within {:.0f} s; check the file system it is on"
 SUFFIXES = (".yaml", ".yml")
@@ -107,6 +110,7 @@ class IntentFolder:
     folder: Path
     clock: Clock
     lease_ttl_ms: int = 3000
+    is_idle: Callable[[], bool] = field(default=lambda: False, repr=False, compare=False)
     _cache: ParseCache = field(default_factory=ParseCache, init=False, repr=False, compare=False)
 
     async def changes(self) -> AsyncGenerator[Intent, None]:
@@ -119,6 +123,17 @@ class IntentFolder:
                 last = intent
             while await self._poll() == snapshot:
                 await self.clock.sleep(POLL_MS / 1000)
+                if self.is_idle() and not isinstance(snapshot, str):
+                    await self._rest(snapshot)
+
+    async def _rest(self, snapshot: Fingerprint) -> None:
+        """Wait until the folder may have changed, or the site is awake. Without the kernel's events, return at once."""
+        with folder_events(self.folder) as events, suppress(TimeoutError):
+            is_armed = await asyncio.wait_for(asyncio.to_thread(events.arm), READ_TIMEOUT_S)
+            while is_armed and self.is_idle() and await self._poll() == snapshot:
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(events.changed.wait(), _AUDIT_S)
+                    return
 
     async def _read_when_stable(self) -> tuple[Intent, Fingerprint | str]:
         """Read the folder once it has not changed for DEBOUNCE_MS, and return its desired state and fingerprint.

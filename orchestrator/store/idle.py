@@ -20,7 +20,11 @@ IDLE_REREAD_S = 300.0
 class Pace:
     """Whether a daemon is idle. One that nobody slows down keeps the normal timers."""
 
-    def __init__(self) -> None:
+    def __init__(self, parent: "Pace | None" = None) -> None:
+        """It also wakes whenever `parent` does."""
+        self._children: list[Pace] = []
+        if parent is not None:
+            parent._children.append(self)
         self._awake = asyncio.Event()
         self._awake.set()
 
@@ -33,6 +37,8 @@ class Pace:
 
     def wake(self) -> None:
         self._awake.set()
+        for child in self._children:
+            child.wake()
 
     async def rest(self, seconds: float | None = None) -> bool:
         """Wait while the daemon is idle, but at most `seconds`. Returns whether it was idle at all."""

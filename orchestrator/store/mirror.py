@@ -81,6 +81,11 @@ class Mirror:
         """
         return now - self._synced_s
 
+    def confirm(self, now: float) -> None:
+        """Count the copy as current, because the watch, or another call on its connection, got a response."""
+        self._synced_s = now
+        self.on_progress(now)
+
     def get(self, key: str) -> KeyValue | None:
         return self._items.get(key)
 
@@ -149,8 +154,7 @@ class Mirror:
     async def _follow(self, start_revision: int) -> None:
         async with aclosing(self._store.watch(self._prefix, start_revision)) as stream:
             async for changes in stream:
-                self._synced_s = self._clock.now()
-                self.on_progress(self._synced_s)
+                self.confirm(self._clock.now())
                 fresh = tuple(change for change in changes if change.mod_revision > self.revision)
                 if fresh:
                     self.revision = max(change.mod_revision for change in fresh)

@@ -60,6 +60,7 @@ if TYPE_CHECKING:
 
 REPAIR_INTERVAL_S = 10.0
 MAX_LIVE_AGE_MS = 2000
+_RENEWAL_JITTER_MS = 25
 LAST_CHECKPOINT_TIMEOUT_S = 0.2
 POOLS_PER_EXTRA_HEARTBEAT = 1000
 KEYS_PER_POOL = 8
@@ -86,11 +87,13 @@ class Replica:
         self.cache = StoreCache(self.keys, config.lease.stale_after_ms / 1000)
         self.history = page.HistoryCache(self.keys)
         lease = config.lease
-        self.session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, self._progress)
+        self.session = LeaseSession(store, clock, lease.ttl_ms, lease.renew_every_ms, self._progress, self._on_renewed)
         self.pace = Pace()
+        self._watch_pace = Pace(self.pace)
         slow_watch(store, self.keys.leader, self.pace)
+        slow_watch(store, self.keys.prefix, self._watch_pace)
         self.heartbeat = self._heartbeat_writer()
-        self._renewals = Renewals(self.keys, self.heartbeat, lease.stale_after_ms / 1000)
+        self._renewals = Renewals(self.keys, self.heartbeat, lease.stale_after_ms / 1000, self._watch_pace)
         self.mirror = self._store_mirror()
         self.mirror.on_progress = self._on_watch_progress
         self.election = self._election(instance)
@@ -306,6 +309,18 @@ class Replica:
         agents, _ = decode_registrations(self.keys, self.mirror.items(self.keys.agents_prefix))
         return tuple(f"{agent.role} {agent.name}" for agent in agents if agent.generation)
 
+    def _on_renewed(self, _remaining_s: float) -> None:
+        """On an idle site, let renewals stand in for the watch's progress requests, if they share its connection.
+
+        With independent edges, even a short gap tells the leader that they may have acted in its absence.
+        """
+        can_rest = self.pace.is_idle and len(self.config.etcd.endpoints) == 1 and self._is_leader() and self._is_live()
+        if can_rest and not any(group.independent_edges for group in self.cache.groups().values()):
+            self.mirror.confirm(self.clock.now())
+            self._watch_pace.slow_down()
+        else:
+            self._watch_pace.wake()
+
     def _on_watch_progress(self, now_s: float) -> None:
         self._renewals.on_watch_progress(now_s)
         if self.pace.is_idle:
@@ -381,7 +396,7 @@ class Replica:
         if self.config.manifests is None:
             await asyncio.Event().wait()
             return
-        folder = IntentFolder(self.config.manifests, self.clock, self.config.lease.ttl_ms)
+        folder = IntentFolder(self.config.manifests, self.clock, self.config.lease.ttl_ms, lambda: self.pace.is_idle)
         await self._manifests.run(folder, self.mirror.ready, self._submit)
 
     async def _submit(self, intent: Intent) -> None:
@@ -401,11 +416,17 @@ class Replica:
         age_s = self.mirror.age(self.clock.now())
         return round(age_s * 1000) if self.mirror.ready.is_set() else -1
 
+    async def _wait_for_due_renewal(self) -> None:
+        """While the watch rests, the cache is a second old just before each renewal, which clients find too old."""
+        if self._watch_pace.is_idle and self._age_ms() > self.config.lease.renew_every_ms - _RENEWAL_JITTER_MS:
+            await self.clock.sleep(2 * _RENEWAL_JITTER_MS / 1000)
+
     async def dump(self, request: Mapping[str, Any]) -> object:
         """Answer the admin command `{"cmd": "dump", "history": N}` with the state machines and their history.
 
         Runs in a thread, like `status`: with a thousand pools it would otherwise delay a failover.
         """
+        await self._wait_for_due_renewal()
         build = partial(
             view.dump,
             self.mirror.snapshot(),
@@ -434,6 +455,7 @@ class Replica:
 
     async def status(self, problem: str, ask_edge: bool = False) -> object:
         """Return the cluster status for `bgplb status`. `problem` is an extra problem to include, or empty."""
+        await self._wait_for_due_renewal()
         await self.loop.catch_up_fully()
         return await asyncio.to_thread(self._status_builder(problem, ask_edge))
 

@@ -12,7 +12,7 @@ from orchestrator.config.sections import Lease
 from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.shared_faults import SharedFaults
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.idle import _SEVERAL_EDGES_CAPABILITY, IDLE_AFTER_S, IDLE_CAPABILITY, Pace
+from orchestrator.store.idle import _SEVERAL_EDGES_CAPABILITY, _STABLE_CAPABILITY, IDLE_AFTER_S, IDLE_CAPABILITY, Pace
 from orchestrator.store.port import CreatedAt, Delete, Put
 from orchestrator.store.schema.records import encode
 from tests.cli.fakes import KEYS, InstantClock
@@ -121,6 +121,28 @@ async def test_agents_of_independent_edges_are_idle_until_there_is(obstacle):
     assert (await site.permits_after(IDLE_AFTER_S + 1), site.pace.is_idle) == ([LEASE] * 3, False)
     EDGE_OBSTACLES[obstacle](site)
     assert (await site.permits_after(1), await site.permits_after(60)) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("change", "rests_again"),
+    [
+        (lambda site: setattr(site.coordinator, "health", lambda: "both are dead"), True),
+        (lambda site: report_silence(site, "vps"), True),
+        (lambda site: setattr(site.coordinator, "health", lambda: None), False),
+        (lambda site: site.register("orchestrator", "second", IDLE_CAPABILITY, _SEVERAL_EDGES_CAPABILITY), False),
+        (lambda site: site.register("node", "gw-a", IDLE_CAPABILITY, _SEVERAL_EDGES_CAPABILITY), False),
+    ],
+)
+async def test_unhealthy_site_rests_while_it_is_stable_and_has_no_older_daemon(change, rests_again):
+    site = Site()
+    site.well, site.coordinator.health = False, lambda: "the standby is dead"
+    report_silence(site)
+    for agent in (*site.cache.agents, ("orchestrator", "second")):
+        site.register(*agent, IDLE_CAPABILITY, _SEVERAL_EDGES_CAPABILITY, _STABLE_CAPABILITY)
+    assert (await site.permits_after(IDLE_AFTER_S + 2), site.pace.is_idle) == ([LEASE, LEASE], True)
+    change(site)
+    assert (await site.permits_after(1), site.pace.is_idle) == ([], False)
+    assert bool(await site.permits_after(60)) == site.pace.is_idle == rests_again
 
 
 def test_contact_with_an_idle_agent_breaks_only_when_no_heartbeat_arrives_at_all():

@@ -56,6 +56,18 @@ def test_idle_agent_is_awaited_for_as_long_as_a_dead_ones_lease_could_last():
     assert [watch.beat(20), watch.beat(1)] == [["gw-a"], []]
 
 
+@pytest.mark.parametrize(("gap_s", "woken", "pending"), [(1.4, False, []), (1.5, False, ["vps"]), (1.0, True, ["vps"])])
+def test_resting_watch_allows_for_the_longer_interval_of_the_lease(gap_s, woken, pending):
+    watch, pace = Watch(), Pace()
+    watch.renewals = Renewals(KEYS, watch.own, 1.0, watch_pace := Pace(pace))
+    watch.beat(3)
+    watch_pace.slow_down()
+    if woken:
+        pace.wake()
+    watch.now_s += gap_s
+    assert watch.pending() == pending
+
+
 def test_idle_orchestrator_finds_a_stall_by_the_responses_of_its_watch():
     watch = Watch()
     watch.beat(3, GATEWAY)

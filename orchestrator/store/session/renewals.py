@@ -7,6 +7,7 @@ fresh. That is the safe assumption for the leader, because it moves nothing. Wha
 from collections.abc import Iterable
 from math import inf
 
+from orchestrator.store.idle import Pace
 from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.heartbeat import HeartbeatWriter, decode_beat, sequence_number
@@ -15,6 +16,8 @@ REQUIRED_BEATS = 2
 """The first heartbeat may have been in transit during the stall, and may overtake the reports that were queued."""
 IDLE_LEASE_S = 5.0
 """How long the lease of a dead idle daemon can last after etcd has started: its TTL, and what etcd adds to that."""
+_QUIET_EXTRA_S = 0.5
+"""How much further apart the lease's renewals are than the responses of a watch that asks for progress."""
 
 
 class Renewals:
@@ -23,7 +26,9 @@ class Renewals:
     The watch has caught up once it delivers a heartbeat that `own` sent after the stall. Only later ones are renewals.
     """
 
-    def __init__(self, keys: Keys, own: HeartbeatWriter, stale_after_s: float) -> None:
+    def __init__(self, keys: Keys, own: HeartbeatWriter, stale_after_s: float, watch_pace: Pace | None = None) -> None:
+        """While `watch_pace` is idle, the renewals of the own lease count as responses of the watch."""
+        self._watch_pace = watch_pace or Pace()
         self._prefix, self._own, self._stale_after_s = keys.heartbeats_prefix, own, stale_after_s
         self._missing: dict[str, int] = {}
         """For each heartbeat key in etcd, the number of renewals that are still required."""
@@ -72,4 +77,4 @@ class Renewals:
         return sorted({key.rpartition("/")[2] for key in keys})
 
     def _is_stalled(self, now_s: float) -> bool:
-        return now_s - self._last_beat_s >= self._stale_after_s
+        return now_s - self._last_beat_s >= self._stale_after_s + _QUIET_EXTRA_S * self._watch_pace.is_idle
