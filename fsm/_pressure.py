@@ -13,6 +13,8 @@ from fsm._budgets import SMALL, reserve
 PRESSURE = 0.8
 """Nothing is restrained while the table is expected to stay below this share of its size."""
 REPORT_S = 6.0
+QUIET_REPORT_S, QUIET_ENTRIES = 30.0, 256
+"""On an idle site with fewer entries than this. A count walks all buckets, and scanners change every report."""
 ROUTINE_SHARE, URGENT_SHARE = 0.005, 0.2
 """The share of a CPU that counting may take without pressure, and under pressure."""
 MIN_PAUSE_S, STEADY_FACTOR = 1.0, 5
@@ -68,6 +70,7 @@ class Activity(NamedTuple):
     over_budget: bool = False
     over_limit: bool = False
     has_clients: bool = False
+    is_site_idle: bool = False
 
 
 class State(NamedTuple):
@@ -91,6 +94,11 @@ def _is_filling(level: Level, activity: Activity) -> bool:
     return _is_full(level, activity) and (level.growth >= SMALL or activity.over_budget)
 
 
+def _is_quiet(level: Level, activity: Activity) -> bool:
+    is_small = max(level.entries, level.counted_entries) < QUIET_ENTRIES
+    return activity.is_site_idle and activity.has_clients and is_small and not level.trigger
+
+
 def _steady_pause_s(level: Level) -> float:
     return STEADY_FACTOR * level.urgent_pause_s
 
@@ -104,6 +112,7 @@ STATES = (
     State("filling", _is_filling, lambda level: level.urgent_pause_s),
     State("full", _is_full, _steady_pause_s),  # a table may stay so for days
     State("limiting", lambda _, activity: activity.over_limit, _steady_pause_s),
+    State("quiet", _is_quiet, lambda level: QUIET_REPORT_S - level.tick_s / 2),
     State("routine", lambda level, activity: activity.has_clients or level.trigger > 0, _routine_pause_s),
     State("idle", lambda *_: True, lambda _: inf),
 )

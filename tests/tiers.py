@@ -136,6 +136,7 @@ AREAS = {
     "certificates": _files("packages", "ca_extension certificates"),
     "lasting-faults": _files("packages", "lasting_faults"),
     "reboot": _files("packages", "reboot"),
+    "resting": _files("packages", "resting"),
     "servers": _files("packages", "dns three_servers"),
     "server-states": _files("packages", "server_states"),
     "two-servers": _files("packages", "server_guards two_servers"),

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from dataplane.errors import DataplaneError, KernelRefused
 from dataplane.host import atomic_file
+from dataplane.host._proc import read_value
 from dataplane.host.namespace import in_namespace
 
 _PROC_SYS = Path("/proc/sys")
@@ -76,7 +77,7 @@ class Sysctls:
         with in_namespace(self._namespace):
             for name in names:
                 try:
-                    values[name] = " ".join(path_of(name).read_text().split())
+                    values[name] = " ".join(read_value(path_of(name)).split())
                 except FileNotFoundError:
                     continue
                 except OSError as error:

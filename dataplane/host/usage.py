@@ -5,6 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from dataplane.host._proc import read_value
+
 NETFILTER = Path("/proc/sys/net/netfilter")
 
 
@@ -28,7 +30,7 @@ class Disk(NamedTuple):
 def conntrack(folder: Path = NETFILTER) -> Conntrack | None:
     """Return the usage of the conntrack table, or None if the module is not loaded or /proc/sys is hidden."""
     with suppress(OSError, ValueError):
-        return Conntrack(*(int((folder / f"nf_conntrack_{name}").read_text()) for name in ("count", "max")))
+        return Conntrack(*(int(read_value(f"{folder}/nf_conntrack_{name}")) for name in ("count", "max")))
     return None
 
 

@@ -73,6 +73,10 @@ class Nft:
                 raise KernelError(f"table {FAMILY} {self._table} was changed by another program during the update")
             return True
 
+    def ruleset_id(self) -> bytes | None:
+        """Return a value that changes with every transaction on any table, or None if that is unknown."""
+        return self._generation() if self._generation else None
+
     async def conflicts(self, ours: MarkUsage) -> tuple[ForeignRule, ...]:
         """Return the foreign rules that conflict with our marks. Expensive: it lists the whole ruleset."""
         return await self._cached(self._conflicts, ours)

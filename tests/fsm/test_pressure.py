@@ -20,6 +20,10 @@ def counted(entries, cost_s):
     [
         (100, 200, Activity(), "idle", inf),
         (100, 200, Activity(has_clients=True), "routine", 60),
+        (100, 200, Activity(has_clients=True, is_site_idle=True), "quiet", 29.625),
+        (100, 256, Activity(has_clients=True, is_site_idle=True), "routine", 60),
+        (256, 100, Activity(has_clients=True, is_site_idle=True), "routine", 60),
+        (100, 200, Activity(is_site_idle=True), "idle", inf),
         (100, 200, Activity(has_clients=True, over_limit=True), "limiting", 10),
         (55_000, 55_000, Activity(), "routine", 60),
         (55_000, 55_000, Activity(has_budgets=True), "full", 10),

@@ -31,6 +31,14 @@ class RestingSite(Site):
     """It has a webhook and a heartbeat, as a site that nobody watches would."""
 
     on_disk = (SERVER, *GATEWAYS)
+    is_scanned = False
+
+    def pass_time(self, seconds: float) -> None:
+        end_s = time.monotonic() + seconds
+        while (left_s := end_s - time.monotonic()) > 0:
+            for server in self.servers if self.is_scanned else ():
+                self.connect(server, 443).close()
+            time.sleep(min(left_s, 5))
 
     def set_up(self, packages: Path | None, servers: int) -> None:
         super().set_up(packages, servers)
@@ -51,21 +59,23 @@ class RestingSite(Site):
         return found
 
     def rates(self, seconds: float, wait_for_other: Callable[[], object]) -> Figures:
-        time.sleep(SETTLE_S)
+        self.pass_time(SETTLE_S)
         self.in_parallel(lambda host: host.run("sync", "-f", "/etc"), (SERVER, self.active))
         wait_for_other()
         earlier, began_s = self.counters(), time.monotonic()
-        time.sleep(seconds)
+        self.pass_time(seconds)
         later, elapsed_s = self.counters(), time.monotonic() - began_s
         return {name: (later[name] - earlier[name]) / elapsed_s for name in later} | {"load": os.getloadavg()[0]}
 
 
-def measure(packages: Path, servers: int, seconds: float, barrier: Barrier) -> dict[str, Figures]:
+def measure(packages: Path, servers: int, seconds: float, scanned: bool, barrier: Barrier) -> dict[str, Figures]:
     """Return the figures by state."""
     try:
         with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, RestingSite(Path(folder)) as site:
             site.set_up(packages, servers)
+            site.is_scanned = scanned
             figures = {"healthy": site.rates(seconds, barrier.wait)}
+            print(packages, figures, flush=True)
             site.power_off(site.servers.pop() if servers > 1 else next(x for x in GATEWAYS if x != site.active))
             figures["a server off" if servers > 1 else "standby off"] = site.rates(seconds, barrier.wait)
             site.wait_served(*site.servers)
@@ -94,6 +104,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=300, help="in each state")
     parser.add_argument("--packages", type=Path, help="the output of 'make packages'; by default they are built")
     parser.add_argument("--baseline", help="a release or commit")
+    parser.add_argument("--scanned", action="store_true", help="a client connects to each server every 5 s")
     options = parser.parse_args()
     folders = [options.packages or built.packages()[0].parent]
     if options.baseline:
@@ -101,7 +112,9 @@ def main() -> None:
             folders.append(released_packages(options.baseline, Path(scratch)))
     with multiprocessing.Manager() as manager, ProcessPoolExecutor(len(folders)) as pool:  # hosts are named by process
         barrier = manager.Barrier(len(folders))
-        runs = [pool.submit(measure, each, options.servers, options.seconds, barrier) for each in folders]
+        runs = [
+            pool.submit(measure, each, options.servers, options.seconds, options.scanned, barrier) for each in folders
+        ]
         report(*(run.result() for run in runs))
 
 

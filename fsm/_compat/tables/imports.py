@@ -166,7 +166,7 @@ IMPORTS: dict[str, str] = {
     "orchestrator.agents.node.tunnels": "fsm.records:AgentBase orchestrator.agents.node.tunnel_reset:Reviver orchestrator.agents.persistence:Kept orchestrator.agents.runtime:Shell",
     "orchestrator.agents.path.controller": "dataplane.host.loop_thread:aside orchestrator.agents.controller:Duty orchestrator.agents.runtime:Shell",
     "orchestrator.agents.path.filters": "fsm.text:printable orchestrator.agents.path.layout:MAX_TEXT",
-    "orchestrator.agents.path.inspector": "fsm.text:few",
+    "orchestrator.agents.path.inspector": "dataplane.rtnetlink.lookup:RouteLookup fsm.text:few",
     "orchestrator.agents.path.layout": "fsm.health.conntrack_sync:peers_of",
     "orchestrator.agents.path.routes": "dataplane.nft.forwarding:TRANSLATING_MARK fsm.overlap:meet fsm.text:few orchestrator.agents.path.layout:EVERYTHING",
     "orchestrator.agents.reconciler": "orchestrator.agents.controller:Wanted orchestrator.agents.persistence:PATIENCE_S",

@@ -56,7 +56,7 @@ class ClientGuard(Controller):
         self._errors: dict[str, str] = {}
         self._failed = Rules(), -inf
         """The rules that the kernel last refused, and when to try them again."""
-        self._is_sized = self._has_refused = False
+        self._is_sized = self._has_refused = self._is_idle = False
         self._counted_s = self._reported_s = -inf
         self._level = Level(IDLE_TICK_S)
 
@@ -77,6 +77,7 @@ class ClientGuard(Controller):
 
     async def run(self) -> None:
         async for _ in Periodic(self._runtime.clock, IDLE_TICK_S):
+            self._is_idle = self._runtime.pace.is_idle
             try:
                 await self.tick()
             except (DataplaneError, OSError) as error:
@@ -86,7 +87,8 @@ class ClientGuard(Controller):
 
     async def tick(self) -> None:
         """Repair the table, count and plan if that is due, and report."""
-        await self._install()
+        if not self._is_idle or self._limits.lines or self._budgets.lines or self._errors:
+            await self._install()
         if (table := self._read_table()) is not None and table.limit:
             await self._count_if_due(table)
         now = self._runtime.clock.now()
@@ -111,6 +113,7 @@ class ClientGuard(Controller):
             over_budget=self._has_refused,
             over_limit=bool(self._over_limit),
             has_clients=self._on_edge and bool(table.entries or self.reports.census.holders),
+            is_site_idle=self._is_idle,
         )
         if now - self._counted_s > state_of(self._level, activity).pause_s(self._level):
             self._has_refused = False

@@ -6,8 +6,8 @@ from contextlib import closing
 from dataclasses import replace
 
 from dataplane.errors import DataplaneError
+from dataplane.host._listeners import listeners
 from dataplane.host.networks import HostNetwork, host_networks
-from dataplane.host.sockets import listeners
 from dataplane.nft.firewall import Firewall
 from dataplane.nft.handshakes import Handshakes
 from fsm.ports import Clock

@@ -18,13 +18,13 @@ from dataplane.conntrack.stale import delete_outdated
 from dataplane.conntrack.unanswered import delete_mistranslated
 from dataplane.diff import AddRule, DeleteRule
 from dataplane.errors import DataplaneError
+from dataplane.host._listeners import listeners
 from dataplane.host.networks import foreign_networks, overlapping
 from dataplane.host.sockets import (
     REMOTE,
     Listener,
     PortReservations,
     default_source,
-    listeners,
     may_be_clients,
     ports_in_use,
 )
@@ -64,6 +64,7 @@ LISTENER_AFTER_S = 60.0
 """A socket that appears in a mapped UDP range gets its port at once, but is a fault only if it stays this long."""
 _POLL_S = 1.5
 _IDLE_POLL_S = 3.0
+_IDLE_SWEEP_S = 60.0
 """The kernel has no event for a new listener, and DNS waits for the result."""
 _FALLBACK_METRIC = 4096
 """Lets another program's route to an extra address, such as a blackhole for BGP, stay in force."""
@@ -138,6 +139,8 @@ class PortMappings(Controller):
         self._redirected: list[PortUse] = []
         self._lacking: set[int] = set()
         self._usage: UsageReport | None = None
+        self._is_idle = False
+        self._swept: object = None
         controller.check_new_pool = self._refuse_own_networks
 
     def _refuse_own_networks(self, pool: EdgePool) -> None:
@@ -173,6 +176,7 @@ class PortMappings(Controller):
     async def run(self) -> None:
         """Request a pass when another program takes or frees a mapped port, and tell other servers what is in use."""
         async for _ in Periodic(self._runtime.clock, _POLL_S, self._runtime.pace, _IDLE_POLL_S):
+            self._is_idle = self._runtime.pace.is_idle
             with suppress(DataplaneError, OSError):  # an interface may vanish meanwhile; a pass reports lasting errors
                 if self._stated and await self._has_port_changed():
                     self._runtime.wake.set()
@@ -451,7 +455,7 @@ class PortMappings(Controller):
                     await self._runtime.reconciler.release_sysctl(PROXY_NDP)
                 self._may_have_proxies = bool(self._proxied)
             if self._applied or self._active:
-                await asyncio.to_thread(delete_outdated, self._applied, self._active, self._host.addresses)
+                await self._delete_outdated()
                 if self._two_way or self._swept_two_way:
                     outbound = [each.source for each in self._installed.source_nat]
                     await asyncio.to_thread(sweep_edge, self._swept_two_way, self._two_way, outbound)
@@ -462,6 +466,15 @@ class PortMappings(Controller):
                 await asyncio.to_thread(policy.enforce, self._enforced)
                 await asyncio.to_thread(delete_mistranslated, policy.source_nat)
                 self._enforced = policy
+
+    async def _delete_outdated(self) -> None:
+        """A flow escapes translation only while a rule is missing, so an idle edge looks once after each change."""
+        inputs = None
+        if self._is_idle and (ruleset := self._runtime.kernel.nft.ruleset_id()):
+            inputs = ruleset, self._active, self._host.addresses, self._runtime.clock.now() // _IDLE_SWEEP_S
+        if inputs is None or inputs != self._swept:
+            await asyncio.to_thread(delete_outdated, self._applied, self._active, self._host.addresses)
+            self._swept = inputs
 
     def faults(self) -> Sequence[PathFault]:
         return self._faults

@@ -16,7 +16,7 @@ from dataplane.nft._set_members import SetMembers
 from dataplane.nft._zones import bindings
 from dataplane.nft.advice import allow_forwarding, allow_in_legacy
 from dataplane.nft.firewall import Firewall, Outcome, Packets
-from dataplane.rtnetlink.lookup import RouteLookup
+from dataplane.rtnetlink._cached_lookup import CachedLookup
 from fsm._problems import FaultKind
 from fsm.health.availability import blocks
 from fsm.overlap import span
@@ -55,7 +55,7 @@ class Inspector:
 
     def __init__(self, clock: Clock, *, edge: bool, namespace: str | None = None) -> None:
         self._clock, self._edge, self._namespace = clock, edge, namespace
-        self._nft, self._lookup = handshakes.Handshakes(namespace), RouteLookup(namespace)
+        self._nft, self._lookup = handshakes.Handshakes(namespace), CachedLookup(clock, namespace)
         self._sysctls, self._families = Sysctls(namespace), dict[int, _FamilyState]()
         self._table, self._listing, self._generation, self._list_at_s = "", "", b"", 0.0
         self._firewall, self._mtu = Firewall(), 0

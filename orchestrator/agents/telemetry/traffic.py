@@ -19,6 +19,8 @@ REPORT_INTERVAL_S, LISTED_PER_S = 5.0, 2
 """The pause between two reports grows with the number of pools listed, which bounds the traffic to etcd."""
 _QUIET_INTERVAL_S = 6.0
 """Between two readings on an idle site that carries almost no traffic."""
+_QUIET_REPORT_S = 30.0
+"""Between two reports there. Scanners change the counters all day, and each report is a write to etcd's disk."""
 
 Pools = Callable[[], Iterable[tuple[str, Sequence[str]]]]
 """Returns each pool's name and prefixes, from a snapshot that later changes do not affect."""
@@ -30,11 +32,12 @@ class TrafficCounters(Controller):
     def __init__(self, runtime: AgentRuntime, meter: Meter, pools: Pools) -> None:
         self._runtime, self._meter, self._pools = runtime, meter, pools
         self._key = runtime.keys.traffic(runtime.role, runtime.name)
-        self._is_current = self._is_in_use = False
+        self._is_current = self._is_in_use = self._is_idle = False
         self._error = ""
         self._latest: dict[str, PoolTraffic] = {}
         self._reported_s = runtime.clock.now()
-        self._due_s = 0.0
+        self._due_s = self._quiet_until_s = 0.0
+        self._published: TrafficReport | None = None
 
     def readings(self) -> TrafficReadings:
         """Return the totals of the last reading, for metrics. There are none if it failed."""
@@ -47,6 +50,7 @@ class TrafficCounters(Controller):
 
     async def run(self) -> None:
         async for job in Periodic(self._runtime.clock, READ_INTERVAL_S, self._runtime.pace):
+            self._is_idle = self._runtime.pace.is_idle
             await self.measure()
             job.interval_s = max(READ_INTERVAL_S, self._meter.size / PREFIXES_PER_S)
             job.idle_s = 0.0 if self._is_in_use or self._error else _QUIET_INTERVAL_S
@@ -67,9 +71,15 @@ class TrafficCounters(Controller):
             return
         self._is_current, self._error = True, ""
         if self._runtime.clock.now() >= self._due_s:
-            self._publish(await self._report())
+            was_in_use, report = self._is_in_use, await self._report()
+            is_quiet = self._is_idle and self._published is not None and not (was_in_use or self._is_in_use)
+            if not is_quiet or self._runtime.clock.now() >= self._quiet_until_s:
+                self._publish(report)
 
     def _publish(self, report: TrafficReport | None) -> None:
+        if report != self._published:
+            self._published = report
+            self._quiet_until_s = self._runtime.clock.now() + _QUIET_REPORT_S - READ_INTERVAL_S
         session = self._runtime.store_session
         if session is not None and (report is not None or session.reports.latest(self._key) is not None):
             session.reports.set(self._key, report)

@@ -108,6 +108,17 @@ def expected_counters(inbound: int, outbound: int, version: int = 4, drops: tupl
     return (inbound * SIZE[version], inbound, drops[0]), (outbound * SIZE[version], outbound, drops[1])
 
 
+async def test_idle_site_reports_stray_packets_rarely_but_real_use_at_once(counted: Counted) -> None:
+    edge, reported = counted.edge, []
+    edge.counters._is_idle, edge.now_s = True, 100.0
+    for packets in (1, 1, 1, 1, 1, 1, 3000):
+        counted.exchange(SERVICES[0], packets, 0)
+        edge.now_s += 6
+        await edge.counters.measure()
+        reported.append(edge.report and edge.report.total.inbound.packets)
+    assert reported == [1, 1, 1, 1, 1, 6, 3006]
+
+
 async def test_every_packet_is_counted_once_in_its_pool_family_and_direction(counted: Counted) -> None:
     counted.exchange(SERVICES[0], 70, 30)
     counted.exchange(SERVICES[1], 50, 20)
