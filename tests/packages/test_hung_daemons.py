@@ -33,6 +33,11 @@ class Site(SeveralServers):
         pids = [self.main(name, *units) | self.tunnels(name) for name in self.hosts]
         return pids, self.killed(), [(pool["owner"], pool["epoch"]) for pool in self.status()["pools"]]
 
+    def all_report(self):
+        status = json.loads(self[SERVER].ask("bgplb", "status", "-o", "json").stdout or "{}")
+        daemons = (each for kind in ("edges", "gateways", "orchestrators") for each in status.get(kind, ()))
+        return [each["agent"] for each in daemons] == ["fresh"] * 6
+
     def stop(self, processes):
         for host, pid in processes:
             assert pid > 1
@@ -42,13 +47,13 @@ class Site(SeveralServers):
         """Stop the processes. Exactly those must be killed, and the site must recover."""
         before, began = self.killed(), time.monotonic()
         self.stop(processes)
-        while not processes <= self.killed():
+        while not (processes <= self.killed() and self.all_report()):
             assert time.monotonic() - began < WITHIN_S, self.diagnosis()
             time.sleep(1)
-        self.wait_healthy()
         self.wait_served(SERVER, SECOND)
         print(f"recovered from the freeze of {sorted(processes)} in {time.monotonic() - began:.0f} s")
         assert time.monotonic() - began < WITHIN_S
+        self.wait_healthy()  # that also waits until a server has been stable for a while
         assert self.killed() - before == processes
 
 
