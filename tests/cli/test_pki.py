@@ -100,6 +100,13 @@ def test_pki_rejects_invalid_arguments(folder: Path, words: list[str], code: int
     assert (found, text in said) == (code, True), said
 
 
+def test_pki_renew_extends_a_ca_that_has_ended(tmp_path: Path) -> None:
+    Folder(tmp_path).create_ca(datetime(2010, 1, 1, tzinfo=UTC), 3650)
+    assert pki("issue", *MEMBER, folder=tmp_path)[0] == 0
+    assert "ca.pem: extended" in pki("renew", folder=tmp_path)[1]
+    assert openssl("verify", "-x509_strict", "-CAfile", f"{tmp_path}/ca.pem", f"{tmp_path}/root.pem").endswith("OK\n")
+
+
 def test_pki_without_a_ca_suggests_pki_init(tmp_path: Path) -> None:
     for word in ("issue", "renew"):
         code, said = pki(word, folder=tmp_path)

@@ -19,7 +19,7 @@ from orchestrator.config._etcd_service import etcd_service
 from orchestrator.config.servers import read_servers
 from orchestrator.pki.authority import CA, serial_of
 from orchestrator.pki.crl import revoked_serials, update_crl
-from orchestrator.pki.folder import Folder
+from orchestrator.pki.folder import Folder, read_certificate
 from orchestrator.pki.keys import key_pem
 from orchestrator.site import install, systemd
 from orchestrator.site.environment import SetupEnv
@@ -108,11 +108,19 @@ async def _update_servers(env: SetupEnv, pki: Path, access: EtcdAccess) -> list[
     return [f"connections to etcd on {', '.join(late)} may still be open; {text}"] if late else []
 
 
+def _has_same_ca(etc: Path, pki: Path) -> bool:
+    """Compare the keys, because only one of the certificates may have been extended yet."""
+    try:
+        return read_certificate(etc / f"{CA}.pem").public_key() == read_certificate(pki / f"{CA}.pem").public_key()
+    except (OSError, ValueError):
+        return False
+
+
 async def _update_member(env: SetupEnv, pki: Path, access: EtcdAccess, crl: str) -> str:
     """Give this host's etcd member the CRL, and restart it. Returns why it was not restarted, or ""."""
     record, settings = install.read_record(env.etc), env.etc / ENV_FILE
     is_member = record is not None and ENV_FILE in record.files
-    if record is None or not is_member or install.digest(env.etc / f"{CA}.pem") != install.digest(pki / f"{CA}.pem"):
+    if record is None or not is_member or not _has_same_ca(env.etc, pki):
         return "this host runs no etcd member of the site, so none was restarted"
     files = {CRL_FILE: crl_file(crl)}  # before the setting that names it
     text, setting = atomic_file.read(settings).decode(), crl_setting(env.etc)
