@@ -524,6 +524,7 @@ class Replica:
             age_ms=self._age_ms(),
             unrenewed=self.unrenewed(),
             refusal=self.refusal,
+            now_ms=wall_ms(),
             problems=(
                 *dict.fromkeys(filter(None, (self.store_identity.refusal, problem, self.store_identity.save_error))),
                 *self.loop.problems(),
