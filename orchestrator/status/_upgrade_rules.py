@@ -1,14 +1,15 @@
 """What `bgplb upgrade` needs to know about a site that may have problems. Pure."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import sha256
 
 from fsm.shards import pool_name
-from fsm.types import SETTLED, PoolState
-from orchestrator.status._optional import without_pools_off
+from fsm.types import SETTLED, Health, PoolState
+from orchestrator.status._optional import pools_off, without_pools_off
 from orchestrator.status._reasons import subject_of
 from orchestrator.status._servers import out_of_service
-from orchestrator.status.document import Status
+from orchestrator.status.document import ReasonCode, Status
 from orchestrator.status.host_reasons import has_condition
 from orchestrator.status.shards import by_shard
 from orchestrator.status.verdict import is_live, unconfirmed_pools, unserved_pools
@@ -23,21 +24,32 @@ class SiteState:
     faults: frozenset[str] = frozenset()
     needed: str = ""
     """Why an interruption of the asking host would stop traffic that the site is set up to keep."""
+    off: frozenset[str] = frozenset()
+    """The optional pools whose service is off, likewise. A restart must not add to them."""
 
 
 def site_state(status: Status, role: str, name: str) -> SiteState | None:
     """Return None unless the status shows the present, a leader acts on it, and no pool is moving."""
-    verdict = status["verdict"]
+    verdict, off = status["verdict"], _digests(pools_off(status) if status.get("pools") else ())
     if verdict["word"] == "OK" and "problems" not in verdict:
-        return SiteState()
+        return SiteState(off=off)
     if not status.get("leader") or not is_live(status) or any(x["state"] not in _AT_REST for x in status["pools"]):
         return None
     needed = _gateway_needed(status, name) if role == "node" else _server_needed(status, name)
-    return SiteState(frozenset(sha256(each.encode()).hexdigest()[:8] for each in _faults(status, name)), needed)
+    return SiteState(_digests(_faults(status, name)), needed, off)
+
+
+def _digests(texts: Iterable[str]) -> frozenset[str]:
+    return frozenset(sha256(each.encode()).hexdigest()[:8] for each in texts)
+
+
+def _lasting_part(id_: str) -> str:
+    """What follows the host in the ID of a fault or warning depends on the daemon's release and the pools' owners."""
+    parts = id_.split("/")
+    return id_ if parts[0] in (ReasonCode.PROBLEM, ReasonCode.EDGE_PROBLEM) else "/".join(parts[:2])
 
 
 def _faults(status: Status, name: str) -> set[str]:
-    """Only an ID's code and subject count: the rest depends on the release of the daemon that reports it."""
     urgent = [each for each in status["verdict"].get("problems", ()) if each["urgent"]]
     problems = (each for each in urgent if "acknowledged_until" not in each)
     known = {subject_of(id_) for each in urgent if "acknowledged_until" in each for id_ in each["ids"]}
@@ -45,9 +57,10 @@ def _faults(status: Status, name: str) -> set[str]:
     lost = set(map(pool_name, (*unserved_pools(required), *unconfirmed_pools(required))))
     hosts = (*status["gateways"], *status["edges"])
     return {
-        *("/".join(id_.split("/")[:2]) for each in problems for id_ in (*each["ids"], *each["consequences"])),
+        *(_lasting_part(id_) for each in problems for id_ in (*each["ids"], *each["consequences"])),
         *(f"unserved {pool}" for pool in lost - known),
         *(f"silent {name}" for host in hosts if host["name"] == name and host["agent"] != "fresh"),
+        *(f"dead {name}" for each in status["gateways"] if (each["name"], each["judgement"]) == (name, Health.DEAD)),
     }
 
 

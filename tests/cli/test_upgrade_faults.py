@@ -1,11 +1,16 @@
 """`bgplb upgrade` on a site that has faults, on virtual time."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
 from orchestrator.client.errors import BgplbError
+from orchestrator.site._upgrade import etcd_plan
 from orchestrator.site._upgrade.baseline import Baseline
+from orchestrator.site._upgrade.services import Step
+from orchestrator.site._upgrade.workflow import Options, run_steps
+from orchestrator.site.environment import SetupEnv
 from orchestrator.status._turns import Answer, Unfinished
 from orchestrator.status._upgrade_rules import SiteState, site_state
 from orchestrator.status.verdict import with_verdict
@@ -69,6 +74,24 @@ async def test_a_fault_that_ends_during_the_first_wait_is_not_an_old_one(leader)
             await turn.wait(5)
 
 
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (status(pool(optional=True)), status(pool(OFF, optional=True))),
+        (status(edges=[edge(problems=["list: a"])]), status(edges=[edge(problems=["list: a", "nft: b"])])),
+        (status(b="unfit"), status(b="dead")),
+    ],
+    ids=["optional", "same-host", "dead"],
+)
+async def test_what_is_excused_or_old_hides_no_damage(leader, before, after):
+    async with leader.turn("gw-b") as turn:
+        leader.site = before
+        await turn.wait(1)
+        leader.site = after
+        with pytest.raises(BgplbError, match="run this again"):
+            await turn.wait(5)
+
+
 async def test_an_acknowledgement_lets_it_go_on(leader):
     async with leader.turn("gw-a") as turn:
         await turn.wait(1)
@@ -105,3 +128,27 @@ def test_the_last_working_one_of_several_servers_is_needed(others, needed):
 def test_an_unfinished_upgrade_is_forgotten_in_time():
     answer = Answer("", "DEGRADED", site=SiteState(frozenset("a")), unfinished=(Unfinished(10, frozenset()),))
     assert Baseline().obstacle(answer, 0, 9) and not Baseline().obstacle(answer, 0, 10)
+
+
+ENV = SetupEnv(report=print, progress=print)
+OPTIONS = Options(timeout_s=5, dry_run=False, force=False, keep_etcd=False, revert_etcd=False)
+
+
+async def test_etcd_does_not_restart_while_a_member_is_down_but_the_agent_does(leader, monkeypatch):
+    monkeypatch.setattr(etcd_plan, "_members", AsyncMock(return_value={"a": (3, 5, 0), "b": (3, 5, 0), "c": ()}))
+    steps = [etcd_plan._step(ENV, "etcd", (3, 5, 1), etcd := AsyncMock()), Step("agent", agent := AsyncMock())]
+    async with leader.turn("edge-1", "edge") as turn:
+        with pytest.raises(BgplbError, match="quorum: first repair or remove c"):
+            await run_steps(ENV, OPTIONS, steps, turn)
+    await leader.sleep(0)
+    assert (etcd.called, agent.called, leader.etcd.items) == (False, True, {})
+
+
+async def test_no_step_follows_one_that_did_damage(leader):
+    async def damage():
+        leader.site = status(pool(OFF), GAME)
+
+    async with leader.turn("gw-a") as turn:
+        with pytest.raises(BgplbError, match="worse than before"):
+            await run_steps(ENV, OPTIONS, [Step("", damage), Step("", later := AsyncMock())], turn)
+    assert not later.called

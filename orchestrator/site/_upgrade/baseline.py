@@ -12,7 +12,7 @@ class Baseline:
     """It follows the site until `settle` succeeds. `own` is what an earlier run on this host has left."""
 
     def __init__(self) -> None:
-        self.faults = frozenset[str]()
+        self.faults = self._off = frozenset[str]()
         self.own: Unfinished | None = None
         self._since_s = inf
         self._is_fixed = False
@@ -25,12 +25,14 @@ class Baseline:
             return answer.missing
         faults, detail = answer.site.faults, answer.missing or "this host's agent does not report"
         if self._is_fixed:
-            return "" if faults <= self.faults else f"it is worse than before: {detail}"
+            if not faults <= self.faults:
+                return f"it is worse than before: {detail}"
+            return "" if answer.site.off <= self._off else "an optional service has stopped answering"
         for left in filter(None, (self.own, *answer.unfinished)):
             if now_ms < left.until_ms and not faults <= left.faults:
                 fix = "repair that, or acknowledge it with 'bgplb problem ack'"
                 return f"it is worse than before the unfinished upgrade of {left.host}: {detail}; {fix}"
-        self.faults, self._since_s = faults, min(self._since_s, now_s)
+        self.faults, self._off, self._since_s = faults, answer.site.off, min(self._since_s, now_s)
         return ""
 
     def settle(self, now_s: float) -> bool:

@@ -22,6 +22,10 @@ from orchestrator.site.etcd.settings import CLIENT_PORT, ENV_FILE, url
 from orchestrator.store.etcd.ports import server_version, tls_context
 
 
+class QuorumAtRisk(BgplbError):
+    """Another member is down, so this one was left as it is."""
+
+
 async def upgrade_steps(env: SetupEnv, *, keep_service: bool) -> list[Step]:
     """Move the member to the packages' etcd, or restart it if its program was replaced."""
     service = etcd_service()
@@ -96,7 +100,7 @@ def _step(env: SetupEnv, text: str, version: Version, action: Callable[[], Await
         own, *others = members.values()
         if own and not all(others):
             down = ", ".join(name for name, each in members.items() if not each)
-            raise BgplbError(ExitCode.REFUSED, f"a restart could cost etcd's quorum: first repair or remove {down}")
+            raise QuorumAtRisk(ExitCode.REFUSED, f"a restart could cost etcd's quorum: first repair or remove {down}")
         if problem := mismatch(version, [*filter(None, members.values())]):
             raise BgplbError(ExitCode.REFUSED, f"{problem}. etcd was not changed")
         await action()

@@ -56,14 +56,7 @@ async def upgrade_host(env: SetupEnv, options: Options) -> None:
             env.report("\n".join(f"would {step.text}" for step in steps) or "nothing to restart")
             return
         async with _queue(env, {} if options.force else configs) as turn:
-            for step in steps:
-                if turn:
-                    await turn.wait(options.timeout_s, interrupts=step.interrupts and not options.allow_interruption)
-                    turn.begin_step()
-                env.report(step.text)
-                await step.run()
-            if turn:
-                await turn.wait(options.timeout_s)
+            await run_steps(env, options, steps, turn)
         if configs.keys() - {"orchestrator"} and not options.revert_etcd:
             await install_drop_ins(env.report, restart=False)
         for folder in builds.prune():
@@ -73,6 +66,25 @@ async def upgrade_host(env: SetupEnv, options: Options) -> None:
         raise BgplbError(ExitCode.CHECK_FAILED, f"this had no effect: {left[0].text}; {fix}")
     done = f"etcd runs as {etcd_service().unit}" if options.revert_etcd else f"this host is at {build.package}"
     env.report(done + (f", and the site is {'OK' if turn.is_ok else 'no worse than before'}" if turn else ""))
+
+
+async def run_steps(env: SetupEnv, options: Options, steps: list[services.Step], turn: Turn | None) -> None:
+    """If etcd cannot restart, the later steps still run, because the gateways wait for this host's agent."""
+    refusal = None
+    for step in steps:
+        if turn:
+            await turn.wait(options.timeout_s, interrupts=step.interrupts and not options.allow_interruption)
+            turn.begin_step()
+        env.report(step.text)
+        try:
+            await step.run()
+        except etcd_plan.QuorumAtRisk as error:
+            env.report("skipped, because another member is down")
+            refusal = error
+    if turn:
+        await turn.wait(options.timeout_s)
+    if refusal:
+        raise BgplbError(refusal.code, f"all else is done, but etcd was not changed: {refusal}")
 
 
 async def _resume(env: SetupEnv, options: Options) -> None:
