@@ -18,7 +18,7 @@ groups:
         # BgplbStranded pages for that state, and without a delay.
         expr: >-
           max by (pool, type) (bgplb_pool_unserved{type!="Stranded"}) == 1
-          unless on (pool, type) (bgplb_pool_unserved{type=~"ServiceDown|NoLocalEndpoints"} and on (pool) bgplb_pool_optional)
+          unless on (pool, type) (bgplb_pool_unserved{type=~"ServiceDown|NoLocalEndpoints"} and on (pool) bgplb_pool_off)
         for: 5s
         labels: {severity: page}
         annotations:

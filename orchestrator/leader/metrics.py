@@ -19,6 +19,7 @@ from fsm.types import PoolState
 from orchestrator.daemon.metric_families import counter, gauge, in_batches
 from orchestrator.leader.transactions import TransactionWriter
 from orchestrator.leader.writes import Batch
+from orchestrator.status._optional import SERVICE_OFF
 from orchestrator.store.port import Guard, Store
 from orchestrator.store.schema.keys import Keys
 
@@ -100,8 +101,9 @@ def replica_metrics(source: ReplicaSnapshot) -> Iterator[Metric]:
     text = "Problems with manifests or with data in etcd; 'bgplb status' names them"
     yield gauge("problems", text, value=source.problems)
     yield from _pools(source)
-    text = "1 for a pool whose service may be off"
-    yield gauge("pool_optional", text, ("pool",), [((name,), 1) for name in source.optional_pools])
+    records = (source.pools[name] for name in source.optional_pools if name in source.pools)
+    off = [((each.name,), 1) for each in records if any((x.type, x.reason) in SERVICE_OFF for x in each.conditions)]
+    yield gauge("pool_off", "1 while the service of an optional pool is off", ("pool",), off)
     states = [((str(state),), source.policy_states.get(state, 0)) for state in PolicyState]
     yield gauge("egress_policies", "Number of egress policies in each state", ("state",), states)
     text = "Always 1; the labels name the tenant of each inner address in bgplb_tenant_connections"

@@ -7,12 +7,13 @@ from typing import Annotated
 from msgspec import Meta
 
 from fsm.text import printable
+from orchestrator.status._problem_list import lost_gateways
 from orchestrator.status._reasons import subject_of
 from orchestrator.status.document import ProblemStatus
 from orchestrator.status.mute import Acknowledgement, Mute
 
 MAX_DURATION_S, MAX_REASON = 365 * 86_400, 200
-MAX_ACKNOWLEDGEMENTS, MAX_ID_BYTES = 50, 200_000
+MAX_ACKNOWLEDGEMENTS, MAX_ID_BYTES = 50, 100_000
 """These keep the notifier's state within one etcd value."""
 
 
@@ -30,6 +31,9 @@ def apply(request: Request, mute: Mute, problems: Sequence[ProblemStatus], now_m
     urgency = {id_: each["urgent"] for each in reversed(problems) for id_ in each["ids"]}
     what = "problem" if request.seconds else "acknowledged problem"
     ids = _select(request.names, list(urgency if request.seconds else mute.acknowledged_ids()), what)
+    meant = set(ids)
+    lost = {id_ for each in problems if not meant.isdisjoint(each["ids"]) for id_ in lost_gateways(each)}
+    ids, urgency = sorted(meant | lost), urgency | dict.fromkeys(lost, True)
     given = list(mute.without(set(ids), now_ms).acknowledged)
     for urgent in sorted({urgency[id_] for id_ in ids}) if request.seconds else ():
         chosen = tuple(id_ for id_ in ids if urgency[id_] == urgent)

@@ -7,6 +7,7 @@ from fsm.shards import pool_name
 from fsm.text import printable
 from orchestrator.daemon.clock import iso
 from orchestrator.notify.changes import SLOW_SETTLE_S, Observation
+from orchestrator.status._problem_list import lost_gateways
 from orchestrator.status._reasons import subject_of
 from orchestrator.status.document import ProblemStatus
 from orchestrator.status.mute import Mute
@@ -21,8 +22,9 @@ FORGET_S = 60.0
 ACKNOWLEDGEMENT_ENDS_S = 300.0
 """After this long without its problem, so that it does not hide the next failure."""
 DAY_MS, MAX_REMINDER_DAYS = 86_400_000, 30
-MAX_IDS_EACH, MAX_ANNOUNCED, MAX_BRIEF = 20, 300, 200
-"""These keep the state within one etcd value."""
+MAX_BRIEF, FIRST_IDS, ENTRY_BYTES = 200, 20, 130
+MAX_BYTES = {True: 260_000, False: 180_000}
+"""These keep the state within one etcd value. Only the first IDs of a problem store its text, and may use all room."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +84,7 @@ class ProblemTracker:
         step_s, self._seen_s = now_s - self._seen_s, now_s
         is_stalled = bool(status.get("unrenewed")) and not snapshot.store_down
         problems = () if is_stalled else status["verdict"].get("problems", ())
-        self._causes = {id_: each for each in reversed(problems) for id_ in each["ids"][:MAX_IDS_EACH]}
+        self._causes = {id_: each for each in reversed(problems) for id_ in each["ids"]}
         for id_, each in self._causes.items():
             key = id_, each["urgent"]
             self._lasted_s[key] = self._lasted_s[key] + step_s * (id_ in before) if key in self._lasted_s else 0.0
@@ -116,12 +118,11 @@ class ProblemTracker:
     def news(self, known: Known, mute: Mute, now_ms: int, *, at_once: bool) -> News:
         """Return the news for a message. With `at_once`, urgent problems need not have lasted: the site has settled."""
         begun, ended = self._begun(known, at_once=at_once), self._ended(known, at_once=at_once)
-        lasting = [id_ for id_ in self._lasting(known, mute, now_ms) if id_ not in begun]
-        after = {id_: each for id_, each in known.items() if id_ not in ended}
+        lasting = sorted(set(self._lasting(known, mute, now_ms)).difference(begun))
+        after = {id_: known[id_] for id_ in sorted(known.keys() - ended)}
         for id_ in begun:
             problem = self._causes[id_]
-            brief = printable(problem["brief"], MAX_BRIEF)
-            after[id_] = Announced(problem["code"], brief, problem["urgent"], now_ms, now_ms)
+            after[id_] = Announced(problem["code"], self._brief(id_), problem["urgent"], now_ms, now_ms)
         for id_ in lasting:
             after[id_] = replace(known[id_], told_ms=now_ms, reminders=known[id_].reminders + 1)
         return News(after, self._items(begun, after), self._items(ended, known), self._items(lasting, after))
@@ -138,7 +139,17 @@ class ProblemTracker:
             if (at_once and each["urgent"]) or self._lasted_s[id_, each["urgent"]] >= BEGIN_S[each["urgent"]]
         ]
         worse = [id_ for id_ in ripe if id_ in known and self._causes[id_]["urgent"] > known[id_].urgent]
-        return worse + [id_ for id_ in ripe if id_ not in known][: max(0, MAX_ANNOUNCED - len(known))]
+        used = sum(_size(id_, each.brief) for id_, each in known.items())
+        fitting = []
+        for id_, brief in ((id_, self._brief(id_)) for id_ in ripe if id_ not in known):
+            if used < MAX_BYTES[bool(brief)]:
+                used += _size(id_, brief)
+                fitting.append(id_)
+        return worse + fitting
+
+    def _brief(self, id_: str) -> str:
+        problem = self._causes[id_]
+        return printable(problem["brief"], MAX_BRIEF) if id_ in problem["ids"][:FIRST_IDS] else ""
 
     def _ended(self, known: Known, *, at_once: bool) -> list[str]:
         missing = ((id_, each.urgent) for id_, each in known.items() if id_ in self._missing_s)
@@ -147,17 +158,32 @@ class ProblemTracker:
     def _lasting(self, known: Known, mute: Mute, now_ms: int) -> list[str]:
         """If one problem is due for a reminder, all share it. So there is at most one a day."""
         shown = (id_ for id_ in known if id_ in self._causes and "acknowledged_until" not in self._causes[id_])
-        found = [id_ for id_ in shown if not mute.covers(id_, urgent=self._causes[id_]["urgent"])]
+        found = [id_ for id_ in shown if not _is_acknowledged(id_, self._causes[id_], mute)]
         return found if any(known[id_].is_due(now_ms) for id_ in found) else []
 
     def _items(self, ids: Iterable[str], known: Known) -> tuple[Item, ...]:
         groups: dict[Item, list[str]] = {}
         for id_ in ids:
             entry, problem = known[id_], self._causes.get(id_)
-            text, fix = (problem["brief"], problem["fix"]) if problem else (entry.brief, "")
+            text, fix = (
+                (problem["brief"], problem["fix"])
+                if problem
+                else (entry.brief or f"{entry.code} of further pools or hosts", "")
+            )
             item = Item((), entry.code, printable(text), printable(fix), entry.urgent, iso(entry.since_ms) or "")
             groups.setdefault(item, []).append(id_)
         return tuple(replace(item, ids=tuple(sorted(members))) for item, members in groups.items())
+
+
+def _size(id_: str, brief: str) -> int:
+    return len(id_) + len(brief.encode()) + ENTRY_BYTES
+
+
+def _is_acknowledged(id_: str, problem: ProblemStatus, mute: Mute) -> bool:
+    """The status lags behind `mute`, and without etcd shows no acknowledgement."""
+    return mute.covers(id_, urgent=problem["urgent"]) and all(
+        mute.covers(x, urgent=True) for x in lost_gateways(problem)
+    )
 
 
 def _unobservable(observation: Observation) -> Collection[str]:

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 
-from fsm._problems import default_fix
+from fsm._problems import REASONS, default_fix
 from fsm.text import MAX_PROBLEMS, name_list
 from orchestrator.status._reasons import identified, ids_of, problem_id, source_id
 from orchestrator.status.document import AcknowledgementStatus, ProblemStatus, RawStatus, ReasonCode, WarningStatus
@@ -23,7 +23,9 @@ def reported_reasons(status: RawStatus) -> Iterator[Reason]:
     pairs = zip_longest(status.get("problem_codes", ()), status.get("problems", ()), fillvalue=ReasonCode.PROBLEM)
     for code, text in pairs:
         if not (urgent and code == ReasonCode.HOST_WARNING):
-            yield identified(Reason(Layer.CONFIGURATION, code, text), [source_id(code, text, seen)])
+            id_ = source_id(code, text, seen)
+            brief = "" if id_ in seen else f"a further error ({id_})"  # its number may pass to another text
+            yield identified(Reason(Layer.CONFIGURATION, code, text, brief), [id_])
     for each in urgent[:MAX_PROBLEMS]:
         text = f"{each['host']}: {each['detail']}; {each['fix']}"
         reason = Reason(Layer.CONFIGURATION, ReasonCode.HOST_WARNING, text, fix=each["fix"])
@@ -32,24 +34,33 @@ def reported_reasons(status: RawStatus) -> Iterator[Reason]:
 
 def acknowledgement(status: RawStatus, ids: Sequence[str], *, urgent: bool = True) -> AcknowledgementStatus | None:
     """Return the first to end of the acknowledgements that cover all `ids`. That of a note covers nothing urgent."""
-    given = (each for each in status.get("acknowledged", ()) if each["urgent"] or not urgent)
-    by_id = {id_: each for each in given for id_ in each["ids"]}
-    if not ids or not by_id.keys() >= set(ids):
+    wanted = set(ids)
+    given = [x for x in status.get("acknowledged", ()) if x["urgent"] >= urgent and not wanted.isdisjoint(x["ids"])]
+    if wanted.difference(*(each["ids"] for each in given)):
         return None
-    return min((by_id[id_] for id_ in ids), key=lambda each: each["until"])
+    return min(given, key=lambda each: each["until"], default=None)
+
+
+def lost_gateways(problem: ProblemStatus) -> list[str]:
+    """Return the consequences that need their own acknowledgement: it is news if a known fault costs a gateway."""
+    return [id_ for id_ in problem["consequences"] if id_.startswith(f"{REASONS[ReasonCode.GATEWAY_DEAD].topic}/")]
+
+
+def _acknowledgement_of(status: RawStatus, problem: ProblemStatus) -> AcknowledgementStatus | None:
+    return acknowledgement(status, [*problem["ids"], *lost_gateways(problem)], urgent=problem["urgent"])
 
 
 def is_excused(status: RawStatus, incident: Incident) -> bool:
     """Whether an incident leaves the verdict OK. An outage never does, and only a leader ends an acknowledgement."""
     is_outage = any(reason.decisive for reason in (incident.cause, *incident.consequences))
-    return bool(acknowledgement(status, ids_of(incident.cause)) and status["leader"] and not is_outage)
+    return bool(_acknowledgement_of(status, _of_incident(incident)) and status["leader"] and not is_outage)
 
 
 def problem_list(status: RawStatus, incidents: Iterable[Incident]) -> list[ProblemStatus]:
     """Return each incident, and then the warnings and faults that are only notes."""
     problems = [*map(_of_incident, incidents), *_notes(status)]
     for problem in problems:
-        if given := acknowledgement(status, problem["ids"], urgent=problem["urgent"]):
+        if given := _acknowledgement_of(status, problem):
             problem["acknowledged_until"], problem["acknowledged_because"] = given["until"], given["reason"]
     return problems
 

@@ -11,7 +11,7 @@ from fsm.health.served import UNSERVED, Availability, availability
 from fsm.shards import pool_name
 from fsm.text import name_list
 from fsm.types import MANUAL, NOT_MAPPED, PATH_BLOCKED, SERVICE_UNREACHABLE, SINGLE_GATEWAY, PoolState, Probe, family_of
-from orchestrator.status._optional import is_off, pools_off, without_pools_off
+from orchestrator.status._optional import as_if_on, is_off, pools_off, without_pools_off
 from orchestrator.status._problem_list import acknowledged_notes, is_excused, problem_list, reported_reasons
 from orchestrator.status._reasons import SITE, Scope, gateway_scope, identified, problem_id, reason_for
 from orchestrator.status._servers import may_be_cut_off, member_scope, server_notes, with_server_reasons
@@ -69,19 +69,18 @@ def verdict(status: RawStatus) -> Verdict:
     summary begins. A note is worth knowing but never changes the severity. Nor does an optional pool whose service
     is off, or an acknowledged problem that keeps no pool from being served.
     """
-    whole, status = status, without_pools_off(status)
-    every = _all_incidents(status)
+    every = _all_incidents(as_if_on(status))
     found, problems = [each for each in every if not is_excused(status, each)], problem_list(status, every)
     reasons = [reason for each in found for reason in (each.cause, *each.consequences)]
     cause = _shortened(reasons[0].brief or reasons[0].text) if reasons else ""
     if status["store"]["age_ms"] < 0:
         level, text, notes = Level.UNKNOWN, f"No data yet: {NO_DATA}.", []
     else:
-        notes = [*acknowledged_notes(problems), *status.get("notes", ()), *server_notes(status), *pool_notes(whole)]
+        notes = [*acknowledged_notes(problems), *status.get("notes", ()), *server_notes(status), *pool_notes(status)]
         at_least = Level.UNKNOWN if not is_live(status) else Level.DEGRADED if reasons else Level.OK
-        level, text = _summary(status, at_least)
+        level, text = _summary(without_pools_off(status), at_least)
         text = f"{cause}; {text}" if cause else text
-        text = " ".join([text, *_exceptions(whole, problems)])
+        text = " ".join([text, *_exceptions(status, problems)])
     if _is_stale(status):
         text = f"As of {duration(status['store']['age_ms'] // 1000 * 1000)} ago: {text}"
     result: Verdict = {
@@ -98,7 +97,7 @@ def verdict(status: RawStatus) -> Verdict:
     }
     if problems:
         result["problems"] = problems
-    if outlook := survival(whole, live=is_live(status)):
+    if outlook := survival(status, live=is_live(status)):
         result["survival"] = outlook
     return result
 
@@ -211,7 +210,7 @@ def ranked_reasons(status: RawStatus) -> list[Reason]:
 
 def incidents(status: RawStatus) -> list[Incident]:
     """Return each cause with its consequences, the most serious first. There is one unless the verdict is OK."""
-    return [each for each in _all_incidents(without_pools_off(status)) if not is_excused(status, each)]
+    return [each for each in _all_incidents(as_if_on(status)) if not is_excused(status, each)]
 
 
 def _all_incidents(status: RawStatus) -> list[Incident]:

@@ -556,6 +556,7 @@ class Replica:
                 wall_ms=wall_ms,
                 pools=cache.pools,
                 tenants=inner_addresses(cache),
+                optional_pools=[name for name, spec in cache.pool_specs().items() if spec.optional],
                 policy_states=policy_states(cache),
                 confirmed_gateways=() if self.unrenewed() else confirmed_gateways(cache, self._seen_s()),
             )

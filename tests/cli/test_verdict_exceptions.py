@@ -2,7 +2,11 @@
 
 import pytest
 
+from fsm.records import Condition, PoolRecord
 from orchestrator.doctor.members import check_all_hosts
+from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
+from orchestrator.notify._acknowledging import Request, apply
+from orchestrator.status.mute import Mute
 from orchestrator.status.verdict import verdict, with_verdict
 from tests.cli.test_verdict_rules import DEAD_B, MAIL, TAKEOVER, V4, V6, condition, edge, fault, gateway, pool, site
 
@@ -37,6 +41,8 @@ def test_an_optional_service_that_is_off_stays_visible():
         (site(game(OFF, owner_judgement="dead")), "OUTAGE"),
         (site(game(OFF), pool(OFF)), "OUTAGE"),
         (site(game(shards=[pool(OFF, name="game.0", target=None), pool(name="game.1", target=None)])), "OUTAGE"),
+        (site(game(OFF, "AgentError")), "DEGRADED"),
+        (site(game(OFF, "NoStandby")), "OK"),
         (site(game(OFF), b=DEAD_B), "DEGRADED"),
         (site(game(OFF), MAIL, a=silent_host(V4)), "DEGRADED"),
         (site(game(OFF), a=silent_host(V6, certain=True)), "DEGRADED"),
@@ -71,6 +77,14 @@ def test_what_an_acknowledgement_does_not_excuse(status, word):
     assert (found["word"], len(found["reasons"])) == (word, 1)
 
 
+def test_a_known_fault_that_costs_a_gateway_needs_another_acknowledgement():
+    status = site(b=gateway("gw-b", "unfit", faults=[fault(certain=False)]), acknowledged=known("dropped/gw-b"))
+    found = verdict(status)
+    assert found["word"] == "DEGRADED"
+    _, ids = apply(Request(("dropped",), 60), Mute(), found["problems"], 0)
+    assert verdict(status | {"acknowledged": known(*ids)})["word"] == "OK"
+
+
 def test_a_dead_servers_etcd_member_and_orchestrator_are_its_consequences():
     server = {"name": "edge-1", "state": "Down", "closed": [], "faults": [], "drained": False}
     status = site(
@@ -100,3 +114,10 @@ def test_each_problem_has_an_id_and_a_fix(status, ids):
     problems = verdict(status)["problems"]
     assert [id_ for each in problems for id_ in each["ids"]] == ids
     assert all(each["fix"] for each in problems)
+
+
+def test_only_an_optional_service_that_passes_nowhere_is_off_for_prometheus():
+    reasons = {"game": "PassingNowhere", "web": "PassingNowhere", "held": "FailingOnOwner"}
+    pools = {x: PoolRecord(x, "Held", conditions=(Condition("ServiceDown", why, ""),)) for x, why in reasons.items()}
+    metrics = replica_metrics(ReplicaSnapshot(pools=pools, optional_pools=["game", "held", "new"]))
+    assert [x.labels["pool"] for each in metrics for x in each.samples if x.name == "bgplb_pool_off"] == ["game"]

@@ -135,7 +135,7 @@ BgplbPoolUnserved:
   quiet:
     'bgplb_pool_unserved{pool="web",type="Stranded"}': '1x10'
     'bgplb_pool_unserved{pool="game",type="ServiceDown"}': '1x10'
-    'bgplb_pool_optional{pool="game"}': '1x10'
+    'bgplb_pool_off{pool="game"}': '1x10'
 BgplbPoolUnconfirmed:
   at: 2m
   fires:

@@ -114,6 +114,7 @@ GROUPS = {
         {
             "orchestrator/status/verdict.py": (),
             "orchestrator/status/_reasons.py": (),
+            "orchestrator/status/_optional.py": (),
             "orchestrator/status/host_reasons.py": (),
             "fsm/health/availability.py": (),
             "fsm/health/served.py": (),
@@ -121,6 +122,7 @@ GROUPS = {
         (
             "tests/cli/test_verdict_rules.py",
             "tests/cli/test_verdict_causes.py",
+            "tests/cli/test_verdict_exceptions.py",
             "tests/cli/test_incidents.py",
             "tests/cli/test_server_states.py",
             "tests/fsm/test_availability.py",

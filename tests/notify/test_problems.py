@@ -127,6 +127,17 @@ async def test_ever_new_problems_give_few_messages_and_a_bounded_state(site):
     assert len(encode(site.running["orch-1"]._state.value)) < MAX_VALUE_BYTES
 
 
+async def test_a_problem_of_many_pools_hides_neither_its_next_pool_nor_another_problem(site):
+    site.pools = [pool(name=f"pool-{number}", state="Held") for number in range(30)]
+    await site.run(60, 20)
+    site.pools.append(pool(state="Held"))
+    assert await site.news(60, 20) == ["+PoolHeld/web"]
+    site.pools = [pool(name=f"pool-{number:050}", state="Held") for number in range(1500)]
+    await site.run(80, 20)
+    site.warnings["edge-1"] = [FULL]
+    assert await site.news(80, 20) == [f"+{DISK}"]
+
+
 async def test_reminders_slow_down_and_survive_restarts_and_a_new_leader(site):
     days = []
     for day in range(1, 100):
