@@ -29,8 +29,11 @@ from orchestrator.status.mute import Mute
 from orchestrator.status.verdict import Level
 from orchestrator.store._main_loops import main_loop
 from orchestrator.store._periodic import Periodic
+from orchestrator.store.idle import Pace
 
 TICK_S = 1.0
+_IDLE_TICK_S = 6.0
+"""On an idle site, while nothing is about to be sent. Whatever affects a pool wakes the site."""
 POOLS_PER_TICK = 100
 """A larger site is examined less often in proportion, to keep the share of CPU time constant."""
 LOG_ONLY_SLOWDOWN = 6
@@ -117,7 +120,8 @@ class Notifier:
         self._file = SecretFile(file, receivers.parse, "receivers refused")
         self._announcer = Announcer(name, clock, new_id)
         self._leader_seen_s = self._next_poll_s = clock.now()
-        self._healthy = self._stopping = False
+        self._healthy = self._stopping = self._is_as_reported = False
+        self.pace: Callable[[], Pace] = Pace
         self.succeeds: Callable[[str], bool] = lambda _sender: False
         """Returns whether this orchestrator is to report in place of another, whose server may be down."""
         self._may_be_cut_off = False
@@ -129,17 +133,28 @@ class Notifier:
         """Run until cancelled. No error ends it, because that would end the orchestrator."""
         last_error = ""
         try:
-            async for _ in Periodic(self._clock, TICK_S):
+            async for job in Periodic(self._clock, TICK_S):
+                self._leader_seen_s = min(self._leader_seen_s + job.idle_s, self._clock.now())  # a rest needs a leader
                 try:
                     await self.tick()
                     last_error = ""
                 except Exception as error:  # noqa: BLE001 - logged once, with its traceback
                     if last_error != (last_error := repr(error)):
                         self._log.exception("internal error")
+                job.pace = self.pace()
+                job.idle_s = self._rest_s() if job.pace.is_idle else 0.0
         finally:
             for batch in self._batches:
                 batch.cancel()
             await asyncio.gather(*self._batches, return_exceptions=True)
+
+    def _rest_s(self) -> float:
+        """Return how long the next tick can wait on an idle site."""
+        if self._state.value.queue or not self._is_as_reported:
+            return 0.0
+        now_s = self._clock.now()
+        due_in_s = (each.own.due_s - now_s for each in self._receivers.values() if each.own.due_s > now_s)
+        return _IDLE_TICK_S if min(due_in_s, default=_IDLE_TICK_S) >= _IDLE_TICK_S else 0.0
 
     async def drain(self) -> None:
         """Let deliveries under way finish and be recorded, so that the next leader does not repeat them."""
@@ -157,7 +172,7 @@ class Notifier:
             await self._poll_site()
         else:
             self._announcer.reset()
-            self._healthy = False
+            self._healthy, self._is_as_reported = False, True
         await self._state.save(etcd=self._site.store_is_current())
         if not self._stopping and (attempts := list(self._due_attempts(is_reporter))):
             for attempt in attempts:
@@ -197,6 +212,7 @@ class Notifier:
             if self._state.value.sender != self._name and not self._site.leads():
                 self._may_be_cut_off = self._state.value.sender not in observation.snapshot.failed_servers
             self._healthy = observation.snapshot.verdict == Level.OK
+            self._is_as_reported = not observation.snapshot.differs_from(self._state.value.reported)
         now_ms = self._wall_ms()
         self._state.set_mute(self._state.value.mute.without(self._announcer.problems.over(), now_ms))
         state = replace(self._state.value, sender=self._name)

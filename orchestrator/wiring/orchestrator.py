@@ -188,7 +188,9 @@ def _notifier(
     key = Keys(config.etcd.prefix).notifications
     shared = state.SharedState(config.state_dir / state.FILE, store, key, lambda: supervisor.serving.mirror.get(key))
     site = _WatchedSite(supervisor)
-    return Notifier(config.name, folder / receivers.FILE, site, shared, run_jobs, clock, wall_ms, new_id)
+    notifier = Notifier(config.name, folder / receivers.FILE, site, shared, run_jobs, clock, wall_ms, new_id)
+    notifier.pace = lambda: supervisor.serving.pace
+    return notifier
 
 
 def _server_watch(
