@@ -50,6 +50,8 @@ MEASUREMENTS = {
     "dns": f"{TEST} tests/packages/test_dns.py",
     "server-states": f"{TEST} tests/packages/test_server_states.py",
     "one-server": "python -m tests.packages.figures --seconds 90",
+    "resting": "python -m tests.packages.resting --baseline 0.6.0 --seconds 108",
+    "resting-servers": "python -m tests.packages.resting --servers 3 --scanned --seconds 90",
     "three-servers": "python -m tests.packages.figures --servers 3 --seconds 320",
     "restore": "pytest -q -s -m system tests/packages/test_restore.py",
     "notifications": f"{TEST} tests/lab/test_lab_notify.py",

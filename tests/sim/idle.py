@@ -57,10 +57,16 @@ class IdleTrial(SharedFaultTrial):
 
     def _before_phase(self):
         for _ in range(IDLE_WITHIN_S):
-            if self._idlers() >= self._running():
+            if self._idlers() >= self._running() and not self._is_any_settling():
                 return
             self.world.run(1.0)
         self.world.report_violation(f"I1: only {sorted(self._idlers())} are idle")
+
+    def _is_any_settling(self):
+        """A site may fall idle before a gateway that has returned is ready."""
+        edges = (edge.agent for edge in self.world.edges.values() if edge.process is not None)
+        probes = (edge.health.probe(name) for edge in edges for name in self.world.gateways)
+        return any(probe.status == "passing" and not probe.stats.settled for probe in probes if probe)
 
     def _running(self):
         return {name for name, host in self.world.hosts.items() if host.process is not None}
