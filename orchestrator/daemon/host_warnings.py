@@ -83,10 +83,15 @@ class HostMonitor:
         """The result of the last check, urgent warnings first."""
         self._update()  # before the daemon registers, so that a restart does not clear a warning for a moment
 
-    async def run(self, clock: Clock) -> None:
-        """Keep `warnings` current until cancelled."""
+    async def run(self, clock: Clock, is_idle: Callable[[], bool] = lambda: False) -> None:
+        """Keep `warnings` current until cancelled. An idle site skips every other check unless clients are affected."""
+        may_skip = False
         renewal_due_s = clock.now() + RENEWAL_INTERVAL_S  # `bgplb init` starts the agent before the timer
         async for _ in Periodic(clock, CHECK_INTERVAL_S):
+            if may_skip and is_idle() and all(each in self.warnings for each in (*self._conntrack(), *self._more())):
+                may_skip = False
+                continue
+            may_skip = True
             if due := clock.now() >= renewal_due_s:
                 renewal_due_s = clock.now() + RENEWAL_INTERVAL_S
             await self.check(renewal=due or bool(self._renewal))

@@ -235,7 +235,7 @@ async def serve(
     http = HttpServer(config.http.listen, registry, not_ready, BootClock(), handler) if config.http.listen else None
     admin = agent_socket(config, pools, partial(unready_reasons, runtime), lambda: monitor.warnings)
     running = [asyncio.create_task(run_unless_duplicate(runtime, config, store), name="agent")]
-    running.append(asyncio.create_task(monitor.run(runtime.clock), name="host warnings"))
+    running.append(asyncio.create_task(monitor.run(runtime.clock, lambda: runtime.pace.is_idle), name="host warnings"))
     if config.etcd.discover:
         own, info = member_name(config.name), structlog.get_logger().info
         discovery = follow_members(store, config.state_dir, runtime.clock, info, runtime.pace, own)

@@ -302,7 +302,7 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
         await wait_first(
             asyncio.create_task(_until_stopped(stop, notifier), name="signal"),
             asyncio.create_task(supervisor.run(), name="replica"),
-            asyncio.create_task(host.run(clock), name="host warnings"),
+            asyncio.create_task(host.run(clock, lambda: supervisor.serving.pace.is_idle), name="host warnings"),
             asyncio.create_task(_reuse_ping_sender(), name="ping sender"),
             *([asyncio.create_task(site.run(), name="page")] if folder is not None else []),
             *([asyncio.create_task(notifier.run(), name="notifier")] if notifier is not None else []),

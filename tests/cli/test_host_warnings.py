@@ -72,6 +72,24 @@ async def test_certificate_expiry_warns_a_month_ahead_and_is_urgent_at_two_weeks
     assert await host.monitor.check() == ()
 
 
+@pytest.mark.parametrize(
+    ("is_idle", "reading", "value", "ticks"),
+    [(False, "free_mb", 1, 1), (True, "free_mb", 1, 2), (True, "entries", 8192, 1)],
+)
+async def test_idle_site_checks_less_often_except_for_the_conntrack_table(host, is_idle, reading, value, ticks):
+    slept = []
+
+    async def sleep(seconds):
+        if host.monitor.warnings or len(slept) > ticks:
+            raise InterruptedError
+        setattr(host, reading, value)
+        slept.append(seconds)
+
+    with pytest.raises(InterruptedError):
+        await host.monitor.run(SimpleNamespace(now=lambda: sum(slept), sleep=sleep), lambda: is_idle)
+    assert len(slept) == ticks
+
+
 async def test_ca_expiry_warns_without_suggesting_renewal(host):
     host.issue("bgplb-edge-a", 5000)
     assert await host.levels("day", [3600, 3640]) == [None, True]
