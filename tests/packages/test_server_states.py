@@ -43,7 +43,7 @@ def wait_listed(site, *servers):
 
 def wait_idle(site):
     """An idle edge takes longest to notice a fault."""
-    site.wait(lambda: time.sleep(2) or site.idle_daemons() == len(SERVERS) + len(GATEWAYS), "an idle site", 240)
+    site.wait(lambda: time.sleep(2) or site.idle_daemons() == 2 * len(SERVERS) + len(GATEWAYS), "an idle site", 240)
 
 
 def states(site, host):
