@@ -24,7 +24,7 @@ from orchestrator.site.environment import SetupEnv
 from orchestrator.site.etcd import _env_file, _restore, _versions
 from orchestrator.site.etcd.settings import member_environment
 from orchestrator.site.host_bundle import File
-from orchestrator.status._turns import answer, answer_key, ticket_key
+from orchestrator.status._turns import Answer, answer, answer_key, ticket_key
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.port import Change, CreatedAt, KeyValue, Unavailable
 from orchestrator.store.schema.keys import Keys
@@ -127,6 +127,19 @@ async def test_a_gateway_that_gets_no_answer_does_not_block_the_servers():
         with pytest.raises(BgplbError, match="orchestrators first"):
             await turn.wait(1)
         assert not clock.etcd.items
+
+
+async def test_a_host_that_lets_others_go_first_gives_up_only_once_they_stall(monkeypatch):
+    clock = LeaderClock()
+
+    async def ask():
+        return Answer("", f"host-{min(clock.now() // 8, 2):.0f} must be upgraded first", yields=True)
+
+    async with clock.turn("gw-a") as turn:
+        monkeypatch.setattr(turn, "_ask", ask)
+        with pytest.raises(BgplbError, match="host-2"):
+            await turn.wait(10)
+    assert clock.now() == 2 * 8 + 10
 
 
 async def test_an_agent_that_does_not_come_back_fails_the_upgrade_of_a_healthy_site(tmp_path):

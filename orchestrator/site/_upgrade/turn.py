@@ -61,7 +61,8 @@ class Turn:
                 clear_s = clock.now()
                 topic = obstacle.partition(":")[0]  # the details of a fault change with each attempt
                 is_new = topic not in shown
-                if is_new and found.is_queued:  # a long queue is no fault while it moves
+                yields_anew = found.yields and bool(shown) and not self._has_begun
+                if is_new and (found.is_queued or yields_anew):  # a long queue is no fault while it moves
                     began_s = clear_s
                 if clear_s - began_s >= timeout_s:
                     done = "run this again to continue" if self._has_begun else "nothing was restarted"
