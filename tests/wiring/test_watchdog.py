@@ -181,3 +181,20 @@ def test_a_pause_beyond_the_timeout_is_not_taken_for_a_signal(start):
     time.sleep(0.4)
     child.process.send_signal(signal.SIGCONT)
     assert child.process.stdout.readline() == b"None\n"
+
+
+STUCK_LOOP = """
+import asyncio
+from orchestrator.daemon import _progress
+from orchestrator.store._main_loops import main_loop
+_progress.INTERVAL_S = 0.01
+asyncio.run(_progress.with_progress(main_loop()(asyncio.Event().wait)()))
+"""
+
+
+def test_a_daemon_with_a_stuck_main_loop_and_a_live_event_loop_is_killed(start):
+    child = start()
+    child.begin(f"exec({STUCK_LOOP!r})")
+    assert b"makes no progress" in child.process.stdout.readline()
+    while child.survives(1):
+        time.sleep(0.01)
