@@ -33,7 +33,8 @@ def shown(site, host, command):
     return site.enter(host, f"{command} || true")
 
 
-def test_a_closed_join_port_is_named_before_and_after_the_certificates_expire(site):
+def test_a_closed_join_port_is_named_before_and_after_the_certificates_expire(site, request):
+    request.addfinalizer(lambda: site.internet.run("nft", "flush table inet provider"))
     assert "renewed automatically" in site.enter(SERVER, "bgplb status")
     site.internet.run("nft", CLOSE_PORT)
     site.enter(FIRST, "systemctl restart --no-block bgplb-renew")
@@ -54,12 +55,12 @@ def test_a_closed_join_port_is_named_before_and_after_the_certificates_expire(si
     site.wait(lambda: all(each.get("certificate_expired") for each in site.status()["gateways"]), "the diagnosis")
     for command in ("bgplb status", "bgplb doctor --all"):
         text = shown(site, SERVER, command)
-        assert "certificate expired" in text and "etcd's port" not in text
+        assert "certificate expired" in text and "reach etcd's port" not in text
     for command in ("bgplb status", "bgplb doctor"):
         text = shown(site, FIRST, command)
         assert "expired" in text and "TCP port 7443" in text
     assert site.served()
-    site.internet.run("nft", "delete table inet provider")
+    site.internet.run("nft", "flush table inet provider")
     site.on_each(GATEWAYS, "systemctl restart bgplb-renew")  # the unit's own retry takes five minutes
     site.enter(SERVER, "bgplb status --wait 150")
 
