@@ -34,6 +34,12 @@ def test_no_key_of_a_backup_remains_and_all_else_does():
     assert all("/Identity/" in key or key.startswith(KEYS.desired_all_prefix) for key in changed)
 
 
+def test_a_wireguard_key_in_the_configuration_directory_is_not_restored():
+    edge = SAMPLE.read("edge-agent.yaml") + b"wireguard: {private_key_file: /etc/bgplb/tunnel}\n"
+    files = {**SAMPLE.files, "edge-agent.yaml": Entry(edge, 0o644), "tunnel": Entry(b"key", 0o600)}
+    assert "tunnel" not in with_new_keys(replace(SAMPLE, files=files), START).files
+
+
 def replace_keys(site):
     etc = site.server.etc
     files = {str(x.relative_to(etc)): Entry(x.read_bytes(), 0o600) for x in etc.rglob("*") if x.is_file()}

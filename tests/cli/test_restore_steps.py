@@ -111,3 +111,18 @@ def test_a_restored_server_forgets_the_daemons_of_the_other_servers_only(host, t
     monkeypatch.setattr(restore, "forget_daemons", AsyncMock())
     run(host)
     assert restore.forget_daemons.await_args_list == [call(host.env, "second")]
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+def test_new_keys_reach_the_files_and_etcd_and_no_plain_restore_continues_with_them(host, monkeypatch, has_key):
+    key = host.env.etc / "tunnel"
+    if has_key:
+        key.touch()
+    monkeypatch.setattr(restore, "tunnel_key_file", lambda backup: backup.files and key)
+    restore.restore_server(host.env, BACKUP, "same", ServerOptions(), "generation", None, new_keys=True)
+    written = host._write_files.call_args.args[1]
+    assert written.read("site/pki/ca.key") != BACKUP.read("site/pki/ca.key")
+    assert host.load_etcd.call_args.args[0] is written and not key.exists()
+    (host.env.etc / install.RECORD_FILE).touch()
+    with pytest.raises(BgplbError, match="--force"):
+        run(host)

@@ -16,6 +16,7 @@ from dataplane.wireguard.keys import parking_key
 from fsm.keys import SpecKey
 from fsm.records import Identity
 from orchestrator.config import _schema
+from orchestrator.config._etcd_service import ETC
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.files import parse
 from orchestrator.pki.authority import CA, CA_DAYS, Authority
@@ -34,6 +35,8 @@ _EMPTIED = f"{PKI}/", "site/machines/", f"{REGISTRY_DIR}/"
 def with_new_keys(backup: Backup, now: datetime) -> Backup:
     """Return the backup with another CA, and without certificates, tokens, members and etcd users."""
     installed = {CRL_FILE, *_installed_copies(backup)}
+    if (tunnel_key := tunnel_key_file(backup)) and tunnel_key.is_relative_to(ETC):
+        installed.add(str(tunnel_key.relative_to(ETC)))
     files = {name: x for name, x in backup.files.items() if name not in installed and not name.startswith(_EMPTIED)}
     authority = Authority("bgplb-ca", now, CA_DAYS, backdate=True)
     files[f"{PKI}/{CA}.key"] = Entry(authority.key.encode(), 0o600)

@@ -94,7 +94,9 @@ def restore_server(
         else:
             env.report(f"restoring {made}")
         if step in ("", "files"):
-            _write_files(env, backup, digest, old_key)
+            if old_key is not None:
+                old_key.unlink(missing_ok=True)
+            _write_files(env, backup, digest)
         server = move_server(env, current, location) if location else current
         set_up(env, server, units, None if step == "done" else fill_etcd)
         Progress(digest, "done").save(env.etc)
@@ -108,13 +110,11 @@ def _require_no_site(env: SetupEnv) -> None:
     require_unconfigured(env)
 
 
-def _write_files(env: SetupEnv, backup: archive.Backup, digest: str, old_key: Path | None = None) -> None:
+def _write_files(env: SetupEnv, backup: archive.Backup, digest: str) -> None:
     """Write the backup's files for this host's users. Certificates that have aged in the backup are renewed."""
     asyncio.run(systemd.create_users(UNIT_USER, systemd.JOIN_USER))
     Progress(digest).save(env.etc)
     write_files(env.etc, backup)
-    if old_key is not None:
-        old_key.unlink(missing_ok=True)
     server = require_server(env)
     if others := [each.name for each in server.servers if each.name != server.name]:
         remove_edges(server, others)
