@@ -338,9 +338,7 @@ class StoreCache:
             case AgentKey(role, name) if value is None and (role, name) not in self.agents:
                 return set()  # never applied, because of the rate limit
             case AgentKey(role, name):
-                fields = _significant_fields(value)
-                same = fields is not None and fields == _significant_fields(self.agents.get((role, name)))
-                return _put(self.agents, (role, name), value, set() if same else {Job.CONFIG, Job.ALL_POOLS})
+                return _put(self.agents, (role, name), value, _registration_work(self.agents.get((role, name)), value))
             case MachineKey(type_, name):
                 machine = MachineId(type_, name)
                 if isinstance(value, PoolRecord):
@@ -635,6 +633,12 @@ class StoreCache:
                         prefixes.setdefault(prefix, set()).add(machine)
             self._prefix_index = PrefixIndex(prefixes)
         return self._prefix_index
+
+
+def _registration_work(old: AgentRecord | None, new: object) -> WorkItems:
+    if old is None or not isinstance(new, AgentRecord) or _significant_fields(new) != _significant_fields(old):
+        return {Job.CONFIG, Job.ALL_POOLS}
+    return {Job.CONFIG} if new.certificate_ends_ms != old.certificate_ends_ms else set()  # for its Identity
 
 
 def _significant_fields(agent: object | None) -> tuple[object, ...] | None:

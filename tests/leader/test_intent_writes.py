@@ -37,7 +37,7 @@ from orchestrator.leader.intent import (
     identity_writes,
     obsolete_config_keys,
 )
-from orchestrator.store.cache import StoreCache
+from orchestrator.store.cache import Job, StoreCache
 from orchestrator.store.schema.keys import DRAIN_KIND, IDENTITY_KIND, Keys
 
 A, B, C = "192.0.2.0/26", "192.0.2.64/26", "192.0.2.128/26"
@@ -432,6 +432,13 @@ def test_deleted_spec_is_removed_from_etcd_once_nothing_needs_it():
 def test_agent_identity_keeps_the_capabilities_that_matter_while_the_agent_is_down():
     (write,) = identity_writes(store(agent("node", "gw-a", public_key="key", capabilities=("shards", "no-egress"))))
     assert write.value.supports_shards and write.value.lacks_egress
+
+
+def test_a_renewal_alone_makes_the_leader_store_the_new_date():
+    before, after = (agent("node", "gw-a", public_key="key", certificate_ends_ms=each) for each in (1, 2))
+    cache = store(before)
+    assert cache._store(after.key, after.value) == {Job.CONFIG}
+    assert [write.value.certificate_ends_ms for write in identity_writes(cache)] == [2]
 
 
 def test_agent_identity_is_stored_only_when_its_key_address_or_certificate_changes():
