@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -15,13 +16,16 @@ from orchestrator.agents._clients.controller import ClientGuard
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.traffic import TrafficCounters
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.config.sections import AgentConfig
+from orchestrator.config.sections import AgentConfig, Etcd
+from orchestrator.daemon._renewal_warnings import server_time
 from orchestrator.daemon.admin import AdminServer
+from orchestrator.daemon.clock import wall_ms
 from orchestrator.daemon.process import VERSION
 from orchestrator.status._clients import add_clients
 from orchestrator.status.document import SCHEMA, RawStatus
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.telemetry import add_local_telemetry
+from orchestrator.store.connect import certificate_expiry_ms
 from orchestrator.store.schema.records import decode
 from orchestrator.wiring.metrics import tunnel_telemetry
 
@@ -56,7 +60,7 @@ def agent_socket(
         reports = runtime.store_session.reports.with_prefix(prefix) if runtime.store_session is not None else {}
         reasons = unready_reasons()
         reasons = reasons.split("; ") if isinstance(reasons, str) else reasons
-        problems = [text for text in (*reasons, _etcd_problem(runtime)) if text]
+        problems = [text for text in (*reasons, _with_cause(_etcd_problem(runtime), config.etcd)) if text]
         if runtime.role == "edge":
             edge = cast("EdgePoolController", pools)
             independent = bool(edge.state.base.independent_edges)
@@ -92,6 +96,14 @@ def _etcd_problem(runtime: AgentRuntime) -> str:
     if age_s is None:
         return "etcd has not answered since this agent was started"
     return f"etcd has not answered for {age_s:.0f} s" if age_s > UNRESPONSIVE_AFTER_S else ""
+
+
+def _with_cause(etcd_problem: str, etcd: Etcd) -> str:
+    if etcd_problem and (end_ms := certificate_expiry_ms(etcd)):
+        now = server_time(etcd, datetime.fromtimestamp(wall_ms() / 1000, UTC))
+        if end_ms <= now.timestamp() * 1000:
+            return f"a certificate of this host has expired, and {etcd_problem}"
+    return etcd_problem
 
 
 def _edge(name: str, reports: Mapping[str, bytes], commands: Any, problems: list[str], independent: bool) -> RawStatus:

@@ -20,6 +20,7 @@ from orchestrator.site import install
 from orchestrator.site.etcd import _ca_reload
 from orchestrator.site.renewal import renew_host
 from orchestrator.site.setup.host import ca_pin
+from orchestrator.wiring import agent_socket
 from tests.cli.aging_site import DAY, START, AgingSite
 
 YEAR = 365
@@ -142,6 +143,14 @@ def test_a_renewal_that_never_runs_is_reported_within_two_days(site, who, due_da
     assert host.warnings() == []
     site.now += 0.5 * DAY
     assert [(each.subject, each.urgent) for each in host.warnings()] == [("overdue", True)]
+
+
+def test_a_gateways_own_status_blames_its_expired_certificate_for_etcds_silence(site, monkeypatch):
+    gateway = site.gateways[0]
+    monkeypatch.setattr(agent_socket, "wall_ms", gateway.wall_ms)
+    for days, problem, is_blamed in ((89, "silence", False), (91, "silence", True), (91, "", False)):
+        site.now = START + days * DAY
+        assert ("expired" in agent_socket._with_cause(problem, gateway.config.etcd)) == is_blamed
 
 
 def test_a_server_reports_its_own_failing_renewal(site):

@@ -34,7 +34,11 @@ def shown(site, host, command):
 
 
 def test_a_closed_join_port_is_named_before_and_after_the_certificates_expire(site, request):
-    request.addfinalizer(lambda: site.internet.run("nft", "flush table inet provider"))
+    def reopen():
+        site.internet.run("nft", "flush table inet provider")
+        site.on_each(GATEWAYS, "systemctl restart bgplb-renew")  # the unit's own retry takes five minutes
+
+    request.addfinalizer(reopen)
     assert "renewed automatically" in site.enter(SERVER, "bgplb status")
     site.internet.run("nft", CLOSE_PORT)
     site.enter(FIRST, "systemctl restart --no-block bgplb-renew")
@@ -60,8 +64,7 @@ def test_a_closed_join_port_is_named_before_and_after_the_certificates_expire(si
         text = shown(site, FIRST, command)
         assert "expired" in text and "TCP port 7443" in text
     assert site.served()
-    site.internet.run("nft", "flush table inet provider")
-    site.on_each(GATEWAYS, "systemctl restart bgplb-renew")  # the unit's own retry takes five minutes
+    reopen()
     site.enter(SERVER, "bgplb status --wait 150")
 
 
@@ -119,5 +122,6 @@ def test_the_manuals_procedure_replaces_all_keys_and_keeps_the_site(site):
     assert kept() == before and "before-the-leak" in site.enter(SERVER, "bgplb history")
     assert old_keys.isdisjoint(new_keys := keys()) and len(new_keys) == len(old_keys)
     etcdctl = f"bgplb-etcdctl --endpoints https://{PUBLIC}:2379 --cacert /etc/bgplb/ca.pem"
-    for folder, code in (("/etc/bgplb/site/pki", 0), ("old-pki", 1)):
-        site.enter(SERVER, f"{etcdctl} --cert {folder}/root.pem --key {folder}/root.key user list", code)
+    for folder, is_accepted in (("/etc/bgplb/site/pki", True), ("old-pki", False)):
+        command = f"timeout 10 {etcdctl} --cert {folder}/root.pem --key {folder}/root.key user list"
+        assert ("bgplb-edge-server" in shown(site, SERVER, command)) == is_accepted
