@@ -15,6 +15,7 @@ from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER, USAGES, Request
 from orchestrator.pki.authority import LIFETIME
 from orchestrator.pki.keys import USER, InvalidRequest, needs_renewal, new_key, node_csr
+from orchestrator.store._main_loops import main_loop
 
 POLL_INTERVAL_S = 2.0
 CHECK_INTERVAL_S = 10.0
@@ -57,6 +58,7 @@ class Enrolment:
             return False
         return age_s >= _MAX_AGE_S or needs_renewal(*pair, self._now())
 
+    @main_loop(longest_wait_s=30.0)
     async def _renew(self) -> None:
         """Submit a CSR, wait for the certificate and save it. Raises ApiError, or InvalidRequest if it is denied."""
         key = state_file.read(self._key)
