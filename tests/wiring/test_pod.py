@@ -66,7 +66,8 @@ def enrol(node: NodeFiles) -> None:
 
 
 def agent_of(pod: Daemon) -> int:
-    (child,) = Path(f"/proc/{pod.process.pid}/task/{pod.process.pid}/children").read_text().split()
+    children = Path(f"/proc/{pod.process.pid}/task/{pod.process.pid}/children").read_text().split()
+    (child,) = (pid for pid in children if "--config" in Path(f"/proc/{pid}/cmdline").read_text())  # it adopts daemons
     return int(child)
 
 
