@@ -78,7 +78,7 @@ class WarningKind(Declaration):
         "clients",
         "Clients put the conntrack table under pressure.",
         "the conntrack table fills up, {effect} {clients}",
-        "see 'bgplb clients', then 'bgplb expose PORTS --limit' or '--deny' (docs/busy-clients.md)",
+        "see 'bgplb clients', then give the exposure '--limit' or '--deny' (docs/busy-clients.md)",
     )
     UNLIMITED_CLIENTS = _warning(
         "clients/kernel",
