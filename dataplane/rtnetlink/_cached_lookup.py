@@ -19,7 +19,10 @@ _T = TypeVar("_T")
 
 
 class CachedLookup(RouteLookup):
-    """Each read first looks for a queued event, so it is as current as a dump. Routes and neighbours are not cached."""
+    """Each read first looks for a queued event. Routes and neighbours are not cached.
+
+    A new IPv6 address can show later than in a dump, because the kernel announces it from a worker.
+    """
 
     def __init__(self, clock: Clock, namespace: str | None = None) -> None:
         super().__init__(namespace)

@@ -20,7 +20,7 @@ from fsm.records.forwarding import PortMapping
 from orchestrator.agents.edge import port_mappings
 from tests.agents.edge_world import EdgeWorld
 from tests.cli.fakes import InstantClock
-from tests.contract.kernel.conftest import inside, ip, need
+from tests.contract.kernel.conftest import eventually, inside, ip, need
 
 CHANGES = (
     "address add 192.0.2.1/24 dev one",
@@ -46,13 +46,14 @@ def cached(namespace):
         yield lookup
 
 
-def test_every_change_shows_in_the_next_read(namespace, cached):
+async def test_every_change_shows_without_an_audit(namespace, cached):
+    """The cache's clock stands still. A kernel worker announces IPv6 addresses, possibly after `ip` has returned."""
     ip("-n", namespace, "link", "add", "one", "up", "type", "veth", "peer", "name", "other")
     with closing(RouteLookup(namespace)) as direct:
         for change in CHANGES:
             before = read(cached)
             ip("-n", namespace, *change.split())
-            assert before != read(cached) == read(direct), change
+            await eventually(lambda before=before: before != read(cached) == read(direct), change)
 
 
 def test_change_shows_although_its_event_was_dropped(namespace, cached):
