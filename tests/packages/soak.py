@@ -2,7 +2,8 @@
 
     python -m tests.packages.soak [--minutes N] [--packages FOLDER]
 
-It needs root. Slopes are least-squares fits over each half of the run. The exit code is 1 if a process was restarted.
+It needs root. Slopes are least-squares fits over each half of the run. The exit code is 1 if a step failed or a
+process was restarted.
 """
 
 import argparse
@@ -76,7 +77,11 @@ def soak(site, minutes):
     site.callback(stop.set)
     steps = cycle([site.move, site.renew, site.cut, site.rest, site.rest])
     for minute, step in zip(range(1, minutes + 1), steps, strict=False):
-        step()
+        try:
+            step()
+        except Exception as error:  # the slopes are still wanted
+            counts["failed steps"] += 1
+            print(f"minute {minute}: {step.__name__} failed: {error}", flush=True)
         counts[step.__name__] += 1
         time.sleep(max(0, began_s + minute * STEP_S - time.monotonic()))
         for process, kilobytes, count in site.processes():
@@ -94,7 +99,7 @@ def soak(site, minutes):
         print(f"{name + ' journal':<38}{points[-1][1]:>8.0f} {slopes(points)}")
     restarted = sorted({name for name, pid in lasting if len(memory[name, pid]) < minutes})
     print(dict(counts), "restarted:", restarted)
-    return bool(restarted)
+    return bool(restarted or counts["failed steps"])
 
 
 def main():
@@ -107,10 +112,10 @@ def main():
         site.set_up_first()
         web = site.enter_context(inside(site.client.pid, HttpReceiver, None, CLIENT))
         site.enter(SERVER, f"bgplb notify add {web.url}/hook; bgplb notify add --heartbeat {web.url}/ping")
-        has_restarted = soak(site, options.minutes)
+        has_failed = soak(site, options.minutes)
         print("messages:", *(each.json["title"] for each in web.at("/hook")), sep="\n  ")
         site.wait_healthy()
-        return has_restarted
+        return has_failed
 
 
 if __name__ == "__main__":
