@@ -79,7 +79,7 @@ def soak(site, minutes):
     for minute, step in zip(range(1, minutes + 1), steps, strict=False):
         try:
             step()
-        except Exception as error:  # the slopes are still wanted
+        except Exception as error:  # noqa: BLE001 - the slopes are still wanted
             counts["failed steps"] += 1
             print(f"minute {minute}: {step.__name__} failed: {error}", flush=True)
         counts[step.__name__] += 1
