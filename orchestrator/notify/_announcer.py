@@ -8,7 +8,7 @@ import structlog
 from fsm.ports import Clock
 from fsm.text import name_list
 from orchestrator.notify import events
-from orchestrator.notify._problem_tracker import News, ProblemTracker
+from orchestrator.notify._problem_tracker import Known, News, ProblemTracker
 from orchestrator.notify.changes import FLAP_WINDOW_MS, Debouncer, Observation, Snapshot, hold_down_s
 from orchestrator.notify.state import QueuedEvent, State
 from orchestrator.status.verdict import Level
@@ -62,6 +62,7 @@ class Announcer:
         event = events.change_event(settled, heard, self._new_id(), self._name, hold_down_s(sent_ms, now_ms))
         kind = "change" if is_change else "problem" if news.begun or news.ended else "reminder"
         event = replace(event, kind=kind, begun=news.begun, ended=news.ended, lasting=news.lasting)
+        event = replace(event, cause_is_known=_is_cause_known(settled, state.problems))
         if was_muted:
             event = replace(event, summary=f"{event.summary} {MUTE_ENDED_MESSAGE}")
         queue = (*state.queue, QueuedEvent(event, now_ms, receivers))
@@ -91,3 +92,9 @@ class Announcer:
                 self._log.warning(event, problem=name_list(each.ids), what=each.text, fix=each.fix)
         for each in news.ended:
             self._log.info("problem ended", problem=name_list(each.ids), what=each.text)
+
+
+def _is_cause_known(observation: Observation, known: Known) -> bool:
+    problems = observation.status["verdict"].get("problems", ())
+    cause = next((each for each in problems if each["urgent"] and "acknowledged_until" not in each), None)
+    return cause is not None and all(id_ in known and known[id_].urgent for id_ in cause["ids"])

@@ -81,6 +81,8 @@ class Event:
     begun: tuple[Item, ...] = ()
     ended: tuple[Item, ...] = ()
     lasting: tuple[Item, ...] = ()
+    cause_is_known: bool = False
+    """Whether an earlier message announced the `cause`."""
 
 
 def _pools(subjects: Iterable[str]) -> tuple[str, ...]:
@@ -197,7 +199,11 @@ def _headline(event: Event) -> str:
     for prefix, items in (("", event.begun), ("ended: ", event.ended), ("reminder: ", event.lasting)):
         if items and event.kind != "change":
             return prefix + items[0].text + f", and {len(items) - 1} more" * (len(items) > 1)
-    headline = "; ".join(filter(None, (event.cause, _effect(event))))
+    cause, effect = event.cause, _effect(event)
+    news = [each.text for each in event.begun if each.urgent] or _recoveries(event) * (not effect)
+    if cause and event.cause_is_known and news:
+        cause = f"{news[0]}; still: {cause}"
+    headline = "; ".join(filter(None, (cause, effect)))
     return headline or next(iter([*event.reasons, *_recoveries(event), event.summary]))
 
 

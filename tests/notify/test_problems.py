@@ -78,6 +78,16 @@ async def test_later_problems_are_announced_and_ended_one_by_one(site):
     assert [event["kind"] for event in site.events()] == ["change", "problem", "problem", "problem"]
 
 
+async def test_a_title_begins_with_the_news_and_not_with_a_worse_old_fault(site):
+    site.dead.clear()
+    site.pools = [pool(SERVICE_OFF)]
+    await site.run(3600, 5)
+    old = site.sent[-1].message["title"].removeprefix("bgplb OUTAGE: ")
+    site.dead.add("gw-b")
+    assert await site.news(60) == [f"+{STANDBY}"]
+    assert site.sent[-1].message["title"] == f"bgplb OUTAGE: {site.events()[-1]['begun'][0]['text']}; still: {old}"
+
+
 async def test_a_note_is_announced_and_again_each_time_it_becomes_urgent(site):
     for warning, expected in [(FILLING, [f"+{DISK}"]), (FULL, [f"+{DISK}"]), (FILLING, []), (FULL, [f"+{DISK}"])]:
         site.warnings["edge-1"] = [warning]
