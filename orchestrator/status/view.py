@@ -297,23 +297,14 @@ def status(
     errors that are not in the store, such as rejected manifests. `unrenewed` is the result of `Renewals.pending`.
     `now_ms` is the Unix time, by which certificates expire.
     """
-    reader, leader_status, snapshot = Reader(items, keys), cache.leader_status(), cache.health_snapshot(now_s)
+    reader, snapshot = Reader(items, keys), cache.health_snapshot(now_s)
     groups, specs = sorted(cache.groups().values(), key=lambda group: group.name), cache.specs_of("pool")
     records, availability = dict(sorted(cache.pools.items())), Availability(cache, snapshot)
-    gateways, edges = list[GatewayStatus](), list[EdgeStatus]()
-    for group in groups:
-        for name in sorted(group.gateways):
-            view = assess_gateway(name, group, snapshot)
-            unconfirmed = availability.unconfirmed_probes(view, group)
-            if name in leader_status.restless and view.usable:
-                view = mark_flapping(view)
-            gateways.append(_gateway(view, group, snapshot, records, unconfirmed))
-            if phase := leader_status.shutdowns.get(name):
-                is_back = name in snapshot.node_reports and not view.leaving  # true even if no leader has noticed
-                gateways[-1]["shutdown"] = str(Shutdown.STARTING) if is_back else phase
-        edges += [
-            _edge(name, group, snapshot, cache.route_mtu(group)) for name in sorted(edge.name for edge in group.edges)
-        ]
+    edges = [
+        _edge(name, group, snapshot, cache.route_mtu(group))
+        for group in groups
+        for name in sorted(edge.name for edge in group.edges)
+    ]
     document: RawStatus = {
         "schema": SCHEMA,
         "store": {"revision": revision, "age_ms": age_ms, "generation": _generation(reader)},
@@ -321,7 +312,7 @@ def status(
         "orchestrators": _orchestrators(cache, now_s),
         "agents": [_agent(agent, cache, now_s) for _, agent in sorted(cache.agents.items())],
         "pools": [_pool(record, specs.get(name), cache.groups(), availability) for name, record in records.items()],
-        "gateways": gateways,
+        "gateways": [each for group in groups for each in _gateways(group, cache, snapshot, records, availability)],
         "edges": edges,
         "tenants": summary(cache),
     }
@@ -345,6 +336,26 @@ def status(
     if acknowledged := acknowledgements(items.get(keys.notifications)):
         document["acknowledged"] = acknowledged
     return add_host_warnings(document, ((name, agent.warnings) for (_, name), agent in sorted(cache.agents.items())))
+
+
+def _gateways(
+    group: EdgeGatewaySpec,
+    cache: StoreCache,
+    snapshot: HealthSnapshot,
+    records: Mapping[str, PoolRecord],
+    availability: Availability,
+) -> Iterator[GatewayStatus]:
+    leader_status = cache.leader_status()
+    for name in sorted(group.gateways):
+        view = assess_gateway(name, group, snapshot)
+        unconfirmed = availability.unconfirmed_probes(view, group)
+        if name in leader_status.restless and view.usable:
+            view = mark_flapping(view)
+        gateway = _gateway(view, group, snapshot, records, unconfirmed)
+        if phase := leader_status.shutdowns.get(name):
+            is_back = name in snapshot.node_reports and not view.leaving  # true even if no leader has noticed
+            gateway["shutdown"] = str(Shutdown.STARTING) if is_back else phase
+        yield gateway
 
 
 def _stored_problems(reader: Reader, cache: StoreCache, snapshot: HealthSnapshot) -> list[str]:
