@@ -23,7 +23,7 @@ from orchestrator.notify.changes import SETTLE_S, Observation, observe
 from orchestrator.notify.jobs import TIMEOUT_S, Job, Result, Transport
 from orchestrator.notify.receivers import Receiver
 from orchestrator.notify.secret_file import SecretFile
-from orchestrator.notify.state import Delivery, Recipient, SharedState
+from orchestrator.notify.state import MAX_AGE_MS, Delivery, Recipient, SharedState
 from orchestrator.status.document import Status
 from orchestrator.status.mute import Mute
 from orchestrator.status.verdict import Level
@@ -150,7 +150,8 @@ class Notifier:
 
     def _rest_s(self) -> float:
         """Return how long the next tick can wait on an idle site."""
-        if self._state.value.queue or not self._is_as_reported:
+        is_sending = any(self._wall_ms() - each.at_ms <= MAX_AGE_MS for each in self._state.value.queue)
+        if is_sending or not self._is_as_reported:
             return 0.0
         now_s = self._clock.now()
         due_in_s = (each.own.due_s - now_s for each in self._receivers.values() if each.own.due_s > now_s)

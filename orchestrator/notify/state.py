@@ -25,7 +25,7 @@ from orchestrator.store.schema.records import RecordError, decode, encode
 FILE = "notifications.json"
 MAX_QUEUED = 20
 MAX_AGE_MS = 24 * 3_600_000
-"""A message that could not be delivered for this long is dropped."""
+"""A message that could not be delivered for this long is dropped, unless it tells of a problem that lasts."""
 WRITE_TIMEOUT_S = 1.0
 
 
@@ -110,7 +110,7 @@ class State:
         deliveries = {name: delivery for name, delivery in self.deliveries.items() if name in receivers}
         queue = [queued for queued in queue if queued.receivers]
         while queue and (
-            now_ms - queue[0].at_ms > MAX_AGE_MS
+            (now_ms - queue[0].at_ms > MAX_AGE_MS and not self._is_still_true(queue[0].event))
             or len(queue) > MAX_QUEUED
             or (len(queue) > 1 and len(encode(queue)) > MAX_VALUE_BYTES // 4)
         ):
@@ -118,6 +118,9 @@ class State:
                 before = deliveries.get(name, Delivery())
                 deliveries[name] = replace(before, dropped=before.dropped + 1)
         return replace(self, queue=tuple(queue), deliveries=deliveries)
+
+    def _is_still_true(self, event: Event) -> bool:
+        return any(id_ in self.problems for item in (*event.begun, *event.lasting) for id_ in item.ids)
 
 
 class SharedState:

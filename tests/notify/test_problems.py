@@ -88,6 +88,19 @@ async def test_a_title_begins_with_the_news_and_not_with_a_worse_old_fault(site)
     assert site.sent[-1].message["title"] == f"bgplb OUTAGE: {site.events()[-1]['begun'][0]['text']}; still: {old}"
 
 
+@pytest.mark.parametrize("lasts", [True, False])
+async def test_a_receiver_that_was_unreachable_for_days_hears_only_of_a_problem_that_lasts(site, lasts):
+    await site.acknowledge("gw-b", 30 * DAY)
+    await site.run(60, 5)
+    site.failing.add("phone")
+    site.warnings["edge-1"] = [FILLING]
+    await site.run(200, 5)
+    site.warnings["edge-1"] *= lasts
+    await site.run(3 * DAY, 3600)
+    site.failing.clear()
+    assert await site.news(700, 50) == [f"+{DISK}"] * lasts
+
+
 async def test_a_note_is_announced_and_again_each_time_it_becomes_urgent(site):
     for warning, expected in [(FILLING, [f"+{DISK}"]), (FULL, [f"+{DISK}"]), (FILLING, []), (FULL, [f"+{DISK}"])]:
         site.warnings["edge-1"] = [warning]
