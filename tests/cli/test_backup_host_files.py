@@ -1,5 +1,7 @@
 """What a backup and a restore do with the operator's files outside /etc/bgplb."""
 
+import subprocess
+import sys
 from dataclasses import replace
 
 import pytest
@@ -9,6 +11,7 @@ from orchestrator.config._etcd_service import BUNDLED, HOST
 from orchestrator.site.backup import _host_files
 from orchestrator.site.backup.archive import BadBackup, Entry, pack, unpack
 from orchestrator.site.systemd import HEADER
+from tests.compat import releases
 from tests.compat.backup_samples import CURRENT
 
 HOOK, DEFAULTS = "/usr/local/libexec/bgplb-dns/mine", "/etc/default/bgplb-etcd"
@@ -68,6 +71,15 @@ def test_the_hook_of_an_earlier_backup_is_named(tmp_path):
 def test_the_settings_of_debians_etcd_count_only_if_it_is_the_sites(tmp_path, monkeypatch, service, text, held):
     monkeypatch.setattr(_host_files, "etcd_service", lambda: service)
     assert len(backup_of(host(tmp_path, {"/etc/default/etcd": text})).host_files) == held
+
+
+def test_an_earlier_release_reads_a_backup_with_such_files_and_passes_them_on(tmp_path):
+    releases.unpack("0.6.0", tmp_path, "orchestrator", "dataplane", "birdctl", "fsm")
+    backup = replace(SAMPLE, host_files={HOOK: Entry(b"hook", 0o755), DROP_IN: Entry(b"[Service]", 0o644)})
+    code = """import sys, orchestrator.site.backup.archive as old
+assert not hasattr(old, "_HOST")
+sys.stdout.buffer.write(old.pack(old.unpack(sys.stdin.buffer.read())))"""
+    assert unpack(subprocess.check_output([sys.executable, "-c", code], input=pack(backup), cwd=tmp_path)) == backup
 
 
 def test_a_member_cannot_leave_its_folder():

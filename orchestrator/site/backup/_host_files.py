@@ -13,7 +13,7 @@ from fsm.text import printable
 from orchestrator.config._etcd_service import BUNDLED, HOST, etcd_service
 from orchestrator.site import systemd
 from orchestrator.site.backup._inventory import INVENTORY, OF_HOST_ETCD, Handling, handling_of
-from orchestrator.site.backup.archive import _HOST, Backup, Entry
+from orchestrator.site.backup.archive import _HOST_FOLDER, FILES, Backup, Entry
 from orchestrator.site.backup.outside import outside_paths
 from orchestrator.site.backup.restore import _ids
 from orchestrator.site.etcd._env_file import read_settings
@@ -78,7 +78,8 @@ def restore(backup: Backup, etc: Path) -> list[str]:
                 atomic_file.write(file, entry.data or b"", mode=entry.mode & 0o755, owner=(0, _ids(entry)[1]))
             if file.is_file() and file.read_bytes() == entry.data:
                 continue
-        fix = f"if this host needs it, take it from: tar -xOf BACKUP {shlex.quote(_HOST + printable(path))}"
+        member = f"{FILES}/{_HOST_FOLDER}{printable(path)}"
+        fix = f"if this host needs it, take it from: tar -xOf BACKUP {shlex.quote(member)}"
         warnings.append(f"{printable(path)} was not restored; {fix}")
     return warnings + [
         f"{printable(path)} ({printable(text)}) is not in the backup; copy it to this host"

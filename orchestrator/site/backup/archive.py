@@ -42,7 +42,9 @@ FORMAT = 1
 HEADER, ETCD, FILES = "bgplb-backup.json", "etcd.json", "etc"
 """The archive's top-level members."""
 _HOST = "host"
-"""The prefix of the members for files outside the configuration directory."""
+"""Where development builds of 0.7.0 put the files from outside the configuration directory."""
+_HOST_FOLDER = ".host"
+"""Where they are now, within FILES: earlier releases reject any other top-level member."""
 MAX_BYTES = 2 << 30
 """The largest archive, uncompressed. A pool with a full history takes about 65 KiB, and a site has up to 15,000."""
 _SMALL_BYTES, _MAX_RATIO = 256 << 20, 200
@@ -134,11 +136,12 @@ def manifest_problem(files: Mapping[str, Entry]) -> str:
 
 
 def pack(backup: Backup) -> bytes:
+    attached = {_HOST_FOLDER + path: entry for path, entry in backup.host_files.items()}
+    folders = {str(folder): Entry(None, 0o700) for path in attached for folder in PurePosixPath(path).parents[:-1]}
     members = {
         HEADER: Entry(msgspec.json.encode(backup.header), 0o600),
         ETCD: Entry(msgspec.json.encode(backup.etcd), 0o600),
-        **{f"{FILES}/{path}": entry for path, entry in sorted(backup.files.items())},
-        **{_HOST + path: entry for path, entry in sorted(backup.host_files.items())},
+        **{f"{FILES}/{path}": entry for path, entry in sorted({**backup.files, **folders, **attached}.items())},
     }
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=6) as archive:
@@ -163,6 +166,9 @@ def unpack(data: bytes) -> Backup:
     etcd = _decode(ETCD, members[ETCD].data if ETCD in members else None, EtcdContent)
     files = {name.removeprefix(f"{FILES}/"): member for name, member in members.items() if name.startswith(f"{FILES}/")}
     host_files = {name.removeprefix(_HOST): member for name, member in members.items() if name.startswith(f"{_HOST}/")}
+    for name in [each for each in files if PurePosixPath(each).is_relative_to(_HOST_FOLDER)]:
+        if (entry := files.pop(name)).data is not None:
+            host_files[name.removeprefix(_HOST_FOLDER)] = entry
     backup = Backup(header, etcd, files, host_files)
     _check_etcd(etcd)
     _check_files(backup)
@@ -242,7 +248,7 @@ def _members(archive: tarfile.TarFile) -> dict[str, Entry]:
         top = path.parts[0] if len(path.parts) > 1 else ""
         inside = top in (FILES, _HOST) and ".." not in path.parts and "\0" not in member.name
         if str(path) not in (HEADER, ETCD) and not inside:
-            raise BadBackup(f"{error_prefix} must be {HEADER}, {ETCD} or a path below {FILES}/ or {_HOST}/")
+            raise BadBackup(f"{error_prefix} must be {HEADER}, {ETCD} or a path below {FILES}/")
         if max(lengths) > _MAX_NAME_BYTES or sum(lengths) > _MAX_PATH_BYTES:
             raise BadBackup(f"{error_prefix} its name is too long")
         if str(path) in members:
