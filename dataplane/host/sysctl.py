@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 from dataplane.errors import DataplaneError, KernelRefused
@@ -38,10 +39,15 @@ def path_of(name: str) -> Path:
     As in sysctl(8), ``/`` inside a part stands for a dot: ``net.ipv4.conf.eth0/1.rp_filter``.
     Raises ValueError when the name would leave /proc/sys.
     """
+    return _path_below(_PROC_SYS, name)
+
+
+@lru_cache(maxsize=1024)
+def _path_below(root: Path, name: str) -> Path:
     parts = [part.replace("/", ".") for part in name.split(".")]
     if any(part in ("", ".", "..") for part in parts):
         raise ValueError(f"{name!r} is not the name of a sysctl")
-    return _PROC_SYS.joinpath(*parts)
+    return root.joinpath(*parts)
 
 
 def _boot_settings(root: Path) -> Iterator[tuple[str, int]]:

@@ -17,8 +17,11 @@ _FILE = Path("/proc/self/net/dev")
 _RTM_GETSTATS, _FILTER_LINK_64 = 94, 1
 _REQUEST = struct.Struct("=4xII")
 """if_stats_msg (linux/if_link.h)."""
-_REPLY = struct.Struct("=12x4x4Q")
-"""The start of rtnl_link_stats64: packets received and sent, bytes received and sent."""
+_REPLY = struct.Struct("=16x12x4x4Q")
+"""After the headers, the start of rtnl_link_stats64: packets received and sent, bytes received and sent.
+
+An error reply is too short for this. The socket is then closed, so replies need no sequence numbers.
+"""
 
 
 class Traffic(NamedTuple):
@@ -56,7 +59,9 @@ class Counters:
                 with in_namespace(self._namespace):
                     index = socket.if_nametoindex(self._device)
                 self._request = message(_RTM_GETSTATS, 0, _REQUEST.pack(index, _FILTER_LINK_64))
-            received, sent, received_bytes, sent_bytes = _REPLY.unpack_from(self._socket.request(self._request)[0])
+            sock = self._socket.open()
+            sock.send(self._request)
+            received, sent, received_bytes, sent_bytes = _REPLY.unpack_from(sock.recv(_REPLY.size))
         except (OSError, KernelRefused, struct.error):
             self.close()  # a recreated interface has another index
             return None

@@ -86,3 +86,8 @@ def test_interface_counters_come_from_the_kernel():
     assert after.received_bytes - before.received_bytes > max(5000, after.received_packets - before.received_packets)
     assert after.sent_packets > before.sent_packets
     assert Counters("no-such-device").read() is None
+
+
+def test_the_error_for_a_deleted_interface_is_not_read_as_its_counters(monkeypatch):
+    monkeypatch.setattr(socket, "if_nametoindex", lambda _name: 2**30)
+    assert Counters("lo").read() is None

@@ -1,7 +1,7 @@
 """Faults in a host's routing, found by asking the kernel where a client's packets would go."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from functools import cached_property
+from functools import cached_property, lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
 from itertools import islice
 
@@ -28,7 +28,11 @@ class Routes:
     def __init__(self, lookup: RouteLookup, layout: Layout, links: Mapping[int, Link], version: int) -> None:
         self.lookup, self.layout, self.links, self.version = lookup, layout, links, version
         self.indexes = {link.name: index for index, link in links.items() if link.up}
-        self.ip = shell_name("ip") + ("" if version == 4 else " -6")
+
+    @cached_property
+    def ip(self) -> str:
+        """The command for fixes. Finding it searches the PATH."""
+        return shell_name("ip") + ("" if self.version == 4 else " -6")
 
     def device(self, hop: Hop) -> str:
         """Return the name of the outgoing interface in the route lookup result `hop`, or `#IFINDEX` if unknown."""
@@ -181,7 +185,7 @@ class EdgeRoutes:
         hop, client = next(iter(hops.items()))
         self.detour = _detour(routes, hop, prefix)
         yield from self._steering(routes, client, hop.index)
-        for subnet in (str(ip_network(a.cidr, strict=False)) for a in addresses if a.device == routes.device(hop)):
+        for subnet in (_network(a.cidr) for a in addresses if a.device == routes.device(hop)):
             # A router outside the subnet may route all of it to this host.
             if not reached or not hop.via or intersects(span(hop.via), span(subnet)):
                 yield from self._on_link(routes, hop, subnet, own)
@@ -224,7 +228,7 @@ class EdgeRoutes:
         layout, device, ipv4 = routes.layout, routes.device(hop), routes.version == 4
         samples = {prefix: _sample(prefix) for prefix in layout.index.holders(subnet)}
         inside = {p for p, sample in samples.items() if sample not in own and intersects(span(sample), span(subnet))}
-        inside -= {str(ip_network(mapping.to)) for mapping in layout.mappings}  # reached by DNAT, not by neighbours
+        inside -= {_network(mapping.to) for mapping in layout.mappings}  # reached by DNAT, not by neighbours
         if not inside or _is_point_to_point(routes, hop):
             return
         setting = "net.ipv4.conf.{}.proxy_arp" if ipv4 else "net.ipv6.conf.{}.proxy_ndp"
@@ -296,6 +300,12 @@ def _is_point_to_point(routes: Routes, hop: Hop) -> bool:
     return hop.index in routes.links and routes.links[hop.index].kind in ("wireguard", "gre", "sit", "ipip", "ip6tnl")
 
 
+@lru_cache(maxsize=256)
+def _network(address: str) -> str:
+    return str(ip_network(address, strict=False))
+
+
+@lru_cache(maxsize=256)
 def _sample(prefix: str) -> str:
     """An address from the middle of a prefix: the first and last may be a subnet's anycast or broadcast address."""
     version, first, last = span(prefix)
