@@ -13,9 +13,10 @@ from fsm.pool.outages import Coverage
 from fsm.ports import Clock
 from fsm.records.outages import NOT_OBSERVED, RESTORED, SERVER_DOWN, Checkpoint, Gaps, Outage
 from fsm.types import Instant
-from orchestrator.store._periodic import Periodic
+from orchestrator.store._periodic import IDLE_TICK_S, Periodic
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.identity.generation import Meta
+from orchestrator.store.idle import Pace
 from orchestrator.store.port import Guard, KeyValue, Put, Store, StoreError
 from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.keys import Keys
@@ -51,6 +52,7 @@ class GapRecorder:
     guard: Callable[[], Guard]
     is_live: Callable[[], bool]
     on_live: Callable[[], None]
+    pace: Pace = field(default_factory=Pace)
     _coverage: Coverage = field(default_factory=Coverage, init=False)
     _term: int = field(default=0, init=False)
     _watched: Instant | None = field(default=None, init=False)
@@ -63,7 +65,7 @@ class GapRecorder:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        async for _ in Periodic(self.clock, TICK_S):
+        async for _ in Periodic(self.clock, TICK_S, self.pace, 2 * IDLE_TICK_S):
             await self.tick()
 
     async def tick(self) -> None:

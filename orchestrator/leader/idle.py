@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from math import inf
 
 from fsm.ports import Clock
-from fsm.records import EdgeGatewaySpec, EdgeReport, NodeReport
+from fsm.records import EdgeGatewaySpec, EdgeReport, NodeReport, PoolRecord
 from fsm.types import SETTLED, Heartbeat, Session
 from orchestrator.leader._roll_call import ANSWER_S, RollCall
-from orchestrator.store._periodic import Periodic
+from orchestrator.store._periodic import IDLE_TICK_S, Periodic
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.idle import _SEVERAL_EDGES_CAPABILITY, _STABLE_CAPABILITY, IDLE_AFTER_S, IDLE_CAPABILITY, Pace
 from orchestrator.store.port import MAX_TXN_OPS, Change, Delete, Guard, Op, Put, Store, StoreError
@@ -91,6 +91,8 @@ class IdleCoordinator:
                 self._changed.clear()
                 await self.clock.sleep(PASS_S if self.leads() else ANSWER_S)
             await self.tick()
+            can_rest = self.pace.is_idle and self.leads() and not self._independent_groups()
+            ticks.interval_s = 2 * IDLE_TICK_S if can_rest else TICK_S  # shares the wake-ups of the leader's loop
 
     async def tick(self) -> None:
         """Grant or withdraw the permits."""
@@ -134,7 +136,7 @@ class IdleCoordinator:
             and not cache.egress_policies()
             and self._all_have(IDLE_CAPABILITY)
             and all(cache.liveness(role, name, now).heartbeat is Heartbeat.FRESH for role, name in cache.agents)
-            and all(record.state in SETTLED or record.deadline_s is None for record in cache.timed.values())
+            and not any(_is_moving(record, now) for record in cache.timed.values())
             and self.session.late_in_s() > 0
             and (self._is_unchanged() if self._all_have(_STABLE_CAPABILITY) else self._is_healthy())
         )
@@ -179,6 +181,11 @@ def _may_idle(group: EdgeGatewaySpec) -> bool:
     """
     edges_decide = len(group.edges) == 1 or group.independent_edges
     return group.profile == "wan" and edges_decide and group.suspect_action != "move"
+
+
+def _is_moving(record: PoolRecord, now: float) -> bool:
+    """A deadline that has passed waits for an edge's agent, which may stay away for months."""
+    return record.state not in SETTLED and record.deadline_s is not None and now < record.deadline_s
 
 
 def _broken_tunnels(report: EdgeReport | NodeReport) -> set[str]:

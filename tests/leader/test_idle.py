@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from fsm.health.gateway import GatewayView, HealthSnapshot, Liveness
-from fsm.records import AgentRecord, EdgeGatewaySpec, EdgeReport, EdgeSpec, GatewayObservation, NodeReport
-from fsm.types import Health, Heartbeat, NotReady
+from fsm.records import AgentRecord, EdgeGatewaySpec, EdgeReport, EdgeSpec, GatewayObservation, NodeReport, PoolRecord
+from fsm.types import Health, Heartbeat, NotReady, PoolState
 from orchestrator.config.sections import Lease
 from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.shared_faults import SharedFaults
@@ -91,6 +91,12 @@ OBSTACLES = {
 async def test_site_wakes_and_stays_awake_with(idle, obstacle):
     OBSTACLES[obstacle](idle)
     assert (await idle.permits_after(1), await idle.permits_after(60), idle.pace.is_idle) == ([], [], False)
+
+
+async def test_site_rests_once_a_deletion_waits_beyond_its_deadline(idle):
+    record = PoolRecord("web", PoolState.TERMINATING, deadline_s=idle.clock.now() + 60)
+    idle.put(KEYS.machine("pool", "web"), encode(record))
+    assert (await idle.permits_after(60), await idle.permits_after(IDLE_AFTER_S + 1)) == ([], [LEASE, LEASE])
 
 
 def report_session(site, edge, session):
