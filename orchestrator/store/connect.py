@@ -109,6 +109,11 @@ def open_store(etcd: Etcd, clock: Clock) -> EtcdStore:
     return EtcdStore(etcd.endpoints, clock, credentials.tls, credentials.username, credentials.password, reload=reload)
 
 
+def has_changed_since(store: Store, revision: int) -> bool:
+    """Return whether the last renewal of a lease showed a later revision. A watch may hang while renewals succeed."""
+    return isinstance(store, EtcdStore) and store.renewed_revision > revision
+
+
 def slow_watch(store: Store, prefix: str, pace: Pace) -> None:
     """Let the watch of `prefix` ask etcd for progress less often while `pace` is idle."""
     if isinstance(store, EtcdStore):

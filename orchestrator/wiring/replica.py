@@ -38,7 +38,7 @@ from orchestrator.status.egress import inner_addresses, policy_states
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import STALE_CACHE_MS, with_verdict
 from orchestrator.store.cache import Job, StoreCache
-from orchestrator.store.connect import certificate_expiry_ms, slow_watch
+from orchestrator.store.connect import certificate_expiry_ms, has_changed_since, slow_watch
 from orchestrator.store.discovery import voter_names
 from orchestrator.store.identity.bootstrap import StoreInitialiser
 from orchestrator.store.identity.generation import FORMAT, REPLACED, Meta, StoreIdentity
@@ -168,6 +168,7 @@ class Replica:
             guard=self.election.guard,
             is_live=self._is_live,
             on_live=lambda: self.loop.pacer.schedule([Job.PERIODIC]),
+            pace=self._watch_pace,
         )
 
     def _leader_loop(self, writer: TransactionWriter) -> LeaderLoop:
@@ -315,6 +316,7 @@ class Replica:
         With independent edges, even a short gap tells the leader that they may have acted in its absence.
         """
         can_rest = self.pace.is_idle and len(self.config.etcd.endpoints) == 1 and self._is_leader() and self._is_live()
+        can_rest = can_rest and not has_changed_since(self.store, self.mirror.revision)
         if can_rest and not any(group.independent_edges for group in self.cache.groups().values()):
             self.mirror.confirm(self.clock.now())
             self._watch_pace.slow_down()

@@ -162,6 +162,11 @@ class EtcdStore:
         response = await self._members.send(f"grant of a lease of {ttl_s} s", lambda m: m.lease.LeaseGrant, request)
         return Grant(response.ID, response.TTL)
 
+    @property
+    def renewed_revision(self) -> int:
+        """etcd's revision at the last renewal of a lease."""
+        return self._keepalive.revision
+
     async def keepalive(self, lease_id: int) -> int:
         return await self._keepalive.renew(lease_id)
 

@@ -24,6 +24,8 @@ class EtcdKeepalive:
         self._waiting: dict[int, deque[asyncio.Future[int]]] = {}
         self._open_lock = asyncio.Lock()
         self._write_lock = asyncio.Lock()
+        self.revision = 0
+        """etcd's revision at the last renewal."""
         self.opened = 0
         """Streams opened so far; one is enough as long as nothing fails."""
 
@@ -89,6 +91,7 @@ class EtcdKeepalive:
         failure: StoreError = Unavailable("keepalive stream lost")
         try:
             while isinstance(response := await call.read(), pb.LeaseKeepAliveResponse):
+                self.revision = response.header.revision
                 if waiting := self._waiting.get(response.ID):
                     reply = waiting.popleft()
                     if not waiting:

@@ -8,6 +8,7 @@ from contextlib import aclosing, asynccontextmanager
 import pytest
 
 from orchestrator.daemon.clock import BootClock
+from orchestrator.store.connect import has_changed_since
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.keepalive import EtcdKeepalive
 from orchestrator.store.etcd.login import Credentials
@@ -301,6 +302,16 @@ async def test_malformed_etcd_endpoint_is_rejected(endpoint: str) -> None:
 async def test_etcd_client_rejects_an_empty_endpoint_list() -> None:
     with pytest.raises(ValueError, match="at least one"):
         EtcdStore([], BootClock())
+
+
+async def test_a_renewal_shows_that_a_resting_watch_has_missed_a_change(one_member: EtcdCluster, prefix: str) -> None:
+    async with client(one_member.endpoints) as store, client(one_member.endpoints) as other:
+        lease_id, seen = (await store.grant(60)).lease_id, await store.put(prefix + "a", b"")
+        await store.keepalive(lease_id)
+        assert not has_changed_since(store, seen)
+        await other.put(prefix + "b", b"")
+        await store.keepalive(lease_id)
+        assert has_changed_since(store, seen)
 
 
 async def test_idle_watch_delivers_changes_but_asks_for_progress_only_once_awake(
