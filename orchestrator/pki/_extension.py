@@ -1,6 +1,7 @@
 """Extends a CA's certificate. Its key and name stay, and with them its tokens, its CRL and all that it has signed.
 
-So each server extends its own copy, and hosts need not agree on one.
+So each server extends its own copy, and hosts need not agree on one. A host checks the dates of the CA and of etcd's
+certificate by its own clock, so both can also be made valid at any time.
 """
 
 from contextlib import suppress
@@ -12,9 +13,10 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from dataplane.host import atomic_file
-from orchestrator.pki.authority import CA, CA_DAYS
+from orchestrator.pki.authority import CA, CA_DAYS, LIFETIME, Authority
 from orchestrator.pki.folder import Folder, read_certificate
 from orchestrator.pki.keys import _is_due
+from orchestrator.store._certificate_dates import EARLIEST, TIMELESS_DAYS
 
 _PEM_END = "-----END CERTIFICATE-----"
 
@@ -26,6 +28,33 @@ def extend_ca(pki: Path, now: datetime) -> bool:
         return False
     authority = Folder(pki, backdate=True).authority(now, CA_DAYS)
     atomic_file.write(path, longer_ca(authority.pem, authority.renew(old)).encode(), mode=0o644)
+    return True
+
+
+def ca_for_clock(ca: bytes, key: bytes, time_s: int | None) -> str:
+    """Return the CA's certificate for a host whose clock shows the Unix time `time_s`, extended if it needs that.
+
+    The host gives up nothing, because it takes every extension from whoever has the key.
+    """
+    own = x509.load_pem_x509_certificate(ca)
+    begin_s, end_s = own.not_valid_before_utc.timestamp(), (own.not_valid_after_utc - LIFETIME).timestamp()
+    if time_s is None or begin_s <= time_s < end_s or own.subject != own.issuer:
+        return ca.decode()
+    return Authority(CA, EARLIEST, TIMELESS_DAYS, (ca, key), backdate=True).renew(own)
+
+
+def make_timeless(pki: Path, member: str) -> bool:
+    """Make the certificate of the etcd member on the CA's host valid at any time, and return whether it changed.
+
+    Its end protects nothing: a renewal keeps the key, and etcd shows the new certificate to anybody.
+    Raises OSError and ValueError.
+    """
+    old = read_certificate(path := pki / f"{member}.pem")
+    is_ours = old.issuer == read_certificate(pki / f"{CA}.pem").subject and (pki / f"{CA}.key").exists()
+    if not is_ours or (old.not_valid_after_utc - old.not_valid_before_utc).days >= TIMELESS_DAYS:
+        return False
+    authority = Folder(pki, backdate=True).authority(EARLIEST, TIMELESS_DAYS)
+    atomic_file.write(path, authority.renew(old).encode(), mode=0o644)
     return True
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from dataplane.host import atomic_file
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.daemon._renewal_state import RenewalState
-from orchestrator.pki._extension import extend_ca, longer_ca
+from orchestrator.pki._extension import extend_ca, longer_ca, make_timeless
 from orchestrator.pki.authority import LEAF_DAYS
 from orchestrator.pki.folder import Folder, read_certificate, renew_folder
 from orchestrator.pki.keys import expiry_of, needs_renewal
@@ -24,6 +24,7 @@ from orchestrator.site.join.protocol import JoinReply
 from orchestrator.site.server import PKI, SITE_FILE
 from orchestrator.site.setup.host import setup_lock, utc_now
 from orchestrator.store.auth import ROOT
+from orchestrator.store.known_members import member_name
 
 _CA_FILE = "ca.pem"
 
@@ -68,17 +69,17 @@ def _is_due(member: Membership, now: datetime) -> bool:
     return needs_renewal(member.certificate.encode(), member.key.encode(), now)
 
 
-async def _ask(etc: Path, member: Membership) -> JoinReply:
-    if len(set(servers := known_servers(etc, member.server))) == 1:
+async def _ask(env: SetupEnv, member: Membership) -> JoinReply:
+    if len(set(servers := known_servers(env.etc, member.server))) == 1:
         await connect(member.server.host, member.server.port)  # its error names the firewall
-    return await ask_any(servers, lambda each: replace(member, server=each).request())
+    return await ask_any(servers, lambda each: replace(member, server=each).request(now=utc_now(env)))
 
 
 def _from_server(env: SetupEnv, force: bool) -> None:
     """Asking also when nothing seems due finds a fault early, and brings the server's time and an extended CA."""
     if (member := Membership.read(env.etc)) is None:
         return
-    reply = asyncio.run(_ask(env.etc, member))  # without the lock, for which a join to a new address would wait
+    reply = asyncio.run(_ask(env, member))  # without the lock, for which a join to a new address would wait
     now, server_now = utc_now(env), reply._server_time()
     files = {}
     if (ca := longer_ca(member.ca, reply.ca)) != member.ca:
@@ -107,12 +108,22 @@ def _from_own_ca(env: SetupEnv, force: bool) -> None:
                     env.report(f"{pki / name}: renewed; 'bgplb site apply' and 'bgplb site join' bring it to its host")
             files = outdated_copies(pki, env.etc)
         _install(env, files)
+        _widen_member(env)
         if state.etcd_ca_s:
             from orchestrator.site.etcd._ca_reload import reload_ca  # it loads gRPC
 
             if asyncio.run(reload_ca(env, *state.etcd_ca_s)):
                 state.etcd_ca_s = None
         state.record_success()
+
+
+def _widen_member(env: SetupEnv) -> None:
+    """Do what `init` does for a new server, on one that 0.6.0 or earlier has set up."""
+    with folder_errors(pki := env.etc / PKI), Folder(pki).lock():
+        for path in env.etc.glob(member_name("*.pem")):
+            if (pki / path.name).exists() and make_timeless(pki, path.stem):
+                replace_files(env.etc, outdated_copies(pki, env.etc))
+                env.report(f"{path}: now valid for hosts with a wrong clock too")
 
 
 def outdated_copies(pki: Path, etc: Path) -> dict[str, File]:

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 TIMELESS_DAYS = 200 * 365
-"""From EARLIEST, for a certificate whose key exists only in the memory of a process that has the CA's key too."""
+"""From EARLIEST, for a certificate that every clock must accept, and whose key exists only beside the CA's."""
 REQUESTED_LIFETIME, FOLDER_LIFETIME = timedelta(days=90), timedelta(days=825)
 """Of a certificate that its holder requests, and of one in the CA's folder."""
 SKEW = timedelta(minutes=5)

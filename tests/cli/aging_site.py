@@ -116,8 +116,8 @@ class AgingSite:
         self.install_server()
 
     def install_server(self):
-        etc = self.server.etc
-        generate(self.server.env, plan := read(etc / SITE_FILE), etc / SITE_FILE)
+        etc, local = self.server.etc, "" if self.is_released else SERVER.name
+        generate(self.server.env, plan := read(etc / SITE_FILE), etc / SITE_FILE, local)
         files = bundle_files(plan.bundle(SERVER.name, "orchestrator", etc / PKI), etc)
         install.apply_change(etc, install.plan_change(etc, SERVER.name, files))
 

@@ -152,7 +152,7 @@ def test_no_role_or_request_is_missing_from_the_matrix():
     assert {*Role, *flags} == set(ROLES)
     assert {role for row in MATRIX.values() for granted in row[1:] if len(granted) == 1 for role in granted} == {*ROLES}
     used = {field for request, *_ in MATRIX.values() for field, value in asdict(request).items() if value}
-    assert {*used, "token_id", "token_secret", "dry_run", "etcd", "wants_exposures", "previous"} == set(
+    assert {*used, "token_id", "token_secret", "dry_run", "etcd", "wants_exposures", "previous", "time_s"} == set(
         JoinRequest.__struct_fields__
     )
     assert {each.role for each in LOGINS} == set(get_args(LoginRequest.__annotations__["role"]))

@@ -253,6 +253,9 @@ def test_a_reboot_needs_no_server_and_an_expired_certificate_is_renewed_later(si
     host, path = site["gw-a"], f"{VOLUME}/bgplb-node-gw-a.pem"
     key = load_pem_x509_certificate(host.read(path).encode()).public_key()
     host.write(path, expired := Authority("old", datetime.now(UTC) - timedelta(days=100), 90).certify("gw-a", key))
+    ca, ca_key = (site[SERVER].read(f"/etc/bgplb/site/pki/ca.{kind}") for kind in ("pem", "key"))
+    ended = Authority("bgplb-ca", datetime.now(UTC) - timedelta(days=100), 90, (None, ca_key.encode()))
+    host.write(f"{VOLUME}/ca.pem", ended.pem)
     site.power_off("gw-a")
     rule = f"ip saddr {site.addresses['gw-a']} meta l4proto tcp drop"
     site.router.run("nft", f"table ip cut {{ chain c {{ type filter hook forward priority 0; {rule}; }}; }}")
@@ -265,6 +268,7 @@ def test_a_reboot_needs_no_server_and_an_expired_certificate_is_renewed_later(si
     site.router.run("nft", "delete table ip cut")
     site.wait(lambda: host.read(path) != expired, "the renewal", 120)
     site.wait_healthy()
+    assert host.read(f"{VOLUME}/ca.pem") == ca
 
 
 def test_services_of_the_host_and_of_another_container_are_served(site):

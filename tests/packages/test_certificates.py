@@ -68,7 +68,7 @@ def test_a_closed_join_port_is_named_before_and_after_the_certificates_expire(si
     site.enter(SERVER, "bgplb status --wait 150")
 
 
-@pytest.mark.parametrize("offset", ["-400d", "+200d"])
+@pytest.mark.parametrize("offset", ["-400d", "+7000d"])
 def test_a_gateway_with_a_wrong_clock_renews_and_reaches_etcd(site, offset):
     site[FIRST].receive(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), "/opt")
     clock = (

@@ -17,6 +17,7 @@ from fsm.overlap import aggregate
 from fsm.ports import Clock
 from orchestrator.intent.folder import read_folder
 from orchestrator.intent.shared import is_enabled
+from orchestrator.pki._extension import ca_for_clock
 from orchestrator.pki.authority import CA, LIFETIME, Authority
 from orchestrator.site import address_plan
 from orchestrator.site.etcd.settings import etcd_section
@@ -55,7 +56,7 @@ class Admission:
     async def process(self, request: JoinRequest) -> JoinReply:
         """Answer a request. Raises Denied; or ConfigError, OSError or StoreError for a fault of the server."""
         reply = await self._answer(request)
-        ca = self._ca[0].decode() if reply.certificate or reply.certificates else ""
+        ca = ca_for_clock(*self._ca, request.time_s) if reply.certificate or reply.certificates else ""
         return structs.replace(reply, ca=ca, time_s=int(self._utc_now().timestamp()))
 
     async def _answer(self, request: JoinRequest) -> JoinReply:

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -75,14 +76,21 @@ class Membership:
         return {"ca.pem": File(self.ca), f"{USER}{self.name}.key": File(self.key, secret=True), FILE: File(saved)}
 
     async def request(
-        self, token: Token | None = None, *, dry_run: bool = False, avoid: Sequence[str] = (), compute: bool = False
+        self,
+        token: Token | None = None,
+        *,
+        dry_run: bool = False,
+        avoid: Sequence[str] = (),
+        compute: bool = False,
+        now: datetime | None = None,
     ) -> JoinReply:
-        """Ask the server for a certificate, and verify it. Raises Denied and Unreachable."""
+        """Ask the server for a certificate, and verify it. `now` is this host's time. Raises Denied and Unreachable."""
         key, proof = self.key.encode(), (token.id, token.secret) if token else ("", "")
         # A damaged file must not make the request too large.
         previous = self.certificate.replace("\0", "")[:_MAX_CERTIFICATE_CHARS]
+        time_s = int(now.timestamp()) if now else None
         request = JoinRequest(
-            make_csr(self.name, key), *proof, dry_run, avoid=avoid, compute=compute, previous=previous
+            make_csr(self.name, key), *proof, dry_run, avoid=avoid, compute=compute, previous=previous, time_s=time_s
         )
         reply = await self.server.join(self.ca, request)
         if not dry_run:

@@ -96,6 +96,8 @@ class JoinRequest(msgspec.Struct, frozen=True):
     """From a new server that can read a reply longer than MAX_BODY_BYTES."""
     previous: str | None = None
     """The host's certificate, or "" if it has none. Hosts up to 0.6.0 omit it, and must get no backdated one."""
+    time_s: int | None = None
+    """The host's Unix time, at which the CA in the reply must be valid. It has no effect on the host's certificate."""
 
 
 class _Exposures(msgspec.Struct, frozen=True):

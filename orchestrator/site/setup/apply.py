@@ -8,6 +8,7 @@ from fsm.text import name_list
 from orchestrator.client.environment import cli_config
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
+from orchestrator.pki._extension import make_timeless
 from orchestrator.pki.authority import CA, CA_DAYS
 from orchestrator.pki.folder import Folder
 from orchestrator.site import local_network
@@ -23,6 +24,7 @@ from orchestrator.site.host_bundle import as_yaml
 from orchestrator.site.server import ROOT_LOGIN
 from orchestrator.site.setup.host import utc_now
 from orchestrator.store.auth import NAME_PREFIX, ROOT, principal_of
+from orchestrator.store.known_members import member_name
 from orchestrator.store.schema.keys import Keys
 
 
@@ -44,7 +46,7 @@ def generate(env: SetupEnv, plan: SitePlan, description: Path, local: str = "") 
     `local` names a host whose bundle the caller installs, so that the operator is not told to copy it.
     """
     pki, bundle_dir, changed = description.parent / "pki", description.parent / "machines", False
-    _issue_certificates(env, plan, description, pki)
+    _issue_certificates(env, plan, description, pki, local)
     with folder_errors(bundle_dir):
         bundle_dir.mkdir(mode=0o700, exist_ok=True)
         for name, (role, *_) in plan.hosts().items():
@@ -68,13 +70,15 @@ def write_root_login(plan: SitePlan, description: Path) -> None:
     atomic_file.write(description.with_name(ROOT_LOGIN), root.encode())
 
 
-def _issue_certificates(env: SetupEnv, plan: SitePlan, description: Path, pki: Path) -> None:
+def _issue_certificates(env: SetupEnv, plan: SitePlan, description: Path, pki: Path, local: str) -> None:
     folder, desired = Folder(pki, backdate=True), plan.certificates()
     with folder_errors(pki), folder.lock():
         if not (pki / f"{CA}.pem").exists():
             folder.create_ca(utc_now(env), CA_DAYS)
             env.report(f"{pki}: CA created; keep {pki}/{CA}.key on this host and back it up securely")
         issue_certificates(description, pki, desired, utc_now(env), env.report)
+        if member_name(local) in desired:
+            make_timeless(pki, member_name(local))
         if others := [each.name for each in folder.issued() if each.name not in (CA, *desired)]:
             text = f"{name_list(others)} may still log in to etcd, and is not in {description}: see docs/operations.md"
             env.report(f"note: {text}")

@@ -38,7 +38,7 @@ from orchestrator.site.server import DISTRIBUTE_MANIFESTS
 from orchestrator.site.setup import _fabric
 from orchestrator.site.setup.bundle import Failure, HealthCheck, install_files, start_units, wait_until_healthy
 from orchestrator.site.setup.firewall_rules import check_firewall, sync_openings
-from orchestrator.site.setup.host import ca_pin, host_name, require_unconfigured, setup_lock
+from orchestrator.site.setup.host import ca_pin, host_name, require_unconfigured, setup_lock, utc_now
 from orchestrator.site.waiting import wait_until
 from orchestrator.store.known_members import KnownMembers
 
@@ -218,7 +218,8 @@ async def _enrol(
     elif saved.key != member.key:
         raise BgplbError(ExitCode.REFUSED, "another 'bgplb join' ran on this host at the same time; run this again")
     try:
-        reply = await member.request(token, avoid=address_plan.conflicting_candidates(host_networks()), compute=compute)
+        avoid = address_plan.conflicting_candidates(host_networks())
+        reply = await member.request(token, avoid=avoid, compute=compute, now=utc_now(env))
     except Denied:
         if saved is None:
             install.uninstall(env.etc)

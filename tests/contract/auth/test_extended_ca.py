@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import subprocess
+import sys
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -22,12 +23,23 @@ from tests.compat import releases
 from tests.contract.auth.test_join import HOST, Site
 from tests.contract.auth.test_join import server_files as server_files
 from tests.contract.auth.test_join import site as site
+from tests.pinned import unavailable
 
+FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
 RENEW = """
 import pathlib, sys
 from orchestrator.cli.main import app
 from orchestrator.client.environment import Environment
 app(["renew"], obj=Environment(etc=pathlib.Path(sys.argv[1])))
+"""
+CONNECT = """
+import grpc, pathlib, sys
+login = grpc.ssl_channel_credentials(*(pathlib.Path(each).read_bytes() for each in sys.argv[2:]))
+try:
+    grpc.secure_channel(sys.argv[1], login).unary_unary("/etcdserverpb.Cluster/MemberList")(b"")
+    print("OK")
+except grpc.RpcError as error:
+    print(error.code().name)
 """
 
 
@@ -40,6 +52,27 @@ async def test_gateway_replaces_a_ca_that_its_clock_rejects(site: Site, tmp_path
     await site.run("renew", etc=tmp_path)
     assert (tmp_path / "ca.pem").read_bytes() == site.ca
     await site.store((tmp_path / host.certificate_file).read_text(), host.key).get(KEYS.meta)
+
+
+@pytest.mark.root
+async def test_a_gateway_whose_clock_is_decades_ahead_reaches_etcd(site: Site, tmp_path: Path) -> None:
+    host, certificate = site.host("fast"), tmp_path / "bgplb-node-fast.pem"
+    files = host.files() | {certificate.name: File((await host.request(await site.token())).certificate)}
+    install.apply_change(tmp_path, install.plan_change(tmp_path, host.name, files))
+    if FAKETIME is None:
+        unavailable("needs libfaketime")
+    clock = {"FAKETIME": "+70y", "FAKETIME_DONT_FAKE_MONOTONIC": "1", "FAKETIME_DISABLE_SHM": "1"}
+
+    async def run(*script: str | Path) -> bytes:
+        command, env = [sys.executable, "-c", *script], clock | {"LD_PRELOAD": str(FAKETIME)}
+        return await asyncio.to_thread(subprocess.check_output, command, env=env, timeout=60)
+
+    address = site.etcd.endpoints[0].removeprefix("https://")
+    connect = CONNECT, address, tmp_path / "ca.pem", certificate.with_suffix(".key"), certificate
+    assert await run(*connect) == b"UNAVAILABLE\n"
+    await site.run("renew")
+    await run(RENEW, tmp_path)
+    assert await run(*connect) == b"OK\n"
 
 
 async def test_one_server_at_a_time_restarts_etcd_and_only_while_all_serve(site: Site, monkeypatch) -> None:
