@@ -49,4 +49,5 @@ class RenewalState(msgspec.Struct, omit_defaults=True):
         if self.error and 0 <= now_s - self.failed_at_s <= _MAX_INTERVAL_S:
             self.failing_s += now_s - self.failed_at_s
         self.error, self.failed_at_s = printable(error), now_s
-        self.clock_ahead_days = 0  # an outdated one could hide an expiry
+        if self.failing_s >= LASTING_S:
+            self.clock_ahead_days = 0  # an outdated one could hide an expiry

@@ -9,6 +9,7 @@ from pathlib import Path
 from fsm._problems import WarningKind
 from fsm.records.host import HostWarning
 from orchestrator.config.sections import Etcd
+from orchestrator.daemon._enrolled import POD_FIX, is_from_server
 from orchestrator.daemon._renewal_state import LASTING_S, RenewalState
 from orchestrator.daemon.certificates import renewal_units
 from orchestrator.daemon.container import in_container
@@ -19,13 +20,16 @@ OVERDUE = timedelta(hours=36)
 BOOT_GRACE_S = 900.0
 """A host that was off for long gets this much time to renew."""
 _CONTAINER_FIX = "the container's log shows why"
-_POD_FIX = "see the logs of the enroller and of that node's enrolment pod, and check the node's clock"
 
 
 def server_time(etcd: Etcd, now: datetime) -> datetime:
-    """Correct `now`, in whole days, to the clock by which etcd judges this host's certificate."""
+    """Correct `now`, in whole days, to the clock by which etcd judges this host's certificate.
+
+    A slow clock is left alone. It may have been set since, as after a boot, and all would then seem to have expired.
+    """
+    ahead_days = RenewalState.read(etcd.cert.parent).clock_ahead_days if etcd.cert else 0
     with suppress(OverflowError):
-        return now - timedelta(days=RenewalState.read(etcd.cert.parent).clock_ahead_days if etcd.cert else 0)
+        return now - timedelta(days=max(ahead_days, 0))
     return now
 
 
@@ -41,7 +45,7 @@ def renewal_warnings(etcd: Etcd, now: datetime, uptime_s: float) -> Iterator[Hos
     if state.error and (overdue_since or state.failing_s >= LASTING_S):
         yield WarningKind.RENEWAL_FAILING.report(error=state.error)
     elif overdue_since:
-        fix = _CONTAINER_FIX if in_container() else "" if renewal_units(etcd) else _POD_FIX
+        fix = _CONTAINER_FIX if in_container() else "" if renewal_units(etcd) else POD_FIX
         yield WarningKind.RENEWAL_OVERDUE.report(fix=fix, date=overdue_since.date())
 
 
@@ -58,6 +62,5 @@ def _due_time(cert: Path, etcd: Etcd) -> datetime | None:
         return None
     if os.access(cert.with_name("join"), os.F_OK):
         return due_time(begin, end, FOLDER_LIFETIME)
-    is_enrolled = cert.name == "etcd.pem" and end - begin == REQUESTED_LIFETIME + SKEW
-    is_enrolled |= cert.match("orch-[123].pem") and begin == EARLIEST
+    is_enrolled = is_from_server(cert) or (cert.name == "etcd.pem" and end - begin == REQUESTED_LIFETIME + SKEW)
     return due_time(begin, end) if is_enrolled or renewal_units(etcd) else None

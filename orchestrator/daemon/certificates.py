@@ -7,6 +7,7 @@ from pathlib import Path
 from fsm._problems import WarningKind
 from fsm.records.host import HostWarning
 from orchestrator.config.sections import Etcd
+from orchestrator.daemon._enrolled import POD_FIX, is_from_server
 from orchestrator.daemon.container import in_container
 from orchestrator.store.validity import validity
 
@@ -23,6 +24,11 @@ def expiry_warning(path: Path, etcd: Etcd, now: datetime) -> HostWarning | None:
         fix = "the container's log shows why it was not renewed"
     elif renewal_units(etcd):
         fix = ""
+    elif is_from_server(etcd.cert):
+        fix = POD_FIX
+    elif os.access(path.with_name("joined.json"), os.F_OK):  # `site join` never replaces a file that was copied
+        steps = "run 'bgplb pki renew' and 'bgplb site apply site.yaml' in that file's folder"
+        fix = f"a site file's host is not renewed automatically: {steps}, then 'bgplb site join' on the host"
     elif path == etcd.ca:
         fix = "a CA is not renewed on this host: extend it with 'bgplb pki renew' where its key is, and copy it here"
     else:

@@ -33,7 +33,7 @@ from fsm.shards import outdated_edges, pool_name, selects, shard_index
 from fsm.text import limit_problems, name_list
 from fsm.types import GATEWAY_VERBS, PROFILES, SETTLED, STALE_AFTER_MS, PoolState
 from orchestrator.daemon.clock import iso
-from orchestrator.status._certificates import add_remembered_dates
+from orchestrator.status._certificates import add_remembered_dates, current_warnings
 from orchestrator.status._clients import dump_overloads
 from orchestrator.status._mappings import mapping_status
 from orchestrator.status._servers import dump_servers, server_status
@@ -335,7 +335,7 @@ def status(
         document["notes"] = notes
     if acknowledged := acknowledgements(items.get(keys.notifications)):
         document["acknowledged"] = acknowledged
-    return add_host_warnings(document, ((name, agent.warnings) for (_, name), agent in sorted(cache.agents.items())))
+    return add_host_warnings(document, ((name, current_warnings(x)) for (_, name), x in sorted(cache.agents.items())))
 
 
 def _gateways(
