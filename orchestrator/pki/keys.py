@@ -8,7 +8,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
-from cryptography.x509.oid import NameOID
+from cryptography.x509.oid import AttributeOID, NameOID
 
 from orchestrator.store._certificate_dates import REQUESTED_LIFETIME, due_time
 
@@ -18,6 +18,9 @@ require only one name. The member's own name is the organizational unit."""
 USER = "bgplb-node-"
 """The prefix of a node agent's etcd user name."""
 MAX_COMMON_NAME = 64
+_BACKDATE = AttributeOID.UNSTRUCTURED_NAME, b"backdate"
+"""A Kubernetes node must ask for that, because up to 0.6.0 it would renew such a certificate in a loop. This is an
+attribute of the CSR, since enrollers deny extensions."""
 
 
 class InvalidRequest(Exception):
@@ -48,17 +51,26 @@ def subject_of(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
-def build_csr(common_name: str, key: bytes) -> bytes:
+def build_csr(common_name: str, key: bytes, *, backdate: bool = False) -> bytes:
     """Build a CSR in PEM format. Raises InvalidRequest if `key` is not an EC private key."""
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject_of(common_name))
+    if backdate:
+        builder = builder.add_attribute(*_BACKDATE)
     return builder.sign(_load_key(key), hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
-def node_csr(node: str, key: bytes) -> bytes:
+def node_csr(node: str, key: bytes, *, backdate: bool = False) -> bytes:
     """Build the node's CSR in PEM format. Raises InvalidRequest if `key` is not an EC key, or the name is too long."""
     if len(USER + node) > MAX_COMMON_NAME:
         raise InvalidRequest(f"the node's name {node}: must have at most {MAX_COMMON_NAME - len(USER)} characters")
-    return build_csr(USER + node, key)
+    return build_csr(USER + node, key, backdate=backdate)
+
+
+def _asks_for_backdating(csr: x509.CertificateSigningRequest) -> bool:
+    try:
+        return any((each.oid, each.value) == _BACKDATE for each in csr.attributes)
+    except ValueError:
+        return False
 
 
 def renewal_time(certificate: x509.Certificate) -> datetime:

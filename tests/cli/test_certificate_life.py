@@ -78,14 +78,55 @@ def test_a_renewal_under_a_wrong_clock_breaks_nothing_once_it_is_right(old_site,
     assert old_site.works()
 
 
-@pytest.mark.parametrize(("who", "days"), [(0, -300), (0, 3000), (1, -3000), (1, -0.005), (1, 300)])
-def test_certificates_stay_valid_under_a_clock_that_stays_wrong(site, who, days):
+@pytest.mark.parametrize(
+    ("who", "days"), [(0, -300), (0, 3000), (1, -3000), (1, -0.005), (1, 300), (1, 70 * YEAR), (0, -30 * YEAR)]
+)
+def test_certificates_stay_valid_under_a_clock_that_stays_wrong(old_site, who, days):
+    site = old_site
     site.running()[who].offset = days * DAY
     for _ in range(12):
         site.advance(40)
         assert site.works()
     found = [(each.kind, each.urgent) for each in site.gateways[0].warnings()]
     assert found == [("clock", False)] * (abs(days) > 1)
+
+
+def test_a_gateways_clock_lengthens_neither_its_own_certificate_nor_anothers_ca(site):
+    fast, other = site.gateways
+    fast.offset = 70 * YEAR * DAY
+    fast.run_timer()
+    other.run_timer()
+    assert fast.connects() and expiry_of(fast.read(fast.user)) == START + 90 * DAY
+    assert expiry_of(other.read("ca")) == expiry_of(site.server.read("ca")) == START + 3650 * DAY
+
+
+def test_a_clock_that_is_set_after_the_boots_renewal_raises_no_alarm(site):
+    gateway = site.gateways[0]
+    gateway.offset = -50 * YEAR * DAY
+    site.advance()
+    gateway.offset = timedelta()
+    assert not any(each.urgent for each in gateway.warnings())
+
+
+def test_a_short_failure_under_a_fast_clock_raises_no_alarm(site):
+    gateway = site.gateways[0]
+    gateway.offset = 200 * DAY
+    site.advance()
+    site.is_port_open = False
+    for days, is_urgent in ((1, False), (0.5, True)):
+        site.advance(days)
+        assert any(each.urgent for each in gateway.warnings()) == is_urgent
+
+
+def test_a_site_files_host_and_a_pod_are_each_given_their_own_fix(site):
+    from_file, pod = site.server, site.gateways[0]
+    (from_file.etc / "join").rename(from_file.etc / "unused")
+    for name in ("membership.yaml", "joined.json"):
+        (pod.etc / name).unlink()
+    for days in (796, 3621):  # a month before the end of the first's certificate, and of the CA
+        site.now = START + days * DAY
+        assert {"'bgplb site join'" in each.fix for each in from_file.warnings()} == {True}
+        assert {"the enroller" in each.fix for each in pod.warnings()} == {True}
 
 
 @pytest.mark.parametrize("years", [-15, 15])
@@ -240,8 +281,8 @@ class Signer:
             raise TimeoutError
 
 
-@pytest.mark.parametrize(("days", "requests"), [(0, 2), (-100, 8 * 24), (100, 8 * 24)])
-async def test_a_node_renews_weekly_and_under_a_wrong_clock_hourly(tmp_path, monkeypatch, days, requests):
+@pytest.mark.parametrize(("days", "requests"), [(0, 8), (-100, 8 * 24), (100, 8 * 24)])
+async def test_a_node_renews_daily_and_under_a_wrong_clock_hourly(tmp_path, monkeypatch, days, requests):
     monkeypatch.setattr("os.fsync", lambda _: None)
     signer = Signer()
     with pytest.raises(TimeoutError):

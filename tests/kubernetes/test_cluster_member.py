@@ -5,6 +5,7 @@ import base64
 import json
 import socket
 from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -12,11 +13,15 @@ from unittest.mock import AsyncMock
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 from structlog.testing import capture_logs
 
+from orchestrator.daemon import state_file
+from orchestrator.daemon._renewal_warnings import renews_itself
 from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.manifests import API_VERSION
 from orchestrator.kube.api.client import Api, ApiError
+from orchestrator.kube.enrolment.applicant import Enrolment
 from orchestrator.kube.enrolment.enroller import Approver
 from orchestrator.pki.authority import Authority
 from orchestrator.pki.keys import new_key, node_csr
@@ -25,7 +30,9 @@ from orchestrator.site.join.access import KEYS, EtcdAccess
 from orchestrator.site.join.admission import Admission
 from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import Denied, Token, Unreachable
-from orchestrator.store.port import Refused
+from orchestrator.store.connect import open_store
+from orchestrator.store.port import Refused, Unavailable
+from tests.contract.auth.guarded import section_of
 from tests.contract.auth.server import cluster_server
 from tests.contract.auth.test_cluster_join import is_refused, new_token
 from tests.contract.auth.test_join import HOST, Site
@@ -186,6 +193,61 @@ async def test_a_new_token_moves_the_cluster_to_a_server_with_new_keys(site: Ins
         await site.member(await new_token(renewed), server=renewed.client).refresh()
         assert (await renewed.may_lead(before), await renewed.may_lead(site.logins())) == (False, True)
     assert {name for name, value in site.logins().items() if before[name] == value} == {"installation"}
+
+
+async def test_a_token_for_new_keys_counts_even_while_a_server_with_the_old_ones_answers(site, tmp_path, monkeypatch):
+    await site.member(token := await new_token(site)).refresh()
+    before = site.logins()
+    await site.member(replace(token, id="0" * 8, pin="0" * 64), days=46).refresh()
+    assert site.logins() != before, "a mistyped token stops no renewal"
+    ask_any = joining.ask_any
+    monkeypatch.setattr(joining, "ask_any", lambda servers, ask: ask_any([*servers, site.client], ask))
+    etcd = await asyncio.to_thread(site.enter_context, cluster_server(tmp_path))
+    async with Installed(tmp_path, etcd) as renewed:
+        await site.member(await new_token(renewed), server=renewed.client).refresh()
+        assert await renewed.may_lead(site.logins())
+
+
+async def test_a_cluster_that_was_off_until_after_the_cas_end_reaches_etcd_again(site, accounts, tmp_path) -> None:
+    """The node's store stays open meanwhile, as its agent's does. The server's clock is ahead when it renews."""
+    now, node = datetime.now(UTC), "returning"
+    ended = Authority("bgplb-ca", now - timedelta(days=3651), 3650, (None, site.key)).pem.encode()
+    site._admission = Admission(site.etc, site.ca, site.key, BootClock(), lambda: now - timedelta(days=200))
+    await site.member(await new_token(site)).refresh()
+    member, api = site.member(None), Api(pod_login(accounts, node))
+    site.push_async_callback(api.close)
+    site.callback(accounts.kubectl, "delete", "node", node)
+    site.callback(accounts.kubectl, "delete", "csr", "--all")
+    key = new_key()
+    chain = await member.issue(node, x509.load_pem_x509_csr(node_csr(node, key)))
+    expired = x509.load_pem_x509_certificate(chain)
+    assert expired.not_valid_before_utc > now - timedelta(days=201), "a node of 0.6.0 needs its real start"
+    files = {"ca": tmp_path / "ca.pem", "cert": tmp_path / "etcd.pem", "key": tmp_path / "etcd.key"}
+    for path, content in zip(files.values(), (ended, expired.public_bytes(Encoding.PEM), key), strict=True):
+        state_file.write(path, content)
+    for secret in (member._identity, member._logins):
+        await secret.update({"ca.pem": ended})
+    section = section_of({"endpoints": list(site.etcd.endpoints), **{name: str(x) for name, x in files.items()}})
+    store = await site.enter_async_context(aclosing(open_store(section, BootClock())))
+
+    async def connects() -> bool:
+        with suppress(Unavailable):
+            await store.get(KEYS.meta)
+            return True
+        return False
+
+    assert not await connects() and not await site.may_lead(site.logins())
+    site._admission = Admission(site.etc, site.ca, site.key, BootClock(), lambda: now + timedelta(days=30))
+    await member.refresh()
+    assert site.logins()["ca.pem"] == site.ca.decode() and await site.may_lead(site.logins())
+    enrolment = Enrolment(api, BootClock(), node, tmp_path, lambda: now)
+    for pod in (Approver(site.api, BootClock(), member.issue, NODES, [node]), enrolment):
+        site.push_async_callback(asyncio.wait, [task := asyncio.create_task(pod.run())])
+        site.callback(task.cancel)
+    async with asyncio.timeout(60):
+        while not await connects():
+            await asyncio.sleep(0.2)
+    assert renews_itself(section)
 
 
 async def test_enroller_renews_through_another_server_while_its_own_is_gone(site: Installed) -> None:

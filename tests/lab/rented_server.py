@@ -139,11 +139,13 @@ class RentedServerLab(Lab):
             server.type(f"DEBIAN_FRONTEND=noninteractive apt-get install --no-install-recommends {TOOLS}")
             server.type("ufw allow 22/tcp; ufw --force enable; apt-get install ./server/*.deb")
         self.before_init = self.server.type(FOOTPRINT)
-        printed = self.server.run("bgplb", "init", "--kubernetes", "--open-firewall")
+        self.install_as_printed(self.server.run("bgplb", "init", "--kubernetes", "--open-firewall"))
+        chart.start_workloads(self)
+
+    def install_as_printed(self, printed: str) -> None:
         print(printed)
         self.values = [f"--set={shlex.split(each)[0]}" for each in re.findall(r"--set ((?:server|token)=\S+)", printed)]
         self.helm_install()
-        chart.start_workloads(self)
 
     def helm_install(self, *options: str) -> None:
         chart.helm(self, "install", "bgplb", str(chart.CHART), "--create-namespace", *self.values, *options)

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterator
 from contextlib import closing
+from hashlib import sha256
 
 import pytest
 import yaml
@@ -62,6 +63,23 @@ def test_helm_uninstalls_with_a_pool_in_use_and_a_new_installation_serves_the_sa
     kubectl.kubectl(lab, "wait", "--for=condition=Ready", "eippools,edgegateways", "--all")
     assert kubectl.addresses(lab) == before
     assert kubectl.wait_reachable(lab, *addresses.SERVICES)
+
+
+def test_new_keys_reach_the_nodes_and_keep_the_addresses(lab: SmallLab) -> None:
+    def keys() -> set[str]:
+        files = "wireguard.key", "pki/etcd.key", "pki/ca.pem"
+        paths = (lab.path_in(node, f"/var/lib/bgplb/{file}") for node in lab.topology.gateways for file in files)
+        return {sha256(path.read_bytes()).hexdigest() for path in paths}
+
+    before, old_keys = kubectl.addresses(lab), keys()
+    lab.server.type("bgplb backup /root/site.tar.gz")
+    chart.helm(lab, "uninstall", "bgplb", "--wait")
+    lab.install_as_printed(lab.server.type("bgplb restore /root/site.tar.gz --force --new-keys --open-firewall"))
+    chart.wait_for_rollout(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
+    chart.wait_for_rollout(lab, chart.NODE_NAMESPACE, chart.GATEWAYS)
+    wait_ok(lab)
+    assert kubectl.wait_reachable(lab, *addresses.SERVICES)
+    assert kubectl.addresses(lab) == before and old_keys.isdisjoint(keys())
 
 
 def test_unordered_hooks_end_despite_a_dead_node_and_leave_everything_deletable(lab: SmallLab) -> None:

@@ -16,8 +16,7 @@ from orchestrator.cli.setup.token import DEFAULT_TTL, join_command, parse_ttl
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.servers import ListedServer
-from orchestrator.site.server import HELM_UPGRADE, Server
-from orchestrator.site.setup.tokens import create_token
+from orchestrator.site.server import Server
 
 
 def restore(
@@ -61,7 +60,8 @@ def restore(
         reset_first = partial(reset, ctx, yes=True) if force else None
         done = restore_server(env, backup, digest, options, str(uuid.uuid4()), reset_first, new_keys)
         print(running_message(done.server, done.openings), *notes_after_restore(env, done.server, new_keys), sep="\n")
-        rejoin = _rejoin_message(env, done.server, open_firewall) if new_keys else ""
+        if new_keys:
+            print(_rejoin_message(env, done.server, open_firewall))
     if done.server.kubernetes and len(saved_servers(backup)) > 1:
         print(_as_only_server(done.server))
     elif not new_keys:
@@ -70,18 +70,17 @@ def restore(
         print(move_instructions(done.before, done.server))
     elif done.server.endpoint != done.before.endpoint:
         print(f"The address was {done.before.endpoint}; update the DNS records that lead to it.")
-    if rejoin:
-        print(rejoin)
     if not done.passable:
         text = "restored, but no client is served until you add the firewall rules above"
         raise BgplbError(ExitCode.CHECK_FAILED, text)
 
 
 def _rejoin_message(env: Environment, server: Server, open_firewall: bool) -> str:
+    command = join_command(env, parse_ttl(DEFAULT_TTL))
     if server.kubernetes:
-        token = create_token(env, parse_ttl(DEFAULT_TTL), 1, "")
-        return f"Run this for the cluster within {DEFAULT_TTL}:\n\n    {HELM_UPGRADE} --set token={token.text()}"
-    command = join_command(env, parse_ttl(DEFAULT_TTL)) + " --open-firewall" * open_firewall
+        text = f"After 'helm uninstall', which deletes the nodes' keys, run this within {DEFAULT_TTL}, with your values"
+        return f"{text}:\n\n    {command}"
+    command += " --open-firewall" * open_firewall
     text = f"After 'bgplb reset', run this on each gateway within {DEFAULT_TTL}, with the options of its first join"
     return f"{text}:\n\n    {command}"
 

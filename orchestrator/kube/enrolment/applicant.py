@@ -21,7 +21,7 @@ POLL_INTERVAL_S = 2.0
 CHECK_INTERVAL_S = 10.0
 """Short, because an ending gateway pod removes the certificate, also if the node is labelled again at once."""
 MAX_BACKOFF_S = 60.0
-_MIN_AGE_S, _MAX_AGE_S = 3600.0, 7 * 86_400.0
+_MIN_AGE_S, _MAX_AGE_S = 3600.0, 86_400.0
 """Bounds on the time between renewals that hold even if this node's or the signer's clock is wrong."""
 PEM_END = b"-----END CERTIFICATE-----\n"
 _decode = msgspec.json.Decoder(Request).decode
@@ -67,7 +67,7 @@ class Enrolment:
             state_file.write(self._key, key)
         spec = {
             "signerName": self._api.in_group(SIGNER),
-            "request": base64.b64encode(node_csr(self._node, key)).decode(),
+            "request": base64.b64encode(node_csr(self._node, key, backdate=True)).decode(),
             "usages": USAGES,
             "expirationSeconds": int(LIFETIME.total_seconds()),
         }

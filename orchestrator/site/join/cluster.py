@@ -27,7 +27,7 @@ from orchestrator.kube.api.resources import GROUPS, Json
 from orchestrator.kube.enrolment import _report, _secrets
 from orchestrator.kube.enrolment.enroller import TemporaryFailure
 from orchestrator.pki._extension import longer_ca
-from orchestrator.pki.keys import InvalidRequest, build_csr, needs_renewal, new_key
+from orchestrator.pki.keys import InvalidRequest, _asks_for_backdating, build_csr, needs_renewal, new_key
 from orchestrator.site.join.client import JoinClient, ask_any
 from orchestrator.site.join.protocol import (
     CLUSTER,
@@ -38,6 +38,7 @@ from orchestrator.site.join.protocol import (
     LoginRequest,
     Token,
     Unreachable,
+    pin_of,
 )
 from orchestrator.store._main_loops import main_loop
 
@@ -135,6 +136,11 @@ class ClusterMember:
         identities = await self._identity.restore()
         logins = await self._logins.restore()
         refusal = Denied(NO_TOKEN)
+        if self._token and any(_pin(each) != self._token.pin for each in identities):
+            # The site has new keys, but a server with the old ones may still answer. A mistyped token stops no renewal.
+            with suppress(Denied, Unreachable):
+                await self._server.fetch_ca(self._token.pin)
+                identities = [each for each in identities if _pin(each) == self._token.pin]
         for identity in identities:  # if the copies differ, only the server knows which is right
             try:
                 await self._refresh_logins(identity, logins)
@@ -152,8 +158,10 @@ class ClusterMember:
         if not identities:
             raise TemporaryFailure(NO_TOKEN)
         identity = identities[0]
+        previous = "" if _asks_for_backdating(csr) else None
+        login = LoginRequest("node", node, csr.public_bytes(Encoding.PEM).decode(), previous)
         try:
-            reply = await self._request(identity, [LoginRequest("node", node, csr.public_bytes(Encoding.PEM).decode())])
+            reply = await self._request(identity, [login])
         except (Denied, InvalidRequest, Unreachable) as error:
             raise TemporaryFailure(str(error)) from error
         return reply.certificates[0].encode() + _ca_after(identity, reply)
@@ -168,7 +176,7 @@ class ClusterMember:
         await self._identity.update({"pending.key": key, "pending-token-id": token.id.encode()})
         identity = {"cluster.key": key, "ca.pem": ca, "token-id": token.id.encode()}
         await self._request(identity, (), token.id, token.secret)
-        await self._identity.update({**identity, **_NOT_PENDING})
+        await self._identity.update({**identity, "servers": None, **_NOT_PENDING})
         self._log.info("cluster joined", server=str(self._server))
         return identity
 
@@ -239,6 +247,10 @@ class ClusterMember:
 
 def _ca_after(identity: SecretData, reply: JoinReply) -> bytes:
     return longer_ca(identity["ca.pem"].decode(), reply.ca).encode()
+
+
+def _pin(identity: SecretData) -> str:
+    return pin_of(x509.load_pem_x509_certificate(identity["ca.pem"]))
 
 
 def _subject(certificate: bytes) -> x509.Name:
