@@ -74,13 +74,15 @@ class Subject(NamedTuple):
     name: str
     probe: BeaconProbe | SocketProbe
     limit_s: float
+    works_silently: bool = False
+    """It answers nothing during long work, as etcd while it defragments or loads a snapshot."""
 
 
 def subject_of(pid: int, command: list[str]) -> Subject:
     """Recognise a process by its command line. Raises OSError."""
     program = Path(command[0]).name
     if program == "bgplb-etcd":
-        return Subject("etcd", SocketProbe(ETCD_SOCKET, _ETCD_REQUEST), PROGRAM_LIMIT_S)
+        return Subject("etcd", SocketProbe(ETCD_SOCKET, _ETCD_REQUEST), PROGRAM_LIMIT_S, works_silently=True)
     if Path(f"/proc/{pid}").stat().st_uid == os.geteuid():  # no other user may choose a socket for us
         if program == "bird" and "-s" in command[:-1]:
             return Subject("BIRD", SocketProbe(command[command.index("-s") + 1], b"show status\n"), PROGRAM_LIMIT_S)

@@ -12,6 +12,8 @@ from dataplane._watchdog import procfs, restarts
 from dataplane._watchdog.probes import subject_of
 
 CHECK_INTERVAL_S = 4.0
+_WORKING_S = 0.4
+"""The CPU time between two checks that shows work. An idle etcd uses a tenth of it."""
 
 
 class _Process:
@@ -71,18 +73,21 @@ class Watchdog:
             process.stalled_s = 0.0
             return progressed or procfs.command(process.pid) == process.command
         used_s = process.stat.cpu_s - before.cpu_s
-        process.stalled_s += CHECK_INTERVAL_S if is_stopped else self._unexcused_s(process.pid, used_s)
+        process.stalled_s += CHECK_INTERVAL_S if is_stopped else self._unexcused_s(process, used_s)
         if process.stalled_s >= process.subject.limit_s:
             if not self._is_ours(process.pid):
                 return False
             _kill(process)
         return True
 
-    def _unexcused_s(self, pid: int, used_s: float) -> float:
+    def _unexcused_s(self, process: _Process, used_s: float) -> float:
         """Return how much of the last interval the process could have used. It got `used_s` of CPU time."""
+        pid = process.pid
         children = [each.pid for each in self._watched.values() if each.stat.parent == pid]
         states = {state for each in (pid, *children) for state in procfs.thread_states(each)}
         if procfs.UNINTERRUPTIBLE in states or procfs.waits_for_foreign_lock(pid):
+            return 0.0
+        if process.subject.works_silently and (procfs.RUNNABLE in states or used_s >= _WORKING_S):
             return 0.0
         return min(used_s, CHECK_INTERVAL_S) if procfs.RUNNABLE in states else CHECK_INTERVAL_S
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Literal
 
+from dataplane._watchdog.waits import may_wait
 from dataplane.errors import KernelRefused, KernelTimeout, ProgramKilled, ProgramMissing
 from dataplane.host.loop_thread import in_side_thread
 from dataplane.host.namespace import in_namespace
@@ -109,10 +110,11 @@ async def run(
         with in_namespace(namespace), asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
             return runner.run(_run(_command(program, arguments, None), what, stdin.encode(), deadline_s, warnings))
 
-    if namespace is not None and program == "nft":  # `ip netns exec` mounts, which a gateway's pod may not
-        return await asyncio.to_thread(run_in_own_thread)
-    command = _command(program, arguments, namespace)
-    return await in_side_thread(_run(command, what, stdin.encode(), deadline_s, warnings))
+    with may_wait(deadline_s):
+        if namespace is not None and program == "nft":  # `ip netns exec` mounts, which a gateway's pod may not
+            return await asyncio.to_thread(run_in_own_thread)
+        command = _command(program, arguments, namespace)
+        return await in_side_thread(_run(command, what, stdin.encode(), deadline_s, warnings))
 
 
 async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float, warnings: bool) -> str:

@@ -36,10 +36,10 @@ async def with_progress(main: Awaitable[T]) -> T:
 
 async def show_progress(clock: Clock, advance: Callable[[], None]) -> None:
     """Call `advance` each time that every main loop has made progress, until cancelled."""
-    missed, behind = 0, dict[str, str]()
+    missed, behind = 0, dict[object, str]()
     async for _ in Periodic(clock, INTERVAL_S):
         # Two slow loops need not move within the same interval.
-        behind = {name: where for name, where in stuck_loops(INTERVAL_S).items() if not missed or name in behind}
+        behind = {loop: where for loop, where in stuck_loops(INTERVAL_S).items() if not missed or loop in behind}
         missed = missed + 1 if behind else 0
         if not missed:
             advance()

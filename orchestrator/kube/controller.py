@@ -38,6 +38,7 @@ from orchestrator.kube.services.service import read_service
 from orchestrator.kube.status.pools import RESERVED_SUFFIX
 from orchestrator.kube.status.status_writer import StatusWriter
 from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
 
@@ -59,6 +60,8 @@ class Controller:
     """The controller state of the current leadership term; None on a follower."""
     _changed: set[str] = field(default_factory=set, init=False)
     publish_problems: Callable[[tuple[str, ...]], None] = lambda problems: None
+    _progress: int = field(default=0, init=False)
+    """It stands still if the tasks of a term do not end, which would prevent the next."""
 
     def on_changes(self, changes: Iterable[Change]) -> None:
         """Note which etcd keys changed. The Kubernetes status updates follow later, so that they delay no failover."""
@@ -96,9 +99,11 @@ class Controller:
         buckets = self.leader.cache.claim_buckets().values()
         return occupancy(pool, used, (each for bucket in buckets for each in bucket.claims.items()))
 
+    @main_loop(lambda self: self._progress)
     async def run(self) -> NoReturn:
         """Run the informers and work queues whenever this replica is the leader, restarting them after any error."""
         while True:
+            self._progress += 1
             if self.leader.leads():
                 api = Api(self.settings.kubeconfig, self.settings.api_group)
                 try:
@@ -212,6 +217,7 @@ class Term:
 
     async def _until_leadership_lost(self) -> None:
         while self._controller.leader.leads():
+            self._controller._progress += 1
             await self._clock.sleep(POLL_INTERVAL_S)
 
     async def _publish_problems(self) -> NoReturn:

@@ -7,6 +7,7 @@ from functools import wraps
 from types import FrameType
 from typing import Any, TypeVar, cast
 
+from dataplane._watchdog.waits import allowed_s, may_wait
 from orchestrator.store._periodic import Periodic
 
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -14,10 +15,8 @@ F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 @dataclass(eq=False, slots=True)
 class _Call:
-    name: str
     task: "asyncio.Task[Any]"
     counter: Callable[[], int] | None
-    longest_wait_s: float
     position: object = None
     waited_s: float = 0.0
 
@@ -42,7 +41,7 @@ def main_loop(counter: Callable[[Any], int] | None = None, *, longest_wait_s: fl
     """Have the watchdog restart the daemon if a call of the decorated coroutine function gets stuck.
 
     It makes progress whenever `counter(self)` changes or, without a counter, whenever one of its waits ends, even by a
-    timeout. It may rest in a `Periodic` for any time. If another wait may exceed 15 s, give that as `longest_wait_s`.
+    timeout. It may rest in a `Periodic` for any time. Put any other wait that may exceed 15 s in `may_wait`.
     """
 
     def decorate(function: F) -> F:
@@ -51,9 +50,10 @@ def main_loop(counter: Callable[[Any], int] | None = None, *, longest_wait_s: fl
             task = asyncio.current_task()
             assert task is not None
             count = None if counter is None else lambda: counter(arguments[0])
-            _calls.add(call := _Call(function.__qualname__, task, count, longest_wait_s))
+            _calls.add(call := _Call(task, count))
             try:
-                return await function(*arguments, **keywords)
+                with may_wait(longest_wait_s):
+                    return await function(*arguments, **keywords)
             finally:
                 _calls.remove(call)
 
@@ -62,12 +62,12 @@ def main_loop(counter: Callable[[Any], int] | None = None, *, longest_wait_s: fl
     return decorate
 
 
-def stuck_loops(interval_s: float) -> dict[str, str]:
+def stuck_loops(interval_s: float) -> dict[object, str]:
     """Return the loops that have made no progress since the last call, `interval_s` ago, and where each one waits."""
-    stuck, event_loop = {}, asyncio.get_running_loop()
+    stuck, event_loop = dict[object, str](), asyncio.get_running_loop()
     for call in (each for each in list(_calls) if each.task.get_loop() is event_loop):
         call.waited_s = 0.0 if call.has_moved() else call.waited_s + interval_s
-        if call.waited_s > call.longest_wait_s:
+        if call.waited_s > allowed_s(call.task):
             frames = (each for each in call.frames() if each.f_globals is not globals())
-            stuck[call.name] = " > ".join(f"{each.f_code.co_qualname}:{each.f_lineno}" for each in frames)
+            stuck[call] = " > ".join(f"{each.f_code.co_qualname}:{each.f_lineno}" for each in frames)
     return stuck

@@ -2,11 +2,13 @@
 
 import asyncio
 from itertools import pairwise
+from math import inf
 
 import pytest
 from structlog.testing import capture_logs
 
 from dataplane._watchdog.probes import DAEMON_LIMIT_S
+from dataplane._watchdog.waits import may_wait
 from orchestrator.daemon._progress import show_progress
 from orchestrator.store._main_loops import main_loop
 from orchestrator.store._periodic import Periodic
@@ -27,12 +29,12 @@ def is_killed(*functions):
     return max(after - before for before, after in pairwise([*shown, loop.now])) >= DAEMON_LIMIT_S
 
 
-def timing_out(timeout_s, **options):
+def timing_out(timeout_s, allowed_s=0, **options):
     async def run(_clock):
         while True:
-            await wait_for_event(asyncio.Event(), timeout_s)
+            with may_wait(allowed_s):
+                await wait_for_event(asyncio.Event(), timeout_s)
 
-    run.__qualname__ = f"every {timeout_s} s"
     return main_loop(**options)(run)
 
 
@@ -54,7 +56,18 @@ async def finished(clock):
 
 
 def test_loops_that_rest_time_out_or_have_ended_are_not_hung():
-    assert not is_killed(resting, finished, timing_out(15), timing_out(14), timing_out(60, longest_wait_s=60))
+    assert not is_killed(resting, finished, timing_out(15), timing_out(14), timing_out(60, allowed_s=60))
+
+
+def test_an_allowance_covers_only_its_time_its_task_and_its_block():
+    @main_loop()
+    async def stuck_afterwards(clock):
+        with may_wait(inf):
+            await clock.sleep(100)
+        await clock.sleep(40)
+
+    assert is_killed(timing_out(100, allowed_s=60))
+    assert is_killed(timing_out(100, allowed_s=inf), stuck_afterwards)
 
 
 def test_one_stuck_loop_is_a_hang_and_is_logged_once():

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import json
+import re
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -17,6 +18,7 @@ from fsm.records import LeaderStatus, PoolSpec
 from fsm.records.forwarding import PortMapping
 from orchestrator.daemon.admin_client import query_admin
 from orchestrator.kube.api.client import Api, ApiError
+from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import (
     GROUPS,
     NAMESPACES,
@@ -26,7 +28,9 @@ from orchestrator.kube.api.resources import (
     POOLS,
     ROUTES,
 )
+from orchestrator.kube.api.workqueue import WorkQueue
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION
+from orchestrator.store._main_loops import stuck_loops
 from tests.agents.fakes import eventually
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.fake_api import FakeApiServer, refusal, serving
@@ -582,6 +586,26 @@ async def test_pool_with_a_conflicting_session_address_is_served_without_it(oper
         POOLS, "web", lambda found: condition_of(found, "Degraded") == "True Refused", "the conflict"
     )
     assert ready(found) == "ActiveHealthy" and "the session address of EIPPool/mail" in str(found["status"])
+
+
+async def stuck_tasks() -> str:
+    stuck_loops(3)
+    await asyncio.sleep(1.5)
+    return " ".join(stuck_loops(3).values())
+
+
+@pytest.mark.system
+async def test_the_watchdog_tells_stuck_tasks_from_resting_ones(operator_on_fake_api, monkeypatch) -> None:
+    operator, server = operator_on_fake_api
+    server.refuse = lambda request: refusal(429, **{"Retry-After": "600"}) if "cilium" in request.path else None
+    await operator.serving()
+    assert not await stuck_tasks()
+    monkeypatch.setattr(WorkQueue, "_write_all", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(Informer, "_watch", lambda *_: asyncio.Event().wait())
+    await server.forget()
+    async with asyncio.timeout(30):
+        while not {"WorkQueue._reconcile", "Informer.run"} <= set(re.split("[ :]", await stuck_tasks())):
+            pass
 
 
 async def test_lasting_api_errors_reach_etcd_for_followers_and_commands(operator_on_fake_api) -> None:

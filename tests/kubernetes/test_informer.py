@@ -272,3 +272,14 @@ async def test_a_late_response_to_a_write_does_not_bring_back_a_deleted_object(t
         found.update(json.dumps(item("a", 11)).encode())
         found.update(json.dumps(item("b", 13)).encode())
         assert names(found) == {"b"}
+
+
+async def test_an_error_whose_body_never_comes_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def answer(request: web.Request) -> None:
+        await web.StreamResponse(status=503).prepare(request)
+        await asyncio.sleep(3600)
+
+    monkeypatch.setattr(client, "CALL_TIMEOUT_S", 0.05)
+    async with Server(answer).api(tmp_path) as api, asyncio.timeout(5):
+        with pytest.raises(ApiError, match="time-out"):
+            await api.call("GET", POOLS.path)

@@ -1,5 +1,6 @@
 """The watchdog with real processes. It counts checks instead of time, so these tests check as fast as they like."""
 
+import asyncio
 import json
 import os
 import signal
@@ -13,7 +14,9 @@ import pytest
 from dataplane._watchdog import host, probes, procfs, restarts
 from dataplane._watchdog import watchdog as module
 from dataplane._watchdog.watchdog import CHECK_INTERVAL_S, Watchdog
+from dataplane.host import programs
 from dataplane.host.folder_lock import locked_folder
+from orchestrator.store._main_loops import main_loop, stuck_loops
 
 LIMIT = int(probes.DAEMON_LIMIT_S / CHECK_INTERVAL_S)
 PRELUDE = """
@@ -145,6 +148,31 @@ def test_a_program_is_killed_once_it_stops_answering(start, tmp_path):
         assert child.survives(1)
     assert not child.survives(LIMIT)
     assert restarts.recent() == ["BIRD"]
+
+
+def test_a_silent_etcd_is_not_killed_while_it_works_as_in_a_defragmentation(start, tmp_path, monkeypatch):
+    monkeypatch.setattr(probes, "ETCD_SOCKET", str(tmp_path / "s"))
+    monkeypatch.setattr(procfs, "_TICKS_PER_S", 1 / module.CHECK_INTERVAL_S)
+    child = start(probes.ETCD_SOCKET, program=f"{sys.prefix}/bin/bgplb-etcd")
+    child.do("server = socket.create_server(sys.argv[1], family=socket.AF_UNIX)")
+    child.begin("while os.path.exists(sys.argv[1]): sum(range(10**5))")
+    for _ in range(3 * LIMIT):
+        used_s = procfs.stat(child.process.pid).cpu_s
+        while procfs.stat(child.process.pid).cpu_s == used_s:
+            time.sleep(0.005)
+        assert child.survives(1)
+    (tmp_path / "s").unlink()
+    child.do("")
+    assert not child.survives(LIMIT)
+
+
+@pytest.mark.system
+async def test_a_program_may_take_until_its_deadline(monkeypatch):
+    monkeypatch.setattr(programs, "path_of", lambda _: "/bin/sleep")
+    task = asyncio.create_task(main_loop()(programs.run)("iptables", "1", deadline_s=60))
+    await asyncio.sleep(0)
+    assert [bool(stuck_loops(30)) for _ in range(4)] == [False, False, False, True]
+    await task
 
 
 def test_a_silent_tunnel_makes_progress_while_it_delivers_packets(monkeypatch):

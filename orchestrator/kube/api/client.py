@@ -4,6 +4,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from math import inf
 from pathlib import Path
 
 import aiohttp
@@ -13,6 +14,7 @@ from kubernetes.aio.client.rest import RESTClientObject
 from kubernetes.aio.config import ConfigException
 
 from dataplane import _nesting
+from dataplane._watchdog.waits import may_wait
 from fsm.text import printable
 from orchestrator.intent.manifests import GROUP
 from orchestrator.kube.api import credentials
@@ -62,10 +64,17 @@ class TooLarge(ApiError):
     """The response exceeded the caller's size limit."""
 
 
+@asynccontextmanager
+async def _timeout(seconds: float) -> AsyncIterator[None]:
+    with may_wait(seconds):
+        async with asyncio.timeout(seconds):
+            yield
+
+
 async def _chunks(content: aiohttp.StreamReader, idle_timeout_s: float) -> AsyncIterator[bytes]:
     """Yield chunks of the response body. Raises TimeoutError after `idle_timeout_s` without data."""
     while True:
-        async with asyncio.timeout(idle_timeout_s):
+        async with _timeout(idle_timeout_s):
             chunk = await content.readany()
         if not chunk:
             return
@@ -124,13 +133,15 @@ class Api:
         The timeout is implemented here because aiohttp 3.14's `sock_read` timer keeps running after a large response
         and aborts the next call on that connection (aio-libs/aiohttp#12953, whose fix misses this case).
         """
-        async with self._login_lock:
-            session, configuration = await self._log_in()
+        with may_wait(inf):  # each login in the queue has its own timeout
+            async with self._login_lock:
+                session, configuration = await self._log_in()
         headers = {"Accept": "application/json", "Content-Type": content}
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S)
         data = None if body is None else msgspec.json.encode(body)
         try:
-            token = await configuration.get_api_key_with_prefix("BearerToken", alias="authorization")
+            async with _timeout(credentials.LOGIN_TIMEOUT_S):
+                token = await configuration.get_api_key_with_prefix("BearerToken", alias="authorization")
             if token:
                 headers["Authorization"] = token.strip()
             url = configuration.host + path.replace(f"/apis/{GROUP}/", f"/apis/{self.group}/", 1)
@@ -144,7 +155,7 @@ class Api:
                 proxy=configuration.proxy,
                 server_hostname=configuration.tls_server_name or None,
             )
-            async with asyncio.timeout(idle_timeout_s):
+            async with _timeout(idle_timeout_s):
                 response = await request
             async with response:
                 if response.status >= 300:
@@ -156,7 +167,8 @@ class Api:
             raise ApiError(0, f"{configuration.host} does not answer: {reason}") from None
 
     async def _error_from(self, response: aiohttp.ClientResponse) -> ApiError:
-        data = await response.read()
+        async with _timeout(CALL_TIMEOUT_S):
+            data = await response.read()
         if response.status == 401:
             await self.close()
         try:

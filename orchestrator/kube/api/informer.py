@@ -10,10 +10,12 @@ from typing import Generic, NoReturn, Protocol, TypeVar
 import msgspec
 
 from dataplane import _nesting
+from dataplane._watchdog.waits import may_wait
 from fsm.ports import Clock
 from orchestrator.kube.api._watch_schedule import WatchSchedule
 from orchestrator.kube.api.client import Api, ApiError, ErrorBody, TooLarge
 from orchestrator.kube.api.resources import BasicMetadata, Resource
+from orchestrator.store._main_loops import main_loop
 
 PAGE_SIZE = 250
 """Objects per list page. Decoding a page blocks the event loop for a few milliseconds."""
@@ -153,6 +155,7 @@ class Informer(Generic[T]):
         """
         self._put(data, int(self._version) if self._version.isdigit() else -1)
 
+    @main_loop()
     async def run(self) -> NoReturn:
         """List and watch until cancelled, retrying API errors with back-off."""
         wait_s = absent_s = 0.0
@@ -173,7 +176,8 @@ class Informer(Generic[T]):
                 self.error, self.forbidden = str(error), error.code == 403
                 wait_s = min(max(wait_s * 2, MIN_BACKOFF_S), MAX_BACKOFF_S)
                 absent_s = min(max(absent_s * 1.25, 1.0), ABSENT_RETRY_S) if error.code == 404 else 0.0
-                await self._clock.sleep(absent_s or max(wait_s, error.retry_after_s))
+                with may_wait(pause_s := absent_s or max(wait_s, error.retry_after_s)):
+                    await self._clock.sleep(pause_s)
 
     async def relist(self) -> None:
         """List all objects and replace the cache, treating missing objects as deleted. Raises ApiError."""

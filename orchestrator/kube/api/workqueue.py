@@ -11,6 +11,7 @@ from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import EVENTS, Json
 from orchestrator.kube.status._leftovers import emptied_fields, removal_patch
 from orchestrator.kube.status.patches import Write
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store.tasks import wait_for_event
 
 MAX_IN_FLIGHT = 16
@@ -99,6 +100,7 @@ class WorkQueue:
         remaining_s = None if first_s is None else max(first_s, self._paused_until_s) - self._clock.now()
         await wait_for_event(self._wake, remaining_s)
 
+    @main_loop()
     async def _reconcile(self, subject: WorkItem) -> None:
         """Reconcile one object, requeuing it with exponential back-off after an API error."""
         try:

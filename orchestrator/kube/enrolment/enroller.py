@@ -83,7 +83,7 @@ class Approver:
             if not (request.status.certificate or request.has_condition("Denied") or request.has_condition("Failed")):
                 yield request
 
-    @main_loop(longest_wait_s=90.0)
+    @main_loop()
     async def _process(self, request: Request) -> None:
         name = request.metadata.name
         try:

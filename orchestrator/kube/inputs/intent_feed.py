@@ -7,6 +7,7 @@ from dataclasses import replace
 from itertools import chain
 from math import inf
 
+from dataplane._watchdog.waits import may_wait
 from fsm.health.replacement import plugin_of
 from fsm.overlap import span
 from fsm.ports import Clock
@@ -35,6 +36,7 @@ from orchestrator.kube.services.outbound import NOT_ENABLED, PodView
 from orchestrator.kube.services.service import Served, Service
 from orchestrator.kube.status.service_status import served_condition
 from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
+from orchestrator.store._main_loops import main_loop
 from orchestrator.store.tasks import wait_for_event
 
 MIN_INTERVAL_S = 0.05
@@ -194,6 +196,7 @@ class IntentFeed:
         self._intent_stale = True
         self.wake.set()
 
+    @main_loop()
     async def run(self) -> None:
         """Submit the cluster's desired configuration to the leader whenever it changes."""
         informers, nodes = (self._watched.objects[POOLS], self._watched.objects[GROUPS]), self._watched.nodes
@@ -201,7 +204,8 @@ class IntentFeed:
         egress_objects: dict[WorkItem, Object] = {}
         while True:
             due_s = min(self._tracker.due_s, self.targets.due_s if self._candidates() else inf)
-            await wait_for_event(self.wake, None if due_s == inf else due_s - self._clock.now())
+            with may_wait(inf):
+                await wait_for_event(self.wake, None if due_s == inf else due_s - self._clock.now())
             self.wake.clear()
             self.endpoints_stale = False
             # Poll, because the last informer to sync triggers no callback if its list is empty.

@@ -23,6 +23,7 @@ from orchestrator.kube.status._assignments import TIME_FIELD
 from orchestrator.kube.status.pools import RESERVED_SUFFIX
 from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
 from orchestrator.status.confirmation import confirmed_gateways
+from orchestrator.store._main_loops import main_loop
 
 GATEWAY_INTERVAL_S = 1.0
 """The interval at which gateway health is evaluated for status updates."""
@@ -64,6 +65,7 @@ class StatusWriter:
         self.address_pools = MetalLBQueue(api, self._plan, self._on_metallb_response, clock, wall_ms, log)
         self.queue = WorkQueue(api, self._status_writes, self._on_response, clock, wall_ms, log)
 
+    @main_loop()
     async def run(self, changed_keys: Callable[[], Iterable[Key]]) -> None:
         """Queue status updates for custom resources affected by etcd changes. Polls, so as not to delay failover."""
         while not self._watched.listed:

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from pydantic import TypeAdapter
 
 from dataplane import _nesting
+from dataplane._watchdog.waits import may_wait
 from fsm.text import printable
 from orchestrator.intent.fields import Endpoint
 from orchestrator.site.description import JOIN_PORT
@@ -100,14 +101,15 @@ class JoinClient:
         limit = _MAX_REPLY_BYTES if tls else MAX_BODY_BYTES
         timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT_S)
         try:
-            async with (
-                aiohttp.ClientSession(timeout=timeout, auto_decompress=False) as session,
-                session.request(
-                    method, url, data=body, ssl=tls, server_hostname=SERVER_NAME, allow_redirects=False
-                ) as response,
-            ):
-                while chunk := await response.content.read(limit - len(data)):
-                    data += chunk
+            with may_wait(REQUEST_TIMEOUT_S):
+                async with (
+                    aiohttp.ClientSession(timeout=timeout, auto_decompress=False) as session,
+                    session.request(
+                        method, url, data=body, ssl=tls, server_hostname=SERVER_NAME, allow_redirects=False
+                    ) as response,
+                ):
+                    while chunk := await response.content.read(limit - len(data)):
+                        data += chunk
         except aiohttp.ClientConnectorCertificateError as error:
             reason = getattr(error.certificate_error, "verify_message", "invalid")
             text = f"{self} failed verification against the site's CA ({reason}), so nothing was sent"

@@ -32,7 +32,7 @@ class Follower:
         self._members = MemberReconciler(env.clock, env.report)
         self._applied = Roster()
 
-    @main_loop(longest_wait_s=systemd.TIMEOUT_S)
+    @main_loop()
     async def run(self) -> None:
         """Run until this server is removed, or is the only one and expects no other."""
         last_error = ""

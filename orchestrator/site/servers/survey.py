@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from dataplane._watchdog.waits import may_wait
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError
 from orchestrator.config.servers import ListedServer, read_servers
@@ -21,6 +22,8 @@ from orchestrator.store.etcd.cluster import ClusterMember
 from orchestrator.store.etcd.login import Credentials
 from orchestrator.store.port import StoreError
 
+_SLOWEST_S = 30.0
+"""For the calls to one member, whose timeouts grow on a slow path."""
 ATTEMPT_S, CALL_S = 1.5, 2.0
 
 
@@ -74,7 +77,8 @@ class Surveyor:
                 )
                 for each in urls.values()
             }
-        await asyncio.gather(*(self._ask(name, self._stores[each], found) for name, each in urls.items()))
+        with may_wait(_SLOWEST_S):
+            await asyncio.gather(*(self._ask(name, self._stores[each], found) for name, each in urls.items()))
         return found
 
     def _reload(self, previous: Credentials) -> Credentials:
