@@ -3080,6 +3080,7 @@ spec:
             httpGet: {path: /healthz, port: http}
             initialDelaySeconds: 10
             timeoutSeconds: 5
+            failureThreshold: 60  # only a backstop: unlike the watchdog, it takes a busy CPU for a hang
           resources:
             limits:
               memory: 500Mi

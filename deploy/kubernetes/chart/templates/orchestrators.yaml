@@ -57,6 +57,7 @@ spec:
             httpGet: {path: /healthz, port: http}
             initialDelaySeconds: 10
             timeoutSeconds: 5
+            failureThreshold: 60  # only a backstop: unlike the watchdog, it takes a busy CPU for a hang
           {{- include "bgplb.fields" (list 10 (pick $values "imagePullPolicy" "resources")) }}
           securityContext:
             allowPrivilegeEscalation: false
