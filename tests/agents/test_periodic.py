@@ -3,12 +3,15 @@
 import asyncio
 from itertools import pairwise
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
 from fsm._hold_down import HoldDown
 from orchestrator.store._periodic import ObservedClock, Periodic
-from orchestrator.store.idle import Pace
+from orchestrator.store.identity.generation import SAVE_INTERVAL_S, StoreIdentity
+from orchestrator.store.idle import IDLE_REREAD_S, Pace
+from tests.leader.model import KEYS
 from tests.sim.virtual_time import Process, ProcessState, VirtualClock, VirtualLoop
 
 
@@ -40,6 +43,22 @@ def daemon():
     for task in asyncio.all_tasks(made.loop):
         task.cancel()
     made.loop.run_until(made.loop.now + 1)
+
+
+def test_an_idle_daemon_soon_notices_that_its_disk_works_again_and_then_rests(daemon):
+    identity = StoreIdentity(KEYS, "", save=(save := AsyncMock(return_value="disk full")))
+    identity.observe_revision(1)
+    daemon.pace.slow_down()
+    store = SimpleNamespace(get=AsyncMock(return_value=None))
+    daemon.loop.spawn(daemon.process, identity.maintain(store, daemon.clock, daemon.pace))
+    daemon.loop.run_until(IDLE_REREAD_S + 1)
+    assert identity.save_error
+    save.return_value = ""
+    daemon.loop.run_until(daemon.loop.now + SAVE_INTERVAL_S)
+    assert not identity.save_error
+    identity.observe_revision(2)
+    daemon.loop.run_until(daemon.loop.now + IDLE_REREAD_S / 3)
+    assert save.await_count == 2
 
 
 def test_jobs_that_started_apart_share_their_wake_ups(daemon):

@@ -259,7 +259,7 @@ class StoreIdentity:
 
     async def maintain(self, store: Store, clock: Clock, pace: Pace | None = None) -> None:
         """Periodically check the store's format and save its latest revision to disk. Raises Refused, StoreChanged."""
-        async for _ in Periodic(clock, SAVE_INTERVAL_S, pace, IDLE_REREAD_S, at_once=False, background=True):
+        async for job in Periodic(clock, SAVE_INTERVAL_S, pace, IDLE_REREAD_S, at_once=False, background=True):
             try:
                 with suppress(Unavailable):
                     await self._reread_meta(store)
@@ -267,6 +267,7 @@ class StoreIdentity:
             except UnsupportedFormat as error:
                 raise self._reject(error) from error
             await self.persist()
+            job.idle_s = 0.0 if self.save_error else IDLE_REREAD_S  # the error shows until a retry succeeds
 
     async def _reread_meta(self, store: Store) -> None:
         if kv := await store.get(self._keys.meta):
