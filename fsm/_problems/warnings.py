@@ -98,12 +98,6 @@ class WarningKind(Declaration):
         "the disk of {subject} is running out of inodes",
         "delete small files",
     )
-    READ_ONLY = _urgent(
-        "disk/read-only",
-        "A disk has become read-only, as after an I/O error. Nothing on it is saved or renewed.",
-        "the disk of {subject} has become read-only",
-        "see 'dmesg', and repair or replace the disk before a restart",
-    )
     ETCD_QUOTA = _warning(
         "etcd-quota",
         "etcd's database is approaching its quota.",

@@ -5,8 +5,6 @@ but no current reading, and a warning ends only well below the level at which it
 """
 
 import asyncio
-import errno
-import os
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import suppress
@@ -15,7 +13,7 @@ from pathlib import Path
 
 from dataplane._watchdog import restarts
 from dataplane.errors import DataplaneError
-from dataplane.host import atomic_file, usage
+from dataplane.host import usage
 from dataplane.host.programs import run
 from fsm._problems import WarningKind
 from fsm.ports import Clock
@@ -49,15 +47,6 @@ def _defaults() -> Path:
 async def _is_off(unit: str) -> bool:
     states = await run("systemctl", "show", "--value", "--property=ActiveState,UnitFileState", unit)
     return not {"active", "enabled"} <= set(states.split())
-
-
-def _is_read_only(file: Path) -> bool:
-    """Opening writes nothing, and does not depend on the mount's flags showing a disk error."""
-    try:
-        os.close(os.open(file, os.O_WRONLY | atomic_file.NO_LINK))
-    except OSError as error:
-        return error.errno == errno.EROFS
-    return False
 
 
 class HostMonitor:
@@ -178,8 +167,6 @@ class HostMonitor:
         return value
 
     def _disks(self) -> Iterator[HostWarning]:
-        if _is_read_only(self._config.state_dir / "instance"):
-            yield WarningKind.READ_ONLY.report(self._config.state_dir)
         seen = set()
         for folder in filter(None, (self._etcd_setting("DATA_DIR"), str(self._config.state_dir))):
             if (disk := usage.disk(Path(folder))) is None or not disk.size_bytes or disk.device in seen:

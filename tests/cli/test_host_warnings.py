@@ -1,7 +1,5 @@
 """Warnings about certificates, renewal, conntrack, disk and quota: when they begin and end, and what status says."""
 
-import errno
-import os
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -101,17 +99,6 @@ async def test_ca_expiry_warns_without_suggesting_renewal(host):
 async def test_short_lived_certificate_raises_an_expiry_warning_only_near_its_end(host):
     host.issue("bgplb-edge-a", 7)
     assert await host.levels("day", [0, 4, 6.5]) == [None, None, True]
-
-
-async def test_a_disk_that_has_become_read_only_is_urgent(host, monkeypatch):
-    def open_(path, flags, *rest, real=os.open, **more):
-        if flags & os.O_WRONLY:
-            raise OSError(host.error, os.strerror(host.error))
-        return real(path, flags, *rest, **more)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "open", open_)
-        assert await host.levels("error", [errno.ENOENT, errno.EROFS, errno.EACCES]) == [None, True, None]
 
 
 async def test_resource_warnings_have_hysteresis(host):
