@@ -7,7 +7,7 @@ from functools import wraps
 from types import FrameType
 from typing import Any, TypeVar, cast
 
-from dataplane._watchdog.waits import allowed_s, may_wait
+from dataplane._watchdog.waits import allowed_s
 from orchestrator.store._periodic import Periodic
 
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -37,7 +37,7 @@ class _Call:
 _calls: set[_Call] = set()
 
 
-def main_loop(counter: Callable[[Any], int] | None = None, *, longest_wait_s: float = 0.0) -> Callable[[F], F]:
+def main_loop(counter: Callable[[Any], int] | None = None) -> Callable[[F], F]:
     """Have the watchdog restart the daemon if a call of the decorated coroutine function gets stuck.
 
     It makes progress whenever `counter(self)` changes or, without a counter, whenever one of its waits ends, even by a
@@ -52,8 +52,7 @@ def main_loop(counter: Callable[[Any], int] | None = None, *, longest_wait_s: fl
             count = None if counter is None else lambda: counter(arguments[0])
             _calls.add(call := _Call(task, count))
             try:
-                with may_wait(longest_wait_s):
-                    return await function(*arguments, **keywords)
+                return await function(*arguments, **keywords)
             finally:
                 _calls.remove(call)
 

@@ -58,7 +58,7 @@ class Enrolment:
             return False
         return age_s >= _MAX_AGE_S or needs_renewal(*pair, self._now())
 
-    @main_loop(longest_wait_s=30.0)
+    @main_loop()
     async def _renew(self) -> None:
         """Submit a CSR, wait for the certificate and save it. Raises ApiError, or InvalidRequest if it is denied."""
         key = state_file.read(self._key)

@@ -130,7 +130,7 @@ class ClusterMember:
             urgent=not (has_key and has_logins), fix=fix, effect=effect, error=error, namespace=self._namespace
         )
 
-    @main_loop(longest_wait_s=90.0)
+    @main_loop()
     async def refresh(self) -> None:
         """Restore the Secrets, join if necessary, and renew the logins if due. Raises what `run` logs."""
         identities = await self._identity.restore()
