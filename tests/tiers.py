@@ -135,7 +135,7 @@ AREAS = {
     "restore": _files("packages", "restore"),
     "certificates": _files("packages", "ca_extension certificates"),
     "lasting-faults": _files("packages", "lasting_faults"),
-    "watchdog": (*_files("packages", "hung_daemons"), *_labs("pods_hung")),
+    "watchdog": (*_files("packages", "hung_daemons watchdog_packaging"), *_labs("pods_hung")),
     "reboot": _files("packages", "reboot"),
     "resting": _files("packages", "resting"),
     "servers": _files("packages", "dns three_servers"),

@@ -12,7 +12,7 @@ from dataplane._watchdog.beacon import BeaconProbe
 
 DAEMON_LIMIT_S, PROGRAM_LIMIT_S = 28.0, 20.0
 """BIRD, wireguard-go and etcd go first, because a daemon may be waiting for them."""
-ETCD_SOCKET = "/run/bgplb-etcd/health:0"
+ETCD_SOCKET = "/run/bgplb-etcd/health.sock"
 """As in bgplb-etcd.service."""
 _ETCD_REQUEST = b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n"
 """Reads from the member's own database, which needs no quorum."""

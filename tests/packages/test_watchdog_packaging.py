@@ -1,0 +1,66 @@
+"""What the packages add for the watchdog: etcd's health socket, and a scriptlet for rpm."""
+
+import importlib
+import json
+import subprocess
+from contextlib import closing
+from urllib.request import urlopen
+
+import pytest
+from bgplb_lab.control import wait_for
+
+from dataplane._watchdog import host, probes
+from tests.contract.store.cluster import free_ports
+from tests.packages.built import debian
+from tests.packages.home_site import download
+from tests.pinned import bundled_etcd
+from tests.style.sources import REPOSITORY
+from tests.trust.systemd_machine import SystemdMachine
+from tests.wiring.box import need
+
+pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(300)]
+
+
+@pytest.mark.parametrize("way", ["flag", "variable", "file", "unusable socket"])
+def test_etcd_answers_the_watchdog_beside_a_users_metrics_url(way, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(probes, "ETCD_SOCKET", "missing/s" if way == "unusable socket" else "s")
+    client, peer, metrics = (f"http://127.0.0.1:{port}" for port in free_ports(3))
+    urls = {"listen-client": client, "advertise-client": client, "listen-peer": peer, "listen-metrics": metrics}
+    settings = {f"{name}-urls": url for name, url in urls.items()}
+    environment = {"BGPLB_HEALTH_SOCKET": probes.ETCD_SOCKET}
+    if way == "variable":
+        environment["ETCD_LISTEN_METRICS_URLS"] = settings.pop("listen-metrics-urls")
+    elif way == "file":
+        (tmp_path / "etcd.yaml").write_text(json.dumps(settings))
+        settings = {"config-file": "etcd.yaml"}
+    command = ["bgplb-etcd", *(f"--{name}={value}" for name, value in settings.items())]
+    with subprocess.Popen(command, executable=bundled_etcd(), env=environment, stderr=subprocess.PIPE) as etcd:
+        try:
+            assert any(b"serving metrics" in line for line in etcd.stderr)
+            with urlopen(f"{metrics}/metrics", timeout=20) as reply:
+                assert b"etcd_server_has_leader" in reply.read()
+            if way != "unusable socket":
+                with closing(probes.subject_of(etcd.pid, command).probe) as probe:
+                    wait_for("a reply", lambda: probe.has_progressed() or None, 20)
+        finally:
+            etcd.kill()
+
+
+def test_rpm_stops_the_watchdog_only_for_a_release_without_one(tmp_path, monkeypatch):
+    need("rpmbuild")
+    for name in ("setup", "image", "debian"):
+        monkeypatch.syspath_prepend(REPOSITORY / "deploy" / name)
+    stanza = "Package: bgplb\nArchitecture: all\nDepends: netbase\nDescription: only a unit\n for the scriptlet"
+    for version, unit in enumerate(("bgplb-bird.service", host.UNIT, host.UNIT), 1):
+        (folder := tmp_path / f"{version}/usr/lib/systemd/system").mkdir(parents=True)
+        (folder / unit).write_text("[Service]\nExecStart=sleep infinity\n")
+        importlib.import_module("rpm_package").pack(tmp_path / str(version), stanza, f"{version}-1", {}, tmp_path)
+    with closing(SystemdMachine(tmp_path, "host", debian())) as machine:
+        machine.receive(download(debian(), tmp_path / "archives", "rpm"), "/var/cache/apt/archives")
+        machine.receive(tmp_path.glob("*.rpm"), "/root")
+        machine.type("apt-get install --no-install-recommends rpm; rpm --install --nodeps bgplb-2-*")
+        machine.run("systemctl", "start", host.UNIT)
+        for version, state in ((3, "active"), (1, "inactive")):
+            machine.type(f"rpm --upgrade --oldpackage --nodeps bgplb-{version}-*")
+            assert machine.property(host.UNIT, "ActiveState") == state
