@@ -168,8 +168,14 @@ class EdgeRoutes:
         if hops or replying:
             self._had_route = bool(hops)
         if not hops:
+            if discarded := _discarded(routes, prefix):
+                detail = f"requests to {prefix} {routes.describe(None)}"
+                fix = f"remove the route or rule that makes '{routes.ip} route get {source}' fail"
+                yield layout.fault(
+                    FaultKind.MISROUTED, detail, discarded, fix, certain=bool(self._had_route), subject=prefix
+                )
             # A private installation may have routes to its clients only.
-            if self._had_route or (self._had_route is None and ip_network(prefix).is_global):
+            elif self._had_route or (self._had_route is None and ip_network(prefix).is_global):
                 fix = f"bring the uplink up, or: {routes.ip} route add default via ROUTER"
                 yield routes.fault(
                     FaultKind.UPLINK, "replies have no route to clients", fix, certain=bool(self._had_route)
@@ -245,6 +251,23 @@ class EdgeRoutes:
             yield layout.fault(
                 FaultKind.ON_LINK, detail, inside, fix if ipv4 else f"sysctl {names[0]}=1; {fix}", certain=False
             )
+
+
+def _discarded(routes: Routes, prefix: str) -> list[str]:
+    """Return the pool prefixes that the host cannot route to, if `prefix` is one although it can route to clients.
+
+    rp_filter then rejects their replies too, which looks like a missing uplink.
+    """
+
+    def is_routed(address: str) -> bool:
+        return routes.lookup.route(str(IPv4Address(0)), address, 0, routes._mark(address)) is not None
+
+    if routes.version != 4 or is_routed(_sample(prefix)) or not any(map(is_routed, CLIENTS[4])):
+        return []
+    owned = [each for each in routes.layout.families[4] if routes.layout.prefixes[each]]
+    checked = dict.fromkeys((prefix, *owned[:PREFIXES_PER_ROUND]))
+    lost = [each for each in checked if not is_routed(_sample(each))]
+    return owned if len(lost) == len(checked) else lost
 
 
 def _hidden_shards(routes: Routes, client: str, uplink: int) -> Iterator[PathFault]:

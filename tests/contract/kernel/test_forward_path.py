@@ -250,6 +250,15 @@ async def test_lost_default_route_is_a_path_fault(site):
     await repair(site, "edge", ())
 
 
+async def test_rule_that_discards_a_pools_requests_is_not_blamed_on_the_uplink(site):
+    site.run("edge", f"sysctl net.ipv4.conf.all.rp_filter=2; ip rule add priority 5 to {POOLS[0]} blackhole")
+    (fault,) = await site.faults("edge")
+    assert (fault.kind, fault.certain, site.connect(SERVICES[:1])) == ("misrouted", True, 0)
+    assert "are discarded" in fault.detail
+    site.run("edge", "ip rule del priority 5")
+    await repair(site, "edge", ())
+
+
 async def test_lost_uplink_carrier_is_a_path_fault(site):
     site.run("client", "ip link set eth0 down")
     assert summary(await site.faults("edge")) == faults_for_all_addresses("uplink", True)
