@@ -135,6 +135,7 @@ AREAS = {
     "restore": _files("packages", "restore"),
     "certificates": _files("packages", "ca_extension certificates"),
     "lasting-faults": _files("packages", "lasting_faults"),
+    "neglect": _files("packages", "neglect"),
     "watchdog": (*_files("packages", "hung_daemons watchdog_packaging"), *_labs("pods_hung")),
     "reboot": _files("packages", "reboot"),
     "resting": _files("packages", "resting"),
