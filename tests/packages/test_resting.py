@@ -13,8 +13,8 @@ NOTICED_S = 20
 """Well below the audits' minute."""
 FAULTS = {
     "rule": ("ip rule add priority 5 to 10.79.0.0/16 blackhole", "ip rule del priority 5", "are discarded"),
-    "bird": ("systemctl stop bgplb-bird", "systemctl start bgplb-bird", "BIRD"),
-    "etcd": ("systemctl kill -s STOP bgplb-etcd", "systemctl kill -s CONT bgplb-etcd", "UNKNOWN"),
+    "bird": ("systemctl stop bgplb-bird", "systemctl start bgplb-bird", "BIRD is not responding"),
+    "etcd": ("systemctl kill -s STOP bgplb-etcd", "systemctl kill -s CONT bgplb-etcd", "etcd does not answer"),
 }
 
 
@@ -71,7 +71,7 @@ def test_it_applies_a_new_manifest(site):
 
 def test_with_all_gateways_off_it_rests_and_uses_the_first_to_return(site):
     site.power_off(site.active)
-    site.wait(lambda: site.says("DOWN"), "the outage")
+    site.wait(lambda: site.says("OUTAGE"), "the outage")
     site.wait_until_idle(daemons=2)
     site.power_on(site.standby)
     site.wait(site.served, "an answer")
