@@ -25,6 +25,8 @@ from tests.packages.several_servers import SeveralServers
 STEP_S, CONNECTIONS_PER_S, CUT_S = 60, 5, 10
 DAEMONS = ("bird", "edge-agent", "etcd", "node-agent", "orchestrator")
 """The units that run all the time."""
+SENDER = f"{SERVER} orchestrator python3"
+"""The orchestrator replaces the heartbeats' sender every hour."""
 
 
 class SoakedSite(SeveralServers):
@@ -97,7 +99,7 @@ def soak(site, minutes):
         print(f"{each[0]:<38}{size[-1][1]:>8} {slopes(size)} {count[-1][1]:>5} {slopes(count)}")
     for name, points in logs.items():
         print(f"{name + ' journal':<38}{points[-1][1]:>8.0f} {slopes(points)}")
-    restarted = sorted({name for name, pid in lasting if len(memory[name, pid]) < minutes})
+    restarted = sorted({name for name, pid in lasting if len(memory[name, pid]) < minutes} - {SENDER})
     print(dict(counts), "restarted:", restarted)
     return bool(restarted or counts["failed steps"])
 
