@@ -1,13 +1,14 @@
 """Collects reference cycles by time. Python does so by allocations, which takes an idle daemon months."""
 
 import gc
+import time
 
 from fsm.ports import Clock
 
 MIN_PAUSE_S = 600.0
 MAX_PAUSE_S = 86400.0
-PAUSE_FACTOR = 100_000
-"""The pause as a multiple of a collection's duration. So one failover in this many has to wait for one."""
+PAUSE_FACTOR = 20_000
+"""The pause as a multiple of a collection's CPU time. So one failover in this many has to wait for one."""
 
 
 async def collect_garbage(clock: Clock) -> None:
@@ -15,6 +16,6 @@ async def collect_garbage(clock: Clock) -> None:
     took_s = 0.0
     while True:
         await clock.sleep(min(max(MIN_PAUSE_S, PAUSE_FACTOR * took_s), MAX_PAUSE_S))
-        began_s = clock.now()
+        began_s = time.thread_time()  # on a busy host, elapsed time would put the next one off for hours
         gc.collect()
-        took_s = clock.now() - began_s
+        took_s = time.thread_time() - began_s
