@@ -115,8 +115,6 @@ def pack(root: Path, stanza: str, version: str, scripts: dict[str, str], out: Pa
     (control / "control").write_text(text.strip() + "\n")
     if settings := sorted(f"/{path.relative_to(root)}\n" for path in files if path.is_relative_to(root / "etc")):
         (control / "conffiles").write_text("".join(settings))
-    if name == "bgplb-orchestrator":  # see its postinst
-        (control / "triggers").write_text("interest-noawait /usr/bin/etcd\n")
     for script, text in scripts.items():
         (control / script).write_text(text)
         (control / script).chmod(0o755)
