@@ -1,7 +1,7 @@
 """Collects reference cycles by time. Python does so by allocations, which takes an idle daemon months."""
 
 import gc
-import time
+from collections.abc import Callable
 
 from fsm.ports import Clock
 
@@ -11,11 +11,11 @@ PAUSE_FACTOR = 20_000
 """The pause as a multiple of a collection's CPU time. So one failover in this many has to wait for one."""
 
 
-async def collect_garbage(clock: Clock) -> None:
+async def collect_garbage(clock: Clock, cpu_s: Callable[[], float]) -> None:
     """Run until cancelled."""
     took_s = 0.0
     while True:
         await clock.sleep(min(max(MIN_PAUSE_S, PAUSE_FACTOR * took_s), MAX_PAUSE_S))
-        began_s = time.thread_time()  # on a busy host, elapsed time would put the next one off for hours
+        began_s = cpu_s()  # on a busy host, elapsed time would put the next one off for hours
         gc.collect()
-        took_s = time.thread_time() - began_s
+        took_s = cpu_s() - began_s

@@ -77,7 +77,7 @@ def run(main: Coroutine[Any, Any, int], privileges: Privileges | None = None) ->
             harden(privileges)
         sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            _collector = runner.get_loop().create_task(collect_garbage(BootClock()), name="garbage")
+            _collector = runner.get_loop().create_task(collect_garbage(BootClock(), time.thread_time), name="garbage")
             return runner.run(main)
     except (Exception, BaseExceptionGroup) as error:  # noqa: BLE001 - `exit_code_for` raises again what it does not know
         return exit_code_for(error)

@@ -20,7 +20,8 @@ async def test_only_the_cpu_time_of_a_collection_puts_off_the_next(monkeypatch, 
             raise asyncio.CancelledError
 
     monkeypatch.setattr(_garbage, "gc", SimpleNamespace(collect=lambda: runs.append(True)))
-    monkeypatch.setattr(_garbage, "time", SimpleNamespace(thread_time=lambda: cpu_s * len(runs)))
     with pytest.raises(asyncio.CancelledError):
-        await _garbage.collect_garbage(SimpleNamespace(sleep=sleep, now=lambda: elapsed_s * len(runs)))
+        await _garbage.collect_garbage(
+            SimpleNamespace(sleep=sleep, now=lambda: elapsed_s * len(runs)), lambda: cpu_s * len(runs)
+        )
     assert pauses == [600, pause_s]
