@@ -3,10 +3,11 @@
     python -m tests.packages.soak [--minutes N] [--packages FOLDER]
 
 It needs root. Slopes are least-squares fits over each half of the run. The exit code is 1 if a step failed or a
-process was restarted.
+process was restarted. The hosts' journals and histories, and the site's messages, are kept in build/soak.
 """
 
 import argparse
+import json
 import re
 import sys
 import tempfile
@@ -21,7 +22,9 @@ from statistics import linear_regression
 from tests.notify.receivers import HttpReceiver, inside
 from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, ip
 from tests.packages.several_servers import SeveralServers
+from tests.style.sources import REPOSITORY
 
+EVIDENCE = REPOSITORY / "build/soak"
 STEP_S, CONNECTIONS_PER_S, CUT_S = 60, 5, 10
 DAEMONS = ("bird", "edge-agent", "etcd", "node-agent", "orchestrator")
 """The units that run all the time."""
@@ -91,7 +94,10 @@ def soak(site, minutes):
             descriptors[process].append((time.monotonic(), count))
         for name, size in site.log_bytes().items():
             logs[name].append((time.monotonic(), size / 1000))
-        print(f"minute {minute}:", *(points[-1][1] for points in memory.values() if len(points) == minute), flush=True)
+        whole = {name: points[-1][1] for (name, _), points in memory.items() if len(points) == minute}
+        if minute == 1:
+            print("kB of:", ", ".join(whole))
+        print(f"minute {minute}, {time.strftime('%T')}, {step.__name__}:", *whole.values(), flush=True)
     lasting = [process for process, points in memory.items() if len(points) >= 4]
     print(f"{'process':<38}{'kB':>8} {'kB/h in each half':>19} {'fds':>5} {'fds/h in each half':>19}")
     for each in lasting:
@@ -104,6 +110,13 @@ def soak(site, minutes):
     return bool(restarted or counts["failed steps"])
 
 
+def keep_evidence(site, messages):
+    for host in site.hosts.values():
+        host.save_evidence(EVIDENCE)
+    (EVIDENCE / "messages.json").write_text(json.dumps(messages, indent=2))
+    print("messages:", *(each["title"] for each in messages), sep="\n  ")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=int, default=120, choices=range(10, 1441), metavar="10..1440")
@@ -114,8 +127,10 @@ def main():
         site.set_up_first()
         web = site.enter_context(inside(site.client.pid, HttpReceiver, None, CLIENT))
         site.enter(SERVER, f"bgplb notify add {web.url}/hook; bgplb notify add --heartbeat {web.url}/ping")
-        has_failed = soak(site, options.minutes)
-        print("messages:", *(each.json["title"] for each in web.at("/hook")), sep="\n  ")
+        try:
+            has_failed = soak(site, options.minutes)
+        finally:
+            keep_evidence(site, [each.json for each in web.at("/hook")])
         site.wait_healthy()
         return has_failed
 
