@@ -171,7 +171,7 @@ class Debouncer:
         self._last: Snapshot | None = None
         self._stable_since_s = started_s
         self._worst: Observation | None = None
-        """The worst observation since the site left the reported state, which it did at `_diverged_s`."""
+        """The worst observation since the site left its last settled state, which it did at `_diverged_s`."""
         self._diverged_s = started_s
 
     def reset(self) -> None:
@@ -205,9 +205,9 @@ class Debouncer:
         if self._worst is None or current.severity >= self._worst.snapshot.severity:
             self._worst = observation
         worst = self._worst
-        if stable_s >= max(_settle_s(observation, reported), 0.0 if current.is_worse_than(reported) else hold_s):
-            self._worst = None
-            return observation
+        if stable_s >= _settle_s(observation, reported):
+            self._worst = None  # even if the news is held down, or the next glitch would count as a long unrest
+            return observation if current.is_worse_than(reported) or stable_s >= hold_s else None
         if now_s - self._diverged_s >= MAX_UNSETTLED_S and worst.snapshot.is_worse_than(reported):
             self._worst = None
             return worst

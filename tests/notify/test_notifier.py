@@ -191,6 +191,25 @@ async def test_flapping_status_sends_rate_limited_notifications(site, half_perio
     assert site.verdicts()[-1] == "OUTAGE", "worse news is never held down"
 
 
+@pytest.mark.parametrize(("held", "glitch"), [("OK", "OUTAGE"), ("OK", "DEGRADED"), ("DEGRADED", "OUTAGE")])
+async def test_a_glitch_is_not_reported_while_other_news_is_held_down(site, held, glitch):
+    site.show(held)
+    await site.run(10)
+    for owner in ("gw-b", "gw-a") * 3:
+        site.show(held, owner)
+        await site.run(10)
+    site.show(held, "gw-a" if site.events()[-1]["moves"][0]["owner"] == "gw-b" else "gw-b")
+    before, waiting = site.events(), site.status
+    await site.run(round(changes.MAX_UNSETTLED_S) + 1)
+    site.show(glitch)
+    await site.run(1)
+    site.status = waiting
+    await site.run(10)
+    assert site.events() == before
+    await site.run(round(changes.MAX_HOLD_DOWN_S), 10)
+    assert site.verdicts()[len(before) :] == [held]
+
+
 async def test_notifications_are_sent_once_across_restarts_and_leader_changes(site):
     site.failing.add("mail")
     site.show("OUTAGE")
