@@ -100,7 +100,7 @@ def test_a_backup_holds_the_operators_files_and_the_inventory_knows_all_others(s
     site[SERVER].write(HOOK, HOOK_SCRIPT, 0o755)
     site.sh("bgplb dns set www.example.net --hook mine; echo GOGC=60 >/etc/default/bgplb-etcd")
     assert "warning" not in site.sh("bgplb backup site.tar.gz")
-    assert site.sh("tar -xOf site.tar.gz host/etc/default/bgplb-etcd") == "GOGC=60\n"
+    assert site.sh("tar -xOf site.tar.gz etc/.host/etc/default/bgplb-etcd") == "GOGC=60\n"
     stored = site[SERVER].type("find /etc /usr/local /var/lib/bgplb* -path '*bgplb*' ! -type d").splitlines()
     assert stored and not [path for path in stored if not handling_of(path) and not path.endswith(".new")]
 
@@ -133,6 +133,18 @@ def test_the_name_outlasts_debians_package_and_a_reboot(site):
     for command in ("true", "dpkg -i etcd-server*.deb", "dpkg -r etcd-server", "dpkg -i etcd-server*.deb"):
         site.sh(command)
         site.assert_serves_as_etcd()
+
+
+def test_a_purge_of_debians_package_does_not_end_the_retries_of_a_failing_member(site):
+    """As when the operator makes room on a full disk."""
+    failing = "/run/systemd/system/bgplb-etcd.service.d/failing.conf"
+    site[SERVER].write(failing, "[Service]\nExecStartPre=\nExecStartPre=false\n")
+    site.sh("systemctl daemon-reload; systemctl restart --no-block bgplb-etcd")
+    site.wait(lambda: int(site[SERVER].property("bgplb-etcd", "NRestarts")) >= 2, "two retries")
+    assert int(site[SERVER].property("bgplb-etcd", "NRestarts")) < 10, "it does not pause"
+    site.sh(f"dpkg --purge etcd-server; rm {failing}; systemctl daemon-reload")
+    site.assert_serves_as_etcd()
+    site.sh("dpkg -i etcd-server*.deb")
 
 
 def test_the_way_back_returns_the_name_and_a_move_takes_it_along(site):

@@ -20,7 +20,10 @@ Documentation=file:/usr/share/doc/bgplb/docs/etcd.md
 AssertPathExists=!{HOST.data_dir}
 
 [Service]
-# Removing Debian's package stops whatever is called {HOST.unit}.
+# Removing Debian's package stops whatever is called {HOST.unit}, and the last command undoes that. It would not run
+# during RestartSec, so a failing member pauses here instead.
+RestartSec=0
+ExecStopPost=sh -c 'case $$SERVICE_RESULT in success | timeout) ;; *) sleep 3 ;; esac'
 ExecStopPost=-+sh -c 'if dpkg-query --list etcd-server 2>&1 | grep -q "^[rp]F"; then systemctl start --no-block %n; fi'
 """
 
