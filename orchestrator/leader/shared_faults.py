@@ -33,6 +33,8 @@ class SharedFaults:
         """When each other gateway last had the same fault."""
         self._interrupted: set[str] = set()
         """The gateways whose heartbeats are late, or have only just resumed."""
+        self._lan_witnesses: dict[str, set[str]] = {}
+        """For each gateway that has lost its LAN, the others that still have it. They remain witnesses when idle."""
         self._snapshot_s: float | None = None
 
     def apply(
@@ -66,10 +68,16 @@ class SharedFaults:
             if fault[1] in _PROBED:
                 return other not in views[fault[0]].unproven
             if fault[1] == NotReady.LAN_LOST:  # a gateway withdraws its `lan_answering` at the first missed round
-                return other in heard_s and other not in self._interrupted | idle
+                is_current = other not in idle or other in self._lan_witnesses.get(fault[0], ())
+                return is_current and other in heard_s and other not in self._interrupted
             # An agent reports a change at once, so a later heartbeat confirms its last result.
             return heard_s.get(other, float("-inf")) >= self._began_s[fault] + interval_s
 
+        self._lan_witnesses = {
+            name: {other for other in views.keys() - {name} if passed_since((name, NotReady.LAN_LOST), other)}
+            for name, view in views.items()
+            if _fails_only_lan(view)
+        }
         result = dict(views)
         for name in self._interrupted & resumed:
             result[name] = replace(result[name], catching_up=True)
@@ -78,7 +86,7 @@ class SharedFaults:
             if view.impairment_codes and not view.unreachable_from:
                 better = {o for o in others for code in view.impairment_codes if passed_since((name, code), o)}
                 result[name] = replace(result[name], unproven=frozenset(others - better))
-            if _fails_only_lan(view) and not any(passed_since((name, NotReady.LAN_LOST), o) for o in others):
+            if name in self._lan_witnesses and not self._lan_witnesses[name]:
                 result[name] = replace(result[name], health=Health.NONE, in_grace_period=True)
         return result
 

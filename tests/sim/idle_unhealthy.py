@@ -33,7 +33,7 @@ class UnhealthyTrial(IdleTrial):
 
     def _phases(self):
         others = [self._standby_off, self._standby_drained, self._service_down, self._all_off, self._leader_needed]
-        return [self._one_gateway_left, self._follower_wakes], others
+        return [self._one_gateway_left, self._follower_wakes], [*others, self._standby_without_lan]
 
     def _roles(self):
         """The owner, and then the standbys."""
@@ -87,6 +87,12 @@ class UnhealthyTrial(IdleTrial):
         self._rest_with("a standby is drained")
         self._cut_power(random)
         self.world.submit("gateway-undrain", standby.name)
+
+    def _standby_without_lan(self, _random):
+        standby = self._roles()[1]
+        self._set("lan", standby.name, True)
+        self._rest_with("a standby has lost its LAN")
+        self._set("lan", standby.name, False)
 
     def _service_down(self, _random):
         gateways = self._roles()
