@@ -7,10 +7,21 @@ from collections.abc import Iterator, Sequence
 
 from fsm._problems import OWNER, REASONS, condition_problem
 from fsm._problems import Level as Level
+from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.health.served import UNSERVED, Availability, availability
 from fsm.shards import pool_name
 from fsm.text import name_list
-from fsm.types import MANUAL, NOT_MAPPED, PATH_BLOCKED, SERVICE_UNREACHABLE, SINGLE_GATEWAY, PoolState, Probe, family_of
+from fsm.types import (
+    MANUAL,
+    NOT_MAPPED,
+    PATH_BLOCKED,
+    SERVICE_UNREACHABLE,
+    SINGLE_GATEWAY,
+    Health,
+    PoolState,
+    Probe,
+    family_of,
+)
 from orchestrator.status._optional import as_if_on, is_off, pools_off, without_pools_off
 from orchestrator.status._problem_list import acknowledged_notes, is_excused, problem_list, reported_reasons
 from orchestrator.status._reasons import SITE, Scope, gateway_scope, identified, problem_id, reason_for
@@ -374,13 +385,15 @@ def _pool_reasons(status: RawStatus) -> Iterator[Reason]:
     """Yield one reason for each distinct pool problem, such as a missing standby, naming the affected pools.
 
     Conditions that the verdict explains elsewhere are omitted: informational ones, a blocked path (listed under its
-    host), and a missing standby when the unready gateways are listed.
+    host), and a missing standby that the listed gateways explain.
     """
     grouped: dict[tuple[str, str], list[PoolStatus]] = {}
     common = _common_messages(status)
-    unready = any(map(gateway_problem, status["gateways"]))
-    omitted = {PATH_BLOCKED, SERVICE_UNREACHABLE} | ({_NO_STANDBY} if unready else set())
+    unready = {gateway["group"] for gateway in status["gateways"] if gateway_problem(gateway)}
     for pool in _pools(status):
+        omitted = {PATH_BLOCKED, SERVICE_UNREACHABLE}
+        if pool["group"] in unready and not _has_resting_standby(pool, status["gateways"]):
+            omitted.add(_NO_STANDBY)
         for condition in pool["conditions"]:
             kind = condition["type"]
             is_listed = kind not in omitted or (kind, condition["reason"]) == (PATH_BLOCKED, NOT_MAPPED)
@@ -397,7 +410,7 @@ def _pool_reasons(status: RawStatus) -> Iterator[Reason]:
         problem = REASONS[kind] if held else condition_problem(kind, case)
         yield reason_for(
             kind,
-            *(_pool_scope(pool, status["gateways"], kind) for pool in pools),
+            *(scope for pool in pools for scope in _condition_scopes(pool, status["gateways"], kind)),
             problem=problem,
             decisive=problem.severity is Level.OUTAGE,
             detail=f"{full_names(names, labels)}: {'held' if held else kind}: {message}",
@@ -405,6 +418,15 @@ def _pool_reasons(status: RawStatus) -> Iterator[Reason]:
             pool=short_names(names, labels),
             brief=_out_of_service(status["gateways"]) if kind == _NO_STANDBY else "",
         )
+
+
+def _has_resting_standby(pool: PoolStatus, gateways: Sequence[GatewayStatus]) -> bool:
+    """Whether a gateway that is out of service on purpose could be the standby. No other fault then explains a lack."""
+    return pool["state"] not in UNSERVED and any(
+        each["group"] == pool["group"] and each["name"] != pool["owner"] and not gateway_problem(each)
+        for each in gateways
+        if each["drained"] or each["leaving"]
+    )
 
 
 def _out_of_service(gateways: Sequence[GatewayStatus]) -> str:
@@ -426,12 +448,22 @@ def _common_messages(status: RawStatus) -> dict[tuple[str, str], str]:
     }
 
 
-def _pool_scope(pool: PoolStatus, gateways: Sequence[GatewayStatus] = (), kind: str = "") -> Scope:
-    """Return the parts that a pool depends on. For a failing check, only the gateways on which it fails count."""
-    members: Sequence[str | None] = [gateway["name"] for gateway in gateways if gateway["group"] == pool["group"]]
-    if kind == "ServiceDegraded":
-        on_owner = pool.get("health_check") in (Probe.UNKNOWN, Probe.DOUBTFUL)
-        members = [pool["owner"]] if on_owner else pool.get("service_lost_on") or members
+def _condition_scopes(pool: PoolStatus, gateways: Sequence[GatewayStatus], kind: str) -> list[Scope]:
+    """Return the scopes that must each have a fault before a condition is a mere consequence."""
+    group = [gateway for gateway in gateways if gateway["group"] == pool["group"]]
+    if kind == FLOWS_UNPROTECTED:  # it is never about a dead peer
+        group = [gateway for gateway in group if gateway["judgement"] != Health.DEAD]
+    if kind == "ServiceDegraded" and pool.get("health_check") in (Probe.UNKNOWN, Probe.DOUBTFUL):
+        return [_pool_scope(pool, [pool["owner"]])]
+    if kind == "ServiceDegraded" and (lost_on := pool.get("service_lost_on")):
+        return [_pool_scope(pool, [name]) for name in lost_on]
+    if kind in (_NO_STANDBY, "FewStandbys") and _has_resting_standby(pool, group):
+        return [{}]
+    return [_pool_scope(pool, [gateway["name"] for gateway in group])]
+
+
+def _pool_scope(pool: PoolStatus, members: Sequence[str | None] = ()) -> Scope:
+    """Return the parts that a pool depends on. `members` are the gateways whose checks and sessions count."""
     return {
         **SITE,
         **dict.fromkeys(OWNER, (pool["owner"],)),

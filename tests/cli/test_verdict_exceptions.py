@@ -121,3 +121,32 @@ def test_only_an_optional_service_that_passes_nowhere_is_off_for_prometheus():
     pools = {x: PoolRecord(x, "Held", conditions=(Condition("ServiceDown", why, ""),)) for x, why in reasons.items()}
     metrics = replica_metrics(ReplicaSnapshot(pools=pools, optional_pools=["game", "held", "new"]))
     assert [x.labels["pool"] for each in metrics for x in each.samples if x.name == "bgplb_pool_off"] == ["game"]
+
+
+def beside_dead_c(*pools, b=None, group="g"):
+    gateways = [gateway("gw-a"), b or gateway("gw-b"), gateway("gw-c", "dead", group=group)]
+    return site(*pools, gateways=gateways, acknowledged=known("GatewayDown/gw-c"))
+
+
+DRAINED_B = gateway("gw-b", ready=False, drained=True)
+BROKEN_B = gateway("gw-b", "unfit")
+
+
+@pytest.mark.parametrize(
+    ("status", "codes"),
+    [
+        (beside_dead_c(pool("ServiceDegraded", "FewStandbys")), []),
+        (beside_dead_c(pool("ServiceDegraded", "NoStandby")), []),
+        (beside_dead_c(pool("ServiceDegraded", "NoStandby"), b=DRAINED_B), ["NoStandby"]),
+        (beside_dead_c(pool("FewStandbys"), b=DRAINED_B), ["FewStandbys"]),
+        (beside_dead_c(pool("NoStandby"), group="other"), ["NoStandby"]),
+        (beside_dead_c(pool("ServiceDegraded", service_lost_on=["gw-b"])), ["ServiceDegraded"]),
+        (
+            beside_dead_c(pool("ServiceDegraded", service_lost_on=["gw-b", "gw-d"]), b=BROKEN_B),
+            ["GatewayNotReady", "ServiceDegraded"],
+        ),
+        (beside_dead_c(pool("FlowsUnprotected")), ["FlowsUnprotected"]),
+    ],
+)
+def test_a_dead_gateway_explains_only_its_own_consequences(status, codes):
+    assert [each["code"] for each in verdict(status)["incidents"]] == codes
