@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import sha256
 
+from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.shards import pool_name
 from fsm.types import SETTLED, Health, PoolState
 from orchestrator.status._optional import pools_off, without_pools_off
@@ -26,6 +27,8 @@ class SiteState:
     """Why an interruption of the asking host would stop traffic that the site is set up to keep."""
     off: frozenset[str] = frozenset()
     """The optional pools whose service is off, likewise. A restart must not add to them."""
+    unprotected: bool = False
+    """Handing the asking gateway's pools over would break connections that they are set up to keep."""
 
 
 def site_state(status: Status, role: str, name: str) -> SiteState | None:
@@ -36,7 +39,9 @@ def site_state(status: Status, role: str, name: str) -> SiteState | None:
     if not status.get("leader") or not is_live(status) or any(x["state"] not in _AT_REST for x in status["pools"]):
         return None
     needed = _gateway_needed(status, name) if role == "node" else _server_needed(status, name)
-    return SiteState(_digests(_faults(status, name)), needed, off)
+    movable = (x for x in by_shard(status["pools"]) if role == "node" and x["owner"] == name and x["standby"])
+    unprotected = any(has_condition(pool, FLOWS_UNPROTECTED) for pool in movable)
+    return SiteState(_digests(_faults(status, name)), needed, off, unprotected)
 
 
 def _digests(texts: Iterable[str]) -> frozenset[str]:
@@ -56,9 +61,12 @@ def _faults(status: Status, name: str) -> set[str]:
     required = without_pools_off(status)
     lost = set(map(pool_name, (*unserved_pools(required), *unconfirmed_pools(required))))
     hosts = (*status["gateways"], *status["edges"])
+    excused = {each["group"] for each in status["gateways"] if each["name"] in known}
+    alone = {x["name"] for x in required["pools"] if has_condition(x, "NoStandby") and x["group"] not in excused}
     return {
         *(_lasting_part(id_) for each in problems for id_ in (*each["ids"], *each["consequences"])),
         *(f"unserved {pool}" for pool in lost - known),
+        *(f"no standby {pool}" for pool in alone - known),  # beside a failed gateway, this is no reason of its own
         *(f"silent {name}" for host in hosts if host["name"] == name and host["agent"] != "fresh"),
         *(f"dead {name}" for each in status["gateways"] if (each["name"], each["judgement"]) == (name, Health.DEAD)),
     }
@@ -66,7 +74,11 @@ def _faults(status: Status, name: str) -> set[str]:
 
 def _gateway_needed(status: Status, name: str) -> str:
     unserved = set(unserved_pools(status))
-    pools = [x for x in by_shard(status["pools"]) if x["owner"] == name and x["name"] not in unserved]
+    served = [pool for pool in by_shard(status["pools"]) if pool["name"] not in unserved]
+    split = (pool for pool in served if pool["owner"] != name and has_condition(pool, "EdgesSplit"))
+    if any(route["owner"] == name for pool in split for route in pool["edges"].values()):
+        return "an edge reaches a pool only through this gateway"
+    pools = [pool for pool in served if pool["owner"] == name]
     if any(pool["state"] == PoolState.HELD for pool in pools):
         return "a pool of this gateway is held"
     return "no standby can take this gateway's pools" * any(has_condition(pool, "NoStandby") for pool in pools)

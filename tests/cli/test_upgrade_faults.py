@@ -1,6 +1,7 @@
 """`bgplb upgrade` on a site that has faults, on virtual time."""
 
 import asyncio
+from contextlib import nullcontext
 from unittest.mock import AsyncMock
 
 import pytest
@@ -152,3 +153,44 @@ async def test_no_step_follows_one_that_did_damage(leader):
         with pytest.raises(BgplbError, match="worse than before"):
             await run_steps(ENV, OPTIONS, [Step("", damage), Step("", later := AsyncMock())], turn)
     assert not later.called
+
+
+async def test_losing_the_last_standby_beside_a_dead_gateway_is_worse(leader):
+    def beside_dead(*conditions):
+        gateways = [*status()["gateways"], gateway("gw-c", "dead", carries=[])]
+        return with_verdict(site(pool("ServiceDegraded", *conditions), gateways=gateways))
+
+    async with leader.turn("gw-b") as turn:
+        leader.site = beside_dead()
+        await turn.wait(1)
+        leader.site = beside_dead("NoStandby")
+        with pytest.raises(BgplbError, match="worse than before"):
+            await turn.wait(5)
+
+
+@pytest.mark.parametrize(
+    ("fault", "host", "step", "refusal"),
+    [
+        ("EdgesSplit", "gw-b", {"interrupts": True}, "only through this gateway"),
+        ("EdgesSplit", "gw-b", {"hands_over": True}, ""),
+        ("EdgeUnreachable", "gw-b", {"interrupts": True}, ""),
+        ("FlowsUnprotected", "gw-a", {"hands_over": True}, "break connections"),
+        ("FlowsUnprotected", "gw-b", {"hands_over": True}, ""),
+    ],
+)
+async def test_a_step_is_refused_if_a_fault_makes_it_harmful(leader, fault, host, step, refusal):
+    leader.site = status(pool(fault, edges={"edge-1": {"owner": "gw-a"}, "edge-2": {"owner": "gw-b"}}))
+    async with leader.turn(host) as turn:
+        with pytest.raises(BgplbError, match=f"{refusal}.*--allow-interruption") if refusal else nullcontext():
+            await turn.wait(1, **step)
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+async def test_only_a_member_that_has_moved_gets_the_alias(monkeypatch, tmp_path, has_moved):
+    monkeypatch.setattr(etcd_plan, "etcd_service", lambda: etcd_plan.BUNDLED if has_moved else etcd_plan.HOST)
+    monkeypatch.setattr(etcd_plan, "_members", AsyncMock(return_value={"server": (3, 5, 0)}))
+    monkeypatch.setattr(etcd_plan.etcd_name, "DEBIAN", tmp_path)
+    monkeypatch.setattr(etcd_plan.etcd_move, "add_alias", add_alias := AsyncMock())
+    (step,) = etcd_plan._alias_steps(SetupEnv(report=print, progress=print, etc=tmp_path), after_move=True)
+    await step.run()
+    assert add_alias.called == has_moved

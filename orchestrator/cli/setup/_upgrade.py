@@ -26,7 +26,7 @@ def upgrade(
         bool, typer.Option("--revert-etcd", help="Only give etcd's data back to the distribution's etcd.")
     ] = False,
     allow_interruption: Annotated[
-        bool, typer.Option("--allow-interruption", help="Accept a short gap if no other host can take the traffic.")
+        bool, typer.Option("--allow-interruption", help="Accept a short gap or broken connections.")
     ] = False,
 ) -> None:
     """Put the version that apt or dnf has installed into service on this host. Safe to run again.

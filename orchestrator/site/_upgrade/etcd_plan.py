@@ -50,7 +50,7 @@ async def upgrade_steps(env: SetupEnv, *, keep_service: bool) -> list[Step]:
 
 def _alias_steps(env: SetupEnv, *, after_move: bool = False) -> list[Step]:
     async def run() -> None:
-        if await _may_alias(env, after_move=after_move):
+        if etcd_service() == BUNDLED and await _may_alias(env, after_move=after_move):  # the move may have been skipped
             await etcd_move.add_alias(env)
 
     return [Step(f"restart {BUNDLED.name} with the second name {HOST.unit}", run)] if etcd_name.DEBIAN.exists() else []

@@ -24,6 +24,8 @@ class Step(NamedTuple):
     run: Callable[[], Awaitable[object]]
     interrupts: bool = False
     """Traffic that cannot leave this host first stops for a moment."""
+    hands_over: bool = False
+    """This gateway's pools move to their standbys."""
 
 
 async def main_pid(unit: str) -> int:
@@ -49,7 +51,7 @@ async def agent_steps() -> list[Step]:
         # The agent hands its pools over as it stops, and systemd restarts BIRD only after that.
         units = [NODE, *bird]
         text = f"hand any pools over, and restart {', '.join([*units, *['wireguard-go'] * bool(tunnels)])}"
-        return [Step(text, partial(_restart_gateway, units), interrupts=bool(tunnels))]
+        return [Step(text, partial(_restart_gateway, units), interrupts=bool(tunnels), hands_over=True)]
     steps = _restart([EDGE] * await _is_outdated(EDGE)) + _restart(bird)
     if tunnels and await main_pid(EDGE):
         steps.append(

@@ -17,6 +17,7 @@ from orchestrator.site._upgrade.baseline import Baseline
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.waiting import wait_until
 from orchestrator.status._turns import Answer, Unfinished, answer, answer_key, read_unfinished, ticket_key
+from orchestrator.status._upgrade_rules import SiteState
 from orchestrator.status.document import EtcdStatus, Status
 from orchestrator.status.verdict import with_verdict
 from orchestrator.store.port import LeaseLost, Store, StoreError
@@ -27,6 +28,12 @@ LEASE_S, RENEW_S = 30, 5.0
 POLL_S, ANSWER_S, STABLE_S = 0.5, 10.0, 3.0
 """The site must stay no worse than before for STABLE_S, because the effect of a restart takes a moment to show."""
 UNFINISHED_MS = 7 * 86_400_000
+
+
+def _harm(site: SiteState, interrupts: bool, hands_over: bool) -> str:
+    if interrupts and site.needed:
+        return f"interrupt traffic, because {site.needed}"
+    return "break connections, because the standby does not have them" * (hands_over and site.unprotected)
 
 
 class Turn:
@@ -43,19 +50,19 @@ class Turn:
         """A step may have run, and the site has not been seen to recover from it."""
         self._renewals = asyncio.create_task(self._renew())
 
-    async def wait(self, timeout_s: float, *, interrupts: bool = False) -> None:
+    async def wait(self, timeout_s: float, *, interrupts: bool = False, hands_over: bool = False) -> None:
         """Wait until it is this host's turn and the site is no worse than before. Raises BgplbError.
 
-        With `interrupts`, also wait until the site's traffic does not depend on this host.
+        With `interrupts`, also wait until the site's traffic does not depend on this host. With `hands_over`, wait
+        until a move keeps the connections that it should.
         """
         clock, shown = self._env.clock, set[str]()
         began_s = clear_s = clock.now()
         while True:
             found = await self._ask()
             obstacle = self._baseline.obstacle(found, clock.now(), self._env.wall_ms())
-            if not obstacle and interrupts and found.site and found.site.needed:
-                obstacle = f"the next step would interrupt traffic, because {found.site.needed}"
-                obstacle += "; --allow-interruption accepts that"
+            if not obstacle and found.site and (harm := _harm(found.site, interrupts, hands_over)):
+                obstacle = f"the next step would {harm}; --allow-interruption accepts that"
                 self._is_unverified = False
             if obstacle:
                 clear_s = clock.now()

@@ -73,7 +73,10 @@ async def run_steps(env: SetupEnv, options: Options, steps: list[services.Step],
     refusal = None
     for step in steps:
         if turn:
-            await turn.wait(options.timeout_s, interrupts=step.interrupts and not options.allow_interruption)
+            careful = not options.allow_interruption
+            await turn.wait(
+                options.timeout_s, interrupts=careful and step.interrupts, hands_over=careful and step.hands_over
+            )
             turn.begin_step()
         env.report(step.text)
         try:
