@@ -3,18 +3,23 @@
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
+from fsm._problems import REASONS, UNLISTED, Layer
 from fsm.shards import pool_name
 from fsm.text import printable
 from orchestrator.daemon.clock import iso
 from orchestrator.notify.changes import SLOW_SETTLE_S, Observation
 from orchestrator.status._problem_list import lost_gateways
 from orchestrator.status._reasons import subject_of
-from orchestrator.status.document import ProblemStatus
+from orchestrator.status.document import ProblemStatus, Status
 from orchestrator.status.mute import Mute
 
 BEGIN_S = {True: SLOW_SETTLE_S, False: 60.0}
 END_S = {True: SLOW_SETTLE_S, False: 120.0}
 """By urgency. A restarted agent takes a minute to repeat some notes."""
+RECURRENCE_S = 86_400.0
+"""A note that returns this soon after its end must be missing for as long before it ends again."""
+ABSENCE_S = 30 * 86_400.0
+"""How long a compute node counts as switched off, rather than removed. The store does not remember it."""
 PATIENCE_S = 120.0
 """How long a new problem waits for a site that does not settle."""
 FORGET_S = 60.0
@@ -76,6 +81,8 @@ class ProblemTracker:
         self._causes: dict[str, ProblemStatus] = {}
         self._lasted_s: dict[tuple[str, bool], float] = {}
         self._missing_s: dict[str, float] = {}
+        self._ended_s: dict[str, float] = {}
+        self._agents_seen_s: dict[str, float] = {}
         self._seen_s = 0.0
 
     def update(self, observation: Observation, known: Known, mute: Mute, now_s: float) -> None:
@@ -84,7 +91,12 @@ class ProblemTracker:
         step_s, self._seen_s = now_s - self._seen_s, now_s
         is_stalled = bool(status.get("unrenewed")) and not snapshot.store_down
         problems = () if is_stalled else status["verdict"].get("problems", ())
-        self._causes = {id_: each for each in reversed(problems) for id_ in each["ids"]}
+        self._causes = {
+            id_: each
+            for each in reversed(problems)
+            for id_ in each["ids"]
+            if id_ in known or not (snapshot.store_down and _may_follow_from_a_host(each))
+        }
         for id_, each in self._causes.items():
             key = id_, each["urgent"]
             self._lasted_s[key] = self._lasted_s[key] + step_s * (id_ in before) if key in self._lasted_s else 0.0
@@ -94,18 +106,29 @@ class ProblemTracker:
             return
         present = {id_ for each in problems for id_ in (*each["ids"], *each["consequences"])}
         followed = {*known, *mute.acknowledged_ids(), *(id_ for id_, _ in self._lasted_s)} - present
-        hidden = _unobservable(observation) if followed else ()
+        absent = self._track_agents(status, now_s)
+        hidden = absent.union(_unobservable(observation)) if followed else ()
         missing = (id_ for id_ in followed if subject_of(id_) not in hidden)
         self._missing_s = {id_: self._missing_s.get(id_, -step_s) + step_s for id_ in missing}
+        self._ended_s = {x: at_s for x, at_s in self._ended_s.items() if x in known or now_s - at_s < RECURRENCE_S}
         self._lasted_s = {
             key: seconds
             for key, seconds in self._lasted_s.items()
             if key[0] in self._causes or self._missing_s.get(key[0], FORGET_S) < FORGET_S
         }
 
-    def over(self) -> set[str]:
-        """Return the problems whose acknowledgements are no longer needed."""
-        return {id_ for id_, seconds in self._missing_s.items() if seconds >= ACKNOWLEDGEMENT_ENDS_S}
+    def _track_agents(self, status: Status, now_s: float) -> set[str]:
+        """Return the compute nodes that have gone. The status goes on listing any other host that is off."""
+        listed = {each["name"] for each in (*status["gateways"], *status.get("edges", ()))}
+        present = {each["name"] for each in status.get("agents", ()) if each["role"] == "node"}
+        seen_s = self._agents_seen_s | dict.fromkeys(present, now_s)
+        self._agents_seen_s = {x: at_s for x, at_s in seen_s.items() if x not in listed and now_s - at_s < ABSENCE_S}
+        return self._agents_seen_s.keys() - present
+
+    def over(self, mute: Mute) -> set[str]:
+        """Return the problems whose acknowledgements could hide a new failure. Those of notes cannot."""
+        missing = (id_ for id_, seconds in self._missing_s.items() if seconds >= ACKNOWLEDGEMENT_ENDS_S)
+        return {id_ for id_ in missing if mute.covers(id_, urgent=True)}
 
     def is_due(self, known: Known, mute: Mute, now_ms: int, hold_s: float, *, is_settled: bool) -> bool:
         """Whether there is news that deserves a message of its own. `hold_s` is the least that an end must last."""
@@ -120,6 +143,7 @@ class ProblemTracker:
         begun, ended = self._begun(known, at_once=at_once), self._ended(known, at_once=at_once)
         lasting = sorted(set(self._lasting(known, mute, now_ms)).difference(begun))
         after = {id_: known[id_] for id_ in sorted(known.keys() - ended)}
+        self._ended_s |= {id_: self._seen_s for id_ in ended if not known[id_].urgent}
         for id_ in begun:
             problem = self._causes[id_]
             after[id_] = Announced(problem["code"], self._brief(id_), problem["urgent"], now_ms, now_ms)
@@ -153,7 +177,10 @@ class ProblemTracker:
 
     def _ended(self, known: Known, *, at_once: bool) -> list[str]:
         missing = ((id_, each.urgent) for id_, each in known.items() if id_ in self._missing_s)
-        return [id_ for id_, urgent in missing if (at_once and urgent) or self._missing_s[id_] >= END_S[urgent]]
+        return [x for x, urgent in missing if (at_once and urgent) or self._missing_s[x] >= self._end_s(x, urgent)]
+
+    def _end_s(self, id_: str, urgent: bool) -> float:
+        return RECURRENCE_S if id_ in self._ended_s and not urgent else END_S[urgent]
 
     def _lasting(self, known: Known, mute: Mute, now_ms: int) -> list[str]:
         """If one problem is due for a reminder, all share it. So there is at most one a day."""
@@ -177,6 +204,11 @@ class ProblemTracker:
 
 def _size(id_: str, brief: str) -> int:
     return len(id_) + len(brief.encode()) + ENTRY_BYTES
+
+
+def _may_follow_from_a_host(problem: ProblemStatus) -> bool:
+    """A stale status omits the hosts' faults, so that their consequences look like causes."""
+    return REASONS.get(problem["code"], UNLISTED).layer >= Layer.PROBE
 
 
 def _is_acknowledged(id_: str, problem: ProblemStatus, mute: Mute) -> bool:

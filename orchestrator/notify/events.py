@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import compress
 from typing import Any
 
 import msgspec
@@ -14,12 +15,12 @@ from orchestrator.notify._problem_tracker import Item
 from orchestrator.notify.changes import Observation, Snapshot
 from orchestrator.status._optional import pools_off
 from orchestrator.status._servers import WORKING, in_state, with_server_reasons
-from orchestrator.status.document import MoveStatus
+from orchestrator.status.document import MoveStatus, Status
 from orchestrator.status.history import format_reason
 from orchestrator.status.labels import full_names, labels_of, short_names, title_of
 from orchestrator.status.shards import by_shard, with_shards
 from orchestrator.status.units import count, duration
-from orchestrator.status.verdict import REFUSED, Level
+from orchestrator.status.verdict import Level
 
 MAX_REASONS, MAX_MOVES_SHOWN, MAX_TITLE = 8, 5, 150
 STORE_DOWN_CAUSE = REASONS["StoreStale"].text
@@ -96,7 +97,7 @@ def _shards(subjects: Iterable[str]) -> tuple[str, ...]:
 def change_event(observation: Observation, before: Snapshot, id_: str, orchestrator: str, hold_down_s: float) -> Event:
     """Return the event for the change from `before` to `observation`."""
     now, verdict = observation.snapshot, observation.status["verdict"]
-    store_silent = now.store_down and verdict.get("cause") != REFUSED
+    store_silent = now.store_down and not _is_refused(observation.status)
     servers = with_server_reasons(observation.status, ())
     reasons = [*(each.text for each in servers), STORE_DOWN_MESSAGE] if store_silent else verdict["reasons"]
     more = [f"and {len(reasons) - MAX_REASONS} more: 'bgplb status -o wide'"] * (len(reasons) > MAX_REASONS)
@@ -107,7 +108,8 @@ def change_event(observation: Observation, before: Snapshot, id_: str, orchestra
     last_moves = {pool["name"]: pool["last_move"] or {} for pool in machines.values()}
     ready = [gateway["name"] for gateway in observation.status["gateways"] if gateway["ready"]]
     no_longer_failed = set(before.failed_gateways).difference(now.failed_gateways)
-    consequences = {text for incident in verdict.get("incidents", ()) for text in incident["consequences"]}
+    incidents = () if store_silent else verdict.get("incidents", ())
+    follows = [each for incident in incidents for each in (False, *[True] * len(incident["consequences"]))]
     named = set(_pools({*now.unserved, *before.unserved}.union(*groups.values())))
     recovered = set(_pools(before.unserved)).difference(_pools(now.unserved), pools_off(observation.status))
     recovered &= now.owners.keys()
@@ -131,12 +133,17 @@ def change_event(observation: Observation, before: Snapshot, id_: str, orchestra
         recovered_gateways=tuple(name for name in ready if name in no_longer_failed),
         hold_down_s=round(hold_down_s),
         cause=STORE_DOWN_CAUSE if store_silent else printable(verdict.get("cause", "")),
-        consequences=tuple(printable(text) for text in reasons[:MAX_REASONS] if text in consequences),
+        consequences=tuple(map(printable, compress(reasons[:MAX_REASONS], follows))),
         labels={pool: label for pool, label in labels_of(observation.status).items() if pool in named},
         outage_ms=max(outages_ms, default=0) or None,
         failed_servers=now.failed_servers,
         recovered_servers=tuple(x for x in in_state(observation.status, *WORKING) if x in before.failed_servers),
     )
+
+
+def _is_refused(status: Status) -> bool:
+    """Whether all members of etcd answer, but with an error."""
+    return bool(status["store"].get("refusal")) and not ("etcd" in status and status["etcd"]["silent"])
 
 
 def _cause(last_move: MoveStatus) -> str:

@@ -215,7 +215,8 @@ class Notifier:
             self._healthy = observation.snapshot.verdict == Level.OK
             self._is_as_reported = not observation.snapshot.differs_from(self._state.value.reported)
         now_ms = self._wall_ms()
-        self._state.set_mute(self._state.value.mute.without(self._announcer.problems.over(), now_ms))
+        mute = self._state.value.mute
+        self._state.set_mute(mute.without(self._announcer.problems.over(mute), now_ms))
         state = replace(self._state.value, sender=self._name)
         names = tuple(receiver.name for receiver in self.message_receivers())
         if state.mute.is_active(now_ms) and state.before_mute is None:

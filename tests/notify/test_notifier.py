@@ -63,7 +63,7 @@ class Site:
 
             async def assessed(self):
                 if site.etcd_up:
-                    return site.status | {"store": {"age_ms": 0}}
+                    return {"store": {"age_ms": 0}} | site.status
                 return site.status | {"store": {"age_ms": 9000}, "verdict": {"word": "UNKNOWN", "text": "stale"}}
 
         server = self.world.server

@@ -28,6 +28,7 @@ def pool(*conditions, **fields):
 class UnevenSite(Site):
     def show(self, _word):
         self.dead, self.warnings, self.pools, self.errors = set(), {}, [pool()], []
+        self.compute, self.age_ms = [], 0
 
     @property
     def status(self):
@@ -39,6 +40,8 @@ class UnevenSite(Site):
         )
         acknowledged = acknowledgements(self.world.server.items.get(KEYS.notifications))
         status = documents.site(*self.pools, a=a, b=b, acknowledged=acknowledged, problems=self.errors)
+        status["store"]["age_ms"] = self.age_ms
+        status["agents"] = [{"name": name, "role": "node"} for name in self.compute]
         return with_verdict(add_host_warnings(status, (x for x in self.warnings.items() if x[0] not in self.dead)))
 
     async def news(self, seconds, step_s=5):
@@ -265,3 +268,34 @@ async def test_only_a_heartbeat_for_liveness_goes_on_during_faults(tmp_path, ali
     site.start("orch-1")
     await site.run(25)
     assert len(site.sent) == 6 * alive
+
+
+@pytest.mark.parametrize("is_acknowledged", [False, True])
+async def test_a_note_that_keeps_returning_ends_only_after_a_day_without_it(site, is_acknowledged):
+    news = []
+    for turn in range(12):
+        site.warnings["edge-1"] = [FILLING]
+        news += await site.news(180, 20)
+        if is_acknowledged and not turn:
+            await site.acknowledge(DISK, 30 * DAY)
+        site.warnings.clear()
+        news += await site.news(1020, 20)
+    assert news == [f"+{DISK}", f"-{DISK}", f"+{DISK}"]
+    assert site.running["orch-1"]._state.value.mute.covers(DISK, urgent=False) == is_acknowledged
+    assert f"-{DISK}" in " ".join(await site.news(DAY, 3600))
+
+
+async def test_a_consequence_is_no_news_while_etcd_is_down(site):
+    site.pools = [pool("ServiceDegraded")]
+    assert await site.news(60) == []
+    site.age_ms = 9000
+    assert await site.news(600) == ["+StoreStale"]
+
+
+async def test_a_compute_nodes_problem_outlasts_a_shutdown_but_not_its_removal(site):
+    await site.acknowledge("gw-b", 365 * DAY)
+    site.compute, site.warnings = ["n1"], {"n1": [FULL]}
+    assert "+disk/n1/var" in await site.news(60)
+    site.compute, site.warnings = [], {}
+    assert "-disk/n1/var" not in await site.news(29 * DAY, DAY)
+    assert "-disk/n1/var" in await site.news(3 * DAY, DAY)
