@@ -3,6 +3,7 @@
 import subprocess
 import sys
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from msgspec import structs
@@ -49,6 +50,21 @@ def test_each_file_is_restored_or_named(tmp_path):
     assert warned(backup, host(new, {})) == {DEFAULTS, DROP_IN, PROGRAM, "/srv/crl"}
     (written,) = (path for path in new.rglob("*") if path.is_file())
     assert (written, written.read_text(), written.stat().st_mode & 0o777) == (new / HOOK[1:], "hook", 0o755)
+
+
+def test_the_files_that_a_drop_in_uses_are_named(tmp_path):
+    text = """[Service]
+EnvironmentFile=-/etc/proxy.env
+EnvironmentFile=/etc/bgplb/mine.env
+#EnvironmentFile=/etc/unused.env
+Environment="SSL_CERT_FILE=/opt/ca.pem" SSL_CERT_DIR=/etc/ssl/certs REQUESTS_CA_BUNDLE=/opt/bundle.pem
+"""
+    backup = replace(backup_of(host(tmp_path, {DROP_IN: text})), files={})
+    assert _host_files.omitted(backup, Path("/etc/bgplb")).keys() == {
+        "/etc/proxy.env",
+        "/opt/ca.pem",
+        "/opt/bundle.pem",
+    }
 
 
 def test_a_restore_keeps_the_hosts_own_hook(tmp_path):

@@ -11,12 +11,13 @@ from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import YamlError, documents
 from orchestrator.notify.servers import settings as dns
 from orchestrator.notify.servers._providers.hook import FOLDER as HOOKS
-from orchestrator.site.backup._inventory import REBUILT_SETTINGS
+from orchestrator.site.backup._inventory import REBUILT_SETTINGS, Handling, handling_of
 from orchestrator.site.backup.archive import Entry
 
 _CONFIGURATION = ("orchestrator.yaml", "edge-agent.yaml", "node-agent.yaml", "cli.yaml")
 _WRITTEN_AGAIN = (*REBUILT_SETTINGS, "prefix")
 """etcd's key prefix only looks like a path."""
+_UNIT_FILE = re.compile(r"""\b(EnvironmentFile|\w+_(?:FILE|DIR|BUNDLE))=["'-]?(/[^"'\s]*)""")
 _ETCD_FILE = re.compile(r"""(?m)^(ETCD_\w+_FILE)=["']?(/[^"'\r\n]*)""")
 
 
@@ -27,6 +28,9 @@ def outside_paths(files: Mapping[str, Entry], etc: Path) -> dict[str, str]:
         settings = list[tuple[str, str]]()
         if name in ("etcd.env", str(HOST.defaults), str(BUNDLED.defaults)):
             settings += _ETCD_FILE.findall((entry.data or b"").decode(errors="replace"))
+        elif name.startswith("/etc/systemd/"):
+            found = _UNIT_FILE.findall(re.sub(r"(?m)^\s*[#;].*", "", (entry.data or b"").decode(errors="replace")))
+            settings += (pair for pair in found if handling_of(pair[1]) not in (Handling.REBUILT, Handling.SYSTEM))
         elif name == dns.FILE:
             with suppress(ConfigError):
                 settings += (("hook", str(HOOKS / x.hook)) for x in dns.parse(entry.data or b"", etc / name) if x.hook)
