@@ -1,7 +1,8 @@
 """Warns when the automatic renewal of a host's certificates does not work."""
 
+import math
 import os
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -14,11 +15,13 @@ from orchestrator.daemon._renewal_state import LASTING_S, RenewalState
 from orchestrator.daemon.certificates import renewal_units
 from orchestrator.daemon.container import in_container
 from orchestrator.store._certificate_dates import EARLIEST, FOLDER_LIFETIME, REQUESTED_LIFETIME, SKEW, due_time
+from orchestrator.store.port import StoreError, Unavailable
 from orchestrator.store.validity import validity
 
 OVERDUE = timedelta(hours=36)
 BOOT_GRACE_S = 900.0
-"""A host that was off for long gets this much time to renew."""
+"""A host gets this much time to renew after it, or the server, was off."""
+_NOT_RENEWED = WarningKind.RENEWAL_FAILING, WarningKind.RENEWAL_OVERDUE
 _CONTAINER_FIX = "the container's log shows why"
 
 
@@ -42,11 +45,41 @@ def renewal_warnings(etcd: Etcd, now: datetime, uptime_s: float) -> Iterator[Hos
         yield WarningKind.CLOCK.report(direction="ahead of" if state.clock_ahead_days > 0 else "behind")
     due = _due_time(etcd.cert, etcd)
     overdue_since = due if due and now - due >= OVERDUE and uptime_s >= BOOT_GRACE_S else None
-    if state.error and (overdue_since or state.failing_s >= LASTING_S):
+    is_from_last_boot = uptime_s < min(BOOT_GRACE_S, now.timestamp() - state.failed_at_s)
+    if state.error and not is_from_last_boot and (overdue_since or state.failing_s >= LASTING_S):
         yield WarningKind.RENEWAL_FAILING.report(error=state.error)
     elif overdue_since:
         fix = _CONTAINER_FIX if in_container() else "" if renewal_units(etcd) else POD_FIX
         yield WarningKind.RENEWAL_OVERDUE.report(fix=fix, date=overdue_since.date())
+
+
+class OutageFilter:
+    """Holds back a renewal warning that began while etcd was unreachable, until renewal has had time to retry.
+
+    Otherwise a daemon would register with it when the server returns. A warning that was reported before stays.
+    """
+
+    def __init__(self, ask_etcd: Callable[[], Awaitable[object]], uptime_s: Callable[[], float]) -> None:
+        self._ask_etcd, self._uptime_s = ask_etcd, uptime_s
+        self._unreachable_s = -math.inf
+        self._is_reported = False
+
+    async def apply(self, warnings: list[HostWarning]) -> list[HostWarning]:
+        """Return the warnings to report. etcd is asked only while one is held back or new."""
+        others = [each for each in warnings if f"{each.kind}/{each.subject}" not in _NOT_RENEWED]
+        if others == warnings:
+            self._is_reported = False
+        elif not self._is_reported:
+            try:
+                await self._ask_etcd()
+            except Unavailable:
+                self._unreachable_s = self._uptime_s()
+            except StoreError:
+                pass  # a refusal is an answer
+            self._is_reported = self._uptime_s() - self._unreachable_s >= BOOT_GRACE_S
+        # An expired certificate makes etcd unreachable too, and then the warning names the cause.
+        is_ending = any(each.kind == WarningKind.CERTIFICATE and each.urgent for each in others)
+        return warnings if self._is_reported or is_ending else others
 
 
 def renews_itself(etcd: Etcd) -> bool:

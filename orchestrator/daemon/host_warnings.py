@@ -21,7 +21,7 @@ from fsm.records.host import MAX_WARNINGS, HostWarning
 from orchestrator._build import read_build
 from orchestrator.config._etcd_service import BUNDLED, etcd_service
 from orchestrator.config.sections import DaemonConfig
-from orchestrator.daemon._renewal_warnings import renewal_warnings, renews_itself, server_time
+from orchestrator.daemon._renewal_warnings import OutageFilter, renewal_warnings, renews_itself, server_time
 from orchestrator.daemon.certificates import expiry_warning, renewal_units
 from orchestrator.daemon.clock import BootClock
 from orchestrator.store._certificate_dates import RENEWS
@@ -69,6 +69,7 @@ class HostMonitor:
         self.capabilities: tuple[str, ...] = ()
         """For the daemon's registration."""
         self._uptime_s = uptime_s or BootClock().now
+        self._outages = OutageFilter(etcd_status, self._uptime_s) if etcd_status else None
         self._more = more
         """Returns the warnings of the daemon's other checks."""
         self._ignored = ignored
@@ -81,7 +82,7 @@ class HostMonitor:
         self._quota: list[HostWarning] = []
         self.warnings: tuple[HostWarning, ...] = ()
         """The result of the last check, urgent warnings first."""
-        self._update()  # before the daemon registers, so that a restart does not clear a warning for a moment
+        self._publish(self._read())  # before the daemon registers, so that a restart does not clear a warning
 
     async def run(self, clock: Clock, is_idle: Callable[[], bool] = lambda: False) -> None:
         """Keep `warnings` current until cancelled. An idle site skips every other check unless clients are affected."""
@@ -103,16 +104,20 @@ class HostMonitor:
                 self._renewal = await self._check_renewal()
         with suppress(StoreError):
             self._quota = await self._check_quota()
-        await asyncio.to_thread(self._update)
+        warnings = await asyncio.to_thread(self._read)
+        self._publish(await self._outages.apply(warnings) if self._outages else warnings)
         return self.warnings
 
-    def _update(self) -> None:
+    def _read(self) -> list[HostWarning]:
         self.capabilities = (RENEWS,) if renews_itself(self._config.etcd) else ()
         warnings = [*self._certificates(), *self._conntrack(), *self._disks(), *self._renewal, *self._quota]
         warnings += self._more()
         warnings += map(WarningKind.HUNG.report, restarts.recent())
         if self._build and self._build.is_outdated(self._wall_ms()):
             warnings.append(WarningKind.OUTDATED_PARTS.report(date=self._build.parts_date))
+        return warnings
+
+    def _publish(self, warnings: list[HostWarning]) -> None:
         self.warnings = tuple(sorted(warnings, key=lambda warning: not warning.urgent)[:MAX_WARNINGS])
 
     def _has_file(self, name: str) -> bool:

@@ -36,6 +36,7 @@ from orchestrator.site.join.protocol import JoinReply, JoinRequest, Unreachable
 from orchestrator.site.server import GROUP_FILE, PKI, SITE_FILE, group_text, read_server, site_text
 from orchestrator.site.setup.apply import generate
 from orchestrator.site.setup.tokens import create_token
+from orchestrator.store.port import Unavailable
 
 START, DAY = datetime(2030, 1, 1, tzinfo=UTC), timedelta(days=1)
 SERVER = ControlHost(name="server", address="203.0.113.10")
@@ -45,6 +46,10 @@ def accepts(ca: str, certificate: str, now: datetime) -> bool:
     issuer, leaf = (x509.load_pem_x509_certificate(each.encode()) for each in (ca, certificate))
     leaf.verify_directly_issued_by(issuer)
     return all(each.not_valid_before_utc <= now <= each.not_valid_after_utc for each in (issuer, leaf))
+
+
+def about_certificates(warnings):
+    return [each for each in warnings if each.kind in ("certificate", "renewal", "clock")]
 
 
 class Host:
@@ -75,8 +80,22 @@ class Host:
         return is_accepted and accepts(self.read("ca"), server.read("etcd-server"), self.now())
 
     def warnings(self, uptime_s=86_400):
-        found = HostMonitor(self.config, self.wall_ms, forwards=False, uptime_s=lambda: uptime_s).warnings
-        return [each for each in found if each.kind in ("certificate", "renewal", "clock")]
+        return about_certificates(
+            HostMonitor(self.config, self.wall_ms, forwards=False, uptime_s=lambda: uptime_s).warnings
+        )
+
+    def start_agent(self):
+        """Return a function that runs the periodic check of one lasting agent, and returns its warnings."""
+
+        async def etcd_status():
+            if not (self.site.server.is_on and self.connects()):
+                raise Unavailable("no member answers")
+
+        def uptime_s():
+            return (self.site.now - START + DAY).total_seconds()
+
+        monitor = HostMonitor(self.config, self.wall_ms, etcd_status, forwards=False, uptime_s=uptime_s)
+        return lambda: about_certificates(asyncio.run(monitor.check()))
 
 
 class AgingSite:

@@ -23,7 +23,7 @@ from orchestrator.site.setup.host import ca_pin
 from orchestrator.wiring import agent_socket
 from tests.cli.aging_site import DAY, START, AgingSite
 
-YEAR = 365
+YEAR, MINUTE = 365, 1 / 1440
 
 
 @pytest.fixture
@@ -157,6 +157,43 @@ def test_a_failing_renewal_is_urgent_within_two_days_and_names_its_cause(site):
     site.is_port_open = True
     site.advance(0.01)
     assert gateway.warnings() == [] and not (gateway.etc / FILE).exists()
+
+
+@pytest.mark.parametrize("days", [1, 50], ids=["failing", "overdue"])
+@pytest.mark.parametrize("is_port_open", [True, False])
+def test_a_returning_server_hears_only_of_failures_that_continue(site, days, is_port_open):
+    check, site.server.is_on = site.gateways[0].start_agent(), False
+    for step in (days, 0.6):
+        site.advance(step)
+        assert check() == [], "the agent would register with it"
+    site.server.is_on, site.is_port_open = True, is_port_open
+    site.now += 5 * MINUTE * DAY
+    assert check() == []
+    site.advance(11 * MINUTE)
+    assert [each.subject for each in check()] == ([] if is_port_open else ["failing"])
+
+
+def test_a_closed_join_port_stays_reported_through_an_outage_of_the_server(site):
+    check, site.is_port_open = site.gateways[0].start_agent(), False
+    for days, site.server.is_on, count in ((1, True, 0), (0.5, True, 1), (MINUTE, False, 1), (MINUTE, True, 1)):
+        site.advance(days)
+        assert len(check()) == count
+
+
+def test_a_gateway_that_has_lost_etcd_by_expiry_still_names_the_cause(site):
+    check, site.is_port_open = site.gateways[0].start_agent(), False
+    site.advance(91)
+    assert any("TCP port 7443" in each.detail for each in check())
+
+
+def test_a_failure_from_before_the_boot_waits_for_the_next_attempt(site):
+    site.is_port_open, gateway = False, site.gateways[0]
+    for days in (1, 0.5):
+        site.advance(days)
+    site.now += 2 * MINUTE * DAY
+    assert gateway.warnings(uptime_s=30) == []
+    site.advance(MINUTE)
+    assert len(gateway.warnings(uptime_s=90)) == 1
 
 
 def test_failures_before_and_after_a_long_absence_raise_no_warning_at_boot(site):
