@@ -1,17 +1,23 @@
-"""Recognises a login that the server's join endpoint has issued. Its holder renews it, and gets the CA with it."""
+"""Recognises a login from the join endpoint or an enroller. Its holder renews it, and gets the CA with it."""
 
 from functools import lru_cache
-from pathlib import Path
 
 from dataplane.host import atomic_file
+from orchestrator.config.sections import Etcd
+from orchestrator.store._certificate_dates import EARLIEST, REQUESTED_LIFETIME, SKEW
 from orchestrator.store.auth import NAME_PREFIX
+from orchestrator.store.validity import validity
 
 POD_FIX = "see the logs of the enroller and of that node's enrolment pod, and check the node's clock"
 
 
-def is_from_server(cert: Path | None) -> bool:
+def is_enrolled(etcd: Etcd) -> bool:
+    if (cert := etcd.cert) is None:
+        return False
     try:
-        return cert is not None and _has_key_id(atomic_file.read(cert))
+        begin, end = validity(cert, etcd, EARLIEST)
+        is_requested = cert.name == "etcd.pem" and end - begin == REQUESTED_LIFETIME + SKEW
+        return is_requested or _has_key_id(atomic_file.read(cert))
     except (OSError, ValueError):  # connecting reports it
         return False
 

@@ -1,4 +1,4 @@
-"""What `bgplb renew` leaves for its next run and for the daemons' warnings. The file is absent while all is well."""
+"""What `bgplb renew` or an enrolment pod leaves for its next run and for the warnings. It is absent if all is well."""
 
 from pathlib import Path
 
@@ -26,6 +26,8 @@ class RenewalState(msgspec.Struct, omit_defaults=True):
     """This host's clock minus the server's."""
     etcd_ca_s: tuple[int, int] | None = None
     """The validity, in Unix times, of an outdated CA certificate that this host's etcd has loaded."""
+    certificate_ends_s: int = 0
+    """The end of the certificate that an enrolment pod's record is about. Pods up to 0.6.0 leave the file behind."""
 
     @classmethod
     def read(cls, etc: Path) -> "RenewalState":

@@ -10,19 +10,31 @@ from pathlib import Path
 from fsm._problems import WarningKind
 from fsm.records.host import HostWarning
 from orchestrator.config.sections import Etcd
-from orchestrator.daemon._enrolled import POD_FIX, is_from_server
+from orchestrator.daemon._enrolled import POD_FIX, is_enrolled
 from orchestrator.daemon._renewal_state import LASTING_S, RenewalState
 from orchestrator.daemon.certificates import renewal_units
 from orchestrator.daemon.container import in_container
-from orchestrator.store._certificate_dates import EARLIEST, FOLDER_LIFETIME, REQUESTED_LIFETIME, SKEW, due_time
+from orchestrator.store._certificate_dates import EARLIEST, FOLDER_LIFETIME, due_time
 from orchestrator.store.port import StoreError, Unavailable
-from orchestrator.store.validity import validity
+from orchestrator.store.validity import expiry_s, validity
 
 OVERDUE = timedelta(hours=36)
 BOOT_GRACE_S = 900.0
 """A host gets this much time to renew after it, or the server, was off."""
 _NOT_RENEWED = WarningKind.RENEWAL_FAILING, WarningKind.RENEWAL_OVERDUE
 _CONTAINER_FIX = "the container's log shows why"
+_POD_CLOCK_FIX = "start a time service on the host that is wrong; the enrolment pod compares them every day"
+
+
+def _state(etcd: Etcd) -> RenewalState:
+    """Return the outcome of the last renewal, unless the certificate was replaced without a record."""
+    if etcd.cert is None:
+        return RenewalState()
+    state = RenewalState.read(etcd.cert.parent)
+    with suppress(OSError, ValueError):  # connecting reports it
+        if state.certificate_ends_s and state.certificate_ends_s != expiry_s(etcd.cert, etcd):
+            return RenewalState()
+    return state
 
 
 def server_time(etcd: Etcd, now: datetime) -> datetime:
@@ -30,7 +42,7 @@ def server_time(etcd: Etcd, now: datetime) -> datetime:
 
     A slow clock is left alone. It may have been set since, as after a boot, and all would then seem to have expired.
     """
-    ahead_days = RenewalState.read(etcd.cert.parent).clock_ahead_days if etcd.cert else 0
+    ahead_days = _state(etcd).clock_ahead_days
     with suppress(OverflowError):
         return now - timedelta(days=max(ahead_days, 0))
     return now
@@ -40,16 +52,17 @@ def renewal_warnings(etcd: Etcd, now: datetime, uptime_s: float) -> Iterator[Hos
     """Yield the warnings at the `server_time` `now`. A renewal that never runs, or crashes, shows as overdue."""
     if etcd.cert is None:
         return
-    state = RenewalState.read(etcd.cert.parent)
+    state, in_pod = _state(etcd), not renewal_units(etcd)
     if state.clock_ahead_days:
-        yield WarningKind.CLOCK.report(direction="ahead of" if state.clock_ahead_days > 0 else "behind")
+        direction = "ahead of" if state.clock_ahead_days > 0 else "behind"
+        yield WarningKind.CLOCK.report(fix=_POD_CLOCK_FIX if in_pod else "", direction=direction)
     due = _due_time(etcd.cert, etcd)
     overdue_since = due if due and now - due >= OVERDUE and uptime_s >= BOOT_GRACE_S else None
     is_from_last_boot = uptime_s < min(BOOT_GRACE_S, now.timestamp() - state.failed_at_s)
     if state.error and not is_from_last_boot and (overdue_since or state.failing_s >= LASTING_S):
-        yield WarningKind.RENEWAL_FAILING.report(error=state.error)
+        yield WarningKind.RENEWAL_FAILING.report(fix=POD_FIX if in_pod else "", error=state.error)
     elif overdue_since:
-        fix = _CONTAINER_FIX if in_container() else "" if renewal_units(etcd) else POD_FIX
+        fix = _CONTAINER_FIX if in_container() else POD_FIX if in_pod else ""
         yield WarningKind.RENEWAL_OVERDUE.report(fix=fix, date=overdue_since.date())
 
 
@@ -95,5 +108,4 @@ def _due_time(cert: Path, etcd: Etcd) -> datetime | None:
         return None
     if os.access(cert.with_name("join"), os.F_OK):
         return due_time(begin, end, FOLDER_LIFETIME)
-    is_enrolled = is_from_server(cert) or (cert.name == "etcd.pem" and end - begin == REQUESTED_LIFETIME + SKEW)
-    return due_time(begin, end) if is_enrolled or renewal_units(etcd) else None
+    return due_time(begin, end) if is_enrolled(etcd) or renewal_units(etcd) else None

@@ -7,7 +7,7 @@ from pathlib import Path
 from fsm._problems import WarningKind
 from fsm.records.host import HostWarning
 from orchestrator.config.sections import Etcd
-from orchestrator.daemon._enrolled import POD_FIX, is_from_server
+from orchestrator.daemon._enrolled import POD_FIX, is_enrolled
 from orchestrator.daemon.container import in_container
 from orchestrator.store.validity import validity
 
@@ -24,7 +24,7 @@ def expiry_warning(path: Path, etcd: Etcd, now: datetime) -> HostWarning | None:
         fix = "the container's log shows why it was not renewed"
     elif renewal_units(etcd):
         fix = ""
-    elif is_from_server(etcd.cert):
+    elif is_enrolled(etcd):
         fix = POD_FIX
     elif os.access(path.with_name("joined.json"), os.F_OK):  # `site join` never replaces a file that was copied
         steps = "run 'bgplb pki renew' and 'bgplb site apply site.yaml' in that file's folder"

@@ -10,6 +10,7 @@ import structlog
 from orchestrator.config.files import load
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.pod import CERTIFICATES, NodeFiles
+from orchestrator.daemon import _renewal_state
 from orchestrator.daemon.network_lock import lock_network
 from orchestrator.daemon.process import DONE, run
 from orchestrator.store import known_members
@@ -57,7 +58,7 @@ def remove_all(node: NodeFiles) -> int:
 
 
 def _remove_login(folder: Path) -> None:
-    for path in (folder / name for name in CERTIFICATES):
+    for path in (folder / name for name in (*CERTIFICATES, _renewal_state.FILE)):
         try:
             path.unlink(missing_ok=True)
         except OSError as error:

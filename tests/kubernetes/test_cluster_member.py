@@ -22,7 +22,7 @@ from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.manifests import API_VERSION
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.enrolment.applicant import Enrolment
-from orchestrator.kube.enrolment.enroller import Approver
+from orchestrator.kube.enrolment.enroller import Approver, TemporaryFailure
 from orchestrator.pki.authority import Authority
 from orchestrator.pki.keys import new_key, node_csr
 from orchestrator.site.join import cluster as joining
@@ -278,6 +278,26 @@ async def test_a_removed_cluster_returns_only_with_a_new_token_and_new_keys(site
     key = new_key()
     chain = await site.member(None).issue("gw-a", x509.load_pem_x509_csr(node_csr("gw-a", key)))
     assert not await is_refused(site.store(chain.decode(), key.decode()), KEYS.heartbeat("node", "gw-a"))
+
+
+async def test_enroller_tells_a_node_why_its_request_is_pending_and_then_answers_it(accounts: ControlPlane) -> None:
+    api = Api(accounts.account_kubeconfig("bgplb-system", "bgplb-enroller"))
+    issue = AsyncMock(side_effect=TemporaryFailure("port closed"))
+    ask(accounts, "delayed", "waiting", pod_login(accounts, "waiting"))
+    task = asyncio.create_task(Approver(api, BootClock(), issue, NODES, ["waiting"]).run())
+    try:
+        async with asyncio.timeout(60):
+            while not (said := conditions(accounts, "delayed")):
+                await asyncio.sleep(0.2)
+            issue.side_effect, issue.return_value = None, accounts.ca.read_bytes()
+            while "certificate" not in accounts.get("csr", "delayed")["status"]:
+                await asyncio.sleep(0.2)
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+        await api.close()
+        accounts.kubectl("delete", "csr/delayed", "node/waiting")
+    assert [(each["type"], each["message"]) for each in said] == [("Delayed", "port closed")]
 
 
 async def test_enroller_approves_only_a_nodes_newest_csr_and_denies_the_older_one(accounts: ControlPlane) -> None:

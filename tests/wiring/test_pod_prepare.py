@@ -62,6 +62,7 @@ def test_purge_removes_both_copies_of_the_login(tmp_path: Path) -> None:
     node = node_in(tmp_path)
     issue(node.certificates)
     prepare(node)
+    (node.pod_certificates / "renewal.json").touch()
     assert (purge(node), files(node)) == (0, set())
 
 

@@ -1,8 +1,10 @@
 """Obtains and renews a node's etcd client certificate. The private key never leaves the node."""
 
 import base64
+import math
 from collections.abc import Callable
-from datetime import datetime
+from contextlib import suppress
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Never
 
@@ -11,10 +13,11 @@ import structlog
 
 from fsm.ports import Clock
 from orchestrator.daemon import state_file
+from orchestrator.daemon._renewal_state import RenewalState
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER, USAGES, Request
+from orchestrator.kube.enrolment.identity import _DELAYED, REQUESTS, SIGNER, USAGES, Request
 from orchestrator.pki.authority import LIFETIME
-from orchestrator.pki.keys import USER, InvalidRequest, needs_renewal, new_key, node_csr
+from orchestrator.pki.keys import USER, InvalidRequest, _outlasts, expiry_of, needs_renewal, new_key, node_csr
 from orchestrator.store._main_loops import main_loop
 
 POLL_INTERVAL_S = 2.0
@@ -23,6 +26,9 @@ CHECK_INTERVAL_S = 10.0
 MAX_BACKOFF_S = 60.0
 _MIN_AGE_S, _MAX_AGE_S = 3600.0, 86_400.0
 """Bounds on the time between renewals that hold even if this node's or the signer's clock is wrong."""
+_PATIENCE_S, _RECORD_INTERVAL_S = 60.0, 300.0
+"""When a pending request counts as a failure, and how often a lasting failure is written to the disk."""
+_UNANSWERED = "its request is not answered: the enroller does not run, or no EdgeGateway selects the node"
 PEM_END = b"-----END CERTIFICATE-----\n"
 _decode = msgspec.json.Decoder(Request).decode
 
@@ -34,11 +40,13 @@ class Enrolment:
         self._api, self._clock, self._node, self._now = api, clock, node, now
         self._key, self._certificate, self._ca = (folder / name for name in ("etcd.key", "etcd.pem", "ca.pem"))
         self._log = structlog.get_logger()
-        self._renewed_s = clock.now()
+        self._folder = folder
+        self._renewed_s, self._recorded_s = clock.now(), -math.inf
         self._due_on_arrival: tuple[bytes, bytes] | None = None
 
     async def run(self, at_start: bool = False) -> Never:
         """Request a certificate whenever it is missing or due for renewal, and once `at_start`, until cancelled."""
+        at_start = at_start or bool(RenewalState.read(self._folder).error)
         while True:
             wait_s = POLL_INTERVAL_S
             while at_start or self._is_due():
@@ -47,6 +55,7 @@ class Enrolment:
                     at_start = False
                 except (ApiError, InvalidRequest) as error:
                     self._log.warning("no certificate yet", error=str(error))
+                    self._record_failure(f"the Kubernetes API: {error}" if isinstance(error, ApiError) else str(error))
                     await self._clock.sleep(wait_s)
                     wait_s = min(2 * wait_s, MAX_BACKOFF_S)
             await self._clock.sleep(CHECK_INTERVAL_S)
@@ -57,6 +66,20 @@ class Enrolment:
         if pair == self._due_on_arrival and age_s < _MIN_AGE_S:
             return False
         return age_s >= _MAX_AGE_S or needs_renewal(*pair, self._now())
+
+    def _record_failure(self, error: str) -> None:
+        if self._clock.now() - self._recorded_s >= _RECORD_INTERVAL_S:
+            self._recorded_s = self._clock.now()
+            state = RenewalState.read(self._folder)
+            state.record_failure(error, int(self._now().timestamp()))
+            self._save(state)
+
+    def _save(self, state: RenewalState) -> None:
+        """Leave `state` for the agent's warnings. Without a certificate there is no agent to read it."""
+        with suppress(OSError, ValueError):  # the agent then warns once renewal is overdue
+            if state != RenewalState():
+                state.certificate_ends_s = int(expiry_of(self._certificate.read_text()).timestamp())
+            state.save(self._folder)
 
     @main_loop()
     async def _renew(self) -> None:
@@ -75,14 +98,32 @@ class Enrolment:
         body = {**kind, "metadata": {"generateName": f"{USER}{self._node}-"}, "spec": spec}
         request = _decode(await self._api.call("POST", REQUESTS.path, body=body))
         self._log.info("certificate requested", request=request.metadata.name)
+        requested_s = self._clock.now()
         while not request.status.certificate:
             if request.has_condition("Denied") or request.has_condition("Failed"):
                 raise InvalidRequest("; ".join(each.message for each in request.status.conditions))
+            if self._clock.now() - requested_s >= _PATIENCE_S:
+                causes = (f"the enroller: {x.message}" for x in request.status.conditions if x.type == _DELAYED)
+                self._record_failure(next(causes, _UNANSWERED))
             await self._clock.sleep(POLL_INTERVAL_S)
             request = _decode(await self._api.call("GET", f"{REQUESTS.path}/{request.metadata.name}"))
-        own, end, ca = request.status.certificate.partition(PEM_END)
+        self._install(request.status.certificate, key)
+
+    def _install(self, chain: bytes, key: bytes) -> None:
+        """Save the CA's certificate and the node's. Raises InvalidRequest if that is unreadable."""
+        own, end, ca = chain.partition(PEM_END)
+        certificate, old = own + end, state_file.read(self._certificate) or b""
+        try:
+            signed_at = expiry_of(certificate.decode()) - LIFETIME
+        except ValueError:
+            raise InvalidRequest("the enroller's answer is not a certificate") from None
         state_file.write(self._ca, ca)
-        state_file.write(self._certificate, own + end)
-        self._renewed_s = self._clock.now()
-        self._due_on_arrival = (own + end, key) if needs_renewal(own + end, key, self._now()) else None
-        self._log.info("certificate installed", file=str(self._certificate))
+        if _outlasts(old, certificate, ca):  # the signer's clock is behind, or once was ahead
+            certificate = old
+            self._log.info("certificate kept, because the new one ends earlier", file=str(self._certificate))
+        else:
+            state_file.write(self._certificate, certificate)
+            self._log.info("certificate installed", file=str(self._certificate))
+        self._renewed_s, self._recorded_s = self._clock.now(), -math.inf
+        self._due_on_arrival = (certificate, key) if needs_renewal(certificate, key, self._now()) else None
+        self._save(RenewalState(clock_ahead_days=int((self._now() - signed_at) / timedelta(days=1))))

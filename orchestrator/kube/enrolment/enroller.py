@@ -16,10 +16,11 @@ from cryptography import x509
 from msgspec.json import Decoder
 
 from fsm.ports import Clock
+from fsm.text import printable
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import PEERS, Json, Object
-from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER, Request, validate_request
+from orchestrator.kube.enrolment.identity import _DELAYED, REQUESTS, SIGNER, Request, validate_request
 from orchestrator.pki.authority import Authority
 from orchestrator.pki.keys import InvalidRequest
 from orchestrator.store._main_loops import main_loop
@@ -74,6 +75,7 @@ class Approver:
                         failed[name] = str(error)
                         if before.get(name) != failed[name]:
                             self._log.warning("enrolment failed; retrying", request=name, error=str(error))
+                            await self._explain_delay(name, failed[name])
                 if failed:
                     self._wake.set()
                     await self._clock.sleep(RETRY_S)
@@ -112,6 +114,12 @@ class Approver:
                     if validate_request(other, self._namespace)[0] == node:
                         return True
         return False
+
+    async def _explain_delay(self, name: str, error: str) -> None:
+        """Give the node the cause, which its agent reports if the failure lasts."""
+        condition = {"type": _DELAYED, "status": "True", "reason": "Retrying", "message": printable(error)}
+        with suppress(ApiError):
+            await self._patch(f"{name}/status", {"conditions": [condition]})
 
     async def _set_condition(self, name: str, kind: str, reason: str, message: str) -> None:
         condition = {"type": kind, "status": "True", "reason": reason, "message": message}

@@ -22,11 +22,13 @@ SIGNER = f"{GROUP}/node-agent"
 ACCOUNT = "bgplb-node"
 """The ServiceAccount of the pods that request certificates."""
 NODE_CLAIM = "authentication.kubernetes.io/node-name"
+_DELAYED = "Delayed"
+"""The condition in which the enroller tells the node why a request is still pending."""
 USAGES = ("client auth", "digital signature")
 
 
 class RequestCondition(msgspec.Struct, frozen=True):
-    """A CSR condition: Approved, Denied or Failed."""
+    """A CSR condition: Approved, Denied, Failed or the enroller's own."""
 
     type: str = ""
     message: str = ""
