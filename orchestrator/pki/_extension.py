@@ -43,6 +43,22 @@ def ca_for_clock(ca: bytes, key: bytes, time_s: int | None) -> str:
     return Authority(CA, EARLIEST, TIMELESS_DAYS, (ca, key), backdate=True).renew(own)
 
 
+def current_ca(authority: Authority, now: datetime) -> str:
+    """Return the CA's certificate, extended in memory if it ends soon. For a signer that cannot write its files."""
+    return longer_ca(authority.pem, ca_for_clock(authority.pem.encode(), authority.key.encode(), int(now.timestamp())))
+
+
+def current_login(authority: Authority, certificate: bytes, now: datetime) -> bytes:
+    """Return a client certificate, renewed in memory if that is due and `authority` has issued it."""
+    ca = authority.pem.encode()
+    with suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
+        old = x509.load_pem_x509_certificate(certificate)
+        old.verify_directly_issued_by(x509.load_pem_x509_certificate(ca))
+        if _is_due(old, now):
+            return Authority(CA, now, LIFETIME.days, (ca, authority.key.encode()), backdate=True).renew(old).encode()
+    return certificate
+
+
 def make_timeless(pki: Path, member: str) -> bool:
     """Make the certificate of the etcd member on the CA's host valid at any time, and return whether it changed.
 

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Iterable
 from contextlib import aclosing
+from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from orchestrator.intent.manifests import GROUP
 from orchestrator.kube.api.client import Api
 from orchestrator.kube.enrolment.applicant import Enrolment
 from orchestrator.kube.enrolment.enroller import Enroller
+from orchestrator.pki._extension import current_ca, current_login, longer_ca
 from orchestrator.pki.authority import CA, LIFETIME, Authority
 from orchestrator.store import auth
 from orchestrator.store.connect import read_credentials
@@ -39,7 +41,11 @@ async def enroller(
 
     async def admit(node: str) -> None:
         login = read_credentials(etcd)
-        access = await EtcdAuth.connect(etcd.endpoints, clock, login.tls, login.username, login.password)
+        tls = login.tls
+        if tls is not None:  # nothing renews the Secret that these files come from
+            trusted = longer_ca(tls.ca.decode(), current_ca(ca, utc_now())).encode()
+            tls = replace(tls, ca=trusted, cert=tls.cert and current_login(ca, tls.cert, utc_now()))
+        access = await EtcdAuth.connect(etcd.endpoints, clock, tls, login.username, login.password)
         async with aclosing(access):
             await access.ensure_users([auth.agent(Keys(etcd.prefix), "node", node)])
 

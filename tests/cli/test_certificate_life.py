@@ -3,12 +3,13 @@
 import base64
 import json
 import random
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from orchestrator.cli.setup import pki
 from orchestrator.client.errors import BgplbError
 from orchestrator.daemon._renewal_state import FILE
 from orchestrator.kube.enrolment.applicant import Enrolment
@@ -127,6 +128,18 @@ def test_a_site_files_host_and_a_pod_are_each_given_their_own_fix(site):
         site.now = START + days * DAY
         assert {"'bgplb site join'" in each.fix for each in from_file.warnings()} == {True}
         assert {"the enroller" in each.fix for each in pod.warnings()} == {True}
+
+
+@pytest.mark.parametrize("age_days", [796, 3621, 3700])
+def test_the_fix_for_a_site_files_host_ends_its_warnings(tmp_path, monkeypatch, age_days):
+    today = datetime.now(UTC)  # `pki renew` reads the real clock
+    site = AgingSite(tmp_path, monkeypatch, released=True, offset=today - age_days * DAY - START)
+    host, site.now, site.server.offset = site.server, today, timedelta()
+    (host.etc / "join").rename(host.etc / "unused")
+    assert {"'bgplb pki renew'" in each.fix for each in host.warnings()} == {True}
+    pki.renew(folder=host.etc / "site/pki")
+    site.install_server()
+    assert host.warnings() == []
 
 
 @pytest.mark.parametrize("years", [-15, 15])

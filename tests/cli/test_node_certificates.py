@@ -5,17 +5,21 @@ import base64
 import json
 from contextlib import suppress
 from datetime import timedelta
+from unittest.mock import AsyncMock
 
 import pytest
 from cryptography import x509
 
+from orchestrator.config.cli import CliConfig
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.daemon._renewal_state import FILE
 from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.kube.api.client import ApiError
 from orchestrator.kube.enrolment.applicant import Enrolment
 from orchestrator.pki.authority import Authority
-from orchestrator.pki.keys import expiry_of
+from orchestrator.pki.folder import Folder
+from orchestrator.pki.keys import expiry_of, new_key, node_csr
+from orchestrator.wiring import enrolment
 from tests.cli.aging_site import DAY, START, about_certificates, accepts
 
 
@@ -139,6 +143,30 @@ def test_a_node_notes_a_clock_difference_and_does_not_blame_its_certificate(node
     node.server_offset = timedelta()
     node.run_pod(1.1)
     assert node.warnings() == []
+
+
+@pytest.mark.parametrize(("days", "is_own_login"), [(1, True), (900, True), (3700, True), (900, False)])
+async def test_an_enroller_with_the_cas_key_outlives_its_secret(tmp_path, monkeypatch, days, is_own_login):
+    now, pki, chains = START + days * DAY, Folder(tmp_path), []
+    pki.create_ca(START, 3650)
+    pki.issue(pki.authority(START, 825) if is_own_login else Authority("bgplb-ca", START, 825), "root")
+    files = {"ca": "ca.pem", "cert": "root.pem", "key": "root.key"}
+    etcd = {"endpoints": ["https://192.0.2.1:2379"], **{key: str(tmp_path / x) for key, x in files.items()}}
+
+    async def answer_one(enroller):
+        chains.append(await enroller._issue("gw-a", x509.load_pem_x509_csr(node_csr("gw-a", new_key()))))
+
+    monkeypatch.setattr(enrolment, "utc_now", lambda: now)
+    monkeypatch.setattr(enrolment, "Api", lambda *_: AsyncMock(in_group=str))
+    monkeypatch.setattr(enrolment, "serve", lambda _api, task: task)
+    monkeypatch.setattr(enrolment.Enroller, "run", answer_one)
+    monkeypatch.setattr(enrolment.EtcdAuth, "connect", connect := AsyncMock())
+    await enrolment.enroller(CliConfig.model_validate({"etcd": etcd}), tmp_path / "ca.key", "nodes", None)
+    tls, (own, end, ca) = connect.call_args.args[2], chains[0].decode().partition("-----END CERTIFICATE-----\n")
+    assert accepts(ca, own + end, now)
+    if is_own_login:
+        assert accepts(tls.ca.decode(), tls.cert.decode(), now)
+    assert (tls.cert == (tmp_path / "root.pem").read_bytes()) == (days == 1 or not is_own_login)
 
 
 def test_a_node_of_an_enroller_with_the_cas_key_is_not_told_to_renew_by_hand(node):

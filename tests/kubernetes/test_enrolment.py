@@ -151,6 +151,20 @@ def test_a_listed_compute_node_gets_a_certificate_without_becoming_a_gateway(
         accounts.kubectl("delete", *(f"{kind}/compute-{letter}" for kind in ("csr", "node") for letter in "ab"))
 
 
+def test_enroller_works_after_the_root_certificate_in_its_secret_has_expired(
+    accounts: ControlPlane, guarded: SecuredEtcd, run: Run
+) -> None:
+    guarded.issue_certificate("root", datetime.now(UTC) - LIFETIME)
+    login = accounts.account_kubeconfig("bgplb-system", "bgplb-enroller")
+    options = (f"--ca-key={guarded.authority_key()}", f"--config={guarded.config('root', 'enroller')}")
+    try:
+        ask(accounts, "late", "late", token(accounts, "late"))
+        run("etcd", "enroller", *options, f"--kubeconfig={login}", "--compute-node=late")
+        wait_for("a certificate", lambda: accounts.get("csr", "late")["status"].get("certificate"), LIMIT_S)
+    finally:
+        accounts.kubectl("delete", "csr/late", "node/late")
+
+
 def test_node_certificate_is_renewed_at_half_its_lifetime() -> None:
     key, now = new_key(), datetime.now(UTC)
     ca = trustme.CA()

@@ -13,6 +13,7 @@ from typing import Never
 
 import structlog
 from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.json import Decoder
 
 from fsm.ports import Clock
@@ -21,6 +22,7 @@ from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import PEERS, Json, Object
 from orchestrator.kube.enrolment.identity import _DELAYED, REQUESTS, SIGNER, Request, validate_request
+from orchestrator.pki._extension import current_ca
 from orchestrator.pki.authority import Authority
 from orchestrator.pki.keys import InvalidRequest
 from orchestrator.store._main_loops import main_loop
@@ -145,6 +147,7 @@ class Enroller(Approver):
     ) -> None:
         async def issue(node: str, csr: x509.CertificateSigningRequest) -> bytes:
             await admit(node)
-            return authority.sign(csr, now())
+            chain = authority.sign(csr, now()), current_ca(authority, now()).encode()
+            return b"".join(x509.load_pem_x509_certificate(each).public_bytes(Encoding.PEM) for each in chain)
 
         super().__init__(api, clock, issue, namespace, compute_nodes)
