@@ -137,9 +137,16 @@ def test_fields_missing_from_the_join_registry_file_get_their_defaults(tmp_path)
     assert Cluster(CLUSTER_KEY).users() == {}
 
 
-def test_corrupt_join_registry_raises_an_error_instead_of_reading_as_empty(tmp_path):
-    (tmp_path / "registry.json").write_text("{")
-    with pytest.raises(OSError, match="damaged") as raised:
+def test_join_registry_keeps_a_later_releases_fields(tmp_path):
+    (file := tmp_path / "registry.json").write_text('{"later": 1}')
+    Registry(tmp_path).save(issued())
+    assert '"later": 1' in file.read_text()
+
+
+@pytest.mark.parametrize(("text", "error"), [("{", "damaged"), ('{"schema": 2}', "schema 2 is unknown")])
+def test_corrupt_join_registry_raises_an_error_instead_of_reading_as_empty(tmp_path, text, error):
+    (tmp_path / "registry.json").write_text(text)
+    with pytest.raises(OSError, match=error) as raised:
         Registry(tmp_path).read()
     assert (raised.value.errno, raised.value.filename) == (errno.EINVAL, str(tmp_path / "registry.json"))
 
