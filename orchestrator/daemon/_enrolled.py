@@ -8,6 +8,8 @@ from orchestrator.store._certificate_dates import EARLIEST, REQUESTED_LIFETIME, 
 from orchestrator.store.auth import NAME_PREFIX
 from orchestrator.store.validity import validity
 
+DELAYED = "Delayed"
+"""The condition in which the enroller tells a node why its request is still pending."""
 POD_FIX = "see the logs of the enroller and of that node's enrolment pod, and check the node's clock"
 
 

@@ -92,18 +92,6 @@ def needs_renewal(certificate: bytes, key: bytes, now: datetime) -> bool:
         return True
 
 
-def _outlasts(old: bytes, new: bytes, ca: bytes) -> bool:
-    """Whether `old` is the same login from `ca` as `new`, and is valid whenever that is, and for longer."""
-    try:
-        before, after, authority = map(x509.load_pem_x509_certificate, (old, new, ca))
-        before.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
-        return False
-    logins = [(each.subject, each.serial_number, each.public_key()) for each in (before, after)]
-    begins_in_time = before.not_valid_before_utc <= after.not_valid_before_utc
-    return logins[0] == logins[1] and begins_in_time and before.not_valid_after_utc > after.not_valid_after_utc
-
-
 def expiry_of(cert: str) -> datetime:
     """Return a PEM certificate's expiry time. Raises ValueError if it cannot be parsed."""
     return x509.load_pem_x509_certificate(cert.encode()).not_valid_after_utc

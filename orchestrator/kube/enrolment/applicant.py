@@ -13,11 +13,13 @@ import structlog
 
 from fsm.ports import Clock
 from orchestrator.daemon import state_file
+from orchestrator.daemon._enrolled import DELAYED
 from orchestrator.daemon._renewal_state import RenewalState
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.enrolment.identity import _DELAYED, REQUESTS, SIGNER, USAGES, Request
+from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER, USAGES, Request
+from orchestrator.pki._extension import outlasts
 from orchestrator.pki.authority import LIFETIME
-from orchestrator.pki.keys import USER, InvalidRequest, _outlasts, expiry_of, needs_renewal, new_key, node_csr
+from orchestrator.pki.keys import USER, InvalidRequest, expiry_of, needs_renewal, new_key, node_csr
 from orchestrator.store._main_loops import main_loop
 
 POLL_INTERVAL_S = 2.0
@@ -103,7 +105,7 @@ class Enrolment:
             if request.has_condition("Denied") or request.has_condition("Failed"):
                 raise InvalidRequest("; ".join(each.message for each in request.status.conditions))
             if self._clock.now() - requested_s >= _PATIENCE_S:
-                causes = (f"the enroller: {x.message}" for x in request.status.conditions if x.type == _DELAYED)
+                causes = (f"the enroller: {x.message}" for x in request.status.conditions if x.type == DELAYED)
                 self._record_failure(next(causes, _UNANSWERED))
             await self._clock.sleep(POLL_INTERVAL_S)
             request = _decode(await self._api.call("GET", f"{REQUESTS.path}/{request.metadata.name}"))
@@ -118,7 +120,7 @@ class Enrolment:
         except ValueError:
             raise InvalidRequest("the enroller's answer is not a certificate") from None
         state_file.write(self._ca, ca)
-        if _outlasts(old, certificate, ca):  # the signer's clock is behind, or once was ahead
+        if outlasts(old, certificate, ca):  # the signer's clock is behind, or once was ahead
             certificate = old
             self._log.info("certificate kept, because the new one ends earlier", file=str(self._certificate))
         else:

@@ -18,10 +18,11 @@ from msgspec.json import Decoder
 
 from fsm.ports import Clock
 from fsm.text import printable
+from orchestrator.daemon._enrolled import DELAYED
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import PEERS, Json, Object
-from orchestrator.kube.enrolment.identity import _DELAYED, REQUESTS, SIGNER, Request, validate_request
+from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER, Request, validate_request
 from orchestrator.pki._extension import current_ca
 from orchestrator.pki.authority import Authority
 from orchestrator.pki.keys import InvalidRequest
@@ -119,7 +120,7 @@ class Approver:
 
     async def _explain_delay(self, name: str, error: str) -> None:
         """Give the node the cause, which its agent reports if the failure lasts."""
-        condition = {"type": _DELAYED, "status": "True", "reason": "Retrying", "message": printable(error)}
+        condition = {"type": DELAYED, "status": "True", "reason": "Retrying", "message": printable(error)}
         with suppress(ApiError):
             await self._patch(f"{name}/status", {"conditions": [condition]})
 

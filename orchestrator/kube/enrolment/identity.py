@@ -22,8 +22,6 @@ SIGNER = f"{GROUP}/node-agent"
 ACCOUNT = "bgplb-node"
 """The ServiceAccount of the pods that request certificates."""
 NODE_CLAIM = "authentication.kubernetes.io/node-name"
-_DELAYED = "Delayed"
-"""The condition in which the enroller tells the node why a request is still pending."""
 USAGES = ("client auth", "digital signature")
 
 
