@@ -2,13 +2,29 @@
 
 import pytest
 
+from fsm._problems import FaultKind
 from fsm.records import Condition, PoolRecord
 from orchestrator.doctor.members import check_all_hosts
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.notify._acknowledging import Request, apply
+from orchestrator.status._reasons import ids_of
+from orchestrator.status.incidents import Reason
 from orchestrator.status.mute import Mute
-from orchestrator.status.verdict import verdict, with_verdict
-from tests.cli.test_verdict_rules import DEAD_B, MAIL, TAKEOVER, V4, V6, condition, edge, fault, gateway, pool, site
+from orchestrator.status.verdict import ranked_reasons, verdict, with_verdict
+from tests.cli.test_verdict_rules import (
+    BLOCKED_PROBE,
+    DEAD_B,
+    MAIL,
+    TAKEOVER,
+    V4,
+    V6,
+    condition,
+    edge,
+    fault,
+    gateway,
+    pool,
+    site,
+)
 
 OFF = condition("ServiceDown", reason="PassingNowhere")
 
@@ -42,7 +58,12 @@ def test_an_optional_service_that_is_off_stays_visible():
         (site(game(OFF), pool(OFF)), "OUTAGE"),
         (site(game(shards=[pool(OFF, name="game.0", target=None), pool(name="game.1", target=None)])), "OUTAGE"),
         (site(game(OFF, "AgentError")), "DEGRADED"),
-        (site(game(OFF, "NoStandby")), "OK"),
+        (site(game(OFF, "NoStandby", "FewStandbys", "ServiceDegraded", "Impaired", "DrainPending")), "OK"),
+        (site(game(condition("NoLocalEndpoints", reason="NoEndpointOnAnyGateway"))), "OK"),
+        (site(game("ServiceDegraded", health_check="doubtful"), edges=BLOCKED_PROBE), "OK"),
+        (site(game(shards=[pool(OFF, name=f"game.{index}", target=None) for index in (0, 1)])), "OK"),
+        (site(game(shards=[pool(OFF, "AgentError", name="game.0", target=None)])), "DEGRADED"),
+        (site(game(OFF), pool("NoStandby")), "DEGRADED"),
         (site(game(OFF), b=DEAD_B), "DEGRADED"),
         (site(game(OFF), MAIL, a=silent_host(V4)), "DEGRADED"),
         (site(game(OFF), a=silent_host(V6, certain=True)), "DEGRADED"),
@@ -105,6 +126,14 @@ def test_a_dead_servers_etcd_member_and_orchestrator_are_its_consequences():
         (site(edges=[edge(faults=[fault() | {"subject": "IPv4 $(requests)"}])]), ["dropped/edge-1/IPv4-requests"]),
         (site(edges=[edge(problems=["nft: a", "nft: b"])]), ["EdgeProblem/edge-1/nft", "EdgeProblem/edge-1/nft/2"]),
         (site(pool(state="Held"), pool(name="mail", state="Held")), ["PoolHeld/mail", "PoolHeld/web"]),
+        (site(edges=[edge(faults=[fault()])]), ["dropped/edge-1"]),
+        (site(edges=[edge(faults=[fault() | {"mapping": "X/443"}])]), ["dropped/edge-1/X/443"]),
+        (site(b=gateway("gw-b", faults=[fault(FaultKind.TOO_BIG) | {"fix": "f"}])), [f"{FaultKind.TOO_BIG}/gw-b"]),
+        (site(problems=["gateway gw-a: bird: attempt 7: failed"]), ["Problem/gw-a/bird"]),
+        (site(problems=[f"{'x' * 200}: failed"]), [f"Problem/{'x' * 152}"]),
+        (site(problems=["failed"]), ["Problem"]),
+        (site(orchestrators=[{"name": "orch-2", "agent": "expired"}]), ["OrchestratorNotReporting/orch-2"]),
+        (site(edges=BLOCKED_PROBE), ["TcpProbeFailing/web"]),
         (site(pool(state="Stranded")), ["PoolUnserved/web"]),
         (site(pool(observed=False)), ["PoolUnobserved/web"]),
         (site(tenants={"no_way_out": ["shop/out"], "no_node": []}), ["EgressUnconfirmed/shop/out"]),
@@ -123,6 +152,16 @@ def test_only_an_optional_service_that_passes_nowhere_is_off_for_prometheus():
     assert [x.labels["pool"] for each in metrics for x in each.samples if x.name == "bgplb_pool_off"] == ["game"]
 
 
+def test_a_reason_that_a_program_builds_has_no_ids():
+    (own,) = ranked_reasons(site(b=DEAD_B))
+    assert [ids_of(each) for each in (own, Reason(*own), own._replace(text="other"))] == [("GatewayDown/gw-b",), (), ()]
+
+
+def test_a_hosts_name_selects_its_problems():
+    problems = verdict(site(b=DEAD_B, problems=["gateway gw-a: bird: failed", "failed"]))["problems"]
+    assert apply(Request(("gw-a",), 60), Mute(), problems, 0)[1] == ["Problem/gw-a/bird"]
+
+
 def beside_dead_c(*pools, b=None, group="g"):
     gateways = [gateway("gw-a"), b or gateway("gw-b"), gateway("gw-c", "dead", group=group)]
     return site(*pools, gateways=gateways, acknowledged=known("GatewayDown/gw-c"))
@@ -139,6 +178,9 @@ BROKEN_B = gateway("gw-b", "unfit")
         (beside_dead_c(pool("ServiceDegraded", "NoStandby")), []),
         (beside_dead_c(pool("ServiceDegraded", "NoStandby"), b=DRAINED_B), ["NoStandby"]),
         (beside_dead_c(pool("FewStandbys"), b=DRAINED_B), ["FewStandbys"]),
+        (beside_dead_c(pool("NoStandby"), b=DRAINED_B | {"group": "other"}), []),
+        (beside_dead_c(pool("NoStandby", owner="gw-b"), b=DRAINED_B), []),
+        (beside_dead_c(pool("ServiceDegraded", service_lost_on=["gw-b"]), b=BROKEN_B), ["GatewayNotReady"]),
         (beside_dead_c(pool("NoStandby"), group="other"), ["NoStandby"]),
         (beside_dead_c(pool("ServiceDegraded", service_lost_on=["gw-b"])), ["ServiceDegraded"]),
         (
