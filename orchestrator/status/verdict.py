@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 
 from fsm._problems import OWNER, REASONS, condition_problem
 from fsm._problems import Level as Level
-from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.health.served import UNSERVED, Availability, availability
 from fsm.shards import pool_name
 from fsm.text import name_list
@@ -451,7 +450,7 @@ def _common_messages(status: RawStatus) -> dict[tuple[str, str], str]:
 def _condition_scopes(pool: PoolStatus, gateways: Sequence[GatewayStatus], kind: str) -> list[Scope]:
     """Return the scopes that must each have a fault before a condition is a mere consequence."""
     group = [gateway for gateway in gateways if gateway["group"] == pool["group"]]
-    if kind == FLOWS_UNPROTECTED:  # it is never about a dead peer
+    if kind == "FlowsUnprotected":  # it is never about a dead peer
         group = [gateway for gateway in group if gateway["judgement"] != Health.DEAD]
     if kind == "ServiceDegraded" and pool.get("health_check") in (Probe.UNKNOWN, Probe.DOUBTFUL):
         return [_pool_scope(pool, [pool["owner"]])]
