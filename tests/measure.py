@@ -52,6 +52,7 @@ MEASUREMENTS = {
     "one-server": "python -m tests.packages.figures --seconds 90",
     "resting": "python -m tests.packages.resting --baseline 0.6.0 --seconds 108",
     "resting-servers": "python -m tests.packages.resting --servers 3 --scanned --seconds 90",
+    "soak": "python -m tests.packages.soak",
     "three-servers": "python -m tests.packages.figures --servers 3 --seconds 320",
     "restore": "pytest -q -s -m system tests/packages/test_restore.py",
     "notifications": f"{TEST} tests/lab/test_lab_notify.py",
