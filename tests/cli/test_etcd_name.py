@@ -34,7 +34,7 @@ def host(tmp_path, monkeypatch):
         systemd: {"systemctl": systemctl, "UNIT_FOLDER": tmp_path},
         _alias: {"LINK": tmp_path / "etcd.service", "DROP_IN": tmp_path / "alias.d/alias.conf"},
         etcd_name: {"DEBIAN": tmp_path},
-        etcd_plan: {"_members": AsyncMock(return_value=members)},
+        etcd_plan: {"_members": AsyncMock(return_value=members), "etcd_service": lambda: etcd_plan.BUNDLED},
         etcd_move: {
             "HOST_DROP_IN": tmp_path / "host.d/bgplb.conf",
             "setup_lock": nullcontext,
