@@ -61,12 +61,15 @@ async def load(table: str, script: str, namespace: str | None = None, deadline_s
 
 
 async def accepts(commands: str, namespace: str | None = None) -> bool:
-    """Whether nft understands these JSON commands. Nothing is changed."""
+    """Whether nft and the kernel accept these commands, which are text or JSON. Nothing is changed."""
+    options = ["-j"] if commands.startswith("{") else []
     try:
-        await run("nft", "-j", "--check", "-f", "-", stdin=commands, namespace=namespace)
+        await run("nft", *options, "--check", "-f", "-", stdin=commands, namespace=namespace)
     except ProgramKilled:
         raise
-    except KernelRefused:
+    except KernelRefused as error:
+        if error.errno:  # nft did not start
+            raise
         return False
     return True
 

@@ -1,0 +1,20 @@
+"""An nft that refuses some scripts as a kernel without a module does, and hands all others to the real one."""
+
+from dataplane.host import programs
+
+_WRAPPER = """#!/bin/sh
+case "$*" in *"-f -") script=$(cat) ;; *) exec {nft} "$@" ;; esac
+if printf %s "$script" | grep -qE '{refused}'; then
+    echo "Error: Could not process rule: No such file or directory" >&2
+    exit 1
+fi
+printf '%s\\n' "$script" | {nft} "$@"
+"""
+
+
+def refusing_nft(monkeypatch, folder, refused):
+    """Make the product's nft refuse the scripts that match the extended regular expression `refused`."""
+    wrapper = folder / "nft"
+    wrapper.write_text(_WRAPPER.format(nft=programs.path_of("nft"), refused=refused))
+    wrapper.chmod(0o755)
+    monkeypatch.setattr(programs, "FOLDERS", (str(folder), *programs.FOLDERS))
