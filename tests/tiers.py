@@ -26,7 +26,7 @@ SYSTEM = (
     *_files("contract/kernel", "connect_probe conntrack_sync dead_ends endpoint_names forward_path lan_probe"),
     *_files("contract/kernel", "leased_addresses probe_path session_addresses traffic_counters ufw uplink_client"),
     *_files("contract/kernel", "client_evidence shipped_tunnel spread_neighbours tenant_flows"),
-    *_files("contract/kernel", "client_limits nft_features other_programs stopped_process"),
+    *_files("contract/kernel", "client_limits kernel_trials nft_features other_programs stopped_process"),
     "tests/contract/site/",
     *_files("contract/store", "election_etcd faults slow_path"),
     "tests/egress/",
@@ -100,7 +100,7 @@ AREAS = {
     "expose": _labs("expose home home_clock notify one_gateway real_services verdict"),
     "routed-hosts": _labs("allow_lists edge_outbound haproxy long_lists recipes routed_host_packages routed_hosts"),
     "exposure-model": _labs("exposure_model"),
-    "egress": _files("egress", "connection_survival failover manual upgrade"),
+    "egress": _files("egress", "connection_survival failover kernel_trials manual upgrade"),
     "egress-paths": _files("egress", "guarantees"),
     "egress-tenants": _files("egress", "abuse_report boot_isolation compute_pod separation"),
     "kubernetes": (

@@ -7,10 +7,11 @@ backport. A trial is a transaction that the kernel checks and then aborts. It lo
 import asyncio
 import errno
 import re
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 
-from dataplane.errors import KernelRefused
+from dataplane.errors import DataplaneError, KernelRefused
 from dataplane.nft import inventory, program
 
 
@@ -52,7 +53,7 @@ CT = Feature(
     "ct", "nft_ct", "CONFIG_NFT_CT", _ALL, _trial("ct state new"), r'\bct (?!count)\w|"ct":|\bnotrack\b', TABLES
 )
 CT_MARK = Feature(
-    "ct mark", "", "CONFIG_NF_CONNTRACK_MARK", _ALL, _trial("ct mark 1"), r'\bct mark\b|"ct": \{"key": "mark"', CT
+    "ct mark", "", "CONFIG_NF_CONNTRACK_MARK", _ALL, _trial("ct mark 1"), r'\bct mark\b|"ct":\s*\{\s*"key": ?"mark"', CT
 )
 CT_ZONE = Feature(
     "ct zone",
@@ -60,7 +61,7 @@ CT_ZONE = Feature(
     "CONFIG_NF_CONNTRACK_ZONES",
     "session addresses, outbound traffic of pods, and tenants",
     _trial("ct zone set 1"),
-    r'\bct (original )?zone\b|"key": "zone"',
+    r'\bct (original )?zone\b|"key": ?"zone"',
     CT,
 )
 NAT_CHAINS = Feature(
@@ -69,7 +70,7 @@ NAT_CHAINS = Feature(
     "CONFIG_NFT_NAT",
     _ALL,
     _trial(hook="nat hook prerouting"),
-    r'\btype nat\b|"type": "nat"',
+    r'\btype nat\b|"type": ?"nat"',
     CT,
 )
 NAT = Feature(
@@ -85,7 +86,7 @@ MASQUERADE = Feature(
     "masquerade",
     "nft_masq",
     "CONFIG_NFT_MASQ",
-    "service checks, and exposures without --keep-client-address",
+    "service checks, exposures without --keep-client-address",
     _trial("masquerade", "nat hook postrouting"),
     r"\bmasquerade\b",
     NAT_CHAINS,
@@ -112,16 +113,16 @@ NAMED_COUNTER = Feature(
     "named counter",
     "nft_objref",
     "CONFIG_NFT_OBJREF",
-    "forwarding checks, --limit and --rate",
+    "forwarding checks, --limit, connection budgets",
     _trial("counter name named", declared="counter named { }"),
-    r'\bcounter name\b|"counter": "',
+    r'\bcounter name\b|"counter": ?"',
     COUNTER,
 )
 LIMIT = Feature(
     "limit",
     "nft_limit",
     "CONFIG_NFT_LIMIT",
-    "forwarding checks, --rate and connection budgets",
+    "forwarding checks, --limit with a rate, connection budgets",
     _trial("limit rate 1/second"),
     r'\blimit rate\b|"limit":',
     TABLES,
@@ -130,7 +131,7 @@ CT_COUNT = Feature(
     "ct count",
     "nft_connlimit",
     "CONFIG_NFT_CONNLIMIT",
-    "--limit, and tenants' connection limits",
+    "--limit with a number of connections, tenants' connection limits",
     _trial("ct count over 1"),
     r"\bct count\b",
     CT,
@@ -147,7 +148,7 @@ EGRESS_HOOK = Feature(
     "CONFIG_NETFILTER_EGRESS",
     _CILIUM,
     _netdev_trial("egress"),
-    r'\bhook egress\b|"hook": "egress"',
+    r'\bhook egress\b|"hook": ?"egress"',
     NETDEV,
 )
 FWD = Feature(
@@ -184,28 +185,42 @@ async def missing(features: Iterable[Feature], namespace: str | None = None) -> 
 
     Raises DataplaneError if they cannot be tried, for example KernelRefused with EPERM without CAP_NET_ADMIN.
     """
-    works: dict[Feature, bool] = {}
+    found = set((await causes(features, partial(works, namespace=namespace))).values())
+    return tuple(each for each in FEATURES if each in found)
+
+
+async def causes(features: Iterable[Feature], passes: Callable[[Feature], Awaitable[bool]]) -> dict[Feature, Feature]:
+    """Map each feature that fails its trial to the most basic one that does. `passes` runs a trial."""
+    results: dict[Feature, bool] = {}
 
     async def cause(feature: Feature | None) -> Feature | None:
         if feature is None:
             return None
-        if feature not in works:
-            works[feature] = await program.accepts(feature.trial, namespace)
-        return None if works[feature] else await cause(feature.base) or feature
+        if feature not in results:
+            results[feature] = await passes(feature)
+        return None if results[feature] else await cause(feature.base) or feature
 
-    causes = {await cause(each) for each in features}
-    if TABLES in causes:
-        await asyncio.to_thread(_require_privilege, namespace)
-    return tuple(each for each in FEATURES if each in causes)
+    return {each: found for each in features if (found := await cause(each))}
 
 
-def _require_privilege(namespace: str | None) -> None:
-    """nft exits alike whether nftables is missing or forbidden. The kernel's own answer tells them apart."""
+async def works(feature: Feature, namespace: str | None = None) -> bool:
+    """Run the trial of one of `FEATURES`. Raises DataplaneError if that is not possible."""
+    if await program.accepts(feature.trial, namespace):
+        return True
+    # nft exits alike whatever the reason, so ask the kernel, and see whether nft runs at all.
+    if await asyncio.to_thread(_has_nftables, namespace) and not await program.accepts("", namespace):
+        raise DataplaneError("nft fails even for an empty script")
+    return False
+
+
+def _has_nftables(namespace: str | None) -> bool:
     try:
         inventory.tables(namespace)
     except KernelRefused as error:
         if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP, errno.EPROTONOSUPPORT):
-            raise
+            raise KernelRefused(error.errno, "to list the nftables tables") from error
+        return False
+    return True
 
 
 def advice(features: Iterable[Feature]) -> str:

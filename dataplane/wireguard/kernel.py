@@ -134,12 +134,15 @@ def _request(sock: NetlinkSocket, name: str, fields: Mapping[int, bytes], what: 
     """Set `fields` on the device `name`, or dump it if there are none. Raises KernelRefused."""
     header, flags = (genl.SET_DEVICE, ACK) if fields else (genl.GET_DEVICE, DUMP)
     try:
-        # Not cached: the family's id changes when the module is reloaded.
-        (family,) = sock.ask(_GENL_ID_CTRL, _GET_FAMILY, {_FAMILY_NAME: b"wireguard\0"})
-        kind = struct.unpack("=H", dict(attributes(family, len(_GET_FAMILY)))[_FAMILY_ID])[0]
-        return sock.ask(kind, header, {genl.IFNAME: name.encode() + b"\0", **fields}, flags)
+        return sock.ask(_family(sock), header, {genl.IFNAME: name.encode() + b"\0", **fields}, flags)
     except KernelRefused as error:
         raise KernelRefused(error.errno, f"{what} on {name}") from error
+
+
+def _family(sock: NetlinkSocket) -> int:
+    """Return the id of WireGuard's generic netlink family, which changes when the module is reloaded."""
+    (family,) = sock.ask(_GENL_ID_CTRL, _GET_FAMILY, {_FAMILY_NAME: b"wireguard\0"})
+    return int(struct.unpack("=H", dict(attributes(family, len(_GET_FAMILY)))[_FAMILY_ID])[0])
 
 
 async def _create(netlink: Netlink, name: str) -> None:

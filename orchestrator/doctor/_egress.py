@@ -1,11 +1,8 @@
-"""Checks of a host that forwards tenants' traffic: its kernel, its fabric interface and its firewall."""
+"""Checks of a host that forwards tenants' traffic: its role, and its firewall on the fabric."""
 
-from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
 
 from dataplane.errors import DataplaneError
-from dataplane.host._srv6 import KERNEL_FIX, missing_features
 from dataplane.nft.advice import one_line
 from dataplane.nft.handshakes import Handshakes
 from dataplane.nft.host_rules import missing_rules
@@ -26,16 +23,6 @@ def is_compute_node(config: DaemonConfig) -> bool:
     with suppress(StateFileError):  # the agent reports a damaged file
         has_tunnels = bool(load(config.state_dir / NODE_STATE, NodeState, NodeState()).base.tunnels)
     return config.is_compute_node(has_tunnels=has_tunnels)
-
-
-def check_kernel(root: Path = Path("/")) -> Iterator[Finding]:
-    """Check that the running kernel has SRv6 and VRF."""
-    if (missing := missing_features(root)) is None:
-        yield skipped("kernel", "SRv6 and VRF are not checked: the kernel's configuration is not installed", KERNEL_FIX)
-    elif missing:
-        yield fail("kernel", f"this kernel lacks {' and '.join(missing)}, which egress needs", KERNEL_FIX)
-    else:
-        yield ok("kernel", "has SRv6 and VRF")
 
 
 async def check_firewall(egress: Egress, *, compute: bool, namespace: str | None = None) -> list[Finding]:

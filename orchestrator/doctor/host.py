@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from dataplane._kernel_trials import has_wireguard
 from dataplane.errors import ProgramMissing
 from dataplane.host import programs
 from dataplane.host._distribution import install_advice, shell_name
@@ -28,7 +29,6 @@ MIN_RCVBUF_BYTES = 8 * 2**20
 """Receive buffer, in bytes, that a wireguard-go without offloads needs for bursts. It uses the kernel's default."""
 REQUIRED_PROGRAMS: tuple[Program, ...] = ("nft", "ip", "wireguard-go")
 """Programs that an agent starts."""
-MODULES = Path("/lib/modules")
 INTERFACES = Path("/sys/class/net")
 IFF_VNET_HDR = 0x4000
 """The flag of a TUN device whose program handles segmentation offload."""
@@ -117,10 +117,8 @@ def check_programs(config: AgentConfig) -> Iterator[Finding]:
 
 
 def kernel_has_wireguard() -> bool:
-    """Return True if WireGuard is built in, loaded or available as a module. Creates no interface."""
-    modules = MODULES / os.uname().release
-    lists = (path for path in (modules / "modules.builtin", modules / "modules.dep") if path.exists())
-    return Path("/sys/module/wireguard").exists() or any("/wireguard.ko" in path.read_text() for path in lists)
+    """Return True if WireGuard is built in, or its module loads. Creates no interface."""
+    return has_wireguard()
 
 
 def _tunnel_offloads(prefix: str) -> dict[str, bool]:

@@ -1,9 +1,10 @@
-"""Checks, before `init` or `join` changes anything, this host's programs, etcd, ports and networks."""
+"""Checks, before `init` or `join` changes anything, this host's programs, kernel, etcd, ports and networks."""
 
 import re
 from contextlib import aclosing, suppress
 from pathlib import Path
 
+from dataplane._kernel_needs import EDGE
 from dataplane.errors import ProgramMissing
 from dataplane.host._distribution import missing_package
 from dataplane.host.networks import host_networks
@@ -17,6 +18,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config._etcd_service import BUNDLED, HOST, etcd_service
 from orchestrator.daemon.network_lock import require_no_container
 from orchestrator.site import address_plan, firewall, local_network, systemd
+from orchestrator.site._kernel import check_kernel
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.etcd.settings import CLIENT_PORT, DATA_DIR, PEER_PORT
 from orchestrator.site.host_bundle import UNITS
@@ -110,12 +112,19 @@ async def check_server(env: SetupEnv, new_port: int | None, kubernetes: bool) ->
     """Check the prerequisites and return the unit files to install. `new_port` is the join port on a first run."""
     check_programs()
     await check_wireguard()
+    if new_port is not None:
+        await check_kernel(env.report, new=[EDGE])
     await _check_etcd(env, new_port is not None)
     if new_port is not None and (new_port in (CLIENT_PORT, PEER_PORT) or local_network.is_port_in_use(new_port)):
         raise BgplbError(ExitCode.REFUSED, f"TCP port {new_port} is in use; choose another with --port")
     own = systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE
     control = ("etcd",) if kubernetes else UNITS["orchestrator"]
     return await systemd.missing_units((*control, *UNITS["edge-agent"], *own))
+
+
+async def _check_kernel_before_reset() -> None:
+    """Raise BgplbError if `check_server` would refuse this kernel once the host is reset."""
+    await check_kernel(lambda _: None, new=[EDGE])
 
 
 async def plan_tunnels(env: SetupEnv) -> int:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from dataplane._kernel_trials import has_wireguard
 from dataplane.host import capabilities
 from dataplane.host.capabilities import Capability
 from dataplane.host.namespace import process_namespace
@@ -79,8 +80,8 @@ def _missing_options(volume: Path) -> Iterator[str]:
     # Only a container with a network of its own is named after its ID.
     if len(name := os.uname().nodename) == 12 and re.search(rf"/{re.escape(name)}[0-9a-f]{{52}}/", mountinfo):
         yield "the container does not use the host's network: add --network host"
-    if not Path("/dev/net/tun").exists() and not Path("/sys/module/wireguard").exists():
-        yield "the kernel has not loaded WireGuard, and wireguard-go needs a device: add --device /dev/net/tun"
+    if not Path("/dev/net/tun").exists() and not has_wireguard():
+        yield "the kernel has no WireGuard, and wireguard-go needs a device: add --device /dev/net/tun"
     needed, held = (Capability.NET_ADMIN, Capability.NET_RAW, Capability.SYS_ADMIN), capabilities.read().effective
     if missing := [f"--cap-add {each.name}" for each in needed if not held >> each & 1]:
         yield f"the container lacks capabilities: add {' '.join(missing)}"

@@ -1,7 +1,5 @@
 """A compute node's token, its section `egress` from the options of `join`, and what doctor and status make of it."""
 
-import gzip
-import os
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 
@@ -12,8 +10,6 @@ from fsm.records import TUNNEL_KNOWN, EgressReport, NodeReport, Precondition
 from fsm.records._egress import PathResult
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.egress import Egress
-from orchestrator.doctor import _egress
-from orchestrator.doctor.finding import Severity
 from orchestrator.site.join.protocol import Denied, Token
 from orchestrator.site.join.records import Records
 from orchestrator.site.setup._fabric import derive
@@ -92,27 +88,6 @@ def test_a_bad_fabric_option_gets_one_error_that_names_it(given, compute, messag
     (line,) = str(raised.value).splitlines()
     assert message in line
     assert raised.value.code == ExitCode.BAD_INPUT
-
-
-@pytest.mark.parametrize(
-    ("options", "modules", "word", "text"),
-    [
-        ("", "", Severity.SKIPPED, "not checked"),
-        ("CONFIG_IPV6_SEG6_LWTUNNEL=y CONFIG_NET_VRF=y", "", Severity.OK, "has SRv6 and VRF"),
-        ("CONFIG_IPV6_SEG6_LWTUNNEL=y CONFIG_NET_VRF=m", "kernel/drivers/net/vrf.ko.xz:", Severity.OK, "has"),
-        ("CONFIG_IPV6_SEG6_LWTUNNEL=y CONFIG_NET_VRF=m", "kernel/drivers/net/tun.ko:", Severity.FAIL, "lacks VRF,"),
-        ("CONFIG_IPV6=y", "", Severity.FAIL, "lacks SRv6 and VRF"),
-    ],
-)
-@pytest.mark.parametrize("file", ["proc/config.gz", f"boot/config-{os.uname().release}"], ids=["proc", "boot"])
-def test_doctor_checks_the_kernel_for_srv6_and_vrf(tmp_path, file, options, modules, word, text):
-    config = options.replace(" ", "\n").encode()
-    files = {file: gzip.compress(config) if file.endswith(".gz") else config}
-    for name, data in (files | {f"lib/modules/{os.uname().release}/modules.dep": modules.encode()}).items():
-        (tmp_path / name).parent.mkdir(parents=True)
-        (tmp_path / name).write_bytes(data)
-    (finding,) = _egress.check_kernel(tmp_path)
-    assert (finding.word, text in finding.text) == (word, True)
 
 
 @pytest.mark.parametrize(

@@ -414,6 +414,7 @@ NAMES: dict[str, dict[str, str]] = {
     "orchestrator.doctor.host": {
         "BIRD": "BIRD_PATHS",
         "LEAST_FREE": "MIN_FREE_BYTES",
+        "MODULES": "dataplane._kernel_needs:MODULES",
         "NEEDED": "REQUIRED_PROGRAMS",
         "ROOMY_SOCKET": "MIN_RCVBUF_BYTES",
     },

@@ -44,11 +44,11 @@ def doctor(
 ) -> None:
     """Check this host and suggest a fix for each failure. Exit code 1 if a check fails.
 
-    Run it as root, on any host, even before the first start. It changes nothing. It checks each daemon that has a
-    file in /etc/bgplb: configuration, certificates, clock, disk, programs, BIRD, etcd, and the daemon itself. With
-    access to a cluster it also checks bgplb's objects, MetalLB, other load balancers' Services, and the settings of
-    k3s, Calico, Cilium and Talos, even before bgplb is installed. If a firewall or a route blocks traffic, it prints
-    the command to run for nftables, iptables, ufw, firewalld or Docker.
+    Run it as root, on any host, even before the first start. It changes nothing, but may load kernel modules. It
+    checks each daemon that has a file in /etc/bgplb: configuration, certificates, clock, disk, kernel, programs, BIRD,
+    etcd, and the daemon itself. With access to a cluster it also checks bgplb's objects, MetalLB, other load
+    balancers' Services, and the settings of k3s, Calico, Cilium and Talos, even before bgplb is installed. If a
+    firewall or a route blocks traffic, it prints the command to run for nftables, iptables, ufw, firewalld or Docker.
 
     --all needs an operator's access to etcd. It also finds dead daemons, certificates that expire soon, different
     versions, orchestrators with different manifests, and every host's forward path faults.
@@ -81,12 +81,18 @@ def doctor(
 
 
 def run_doctor(
-    env: Environment, kubeconfig: Path | None, *, everywhere: bool, verbose: bool, tunnels: bool = True
+    env: Environment,
+    kubeconfig: Path | None,
+    *,
+    everywhere: bool,
+    verbose: bool,
+    tunnels: bool = True,
+    kernel: bool = True,
 ) -> list[Finding]:
     """Run the checks of `bgplb doctor` and return their findings.
 
     With `everywhere`, the site's other hosts are checked too. With `verbose`, each finding is printed as it arrives.
-    Setup leaves out a gateway's `tunnels`, because an edge may be set up later.
+    Setup leaves out a gateway's `tunnels`, because an edge may be set up later, and the `kernel`, which it has tried.
     """
     findings: list[Finding] = []
 
@@ -98,7 +104,7 @@ def run_doctor(
                 print_finding(finding.word, COLOURS[finding.word], text, finding.cure, finding.consequences)
 
     async def run_all() -> None:
-        async for batch in _run_checks(env, kubeconfig, tunnels=tunnels):
+        async for batch in _run_checks(env, kubeconfig, tunnels=tunnels, kernel=kernel):
             collect(batch)
 
     asyncio.run(run_all())
@@ -109,7 +115,7 @@ def run_doctor(
 
 def failed_checks(env: Environment) -> list[tuple[str, str, str]]:
     """Return the part, the text and the fix of each check of `bgplb doctor` that fails on this host."""
-    findings = run_doctor(env, None, everywhere=False, verbose=False, tunnels=False)
+    findings = run_doctor(env, None, everywhere=False, verbose=False, tunnels=False, kernel=False)
     return [(each.part, each.text, each.cure) for each in findings if each.word == Severity.FAIL]
 
 
@@ -156,12 +162,15 @@ def _write_bundle(env: Environment, path: Path, report: dict[str, Any]) -> None:
     print(f"{path} has {len(contents)} files; check it before you send it", file=sys.stderr)
 
 
-async def _run_checks(env: Environment, kubeconfig: Path | None, *, tunnels: bool) -> AsyncIterator[Iterable[Finding]]:
+async def _run_checks(
+    env: Environment, kubeconfig: Path | None, *, tunnels: bool, kernel: bool
+) -> AsyncIterator[Iterable[Finding]]:
     """Run the checks of this host, etcd, the daemons and Kubernetes, and yield the findings of each.
 
     They run in dependency order, so that root causes come first.
     """
     from orchestrator.doctor import conflicts, etcd_exposure, files, host, network, store
+    from orchestrator.doctor._kernel import check_kernel
     from orchestrator.doctor.tunnels import check_tunnels
 
     configurations, findings = files.read_configurations(env.etc)
@@ -188,6 +197,8 @@ async def _run_checks(env: Environment, kubeconfig: Path | None, *, tunnels: boo
             if config.etcd.endpoints[0].startswith("https:") and all(each.word != Severity.FAIL for each in health):
                 yield await etcd_exposure.check_exposure(role, config.etcd, env.clock)
             yield await network.check_etcd_ports(config.etcd)
+        if kernel and isinstance(config, AgentConfig):
+            yield await check_kernel(config)
         if isinstance(config, DaemonConfig):
             async for part in _check_daemon(role, config):
                 yield part
@@ -213,7 +224,6 @@ async def _check_daemon(role: str, config: DaemonConfig) -> AsyncIterator[Iterab
     yield host.check_disk(config)
     compute = _egress.is_compute_node(config)
     if isinstance(config, NodeAgentConfig) and config.egress is not None:
-        yield _egress.check_kernel()
         yield await _egress.check_firewall(config.egress, compute=compute)
     if compute:
         yield host.check_compute_programs()

@@ -8,7 +8,6 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from dataplane.host._srv6 import KERNEL_FIX, missing_features
 from dataplane.host.networks import HostNetwork, host_networks
 from dataplane.nft.openings import Flow, Opening, fabric_traffic
 from dataplane.rtnetlink.reader import RtnetlinkReader
@@ -96,13 +95,6 @@ def _validated(fields: Mapping[str, Any]) -> Egress:
 
 def _refusal(field: str, value: object, allowed: str) -> BgplbError:
     return BgplbError(ExitCode.BAD_INPUT, str(Problem("", "", OPTIONS[field], f"value '{value}'", allowed)))
-
-
-def require_kernel() -> None:
-    """Raise BgplbError if the kernel is known to lack what egress needs."""
-    if missing := missing_features():
-        text = f"this kernel lacks {' and '.join(missing)}, which egress needs. Nothing was changed: {KERNEL_FIX}"
-        raise BgplbError(ExitCode.PREREQUISITE, text)
 
 
 def openings(egress: Egress | None, *, compute: bool, optional: bool) -> list[Opening | Flow]:

@@ -18,6 +18,7 @@ from orchestrator.daemon._network_managers import install_drop_ins
 from orchestrator.pki import crl
 from orchestrator.pki.keys import check_pair, expiry_of
 from orchestrator.site import install, local_network, preflight, systemd
+from orchestrator.site._kernel import check_agents_kernel
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd._env_file import adapt, adapted
@@ -49,6 +50,7 @@ def join_with_bundle(env: SetupEnv, file: Path, failures: HealthCheck) -> str:
 
     async def start() -> str:
         await _check_host(bundle, file)
+        await check_agents_kernel(env, bundle.roles)
         await check_version(env, bundle)
         await install_and_start(env, bundle)
         return await await_member(env, bundle) if bundle.role == "orchestrator" else ""

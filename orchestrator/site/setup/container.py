@@ -13,6 +13,7 @@ from orchestrator.client.errors import BgplbError
 from orchestrator.config.files import load
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.site import firewall
+from orchestrator.site._kernel import check_node_kernel
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.join.client import first_reachable
@@ -42,6 +43,7 @@ def joined(env: SetupEnv, options: GatewayOptions, settings: Mapping[str, object
     Yields whether any firewall rule was added. Raises BgplbError.
     """
     with expected_errors():
+        asyncio.run(check_node_kernel(env))
         try:
             with setup_lock(env):
                 tunnel_range = asyncio.run(_join(env, options, settings))

@@ -26,6 +26,7 @@ from orchestrator.daemon.container import RESET, in_container
 from orchestrator.pki._extension import longer_ca
 from orchestrator.pki.keys import new_key
 from orchestrator.site import address_plan, firewall, install, local_network, preflight, systemd
+from orchestrator.site._kernel import check_node_kernel
 from orchestrator.site.description import ControlHost
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
@@ -81,13 +82,12 @@ def join_with_token(env: SetupEnv, options: GatewayOptions, failures: HealthChec
         text = "a container joins at each start: restart it, or create it again with other options and the same volume"
         raise BgplbError(ExitCode.REFUSED, text)
     plan = asyncio.run(_plan(env, options))
-    if plan.egress is not None:
-        _fabric.require_kernel()
     if options.compute:
         preflight.check_programs(bird=False)
     else:
         preflight.check_programs()
         asyncio.run(preflight.check_wireguard())
+    asyncio.run(check_node_kernel(env, plan.egress, compute=options.compute))
     units = _COMPUTE_UNITS if options.compute else _UNITS
     unit_files = asyncio.run(systemd.missing_units((*units, systemd.RENEW_SERVICE)))
     with setup_lock(env):

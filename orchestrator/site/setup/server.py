@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import ip_address
 
+from dataplane._kernel_needs import EDGE
 from dataplane.host import atomic_file
 from dataplane.nft.openings import EGRESS_PROBES
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -15,6 +16,7 @@ from orchestrator.client.status import fetch_status
 from orchestrator.config._etcd_service import etcd_journal
 from orchestrator.config.sections import UNIT_USER
 from orchestrator.site import address_plan, install, preflight, systemd
+from orchestrator.site._kernel import check_kernel
 from orchestrator.site.backup.restore import require_finished
 from orchestrator.site.description import JOIN_PORT, ControlHost, Join
 from orchestrator.site.environment import SetupEnv
@@ -82,6 +84,8 @@ def init_server(env: SetupEnv, options: ServerOptions) -> RunningServer:
         location = addresses.requested_location(server, options.address, options.local_address)
         etcd_is_ours = (env.etc / install.RECORD_FILE).exists()  # the first run may have been interrupted
         units = asyncio.run(preflight.check_server(env, None if etcd_is_ours else server.port, server.kubernetes))
+        if etcd_is_ours:
+            asyncio.run(check_kernel(env.report, present=[EDGE]))
     with setup_lock(env):
         if not (file := env.etc / SITE_FILE).exists():
             file.parent.mkdir(exist_ok=True)
