@@ -40,6 +40,13 @@ NEEDED_FOR_VM = {
     "qemu-system-x86": "the virtual machine",
     "udev": "loading modules for devices in the virtual machine",
 }
+# For Debian 11's kernel in a VM: the test area `old-kernel`, and counting instructions.
+NEEDED_FOR_OLD_KERNEL = {
+    "gcc": "the load generator whose instructions are counted",
+    "kmod": "indexing and loading the kernel's modules",
+    "libc6-dev": "the load generator",
+    "qemu-system-x86": "the virtual machine",
+}
 # For the container tests.
 NEEDED_FOR_CONTAINERS = {"docker.io": "an engine that the tests start for themselves"}
 # For the comparison benchmark; keepalived runs only in the lab's namespaces.

@@ -16,6 +16,7 @@ import argparse
 import fcntl
 import hashlib
 import json
+import lzma
 import os
 import re
 import shlex
@@ -31,7 +32,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 
 from debian_archive import CODENAMES, HOST_ARCH, DebianArchive, debian_mirror, unpacked_command
 from environment import VENV
-from packages import NEEDED_FOR_KERNEL, install_packages, missing_packages
+from packages import NEEDED_FOR_KERNEL, NEEDED_FOR_OLD_KERNEL, install_packages, missing_packages
 from steps import SetupError, run_logged, say
 
 HERE = Path(__file__).resolve().parent
@@ -93,6 +94,7 @@ PROGRAMS = {
         Program("etcd", "etcd", "go.etcd.io/etcd/server/v3"),
         Program("etcd35", "etcd-3.5", "go.etcd.io/etcd/server/v3"),
         Program("lab-kernel", "kernel", "linux-source"),
+        Program("old-kernel", "old-kernel", "linux-image"),
         Program("debian", "debian", "debian"),
         Program("debian11", "debian-11", "debian"),
         Program("debian13", "debian-13", "debian"),
@@ -102,9 +104,11 @@ PROGRAMS = {
     )
 }
 """All pinned programs, in the order in which tests need them."""
-ON_DEMAND = ("debian11", "debian13", "etcd", "grype")
+ON_DEMAND = ("debian11", "debian13", "etcd", "grype", "old-kernel")
 """Programs that are prepared only when named, because CI does not need them."""
 SHIPPED = ("wireguard-go", "etcd35")
+BOOT_MODULES = ("virtio_pci", "9pnet_virtio", "9p", "overlay")
+"""What the old kernel needs to mount its root. All other modules load on demand."""
 
 
 def find_go() -> str | None:
@@ -228,6 +232,41 @@ def compile_kernel(program: Program, _go: str, folder: Path) -> Path:
     return tree / "linux"
 
 
+def unpack_kernel(program: Program, _go: str, folder: Path) -> Path:
+    """Unpack a Debian kernel into `vmlinux`, `config`, `modules/VERSION`, and an `initrd` that runs `init`."""
+    if missing := missing_packages(False, NEEDED_FOR_OLD_KERNEL, base=()):
+        install_packages(missing, LOG)
+    version, failure = (
+        re.findall(r"(?m)^linux-image \d+ (\S+)", program.pins.decode())[0],
+        f"cannot make {program.name}",
+    )
+    root, early, made = folder / "root", folder / "early", folder / "made"
+    archive = DebianArchive(program.version, CACHE, folder, LOG, ("kmod", "linux-base", "initramfs-tools"), "amd64")
+    archive.unpack([f"{program.module}-{version}", "busybox-static"], root)
+    modules = root / "lib/modules" / version / "kernel"
+    for hardware in (modules / "sound", *modules.glob("drivers/*/"), *modules.glob("drivers/net/*/")):
+        if hardware.name not in ("net", "virtio", "wireguard"):
+            shutil.rmtree(hardware)
+    run_logged(["depmod", "--basedir", str(root), version], LOG, failure)
+    early.mkdir()
+    shutil.copy(root / "bin/busybox", early)
+    shutil.copy(HERE / program.folder / "init", early)
+    needed = ["modprobe", "-C", os.devnull, "-d", str(root), "-S", version, "--show-depends", "-a", *BOOT_MODULES]
+    paths = re.findall(r"(?m)^insmod (\S+)", subprocess.check_output(needed, text=True))
+    for number, path in enumerate(dict.fromkeys(paths)):
+        shutil.copy(path, early / f"{number:02}.ko")
+    made.mkdir()
+    names = "\n".join(path.name for path in early.iterdir()).encode()
+    pack = [str(early / "busybox"), "cpio", "-o", "-H", "newc"]
+    (made / "initrd").write_bytes(subprocess.run(pack, input=names, cwd=early, capture_output=True, check=True).stdout)
+    (root / "lib/modules").rename(made / "modules")
+    (root / f"boot/config-{version}").rename(made / "config")
+    # Emulated, the kernel would take longer to decompress itself than to boot.
+    image = (root / f"boot/vmlinuz-{version}").read_bytes()
+    (made / "vmlinux").write_bytes(lzma.LZMADecompressor().decompress(image[image.index(b"\xfd7zXZ\0\0") :]))
+    return made
+
+
 def unpack_nft(program: Program, _go: str, folder: Path) -> Path:
     """Unpack a Debian release's nft with its libraries and iptables' extensions, and add a script that runs it."""
     root = folder / "root"
@@ -264,6 +303,8 @@ def _recipe(program: Program) -> Callable[[Program, str, Path], Path]:
     """Select the function that downloads or builds the program."""
     if program.folder == "kernel":
         return compile_kernel
+    if program.module == "linux-image":
+        return unpack_kernel
     if program.name in SHIPPED:
         return build_shipped_program
     if program.module == "debian":

@@ -10,7 +10,18 @@ from typing import Annotated
 
 import typer
 from bgplb_lab import demo, report, usermode
-from bgplb_lab.benchmarks import leadership, loaded, pods, rivals_bench, scale, soak, stability, sync_cost, throughput
+from bgplb_lab.benchmarks import (
+    _instructions,
+    leadership,
+    loaded,
+    pods,
+    rivals_bench,
+    scale,
+    soak,
+    stability,
+    sync_cost,
+    throughput,
+)
 from bgplb_lab.conditions import WAN, Preset
 from bgplb_lab.egress import bench as egress_bench
 from bgplb_lab.egress import demo as egress_demo
@@ -338,6 +349,7 @@ def rivals(
 
 app.command("soak")(lab_errors()(soak.command))
 app.command("throughput")(throughput.command)
+app.command("instructions")(_instructions.command)
 app.command("loaded")(loaded.command)
 app.command("conntrack")(sync_cost.command)
 

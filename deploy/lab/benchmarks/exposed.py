@@ -3,7 +3,7 @@
 from dataclasses import replace
 from ipaddress import IPv4Address
 
-from bgplb_lab import demo, home, standard
+from bgplb_lab import _home_commands, demo, home, standard
 from bgplb_lab.benchmarks import plain_tunnel, traffic
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab
@@ -36,12 +36,7 @@ def _denied(count: int) -> list[str]:
 
 def expose_servers(lab: Lab, deny_ranges: int = 0) -> None:
     """Run `bgplb expose` for the servers' ports, with a deny list of that length, and wait until the status is OK."""
-
-    def bgplb(host: str, *args: str) -> None:
-        lab.run_on(host, lab.programs.bgplb, *args, timeout_s=2 * demo.READY_TIMEOUT_S)
-
-    wait = (lab.topology.orchestrators[0], "status", "--wait", f"{demo.READY_TIMEOUT_S:.0f}")
-    bgplb(*wait)
+    _home_commands.wait_until_ok(lab)
     denied = _denied(deny_ranges)
     list_options: tuple[str, ...] = ()
     if denied:
@@ -50,8 +45,7 @@ def expose_servers(lab: Lab, deny_ranges: int = 0) -> None:
         list_options = ("--deny-file", str(deny_file))
     # iperf3 would take a health check for a client, and refuse the real one.
     for ports, check in ((traffic.IPERF_PORTS, "none"), (traffic.FLOW_PORTS, "every-port")):
-        options = ("--to", SERVER, "--check", check, "--manifests", str(lab.disk_folder / "manifests"))
-        bgplb(demo.EDGE, "expose", f"{ports[0]}-{ports[-1]}/tcp", *options, *list_options)
-    bgplb(*wait)
+        _home_commands.expose(lab, f"{ports[0]}-{ports[-1]}/tcp", "--to", SERVER, "--check", check, *list_options)
+    _home_commands.wait_until_ok(lab)
     if denied and denied[-1] not in lab.run_on(demo.EDGE, "nft", "list", "ruleset"):
         raise LabError(f"{demo.EDGE} has not loaded the deny list")
