@@ -14,7 +14,7 @@ USUAL_MODULES = "nft_chain_nat nft_counter nft_ct nft_fib_inet nft_limit nft_mas
 
 def main(program: str, rounds: str, address: str, tcp_port: str, udp_port: str, *folders: str) -> None:
     """Build all sites, and let them take turns with the compiled `guest/workload.c`."""
-    subprocess.run(["modprobe", "--all", *USUAL_MODULES.split()], check=True)
+    subprocess.run(["/sbin/modprobe", "--all", *USUAL_MODULES.split()], check=True)
     networks = {Path(folder).name: Network(Path(folder)) for folder in folders}
     for network in networks.values():
         network.build()
