@@ -22,6 +22,7 @@ from dataplane.host.namespace import in_namespace
 from dataplane.host.socket_filter import ALL, IS, LOAD_1, LOAD_2, LOAD_4, NOTHING, RETURN, Instruction
 from dataplane.model import Route, Rule
 from dataplane.nft import inventory, program
+from dataplane.nft._owned import OwnedTable
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink import _diversion
 from dataplane.rtnetlink.link_requests import _set_ipv4_forwarding
@@ -30,7 +31,6 @@ from dataplane.rtnetlink.transport import NetlinkSocket, kernel_error
 from fsm._numbers import NftTable, Priority, RouteTable, RulePriority
 
 TABLE = f"netdev {NftTable.FRAGMENTS}"
-_GETRULE = 10 << 8 | 7
 _DONT_FRAGMENT = 0x4000
 _GREATER = 0x25
 _IP_LENGTH, _IP_ID_AND_FLAGS, _IP_PROTOCOL, _MARK = 2, 4, 9, 0xFFFF_F014
@@ -95,6 +95,7 @@ class Fragmenter:
         self._namespace = namespace
         self._installed: tuple[TunnelLimit, str] | None = None
         self._is_clean = False
+        self._host_table, self._responder_table = OwnedTable(TABLE, namespace), OwnedTable(TABLE, responder.name)
 
     async def ensure(self, limit: TunnelLimit | None) -> None:
         """Install or repair the detour, or remove it if `limit` is None. Raises DataplaneError."""
@@ -118,14 +119,14 @@ class Fragmenter:
         responder = _index(self._responder.host_device, self._namespace)
         table = host_table(limit, self._responder, tunnel, responder)
         await self._route(limit.mtu)
-        has_rules = len(inventory._objects(_GETRULE, TABLE, self._namespace)) == table.count("add rule")
+        has_rules = await self._host_table.is_applied() and await self._responder_table.is_applied()
         if self._installed == (limit, table) and has_rules and _diversion.has_filter(sock, tunnel):
             return
         for index in _diversion.interfaces(sock) - {tunnel}:
             _diversion.remove(sock, index)
         self._set_forwarding(enabled=True)
-        await program.load(TABLE, responder_table(self._responder), self._responder.name)
-        await program.load(TABLE, table, self._namespace)
+        await self._responder_table.ensure(responder_table(self._responder))
+        await self._host_table.ensure(table)
         _diversion.divert(sock, tunnel, _selector(limit), responder)
         self._installed = (limit, table)
 
@@ -133,8 +134,8 @@ class Fragmenter:
         self._installed = None
         for index in _diversion.interfaces(sock):
             _diversion.remove(sock, index)
-        remove_table(self._namespace)
-        remove_table(self._responder.name)
+        await self._host_table.remove()
+        await self._responder_table.remove()
         self._set_forwarding(enabled=False)
         await self._route(None)
 

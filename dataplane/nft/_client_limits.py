@@ -5,17 +5,14 @@ change of the rules, and a restart of the agent.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import closing
 from hashlib import sha256
 from typing import NamedTuple
 
 from dataplane.conntrack._census import client_name
-from dataplane.nft import program
+from dataplane.nft import _netlink
+from dataplane.nft._owned import OwnedTable, RulesRefused
 from dataplane.nft.clients import expiring_elements
-from dataplane.nft.inventory import _objects
 from dataplane.nft.matches import family
-from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
-from dataplane.rtnetlink.wire import attributes
 from fsm._budgets import OTHERS, OUTBOUND, Holder
 from fsm._numbers import NftTable, Priority
 from fsm.records.forwarding import PortMapping, format_ports
@@ -29,8 +26,6 @@ _BACK_OFF, _BACK_OFF_ABOVE = "100ms", 1000
 """Counting walks all of a client's connections, so one at a high limit is refused without a count for this long."""
 _UNITS = {1: "second", 60: "minute", 3600: "hour"}
 _CLIENT = {4: "ip saddr", 6: "ip6 saddr & ffff:ffff:ffff:ffff::"}
-_GETRULE, _GETSET, _GETOBJ = (10 << 8 | kind for kind in (7, 10, 19))
-_NAME, _OBJ_DATA, _PACKETS = 2, 4, 2
 
 
 class Rules(NamedTuple):
@@ -127,23 +122,25 @@ class ClientLimits:
         self._tunnels = tunnels
         self._namespace = namespace
         self._rules = Rules()
-        self._lines: list[str] | None = None
+        self._table = OwnedTable(TABLE, namespace)
         self._counts: dict[str, int] = {}
 
     async def ensure(self, rules: Rules, exempt: Collection[str] = (), *, renew: bool = False) -> None:
         """Install `rules` for all but the `exempt` sources. With `renew`, unchanged allowances start again too."""
-        lines = [*self._first_rules(exempt), *rules.lines] if rules.lines else []
-        is_same = lines == self._lines and not (renew and lines)
-        if is_same and (not lines or len(_objects(_GETRULE, TABLE, self._namespace)) == len(lines)):
+        script = self._script(rules, exempt) if rules.lines else None
+        # A restored copy counts connections that are long gone, and may define a set differently.
+        keep = () if await self._table.has_drifted() else {*rules.sets, *rules.counters}
+        if script is not None and renew:
+            await self._table.load(script, keep=keep)
+        elif not await self._table.ensure(script, keep=keep):
             return
-        counts = self._read_counters()
-        sets = {each[_NAME].rstrip(b"\0").decode() for each in _objects(_GETSET, TABLE, self._namespace)}
-        if lines or counts:
-            script = self._script(rules, lines, sets, counts) if lines else program.removal(TABLE)
-            await program.load(TABLE, script, self._namespace, deadline_s=30.0)
-        self._counts = {name: self._counts.get(name, count) for name, count in counts.items() if name in rules.counters}
+        counts = self._read_counters() if rules.counters else {}
+        self._counts = {name: min(self._counts.get(name, count), count) for name, count in counts.items()}
         self._rules = rules
-        self._lines = lines
+
+    async def refusal_of(self, rules: Rules, exempt: Collection[str] = ()) -> RulesRefused | None:
+        """Return why `ensure` would be refused, if it would."""
+        return await self._table.refusal_of(self._script(rules, exempt), keep=())
 
     def _first_rules(self, exempt: Collection[str]) -> Iterator[str]:
         yield "new ct status confirmed accept"
@@ -154,20 +151,15 @@ class ClientLimits:
             for address in sorted(exempt):
                 yield f"new {'ip6' if ':' in address else 'ip'} saddr {address} accept"
 
-    def _script(self, rules: Rules, lines: Sequence[str], sets: set[str], counters: Collection[str]) -> str:
+    def _script(self, rules: Rules, exempt: Collection[str]) -> str:
         priority = Priority.GATEWAY_BUDGETS if self._tunnels else Priority.CLIENT_LIMITS
         script = [
-            f"add table {TABLE}",
             f"add chain {TABLE} new {{ type filter hook prerouting priority {priority}; }}",
-            f"flush table {TABLE}",
-            *(f"delete set {TABLE} {name}" for name in sets - rules.sets.keys()),
-            *(f"add set {TABLE} {name} {{ {body}; }}" for name, body in rules.sets.items() if name not in sets),
+            *(f"add set {TABLE} {name} {{ {body}; }}" for name, body in rules.sets.items()),
+            *(f"add {kind} {TABLE} {name}" for name in rules.counters for kind in ("chain", "counter")),
+            *(f"add rule {TABLE} {line}" for line in (*self._first_rules(exempt), *rules.lines)),
         ]
-        for name in {*counters, *rules.counters}:
-            script += [f"add {kind} {TABLE} {name}" for kind in ("chain", "counter")]
-            if name not in rules.counters:
-                script += [f"delete {kind} {TABLE} {name}" for kind in ("chain", "counter")]
-        return "\n".join([*script, *(f"add rule {TABLE} {line}" for line in lines), ""])
+        return "\n".join([*script, ""])
 
     def refusals(self) -> dict[Holder, int]:
         """Return the packets that each holder has lost since the last call."""
@@ -182,12 +174,10 @@ class ClientLimits:
     def over_limit(self, pool: str) -> list[str]:
         """Return the clients that a limit of the pool has refused in the last `NAMED_S`, the latest first."""
         names = [f"{name}_over" for name, holder in self._rules.counters.items() if holder == (pool, "")]
-        with closing(NetlinkSocket(NETLINK_NETFILTER, self._namespace)) as sock:
+        with _netlink.connect(self._namespace) as sock:
             found = [each for name in names for each in expiring_elements(sock, NftTable.CLIENTS, name)]
         return list(dict.fromkeys(client_name(key) for key, _ in sorted(found, key=lambda each: -each[1])))
 
     def _read_counters(self) -> dict[str, int]:
-        return {
-            each[_NAME].rstrip(b"\0").decode(): int.from_bytes(dict(attributes(each[_OBJ_DATA], 0))[_PACKETS])
-            for each in _objects(_GETOBJ, TABLE, self._namespace)
-        }
+        with _netlink.connect(self._namespace) as sock:
+            return _netlink.counters(sock, TABLE)

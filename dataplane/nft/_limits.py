@@ -7,13 +7,14 @@ A new rule does not know the connections that are already open, as after `nft fl
 allows that many fewer, and is renewed with a fresh count until they are few.
 """
 
-import json
+import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import NamedTuple
 
-from dataplane.errors import KernelRefused
-from dataplane.nft import program
+from dataplane.nft import _netlink, program
+from dataplane.nft._netlink import Attr, Message
+from dataplane.nft._owned import Content, OwnedTable
 from fsm._numbers import NftTable, Priority
 
 TABLE = f"inet {NftTable.LIMITS}"
@@ -41,10 +42,12 @@ class ConnectionLimits:
 
     def __init__(self, device: str, namespace: str | None = None) -> None:
         self._device, self._namespace = device, namespace
+        self._table = OwnedTable(TABLE, namespace)
+        self._is_new = True
 
     async def remove(self) -> None:
         """Delete the table, if it exists."""
-        await program.load(TABLE, program.removal(TABLE), self._namespace)
+        await self._table.remove()
 
     async def ensure(
         self, limits: Collection[Limit], count_open: Callable[[], Awaitable[Mapping[int, int]]]
@@ -77,7 +80,7 @@ class ConnectionLimits:
                 f"add element {TABLE} chains {{ {zone} : goto {chain} }}",
             ]
         if lines:
-            await program.load(TABLE, "\n".join([*lines, ""]), self._namespace, deadline_s=30.0)
+            await (self._table.load if drops is None else self._table.change)("\n".join([*lines, ""]))
         return {limit: by_name.get(limit.name, 0) for limit in limits}
 
     def _new_table(self) -> list[str]:
@@ -93,22 +96,24 @@ class ConnectionLimits:
 
     async def _read(self) -> dict[str, int] | None:
         """Return the dropped packets by tenant's chain; None if the table is missing or damaged."""
-        try:
-            listing = await program.list_object("table", TABLE, namespace=self._namespace, deadline_s=30.0)
-        except KernelRefused as error:
-            if isinstance(error, program.UnreadableTable) or "No such file or directory" in str(error):
-                return None
-            raise
-        objects = json.loads(listing)["nftables"]
-        chains = {item["chain"]["name"] for item in objects if "chain" in item} - {_HOOK}
-        rules = [item["rule"] for item in objects if "rule" in item]
-        mapped = {
-            x["goto"]["target"] for item in objects for _, x in item.get("map", {}).get("elem", ()) if "goto" in x
-        }
-        expected = dict.fromkeys(chains, _RULES_PER_TENANT) | {_HOOK: 1}
-        if mapped != chains or Counter(rule["chain"] for rule in rules) != expected:
-            return None
-        drops = dict.fromkeys(chains, 0)
-        for rule in (each for each in rules if each["chain"] != _HOOK):
-            drops[rule["chain"]] += sum(part["counter"]["packets"] for part in rule["expr"] if "counter" in part)
+        content = await self._table.read()
+        if self._is_new and _is_complete(content):  # the counts of an earlier process go on
+            self._table.adopt(content)
+        self._is_new = False
+        return await asyncio.to_thread(self._read_drops) if content.exists and await self._table.is_applied() else None
+
+    def _read_drops(self) -> dict[str, int]:
+        drops: dict[str, int] = {}
+        with _netlink.connect(self._namespace) as sock:
+            for rule in _netlink.objects(sock, Message.GET_RULE, TABLE):
+                if (chain := _netlink.text(rule[Attr.RULE_CHAIN])) != _HOOK:
+                    drops[chain] = drops.get(chain, 0) + _netlink.counted_packets(rule)
         return drops
+
+
+def _is_complete(content: Content) -> bool:
+    """Whether every tenant's chain, whose name says what its rules are, has all of them and is in the map."""
+    chains = set(content.chains) - {_HOOK}
+    expected = dict.fromkeys(chains, _RULES_PER_TENANT) | {_HOOK: 1}
+    is_mapped = len(content.elements.get("chains", ())) == len(chains)
+    return is_mapped and not content.is_dormant and Counter(content.rules) == expected

@@ -3,14 +3,11 @@
 import errno
 
 from dataplane.errors import KernelRefused
+from dataplane.nft import _netlink
+from dataplane.nft._netlink import Attr, Message
 from dataplane.nft.listing import Chain
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.rtnetlink.wire import attribute
-
-_GETSETELEM = 10 << 8 | 13
-_TABLE, _SET, _ELEMENTS = 1, 2, 3
-_ELEMENT = _KEY = _VALUE = 1
-_FAMILIES = {"inet": 1, "ip": 2, "ip6": 10}
 
 
 class SetMembers:
@@ -38,10 +35,10 @@ class SetMembers:
         self._socket.close()
 
     def ask(self, family: str, table: str, name: str, key: bytes) -> bool | None:
-        element = attribute(_ELEMENT, attribute(_KEY, attribute(_VALUE, key)))
-        fields = {_TABLE: f"{table}\0".encode(), _SET: f"{name}\0".encode(), _ELEMENTS: element}
+        element = attribute(Attr.LIST_ELEMENT, _netlink.key_attribute(key))
+        fields = {Attr.LIST_SET: _netlink.string(name), Attr.LIST_ELEMENTS: element}
         try:
-            self._socket.ask(_GETSETELEM, bytes([_FAMILIES[family], 0, 0, 0]), fields)
+            _netlink.ask(self._socket, Message.GET_ELEMENTS, f"{family} {table}", fields)
         except KernelRefused as error:
             return False if error.errno == errno.ENOENT else None
         return True

@@ -39,13 +39,16 @@ def removal(table: str) -> str:
     return f"add table {table}\ndelete table {table}\n"
 
 
-async def load(table: str, script: str, namespace: str | None = None, deadline_s: float = 5.0) -> None:
-    """Run `script`, which is text or JSON and changes only `table`, as one transaction."""
+async def load(
+    table: str, script: str, namespace: str | None = None, deadline_s: float = 5.0, *, check: bool = False
+) -> None:
+    """Run `script`, which is text or JSON and changes only `table`, as one transaction. With `check`, only try it."""
     is_json = script.startswith("{")
-    nft = partial(run, "nft", *(["-j"] if is_json else []), namespace=namespace, deadline_s=deadline_s)
+    options = [*(["-j"] if is_json else []), *(["--check"] if check else [])]
+    nft = partial(run, "nft", *options, namespace=namespace, deadline_s=deadline_s)
 
     async def confined(unreadable: set[str]) -> str:
-        if table in unreadable and not _OWN_TABLE.fullmatch(table):
+        if table in unreadable and (check or not _OWN_TABLE.fullmatch(table)):
             raise UnreadableTable(table)
         if table in unreadable or script == removal(table):
             await asyncio.to_thread(inventory.delete, table, namespace)

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from dataplane.nft import inventory, program
+from dataplane.nft._owned import OwnedTable
 from fsm._numbers import NftTable, Priority
 
 TABLE = NftTable.DRILL
@@ -23,15 +24,15 @@ def ruleset(devices: Sequence[str], duration_ms: int) -> str:
 
 async def block(devices: Sequence[str], duration_ms: int) -> None:
     """Drop all traffic on these interfaces for `duration_ms`. Returns immediately. Raises DataplaneError."""
-    await program.load(f"inet {TABLE}", ruleset(devices, duration_ms))
+    await OwnedTable(f"inet {TABLE}").load(ruleset(devices, duration_ms))
 
 
 async def unblock() -> None:
     """End a failover drill's traffic block by deleting its nft table, if it exists. Raises DataplaneError."""
-    await program.load(f"inet {TABLE}", _DELETE_TABLE)
+    await OwnedTable(f"inet {TABLE}").remove()
 
 
 async def remove_incompatible(namespace: str | None = None) -> None:
     """Delete the table if an interrupted drill of release 0.4.0 or older left one that crashes an older nft."""
     if f"inet {TABLE}" in inventory.incompatible_tables(namespace):
-        await program.load(f"inet {TABLE}", _DELETE_TABLE, namespace)
+        await OwnedTable(f"inet {TABLE}", namespace).remove()

@@ -4,15 +4,13 @@ It runs the nft program: no call is on the failover path, and libnftables is GPL
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, cast
+from collections.abc import Callable
 
-from dataplane.errors import KernelError, KernelRefused
+from dataplane.errors import KernelRefused
 from dataplane.nft import named_maps, program
+from dataplane.nft._owned import OwnedTable, RulesRefused
 from dataplane.nft.foreign import ForeignRule, MarkUsage, find_conflicts
 from dataplane.nft.rules import FAMILY, TABLE, normalise, ruleset_of, transaction
-
-_T = TypeVar("_T")
 
 
 class Nft:
@@ -25,14 +23,15 @@ class Nft:
         table: str = TABLE,
         generation: Callable[[], bytes] | None = None,
     ) -> None:
-        """`generation` returns the kernel's ID of the whole ruleset. While that stays, nothing is listed again."""
+        """`generation` returns the kernel's ID of the whole ruleset. While that stays, `conflicts` lists nothing."""
         self._generation = generation
-        self._cache: dict[str, tuple[object, Any]] = {}
+        self._conflicts: tuple[object, tuple[ForeignRule, ...]] = None, ()
         self._table, self._qualified = table, f"{FAMILY} {table}"
         self._has_typeof = False
         self._namespace = namespace
         self._deadline_s = deadline_s
-        self._applied_by_listing: dict[str, str] = {}
+        self._owned = OwnedTable(self._qualified, namespace, deadline_s=deadline_s)
+        self._ruleset: str | None = None
         self._lock = asyncio.Lock()
 
     async def read(self) -> str | None:
@@ -41,37 +40,46 @@ class Nft:
         If it is unchanged since `apply`, the applied ruleset is returned, even if this nft version lists it
         differently.
         """
+        if await self._owned.is_applied():
+            return self._ruleset
         try:
-            normalised = await self._cached(self._list)
+            return await self._list() if (await self._owned.read()).exists else None
         except program.UnreadableTable:  # left by an earlier release with a newer nft
             return ruleset_of((), ())
         except KernelRefused as error:
             if "No such file or directory" in str(error):
                 return None
             raise
-        return self._applied_by_listing.get(normalised, normalised)
 
     async def apply(self, ruleset: str | None) -> None:
         """Replace the table with `ruleset` (see :mod:`dataplane.nft.rules`) in one transaction; None deletes it.
 
         Raises KernelRefused with nft's message if it is rejected. The old table then stays.
         """
-        if ruleset is None:
-            await program.load(self._qualified, program.removal(self._qualified), self._namespace, self._deadline_s)
-            return
-        commands = transaction(named_maps.named(ruleset) if await self._needs_named_maps(ruleset) else ruleset)
-        await program.load(self._qualified, self._renamed(commands), self._namespace, self._deadline_s)
-        self._applied_by_listing = {await self._list(): ruleset}
+        await (self._owned.remove() if ruleset is None else self._owned.load(await self._script(ruleset)))
+        self._ruleset = ruleset
 
     async def ensure(self, ruleset: str | None) -> bool:
         """Apply `ruleset` if the table differs from it, and return whether it did."""
         async with self._lock:
-            if await self.read() == ruleset:
+            if await self._is_in_force(ruleset):
                 return False
             await self.apply(ruleset)
-            if await self.read() != ruleset:
-                raise KernelError(f"table {FAMILY} {self._table} was changed by another program during the update")
             return True
+
+    async def _is_in_force(self, ruleset: str | None) -> bool:
+        """An earlier process may have written the table. That is found out once, from nft's listing."""
+        content = await self._owned.read()
+        if ruleset is None:
+            return not content.exists
+        if self._ruleset is None and not content.is_dormant and await self.read() == ruleset:
+            self._owned.adopt(content)
+            self._ruleset = ruleset
+        return ruleset == self._ruleset and await self._owned.is_applied()
+
+    async def refusal_of(self, ruleset: str) -> RulesRefused | None:
+        """Return why `apply` would be refused, if it would. Nothing is changed."""
+        return await self._owned.refusal_of(await self._script(ruleset))
 
     def ruleset_id(self) -> bytes | None:
         """Return a value that changes with every transaction on any table, or None if that is unknown."""
@@ -79,20 +87,14 @@ class Nft:
 
     async def conflicts(self, ours: MarkUsage) -> tuple[ForeignRule, ...]:
         """Return the foreign rules that conflict with our marks. Expensive: it lists the whole ruleset."""
-        return await self._cached(self._conflicts, ours)
+        inputs = self.ruleset_id(), ours  # first, so that a change during the listing is not missed
+        if inputs[0] is None or inputs != self._conflicts[0]:
+            listing = await program.list_ruleset(self._namespace, self._deadline_s, as_json=True)
+            self._conflicts = inputs, find_conflicts(listing, ours)
+        return self._conflicts[1]
 
-    async def _conflicts(self, ours: MarkUsage) -> tuple[ForeignRule, ...]:
-        return find_conflicts(await program.list_ruleset(self._namespace, self._deadline_s, as_json=True), ours)
-
-    async def _cached(self, read: Callable[..., Awaitable[_T]], *arguments: object) -> _T:
-        if self._generation is None:
-            return await read(*arguments)
-        inputs = self._generation(), arguments  # first, so that a change during the read is not missed
-        if (entry := self._cache.get(read.__name__)) is None or entry[0] != inputs:
-            entry = self._cache[read.__name__] = inputs, await read(*arguments)
-        return cast(_T, entry[1])
-
-    def _renamed(self, commands: str) -> str:
+    async def _script(self, ruleset: str) -> str:
+        commands = transaction(named_maps.named(ruleset) if await self._needs_named_maps(ruleset) else ruleset)
         for key in ("table", "name") if self._table != TABLE else ():
             commands = commands.replace(f'"{key}": "{TABLE}"', f'"{key}": "{self._table}"')
         return commands

@@ -16,6 +16,7 @@ from pathlib import Path
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import in_namespace
 from dataplane.model import KernelState
+from dataplane.nft._netlink import Attr, Message
 from dataplane.probe.service import run_check
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.rtnetlink.wire import DUMP
@@ -35,8 +36,6 @@ LIVENESS = HealthCheck("127.0.0.1", 10256, "/livez")
 _LIVENESS_TIMEOUT_S = 2.0
 
 _FAMILIES = {Feature.IPV4: socket.AF_INET, Feature.IPV6: socket.AF_INET6}
-_GETCHAIN, _CHAIN_TABLE, _CHAIN_NAME = 10 << 8 | 4, 1, 3
-_GETRULE, _RULE_TABLE, _RULE_CHAIN = 10 << 8 | 7, 1, 2
 _LEGACY = {
     socket.AF_INET: (socket.IPPROTO_IP, "ip_tables_names"),
     socket.AF_INET6: (socket.IPPROTO_IPV6, "ip6_tables_names"),
@@ -71,8 +70,8 @@ class KubeProxy:
     def _has_rules(self, netlink: NetlinkSocket, family: socket.AddressFamily, ipvs: bool) -> bool:
         if any(_has_chain(netlink, family, *chain) for chain in _CHAINS):
             return True
-        masquerading = {_RULE_TABLE: b"nat\0", _RULE_CHAIN: _IPVS_CHAIN}
-        if ipvs and netlink.ask(_GETRULE, bytes((family, 0, 0, 0)), masquerading, DUMP):
+        masquerading = {Attr.TABLE: b"nat\0", Attr.RULE_CHAIN: _IPVS_CHAIN}
+        if ipvs and netlink.ask(Message.GET_RULE, bytes((family, 0, 0, 0)), masquerading, DUMP):
             return True
         try:
             return self._in_legacy_table(family, _IPVS_COMMENT if ipvs else _IPTABLES_CHAIN)
@@ -100,7 +99,7 @@ class KubeProxy:
 
 def _has_chain(netlink: NetlinkSocket, family: int, table: bytes, chain: bytes) -> bool:
     try:
-        netlink.ask(_GETCHAIN, bytes((family, 0, 0, 0)), {_CHAIN_TABLE: table, _CHAIN_NAME: chain})
+        netlink.ask(Message.GET_CHAIN, bytes((family, 0, 0, 0)), {Attr.TABLE: table, Attr.CHAIN_NAME: chain})
     except KernelRefused as error:
         if error.errno != errno.ENOENT:
             raise

@@ -16,7 +16,9 @@ from dataplane.errors import KernelRefused
 from dataplane.host import socket_filter
 from dataplane.host.namespace import in_namespace
 from dataplane.model import ADDRESS_HOLDER, ALIAS_PREFIX, ROUTE_PROTOCOL, TABLE_MAIN
-from dataplane.nft.rules import TABLE
+from dataplane.nft import _netlink
+from dataplane.nft._owned import owned_tables
+from dataplane.nft.rules import FAMILY, TABLE
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, Subscription, open_socket
 from dataplane.rtnetlink.wire import (
     IFADDRMSG,
@@ -61,13 +63,7 @@ _FILTER = (
     (socket_filter.RETURN, 0, 0, socket_filter.ALL),
 )
 
-_NFT_GROUP = 7
-"""NFNLGRP_NFTABLES (linux/netfilter/nfnetlink.h)."""
-_NFT_NEWTABLE, _NFT_NEWGEN = 10 << 8 | 0, 10 << 8 | 15
-_NFTA_GEN_PROC_PID, _NFTA_GEN_PROC_NAME = 2, 3
-_NFGENMSG_BYTES = 4
-_OUR_TABLE = struct.pack("=H", 1) + TABLE.encode() + b"\0"
-"""The table name attribute, which comes first in every nftables event about our table and its contents."""
+_MAIN_TABLE = f"{FAMILY} {TABLE}"
 
 
 @dataclass(frozen=True)
@@ -85,17 +81,16 @@ class RemovalMonitor:
         self._prefix, self._namespace = (interface_prefix, ADDRESS_HOLDER.name), namespace
         self._on_removal: Callable[[Removal], None] = lambda removal: None
         self._subscriptions: list[Subscription] = []
-        self._nft_changes: set[int] = set()
-        """The message types seen for our table in the current nftables transaction."""
+        self._transactions = _netlink.Transactions(TABLE)
 
     def start(self, on_removal: Callable[[Removal], None]) -> None:
         """Call `on_removal` from the event loop for each removal. It must not block or raise.
 
-        Our own removals are reported too, except for replacing the nft table. Raises KernelRefused.
+        Our own removals are reported too, except those in nft tables. Raises KernelRefused.
         """
         self._on_removal = on_removal
         self._listen(socket.NETLINK_ROUTE, _ROUTE_GROUPS, self._handle_route)
-        self._listen(NETLINK_NETFILTER, (_NFT_GROUP,), self._handle_nft)
+        self._listen(NETLINK_NETFILTER, (_netlink.EVENT_GROUP,), self._handle_nft)
 
     def close(self) -> None:
         while self._subscriptions:
@@ -146,20 +141,12 @@ class RemovalMonitor:
         return ""
 
     def _handle_nft(self, data: bytes) -> None:
-        """Process nftables events, reporting a removal if a transaction changed bgplb's table without recreating it.
-
-        A transaction spans several datagrams and ends with a NEWGEN message, which names the process responsible.
-        """
-        if _OUR_TABLE not in data and not self._nft_changes:
-            return  # other tables change constantly
-        for kind, _flags, _sequence, body in frames(data):
-            if body.startswith(_OUR_TABLE, _NFGENMSG_BYTES + 2):
-                self._nft_changes.add(kind)
-            elif kind == _NFT_NEWGEN and self._nft_changes:
-                # A transaction that recreates the table is ours, or indistinguishable from ours.
-                renewed, self._nft_changes = _NFT_NEWTABLE in self._nft_changes, set()
-                if not renewed:
-                    self._on_removal(Removal("an nftables rule", _author(body)))
+        """Report each transaction of another program on the main table, or on one that this process owns."""
+        for transaction in self._transactions.feed(data):
+            owners = [table for table in owned_tables(self._namespace) if table.name in transaction.changes]
+            watched = {_MAIN_TABLE, *(table.name for table in owners)}.intersection(transaction.changes)
+            if watched - {table.name for table in owners if table.has_caused(transaction)}:
+                self._on_removal(Removal("an nftables rule", transaction.author))
 
 
 def _is_needed(rule: bytes) -> bool:
@@ -180,12 +167,3 @@ def _program(message: bytes) -> str:
     with suppress(OSError):
         return f"{Path(f'/proc/{port}/comm').read_text().strip()} (process {port})"
     return ""
-
-
-def _author(generation: bytes) -> str:
-    """Name the process that committed an nftables transaction, from its NEWGEN message."""
-    attrs = dict(attributes(generation, _NFGENMSG_BYTES))
-    name, number = attrs.get(_NFTA_GEN_PROC_NAME), attrs.get(_NFTA_GEN_PROC_PID)
-    if name is None or number is None:
-        return ""
-    return f"{name.rstrip(bytes(1)).decode(errors='replace')} (process {struct.unpack('>I', number)[0]})"

@@ -11,7 +11,7 @@ from dataplane.diff import diff
 from dataplane.host.sysctl import forwarding_at_boot
 from dataplane.kernel import LinuxKernel
 from dataplane.model import TABLE_MAIN, KernelState
-from dataplane.nft import program
+from dataplane.nft._owned import OwnedTable
 from dataplane.nft.table import Nft
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
@@ -84,7 +84,7 @@ async def _clean(
             await remove_egress(egress, kernel.netlink)
         ensure_proxies(set())
         for table in (f"inet {name}" for name in NFT_TABLES if name not in (NftTable.WORKER_PODS, NftTable.FRAGMENTS)):
-            await program.load(table, program.removal(table))
+            await OwnedTable(table).remove()
         _fragmenter.remove_table()
         routes_others = any(link.kind in _ROUTED_KINDS for link in (await kernel.netlink.read(())).links)
         if kept := kernel.sysctls.keep_forwarding((4, 6) if routes_others else forwarding_at_boot()):

@@ -118,6 +118,7 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
         for ruleset in rulesets(stem, bits):
             assert ruleset
             await Nft(namespace, table=table).apply(ruleset)
+            assert await Nft(namespace, table=table).read()
             yield table
     for script in (
         handshakes.edge_table(PREFIX, tracked=True),
