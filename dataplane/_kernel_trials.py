@@ -40,9 +40,10 @@ CT_NETLINK = Feature(
 )
 SRV6 = Feature("SRv6", "", "CONFIG_IPV6_SEG6_LWTUNNEL", "egress")
 REDUCED_SRV6 = Feature("SRv6's encap.red", "", "Linux 6.0", "egress", base=SRV6)
-LWTUNNEL_HOOKS = Feature("nf_hooks_lwtunnel", "", "Linux 5.15", "egress", base=SRV6)
+# These two are older than encap.red, and so are named only where a vendor has backported that alone.
+LWTUNNEL_HOOKS = Feature("nf_hooks_lwtunnel", "", "Linux 6.0", "egress", base=REDUCED_SRV6)
+VRF_DECAPSULATION = Feature("SRv6's End.DT46", "", "Linux 6.0", "egress", base=REDUCED_SRV6)
 VRF = Feature("VRF", "vrf", "CONFIG_NET_VRF", "egress")
-VRF_DECAPSULATION = Feature("SRv6's End.DT46", "", "Linux 5.14", "egress", base=SRV6)
 DUMMY = Feature("dummy interfaces", "dummy", "CONFIG_DUMMY", "egress")
 
 _ABSENT = frozenset(

@@ -191,13 +191,13 @@ async def missing(features: Iterable[Feature], namespace: str | None = None) -> 
 
 async def causes(features: Iterable[Feature], passes: Callable[[Feature], Awaitable[bool]]) -> dict[Feature, Feature]:
     """Map each feature that fails its trial to the most basic one that does. `passes` runs a trial."""
-    results: dict[Feature, bool] = {}
+    results: dict[Feature | None, bool] = {}
 
     async def cause(feature: Feature | None) -> Feature | None:
         if feature is None:
             return None
         if feature not in results:
-            results[feature] = await passes(feature)
+            results[feature] = results.get(feature.base, True) and await passes(feature)
         return None if results[feature] else await cause(feature.base) or feature
 
     return {each: found for each in features if (found := await cause(each))}

@@ -44,8 +44,9 @@ def missing_features():
     assert _run("bash", "-c", _STATE).stdout == before
     for feature, command in COMMANDS.items():
         done = _run("unshare", "--net", "sh", "-c", command)
-        failed = feature in outcome.missing or feature in outcome.untried
-        assert failed == bool(done.returncode), f"{feature.name}: {outcome.untried.get(feature)}: {done.stderr}"
+        alone = asyncio.run(kernel.try_features([feature]))
+        failed = feature in alone.missing or feature in alone.untried
+        assert failed == bool(done.returncode), f"{feature.name}: {alone.untried.get(feature)}: {done.stderr}"
     assert outcome.missing or not outcome.untried, outcome
     return sorted({each.name for each in outcome.missing.values()})
 
