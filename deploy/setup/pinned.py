@@ -85,6 +85,7 @@ PROGRAMS = {
         Program("kube-scheduler", "packages", "kubernetes-server", "bin/kube-scheduler"),
         Program("kubelet", "packages", "kubernetes-node", "bin/kubelet"),
         Program("container-runtime", "runtime", "containerd"),
+        Program("nft11", "nft-11", "nftables", "usr/sbin/nft"),
         Program("nft12", "nft-12", "nftables", "usr/sbin/nft"),
         Program("nft13", "nft-13", "nftables", "usr/sbin/nft"),
         Program("grype", "grype", "grype", "bin/grype"),
@@ -104,7 +105,7 @@ PROGRAMS = {
     )
 }
 """All pinned programs, in the order in which tests need them."""
-ON_DEMAND = ("debian11", "debian13", "etcd", "grype", "old-kernel")
+ON_DEMAND = ("debian11", "debian13", "etcd", "grype", "nft11", "old-kernel")
 """Programs that are prepared only when named, because CI does not need them."""
 SHIPPED = ("wireguard-go", "etcd35")
 BOOT_MODULES = ("virtio_pci", "9pnet_virtio", "9p", "overlay")
@@ -270,7 +271,7 @@ def unpack_kernel(program: Program, _go: str, folder: Path) -> Path:
 def unpack_nft(program: Program, _go: str, folder: Path) -> Path:
     """Unpack a Debian release's nft with its libraries and iptables' extensions, and add a script that runs it."""
     root = folder / "root"
-    DebianArchive(program.version, CACHE, folder, LOG).unpack([program.module, "iptables"], root)
+    DebianArchive(program.version, CACHE, folder, LOG, ("dpkg",)).unpack([program.module, "iptables"], root)
     command = [word.replace(str(root), str(program.path)) for word in unpacked_command(root, program.main)]
     extensions = program.path / next(root.glob("usr/lib/*-linux-gnu")).relative_to(root) / "xtables"
     script = root / Path(program.main).name

@@ -48,10 +48,12 @@ table {table} {{
 }}
 END
 """
+# These lines replace the table's closing brace, because nft 0.9.8 crashes if they are in a second block.
 _CONTAINERS = """\
-more='table {table} {{
-{containers}}}'
-echo "$more" | cat $marks - > $marks.new
+sed '$d' $marks > $marks.new
+cat >> $marks.new <<'END'
+{containers}}}
+END
 nft -c -f $marks.new && mv $marks.new $marks || echo "warning: containers can only reply with this nft or kernel." >&2
 rm -f $marks.new
 """

@@ -155,6 +155,24 @@ def test_the_script_works_with_a_new_nft_and_the_awk_of_busybox(host, busybox):
     assert reserved(host) == "53000-65535"
 
 
+@pytest.mark.system
+def test_the_nft_of_debian_11_loads_the_same_rules_also_over_earlier_ones(host):
+    assert host.install(host.inbound).returncode == 0
+    expected = host.state()
+    assert "chain published" in expected[2]
+    host.install()
+    for _ in range(2):
+        done = host.install(host.inbound, first=f"PATH={pinned('nft11')}:$PATH; nft --version")
+        assert done.returncode == 0 and "v0.9.8" in done.stdout and "warning" not in done.stderr, done
+        assert host.state() == expected
+
+
+def test_replies_are_still_marked_if_the_rules_for_containers_are_refused(host):
+    done = host.install(host.inbound, first='nft() { [ "$1" != -c ] && command nft "$@"; }')
+    assert done.returncode == 0 and "containers can only reply" in done.stderr
+    assert "meta mark set" in (rules := host.state()[2]) and "chain published" not in rules
+
+
 def reserved(host):
     return host.namespace.run("cat", "/proc/sys/net/ipv4/ip_local_reserved_ports").strip()
 
