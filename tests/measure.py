@@ -31,7 +31,7 @@ MEASUREMENTS = {
     "rivals": f"{BENCH} rivals --runs 5",
     "rivals-lan": f"{BENCH} rivals --runs 3 --profile lan",
     **{f"pools-{n}": f"{BENCH} failover --pools {n} --runs {runs}" for n, runs in ((1000, 3), (10_000, 1))},
-    **{name: f"{BENCH} {name}" for name in ("throughput", "conntrack", "idle")},
+    **{name: f"{BENCH} {name}" for name in ("throughput", "instructions", "conntrack", "idle")},
     "throughput-expose": f"{BENCH} throughput --expose",
     "throughput-list": f"{BENCH} throughput --expose --deny-ranges 50000 --no-peers",
     "loaded": f"{BENCH} loaded --runs 2",

@@ -93,6 +93,7 @@ LAB_CREATING_COMMANDS = {
     "lab bench pods": "--runs 1 --json {folder}/record.json",
     "lab bench rivals": "--runs 1 --json {folder}/record.json",
     "lab bench throughput": "--pools 1 --runs 1 --keep --json {folder}/record.json",
+    "lab bench instructions": "--runs 1 --json {folder}/record.json",
     "lab bench loaded": "--runs 1 --flow-rate 100 --bulk 10 --keep --json {folder}/record.json",
     "lab bench conntrack": "--seconds 1 --timeout 15 --entries 1000 --json {folder}/record.json",
     "lab bench soak": "--moves 2 --warm-after 1 --json {folder}/record.json",

@@ -11,7 +11,7 @@ from itertools import count
 import pytest
 import typer
 from bgplb_lab import addresses
-from bgplb_lab.benchmarks import exposed, loaded, sync_cost, throughput, traffic
+from bgplb_lab.benchmarks import _instructions, exposed, loaded, sync_cost, throughput, traffic
 from bgplb_lab.checks import Check
 from bgplb_lab.errors import MissingPrerequisite
 from bgplb_lab.probes import ProbeRun
@@ -100,6 +100,38 @@ def test_throughput_benchmark_judges_rathole_only_if_it_took_part() -> None:
     for peers, failures in (({}, 0), ({"rathole": "100"}, 1), ({"rathole": "90", "haproxy": "200"}, 0)):
         case = {"pools": 2, "figure": throughput.BULK, **throughput.compare(float, 2, paths | peers)}
         assert len(failed(throughput.rathole_checks([case]))) == failures
+
+
+def test_throughput_benchmark_judges_new_connections_by_the_hand_written_setup() -> None:
+    for by_hand, failures in (("100", []), ("102", ["connections/s, 2 pools, by hand"])):
+        result = throughput.compare(float, 2, {"pool": "96", "plain": "200", "by_hand": by_hand})
+        assert (result["ratio"], result["peers"]) == (0.48, {})
+        cases = [{"pools": 2, "figure": figure, **result} for figure in (throughput.BULK, throughput.CONNECTIONS)]
+        assert failed(throughput._by_hand_checks(cases)) == failures
+
+
+def test_instruction_benchmark_judges_each_figures_lowest_round() -> None:
+    def rounds(*rows: tuple[int, int, int]) -> list[dict[str, int]]:
+        return [dict(zip(_instructions.FIGURES, row, strict=True)) for row in rows]
+
+    counts = {"baseline": rounds((100, 1300, 50), (130, 1000, 50)), "bgplb": rounds((115, 1160, 99), (150, 1200, 99))}
+    result = _instructions.summarise("5.10", counts | {"variant": rounds((500, 5000, 500))})
+    assert result["sites"]["bgplb"]["ratios"] == {"packet": 1.15, "connection": 1.16, "segment": 1.98}
+    assert [(check["name"], check["ok"]) for check in result["checks"]] == [
+        ("small UDP packet", True),
+        ("TCP connection", False),
+    ]
+
+
+def test_instruction_benchmark_refuses_unusable_folders_before_it_starts(tmp_path) -> None:
+    for options, message in (
+        ({"save": tmp_path}, "must be a new folder"),
+        ({"save": tmp_path / "no/parent"}, "must be a new folder"),
+        ({"replay": tmp_path}, "has no site `baseline`"),
+        ({"replay": tmp_path, "save": tmp_path / "new"}, "cannot be combined"),
+    ):
+        with pytest.raises(typer.BadParameter, match=message):
+            _instructions.command(**options)
 
 
 def test_throughput_benchmarks_deny_list_keeps_its_length_and_needs_exposed_ports() -> None:

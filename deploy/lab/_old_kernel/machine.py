@@ -21,7 +21,7 @@ SHARED = Path("/run/shared")
 """Where the guest sees the folder that it shares with the host."""
 QEMU = "qemu-system-x86_64"
 MACHINE = "-accel tcg -cpu Haswell-noTSX -icount shift=0,sleep=on -smp 1 -m 1G -nodefaults -display none -no-reboot"
-KERNEL_OPTIONS = "console=ttyS0 quiet panic=-1 tsc=reliable mitigations=off cryptomgr.notests norandmaps"
+KERNEL_OPTIONS = "console=ttyS0 quiet panic=-1 tsc=reliable no_timer_check mitigations=off cryptomgr.notests norandmaps"
 
 
 def prepare(log: LogFn) -> Path:

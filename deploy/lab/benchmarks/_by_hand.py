@@ -4,16 +4,18 @@ The server translates its public ports to the gateway's tunnel address. The gate
 masquerades, and routes the clients into the tunnel. Nothing filters, counts or fails over.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from bgplb_lab import home, standard
 from bgplb_lab.addresses import TCP_PORT, UDP_PORT
+from bgplb_lab.benchmarks._tunnel_path import EDGE_END, GATEWAY_END, TunnelPath
+from bgplb_lab.topology import Topology
 
 from dataplane.wireguard.keys import PrivateKey
 from fsm.health.path_mtu import NEW_SITE_MAX_MTU
 
-SERVER_END, GATEWAY_END = "10.76.0.0", "10.76.0.1"
+PATH = TunnelPath("h", "203.0.113.73")
 SERVICE = home.ADDRESSES[home.SERVICE_HOST]
 
 
@@ -33,6 +35,12 @@ def _table(translations: Iterable[str], more: str = "") -> str:
     return (
         f"table ip by_hand {{\n  chain in {{\n    type nat hook prerouting priority -100;\n{rules}  }}\n  {more}\n}}\n"
     )
+
+
+def added_to(topology: Topology, tcp_ports: Sequence[Sequence[int]]) -> Topology:
+    """Return a home lab with this setup on hosts of its own, for these ranges of ports at `PATH.endpoint`."""
+    ports = [f"tcp dport {each[0]}-{each[-1]}" for each in tcp_ports]
+    return PATH.added_to(topology, f"{home.NETWORK}.18/24", gateway_rules(ports), server_rules(PATH.endpoint, ports))
 
 
 def save_site(folder: Path) -> None:
@@ -55,7 +63,7 @@ def save_site(folder: Path) -> None:
 
     forwarding = settings(standard.DISTRIBUTION_SYSCTLS | standard.FORWARDING_SYSCTLS)
     files = {
-        "server.ip": addresses("up0", f"{home.PUBLIC}/30", SERVER_END) + "route add default via 203.0.113.2\n",
+        "server.ip": addresses("up0", f"{home.PUBLIC}/30", EDGE_END) + "route add default via 203.0.113.2\n",
         "server.wg0.wg": tunnel(server, gateway, f"{GATEWAY_END}/32"),
         "server.nft": server_rules(home.PUBLIC, ports),
         "server.sysctl": forwarding,

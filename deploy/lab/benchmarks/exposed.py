@@ -4,7 +4,7 @@ from dataclasses import replace
 from ipaddress import IPv4Address
 
 from bgplb_lab import _home_commands, demo, home, standard
-from bgplb_lab.benchmarks import plain_tunnel, traffic
+from bgplb_lab.benchmarks import _by_hand, plain_tunnel, traffic
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import LAN, Port, Topology
@@ -20,8 +20,9 @@ table ip service {{
 
 
 def topology() -> Topology:
-    """Return the home lab with the servers, and with the plain path's gateway on its LAN."""
+    """Return the home lab with the servers, and with the baselines' gateways on its LAN."""
     site = plain_tunnel.with_plain_path(standard.topology(standard.HOME))
+    site = _by_hand.added_to(site, (traffic.IPERF_PORTS, traffic.FLOW_PORTS))
     gateway = site.machines[plain_tunnel.GATEWAY]
     ports = (gateway.ports[0], Port("lan0", LAN, (f"{home.NETWORK}.19/24",)))
     gateway = replace(gateway, ports=ports, routes=gateway.routes[:1], nft=PLAIN_NAT)

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 
 import typer
 from bgplb_lab import addresses, demo, home, report
-from bgplb_lab.benchmarks import exposed, plain_tunnel, proxies, scale, traffic
+from bgplb_lab.benchmarks import _by_hand, exposed, plain_tunnel, proxies, scale, traffic
 from bgplb_lab.benchmarks.traffic import Json
 from bgplb_lab.checks import Check
 from bgplb_lab.errors import LabError
@@ -25,6 +25,7 @@ from rich.table import Table
 TARGET = 0.95
 SYNC_TARGET = 0.85
 RATHOLE_TARGET = 1.25
+_BY_HAND = "by_hand"
 ROUND_S, CONCURRENCY = 1, 32
 BULK, CONNECTIONS, SYNCED = "bulk TCP (Mbit/s)", "connections/s", "connections/s with sync"
 TURNS, TURN_S = 4, 0.18
@@ -98,7 +99,8 @@ def compare(measure: Callable[[str], float], rounds: int, paths: Mapping[str, st
         order.reverse()
     pool, plain = rates.pop("pool"), rates.pop("plain")
     peers = {name: {"rates": theirs, **_ratios(pool, theirs)} for name, theirs in rates.items()}
-    return {"pool": pool, "plain": plain, **_ratios(pool, plain), "peers": peers}
+    by_hand = {_BY_HAND: peers.pop(_BY_HAND)} if _BY_HAND in peers else {}
+    return {"pool": pool, "plain": plain, **_ratios(pool, plain), **by_hand, "peers": peers}
 
 
 def _ratios(pool: Sequence[float], other: Sequence[float]) -> Json:
@@ -144,9 +146,12 @@ def bench_exposed(
     with demo.running_lab(lab, keep):
         exposed.expose_servers(lab, deny_ranges)
         series = _Series(lab, rounds, selected, home.PUBLIC)
+        series.add_by_hand()
         series.connect(exposed.SERVER, peers)
         series.measure((Case.BULK, Case.CONNECTIONS), 2, with_peers=True)
-    return series.document(rathole_checks(series.cases)) | {"deny_ranges": deny_ranges}
+    return series.document([*_by_hand_checks(series.cases), *rathole_checks(series.cases)]) | {
+        "deny_ranges": deny_ranges
+    }
 
 
 class _Series:
@@ -159,6 +164,11 @@ class _Series:
         self._peers: dict[str, str] = {}
         self._setup: Json = {}
         self.cases: list[Json] = []
+
+    def add_by_hand(self) -> None:
+        """Also measure the hand-written setup."""
+        _by_hand.PATH.connect(self._lab)
+        self._paths[_BY_HAND] = _by_hand.PATH.endpoint
 
     def connect(self, server: str, with_peers: bool) -> None:
         """Set up the other paths to `server`, and warm all up."""
@@ -181,6 +191,14 @@ class _Series:
 
     def document(self, results: Sequence[Check]) -> Json:
         return traffic.document("throughput", {**self._setup, "rounds": self._rounds, "cases": self.cases}, results)
+
+
+def _by_hand_checks(cases: list[Json]) -> list[Check]:
+    ratios = {_title(case): case[_BY_HAND]["ratio"] for case in cases if case["figure"] == CONNECTIONS}
+    return [
+        Check(f"{title}, by hand", ratio >= TARGET, f"{ratio:.3f} x the hand-written setup, target {TARGET}")
+        for title, ratio in ratios.items()
+    ]
 
 
 def rathole_checks(cases: list[Json]) -> list[Check]:
@@ -218,7 +236,8 @@ def table(result: Mapping[str, Any]) -> Table:
         title += f", {result['deny_ranges']:,} denied ranges"
     result_table = report.numeric_table(title, "figure", "beside", "bgplb", "other", "ratio", "95 % interval")
     for case in result["cases"]:
-        for name, other in {"plain": {**case, "rates": case["plain"]}, **case.get("peers", {})}.items():
+        by_hand = {"by hand": case[_BY_HAND]} if _BY_HAND in case else {}
+        for name, other in {"plain": {**case, "rates": case["plain"]}, **by_hand, **case.get("peers", {})}.items():
             rates = (f"{median(each):.0f}" for each in (case["pool"], other["rates"]))
             low, high = median_interval(other["ratios"])
             result_table.add_row(_title(case), name, *rates, f"{other['ratio']:.3f}", f"{low:.2f} to {high:.2f}")
@@ -246,7 +265,8 @@ def command(
     Exits with 1 if a median ratio is below 0.95, or below 0.85 with conntrack sync.
 
     rathole with its noise transport, and HAProxy over plain WireGuard, take part if they are on PATH. With --expose,
-    --pools has no effect, and the only target is 1.25 times rathole.
+    --pools has no effect, and WireGuard with a hand-written DNAT on both the server and the gateway takes part too.
+    The targets are then 0.95 times its new connections, and 1.25 times rathole.
 
     \b
     Examples:

@@ -8,7 +8,7 @@ IMPORTS: dict[str, str] = {
     "bgplb_lab.benchmarks.cli": "bgplb_lab.faults.control_plane:Without bgplb_lab.options:say,telling_errors",
     "bgplb_lab.benchmarks.leadership": "bgplb_lab.etcdctl:etcdctl_command,root_machine",
     "bgplb_lab.benchmarks.loaded": "bgplb_lab.faults.services:stopped bgplb_lab.options:say bgplb_lab.probes:PROBE_MACHINE",
-    "bgplb_lab.benchmarks.plain_tunnel": "bgplb_lab.topology:Machine",
+    "bgplb_lab.benchmarks.plain_tunnel": "bgplb_lab.topology:Host,LAN,Machine,Port,Role dataplane.wireguard.keys:PrivateKey",
     "bgplb_lab.benchmarks.pods": "bgplb_lab.pods.events:Cost",
     "bgplb_lab.benchmarks.rivals": "bgplb_lab.addresses:FLOOR_PREFIX bgplb_lab.standard:FIRST bgplb_lab.topology:Machine",
     "bgplb_lab.benchmarks.rivals_bench": "bgplb_lab.benchmarks.rivals:Way,ways bgplb_lab.demo:other_than,standing bgplb_lab.lab:Say bgplb_lab.pauses:Repeats bgplb_lab.probes:PROBE_MACHINE",
