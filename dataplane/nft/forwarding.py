@@ -1,6 +1,7 @@
 """Builds the nftables port forwarding rules: to pool addresses on an edge, and to services on a gateway. No I/O."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from ipaddress import ip_network
 
 from dataplane.nft._two_way import edge_rules
 from dataplane.nft.allow_lists import _hairpin_sources, allow_list_rules
@@ -14,6 +15,7 @@ from fsm.records.outbound import SourceNat
 
 _ORIGINAL_PORT: Json = {"ct": {"key": "proto-dst", "dir": "original"}}
 TRANSLATING_MARK = Mark.LEAK_GUARD
+_MAX_HASHED = 256
 
 
 def mapping_rules(
@@ -59,10 +61,19 @@ def marking_rules(prefixes: Sequence[str], bit: int = TRANSLATING_MARK) -> str:
     mark = _assign(meta("mark"), {"|": [meta("mark"), bit]})
     listed: list[list[Json]] = []
     for version in (4, 6):
-        if same := [prefix_of(each) for each in prefixes if (":" in each) == (version == 6)]:
-            listed += [[is_(address(version, side), one_of(same)), mark] for side in ("saddr", "daddr")]
+        if same := _operands([each for each in prefixes if (":" in each) == (version == 6)]):
+            source, destination = (is_(address(version, side), one_of(same)) for side in ("saddr", "daddr"))
+            listed += [[source, mark, {"accept": None}], [destination, mark]]
     base = chain("source_nat_mark", "filter", "prerouting", Priority.GUARDS)
     return ruleset_of([base], rules("source_nat_mark", listed))
+
+
+def _operands(prefixes: Sequence[str]) -> list[object]:
+    """List small prefixes by address: the kernel hashes a set without ranges, which takes half as long."""
+    networks = list(map(ip_network, prefixes))
+    if len(networks) > 1 and sum(each.num_addresses for each in networks) <= _MAX_HASHED:
+        return [str(each) for network in networks for each in network]
+    return list(map(prefix_of, prefixes))
 
 
 def forward_rules(

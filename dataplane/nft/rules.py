@@ -11,7 +11,7 @@ should be there and what is there compare as text. Chains, in the order in which
 ``postrouting``  TCP MSS is clamped
 
 Only SYN packets enter the ``clamp`` chains. An edge clamps in ``forward`` alone, which WireGuard's own packets skip.
-A rule that is joined to ``prerouting`` sees established connections only where they arrive through a tunnel.
+A rule that is joined to ``prerouting`` sees no replies.
 """
 
 import json
@@ -31,6 +31,7 @@ _ALL_BITS = 0xFFFFFFFF
 _PROTOCOL_NUMBERS = {"icmp": 1, "tcp": 6, "udp": 17, "icmpv6": 58, "ipv6-icmp": 58, "sctp": 132}
 
 Json = dict[str, Any]
+_ACCEPT: Json = {"accept": None}
 
 
 @dataclass(frozen=True)
@@ -65,7 +66,12 @@ class GatewayRules:
         devices = [tunnel.device for tunnel in self.tunnels]
         replies = [_copy_mark(tunnel.mark, self.mask) for tunnel in self.tunnels]
         requests = [self._mark_rule(tunnel) for tunnel in self.tunnels]
-        prerouting = [*replies, _skip_established(devices), *requests, *_clamp_on("iifname", devices)]
+        prerouting = [
+            *([*rule, _ACCEPT] for rule in replies),  # these are clamped on their way out
+            *_clamp_on("iifname", devices),
+            [is_(_ct("direction"), "reply"), _ACCEPT],  # such as WireGuard's own packets
+            *requests,
+        ]
         return _render(
             [
                 chain("prerouting", "filter", "prerouting", Priority.MARKS),
@@ -84,12 +90,10 @@ class GatewayRules:
     def _mark_rule(self, tunnel: MarkedTunnel) -> list[Json]:
         # Compared with our mark, not with `ct state new`: connections that were there before the rules, or that have
         # moved here from another edge, are marked by their next packet.
-        return [
-            is_(meta("iifname"), tunnel.device),
-            is_(_ct("direction"), "original"),
-            is_(_masked(_ct("mark"), self.mask), tunnel.mark, "!="),
-            _mangle(_ct("mark"), _merge(_ct("mark"), tunnel.mark, self.mask)),
-        ]
+        tests = [is_(meta("iifname"), tunnel.device), is_(_masked(_ct("mark"), self.mask), tunnel.mark, "!=")]
+        if len(self.tunnels) == 1:  # nearly all requests then have the mark, which is cheaper to compare than a name
+            tests.reverse()
+        return [*tests, _mangle(_ct("mark"), _merge(_ct("mark"), tunnel.mark, self.mask))]
 
     def _probe_rules(self, devices: list[str]) -> list[list[Json]]:
         rules: list[list[Json]] = []
@@ -109,7 +113,8 @@ class EdgeRules:
     mtu: int
 
     def ruleset(self) -> str:
-        sides = [*_clamp_on("iifname", self.tunnels), *_clamp_on("oifname", self.tunnels)]
+        directions = ("oifname", "iifname") if self.tunnels else ()
+        sides = [[_on(direction, self.tunnels), {"goto": {"target": "clamp"}}] for direction in directions]
         return _render(
             [
                 chain("forward", "filter", "forward", MANGLE),
@@ -194,10 +199,8 @@ def regular_chains(*names: str) -> list[Json]:
     return [{"chain": {"family": FAMILY, "table": TABLE, "name": name}} for name in names]
 
 
-def _skip_established(tunnels: Sequence[str]) -> list[Json]:
-    """End the chain for the services' replies and WireGuard's own packets, which no later rule concerns."""
-    elsewhere = [is_(meta("iifname"), tunnel, "!=") for tunnel in tunnels]
-    return [is_(_ct("state"), "established", "in"), *elsewhere, {"accept": None}]
+def _on(direction: str, devices: Sequence[str]) -> Json:
+    return is_(meta(direction), devices[0] if len(devices) == 1 else {"set": sorted(devices)})
 
 
 def _if_syn(target: str, *matches: Json) -> list[Json]:
@@ -207,10 +210,7 @@ def _if_syn(target: str, *matches: Json) -> list[Json]:
 
 def _clamp_on(direction: str, devices: Sequence[str]) -> list[list[Json]]:
     """Build the rule that sends SYN packets on `devices` to the chain ``clamp``, if there are any devices."""
-    if not devices:
-        return []
-    names = devices[0] if len(devices) == 1 else {"set": sorted(devices)}
-    return [_if_syn("clamp", is_(meta(direction), names))]
+    return [_if_syn("clamp", _on(direction, devices))] if devices else []
 
 
 def _clamp(mtu: int) -> list[list[Json]]:

@@ -100,7 +100,7 @@ def edge_filter(ends: TunnelEnds, peers: Collection[str], pools: Collection[str]
             *rules("tunnel_sort", [*replies, *([match, _goto()] for match in closed)]),
             *rules("tunnel_in", [*_to_ends(ends, "tunnel_ends"), *admitted, _REFUSE]),
             *rules("tunnel_ends", own),
-            *rules("forward", [[match, *leaving] for match in _addresses("saddr", peers)]),
+            *rules("forward", [[match, *leaving] for match in _addresses("saddr", peers, apart_from=pools)]),
             *rules("tunnel_out", [*exempt, _REFUSE]),
         ],
     )
@@ -179,12 +179,21 @@ def _to_ends(ends: TunnelEnds, target: str) -> list[Rule]:
     return [[match, {"jump": {"target": target}}] for match in _addresses("daddr", ends.addresses)]
 
 
-def _addresses(side: str, prefixes: Iterable[str]) -> Iterator[Json]:
-    """Yield one match for each IP version in `prefixes`. Neighbours are joined, as nft would list them."""
+def _addresses(side: str, prefixes: Iterable[str], apart_from: Iterable[str] | None = None) -> Iterator[Json]:
+    """Yield one match for each IP version in `prefixes`. Neighbours are joined, as nft would list them.
+
+    With `apart_from`, a match need only tell `prefixes` from those, and also joins across gaps that have none of them.
+    A single range costs a third of a lookup among several.
+    """
     ranges: dict[int, list[list[int]]] = {}
+    others = None if apart_from is None else list(map(span, apart_from))
+
+    def is_free(version: int, below: int, above: int) -> bool:
+        return others is not None and not any(v == version and x < above and y > below for v, x, y in others)
+
     for version, first, last in sorted(map(span, prefixes)):
         joined = ranges.setdefault(version, [])
-        if joined and first <= joined[-1][1] + 1:
+        if joined and (first <= joined[-1][1] + 1 or is_free(version, joined[-1][1], first)):
             joined[-1][1] = max(joined[-1][1], last)
         else:
             joined.append([first, last])

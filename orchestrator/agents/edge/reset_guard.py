@@ -8,10 +8,13 @@ address are delivered locally and answered with a reset. Policy rules outlive th
     10079  from ADDRESS iif lo ipproto tcp sport PORTS blackhole
     10099  nop
 
+A short list stands alone, because a packet passes it faster than the three rules that skip it.
+
 An nftables table with the `owner` flag would survive the flush too, but a saved `nft list ruleset` that contains one
 cannot be loaded again, and Debian 12's `nft --json` prints garbage for it.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
@@ -25,6 +28,7 @@ from fsm.records.forwarding import PortMapping
 _ENTER, _SKIP, _LIST, _END = RulePriority.RESET_GUARD
 MAX_RULES = 1024
 """The kernel scans them for each connection that the edge opens or accepts."""
+_MAX_UNSKIPPED = 6
 MAX_RESERVED_PORTS = 128
 """Each reserved port takes a file descriptor."""
 
@@ -56,7 +60,8 @@ class ResetGuard:
         )
         every = (rule for address, each in sorted(ports.items()) for rule in _blackhole_rules(address, each - unsafe))
         listed = set(islice(every, MAX_RULES))
-        for family in {rule.family for rule in listed}:
+        lengths = Counter(rule.family for rule in listed)
+        for family in (family for family, length in lengths.items() if length > _MAX_UNSKIPPED):
             listed.add(Rule(family, _ENTER, 0, iif="lo", tcp=True, goto=_LIST))
             listed |= {Rule(family, _SKIP, 0, goto=_END), Rule(family, _END, 0)}
         return frozenset(listed)
