@@ -17,7 +17,7 @@ class CreateLink:
 
 @dataclass(frozen=True)
 class SetLink:
-    """Set an interface's MTU, alias and administrative state."""
+    """Set an interface's MTU, alias and administrative state, and a tunnel's group."""
 
     link: Link
 
@@ -186,9 +186,14 @@ def _link_ops(actual: KernelState, desired: KernelState) -> list[Op]:
     for link in sorted(desired.links, key=lambda link: link.name):
         if link.name not in present:
             ops += [CreateLink(link), SetLink(link)]
-        elif _settable(present[link.name]) != _settable(link):
+        elif _settable(present[link.name]) != _settable(link) or _lacks_group(present[link.name]):
             ops.append(SetLink(link))
     return ops
+
+
+def _lacks_group(link: Link) -> bool:
+    """An earlier release's tunnel has none."""
+    return link.wanted_group is not None and link.group not in (None, link.wanted_group)
 
 
 def _settable(link: Link) -> tuple[int, str, bool]:

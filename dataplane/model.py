@@ -10,7 +10,7 @@ from functools import lru_cache
 from ipaddress import ip_address, ip_interface, ip_network
 from typing import Literal
 
-from fsm._numbers import RulePriority
+from fsm._numbers import DeviceGroup, RulePriority
 
 ROUTE_PROTOCOL = 77
 """Route and rule protocol number that marks what is ours (rtnetlink ``rtm_protocol``, 0..255)."""
@@ -190,11 +190,18 @@ class Link:
     """Read only: the VRF or bridge that the interface belongs to."""
     vrf_table: int = field(default=0, compare=False)
     """Read only: the routing table, if the interface is a VRF."""
+    group: int | None = field(default=None, compare=False)
+    """Read only: the interface group, if it is known."""
 
     @property
     def ours(self) -> bool:
         """Whether the interface has bgplb's alias prefix."""
         return self.alias.startswith(ALIAS_PREFIX)
+
+    @property
+    def wanted_group(self) -> int | None:
+        """The group that `SetLink` gives it, if any."""
+        return DeviceGroup.TUNNELS if self.ours and self.kind == "wireguard" else None
 
 
 ADDRESS_HOLDER = Link("lo-bgplb", "bridge", 1500, f"{ALIAS_PREFIX}local addresses", up=False)

@@ -21,6 +21,7 @@ These are the numbers and names that bgplb takes in the kernel. A routed host is
 SECTIONS = {
     "Marks": _numbers.Mark,
     "Conntrack zones": _numbers.Zone,
+    "Interface groups": _numbers.DeviceGroup,
     "Filter chains": _numbers.Priority,
     "DNAT chains": _numbers.Dnat,
     "Source NAT chains": _numbers.Snat,

@@ -45,6 +45,13 @@ class Zone:
     """A standby's outbound pods. It covers only the original direction, so that replies need no rule."""
 
 
+class DeviceGroup:
+    """Interface groups, as `ip link` shows them."""
+
+    TUNNELS = 10077
+    """An agent's tunnels. Rules that only count match this, because it is cheaper than a name. Filters match names."""
+
+
 class Priority:
     """Priorities of nftables chains of the types `filter` and `route`. The lowest on a hook runs first.
 
@@ -53,9 +60,9 @@ class Priority:
     """
 
     COUNT_FIRST = -500
-    """Counts handshakes as they enter the forward and postrouting hooks."""
+    """Counts requests as they enter the forward hook, while they may be getting lost."""
     COUNT_ARRIVED = -350
-    """Counts the replies that reach an edge, before any firewall."""
+    """Counts the replies that reach an edge, before any firewall, while they may be getting lost."""
     SHARD_REPLIES = -310
     """Marks replies with their shard, before a reverse path filter at `raw`."""
     ZONES = -301
@@ -105,6 +112,8 @@ class Dnat:
 
     TENANTS = -199
     """Gives a tenant's flow a DNAT that changes nothing, so that the host's own rules never see it."""
+    COUNT = -198
+    """Counts new TCP connections, and translates nothing. Unlike a filter chain, it costs later packets nothing."""
     FORWARDS = -101
     """Translates exposed ports, probes and route checks, which another program must not divert unnoticed."""
     LOCAL_FORWARDS = 100

@@ -1,25 +1,24 @@
 """Records when each service behind a gateway was last asked by a client, and when it last answered one.
 
 The records are expiring set elements in the table of `dataplane.nft.handshakes`. Only packets that cross a tunnel
-count, which leaves out the gateway's own checks. Resets and ICMP errors are no answers.
+count, which leaves out the gateway's own checks. Resets and ICMP errors are no answers. Answers are always recorded,
+and requests only while a chain with `request_rule` is attached.
 """
 
 import socket
 from collections.abc import Iterator
-from contextlib import closing
 from math import inf
 from typing import NamedTuple
 
-from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
-from dataplane.rtnetlink.wire import DUMP, attributes
+from dataplane.nft import _netlink
+from dataplane.nft._netlink import Attr
+from dataplane.nft._tunnel_match import tunnel_match
+from dataplane.rtnetlink.transport import NetlinkSocket
 from fsm._numbers import Priority
 
 LIFETIME_S, MAX_PORTS = 300, 4096
 _SETS = ("requested", "answered", "sent_data")
 _FAMILIES = {4: ("ip", socket.AF_INET), 6: ("ip6", socket.AF_INET6)}
-_GETSETELEM, _INET = 10 << 8 | 13, b"\x01\0\0\0"
-_IN_TABLE, _IN_SET, _ELEMENTS = 1, 2, 3
-_KEY, _VALUE, _EXPIRATION = 1, 1, 5
 
 
 class Activity(NamedTuple):
@@ -34,10 +33,11 @@ Activities = dict[tuple[str, str], dict[int, Activity]]
 """By the (address, protocol) and the port that clients connect to."""
 
 
-def declarations(prefix: str, last_rule: str = "") -> list[str]:
+def declarations(prefix: str, last_rule: str = "", group: int = 0) -> list[str]:
     """Render the sets and chains, for tunnels whose names start with `prefix`. See also `request_rule`.
 
-    `last_rule` sees every packet that leaves the host.
+    `last_rule` sees every packet that leaves the host, except TCP segments with neither SYN nor PSH. See `tunnel_match`
+    for `group`.
     """
     options = f"size {MAX_PORTS}; flags dynamic,timeout; timeout {LIFETIME_S}s;"
     sets, requests, replies = [], [], []
@@ -48,32 +48,32 @@ def declarations(prefix: str, last_rule: str = "") -> list[str]:
         requested = f"{target} @answered{v} update @requested{v} {{ {target} }} accept"
         requests += [f"{match} {requested}" for match in ("meta l4proto udp", "tcp flags & (syn|rst|ack) == syn")]
         for match, name in (
-            ("tcp flags & (syn|rst|psh) == psh", "sent_data"),
             ("meta l4proto udp", "answered"),
+            ("tcp flags & (syn|rst|psh) == psh", "sent_data"),
             ("tcp flags & (syn|rst|ack) == syn|ack", "answered"),
         ):
             replies.append(f"{match} ct direction reply update @{name}{v} {{ {source} }} accept")
-    plain = "tcp flags & (syn|psh) == 0 accept"
+    plain, elsewhere = "tcp flags & (syn|psh) == 0 accept", tunnel_match("o", f"{prefix}e*", group, negated=True)
     return [
         *sets,
         *("chain client_requests {", *requests, "}"),
         f"chain client_replies {{ type filter hook postrouting priority {Priority.COUNT_LAST};",
-        *(last_rule, f'oifname != "{prefix}e*" accept', plain, *replies, "}"),
+        *(plain, last_rule, f"{elsewhere} accept", *replies, "}"),
     ]
 
 
-def request_rule(prefix: str) -> str:
+def request_rule(prefix: str, group: int = 0) -> str:
     """Render the rule that must see SYNs and UDP datagrams on the prerouting hook, before the DNAT.
 
     It ends the base chain for a request that it records.
     """
-    return f'iifname "{prefix}e*" jump client_requests'
+    return f"{tunnel_match('i', f'{prefix}e*', group)} jump client_requests"
 
 
 def read(table: str, namespace: str | None = None) -> Activities:
     """Return the activity of the last LIFETIME_S. Blocks, and raises KernelRefused if the sets are missing."""
     found: Activities = {}
-    with closing(NetlinkSocket(NETLINK_NETFILTER, namespace)) as sock:
+    with _netlink.connect(namespace) as sock:
         for version, (_, family) in _FAMILIES.items():
             for name in _SETS:
                 for key, left_s in expiring_elements(sock, table, f"{name}{version}"):
@@ -86,8 +86,6 @@ def read(table: str, namespace: str | None = None) -> Activities:
 
 def expiring_elements(sock: NetlinkSocket, table: str, name: str) -> Iterator[tuple[bytes, float]]:
     """Yield the key and the remaining seconds of each element of a set. Each part of a key is padded to four bytes."""
-    query = {_IN_TABLE: f"{table}\0".encode(), _IN_SET: f"{name}\0".encode()}
-    for message in sock.ask(_GETSETELEM, _INET, query, DUMP):
-        for _, element in attributes(dict(attributes(message, len(_INET))).get(_ELEMENTS, b""), 0):
-            fields = dict(attributes(element, 0))
-            yield dict(attributes(fields[_KEY], 0))[_VALUE], int.from_bytes(fields.get(_EXPIRATION, b"")) / 1000
+    for fields in _netlink.elements(sock, f"inet {table}", name):
+        key = _netlink.fields_of(fields[Attr.ELEMENT_KEY])[Attr.DATA_VALUE]
+        yield key, int.from_bytes(fields.get(Attr.ELEMENT_EXPIRATION, b"")) / 1000

@@ -14,7 +14,7 @@ from dataplane.rtnetlink.wire import IFADDRMSG, IFINFOMSG, RTMSG, attribute, num
 _ADD, _REPLACE = wire.ACK | wire.CREATE | wire.EXCLUSIVE, wire.ACK | wire.CREATE | wire.REPLACE
 _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINKINFO, _IFLA_IFALIAS, _IFLA_NET_NS_FD = 3, 4, 18, 20, 28
 _IFLA_INFO_KIND, _IFLA_INFO_DATA, _VETH_INFO_PEER = 1, 2, 1
-_IFLA_MASTER, _IFLA_VRF_TABLE = 10, 1
+_IFLA_MASTER, _IFLA_GROUP, _IFLA_VRF_TABLE = 10, 27, 1
 _IFLA_AF_SPEC, _IFLA_INET_CONF, _DEVCONF_FORWARDING = 26, 1, 1
 _IFA_ADDRESS, _IFA_LOCAL, _IFA_CACHEINFO, _IFA_FLAGS = 1, 2, 6, 8
 _RTA_DST, _RTA_OIF, _RTA_PRIORITY, _RTA_TABLE, _RTA_EXPIRES = 1, 4, 6, 15, 23
@@ -46,6 +46,8 @@ def set_master(index: int, master: int) -> bytes:
 def set_link(link: Link, index: int) -> bytes:
     body = IFINFOMSG.pack(socket.AF_UNSPEC, 0, index, _IFF_UP if link.up else 0, _IFF_UP)
     body += number(_IFLA_MTU, link.mtu) + _text(_IFLA_IFALIAS, link.alias)
+    if link.wanted_group is not None:
+        body += number(_IFLA_GROUP, link.wanted_group)
     return wire.message(wire.RTM_NEWLINK, wire.ACK, body)
 
 

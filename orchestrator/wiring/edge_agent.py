@@ -10,6 +10,7 @@ from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft._list_table import ListTable
 from dataplane.nft.counters import PrefixCounters, edge_counts
 from dataplane.wireguard.keys import parking_key
+from fsm._numbers import DeviceGroup
 from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.records import AgentRecord
 from fsm.records.forwarding import PortMapping
@@ -79,7 +80,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         save=journal.save,
         route_reader=reader,
     )
-    inspector = Inspector(clock, edge=True)
+    inspector = Inspector(clock, edge=True, group=DeviceGroup.TUNNELS)
     lists = AddressLists(config, pools, ListTable())
     mappings = PortMappings(config, pools, lists)
     path_controller = PathController(
@@ -131,7 +132,8 @@ def _client_guard(controller: EdgePoolController) -> ClientGuard:
 
 
 def _edge_telemetry(config: EdgeAgentConfig, controller: EdgePoolController) -> tuple[Controller, ...]:
-    meter = Meter(PrefixCounters(edge_counts(config.wireguard.interface_prefix)), controller.runtime.clock)
+    counts = edge_counts(config.wireguard.interface_prefix, DeviceGroup.TUNNELS)
+    meter = Meter(PrefixCounters(counts), controller.runtime.clock)
     bird = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S, read_only=True))
     return TrafficCounters(controller.runtime, meter, partial(_prefixes, controller)), TunnelMonitor(
         controller, bird, wall_ms, controller.runtime.pace

@@ -25,6 +25,7 @@ from dataplane.probe.lan import LanProbe
 from dataplane.probe.pods import PodProbe
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.wireguard.keys import read_private_key
+from fsm._numbers import DeviceGroup
 from fsm.records import AgentRecord, GatewayEgress
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
 from fsm.records.services import OUTBOUND_PODS
@@ -146,7 +147,8 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
 
 
 def _gateway_telemetry(config: NodeAgentConfig, pools: GatewayPoolController) -> Controller:
-    meter = Meter(PrefixCounters(gateway_counts(config.wireguard.interface_prefix)), pools.runtime.clock)
+    counts = gateway_counts(config.wireguard.interface_prefix, DeviceGroup.TUNNELS)
+    meter = Meter(PrefixCounters(counts), pools.runtime.clock)
     return TrafficCounters(pools.runtime, meter, lambda: ((n, p.prefixes) for n, p in pools.pools().items()))
 
 
@@ -247,7 +249,9 @@ def _extra_controllers(
     replies = RedirectedReplies(config, pools, fragmenter, lambda: replacement.translating, has_ingress_program)
     path_controller = PathController(
         runtime,
-        Inspector(runtime.clock, edge=False),
+        Inspector(
+            runtime.clock, edge=False, group=DeviceGroup.TUNNELS, needs_requests=pools.check_context.clients.is_watching
+        ),
         lambda: (
             pools.state,
             pools.lan_device() if sync.status() else None,

@@ -18,7 +18,7 @@ from tests.contract.kernel.nft_samples import rulesets
 
 ROOT = Path(__file__).parents[2]
 STANDARD_PRIORITIES = {-300, -200, -150, -100, 0, 50, 100}
-ARGUMENTS = {"chain": (3,), "_hook": (1,), "Rule": (1, 2), "Route": (1,), "Numbers": (0, 1)}
+ARGUMENTS = {"chain": (3,), "_hook": (2,), "Rule": (1, 2), "Route": (1,), "Numbers": (0, 1)}
 KERNELS_OWN = {0, 253, 254, 255, 32766, 32767}
 IN_TEXT = re.compile(
     r"(?:routing|input|output|forward|\}) priority [-\w]+|\b(?:pref|lookup) \d+(?![\d.])|TABLE = f?\"(?:inet )?bgplb\w*"

@@ -42,7 +42,7 @@ def _links(lab: Lab, host: str, tunnels: Sequence[str]) -> Iterator[str]:
         name = link["ifname"]
         if name not in ("lo", UPLINK, LAN):
             yield f"link add {name} type {'wireguard' if name in tunnels else 'dummy'}\n"
-        yield f"link set {name} mtu {link['mtu']} up\n"
+        yield f"link set {name} mtu {link['mtu']} group {link['group']} up\n"
         for address in link["addr_info"]:
             if address["scope"] == "global":
                 flags = " nodad" * (address["family"] == "inet6") + " noprefixroute" * ("noprefixroute" in address)

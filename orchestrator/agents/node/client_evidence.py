@@ -15,6 +15,8 @@ CACHE_S = 1.0
 REPLY_S = 0.5
 """A request this soon after an answer belongs to the same exchange, and needs no answer of its own."""
 RECENT_S = 30.0
+_WATCH_S = 10.0
+"""Longer than the pause between two rounds of a check, or of the forwarding checks."""
 
 
 async def read_activity(namespace: str | None = None) -> Activities:
@@ -31,7 +33,17 @@ class ClientEvidence:
     def __init__(self, clock: Clock, read: Callable[[], Awaitable[Activities]] = read_activity) -> None:
         self._clock, self._read, self._lock = clock, read, asyncio.Lock()
         self._activities: Activities = {}
-        self._read_s = -inf
+        self._read_s = self._watch_until_s = -inf
+
+    def watch(self) -> None:
+        """Announce that `is_serving` may be asked, so that the kernel starts to record requests.
+
+        It always records answers. Until it records requests, a service can therefore only look better than it is.
+        """
+        self._watch_until_s = self._clock.now() + _WATCH_S
+
+    def is_watching(self) -> bool:
+        return self._clock.now() < self._watch_until_s
 
     async def is_serving(
         self, address: str, protocol: str, ports: range, since_s: float, *, with_data: bool = False

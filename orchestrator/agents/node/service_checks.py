@@ -218,6 +218,8 @@ class ServiceChecks:
         spec, clients = self._context.pool(pool), self._context.clients
         owner, slow = spec is not None and spec.announce, backoff is not None and backoff.is_slow
         name = f"{forward.target}/{forward.protocol}" if forward else ""
+        if owner and last.error and last.reach is not Reach.SERVICE:
+            clients.watch()
         if last.error and last.reach is not Reach.SERVICE and (state is Probe.FAILING or slow):
             ports = target.ports if last.port is None else range(last.port, last.port + 1)
             if owner and await clients.is_serving(

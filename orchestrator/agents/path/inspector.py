@@ -1,7 +1,7 @@
 """Finds forwarding faults on a host from its firewall rules, kernel route lookups and TCP handshake counters."""
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
 from itertools import islice
@@ -10,8 +10,9 @@ from dataplane.host._distribution import shell_name
 from dataplane.host._uplinks import default_devices
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import Link
-from dataplane.nft import handshakes, program, silence
+from dataplane.nft import _path_table, handshakes, program, silence
 from dataplane.nft._erasers import Eraser, find_erasers
+from dataplane.nft._path_table import PathCounters, PathTable, Side
 from dataplane.nft._set_members import SetMembers
 from dataplane.nft._zones import bindings
 from dataplane.nft.advice import allow_forwarding, allow_in_legacy
@@ -25,6 +26,7 @@ from fsm.records import PathFault
 from fsm.records.host import MAX_WARNINGS, HostWarning
 from fsm.text import name_list, printable
 from orchestrator.agents.path import filters, routes
+from orchestrator.agents.path._attention import Attention
 from orchestrator.agents.path.layout import MAX_PREFIXES, RESPONDER, Layout
 from orchestrator.agents.path.routes import EdgeRoutes, Routes
 from orchestrator.agents.path.traffic import Traffic
@@ -51,14 +53,30 @@ class _FamilyState:
 
 
 class Inspector:
-    """Checks one network namespace for faults that block pool traffic. `edge` is False on a gateway."""
+    """Checks one network namespace for faults that block pool traffic. `edge` is False on a gateway.
 
-    def __init__(self, clock: Clock, *, edge: bool, namespace: str | None = None) -> None:
+    `group` is the tunnels' interface group, if they have one. `needs_requests` says whether a gateway must record its
+    clients' requests, for `dataplane.nft.clients`. It is called in the thread of `inspect`.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        *,
+        edge: bool,
+        namespace: str | None = None,
+        group: int = 0,
+        needs_requests: Callable[[], bool] = lambda: True,
+    ) -> None:
         self._clock, self._edge, self._namespace = clock, edge, namespace
         self._nft, self._lookup = handshakes.Handshakes(namespace), CachedLookup(clock, namespace)
         self._sysctls, self._families = Sysctls(namespace), dict[int, _FamilyState]()
-        self._table, self._listing, self._generation, self._list_at_s = "", "", b"", 0.0
-        self._firewall, self._mtu = Firewall(), 0
+        self._group, self._needs_requests = group, needs_requests
+        self._counters, self._attention = PathCounters(namespace), Attention()
+        self._listing, self._generation, self._list_at_s = "", b"", 0.0
+        self._firewall, self._has_started = Firewall(), False
+        self._is_waking = False
+        """Whether the last round lacked the counts of requests, and has attached them."""
         self._sets = SetMembers(namespace)
         self._closed: tuple[object, tuple[PathFault, ...]] = None, ()
         self._previous_faults: set[tuple[str, str]] = set()
@@ -71,30 +89,42 @@ class Inspector:
 
         A rule or route fault must persist for two rounds, so that a firewall reload or a pool move is not reported.
         """
-        await self._refresh(layout)
+        table = self._table(layout)
+        await self._refresh(layout, table)
         self._families = {
             version: self._families.get(version) or _FamilyState(Traffic(version), EdgeRoutes(self._sysctls))
             for version in layout.families
         }
         await self._check_nat(layout)
-        if not layout.tunnels:
+        if table is None:
             return ()
         if self._closed[0] != (inputs := (self._firewall, layout.ports)):
             closed = filters.closed_ports(*inputs, layout.interface_prefix, self._zoned_devices(layout))
             self._closed = inputs, await _collect_in_thread(closed)
         faults, lost = list(self._closed[1]), list[PathFault]()
         links, counters = self._lookup.read_links(), self._nft.counters()
+        suspected = set[Side]()
         faults += routes.lan_faults(self._lookup, layout, links)
         for version in layout.families:
             family, host_routes = self._families[version], Routes(self._lookup, layout, links, version)
+            was_reached = family.traffic.reached
             family.traffic.record(counters)
+            attached, counts_arrivals = self._counters.attached, table.counts_arrivals
+            suspected |= family.traffic.suspects(attached, edge=self._edge, counts_arrivals=counts_arrivals)
             static = [*await self._routing(family, host_routes), *await self._filtering(family, layout, links, version)]
             faults += static
+            if self._is_waking:  # with those counts, the last round would have found these
+                late = (x for x in static if x == family.routing.detour or family.traffic.reached != was_reached)
+                self._previous_faults.update(map(_identity, late))
+            if family.routing.detour is not None:  # only requests can confirm it
+                suspected.add(Side.REQUESTS)
             if any(fault.kind in ("dropped", "misrouted", "uplink", "forwarding-off") for fault in static):
                 family.traffic.requests.record(0, 1)  # the loss is explained, and must not outlast its cause
                 family.traffic.replies.record(0, 1)
             lost += await self._losses(family.traffic, host_routes)
         before, self._previous_faults = self._previous_faults, {_identity(fault) for fault in faults}
+        self._is_waking = Side.REQUESTS in suspected - self._counters.attached
+        await self._attend(layout, table, suspected)
         return tuple(
             dict.fromkeys([*(fault for fault in faults if _identity(fault) in before), *lost, *self._too_big(layout)])
         )
@@ -109,7 +139,7 @@ class Inspector:
         """Return whether the last round saw a fault or a lost packet that the next one may confirm."""
         traffic = [family.traffic for family in self._families.values()]
         losses = (loss for each in traffic for loss in (each.requests, each.replies, each.unmarked))
-        return bool(self._previous_faults) or any(loss.packets for loss in losses)
+        return bool(self._previous_faults) or self._is_waking or any(x.packets or x.presumed for x in losses)
 
     async def _check_nat(self, layout: Layout) -> None:
         applied = [mapping for mapping in layout.mappings if mapping not in layout.declined]
@@ -129,23 +159,32 @@ class Inspector:
         self._lookup.close()
         self._sets.close()
 
-    async def _refresh(self, layout: Layout) -> None:
+    def _table(self, layout: Layout) -> PathTable | None:
+        if not layout.tunnels:
+            return None
+        prefix, marks = layout.interface_prefix, layout.tunnels.values()
+        if self._edge:
+            return _path_table.for_edge(prefix, tracked=bool(layout.mappings), group=self._group)
+        return _path_table.for_gateway(prefix, RESPONDER.host_device, layout.mask, marks, self._group)
+
+    async def _attend(self, layout: Layout, table: PathTable, suspected: set[Side]) -> None:
+        """Attach the counters that the next round needs, and detach those that none has needed for a while."""
+        if not self._edge and self._needs_requests():  # they are recorded on the hook on which replies enter
+            suspected = suspected | {Side.REPLIES}
+        self._attention.update(suspected, self._clock.now())
+        await self._counters.ensure(table, self._attention.sides, layout.mtu)
+
+    async def _refresh(self, layout: Layout, table: PathTable | None) -> None:
         """Install the nftables table that counts TCP handshakes if needed, and reread the firewall if it changed."""
-        prefix, table = layout.interface_prefix, handshakes.REMOVAL
-        if layout.tunnels and self._edge:
-            table = handshakes.edge_table(prefix, tracked=bool(layout.mappings))
-        elif layout.tunnels:
-            table = handshakes.gateway_table(prefix, RESPONDER.host_device, layout.mask, layout.tunnels.values())
-        if not self._table:
+        if not self._has_started:
             await silence.remove_incompatible(self._namespace)
-        if (table, layout.mtu) != (self._table, self._mtu):  # drops under another MTU no longer count
-            await self._nft.apply(table)
-            self._table, self._mtu = table, layout.mtu
+        if table is not None and not table.counts_arrivals and not self._counters.is_installed:
+            self._attention.update(set(Side), self._clock.now())
+        await self._counters.ensure(table, self._attention.sides, layout.mtu)  # drops under another MTU do not count
+        self._has_started = True
         generation, listing = self._nft.generation(), self._listing
         if layout.tunnels and generation != self._generation and self._clock.now() >= self._list_at_s:
             listing = await self._nft.listing()
-            if "goto forward_syn" not in listing:  # flushed by a firewall's reload
-                await self._nft.apply(table)
             self._generation, self._list_at_s = generation, self._clock.now() + len(listing) * LISTING_S_PER_BYTE
         if listing != self._listing or self._sets.has_changed():
             self._sets.forget()

@@ -27,6 +27,8 @@ T = TypeVar("T")
 BATCH_SIZE = 200
 """Items between two pauses: about half a millisecond of work."""
 PAUSE_S = 0.002
+_SMALL_GROUP = 3072
+"""Up to this many prefixes of one length are in sets of a fixed size, which take 32 kB and are a third faster."""
 
 
 async def paced_batches(items: Iterable[T], clock: Clock, size: int = BATCH_SIZE) -> AsyncIterator[list[T]]:
@@ -75,6 +77,7 @@ class Meter:
         self._groups: dict[Group, dict[bytes, _Prefix]] = {}
         self._installed = False
         """Whether the kernel's table matches `_groups`."""
+        self._capacity = _SMALL_GROUP
 
     @property
     def size(self) -> int:
@@ -119,12 +122,22 @@ class Meter:
                 counted = self._groups.get(group, {}).get(key) or _Prefix(key, totals)
                 counted.totals = totals
                 groups.setdefault(group, {})[key] = counted
-        await self._counters.set_groups(groups)
+        if self._capacity and any(len(prefixes) > self._capacity for prefixes in groups.values()):
+            await self._outgrow()
+        await self._counters.set_groups(groups, self._capacity)
         for group, current in groups.items():
             before = self._groups.get(group, {})
             await self._change("delete", group, before, current)
             await self._change("add", group, current, before)
         self._groups = groups
+
+    async def _outgrow(self) -> None:
+        """Take the last counts from the sets of a fixed size, and remove them for good."""
+        await self.read()
+        await self._counters.remove()
+        for prefix in (each for prefixes in self._groups.values() for each in prefixes.values()):
+            prefix.last = Totals(), Totals()
+        self._groups, self._capacity = {}, 0
 
     async def _change(self, verb: str, group: Group, keys: Iterable[bytes], exclude: dict[bytes, _Prefix]) -> None:
         due: list[bytes] = []

@@ -1,4 +1,4 @@
-"""How many base chains and rules a packet of an established flow meets. Each costs throughput.
+"""How many base chains and rules a packet of an established flow meets while no loss is suspected.
 
 A trace shows only the rules that match, so a counter is inserted before every rule instead.
 """
@@ -12,11 +12,12 @@ import pytest
 
 from dataplane.host.namespace import in_namespace
 from dataplane.host.programs import path_of
-from dataplane.nft import counters, handshakes
+from dataplane.nft import _path_table, counters
 from dataplane.nft._client_limits import ClientLimits, limit_rules
 from dataplane.nft.forwarding import forward_rules, mapping_rules
 from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, joined
 from dataplane.nft.tunnel_filter import TunnelEnds, edge_filter, gateway_filter
+from fsm._numbers import DeviceGroup
 from fsm.records.forwarding import Forward, PortMapping
 from tests.contract.kernel.router import ACK, SYN, Router, Segment, tcp, udp
 
@@ -31,6 +32,7 @@ POOL = "10.79.0.1"
 PORT = 443
 CLIENT_PORT = 40000
 PSH = 0x08
+GROUP = DeviceGroup.TUNNELS
 
 
 class Cost(NamedTuple):
@@ -106,7 +108,8 @@ def exposures(count):
     return {PORT + number: f"10.79.0.{1 + number}" for number in reversed(range(count))}
 
 
-async def count_traffic(host, points, pools):
+async def count_traffic(host, tunnels, points, pools):
+    host.ip(f"link set {tunnels[-1]} group {GROUP}")
     table = counters.PrefixCounters(points, host.namespace)
     group = counters.Group(4, 32)
     await table.set_groups([group])
@@ -125,13 +128,13 @@ async def test_an_edges_path_grows_with_no_gateway_or_exposure_and_by_one_rule_f
     guard = edge_filter(TunnelEnds(tunnels, ["10.77.0.0"], 1179, [3784]), peers, pools.values())
     with Router(4, {"eth0": ["default"], tunnels[-1]: [POOL]}, [OWN]) as host:
         host.load(joined(EdgeRules(tunnels, 1280).ruleset(), mapping_rules(mappings, PREFIX), guard))
-        host.run("nft", "-f", "-", text=handshakes.edge_table(PREFIX, tracked=True))
-        await count_traffic(host, counters.edge_counts(PREFIX), pools.values())
+        host.run("nft", "-f", "-", text=_path_table.for_edge(PREFIX, tracked=True, group=GROUP).resting)
+        await count_traffic(host, tunnels, counters.edge_counts(PREFIX, GROUP), pools.values())
         await ClientLimits(namespace=host.namespace).ensure(limit_rules("web", mappings))
         assert costs(host, ("eth0", CLIENT, OWN), (tunnels[-1], POOL, CLIENT)) == {
-            "request": Cost(8 + extra, 10 + extra),
-            "reply": Cost(8 + extra, 12 + extra),
-            "WireGuard in": Cost(4 + extra, 6 + extra),
+            "request": Cost(6 + extra, 7 + extra),
+            "reply": Cost(6 + extra, 8 + extra),
+            "WireGuard in": Cost(3 + extra, 5 + extra),
             "WireGuard out": Cost(3, 3),
         }
 
@@ -146,11 +149,12 @@ async def test_a_gateways_path_grows_with_no_exposure_and_by_two_rules_at_most_f
     guard = gateway_filter(TunnelEnds(tunnels, ["10.77.0.1"], 1179, [3784]), pools.values())
     with Router(4, {"eth0": ["default"], tunnels[-1]: [CLIENT]}, [OWN]) as host:
         host.load(joined(marking, forward_rules(forwards), guard))
-        host.run("nft", "-f", "-", text=handshakes.gateway_table(PREFIX, f"{PREFIX}p0", MASK, marks.values()))
-        await count_traffic(host, counters.gateway_counts(PREFIX), pools.values())
+        path = _path_table.for_gateway(PREFIX, f"{PREFIX}p0", MASK, marks.values(), GROUP)
+        host.run("nft", "-f", "-", text=path.resting)
+        await count_traffic(host, tunnels, counters.gateway_counts(PREFIX, GROUP), pools.values())
         assert costs(host, (tunnels[-1], CLIENT, POOL), ("eth0", SERVER, OWN)) == {
-            "request": Cost(9, 15 + 2 * edges),
-            "reply": Cost(9, 14 + edges),
-            "WireGuard in": Cost(4, 5 + edges),
-            "WireGuard out": Cost(6, 7 + edges),
+            "request": Cost(6, 12 + 2 * edges),
+            "reply": Cost(6, 9 + edges),
+            "WireGuard in": Cost(3, 4 + edges),
+            "WireGuard out": Cost(5, 6 + edges),
         }

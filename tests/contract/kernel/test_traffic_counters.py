@@ -17,6 +17,7 @@ from dataplane.nft.counters import TABLE, PrefixCounters, edge_counts, gateway_c
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.table import Nft
 from dataplane.rtnetlink.removals import Removal, RemovalMonitor
+from fsm._numbers import DeviceGroup
 from fsm.records.forwarding import PortMapping
 from fsm.records.telemetry import MAX_POOLS, TrafficReport
 from orchestrator.agents.telemetry.meter import Meter
@@ -47,7 +48,8 @@ class Host:
         shell: Any = SimpleNamespace(
             role="edge", name=name, keys=Keys(), clock=clock, store_session=link, log=lambda *_, **__: None
         )
-        counts = (edge_counts if name == "edge" else gateway_counts)("bgplb-")
+        site.run(name, f"ip link set {next(iter(site.layouts[name].tunnels))} group {DeviceGroup.TUNNELS}")
+        counts = (edge_counts if name == "edge" else gateway_counts)("bgplb-", DeviceGroup.TUNNELS)
         meter = Meter(PrefixCounters(counts, site.hosts[name]), clock)
         self.counters = TrafficCounters(shell, meter, lambda: list(self.pools.items()))
 
@@ -209,6 +211,29 @@ async def test_traffic_counters_survive_pool_changes_and_are_restored_after_an_n
     edge.now_s = 100
     assert await edge.totals() is None and edge.report is None
     assert TABLE not in site.run("edge", "nft list tables")
+
+
+async def test_totals_continue_when_the_pools_outgrow_the_sets_of_a_fixed_size(counted: Counted) -> None:
+    site, edge = counted.site, counted.edge
+    listing = f"nft --terse list set inet {TABLE} in_seen4_32"
+    assert "size " in site.run("edge", listing)
+    counted.exchange(SERVICES[0], 3, 2)
+    edge.pools["many"] = [f"10.200.{n // 256}.{n % 256}/32" for n in range(3072)]
+    assert await edge.totals() == expected_counters(3, 2), "counted before the change, read after it"
+    counted.exchange(SERVICES[0], 1, 1)
+    assert await edge.totals() == expected_counters(4, 3) and "size " not in site.run("edge", listing)
+
+
+async def test_tunnels_without_a_group_are_recognised_by_name(counted: Counted) -> None:
+    meters = []
+    for host, counts in (("edge", edge_counts), ("gateway", gateway_counts)):
+        counted.site.run(host, f"ip link set {next(iter(counted.site.layouts[host].tunnels))} group default")
+        meters.append(Meter(PrefixCounters(counts("bgplb-"), counted.site.hosts[host]), SimpleNamespace()))  # type: ignore[arg-type]
+        await meters[-1].set_pools([("web", POOLS[:1])])
+    counted.exchange(SERVICES[0], 5, 2)
+    for meter in meters:
+        await meter.read()
+        assert tuple(map(astuple, meter.pools["web"][4])) == expected_counters(5, 2)
 
 
 async def test_counting_traffic_of_a_thousand_pools_adds_no_nft_rules_and_caps_the_report(

@@ -10,15 +10,17 @@ from pathlib import Path
 
 import pytest
 
+from dataplane.diff import diff
 from dataplane.errors import Conflict, KernelRefused, KernelTimeout, KeyFileError
 from dataplane.host.namespace import in_namespace
 from dataplane.host.programs import Program, start_detached
 from dataplane.kernel import LinuxKernel
-from dataplane.model import Link
+from dataplane.model import KernelState, Link
 from dataplane.wireguard.kernel import KernelWireGuard, kernel_has_wireguard
 from dataplane.wireguard.keys import ensure_private_key, parking_key
 from dataplane.wireguard.port import ANY_PORT, PeerUpdate, WireGuard
 from dataplane.wireguard.userspace import SOCKET_DIR, UserspaceWireGuard
+from fsm._numbers import DeviceGroup
 from tests.contract.kernel.conftest import eventually, ip, need, unique
 from tests.contract.kernel.fakes import FakeKernel, FakeWireGuard
 from tests.freezing import freeze
@@ -90,6 +92,17 @@ async def test_wireguard_device_is_created_as_configured(subject: Subject, devic
     assert state.peers == {}
     links = {link.name: link for link in (await subject.kernel.read([])).links}
     assert links[device] == Link(device, "wireguard", 1280, ALIAS, up=True)
+
+
+async def test_a_tunnel_is_in_its_group_and_one_of_an_earlier_release_joins_it(subject: Subject, device: str) -> None:
+    if subject.namespace is None:
+        pytest.skip("the fake has no groups")
+    show, group = ("-n", subject.namespace, "link", "show", device), f" group {DeviceGroup.TUNNELS} "
+    assert group in ip(*show)
+    ip("-n", subject.namespace, "link", "set", device, "group", "default")
+    desired = KernelState(links=frozenset({Link(device, "wireguard", 1280, ALIAS)}))
+    await subject.kernel.apply(diff(await subject.kernel.read([]), desired))
+    assert group in ip(*show) and not diff(await subject.kernel.read([]), desired)
 
 
 async def test_wireguard_device_changes_its_port_and_keeps_its_peers(

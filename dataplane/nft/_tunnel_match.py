@@ -1,0 +1,11 @@
+"""How the counting tables recognise a tunnel."""
+
+
+def tunnel_match(side: str, pattern: str, group: int = 0, *, negated: bool = False) -> str:
+    """Render the match of packets that arrive (`i`) or leave (`o`) by a tunnel, or with `negated` by another interface.
+
+    The tunnels are those in the interface `group`, or if it is 0 those whose names match `pattern`. A name costs
+    almost three times as much.
+    """
+    operator = "!= " if negated else ""
+    return f"{side}ifgroup {operator}{group}" if group else f'{side}ifname {operator}"{pattern}"'
