@@ -154,6 +154,8 @@ class PrefixCounters:
             lines += [f"add set {table} {g.set_name(point)} {{ typeof {g.protocol} daddr; {options} }}" for g in groups]
         lines += [f"add rule {table} {rule}" for rule in _rules(self._counts, sorted(groups))]
         await self._table.change("\n".join([*lines, ""]))
+        if not self._groups:  # an earlier process may have left the table
+            self._table.adopt(await self._table.read())
         self._groups = tuple(groups)
 
     async def change(self, verb: str, group: Group, keys: Iterable[bytes]) -> None:

@@ -3,6 +3,7 @@
 import socket
 from contextlib import suppress
 from dataclasses import replace
+from ipaddress import ip_address, ip_network
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -11,7 +12,7 @@ from dataplane.conntrack.unanswered import delete_mistranslated
 from dataplane.diff import diff
 from dataplane.host.namespace import in_namespace
 from dataplane.kernel import LinuxKernel
-from dataplane.nft.forwarding import mapping_rules
+from dataplane.nft.forwarding import mapping_rules, marking_rules
 from dataplane.nft.rules import joined
 from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import EdgePool
@@ -21,6 +22,7 @@ from orchestrator.agents.edge.port_mappings import PortMappings
 from orchestrator.agents.edge.state import EdgeState
 from tests.agents.edge_world import EdgeWorld
 from tests.agents.fakes import make_tunnel_config
+from tests.contract.kernel.router import Router, udp
 from tests.contract.kernel.test_edge_translation import TCP, UDP, host, passes, seen_as, site
 
 __all__ = ["site"]
@@ -44,6 +46,22 @@ async def apply(site, desired):
         assert diff(await kernel.read([SINK]), desired) == ()
     finally:
         await kernel.close()
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(("length", "last"), [(31, 5), (22, 1023)], ids=["hashed", "ranges"])
+def test_exactly_the_guarded_prefixes_get_the_mark(length, last):
+    first = ip_address("10.79.0.0")
+    block = ip_network((first + 4, length), strict=False)
+    ruleset = marking_rules([str(block), "10.79.9.1/32"])
+    with Router(4, {"t0": ["10.79.0.0/16"], "eth0": ["default"]}, []) as router:
+        router.load(ruleset)
+        assert router.listed_differently(ruleset) == []
+        router.add_foreign_rule("filter hook forward priority 0", "meta mark 0 drop")
+        for address in (first + 3, first + 4, first + last, first + last + 1, ip_address("10.79.9.1")):
+            is_guarded = address in block or str(address) == "10.79.9.1"
+            assert bool(router.send("t0", str(address), "198.51.100.9", udp(53))) == is_guarded
+            assert bool(router.send("eth0", "198.51.100.9", str(address), udp(53))) == is_guarded
 
 
 async def desired_by_agent(site, folder, mapping):

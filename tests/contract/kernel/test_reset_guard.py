@@ -61,12 +61,15 @@ async def install(edge, rules):
 
 
 @pytest.mark.parametrize("version", [4, 6])
-async def test_edge_suppresses_tcp_resets_only_on_mapped_ports(hosts, version):
+@pytest.mark.parametrize("more", [0, 9], ids=["short list", "long list"])
+async def test_edge_suppresses_tcp_resets_only_on_mapped_ports(hosts, version, more):
     edge, client = hosts
-    spans = (("tcp", 443, 444), ("tcp", 65534, 65535), ("udp", 445, 445))
+    spans = [("tcp", 443, 444), ("tcp", 65534, 65535), ("udp", 445, 445)]
+    spans += (("tcp", 500 + 2 * n, 500 + 2 * n) for n in range(more))
     with closing(ResetGuard(PortReservations())) as guard:
         with in_namespace(edge):
             rules = guard.rules([PortMapping("", *span, POOL[version]) for span in spans], EDGE.values())
+        assert any(rule.goto for rule in rules) == bool(more)
         await install(edge, rules)
         assert [connect(client, EDGE[version], port) for port in (442, 445)] == [ConnectionRefusedError] * 2
         assert [connect(client, EDGE[version], port, 0.2) for port in (443, 444, 65534)] == [TimeoutError] * 3

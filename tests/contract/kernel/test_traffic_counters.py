@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from dataplane.host.namespace import in_namespace
-from dataplane.nft.counters import TABLE, PrefixCounters, edge_counts, gateway_counts
+from dataplane.nft.counters import IN_SEEN, TABLE, PrefixCounters, decode, edge_counts, element_of, gateway_counts
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.table import Nft
 from dataplane.rtnetlink.removals import Removal, RemovalMonitor
@@ -222,6 +222,13 @@ async def test_totals_continue_when_the_pools_outgrow_the_sets_of_a_fixed_size(c
     assert await edge.totals() == expected_counters(3, 2), "counted before the change, read after it"
     counted.exchange(SERVICES[0], 1, 1)
     assert await edge.totals() == expected_counters(4, 3) and "size " not in site.run("edge", listing)
+
+
+async def test_counters_that_an_earlier_process_left_can_be_taken_over(counted: Counted) -> None:
+    counted.exchange(SERVICES[0], 3, 0)
+    table, (group, key) = PrefixCounters(edge_counts("bgplb-"), counted.site.hosts["edge"]), element_of(POOLS[0])
+    await table.set_groups([group], 3072)
+    assert (key, 3 * SIZE[4], 3) in decode((await table.dump(group))[IN_SEEN][0], group)
 
 
 async def test_tunnels_without_a_group_are_recognised_by_name(counted: Counted) -> None:

@@ -199,7 +199,9 @@ async def nft_sets(namespace):
     group, key = counters.element_of("192.0.2.1/32")
     await table.set_groups([group])
     await table.change("add", group, [key])
-    return [each for message in (await table.dump(group))[counters.IN_SEEN] for each in counters.decode(message, group)]
+    messages = (await table.dump(group))[counters.IN_SEEN]
+    await table.remove()
+    return [each for message in messages for each in counters.decode(message, group)]
 
 
 async def nft_rules(namespace):

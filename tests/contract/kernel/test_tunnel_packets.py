@@ -1,6 +1,6 @@
 """The tunnel filters' verdict on single packets, including those that no socket would send."""
 
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 from types import SimpleNamespace
 
 import pytest
@@ -115,6 +115,17 @@ def test_an_edge_keeps_a_gateways_own_packets_in_the_tunnels(host, at, ends):
         assert host.send("t0", at.peer, at.printer, segment)
     assert host.send("t0", at.peer, at.client, host.icmp("unreachable"))
     assert host.send("t0", at.peer, at.other_peer, udp(40000))
+
+
+def test_an_edge_tells_peers_from_the_pools_between_them(host, at, ends):
+    first = ip_address(at.pool)
+    peers, pools = [1, 5, 7, 11, 15, 20], [0, 6, 12, 21]
+    other_version = str(ip_address(int(first + 3) % 2**32) if at.version == 6 else IPv6Address(int(first + 3)))
+    named = [[str(first + n) for n in each] for each in (peers, pools)]
+    host.load(ruleset := edge_filter(ends, named[0], [*named[1], other_version]))
+    blocked = {n for n in range(22) if not host.send("t0", str(first + n), at.client, udp(40000))}
+    assert blocked == {*range(1, 6), *range(7, 12), *range(15, 21)}, "WireGuard admits no source in the gaps"
+    assert [each for each in host.listed_differently(ruleset) if each["rule"]["chain"] == "forward"] == []
 
 
 def test_requests_reach_only_the_ports_and_protocols_of_allowed_targets(host, at, ends):
