@@ -118,7 +118,7 @@ async def run(
 
 
 async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float, warnings: bool) -> str:
-    # Only for our nft: the host's iptables must load its own extensions.
+    # Our nft defaults to the newest build's extensions, and this build may be older. The host's iptables has its own.
     extensions = {"XTABLES_LIBDIR": str(BUNDLED.parent / "lib/xtables")} if str(BUNDLED / "nft") in command else {}
     process = await asyncio.create_subprocess_exec(
         *command,

@@ -45,6 +45,7 @@ def install(root: Path, parts: Parts, version: str, etcd: list[Component]) -> li
     runtime = Runtime(home, parts)
     components = runtime.install(documents / "licences")
     runtime.relocate(build_path(version))
+    runtime.redirect_extensions("/" / home.relative_to(root))
     components += contents.go_program(
         "wireguard-go", parts.arch, home / "bin/wireguard-go", documents / "copyright.wireguard-go"
     )

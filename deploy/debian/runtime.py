@@ -13,6 +13,7 @@ from debian_archive import DebianArchive, unpacked_command
 from parts import Parts, unpack
 from pinned import CACHE
 from repository import output
+from steps import SetupError
 
 PROGRAMS = {
     "python3": f"bin/python{IMAGE_PYTHON}",
@@ -84,6 +85,17 @@ class Runtime:
         paths = ["--set-interpreter", f"{prefix}/lib/{self._loader}", "--force-rpath", "--set-rpath", f"{prefix}/lib"]
         output(*self._patchelf, *paths, *(str(self._home / "bin" / name) for name in PROGRAMS))
         (self._home / "lib" / self._loader).chmod(0o755)
+
+    def redirect_extensions(self, installed: Path) -> None:
+        """Make nft load iptables' extensions from this folder, once it is at `installed`. The host's crash it."""
+        (self._home / "xtables").symlink_to("lib/xtables")
+        (library,) = self._home.glob("lib/libxtables.so.*")
+        default = bytes(Path("/", self._libraries.relative_to(self._system), "xtables"))
+        # A wrapper that sets XTABLES_LIBDIR would put a shell before the daemons' nft, so edit the default itself.
+        ours, content = bytes(installed / "xtables").rjust(len(default), b"/"), library.read_bytes()
+        if content.count(default) != 1 or len(ours) != len(default):
+            raise SetupError(f"cannot replace {default.decode()} with {ours.decode()} in {library.name}")
+        library.write_bytes(content.replace(default, ours))
 
     def _take(self, source: str | Path, target: str | Path) -> None:
         self._taken.add(str(Path(source).resolve().relative_to(self._system.resolve())))

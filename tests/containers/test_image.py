@@ -68,6 +68,13 @@ def test_gateway_programs_run_in_the_image(unpacked: Path, command: str) -> None
     assert done.returncode == 0, done.stderr
 
 
+def test_the_images_nft_lists_the_matches_that_the_hosts_iptables_wrote(unpacked: Path, box: Box) -> None:
+    for match in ("conntrack --ctstate INVALID", "addrtype --dst-type LOCAL", "limit --limit 3/min", "recent --set"):
+        box.run("iptables-nft", "-A", "INPUT", "-m", *match.split(), "-j", "LOG")
+    listed = box.run("chroot", str(unpacked), "nft", "list", "ruleset").stdout
+    assert "ct state invalid" in listed and "fib daddr type local" in listed
+
+
 def test_image_name_matches_the_charts(archive: Archive) -> None:
     values = yaml.safe_load((REPOSITORY / "deploy/kubernetes/chart/values.yaml").read_text())
     assert archive.names["io.containerd.image.name"] == f"docker.io/library/{values['image']}"
