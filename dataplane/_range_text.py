@@ -50,6 +50,8 @@ def _number(version: int, address: str) -> int:
     try:
         return int.from_bytes(inet_pton(_FAMILIES[version], address))
     except (OSError, ValueError):
+        if version == 4 and any(len(x) > 1 and x[0] == "0" and x.isdigit() for x in address.split(".")):
+            raise ValueError("an address without leading zeros, which some programs read as octal") from None
         raise ValueError(RANGE_RULE) from None
 
 

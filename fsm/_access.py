@@ -55,6 +55,13 @@ def _cut(ranges: Iterable[tuple[int, int]], removed: tuple[int, ...]) -> Iterato
             yield last + 1
 
 
+def count_outside(ranges: Ranges, other: Ranges, version: int) -> int:
+    """Count the ranges of one IP version that have no address in `other`."""
+    bounds = other.bounds[version]
+    places = ((bisect_right(bounds, first), bisect_right(bounds, last)) for first, last in ranges.of_version(version))
+    return sum(low == high and low % 2 == 0 for low, high in places)
+
+
 def has_allow_list(mapping: PortMapping) -> bool:
     return bool(mapping.sources or mapping.allow_lists)
 

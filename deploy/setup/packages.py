@@ -20,6 +20,7 @@ NEEDED = {
     "iproute2": "ip, for bulk changes and the lab's namespaces",
     "ipset": "kube-proxy's IPVS mode in the lab",
     "iptables": "kube-proxy's iptables mode and the pod network in the lab",
+    "jq": "the filters that select from providers' lists",
     "knot": "the name server that DNS updates are tested against",
     "libfaketime": "the lab's clock-jump fault",
     "nftables": "marks, probe address, MSS",

@@ -4,7 +4,7 @@ Only a manifest folder has this kind. It is not stored as a spec: the edges get 
 """
 
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import PurePath
@@ -12,8 +12,9 @@ from typing import Literal
 from weakref import WeakValueDictionary
 
 from dataplane._range_text import format_ranges
+from fsm._access import count_outside, union
 from fsm.records import PoolSpec
-from fsm.records._address_lists import MAX_SITE_RANGES, ListRef, Ranges
+from fsm.records._address_lists import ADDRESS_BITS, MAX_SITE_RANGES, ListRef, Ranges
 from orchestrator.config.problems import setting
 from orchestrator.intent._list_files import IF_COMPLETE, TYPED_LINES, ListFile, parse_list
 from orchestrator.intent.fields import Manifest
@@ -113,13 +114,40 @@ class StoredList:
         _parsed["\n".join(lines)] = self.given.ranges
         return "\n    ".join([_HEADER + head, *lines]).encode()
 
-    def check_replaces(self, before: Iterable[ListRef], lists: ByName) -> None:
-        """Raise ValueError if a port's long list from a file of the same name would lose over half of its ranges."""
+    def is_update_of(self, name: str) -> bool:
+        """Whether the list `name` came from a file with the same name as this one."""
+        return name.rpartition("-")[0] == self._stem
+
+    def check_replaces(
+        self,
+        before: Iterable[ListRef],
+        lists: ByName,
+        given: Sequence["StoredList"] = (),
+        versions: Iterable[int] = ADDRESS_BITS,
+    ) -> None:
+        """Raise ValueError if this looks like the start of a long list in `before`, and a port would lose most of that.
+
+        `given` are all files that replace those lists, and `versions` are the port's IP versions.
+        """
+        given = given or [self]
+        earlier = self._predecessor([each.name for each in before], lists, given)
         total = self.given.ranges.total
-        earlier = min((lists[x.name].total for x in before if x.name.rpartition("-")[0] == self._stem), default=0)
-        if earlier > max(2 * total, TYPED_LINES) and not self.given.has_end_mark:
-            text = f"has {total:,} ranges and would replace {earlier:,}, as after a failed download"
-            raise ValueError(f"{self.given.source}: {text}; {IF_COMPLETE}")
+        if earlier is None or earlier.total <= max(2 * total, TYPED_LINES) or self.given.has_end_mark:
+            return
+        kept = union(*(each.given.ranges for each in given))
+        for version in versions:
+            if 2 * (lost := count_outside(earlier, kept, version)) > earlier.count(version):
+                text = f"has {total:,} ranges and would replace {earlier.total:,}, as after a failed download"
+                loss = f"the port would lose {lost:,} of that list's {earlier.count(version):,} IPv{version} ranges"
+                fix = f"to keep them, give the earlier file too; {IF_COMPLETE}"
+                raise ValueError(f"{self.given.source}: {text}: {loss}; {fix}")
+
+    def _predecessor(self, before: Sequence[str], lists: ByName, given: Sequence["StoredList"]) -> Ranges | None:
+        """Files in different folders may share a name. Those that have changed are paired by size."""
+        sizes = {each.name: each.given.ranges.total for each in given}
+        new = sorted((x for x in sizes if x not in before and self.is_update_of(x)), key=sizes.__getitem__)
+        old = sorted((lists[x] for x in before if x not in sizes and self.is_update_of(x)), key=lambda x: x.total)
+        return dict(zip(new[max(len(new) - len(old), 0) :], old, strict=False)).get(self.name)
 
     @property
     def _stem(self) -> str:

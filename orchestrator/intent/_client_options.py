@@ -12,11 +12,16 @@ from fsm.records.forwarding import MAX_ALLOWED, MAX_CLIENT_LIMIT
 from orchestrator.config.problems import quoted
 from orchestrator.intent._address_lists import ByName, StoredList
 from orchestrator.intent._list_files import parse_ranges, prefixes, read_list
+from orchestrator.intent._spelling import has_padded_group, tidy
 from orchestrator.intent.exposures import ANYONE, Json, parse_allow_list, with_fields
 
 NONE = "none"
 _Values = Sequence[str] | None
 _NOBODY = Ranges.merging(())
+_UNSPECIFIED = "0.0.0.0", "::"  # noqa: S104 - not bound
+_LIMIT = re.compile(r"([1-9][0-9]{0,8})(?:r?(?:/| per )(s|sec|second|m|min|minute|h|hr|hour))?")
+_ONE_NUMBER_OR_TWO = re.compile(r"(?<![0-9])([0-9]{1,3}),([0-9]{3}|5) ?(?:r?/|per )")
+"""Open connections and a rate, or a rate with a thousands separator or a decimal comma."""
 
 
 @dataclass(frozen=True)
@@ -49,12 +54,22 @@ class ClientOptions:
     undeny: Ranges = field(default_factory=lambda: _NOBODY)
     deny_files: Sequence[StoredList] | None = None
     limit: Json = field(default_factory=dict)
+    warnings: Sequence[str] = ()
+    """How values that have a second, unlikely meaning were read."""
 
     @property
     def files(self) -> dict[str, bytes]:
         """The manifests of the long lists, by file name."""
-        allowed = self.allow.files if self.allow else ()
-        return {each.file: each.content for each in (*allowed, *(self.deny_files or ()))}
+        return {each.file: each.content for each in self.stored}
+
+    @property
+    def stored(self) -> list[StoredList]:
+        return [*(self.allow.files if self.allow else ()), *(self.deny_files or ())]
+
+    @property
+    def changes_lists(self) -> bool:
+        replaces = self.allow is not None or self.deny_files is not None
+        return replaces or self.clears_deny or bool(self.deny.total or self.undeny.total)
 
     def unused_version(self, versions: Collection[int]) -> int | None:
         """Return the IP version, if any, of which --deny has ranges although it is not among `versions`."""
@@ -71,9 +86,9 @@ class ClientOptions:
         version = 6 if ":" in mapping["to"] else 4
         if self.allow is not None:
             mapping["sources"] = self.allow.sources(version)
-            mapping["allowLists"] = _replacing(mapping.get("allowLists") or (), self.allow.files, lists)
+            mapping["allowLists"] = _replacing(mapping.get("allowLists") or (), self.allow.files, lists, version)
         if self.deny_files is not None:
-            mapping["denyLists"] = _replacing(mapping.get("denyLists") or (), self.deny_files, lists)
+            mapping["denyLists"] = _replacing(mapping.get("denyLists") or (), self.deny_files, lists, version)
         before = ranges_of(mapping.get("deny") or ())
         denied = without(union(_NOBODY if self.clears_deny else before, self.deny), self.undeny)
         if denied.bounds[version] != before.bounds[version]:
@@ -99,6 +114,11 @@ def parse(
         undeny=_ranges("--undeny", undeny or ()),
         deny_files=_files("--deny-file", [each for each in deny_files if each != NONE]) if deny_files else None,
         limit=_limit(limits or ()),
+        warnings=[
+            f"--limit {found.string} was read as two limits; write a single number without a comma"
+            for found in map(_ONE_NUMBER_OR_TWO.search, limits or ())
+            if found
+        ],
     )
 
 
@@ -122,6 +142,8 @@ def _ranges(option: str, texts: Sequence[str]) -> Ranges:
             raise ValueError(f"{option}: {error}") from None
         if not parts[-1].total:  # such as an unset variable in a script
             raise ValueError(f"{option}: {quoted(text)}: must have an address or range, such as 198.51.100.0/24")
+        if option != "--undeny" and text.strip() in _UNSPECIFIED:
+            raise ValueError(f"{option}: {quoted(text)}: is no client's address; for all clients, write {text}/0")
     return union(*parts)
 
 
@@ -129,22 +151,26 @@ def _files(option: str, paths: Sequence[str]) -> list[StoredList]:
     if len(paths) > MAX_LISTS:
         raise ValueError(f"{option}: is given {len(paths)} times, and may be {MAX_LISTS}; join some of the files")
     try:
-        return [StoredList(read_list(Path(each))) for each in paths]
+        return [StoredList(read_list(Path(each), admits=option == "--allow-file")) for each in paths]
     except ValueError as error:
         raise ValueError(f"{option}: {error}") from None
 
 
 def _limit(texts: Sequence[str]) -> Json:
     fields: Json = {}
-    for text in (word.strip() for each in texts for word in each.split(",") if each != NONE):
-        match = re.fullmatch(r"([1-9][0-9]{0,8})(/[smh])?", text)
+    for text in texts:
+        if has_padded_group(text) or ((found := _ONE_NUMBER_OR_TWO.search(text)) and len(found[1]) == 1):
+            fix = "write a whole number without separators, such as 1500/m, or give --limit once for each limit"
+            raise ValueError(f"--limit: {quoted(text)}: the comma may be part of a number; {fix}")
+    for text in (word for each in texts for word in tidy(each).split(",") if each != NONE):
+        match = _LIMIT.fullmatch(text)
         if match is None or int(match[1]) > MAX_CLIENT_LIMIT:
             rule = f"1 to {MAX_CLIENT_LIMIT} open connections, a rate per s, m or h such as 20/s, or '{NONE}'"
             raise ValueError(f"--limit: {quoted(text)}: must be {rule}")
         name = "rate" if match[2] else "connections"
         if name in fields:
             raise ValueError(f"--limit: {quoted(text)}: give at most one number of connections and one rate")
-        fields[name] = text if match[2] else int(text)
+        fields[name] = f"{match[1]}/{match[2][0]}" if match[2] else int(text)
     return {"connections": None, "rate": None} | fields if NONE in texts else fields
 
 
@@ -155,9 +181,9 @@ def _inline(option: str, ranges: Ranges, version: int) -> list[str]:
     return found
 
 
-def _replacing(names: Sequence[str], files: Sequence[StoredList], lists: ByName) -> list[str]:
+def _replacing(names: Sequence[str], files: Sequence[StoredList], lists: ByName, version: int) -> list[str]:
     for each in files:
-        each.check_replaces(map(ListRef, names), lists)
+        each.check_replaces(map(ListRef, names), lists, files, [version])
     return list(dict.fromkeys(each.name for each in files))
 
 

@@ -4,7 +4,7 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, summarize_address_range
 from pathlib import Path
@@ -13,6 +13,8 @@ from dataplane._range_text import RANGE_RULE, parse_range
 from fsm.records._address_lists import MAX_PACKED_BYTES, MAX_RANGES, Range, Ranges
 from fsm.text import printable
 from orchestrator.config.yaml_text import decode
+from orchestrator.intent._json_lists import MANUAL, json_entries
+from orchestrator.intent._spelling import listed_range, typed_ranges
 
 MAX_FILE_BYTES = 8 << 20
 TYPED_LINES = 100
@@ -22,6 +24,12 @@ _LINE_END = re.compile(r"\r\n?")
 _COMMENT = re.compile(r"[#;].*")
 _COLUMN = re.compile(r";(?<=[0-9a-fA-F:];)(?=\d+\.\d+\.\d+\.\d|[0-9a-fA-F]{4}:)")
 """A semicolon directly between two addresses comes from a spreadsheet, and starts no comment."""
+_LENGTH_COLUMN = re.compile(r'"?[0-9.]+\.0"?;"?/?([89]|[12][0-9]|3[01])"?;*')
+"""Likewise between a network and its prefix length, if all lines are like that."""
+_PLACE = re.compile(r"([A-Z]{2})?,([A-Z]{2}-[A-Z0-9]{1,3})?", re.IGNORECASE)
+"""The country and the region in a geofeed (RFC 8805). They follow the prefix, and precede city and postal code."""
+_GEOFEED_HEADER = re.compile("ip[ _]prefix", re.IGNORECASE)
+_ADDRESS = re.compile(r"\d\.\d+\.\d+\.\d|[0-9a-fA-F]{4}:")
 _END_MARK = re.compile(r"[#;]\s*EOF")
 _CUT_LENGTH = re.compile(r"(?!224\.)[\d.]+/[1-3]|[23][0-9a-fA-F:]*/([1-9]|1[0-2])")
 """A prefix that would cover much of the internet. Lists of reserved ranges do end with 224.0.0.0/3 or ff00::/8."""
@@ -39,16 +47,16 @@ class ListFile:
     has_end_mark: bool
 
 
-def read_list(path: Path) -> ListFile:
-    """Read a file, or standard input for `-`. Refuses one that looks like a failed download."""
+def read_list(path: Path, *, admits: bool = False) -> ListFile:
+    """Read a file, or standard input for `-`, and refuse a failed download. `admits`: it is an allow-list."""
     is_stdin = str(path) == "-"
     source = "stdin" if is_stdin else printable(str(path))
     try:
         if is_stdin:
-            return parse_list(source, sys.stdin.buffer.read(MAX_FILE_BYTES + 1))
+            return _parse_file(source, sys.stdin.buffer.read(MAX_FILE_BYTES + 1), admits=admits)
         with path.open("rb") as stream:
             data = stream.read(MAX_FILE_BYTES + 1)
-            parsed = parse_list(source, data)
+            parsed = _parse_file(source, data, admits=admits)
             status = os.fstat(stream.fileno())
         if stat.S_ISREG(status.st_mode) and status.st_size != len(data):
             raise ValueError("is still being written; wait for the download to end")
@@ -63,7 +71,7 @@ def parse_ranges(text: str) -> Ranges:
     """Parse and merge entries that lines, commas or spaces separate. There may be none."""
     if len(text.splitlines()) == 1:  # a typed 'A; B' must not lose B as a comment
         text = text.replace(";", ",")
-    return _within_limits(Ranges.merging(_entries(_LINE_END.sub("\n", text))))
+    return _within_limits(Ranges.merging(_entries(_LINE_END.sub("\n", text), typed_ranges)))
 
 
 def prefixes(ranges: Ranges, version: int) -> list[str]:
@@ -73,23 +81,44 @@ def prefixes(ranges: Ranges, version: int) -> list[str]:
     return [str(prefix) for part in parts for prefix in part]
 
 
+def _parse_file(source: str, data: bytes, *, admits: bool) -> ListFile:
+    if not (text := _text(data)).lstrip().startswith(("{", "[")):
+        return parse_list(source, data)
+    if has_end_mark := _has_end_mark(text):
+        text = text.rstrip().rpartition("\n")[0]
+    entries = json_entries(text, source, admits=admits)
+    if not (entries or has_end_mark):
+        raise ValueError(f"has no address, as after a failed download; {IF_COMPLETE}")
+    return ListFile(source, _within_limits(Ranges.merging(entries)), has_end_mark)
+
+
 def parse_list(source: str, data: bytes) -> ListFile:
-    """Parse a file's content. Unlike `read_list`, it leaves `source` out of its errors."""
+    """Parse a list with one range on each line. Unlike `read_list`, it leaves `source` out of its errors."""
+    text = _text(data)
+    if text.lstrip().startswith("<"):
+        raise ValueError("is a web page; download the list itself, as plain text, CSV or JSON")
+    if ";" in text and all(map(_LENGTH_COLUMN.fullmatch, text.split())):
+        raise ValueError("has prefix lengths after ';', which starts a comment; write them as in 203.0.113.0/24")
+    entries = list(_entries(text, _listed, is_file=True))
+    ranges = _within_limits(Ranges.merging(entries))
+    has_end_mark = _has_end_mark(text)
+    if not has_end_mark and (sign := _sign_of_truncation(text, entries, len(data))):
+        raise ValueError(f"{sign}, as after a failed download; {IF_COMPLETE}")
+    return ListFile(source, ranges, has_end_mark)
+
+
+def _text(data: bytes) -> str:
     if data.startswith((b"\x1f\x8b", b"PK\x03\x04")):
         raise ValueError("is compressed; unpack it first")
     if len(data) > MAX_FILE_BYTES:
         size = f"is larger than {MAX_FILE_BYTES >> 20} MiB, with at least {len(data.splitlines()):,} lines"
         raise ValueError(f"{size}; a list may have {MAX_RANGES:,} ranges")
     # Comments may be in any encoding, and joined files have a byte order mark each.
-    text = _LINE_END.sub("\n", decode(data, errors="replace").replace("\ufeff", ""))
-    if text.lstrip().startswith(("<", "{", "[")):
-        raise ValueError("is a web page or JSON; download the list as plain text, with one range on each line")
-    entries = list(_entries(text, one_per_line=True))
-    ranges = _within_limits(Ranges.merging(entries))
-    has_end_mark = _END_MARK.fullmatch(text.rstrip().rpartition("\n")[2].strip()) is not None
-    if not has_end_mark and (sign := _sign_of_truncation(text, entries, len(data))):
-        raise ValueError(f"{sign}, as after a failed download; {IF_COMPLETE}")
-    return ListFile(source, ranges, has_end_mark)
+    return _LINE_END.sub("\n", decode(data, errors="replace").replace("\ufeff", ""))
+
+
+def _has_end_mark(text: str) -> bool:
+    return _END_MARK.fullmatch(text.rstrip().rpartition("\n")[2].strip()) is not None
 
 
 def _sign_of_truncation(text: str, entries: Sequence[Range], size: int) -> str:
@@ -106,7 +135,11 @@ def _looks_cut(last_line: str, before: str, entries: Sequence[Range]) -> bool:
     """Whether a valid last line without a line end seems to be the start of a longer one."""
     if _CUT_LENGTH.fullmatch(last_line):
         return True
-    if len(entries) <= TYPED_LINES or not re.fullmatch("[0-9a-fA-F:.]+", last_line):
+    if len(entries) <= TYPED_LINES:
+        return False
+    if _is_geofeed(previous := _columns(before.rpartition("\n")[2])) and not _COMMENT.match(last_line):
+        return len(_columns(last_line)) < min(len(previous), 5)
+    if not re.fullmatch("[0-9a-fA-F:.]+", last_line):
         return False
     *others, last = entries
     lacks_length = _COMMENT.sub("", before).count("/") == len(others)
@@ -114,21 +147,45 @@ def _looks_cut(last_line: str, before: str, entries: Sequence[Range]) -> bool:
     return lacks_length or lacks_digit
 
 
-def _entries(text: str, *, one_per_line: bool = False) -> Iterator[Range]:
+def _entries(text: str, split: Callable[[str], list[str]], *, is_file: bool = False) -> Iterator[Range]:
+    """`split` returns the entries of a line, or raises ValueError with what is allowed."""
     if ";" in text:
         text = _COLUMN.sub(",", text)
-    for number, line in enumerate(_COMMENT.sub("", text).split("\n"), 1):
-        words = line.replace(",", " ").split()
-        if len(words) > 1:
-            words = " ".join(words).replace(" - ", "-").split()
-        if one_per_line and len(words) > 1:  # two columns may be FIRST,LAST or an address and its netmask
-            raise ValueError(f"line {number}: {printable(line.strip(), 90)!r} must be just {RANGE_RULE}")
-        for word in words:
-            try:
+    for number, line in enumerate(map(str.strip, _COMMENT.sub("", text).split("\n")), 1):
+        if is_file and line:
+            try:  # nearly all lines of a long list are plain
+                yield parse_range(line)
+                continue
+            except ValueError:
+                pass
+        word = line
+        try:
+            for word in split(line):
                 yield parse_range(word)
-            except ValueError as error:
-                place = f"line {number}: " if "\n" in text else ""
-                raise ValueError(f"{place}{printable(word, 90)!r} must be {error}") from None
+        except ValueError as error:
+            place = f"line {number}: " if "\n" in text else ""
+            raise ValueError(f"{place}{printable(word, 90)!r} must be {error}") from None
+
+
+def _listed(line: str) -> list[str]:
+    """Return the entry of a file's line, if it has one."""
+    if _GEOFEED_HEADER.fullmatch((columns := _columns(line))[0]):
+        return []
+    if _is_geofeed(columns):
+        line = columns[0]
+    words = listed_range(re.sub(r'"([^"]*)"', r"\1", line)).replace(",", " ").split()
+    if len(words) > 1:  # two columns may be FIRST,LAST or an address and its netmask
+        raise ValueError(f"just {RANGE_RULE}; {MANUAL} shows how to select a column")
+    return words
+
+
+def _columns(line: str) -> list[str]:
+    return [each.strip(' "') for each in re.split("[,\t]", line)]
+
+
+def _is_geofeed(columns: Sequence[str]) -> bool:
+    has_place = any(columns[1:]) and _PLACE.fullmatch(",".join(columns[1:3])) is not None
+    return has_place and bool(columns[0]) and not any(map(_ADDRESS.search, columns[3:]))
 
 
 def _within_limits(ranges: Ranges) -> Ranges:

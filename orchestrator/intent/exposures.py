@@ -16,6 +16,7 @@ from fsm.ranges import POOL_RANGES as POOL_RANGES
 from fsm.records import PoolSpec
 from fsm.records.forwarding import FIRST_PORT, HOST, NO_CHECK, PortMapping, format_ports
 from orchestrator.config.problems import quoted
+from orchestrator.intent._spelling import has_padded_group, tidy
 from orchestrator.intent.forwarding import client_prefix, unicast
 from orchestrator.intent.loader import Intent
 from orchestrator.intent.manifests import API_VERSION
@@ -70,7 +71,9 @@ def parse_port_list(text: str) -> list[Ports]:
 
     A protocol also applies to the preceding entries that have none. If there is none at all, it is TCP.
     """
-    context, entries = f"PORTS: {quoted(text)}:", text.lower().split(",")
+    context, entries = f"PORTS: {quoted(text)}:", tidy(text).lower().split(",")
+    if has_padded_group(text):
+        raise ValueError(f"{context} must have no thousands separator, because a comma separates ports")
     if "/" in text and "/" not in entries[-1]:
         raise ValueError(f"{context} must end with the protocol of the last port, as in 80,443/tcp or 80/tcp,443/udp")
     ranges: list[Ports] = []
@@ -133,6 +136,8 @@ def parse_targets(text: str, ranges: Sequence[Ports]) -> list[tuple[str, int]]:
     """
     numbers = list(dict.fromkeys((each.first, each.last) for each in ranges))
     match = re.fullmatch(r"(\[[^]]+\]|[^:]+):([0-9][-0-9,]*)", text)
+    if has_padded_group(text):
+        raise ValueError(f"--to: {quoted(text)}: must have no thousands separator, because a comma separates ports")
     texts = [f"{match[1]}:{port}" for port in match[2].split(",")] if match else [text] * len(numbers)
     if len(texts) != len(numbers):
         public = ",".join(format_ports("", *each) for each in numbers)

@@ -8,6 +8,7 @@ from functools import partial
 import typer
 
 from orchestrator.cli.expose._access import Access
+from orchestrator.cli.expose._list_changes import list_changes
 from orchestrator.cli.expose._scripts import script_for
 from orchestrator.cli.expose.options import user_input
 from orchestrator.cli.expose.report import print_route_hints, print_warnings, report
@@ -81,6 +82,11 @@ class AddCommand:
         print_warnings(planned, dry_run=dry_run)
         mappings = [each for spec in planned.specs for each in spec.port_mappings]
         for warning in dict.fromkeys(access.surprises(mappings, self.options.clients)):
+            print(f"warning: {warning}", file=sys.stderr)
+        effects, losses = list_changes(planned, self.options.clients)
+        for line in effects:
+            print(line, file=sys.stderr if dry_run else sys.stdout, flush=True)
+        for warning in losses:
             print(f"warning: {warning}", file=sys.stderr)
         if dry_run:
             lists = map(bytes.decode, self.options.clients.files.values())

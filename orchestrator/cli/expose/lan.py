@@ -14,6 +14,7 @@ from orchestrator.cli.expose.report import print_route_hints, report_outbound
 from orchestrator.cli.setup.common import reporting
 from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures
+from orchestrator.intent._spelling import typed_range
 from orchestrator.intent.outbound import host_prefix
 from orchestrator.site.expose import adding, networks, outbound, removal, session_range, workflow
 from orchestrator.site.expose._servers import Servers
@@ -114,7 +115,7 @@ def outbound_(
     env, target = reporting(environment(ctx)), workflow.Target(manifests, group, config)
     with user_input():
         try:
-            prefix = host_prefix(source)
+            prefix = host_prefix(typed_range(source))
         except ValueError as error:
             raise ValueError(f"HOST: {quoted(source)}: must be {error}") from None
         if remove and dry_run:

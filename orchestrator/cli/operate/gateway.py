@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from orchestrator.cli.durations import _not_nan
 from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.operate.drain_progress import DEFAULT_TIMEOUT_S, await_drained
 from orchestrator.cli.operate.pool import ReasonOption
@@ -27,7 +28,7 @@ def drain(
         bool, typer.Option("--wait/--no-wait", help="Wait until the gateway carries nothing, or return at once.")
     ] = True,
     timeout_s: Annotated[
-        float, typer.Option("--timeout", metavar="SECONDS", min=0, help="Maximum time to wait.")
+        float, typer.Option("--timeout", metavar="SECONDS", min=0, callback=_not_nan, help="Maximum time to wait.")
     ] = DEFAULT_TIMEOUT_S,
     config: ConfigOption = None,
 ) -> None:
@@ -71,7 +72,10 @@ def remove(
         bool, typer.Option("--force", help="Cut it off at once, even if that interrupts its pools.")
     ] = False,
     timeout_s: Annotated[
-        float, typer.Option("--timeout", metavar="SECONDS", min=0, help="Maximum time to wait for its pools to move.")
+        float,
+        typer.Option(
+            "--timeout", metavar="SECONDS", min=0, callback=_not_nan, help="Maximum time to wait for its pools to move."
+        ),
     ] = 60.0,
     site_file: Annotated[
         Path | None, typer.Option("--site", metavar="FILE", help="The site file. Default: that of 'bgplb init'.")

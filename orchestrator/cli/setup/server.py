@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from orchestrator.cli.durations import _not_nan
 from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.operate.pool import ReasonOption
 from orchestrator.cli.output import Format, FormatOption, print_structured, table
@@ -53,7 +54,13 @@ def _drain(
     wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait out the TTL, or return at once.")] = True,
     timeout_s: Annotated[
         float,
-        typer.Option("--timeout", metavar="SECONDS", min=0, help="Maximum time to wait for the records' removal."),
+        typer.Option(
+            "--timeout",
+            metavar="SECONDS",
+            min=0,
+            callback=_not_nan,
+            help="Maximum time to wait for the records' removal.",
+        ),
     ] = 60.0,
     ttl_s: Annotated[
         int, typer.Option("--ttl", metavar="SECONDS", min=0, help="The TTL of records that a webhook keeps.")

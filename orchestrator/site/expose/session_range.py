@@ -7,6 +7,7 @@ from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import ConfigError, quoted
+from orchestrator.intent._spelling import typed_range
 from orchestrator.intent.addresses import prefixes_of
 from orchestrator.intent.forwarding import unicast
 from orchestrator.intent.loader import Intent
@@ -19,14 +20,13 @@ _MAX_ADDRESSES = 1024
 
 def parse(text: str) -> str:
     """Return a range, prefix or address of the command line as a manifest entry. Raises ValueError."""
-    first, dash, last = text.partition("-")
-    if dash and last.isdecimal() and "." in first:  # 192.168.1.240-250
-        text = f"{first}-{first.rpartition('.')[0]}.{last}"
     try:
-        networks = [ip_network(each) for each in prefixes_of(text)]
+        entry = typed_range(text)
+        networks = [ip_network(each) for each in prefixes_of(entry)]
         unicast(str(networks[0].network_address))
-        if sum(network.num_addresses for network in networks) <= _MAX_ADDRESSES:
-            return text
+        is_valid = not entry.startswith("0.") and not entry.endswith("-")  # an inverse netmask, or half a range
+        if is_valid and sum(network.num_addresses for network in networks) <= _MAX_ADDRESSES:
+            return entry
     except (ValueError, TypeError):
         pass
     rule = f"at most {_MAX_ADDRESSES} unused LAN addresses, such as {_EXAMPLES[4]} or {_EXAMPLES[6]}"
