@@ -43,6 +43,7 @@ MEASUREMENTS = {
     "tenants-real-time": f"{BENCH} tenants --real-time --profile wan --runs 3",
     "connections": f"{TEST} tests/lab/test_lab_connections.py -k every_placement",
     "long-lists": f"{TEST} tests/lab/test_lab_long_lists.py -k thousand",
+    "fail2ban": f"{TEST} tests/lab/test_lab_long_lists.py -k hundred",
     "spread": f"{TEST} tests/lab/test_lab_spread.py -k 'thousand or power_cut'",
     "spread-uplinks": f"{TEST} tests/lab/test_lab_spread_paths.py -k uplinks",
     "upgrade": f"{TEST} tests/lab/test_lab_upgrade.py -k 'not kubernetes'",

@@ -32,6 +32,8 @@ pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
 PORTS = f"{PORT}/tcp+udp"
 PRIVATE = ["10.0.0.0/8", "100.64.0.0/10", "169.254.0.0/16", "192.168.0.0/16", "198.18.0.0/15", "fc00::/7"]
+JAIL = "nginx-http-auth"
+BANNED = [*(str(IPv4Address("198.18.0.1") + 2 * n) for n in range(499)), CLIENT]
 LAST_HEARD = f"""
 import contextlib, socket, time
 with contextlib.suppress(TimeoutError), socket.create_connection(("{PUBLIC}", {PORT}), 3) as sock:
@@ -203,7 +205,35 @@ def start_sshd(lab, debian, folder, authorized_key):
     lab.start(EDGE, Service("sshd", (debian.program("usr/sbin/sshd"), "-Def", os.devnull, *options)))
 
 
-def test_fail2ban_on_the_lan_host_blocks_and_unblocks_a_client_at_the_server(lab, tmp_path):
+class Fail2ban:
+    """Debian's fail2ban on the LAN host. `shell` runs a script with its programs."""
+
+    def __init__(self, lab, shell, received):
+        self.lab, self.shell, self.received = lab, shell, received
+
+    def start(self):
+        self.lab.start(
+            SERVICE_HOST, Service("fail2ban", (*self.shell, "exec fail2ban-server -xf start"), restart_after_s=None)
+        )
+        until(
+            "the jail", lambda: not self.lab.run(SERVICE_HOST, *self.shell, f"fail2ban-client status {JAIL}").returncode
+        )
+
+    def client(self, words):
+        return self.lab.run_on(SERVICE_HOST, *self.shell, f"fail2ban-client {words}")
+
+    def lists(self):
+        """Return the addresses of each list that has reached the server."""
+        return [set(each.split()) for each in self.received.read_text().split("# EOF")[:-1]]
+
+    def is_answered(self):
+        """Fail to log in."""
+        return self.lab.run_on("client", sys.executable, "-I", "-S", "-c", WRONG_PASSWORD).strip() == "401"
+
+
+@pytest.fixture(scope="module")
+def fail2ban(lab, tmp_path_factory):
+    tmp_path = tmp_path_factory.mktemp("fail2ban")
     debian = Unpacked(tmp_path / "debian", "fail2ban", "nginx", "openssh-server", "openssh-client")
     recipe = read_page("docs/allow-lists.md").section("fail2ban")
     etc = debian.root / "etc/fail2ban"
@@ -216,32 +246,80 @@ def test_fail2ban_on_the_lan_host_blocks_and_unblocks_a_client_at_the_server(lab
         "sh",
         "-ec",
     )
-    lab.run_on(SERVICE_HOST, *shell, f"ln -sfT {etc} /etc/fail2ban; mkdir /run/fail2ban\n{recipe.blocks('sh')[0]}")
+    folders = f"ln -sfT {etc} /etc/fail2ban; rm -f /var/lib/fail2ban; mkdir /run/fail2ban /var/lib/fail2ban"
+    lab.run_on(SERVICE_HOST, *shell, f"{folders}\n{recipe.blocks('sh')[0]}")
     line = (
         recipe.blocks("text")[0].replace("/root", str(tmp_path)).replace("bgplb expose", f"{lab.programs.bgplb} expose")
     )
     line = line.replace("--wait", f"--manifests {lab.disk_folder}/manifests --wait")
+    line = line.replace("8M >", f"8M | tee -a {tmp_path}/received >")
+    (tmp_path / "received").touch()
     start_sshd(lab, debian, tmp_path, line.replace("PUBLIC_KEY", (etc / "bgplb.key.pub").read_text()))
     start_nginx(lab, debian, tmp_path)
     expose(lab, f"80/tcp --to {SERVICE}:8081 --keep-client-address --wait 0")
     install_routes(lab, SERVICE)
-
-    def is_answered():
-        return lab.run_on("client", sys.executable, "-I", "-S", "-c", WRONG_PASSWORD).strip() == "401"
-
-    until("the web server", is_answered)
+    fail2ban = Fail2ban(lab, shell, tmp_path / "received")
+    until("the web server", fail2ban.is_answered)
     action, jail = recipe.blocks("ini")
     (etc / "action.d/bgplb.conf").write_text(action)
     (etc / "jail.d/bgplb.conf").write_text(jail.replace("vps.example.net", PUBLIC))
     (etc / "jail.d/defaults-debian.conf").unlink()  # its jail needs the log of an sshd
     (etc / "paths-overrides.local").write_text(f"[DEFAULT]\nnginx_error_log = {tmp_path}/error.log\n")
     (etc / "jail.local").write_text("[DEFAULT]\nignoreself = false\n")  # it would wait for DNS, which the lab lacks
-    (etc / "fail2ban.local").write_text("[DEFAULT]\nlogtarget = STDOUT\ndbfile = :memory:\nallowipv6 = yes\n")
-    lab.start(SERVICE_HOST, Service("fail2ban", (*shell, "exec fail2ban-server -f start")))
+    (etc / "fail2ban.local").write_text("[DEFAULT]\nlogtarget = STDOUT\nallowipv6 = yes\n")
+    fail2ban.start()
+    return fail2ban
+
+
+def test_fail2ban_on_the_lan_host_blocks_and_unblocks_a_client_at_the_server(lab, fail2ban):
     for _ in range(4):  # the fifth failure causes a ban
-        assert is_answered()
+        assert fail2ban.is_answered()
     until("the ban", lambda: not lab.ask(80))
-    assert (tmp_path / "bans.txt").read_text() == f"{CLIENT}\n# EOF\n"
-    lab.run_on(SERVICE_HOST, *shell, f"fail2ban-client set nginx-http-auth unbanip {CLIENT}")
-    until("the end of the ban", is_answered)
+    assert fail2ban.lists()[-1] == {CLIENT}
+    fail2ban.client(f"set {JAIL} unbanip {CLIENT}")
+    until("the end of the ban", fail2ban.is_answered)
     lab.wait_until_ok()
+
+
+@pytest.mark.timed
+def test_five_hundred_bans_share_a_few_commands(lab, fail2ban):
+    earlier = len(fail2ban.lists())
+    began_s = time.monotonic()
+    fail2ban.client(f"set {JAIL} banip {' '.join(BANNED)}")
+    until("the last ban", lambda: not lab.ask(80))
+    speed.target("seconds until 500 bans are in force", time.monotonic() - began_s, 30)
+    assert fail2ban.lists()[-1] == set(BANNED)
+    assert len(fail2ban.lists()) - earlier < 10
+
+
+def test_a_restart_of_fail2ban_lifts_no_ban_and_leaves_one_sender(lab, fail2ban):
+    earlier = len(fail2ban.lists())
+    fail2ban.client("stop")
+    until("the server and its sender to end", lambda: "fail2ban-server" not in command_lines(lab) and not senders(lab))
+    fail2ban.start()
+    until("the new sender's list", lambda: fail2ban.lists()[earlier:])
+    fail2ban.client(f"restart {JAIL}")
+    until("the next sender's list", lambda: fail2ban.lists()[earlier + 1 :])
+    assert all(each == set(BANNED) for each in fail2ban.lists()[earlier:])
+    assert (senders(lab), lab.ask(80)) == (1, "")
+
+
+def test_an_unban_outlasts_a_lost_connection_and_a_ban_expires(lab, fail2ban):
+    authorized = fail2ban.received.with_name("authorized")
+    away = authorized.rename(authorized.with_name("away"))
+    fail2ban.client("unban --all")
+    until("the sender to pause", lambda: "sleep\x0010" in command_lines(lab))
+    away.rename(authorized)
+    until("the end of the bans", fail2ban.is_answered)
+    fail2ban.client(f"set {JAIL} bantime 15")
+    fail2ban.client(f"set {JAIL} banip {CLIENT}")
+    until("the short ban", lambda: fail2ban.lists()[-1] == {CLIENT})
+    until("its end", lambda: not fail2ban.lists()[-1] and fail2ban.is_answered())
+
+
+def command_lines(lab):
+    return lab.run(SERVICE_HOST, "sh", "-c", "cat /proc/[0-9]*/cmdline").stdout
+
+
+def senders(lab):
+    return command_lines(lab).count(f"logger\0-t\0bgplb-{JAIL}")
