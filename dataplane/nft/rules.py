@@ -31,7 +31,6 @@ _ALL_BITS = 0xFFFFFFFF
 _PROTOCOL_NUMBERS = {"icmp": 1, "tcp": 6, "udp": 17, "icmpv6": 58, "ipv6-icmp": 58, "sctp": 132}
 
 Json = dict[str, Any]
-_ACCEPT: Json = {"accept": None}
 
 
 @dataclass(frozen=True)
@@ -66,12 +65,8 @@ class GatewayRules:
         devices = [tunnel.device for tunnel in self.tunnels]
         replies = [_copy_mark(tunnel.mark, self.mask) for tunnel in self.tunnels]
         requests = [self._mark_rule(tunnel) for tunnel in self.tunnels]
-        prerouting = [
-            *([*rule, _ACCEPT] for rule in replies),  # these are clamped on their way out
-            *_clamp_on("iifname", devices),
-            [is_(_ct("direction"), "reply"), _ACCEPT],  # such as WireGuard's own packets
-            *requests,
-        ]
+        no_request = [is_(_ct("direction"), "reply"), {"accept": None}]  # also most of WireGuard's own packets
+        prerouting = [*replies, *_clamp_on("iifname", devices), no_request, *requests]
         return _render(
             [
                 chain("prerouting", "filter", "prerouting", Priority.MARKS),
