@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.client.errors import ExitCode
+from tests.contract.kernel.refusing_nft import wrapper_script
 from tests.pinned import bundled_etcd
 from tests.trust.small_internet import NetworkNamespace
 from tests.trust.systemd_machine import SystemdMachine
@@ -62,6 +63,14 @@ class Host(SystemdMachine):
         assert done.returncode == code, text + self.type("journalctl -o cat | grep -vi bird | tail -n 40")
         return text
 
+    def lose_modules(self, expressions: str) -> None:
+        """Make nft refuse the scripts that match a regular expression, as a kernel without their modules does."""
+        self.write("/usr/local/bin/refusing-nft", wrapper_script("/usr/local/bin/real-nft", expressions), 0o755)
+        self.type(
+            "test -e real-nft || { cp /usr/sbin/nft real-nft; mount --bind refusing-nft /usr/sbin/nft; }",
+            "/usr/local/bin",
+        )
+
     def kill_at(self, line: str, file: str) -> None:
         """Run a command, and kill it as soon as it has created `file`."""
         self.type(f"bgplb {line} & while kill -0 $! && ! test -e {file}; do sleep 0.01; done; kill -9 $!")
@@ -95,6 +104,24 @@ def join_line(output: str) -> str:
 
 def owner(server: Host) -> str:
     return str(json.loads(server.ask("bgplb", "status", "-o", "json").stdout)["pools"][0]["owner"])
+
+
+def test_setup_refuses_a_kernel_only_for_what_the_role_always_needs(hosts: dict[str, Host]) -> None:
+    server, gateway, _ = hosts.values()
+    pristine = {name: host.type(FOOTPRINT) for name, host in hosts.items()}
+    server.lose_modules("counter")
+    assert "nft_counter" in server.bgplb(f"init --address {NAME}", ExitCode.PREREQUISITE)
+    assert server.type(FOOTPRINT) == pristine["server"]
+    server.lose_modules("jhash")
+    output = server.bgplb(f"init --address {NAME}")
+    assert output.count("note: the kernel lacks the module nft_hash") == 1 and "--spread" in output
+    assert re.search(r"warn +kernel: .*nft_hash", server.ask("bgplb", "doctor").stdout)
+
+    gateway.lose_modules("dnat")
+    assert "nft_nat" in gateway.bgplb(join_line(output), ExitCode.PREREQUISITE)
+    assert gateway.type(FOOTPRINT) == pristine["gw-a"]
+    gateway.lose_modules("fib")
+    assert re.search("note: .*nft_fib_inet.*--to gateway", gateway.bgplb(join_line(output)))
 
 
 def test_site_survives_interrupted_setup_renewal_removal_and_reset(hosts: dict[str, Host]) -> None:

@@ -12,9 +12,14 @@ printf '%s\\n' "$script" | {nft} "$@"
 """
 
 
+def wrapper_script(nft, refused):
+    """The text of a program that stands in for the one at the path `nft`."""
+    return _WRAPPER.format(nft=nft, refused=refused)
+
+
 def refusing_nft(monkeypatch, folder, refused):
     """Make the product's nft refuse the scripts that match the extended regular expression `refused`."""
     wrapper = folder / "nft"
-    wrapper.write_text(_WRAPPER.format(nft=programs.path_of("nft"), refused=refused))
+    wrapper.write_text(wrapper_script(programs.path_of("nft"), refused))
     wrapper.chmod(0o755)
     monkeypatch.setattr(programs, "FOLDERS", (str(folder), *programs.FOLDERS))
