@@ -99,12 +99,13 @@ class Fragmenter:
 
     async def ensure(self, limit: TunnelLimit | None) -> None:
         """Install or repair the detour, or remove it if `limit` is None. Raises DataplaneError."""
-        if limit is None and self._is_clean:
+        if limit is None and self._is_clean and not await self._host_table.has_drifted():
             return
         with closing(NetlinkSocket(socket.NETLINK_ROUTE, self._namespace)) as sock:
             if limit is None:
                 if _diversion.interfaces(sock) or TABLE in inventory.tables(self._namespace):
                     await self._remove(sock)
+                await self._host_table.remove()  # from now on, its return is noticed
                 self._is_clean = True
                 return
             self._is_clean = False

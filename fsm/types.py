@@ -235,7 +235,7 @@ ANSWERS_ONLY_CLIENTS = "AnswersOnlyClients"
 NOT_MAPPED = "PortsNotMapped"
 """A reason of PathBlocked: an edge does not confirm the pool's port mappings or proxy entries."""
 _FILTERS_PENDING = "FiltersPending"
-"""The condition that an edge forwards the pool's ports, but with their previous lists and limits."""
+"""The condition that an edge forwards the pool's ports, but without their new lists and limits."""
 UNSERVED_CONDITIONS = frozenset(code for code, problem in CONDITIONS.items() if problem.blocks)
 """Conditions that mean an outage, whatever the pool's state."""
 SERVER_DOWN, RESTORED, NOT_OBSERVED = "ServerDown", "Restored", "NotObserved"

@@ -101,6 +101,8 @@ class OwnedTable:
         self._socket, self._socket_lock = NetlinkSocket(NETLINK_NETFILTER, namespace), threading.Lock()
         weakref.finalize(self, self._socket.close)
         self._lock = asyncio.Lock()
+        self._missing: dict[object, str] = {}
+        """What the trials found for each kind of refusal since the last write. They run nft a dozen times."""
         self._written_until: float = 0
         """The generation after the last own transaction; infinite during one."""
         with _registry_lock:
@@ -161,6 +163,8 @@ class OwnedTable:
         but the sets and counters with these names, and the script only adds.
         """
         async with self._lock:
+            if keep and (await self.read()).is_dormant:  # no transaction may both wake a table and add a base chain
+                await self._run(f"add table {self.name}\n")
             self._applied = await self._run(await self._whole(script, keep))
             self._script = script
 
@@ -168,10 +172,10 @@ class OwnedTable:
         """Change a part of the table. If it was not intact before, it still is not."""
         async with self._lock:
             before = await self.read()
-            is_known = before == self._applied or not before.exists
+            was_intact = before == self._applied
             after = await self._run(script)
-            self._script = self._script if before == self._applied else None
-            self._applied = after if is_known else None
+            self._script = self._script if was_intact else None
+            self._applied = after if was_intact or not before.exists else None
 
     async def remove(self) -> bool:
         """Delete the table, and return whether it existed."""
@@ -202,7 +206,7 @@ class OwnedTable:
             try:
                 await program.load(self.name, script, self.namespace, self._deadline_s)
                 self.writes += 1
-                self._applied = None
+                self._applied, self._missing = None, {}
                 after = int.from_bytes(self.generation())
             except KernelRefused as error:
                 if not self._transactions(events):  # else the script may only have been out of date
@@ -243,10 +247,11 @@ class OwnedTable:
     async def _explained(self, script: str, error: KernelRefused) -> RulesRefused:
         if isinstance(error, ProgramKilled | program.UnreadableTable):
             raise error  # no verdict on the rules
-        missing: tuple[_features.Feature, ...] = ()
-        with suppress(DataplaneError):
-            missing = await _features.missing_in(script, self.namespace)
-        return RulesRefused(self.name, error, _features.advice(missing) or _first_error(str(error)))
+        case = _features.used_by(script), _first_error(str(error))
+        if case not in self._missing:
+            with suppress(DataplaneError):
+                self._missing[case] = _features.advice(await _features.missing(case[0], self.namespace))
+        return RulesRefused(self.name, error, self._missing.get(case) or case[1])
 
 
 _registry: weakref.WeakSet[OwnedTable] = weakref.WeakSet()
@@ -277,15 +282,18 @@ def _events(namespace: str | None) -> Iterator[socket]:
 
 def _cleared(table: str, content: Content, keep: Collection[str], script: str) -> str:
     """Return `script` after the commands that leave nothing in the table but the sets and counters to `keep`."""
-    doomed = [("set", name) for name in content.sets if name not in keep]
-    doomed += [("chain", name) for name in content.chains]
-    doomed += [("counter", name) for name in content.counters if name not in keep]
-    if not script.startswith("{"):
-        lines = [f"add table {table}", f"flush table {table}", *(f"delete {kind} {table} {x}" for kind, x in doomed)]
-        return "\n".join([*lines, script])
     family, name = table.split()
-    commands: list[object] = [{verb: {"table": {"family": family, "name": name}}} for verb in ("add", "flush")]
-    commands += ({"delete": {kind: {"family": family, "table": name, "name": x}}} for kind, x in doomed)
+    steps = [(verb, "table", "") for verb in (("add", "flush") if keep else ("add", "delete", "add"))]
+    if keep:
+        steps += [("delete", "set", each) for each in content.sets if each not in keep]
+        steps += [("delete", "chain", each) for each in content.chains]
+        steps += [("delete", "counter", each) for each in content.counters if each not in keep]
+    if not script.startswith("{"):
+        return "".join(f"{verb} {kind} {table} {each}\n" for verb, kind, each in steps) + script
+    commands = [
+        {verb: {kind: {"family": family, **({"table": name, "name": each} if each else {"name": name})}}}
+        for verb, kind, each in steps
+    ]
     return json.dumps({"nftables": [*commands, *json.loads(script)["nftables"]]})
 
 

@@ -96,6 +96,13 @@ class FaultKind(Declaration):
         "An edge lacks IPv6 or IPv4. It is a note while another server serves those pools.",
         "give the edge an address and a default route of that family",
     )
+    RULES_REFUSED = _outage(
+        "rules-refused",
+        "An option's nftables rules are not in the kernel (docs/firewall.md#refused-rules). It is an outage only if a "
+        "port is closed.",
+        "load or install the missing module, reboot after a kernel upgrade, or remove that option",
+        breaks=(Part.CHECK,),
+    )
     FORWARDING_OFF = _outage(
         "forwarding-off",
         "IP forwarding is off on an edge's uplink or tunnel.",

@@ -219,7 +219,7 @@ CONDITIONS = {
         brief="{pool} answers clients, but not its health check",
     ),
     "FiltersPending": Problem(
-        "An edge still serves the pool with its previous lists and limits.",
+        "An edge serves the pool, but does not have its new lists and limits in force.",
         "wait a few seconds; if this lasts, run 'bgplb doctor' on that edge",
         brief="a changed list or limit of {pool} is not yet in force",
         causes=_EDGE,

@@ -82,9 +82,9 @@ class WarningKind(Declaration):
     )
     UNLIMITED_CLIENTS = _warning(
         "clients/kernel",
-        "Clients cannot be counted or limited.",
+        "Clients cannot be counted, or held to their share of the conntrack table.",
         "{subject}: {error}",
-        "check that the kernel has the modules nft_limit, nft_connlimit and nf_conntrack_netlink",
+        "check that the kernel has the modules nft_limit and nf_conntrack_netlink",
     )
     DISK = _warning(
         "disk",

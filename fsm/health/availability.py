@@ -70,7 +70,7 @@ def path_conditions(
         text = f"{', '.join(unmapped)} has not applied {_edge_settings(spec)}; if this lasts, upgrade its agent"
         conditions.append(Condition(PATH_BLOCKED, NOT_MAPPED, text))
     elif updating:
-        text = f"the previous lists and limits are still in force on {', '.join(updating)}"
+        text = f"the new lists and limits are not in force on {', '.join(updating)}"
         conditions.append(Condition(_FILTERS_PENDING, "NotApplied", text))
     if owner.lost_family:
         text = f"{owner.lost_family} is down on {owner.name} and on every standby; the other family works"

@@ -13,6 +13,7 @@ from dataplane.model import Address, KernelState
 from dataplane.nft.rules import parts_of, ruleset_of
 from fsm.keys import DesiredKey
 from fsm.records import PathFault, Precondition, TunnelConfig
+from orchestrator.agents._rules.requests import RuleSource
 from orchestrator.store.port import Change
 
 T = TypeVar("T")
@@ -39,6 +40,8 @@ class DesiredState:
     """Prefixes whose existing routes are kept although they are not in the desired state yet."""
     is_complete: bool = True
     """False while the desired state is incomplete. No interface, route or rule is removed in that case."""
+    rules: RuleSource | None = field(default=None, compare=False)
+    """What the nftables rules are for. Without it they are the host's own, and nothing is loaded without them."""
 
 
 class Controller:

@@ -33,6 +33,8 @@ class Reconciler:
         self._ruleset: str | None = None
         self.before_table: Callable[[], Awaitable[None]] | None = None
         """Writes the filters in another table without which the nft table must not be written."""
+        self.load_table: Callable[[], Awaitable[bool]] | None = None
+        """Loads the desired nft table in place of `kernel.nft.ensure`, and may reduce the desired state to do so."""
         self.repairs = 0
         """How often the nft table was written again after another program had changed or removed it."""
         self._saving: tuple[asyncio.Task[None], set[str]] | None = None
@@ -50,7 +52,7 @@ class Reconciler:
     async def _ensure_table(self, ruleset: str | None) -> bool:
         if self.before_table is not None:
             await self.before_table()
-        written = await self._kernel.nft.ensure(ruleset)
+        written = await (self.load_table() if self.load_table else self._kernel.nft.ensure(ruleset))
         self.repairs += bool(written) and ruleset == self._ruleset
         self._ruleset = ruleset
         return written
@@ -81,7 +83,8 @@ class Reconciler:
             self._nft_done = False
         if errors:
             raise errors[0]
-        return None if ops or not desired.is_complete else replace(actual, nft=desired.kernel.nft)
+        is_settled = not ops and desired.is_complete and desired.kernel.nft == self._desired_state().kernel.nft
+        return replace(actual, nft=desired.kernel.nft) if is_settled else None
 
     async def _apply_each(self, ops: Iterable[Op]) -> list[DataplaneError]:
         errors: list[DataplaneError] = []

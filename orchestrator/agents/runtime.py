@@ -12,9 +12,11 @@ from typing import TypeVar
 from birdctl.apply import Applier
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState
+from dataplane.nft._owned import owned_tables
 from fsm.keys import DesiredKey
 from fsm.ports import Clock
 from fsm.records import PathFault, Precondition, Tunnel, TunnelConfig
+from orchestrator.agents._rules.isolation import RuleIsolation
 from orchestrator.agents.bursts import cooldown_s
 from orchestrator.agents.controller import Controller, DesiredState, merge_desired
 from orchestrator.agents.drift_repair import DriftRepair, RemovalSource
@@ -87,11 +89,15 @@ class AgentRuntime:
         """Removes the tunnels that would harm the host's own networks. Set it before creating the controllers."""
         self.store_session = None
         self.reconciler = Reconciler(kernel, self.kernel_lock, self.desired_state, log)
+        self.rules = RuleIsolation(
+            lambda: self.kernel.nft, clock, self._states, lambda: self.desired_state().kernel.nft, self._on_refusals
+        )
+        self.reconciler.load_table = self.rules.ensure
         self.groups = GroupConfigs(log)
         self._drift_repair = DriftRepair(removals, self._restore, clock, self.problems, log)
         self._desired_keys: set[str] = set()
-        self._merged: tuple[dict[str, DesiredState], DesiredState] = {}, DesiredState()
-        """Cache of each controller's last desired state and the merged result."""
+        self._merged: tuple[object, DesiredState] = None, DesiredState()
+        """Cache of the controllers' last desired states, with the requests that were left out, and the result."""
 
     @property
     def progress(self) -> int:
@@ -145,7 +151,7 @@ class AgentRuntime:
             self.store_session.reports.set(key or self.keys.host_report(self.role, self.name), value)
 
     def faults(self) -> tuple[PathFault, ...]:
-        return tuple(fault for controller in self.controllers for fault in controller.faults())
+        return *self.rules.faults, *(fault for controller in self.controllers for fault in controller.faults())
 
     def unready_reason(self) -> str:
         """Reasons why this agent can't do its work, for /readyz; empty when there is none."""
@@ -256,20 +262,29 @@ class AgentRuntime:
 
     def desired_state(self) -> DesiredState:
         """Return the merged desired state of all controllers, and record conflicts as problems."""
-        states = {type(controller).__name__: controller.desired_state() for controller in self.controllers}
-        if states != self._merged[0]:
-            merged, conflicts = merge_desired(states)
+        if (inputs := (self._states(), self.rules.left_out)) != self._merged[0]:
+            merged, conflicts = merge_desired(self.rules.reduced(inputs[0]))
             self.problems.replace_all(CONTROLLER_CONFLICT, conflicts)
-            self._merged = states, merged
+            self._merged = inputs, merged
         return self._merged[1]
 
+    def _states(self) -> dict[str, DesiredState]:
+        return {type(controller).__name__: controller.desired_state() for controller in self.controllers}
+
+    def _on_refusals(self) -> None:
+        """Routes follow the rules, and flows that began without their rules are swept as after a repair."""
+        self.log("refused rules changed", faults=[fault.detail for fault in self.rules.faults])
+        self.reconciler.repairs += 1
+        self.wake.set()
+
     async def _restore(self) -> bool:
-        """Restore kernel state that another program removed. If any was missing, request a reconcile pass."""
+        """Restore what another program has removed, and return whether that was done. A pass does the rest."""
         try:
-            missing = await self.reconciler.restore()
+            restored = await self.reconciler.restore()
+            if restored or any([await table.has_drifted() for table in owned_tables()]):
+                self.wake.set()
         except Exception as error:  # noqa: BLE001 - reported and retried
-            missing = True
             self.problems.set("kernel", error)
-        if missing:
             self.wake.set()
-        return missing
+            return False
+        return restored

@@ -38,6 +38,7 @@ class WorkerPods:
         Without pods, nothing of bgplb's stays in the kernel.
         """
         if not groups and self._applied == groups:
+            await self._kernel.nft.ensure(None)
             return []
         kernel = self._kernel
         host = await kernel.netlink.read(())

@@ -86,10 +86,11 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     path_controller = PathController(
         runtime,
         inspector,
-        lambda: (pools.state, (*pools.faults(), *mappings.faults())),
+        lambda: (pools.state, (*pools.faults(), *mappings.faults(), *runtime.rules.faults)),
         partial(layout._served_layout, config),
     )
     guard = _client_guard(pools)
+    mappings.enforces_limits = guard.enforces
     runtime.controllers = (pools, OwnerNotices(config, pools), guard, mappings, lists, path_controller)
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
     runtime.controllers += (ClosedPrefixes(pools), *_edge_telemetry(config, pools), EdgeSnapshots(config, pools))

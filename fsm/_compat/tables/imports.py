@@ -133,7 +133,7 @@ IMPORTS: dict[str, str] = {
     "orchestrator.agents.edge.owner_notices": "orchestrator.agents.controller:Duty orchestrator.agents.edge.controller:PoolSteering",
     "orchestrator.agents.edge.plans": "fsm.fence:Accepted,standing fsm.health.gateway:answers,judge,lacking fsm.records:GatewayWitness fsm.types:Judgement",
     "orchestrator.agents.edge.pool": "fsm.fence:Accepted orchestrator.agents.edge.steering:SteeringSeen",
-    "orchestrator.agents.edge.port_mappings": "dataplane.conntrack.stale:delete_untranslated fsm.overlap:meet fsm.records.forwarding:digest fsm.text:few orchestrator.agents.controller:Duty,Wanted orchestrator.agents.edge.controller:PoolSteering",
+    "orchestrator.agents.edge.port_mappings": "dataplane.conntrack.stale:delete_untranslated dataplane.nft.forwarding:mapping_rules fsm.overlap:meet fsm.records.forwarding:digest fsm.text:few orchestrator.agents.controller:Duty,Wanted orchestrator.agents.edge.controller:PoolSteering",
     "orchestrator.agents.edge.shared_outage": "dataplane.probe.window:OUTAGE,WindowWord",
     "orchestrator.agents.edge.state": "fsm.fence:Accepted fsm.records:AgentBase",
     "orchestrator.agents.edge.steering": "dataplane.diff:AddRoute,DeleteRoute,ReplaceRoute dataplane.errors:KernelRefused dataplane.model:ROUTE_PROTOCOL",

@@ -11,18 +11,24 @@ from dataplane.conntrack._size import raise_limit
 from dataplane.errors import DataplaneError
 from dataplane.host import usage
 from dataplane.nft._client_limits import ClientLimits, Rules, budget_rules, limit_rules
+from dataplane.nft._owned import RulesRefused
 from fsm import _budgets
 from fsm._budgets import Holder, Plan
 from fsm._pressure import REPORT_S, Activity, Level, state_of
 from fsm._problems import WarningKind
+from fsm.records import PathFault
 from fsm.records.forwarding import PortMapping
 from fsm.records.host import HostWarning
 from orchestrator.agents._clients.reporting import ClientReports
+from orchestrator.agents._rules.isolation import RETRY_S
+from orchestrator.agents._rules.requests import Request, faults_of, find_refused
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.problems import format_error
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.traffic import Pools
 from orchestrator.store._periodic import IDLE_TICK_S, Periodic
+
+_BUDGETS = Request("the sharing of the conntrack table", "a busy client may fill it")
 
 
 class ClientGuard(Controller):
@@ -50,18 +56,24 @@ class ClientGuard(Controller):
         self._on_edge = runtime.role == "edge"
         self.reports = ClientReports(runtime.clock, wall_ms)
         self._lock = asyncio.Lock()
-        self._limits = self._budgets = Rules()
+        self._limited: dict[Request, tuple[str, PortMapping]] = {}
+        """The limited port mappings, each with its pool."""
+        self._stated: Mapping[str, Sequence[PortMapping]] = {}
+        self._budgets = Rules()
+        self._refused: dict[Request, str] = {}
+        self._in_force: dict[str, set[PortMapping]] = {}
+        """The mappings whose limits the kernel has, by pool."""
         self._plan: Plan | None = None
         self._over_limit: set[Holder] = set()
         self._errors: dict[str, str] = {}
-        self._failed = Rules(), -inf
-        """The rules that the kernel last refused, and when to try them again."""
+        self._failed: tuple[object, float] = None, -inf
+        """The requests of which the kernel last refused some, and when to try them again."""
         self._is_sized = self._has_refused = self._is_idle = False
         self._counted_s = self._reported_s = -inf
         self._level = Level(IDLE_TICK_S)
 
     def warnings(self) -> list[HostWarning]:
-        is_needed = bool(self._limits.lines or self._budgets.lines)
+        is_needed = bool(self._limited or self._budgets.lines)
         errors = (
             WarningKind.UNLIMITED_CLIENTS.report(what, urgent=is_needed, error=text)
             for what, text in [*self._errors.items()]
@@ -70,10 +82,17 @@ class ClientGuard(Controller):
 
     async def prepare(self) -> None:
         """Install the limits. This precedes the port mappings, so that `expose` returns only when they apply."""
-        rules = (limit_rules(pool, mappings) for pool, mappings in sorted(self._mappings().items()))
-        self._limits = reduce(Rules.then, (each for each in rules if each.lines), Rules())
-        if self._on_edge:
-            await self._install()
+        self._stated = dict(sorted(self._mappings().items()))
+        limited = ((pool, each) for pool, mappings in self._stated.items() for each in mappings if each.is_limited)
+        self._limited = {_limit_request(mapping): (pool, mapping) for pool, mapping in limited}
+        await self._install()
+
+    def enforces(self, pool: str, mappings: Sequence[PortMapping]) -> bool:
+        """Whether the kernel has the limits of these port mappings, and no other of the pool."""
+        return self._in_force.get(pool, set()) == {each for each in mappings if each.is_limited}
+
+    def faults(self) -> Sequence[PathFault]:
+        return tuple(faults_of({each: reason for each, reason in self._refused.items() if each in self._limited}))
 
     async def run(self) -> None:
         async for _ in Periodic(self._runtime.clock, IDLE_TICK_S):
@@ -87,7 +106,7 @@ class ClientGuard(Controller):
 
     async def tick(self) -> None:
         """Repair the table, count and plan if that is due, and report."""
-        if not self._is_idle or self._limits.lines or self._budgets.lines or self._errors:
+        if not self._is_idle or self._limited or self._budgets.lines or self._errors:
             await self._install()
         if (table := self._read_table()) is not None and table.limit:
             await self._count_if_due(table)
@@ -158,27 +177,69 @@ class ClientGuard(Controller):
         return prefixes, flows, flows.count(delete_closed=delete_closed) if prefixes else Census()
 
     async def _install(self, *, renew: bool = False) -> None:
+        """Install the limits and budgets that the kernel accepts."""
         what = "clients are not limited"
         async with self._lock:
-            rules = self._limits.then(self._budgets)
-            if what in self._errors and rules == self._failed[0] and self._runtime.clock.now() < self._failed[1]:
-                return
+            limited, before = self._limited, (self._refused, self._in_force)
             try:
-                for holder, number in self._table.refusals().items():
-                    if holder.client:
-                        self._has_refused = True
-                        self.reports.over_budget(holder, number)
-                    else:
-                        clients = self._table.over_limit(holder.pool)
-                        self._over_limit.update(Holder(holder.pool, each) for each in clients)
-                        self.reports.over_limit(holder.pool, clients, number)
-                await self._table.ensure(rules, self._exempt() if rules.lines else (), renew=renew)
+                self._read_refusals()
+                await self._load(renew=renew)
+                error = self._refused.get(_BUDGETS)
+            except DataplaneError as failure:
+                error = failure.reason if isinstance(failure, RulesRefused) else format_error(failure)
+                self._refused = dict.fromkeys((*limited, _BUDGETS), error)
+                self._failed = None, -inf
+            if error is None:
                 self._errors.pop(what, None)
-            except DataplaneError as error:
-                self._failed = rules, self._runtime.clock.now() + REPORT_S
+            else:
                 self._set_error(what, error)
+            self._in_force = {}
+            for pool, mapping in (each for request, each in limited.items() if request not in self._refused):
+                self._in_force.setdefault(pool, set()).add(mapping)
+            if (self._refused, self._in_force) != before:
+                self._runtime.reconcile_soon |= bool(self._refused or before[0])
 
-    def _set_error(self, what: str, error: Exception) -> None:
+    async def _load(self, *, renew: bool) -> None:
+        requests = [*self._limited, *([_BUDGETS] if self._budgets.lines else [])]
+        now, working = self._runtime.clock.now(), {_limit_request(x) for each in self._in_force.values() for x in each}
+        if requests != self._failed[0] or now >= self._failed[1]:
+            left_out: dict[Request, str] = {}
+        else:
+            left_out = self._refused
+        try:
+            await self._ensure(left_out, renew=renew)
+        except RulesRefused:
+            left_out = await find_refused(requests, working, self._trial)
+            self._failed = requests, now + RETRY_S
+            await self._ensure(left_out, renew=renew)
+        self._refused = left_out
+
+    async def _ensure(self, left_out: Collection[Request], *, renew: bool) -> None:
+        rules = self._rules(left_out)
+        await self._table.ensure(rules, self._exempt() if rules.lines else (), renew=renew)
+
+    async def _trial(self, left_out: Collection[Request]) -> RulesRefused | None:
+        rules = self._rules(left_out)
+        return await self._table.refusal_of(rules, self._exempt()) if rules.lines else None
+
+    def _rules(self, left_out: Collection[Request]) -> Rules:
+        parts = []
+        for pool in dict.fromkeys(pool for pool, _ in self._limited.values()):
+            stated = self._stated[pool]
+            parts.append(limit_rules(pool, [x.unrestricted() if _limit_request(x) in left_out else x for x in stated]))
+        return reduce(Rules.then, parts if _BUDGETS in left_out else (*parts, self._budgets), Rules())
+
+    def _read_refusals(self) -> None:
+        for holder, number in self._table.refusals().items():
+            if holder.client:
+                self._has_refused = True
+                self.reports.over_budget(holder, number)
+            else:
+                clients = self._table.over_limit(holder.pool)
+                self._over_limit.update(Holder(holder.pool, each) for each in clients)
+                self.reports.over_limit(holder.pool, clients, number)
+
+    def _set_error(self, what: str, error: object) -> None:
         if what not in self._errors:  # a warning's text must stay the same
             self._errors[what] = format_error(error)
             self._runtime.log(what, reason=self._errors[what])
@@ -187,4 +248,9 @@ class ClientGuard(Controller):
         """Remove the budgets, which nobody would lift. The limits stay."""
         if self._budgets.lines:
             with suppress(DataplaneError):
-                await self._table.ensure(self._limits, self._exempt())
+                await self._table.ensure(self._rules({*self._refused, _BUDGETS}), self._exempt())
+
+
+def _limit_request(mapping: PortMapping) -> Request:
+    limits = mapping.client_connections, mapping.client_rate, mapping.client_rate_period_s
+    return Request("--limit", "its clients are not limited", (mapping.to,), mapping.label, settings=limits)

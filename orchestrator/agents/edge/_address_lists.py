@@ -6,7 +6,7 @@ its own table. That table is written before the DNAT rules, so no port is ever m
 
 import asyncio
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,14 +14,18 @@ from pathlib import Path
 from dataplane.errors import DataplaneError
 from dataplane.host import atomic_file
 from dataplane.nft._list_table import ListTable
+from dataplane.nft._owned import RulesRefused
 from dataplane.nft.allow_lists import _set_name, allow_list_rules
 from dataplane.nft.rules import Json
 from fsm.keys import DesiredKey
+from fsm.records import PathFault
 from fsm.records._address_lists import DIGEST_PATTERN, LIST_TYPE, PackedList, Ranges
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
+from orchestrator.agents._rules.requests import Request, faults_of
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge import state as edge_state
+from orchestrator.agents.edge._mapping_rules import deny_request, port_request
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.persistence import DISK_TIMEOUT_S
 from orchestrator.config.edge_agent import EdgeAgentConfig
@@ -40,7 +44,8 @@ def list_files(state_dir: Path) -> dict[str, Path]:
 class AddressLists(Controller):
     """`PortMappings` calls `stage` before it installs its rules, and `commit` afterwards.
 
-    A list that is not available counts as empty: it allows nobody and denies nobody.
+    A list that is not available counts as empty: it allows nobody and denies nobody. If the kernel refuses the table's
+    rules, no list is available, and the main table has the filters.
     """
 
     types = frozenset({LIST_TYPE})
@@ -60,8 +65,11 @@ class AddressLists(Controller):
         self._filtered: Sequence[PortMapping] = ()
         """The staged mappings, and until `commit` those that they replace."""
         self._hairpin: Sequence[SourceNat] = ()
-        self._may_have_table = True
-        self._runtime.reconciler.before_table = self._ensure_rules
+        self.has_filters = False
+        """Whether the filters are in this table."""
+        self._is_refused = False
+        self._faults: tuple[PathFault, ...] = ()
+        self._runtime.reconciler.before_table = self._write_rules
 
     @property
     def revision(self) -> int:
@@ -93,27 +101,39 @@ class AddressLists(Controller):
         loaded: dict[str, Ranges] = {}
         errors: dict[str, str] = {}
         failed: set[str] = set()
+        refused: dict[str, str] = {}
         for (digest, version), name in used.items():
-            self._may_have_table = True
             try:
                 loaded[digest] = loaded.get(digest) or self.loaded.get(digest) or await self._unpack(digest)
                 await self._table.ensure_set(_set_name(digest, version), loaded[digest], version)
+            except RulesRefused as error:
+                refused[digest] = error.reason
             except (ValueError, DataplaneError) as error:
                 errors[name] = f"not in force: {error}"
                 failed.add(digest)
         self._runtime.problems.replace_all(PROBLEM, errors)
-        self.loaded = {digest: ranges for digest, ranges in loaded.items() if digest not in failed}
+        self.loaded = {digest: ranges for digest, ranges in loaded.items() if digest not in {*failed, *refused}}
         ports = {each.unrestricted() for each in mappings} if used else set()
         leaving = [each for each in self._filtered if each.is_filtered and each.unrestricted() not in ports]
         self._filtered = [*mappings, *leaving]
         self._staged = mappings
         self._hairpin = hairpin
+        self.has_filters, self._is_refused = bool(used), False
+        try:
+            await self._write_rules()
+        except RulesRefused as error:
+            self.has_filters, self._is_refused, self.loaded = False, True, {}
+            refused = {digest: error.reason for digest, _ in used}
+        self._faults = tuple(faults_of(dict(_refused_requests(mappings, refused))))
+
+    def faults(self) -> Sequence[PathFault]:
+        return self._faults
 
     async def commit(self) -> None:
         """Drop the filters and sets that the installed DNAT rules no longer need."""
-        self._filtered = self._staged
-        if sets := {_set_name(ref.digest, each.version) for each in self._staged for ref in each.lists}:
-            await self._ensure_rules()
+        self._filtered = () if self._is_refused else self._staged
+        if sets := {_set_name(ref.digest, each.version) for each in self._filtered for ref in each.lists}:
+            await self._write_rules()
             await self._table.retain_sets(sets)
 
     async def _unpack(self, digest: str) -> Ranges:
@@ -121,8 +141,8 @@ class AddressLists(Controller):
             raise ValueError("this edge has not received it; it needs etcd, and a leader with valid manifests")
         return await asyncio.to_thread(self._packed[digest].unpack, digest)
 
-    async def _ensure_rules(self) -> None:
-        if any(each.lists for each in self._filtered):
+    async def _write_rules(self) -> None:
+        if not self._is_refused and any(each.lists for each in self._filtered):
             lost = set()
             for digest, version in {(ref.digest, each.version) for each in self._filtered for ref in each.deny_lists}:
                 ranges = self.loaded.get(digest)
@@ -142,8 +162,6 @@ class AddressLists(Controller):
 
     async def after_apply(self) -> None:
         """Save new lists, and remove what no pool uses any more."""
-        if not (self._packed or self._on_disk or self._may_have_table):
-            return
         with self._runtime.problems.capture("address lists"):
             # An agent that lost its state file removes nothing until it knows its pools again.
             if self._pools.desired_state().is_complete:
@@ -163,9 +181,8 @@ class AddressLists(Controller):
         used = {ref.digest for mapping in (*stated, *self._filtered) for ref in mapping.lists}
         self._packed = {digest: each for digest, each in self._packed.items() if digest in used | self._in_store}
         # Before the first `stage`, the table may be guarding the rules of this agent's previous run.
-        if self._may_have_table and not any(each.lists for each in self._filtered) and (self._staged or not used):
+        if not any(each.lists for each in self._filtered) and (self._staged or not used):
             await self._table.remove()
-            self._may_have_table = False
 
     def _save(self, lists: dict[str, PackedList]) -> None:
         try:
@@ -178,3 +195,12 @@ class AddressLists(Controller):
         except OSError as error:
             raise DataplaneError(f"{error.filename}: {error.strerror}") from error
         self._on_disk = dict(lists)
+
+
+def _refused_requests(mappings: Sequence[PortMapping], reasons: Mapping[str, str]) -> Iterator[tuple[Request, str]]:
+    """Yield what the refused lists were for. `reasons` are by digest."""
+    for each in mappings if reasons else ():
+        allowing = replace(port_request(each), option="--allow-file", effect="the port is closed to those clients")
+        yield from ((allowing, reasons[ref.digest]) for ref in each.allow_lists if ref.digest in reasons)
+        denying = deny_request(each, "--deny-file")
+        yield from ((denying, reasons[ref.digest]) for ref in each.deny_lists if ref.digest in reasons)

@@ -6,7 +6,7 @@ A failover changes nothing here: the DNAT target is a pool address, and only the
 """
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address, ip_interface, ip_network
@@ -28,9 +28,8 @@ from dataplane.host.sockets import (
     may_be_clients,
     ports_in_use,
 )
-from dataplane.model import LAST_RULES, KernelState, Route
+from dataplane.model import LAST_RULES, KernelState, Route, Rule
 from dataplane.nft.allow_lists import _hairpin_sources
-from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.rules import joined
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
 from dataplane.rtnetlink.proxies import Proxy, ensure_proxies
@@ -44,13 +43,15 @@ from fsm.overlap import intersects, span
 from fsm.records import EdgePool, PathFault
 from fsm.records._two_way import PublicPorts, public_ports
 from fsm.records._usage import PortUse, UsageReport, shared_ports
-from fsm.records.forwarding import PortMapping
+from fsm.records.forwarding import PortMapping, _unfiltered_digest
 from fsm.records.outbound import SourceNat
 from fsm.text import name_list
+from orchestrator.agents._rules.requests import Request, RuleSource
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge import _precedence
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge._address_lists import AddressLists
+from orchestrator.agents.edge._mapping_rules import MappingRules, deny_request
 from orchestrator.agents.edge._usage import NatRules, Networks, read_usage
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.leak_guard import is_diverting, leak_guard
@@ -114,6 +115,8 @@ class PortMappings(Controller):
     ) -> None:
         self._config, self._controller, self._runtime = config, controller, controller.runtime
         self._lists = lists
+        self.enforces_limits: Callable[[str, Sequence[PortMapping]], bool] = lambda pool, mappings: True
+        """Whether the kernel has exactly the limits of a pool's port mappings."""
         self._lookup = RouteLookup()
         self._host = _HostNetwork()
         self._bound = HoldDown[Listener]()
@@ -282,46 +285,61 @@ class PortMappings(Controller):
         self._two_way = public_ports(self._active, source_nat, host.sources)
         if self._lists is not None:
             await self._lists.stage(self._active, _hairpin_sources(source_nat, self._egress, self._two_way))
-        with_filters = self._lists is None or not any(each.lists for each in self._active)
+        with_filters = self._lists is None or not self._lists.has_filters
+        table = MappingRules(
+            self._active, prefix, source_nat, host.addresses, connected, self._egress, host.sources, with_filters
+        )
         kernel = KernelState(
             rules=guard_rules,
             routes=frozenset(self._routes(extra)),
             sysctls={PROXY_NDP: "1"} if any(":" in address for address in self._proxied) else {},
-            nft=mapping_rules(
-                self._active,
-                prefix,
-                source_nat,
-                host.addresses,
-                connected,
-                self._egress,
-                with_filters=with_filters,
-                two_way=self._two_way,
-            ),
         )
-        await self._install(kernel, self._leak_guard(source_nat))
+        await self._install(kernel, table, self._leak_guard(source_nat))
         loaded = self._lists.loaded if self._lists else {}
         self._installed = FlowPolicy(self._active, source_nat, host.addresses | host.tunnel_addresses, loaded)
-        unenforced = {each.to for each in self._active if any(ref.digest not in loaded for ref in each.lists)}
-        applied = (name for name, pool in pools.items() if not any(x.to in unenforced for x in pool.port_mappings))
-        self._controller.reporter.mapped = {name: self._digests[name] for name in applied}
+        self._confirm(pools, loaded)
         if self._lists is not None:
             await self._lists.commit()
             self._installed = replace(self._installed, revision=self._lists.revision)
 
-    async def _install(self, kernel: KernelState, guard: KernelState) -> None:
-        """Make both the desired state, and apply the table. A diverting rule without its mark would cut a pool off."""
+    def _confirm(self, pools: Mapping[str, EdgePool], loaded: Collection[str]) -> None:
+        """Report the digest of what the kernel has of each pool. A declined port has a fault instead."""
+        refused = self._runtime.rules.refused
+        closed = {each.to for each in self._active if any(ref.digest not in loaded for ref in each.allow_lists)}
+        unfiltered = {each.to for each in self._active if any(ref.digest not in loaded for ref in each.deny_lists)}
+        unfiltered |= {each.to for each in self._active if refused and deny_request(each) in refused}
+        confirmed = {}
+        for name, pool in pools.items():
+            targets = {each.to for each in pool.port_mappings}
+            if targets.isdisjoint(closed):
+                is_whole = targets.isdisjoint(unfiltered) and self.enforces_limits(name, pool.port_mappings)
+                settings = pool.port_mappings, pool.proxy_neighbors, pool.source_nat
+                confirmed[name] = self._digests[name] if is_whole else _unfiltered_digest(*settings)
+        self._controller.reporter.mapped = confirmed
+
+    async def _install(self, kernel: KernelState, table: MappingRules, guard: KernelState) -> None:
+        """Make all the desired state, and apply the table. A diverting rule without its mark would cut a pool off."""
         actual = set(self._lookup.read_rules())
         present = set(filter(is_diverting, actual))
         tables = self._desired.tables | {route.table for route in guard.routes}
-        kernel = replace(kernel, routes=kernel.routes | guard.routes, nft=joined(kernel.nft, guard.nft))
+        kernel = replace(kernel, routes=kernel.routes | guard.routes, nft=joined(table.render(), guard.nft))
         safe = {rule for rule in guard.rules if rule in present or not is_diverting(rule)}
-        self._desired = DesiredState(replace(kernel, rules=kernel.rules | safe), tables)
+
+        def desired(guard_rules: Collection[Rule]) -> DesiredState:
+            whole = replace(kernel, rules=kernel.rules.union(guard_rules))
+
+            def without(left_out: Collection[Request]) -> KernelState:
+                return replace(whole, nft=joined(table.render(left_out), guard.nft))
+
+            return DesiredState(whole, tables, rules=RuleSource(list(table.requests()), without))
+
+        self._desired = desired(safe)
         if obsolete := present - guard.rules:
             await self._runtime.kernel.netlink.apply([DeleteRule(rule) for rule in obsolete])
         if present and (passing := safe - actual):  # the table is about to set another bit
             await self._runtime.kernel.netlink.apply([AddRule(rule) for rule in passing])
         await self._runtime.reconciler.ensure_rules()
-        self._desired = DesiredState(replace(kernel, rules=kernel.rules | guard.rules), tables)
+        self._desired = desired(guard.rules)
 
     def _leak_guard(self, source_nat: Sequence[SourceNat]) -> KernelState:
         tunnels = sorted(link.device for link in self._controller.tunnels.links.values())

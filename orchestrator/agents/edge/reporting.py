@@ -133,9 +133,11 @@ class Reporter:
         accepted = self._fence.pools.get(pool)
         if not mapped or accepted is None or accepted.command.deleted:
             self._unfiltered.pop(pool, None)
-        elif (command := accepted.command).mapped == mapped:
-            settings = command.port_mappings, command.proxy_neighbors, command.source_nat
-            self._unfiltered[pool] = _unfiltered_digest(*settings)
+        else:
+            command = accepted.command
+            unfiltered = _unfiltered_digest(command.port_mappings, command.proxy_neighbors, command.source_nat)
+            if mapped in (command.mapped, unfiltered):
+                self._unfiltered[pool] = unfiltered
         return mapped, self._unfiltered.get(pool, "")
 
     def _announcers(self, command: EdgePool, of_prefix: Callable[[str], list[str]]) -> tuple[str, ...]:

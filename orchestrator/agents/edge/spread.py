@@ -4,18 +4,21 @@ nftables marks each packet with its client's shard, and a policy rule leads from
 A failover changes only a route there. Shard 0 has no mark and uses the main table, as does a shard without a route.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from dataplane.model import KernelState, Route, Rule, canonical
 from dataplane.nft.spread import spread_rules
 from fsm._numbers import edge_marks
 from fsm.fence import spread_pools
 from fsm.records import Tunnel
+from orchestrator.agents._rules.requests import Request, RuleSource
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.routes import REVERSE_PATH_METRIC
 from orchestrator.agents.edge.state import SHARD_RULE, device_name
 from orchestrator.config.edge_agent import EdgeAgentConfig
+
+_UNSPREAD = "all clients use one gateway"
 
 
 class ClientSpreader(Controller):
@@ -37,7 +40,13 @@ class ClientSpreader(Controller):
             possible = {prefix: min(count, most) for prefix, count in spread.items()}
             error = f"marks.mask {marks.mask:#x} has room for only {most} shards; give it four bits"
             self._pools.runtime.problems.set_or_clear("spread", error if possible != spread else "")
-            self._desired = DesiredState(spread_state(self._config, possible, tunnels) if spread else KernelState())
+            requests = {Request("--spread", _UNSPREAD, (x,), settings=count): x for x, count in possible.items()}
+
+            def without(left_out: Collection[Request]) -> KernelState:
+                rest = {prefix: possible[prefix] for request, prefix in requests.items() if request not in left_out}
+                return spread_state(self._config, rest, tunnels) if rest else KernelState()
+
+            self._desired = DesiredState(without(()), rules=RuleSource(list(requests), without))
         return self._desired
 
 

@@ -39,15 +39,14 @@ class TenantLimits(Controller):
         self._runtime, self._routes, self._table = runtime, routes, table
         self._drops: dict[Limit, int] | None = None
         self._dropped_s: dict[Limit, float] = {}
-        self._read_s, self._repairs = float("-inf"), 0
+        self._read_s = float("-inf")
 
     async def after_apply(self) -> None:
         if (routes := self._routes()) is None:
             return
         with self._runtime.problems.capture(PROBLEM):
             limits, now = self._limits(routes), self._runtime.clock.now()
-            before_repairs, self._repairs = self._repairs, self._runtime.reconciler.repairs  # a flush takes both tables
-            is_due = bool(limits) and (now - self._read_s >= READ_INTERVAL_S or self._repairs != before_repairs)
+            is_due = (bool(limits) and now - self._read_s >= READ_INTERVAL_S) or await self._table.has_drifted()
             if is_due or self._drops is None or limits != self._drops.keys():
                 before, self._drops = self._drops or {}, None
                 self._drops, self._read_s = await self._table.ensure(limits, partial(_count_open, routes)), now

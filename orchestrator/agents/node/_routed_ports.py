@@ -25,6 +25,7 @@ from fsm.records._two_way import RoutedPort, ScriptCheck, covers, host_ports, is
 from fsm.records.forwarding import NO_CHECK, Forward
 from fsm.records.return_routes import direct_forwards, next_hop
 from fsm.targets import Target, permits
+from orchestrator.agents._rules.requests import all_or_nothing
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node import marks
 from orchestrator.agents.node._port_rules import local_port_rules, port_rules
@@ -125,7 +126,10 @@ class RoutedPorts(Controller):
         rules = frozenset(port_rules(plan.guarded, lan, table) if lan else ()).union(local_port_rules(plan.local))
         before = self._desired
         tables = before.tables | {route.table for route in routes}
-        self._desired = DesiredState(KernelState(routes=routes, rules=rules, nft=nft), tables)
+        kernel = KernelState(routes=routes, rules=rules, nft=nft)
+        served = (*plan.pool_addresses, *(each.address for each in (*forwards, *plan.local)))
+        source = all_or_nothing(kernel, "two-way UDP", "services can only reply", served)
+        self._desired = DesiredState(kernel, tables, rules=source)
         return self._desired != before
 
     def _local_routes(self, forwards: Sequence[Forward]) -> Iterator[Route]:

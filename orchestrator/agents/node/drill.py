@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from math import inf
 
 from fsm.keys import DesiredKey
 from fsm.records import FailureDrill
@@ -33,6 +34,8 @@ class Drill(Controller):
     ) -> None:
         self._runtime, self._devices, self._block, self._unblock = runtime, devices, block, unblock
         self._requests: asyncio.Queue[int] = asyncio.Queue()
+        self._ends_s = -inf
+        self._repairs: int | None = None
 
     def on_update(self, key: DesiredKey, change: Change) -> None:
         """Queue a drill. The leader deletes its request at once, so that a restarted agent does not repeat it."""
@@ -43,6 +46,14 @@ class Drill(Controller):
             raise ValueError(f"{change.key}: for_ms is {duration_ms}; must be 1 to {MAX_DRILL_MS}")
         self._requests.put_nowait(duration_ms)
 
+    async def after_apply(self) -> None:
+        """A firewall's reload removes a running drill's block, or brings back that of a drill that has ended."""
+        if (repairs := self._runtime.reconciler.repairs) != self._repairs:
+            with self._runtime.problems.capture(DRILL):
+                left_ms = (self._ends_s - self._runtime.clock.now()) * 1000
+                await (self._block(self._devices(), int(left_ms)) if left_ms >= 1 else self._unblock())
+                self._repairs = repairs
+
     async def run(self) -> None:
         while True:
             duration_ms = await self._requests.get()
@@ -51,6 +62,7 @@ class Drill(Controller):
                 self._runtime.log("drill started: dropping tunnel traffic", devices=devices, for_ms=duration_ms)
                 if devices:
                     await self._block(devices, duration_ms)
+                    self._ends_s = self._runtime.clock.now() + duration_ms / 1000
                     await self._runtime.clock.sleep(duration_ms / 1000)
                     await self._unblock()
                 self._runtime.log("drill ended")

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import astuple, replace
+from functools import partial
 
 from birdctl.errors import BirdError
 from dataplane.conntrack._translations import delete_translations
@@ -25,6 +26,7 @@ from orchestrator.agents.node._egress_firewall import TenantFirewall
 from orchestrator.agents.node._egress_flows import Ledger, release
 from orchestrator.agents.node._egress_limits import TenantLimits, over_limit
 from orchestrator.agents.node._egress_probes import PathProbes, without_probes
+from orchestrator.agents.node._egress_requests import egress_source
 from orchestrator.agents.node._egress_spot_checks import SpotChecks
 from orchestrator.agents.node.egress_state import EgressState, ProbeTarget, Uplink
 from orchestrator.agents.persistence import PersistedState
@@ -240,13 +242,18 @@ class TenantEgress(Controller):
         inputs = state, self.persisted.state.tables, uplink, self._config, self._broken_vrfs, self._unfiltered_vrfs
         if inputs != self._inputs:
             self._inputs = inputs
-            kernel = project.kernel_state(self._config, state, uplink)
-            routes = frozenset(route for route in kernel.routes if route.device not in self._broken_vrfs)
             tables = project.tables(self._config).union(self.persisted.state.tables)
-            # Replies arrive on the VRF, but the route to their source leaves by another interface.
-            sysctls = {**kernel.sysctls, **dict.fromkeys(map(project.reverse_path_sysctl, self._unfiltered_vrfs), "0")}
-            self._desired = DesiredState(replace(kernel, routes=routes, sysctls=sysctls), tables)
+            build = partial(self._kernel_state, uplink)
+            source = egress_source(state, build, has_tenants=bool(self._config.tenants))
+            self._desired = DesiredState(build(state), tables, rules=source)
         return self._desired
+
+    def _kernel_state(self, uplink: Uplink | None, state: EgressState) -> KernelState:
+        kernel = project.kernel_state(self._config, state, uplink)
+        routes = frozenset(route for route in kernel.routes if route.device not in self._broken_vrfs)
+        # Replies arrive on the VRF, but the route to their source leaves by another interface.
+        sysctls = {**kernel.sysctls, **dict.fromkeys(map(project.reverse_path_sysctl, self._unfiltered_vrfs), "0")}
+        return replace(kernel, routes=routes, sysctls=sysctls)
 
     async def prepare(self) -> None:
         """Create the egress interface, and report tenant networks whose VRF or interface is unusable."""

@@ -1,7 +1,7 @@
 """Forwards ports of pool addresses to services, and checks the services' health, on owner and standby gateways."""
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_network
@@ -20,6 +20,7 @@ from fsm.records.forwarding import Forward
 from fsm.records.return_routes import gateway_digest
 from fsm.targets import Target, permits
 from fsm.types import Probe
+from orchestrator.agents._rules.requests import Request, RuleSource
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.published_ports import PublishedRanges
@@ -138,7 +139,14 @@ class PortForwards(Controller):
         nft = self._desired.kernel.nft if inputs == self._rendered else forward_rules(*inputs)
         self._checks, self.active, self._rendered = checks, active, inputs
         guard = guard_rules(guarded, ports, self._pools.lan_address)
-        self._desired = DesiredState(KernelState(routes=frozenset(self._check_routes()), rules=guard, nft=nft))
+        kernel = KernelState(routes=frozenset(self._check_routes()), rules=guard, nft=nft)
+        requests = {_request(each, is_local=each in local): each for each in active}
+
+        def without(left_out: Collection[Request]) -> KernelState:
+            rest = [forward for request, forward in requests.items() if request not in left_out]
+            return replace(kernel, nft=forward_rules(rest, *inputs[1:]))
+
+        self._desired = DesiredState(kernel, rules=RuleSource(list(requests), without))
 
     def _local_target(self, forward: Forward, bound: list[Listener]) -> str:
         """Return the DNAT target address for a service on this gateway itself, or "" if it has no route for replies.
@@ -156,3 +164,8 @@ class PortForwards(Controller):
         for version in {forward.version for forward in self.active if forward.protocol == "udp"}:
             if source := default_source(version):
                 yield Route(_RESPONDER.inside_address(version), TABLE_MAIN, _RESPONDER.host_device, source=source)
+
+
+def _request(forward: Forward, *, is_local: bool) -> Request:
+    option, subject = "--to gateway" if is_local else "the forward", f"{forward.target}/{forward.protocol}"
+    return Request(option, "its clients are not served", (forward.address,), subject, True, settings=forward)

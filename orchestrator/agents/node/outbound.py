@@ -22,6 +22,7 @@ from fsm._problems import FaultKind
 from fsm.overlap import aggregate
 from fsm.records import PathFault
 from fsm.records.outbound import INTERNAL_NETWORKS
+from orchestrator.agents._rules.requests import all_or_nothing
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.session_audit import warning
@@ -73,7 +74,9 @@ class OutboundSources(Controller):
         ordered, before = list(self._pools.values()), self._desired
         rules = frozenset(policy_rules(ordered, lan, uplink.table if uplink else 0) if lan else ())
         nft = outbound_rules(ordered, uplink.tunnels if uplink else (), mask)
-        self._desired = DesiredState(KernelState(rules=rules, nft=nft))
+        kernel = KernelState(rules=rules, nft=nft)
+        served = (each.to for pool in ordered for each in pool.sources)
+        self._desired = DesiredState(kernel, rules=all_or_nothing(kernel, "outbound traffic", "it is dropped", served))
         return self._desired != before
 
     def desired_state(self) -> DesiredState:

@@ -15,6 +15,7 @@ from fsm._numbers import RouteTable, table_overlap
 from fsm._problems import FaultKind
 from fsm.records import PathFault
 from orchestrator.agents import pod_routes
+from orchestrator.agents._rules.requests import all_or_nothing
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.marks import with_mask
@@ -67,7 +68,10 @@ class GatewayPods(Controller):
             kernel = pod_routes.blocking_only(kernel)
         self._tables |= {route.table for route in kernel.routes}
         nft = pod_rules(self._groups, mask, prefixes(state.pools)) if self._groups else None
-        self._desired = DesiredState(replace(kernel, nft=nft), frozenset(self._tables))
+        kernel = replace(kernel, nft=nft)
+        served = (x for pool in state.pools.values() if any(each.node for each in pool.outbound) for x in pool.prefixes)
+        source = all_or_nothing(kernel, "outbound traffic of pods", "it does not have the pool's address", served)
+        self._desired = DesiredState(kernel, frozenset(self._tables), rules=source)
         remote = [each.source for each in pods if each.node != self._config.name]
         clash = f"outbound pods need the routing tables from {GATEWAY_NUMBERS.sink}, but {overlap}", "renumber it"
         found = [clash] if overlap else self._obstacles(host, remote, mask)

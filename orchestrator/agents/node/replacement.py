@@ -17,6 +17,7 @@ from fsm.records import PathFault, Precondition, TunnelConfig
 from fsm.records.cluster import PodTarget
 from fsm.records.replacement import Replacement, ReplacementReport
 from fsm.text import name_list
+from orchestrator.agents._rules.requests import all_or_nothing
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.cluster import OTHER_PROXIES
 from orchestrator.agents.node.controller import GatewayPoolController
@@ -67,7 +68,9 @@ class ProxyReplacement(Controller):
     def desired_state(self) -> DesiredState:
         if not self.translating or not (tunnels := self._pools.devices()):
             return DesiredState()
-        return DesiredState(KernelState(nft=masquerading(self.translating, tunnels, ProbeNamespace().host_device)))
+        kernel = KernelState(nft=masquerading(self.translating, tunnels, ProbeNamespace().host_device))
+        source = all_or_nothing(kernel, f"the source NAT for {self.translating}", "pods' replies may be lost", ())
+        return DesiredState(kernel, rules=source)
 
     async def check(self, observed: KernelState | None) -> Sequence[Precondition]:
         """A missing program is no precondition: pools that forward ports or carry egress work without it."""

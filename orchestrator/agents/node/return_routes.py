@@ -18,6 +18,7 @@ from fsm.records import PathFault
 from fsm.records.forwarding import CHECK_INTERVAL_S, HOST, NO_CHECK
 from fsm.records.return_routes import ReturnRoute, direct_forwards, return_routes
 from fsm.targets import Target, permits
+from orchestrator.agents._rules.requests import all_or_nothing
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.check_backoff import WINDOW_S
 from orchestrator.agents.node.controller import GatewayPoolController
@@ -62,7 +63,10 @@ class ReturnRoutes(Controller):
         if (inputs := (direct, list(self._routes))) == self._inputs:
             return False
         before, self._inputs = self._desired, inputs
-        self._desired = DesiredState(KernelState(nft=return_route_rules(*inputs, _PROBE.host_device)))
+        kernel = KernelState(nft=return_route_rules(*inputs, _PROBE.host_device))
+        served = (*(each.address for each in direct), *self._routes.values())
+        source = all_or_nothing(kernel, "--keep-client-address", "services may not see their clients", served)
+        self._desired = DesiredState(kernel, rules=source)
         return self._desired != before
 
     def _may_check(self, route: ReturnRoute) -> bool:

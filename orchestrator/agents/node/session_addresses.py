@@ -24,6 +24,7 @@ from dataplane.probe.responder import ProbeNamespace
 from fsm._problems import FaultKind
 from fsm.keys import DesiredKey
 from fsm.records import NodePool, PathFault, TunnelConfig
+from orchestrator.agents._rules.requests import all_or_nothing
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.session_audit import SessionAudit, warning
@@ -182,7 +183,10 @@ class SessionAddresses(Controller):
         checked = [pool.spec.health_check.address for pool in self._pools.values() if pool.spec.health_check]
         nft = with_checks(rules.ruleset(), ProbeNamespace().host_device, checked)
         leased = (_host_address(ADDRESS_HOLDER.name, a) for pool in self._pools.values() for a in pool.addresses)
-        return DesiredState(KernelState(nft=nft, sysctls=SYSCTLS), leased=frozenset(leased))
+        kernel = KernelState(nft=nft, sysctls=SYSCTLS)
+        pools = (prefix for pool in self._pools.values() for prefix in pool.spec.prefixes)
+        source = all_or_nothing(kernel, "the session address", "a failover breaks connections", pools)
+        return DesiredState(kernel, leased=frozenset(leased), rules=source)
 
     def _placed(self, address: str) -> Address:
         """Return a session address on the interface where it belongs."""

@@ -148,6 +148,8 @@ class Meter:
 
     async def read(self) -> None:
         """Add the kernel counters' increases to the totals. Raises CountersDamaged if counters are missing."""
+        if not self._groups:
+            await self._counters.remove()  # a firewall's reload may have brought an old table back
         for group, prefixes in self._groups.items():
             dump = await self._counters.dump(group)
             for direction, (before, after) in enumerate(((IN_SEEN, IN_PASSED), (OUT_SEEN, OUT_PASSED))):

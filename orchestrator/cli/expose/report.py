@@ -65,7 +65,7 @@ def report(
     for reason in dict.fromkeys(reason for _, result in served for reason in result.reasons):
         print(f"warning: {reason}", file=sys.stderr)
     if failed := [(spec, result) for spec, result in results if result.state is not State.SERVED]:
-        down = any(result.state is State.DOWN for _, result in failed)
+        down = any(result.state is State.DOWN or result.is_refused for _, result in failed)
         lines = [line for spec, result in failed for line in _failure(spec, group, result)]
         raise BgplbError(ExitCode.CHECK_FAILED if down else ExitCode.TIMED_OUT, "\n".join(lines))
 
@@ -122,7 +122,8 @@ def report_outbound(source: str, spec: PoolSpec, result: Outcome, group: EdgeGat
     host = source.partition("/")[0]
     unrouted = any(x["kind"] == OUTBOUND_ROUTE and x.get("subject") == host for _, x in result.faults)
     if result.state is not State.SERVED or unrouted:
-        code = ExitCode.CHECK_FAILED if unrouted or result.state is State.DOWN else ExitCode.TIMED_OUT
+        has_failed = unrouted or result.is_refused or result.state is State.DOWN
+        code = ExitCode.CHECK_FAILED if has_failed else ExitCode.TIMED_OUT
         raise BgplbError(code, "\n".join([f"{source} does not leave from the public address yet:", *result.reasons]))
     (row,) = (row for row in outbound_rows(spec, result) if row["source"] == source)
     endpoint = next((x for x in group.edges if x.name not in result.left_out), group.edges[0]).endpoint
@@ -226,6 +227,11 @@ def _failure(spec: PoolSpec, group: EdgeGatewaySpec, result: Outcome) -> Iterato
     routes = [
         _route(mapping, forward, group) for mapping, forward in zip(spec.port_mappings, spec.forwards, strict=True)
     ]
+    if result.is_refused and result.state is not State.DOWN:
+        yield f"not all options of {', '.join(routes)} are in force:"
+        yield from result.reasons
+        yield "they will be once that is fixed; to give up, repeat the command with that option turned off"
+        return
     yield f"{routes[0]} is not served:" if len(routes) == 1 else f"not all of {', '.join(routes)} are served:"
     yield from (*result.reasons, *result.notes)
     if result.service_failing and any(len(each.ports) > 1 and each.check != HOST for each in spec.forwards):

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from msgspec import convert, json
 
+from fsm._problems import FaultKind
 from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.records import PathFault, PoolSpec
@@ -63,6 +64,8 @@ class Outcome:
     """The owner of each placed shard of an active-active pool."""
     is_off: bool = False
     """It is optional, and only its service is missing."""
+    is_refused: bool = False
+    """A host on its path lacks the rules of one of its options."""
 
 
 def find_pool(status: Status, name: str) -> PoolStatus | None:
@@ -99,11 +102,13 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
     left_out = _left_out(edges, spec)
     edges = [edge for edge in edges if edge["name"] not in left_out]
     on_path = {pool["owner"], *(edge["name"] for edge in edges)}
+    refusals = (host for host, x in faults if x["kind"] == FaultKind.RULES_REFUSED and x["prefixes"])
+    is_refused = not on_path.isdisjoint(refusals)
     if check == Probe.FAILING or any(h in on_path and _is_fatal(f) for h, f in faults):
         state = State.DOWN
     else:
         confirmed = check in (Probe.PASSING, UNCHECKED, UNPROVEN) and all(edge["agent"] == "fresh" for edge in edges)
-        confirmed &= not any(each["type"] == _FILTERS_PENDING for each in pool["conditions"])
+        confirmed &= not is_refused and not any(each["type"] == _FILTERS_PENDING for each in pool["conditions"])
         state = State.SERVED if confirmed and overall["word"] in (Level.OK, Level.DEGRADED) else State.PENDING
     reasons = tuple(overall["reasons"]) or (() if state is State.SERVED else (overall["text"],))
     absent = next((condition["message"] for condition in pool["conditions"] if condition["type"] == SERVICE_ABSENT), "")
@@ -129,6 +134,7 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
         unproven,
         notes,
         left_out,
+        is_refused=is_refused,
     )
 
 
@@ -197,7 +203,8 @@ def await_outcomes(env: Environment, config: Path | None, specs: Sequence[PoolSp
 
 
 def _is_changing(before: Outcome, now: Outcome) -> bool:
-    return (now.state is State.SERVED and now.settling) or now.state is State.PENDING or now.state is not before.state
+    is_waiting = (now.state is State.SERVED and now.settling) or (now.state is State.PENDING and not now.is_refused)
+    return is_waiting or now.state is not before.state
 
 
 def check_text(spec: PoolSpec, forward: Forward) -> str:

@@ -1,0 +1,127 @@
+"""Loads an agent's main table, without the requests whose rules the kernel refuses."""
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from math import inf
+
+from dataplane.errors import DataplaneError
+from dataplane.nft._owned import RulesRefused
+from dataplane.nft.table import Nft
+from fsm.ports import Clock
+from fsm.records import PathFault
+from orchestrator.agents._rules.requests import Request, faults_of, find_refused
+from orchestrator.agents.controller import DesiredState, merge_desired
+
+RETRY_S = 30.0
+"""How often refused requests are tried again while nothing changes: a module may have been installed."""
+
+States = Mapping[str, DesiredState]
+
+
+class RuleIsolation:
+    """`states` returns the controllers' desired states by name, and `table` the rule set after `reduced`.
+
+    `on_change` is called when the requests that are not in force have changed.
+    """
+
+    def __init__(
+        self,
+        nft: Callable[[], Nft],
+        clock: Clock,
+        states: Callable[[], States],
+        table: Callable[[], str | None],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._nft, self._clock, self._states, self._table, self._on_change = nft, clock, states, table, on_change
+        self.refused: Mapping[Request, str] = {}
+        """The requests that are not known to be in the kernel, each with the reason."""
+        self.left_out: frozenset[Request] = frozenset()
+        """Those of them that `reduced` removes from the desired state."""
+        self.faults: tuple[PathFault, ...] = ()
+        self._loaded: tuple[str | None, States, Collection[Request]] | None = None
+        """The last rule set that was in force, its controllers' states, and the requests that it left out."""
+        self._searched: list[object] = []
+        self._retry_s = inf
+        self._lock = asyncio.Lock()
+
+    def reduced(self, states: States) -> States:
+        """Return the desired states without the requests that are left out."""
+        return _without(states, self.left_out)
+
+    async def ensure(self) -> bool:
+        """Load the table unless it is in force, and return whether it was written. Raises DataplaneError.
+
+        The error means that no choice of requests helps. `refused` then has those that the kernel lacks.
+        """
+        async with self._lock:
+            before = self.refused, self.left_out
+            try:
+                return await self._load()
+            except DataplaneError as error:
+                await self._fail(error)
+                raise
+            finally:
+                if (self.refused, self.left_out) != before:
+                    self.faults = tuple(faults_of(self.refused))
+                    self._on_change()
+
+    async def _load(self) -> bool:
+        if self.refused and (_identity(self._states()) != self._searched or self._clock.now() >= self._retry_s):
+            await self._search()
+        try:
+            return await self._write()
+        except RulesRefused:
+            await self._search()
+        return await self._write()
+
+    async def _write(self) -> bool:
+        states, ruleset = self._states(), self._table()
+        written = await self._nft().ensure(ruleset)
+        self._loaded = ruleset, states, self.left_out
+        return written
+
+    async def _search(self) -> None:
+        states = self._states()
+        self.refused = await find_refused(_requests(states), self._in_force(), partial(self._trial, states))
+        self.left_out = frozenset(self.refused)
+        self._searched, self._retry_s = _identity(states), self._clock.now() + RETRY_S
+
+    async def _trial(self, states: States, left_out: Collection[Request]) -> RulesRefused | None:
+        ruleset = merge_desired(_without(states, frozenset(left_out)))[0].kernel.nft
+        return None if ruleset is None else await self._nft().refusal_of(ruleset)
+
+    def _in_force(self) -> set[Request]:
+        return set() if self._loaded is None else set(_requests(self._loaded[1])).difference(self._loaded[2])
+
+    async def _fail(self, error: DataplaneError) -> None:
+        """While the old table stands, it keeps serving what it has. Without it, every request fails closed."""
+        self._retry_s = -inf
+        present = None
+        with suppress(DataplaneError):
+            present = await self._nft().read()
+        requests = _requests(self._states())
+        if present is None or (self._loaded is not None and present != self._loaded[0]):
+            self._loaded, self.left_out = (None, {}, ()), frozenset(requests)
+        in_force, reason = self._in_force(), error.reason if isinstance(error, RulesRefused) else str(error)
+        self.refused = {each: reason for each in requests if each not in in_force}
+
+
+def _requests(states: States) -> list[Request]:
+    return [request for state in states.values() if state.rules for request in state.rules.requests]
+
+
+def _identity(states: States) -> list[object]:
+    return [*(state.kernel.nft for state in states.values()), *_requests(states)]
+
+
+def _without(states: States, left_out: frozenset[Request]) -> States:
+    if not left_out:
+        return states
+    reduced = dict(states)
+    for name, state in states.items():
+        if state.rules and (own := left_out.intersection(state.rules.requests)):
+            reduced[name] = replace(state, kernel=state.rules.without(own))
+    return reduced

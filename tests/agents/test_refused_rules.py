@@ -1,0 +1,160 @@
+"""A request whose rules the kernel refuses is left out, fails closed and is reported, and the others go on."""
+
+import json
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from dataplane.errors import KernelRefused, KernelTimeout
+from dataplane.model import KernelState
+from dataplane.nft._owned import RulesRefused
+from dataplane.nft.rules import chain, rules, ruleset_of
+from fsm.records.forwarding import PortMapping
+from fsm.records.outbound import SourceNat
+from orchestrator.agents._rules.isolation import RETRY_S, RuleIsolation
+from orchestrator.agents._rules.requests import MAX_TRIALS, Request, RuleSource, faults_of
+from orchestrator.agents.controller import DesiredState, merge_desired
+from orchestrator.agents.edge._mapping_rules import MappingRules
+
+REASON = "the kernel lacks the module nft_x"
+OPEN = PortMapping("", "tcp", 80, 80, "10.79.0.1")
+OTHER = PortMapping("", "tcp", 22, 22, "10.79.0.2")
+CORE = DesiredState(KernelState(nft=ruleset_of([chain("c", "filter", "input", 0)], rules("c", [[{"core": None}]]))))
+
+
+class Agent:
+    """An edge's mappings and a core, on a kernel that refuses the rule sets for which `refuses` is true."""
+
+    def __init__(self, *words):
+        self.refuses = lambda ruleset: any(word in ruleset for word in words)
+        self.table, self.error, self.now, self.trials, self.changes = None, None, 0.0, 0, 0
+        self.states = {"core": CORE}
+        clock = SimpleNamespace(now=lambda: self.now)
+        self.rules = RuleIsolation(lambda: self, clock, lambda: self.states, self.desired, self.on_change)
+
+    def on_change(self):
+        self.changes += 1
+
+    def desired(self):
+        return merge_desired(self.rules.reduced(self.states))[0].kernel.nft
+
+    async def expose(self, *mappings, source_nat=()):
+        table = MappingRules(mappings, "bgplb-", source_nat, ["192.0.2.1"], (), (), {4: "192.0.2.1"}, True)
+        source = RuleSource(list(table.requests()), lambda left_out: KernelState(nft=table.render(left_out)))
+        self.states = {"core": CORE, "mappings": DesiredState(KernelState(nft=table.render()), rules=source)}
+        return await self.rules.ensure()
+
+    def faults(self):
+        return [(each.detail.removesuffix(f": {REASON}"), each.prefixes, each.certain) for each in self.rules.faults]
+
+    def forwarded(self):
+        statements = (x for each in json.loads(self.table)["nftables"] for x in each.get("rule", {}).get("expr", ()))
+        return {each["dnat"]["addr"] for each in statements if "dnat" in each}
+
+    async def refusal_of(self, ruleset):
+        self.trials += 1
+        return RulesRefused("inet bgplb", KernelRefused(0, "nft"), REASON) if self.refuses(ruleset) else None
+
+    async def ensure(self, ruleset):
+        if ruleset == self.table:
+            return False
+        if error := self.error or await self.refusal_of(ruleset):
+            raise error
+        self.table = ruleset
+        return True
+
+    async def read(self):
+        return self.table
+
+
+async def test_a_port_whose_allow_list_is_refused_is_closed_and_the_others_keep_changing():
+    agent = Agent("198.51.100.7")
+    await agent.expose(OPEN, OTHER)
+    restricted = replace(OTHER, sources=("198.51.100.7/32",))
+    await agent.expose(OPEN, restricted)
+    assert agent.forwarded() == {OPEN.to}
+    assert agent.faults() == [("--allow for 22/tcp is not in force, so the port is closed", ("10.79.0.2/32",), True)]
+    assert agent.rules.faults[0].mapping == "22/tcp"
+    await agent.expose(replace(OPEN, to="10.79.0.3"), restricted)
+    assert agent.forwarded() == {"10.79.0.3"}
+    agent.table, agent.trials = None, 0
+    assert await agent.rules.ensure()
+    assert (agent.forwarded(), agent.trials) == ({"10.79.0.3"}, 1), "a flush is repaired without a search"
+    await agent.expose(OPEN, OTHER)
+    assert (agent.forwarded(), agent.faults(), agent.changes) == ({OPEN.to, OTHER.to}, [], 2)
+
+
+async def test_a_refused_deny_list_leaves_the_port_open_with_its_allow_list():
+    agent = Agent("198.51.100.7")
+    await agent.expose(replace(OPEN, sources=("198.51.100.0/24",), deny=("198.51.100.7/32",)))
+    assert agent.forwarded() == {OPEN.to}
+    assert "198.51.100.0" in agent.table
+    assert agent.faults() == [
+        ("--deny for 80/tcp is not in force, so those clients are served", ("10.79.0.1/32",), False)
+    ]
+
+
+async def test_outbound_traffic_is_dropped_without_its_translation():
+    agent = Agent('"snat"')
+    await agent.expose(OPEN, source_nat=[SourceNat("10.79.0.9/32", "192.0.2.1")])
+    listed = [json.dumps(each) for each in json.loads(agent.table)["nftables"]]
+    assert any("10.79.0.9" in each and '"drop"' in each for each in listed)
+    assert agent.forwarded() == {OPEN.to}
+
+
+async def test_a_refused_request_returns_by_itself_once_the_kernel_accepts_it():
+    agent = Agent(OTHER.to)
+    await agent.expose(OPEN, OTHER)
+    agent.refuses = lambda _: False
+    assert not await agent.rules.ensure()
+    agent.now += RETRY_S
+    assert await agent.rules.ensure()
+    assert (agent.forwarded(), agent.faults()) == ({OPEN.to, OTHER.to}, [])
+
+
+async def test_a_new_request_never_displaces_one_in_force():
+    agent = Agent()
+    agent.refuses = lambda ruleset: OPEN.to in ruleset and OTHER.to in ruleset
+    await agent.expose(OTHER)
+    await agent.expose(OPEN, OTHER)
+    assert agent.forwarded() == {OTHER.to}
+
+
+async def test_a_search_among_many_is_bounded_and_keeps_all_that_worked():
+    working = [replace(OPEN, port=1000 + n, end_port=1000 + n, to=f"10.79.1.{n}") for n in range(50)]
+    refused = [replace(OPEN, port=2000 + n, end_port=2000 + n, to=f"10.79.2.{n}") for n in range(100)]
+    agent = Agent("10.79.2.")
+    await agent.expose(*working)
+    await agent.expose(*refused, *working)
+    assert agent.forwarded() == {each.to for each in working}
+    assert agent.trials <= MAX_TRIALS + 10
+    assert [len(prefixes) for _, prefixes, _ in agent.faults()] == [1, 1, 1, 1]
+    assert agent.faults()[-1][1] == ("0.0.0.0/0",)
+
+
+@pytest.mark.parametrize("failure", ["core", "timeout"])
+async def test_if_nothing_loads_the_old_table_serves_and_without_it_no_port_counts_as_served(failure):
+    agent = Agent()
+    await agent.expose(OPEN)
+    if failure == "core":
+        agent.refuses = lambda ruleset: '"core"' in ruleset
+    else:
+        agent.error = KernelTimeout("nft", 5)
+    with pytest.raises((RulesRefused, KernelTimeout)):
+        await agent.expose(OPEN, OTHER)
+    assert (agent.forwarded(), agent.rules.left_out) == ({OPEN.to}, frozenset())
+    assert [(x.mapping, x.certain) for x in agent.rules.faults] == [("22/tcp", True)]
+    agent.table = None
+    with pytest.raises((RulesRefused, KernelTimeout)):
+        await agent.rules.ensure()
+    assert [(x.mapping, x.certain) for x in agent.rules.faults] == [("80/tcp", True), ("22/tcp", True)]
+    assert len(agent.rules.left_out) == 2
+    agent.refuses, agent.error = lambda _: False, None
+    await agent.rules.ensure()
+    assert (agent.forwarded(), agent.faults()) == ({OPEN.to, OTHER.to}, [])
+
+
+def test_a_request_without_an_address_never_blocks_every_pool():
+    (fault,) = faults_of({Request("egress", "it is dropped", is_essential=True): REASON})
+    assert (fault.certain, fault.detail) == (False, f"egress is not in force, so it is dropped: {REASON}")

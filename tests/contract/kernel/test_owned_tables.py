@@ -1,0 +1,282 @@
+"""The contract of every table: it returns after a flush, an edit or a reload, and a refusal is told and harmless."""
+
+import asyncio
+import json
+import re
+import subprocess
+from contextlib import closing, nullcontext
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from dataplane._fragmenter import TunnelLimit, host_table
+from dataplane.errors import KernelError
+from dataplane.host.programs import path_of
+from dataplane.nft import program, silence
+from dataplane.nft._client_limits import ClientLimits, limit_rules
+from dataplane.nft._limits import ConnectionLimits, Limit
+from dataplane.nft._list_table import ListTable
+from dataplane.nft._owned import OwnedTable, RulesRefused
+from dataplane.nft.allow_lists import _set_name, allow_list_rules
+from dataplane.nft.counters import CountersDamaged, PrefixCounters, edge_counts
+from dataplane.nft.forwarding import mapping_rules
+from dataplane.nft.pod_outbound import PodGroup, pod_rules
+from dataplane.nft.table import Nft
+from dataplane.probe.responder import ProbeNamespace
+from dataplane.rtnetlink.removals import RemovalMonitor
+from fsm._numbers import NFT_TABLES, NftTable
+from fsm.records._address_lists import ListRef
+from fsm.records.forwarding import PortMapping
+from orchestrator.agents.node.drill import Drill
+from orchestrator.agents.path.inspector import Inspector
+from orchestrator.agents.path.layout import Layout
+from orchestrator.agents.telemetry.meter import Meter
+from orchestrator.intent._list_files import parse_ranges
+from tests.contract.kernel.conftest import eventually, inside, need
+from tests.contract.kernel.refusing_nft import refusing_nft
+
+CLOCK = SimpleNamespace(now=lambda: 0.0, sleep=lambda _: asyncio.sleep(0))
+PORT = PortMapping("", "tcp", 22, 22, "10.79.0.1")
+
+# Each feature is a function that reconciles its table with a setting: 1, 2, or 0 for no use at all.
+
+
+def main(namespace):
+    table = Nft(namespace)
+    return lambda n: table.ensure(mapping_rules([replace(PORT, deny=(f"192.0.2.{n}/32",))] if n else [], "bgplb-"))
+
+
+def worker_pods(namespace):
+    table = Nft(namespace, table=NftTable.WORKER_PODS)
+    return lambda n: table.ensure(pod_rules([PodGroup((f"10.42.0.{n}",), "192.168.1.240", ())] if n else [], 0x70))
+
+
+def lists(namespace):
+    table = ListTable(namespace)
+
+    async def reconcile(n):
+        if not n:
+            return await table.remove()
+        ranges = parse_ranges(f"192.0.2.{n}, 198.51.100.0/24")
+        name, mapping = _set_name(ranges.digest, 4), replace(PORT, allow_lists=(ListRef("list", ranges.digest),))
+        await table.ensure_set(name, ranges, 4)
+        await table.ensure_rules(lambda sets: [x for y in allow_list_rules([mapping], (), "t", {}, sets) for x in y])
+        return await table.retain_sets({name})
+
+    return reconcile
+
+
+def clients(namespace):
+    table = ClientLimits(namespace=namespace)
+    return lambda n: table.ensure(limit_rules("web", [replace(PORT, client_connections=n)]))
+
+
+def limits(namespace):
+    table = ConnectionLimits("lo", namespace)
+    return lambda n: table.ensure([Limit(1, "0a", 100 * n)] if n else [], partial(asyncio.sleep, 0, {}))
+
+
+def traffic(namespace):
+    meter = Meter(PrefixCounters(edge_counts("bgplb-"), namespace), CLOCK)
+
+    async def reconcile(n):
+        pools = [("web", [f"10.79.0.{n}/32"])] if n else []
+        try:
+            await meter.set_pools(pools)
+            await meter.read()
+        except CountersDamaged:
+            meter.reinstall()
+            await meter.set_pools(pools)
+
+    return reconcile
+
+
+def path(namespace):
+    inspector = Inspector(CLOCK, edge=True, namespace=namespace)
+
+    async def reconcile(n):
+        await inspector.inspect(Layout(f"t{n}-", {f"t{n}-g0": 0} if n else {}, {}))
+
+    reconcile.close = inspector.close
+    return reconcile
+
+
+def fragments(namespace):
+    """The rest of `Fragmenter` needs a responder and a qdisc: tests/cni/test_reply_mtu.py repairs the whole."""
+    table, responder = OwnedTable(f"netdev {NftTable.FRAGMENTS}", namespace), ProbeNamespace(host_device="lo")
+    return lambda n: table.ensure(host_table(TunnelLimit("lo", "10.77.0.0", n, 1280), responder, 1, 1) if n else None)
+
+
+def drill(namespace):
+    """It follows the repairs of the main table, which every reload also replaces."""
+    table, devices, state = OwnedTable(f"inet {NftTable.DRILL}", namespace), [], SimpleNamespace(repairs=0)
+    runtime = SimpleNamespace(clock=CLOCK, reconciler=state, problems=SimpleNamespace(capture=lambda _: nullcontext()))
+    controller = Drill(runtime, lambda: devices, lambda *block: table.load(silence.ruleset(*block)), table.remove)
+
+    async def reconcile(n):
+        state.repairs += await table.has_drifted() or devices != [f"t{n}"]
+        devices[:], controller._ends_s = [f"t{n}"], 600.0 * bool(n)
+        await controller.after_apply()
+
+    return reconcile
+
+
+FEATURES = {
+    NftTable.MAIN: main,
+    NftTable.WORKER_PODS: worker_pods,
+    NftTable.LISTS: lists,
+    NftTable.CLIENTS: clients,
+    NftTable.LIMITS: limits,
+    NftTable.TRAFFIC: traffic,
+    NftTable.PATH: path,
+    NftTable.FRAGMENTS: fragments,
+    NftTable.DRILL: drill,
+}
+
+
+class Host:
+    def __init__(self, namespace):
+        need("nft")
+        self._command = [path_of("ip"), "netns", "exec", namespace, path_of("nft")]
+
+    def nft(self, *words, script=None):
+        return subprocess.run([*self._command, *words], input=script, capture_output=True, text=True, check=True).stdout
+
+    def listing(self):
+        """Sorted, because a repair may declare sets and chains in another order."""
+        return sorted(re.sub(r" expires \w+", "", self.nft("--stateless", "list ruleset")).splitlines())
+
+    def objects(self, kind):
+        return [each[kind] for each in json.loads(self.nft("-j", "list ruleset"))["nftables"] if kind in each]
+
+    def generation(self, namespace):
+        return OwnedTable("inet other", namespace).generation()
+
+
+@pytest.fixture
+def host(namespace):
+    return Host(namespace)
+
+
+@pytest.fixture(params=NFT_TABLES)
+async def reconcile(request, namespace, host):
+    if request.param == NftTable.FRAGMENTS and await OwnedTable("netdev t", namespace).refusal_of(
+        'table netdev t { chain c { type filter hook egress device "lo" priority 0; fwd to "lo"; }; }'
+    ):
+        pytest.skip("needs CONFIG_NETFILTER_EGRESS and CONFIG_NFT_FWD_NETDEV")
+    feature = FEATURES[request.param](namespace)
+    yield feature
+    if hasattr(feature, "close"):
+        await feature.close()
+
+
+def edits(host):
+    """Yield commands that change the only table."""
+    rule, chain = host.objects("rule")[-1], next(each for each in host.objects("chain") if "hook" in each)
+    table = f"{rule['family']} {rule['table']}"
+    yield "flush ruleset"
+    yield f"flush table {table}"
+    yield f"add table {table} {{ flags dormant; }}"
+    yield f"add chain {table} {chain['name']} {{ policy drop; }}"
+    rule = host.objects("rule")[-1]
+    yield f"replace rule {table} {rule['chain']} handle {rule['handle']} drop"
+
+
+async def test_a_table_returns_after_a_flush_an_edit_or_the_reload_of_an_older_one(reconcile, host, namespace):
+    await reconcile(1)
+    older, first = f"flush ruleset\n{host.nft('list ruleset')}", host.listing()
+    await reconcile(2)
+    current = host.listing()
+    assert current != first
+    host.nft("add table inet other; delete table inet other")
+    generation = host.generation(namespace)
+    await reconcile(2)
+    assert host.generation(namespace) == generation, "nothing is written while nothing of ours has changed"
+    for edit in edits(host):
+        host.nft(edit)
+        await reconcile(2)
+        assert host.listing() == current, edit
+    host.nft("-f", "-", script=older)
+    await reconcile(2)
+    assert host.listing() == current
+    await reconcile(0)
+    assert host.listing() == []
+    host.nft("-f", "-", script=older)
+    await reconcile(0)
+    assert host.listing() == [], "a table that is no longer in use stays away"
+
+
+async def test_a_refusal_is_raised_until_the_kernel_accepts_the_rules(reconcile, host, monkeypatch, tmp_path):
+    await reconcile(2)
+    wanted = host.listing()
+    await reconcile(1)
+    before = host.objects("rule")
+    with monkeypatch.context() as patch:
+        refusing_nft(patch, tmp_path, "rule|element|chain")
+        with pytest.raises(RulesRefused, match="were refused"):
+            await reconcile(2)
+        assert host.objects("rule") == before
+        with pytest.raises(RulesRefused):
+            await reconcile(2)
+    await reconcile(2)
+    assert host.listing() == wanted
+
+
+async def test_a_refusal_names_the_missing_module(namespace, host, monkeypatch, tmp_path):
+    refusing_nft(monkeypatch, tmp_path, "ct count")
+    with pytest.raises(RulesRefused, match=r"bgplb_clients .* nft_connlimit \(CONFIG_NFT_CONNLIMIT\)$"):
+        await clients(namespace)(5)
+    assert host.listing() == []
+
+
+TABLE = "inet bgplb_test"
+SCRIPT = f"""{program.removal(TABLE)}table {TABLE} {{
+  counter named {{ }}
+  set seen {{ typeof ip saddr; flags dynamic; }}
+  set fixed {{ typeof ip saddr; elements = {{ 192.0.2.1, 192.0.2.2 }}; }}
+  chain c {{ type filter hook output priority 0; counter counter name named add @seen {{ ip saddr }}; }}
+}}
+"""
+
+
+async def test_packets_are_no_drift_but_a_deleted_element_is(namespace, host):
+    table = OwnedTable(TABLE, namespace)
+    assert await table.ensure(SCRIPT)
+    inside(namespace, "bash", "-c", "echo >/dev/udp/127.0.0.1/9").check_returncode()
+    host.nft("add table inet other")
+    assert "127.0.0.1" in host.nft("list ruleset")
+    assert not await table.ensure(SCRIPT)
+    host.nft(f"delete element {TABLE} fixed {{ 192.0.2.1 }}")
+    await table.change(f"add chain {TABLE} more\n")
+    assert not table.is_intact(), "a change does not confirm what another program did before it"
+    assert await table.ensure(SCRIPT)
+
+
+@pytest.mark.parametrize(
+    ("command", "is_ours"), [(f"flush table {TABLE}", True), ("flush ruleset", True), ("add table inet other", False)]
+)
+async def test_a_change_right_after_a_load_is_not_taken_for_its_result(namespace, host, monkeypatch, command, is_ours):
+    async def load_and_change(*arguments, load=program.load):
+        await load(*arguments)
+        host.nft(command)
+
+    table = OwnedTable(TABLE, namespace)
+    monkeypatch.setattr(program, "load", load_and_change)
+    with pytest.raises(KernelError, match="changed by another program") if is_ours else nullcontext():
+        await table.ensure(SCRIPT)
+    assert table.is_intact() != is_ours
+
+
+async def test_only_other_programs_transactions_on_owned_tables_are_events(namespace, host):
+    table, removals = OwnedTable(TABLE, namespace), []
+    with closing(RemovalMonitor("bgplb-", namespace)) as monitor:
+        monitor.start(removals.append)
+        await table.ensure(SCRIPT)
+        await table.change(f"flush set {TABLE} fixed\n")
+        host.nft("add table inet bgplb_pods; add table inet other")
+        host.nft("-f", "-", script=f"flush ruleset\n{SCRIPT}")
+        await eventually(lambda: removals, "the reload is reported")
+        await asyncio.sleep(0)
+    assert [each.by.split()[0] for each in removals] == ["nft"]
