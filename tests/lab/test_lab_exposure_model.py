@@ -67,6 +67,28 @@ SEQUENCES = {
         flush-conntrack gw-b
         move expose-tcp-7000
     """,
+    "older-rule-set-is-reloaded": """
+        expose add 7000/tcp --to 192.168.1.20 --limit 16 --check-interval 1
+        expose add 7001/udp --to 192.168.1.20 --allow-file /run/others.txt --check-interval 1
+        save-ruleset edge-1
+        save-ruleset gw-a
+        expose add 7000/tcp --to 192.168.1.21 --limit 12 --deny 198.51.100.70
+        expose add 7001/udp --allow any
+        reload-ruleset edge-1
+        reload-ruleset gw-a
+        expose add 7000/tcp --limit none
+        reload-ruleset edge-1
+    """,
+    "modules-are-missing": """
+        expose add 7000/tcp --to 192.168.1.20 --check-interval 1
+        lose-module edge-1 nft_hash
+        lose-module edge-1 nft_connlimit
+        expose add 7001/tcp --to 192.168.1.21 --spread 2 --check-interval 1
+        expose add 7000/tcp --deny 198.51.100.70
+        expose add 7100-7102/tcp --to 192.168.1.20 --limit 12 --check-interval 1
+        flush-ruleset edge-1
+        gain-module edge-1 nft_connlimit
+    """,
 }
 """Each of these once broke an invariant."""
 if replay := os.environ.get("BGPLB_REPLAY"):
@@ -111,5 +133,8 @@ def test_fixed_steps_agree_with_the_model(player, name):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_steps_agree_with_the_model(player, site, seed):
     random = Random(int(seed))
-    steps = (next_step(random, player.state.model, player.state.placements, site.powered_off) for _ in range(STEPS))
+    steps = (
+        next_step(random, player.state.model, player.state.placements, site.powered_off, site.missing)
+        for _ in range(STEPS)
+    )
     play(player, steps, f"seed {seed}")

@@ -130,7 +130,7 @@ def test_updating_a_list_costs_permitted_clients_nothing_and_is_no_outage(lab, t
         while not update.done():
             verdicts.add(lab.status()["verdict"]["word"])
     print(f"{verdicts}; {len(replies.result())} connections")
-    assert "previous lists" not in update.result()
+    assert "lists and limits" not in update.result()
     assert all(replies.result())
     assert verdicts <= {"OK", "DEGRADED"}
     assert "has not applied" not in lab.bgplb("history").stdout

@@ -16,10 +16,12 @@ from bgplb_lab.home import ROUTER, SERVICE_HOST
 from tests.lab.exposure_model.model import CLIENTS, EXTRA, GATEWAYS, HOSTS, LIST_FILES, PEER_PORT, PUBLIC, SERVICE_PORTS
 from tests.lab.exposure_model.traffic import Traffic
 from tests.lab.home import home_lab
+from tests.lab.missing_modules import set_missing
 
 WORKERS = {f"worker-{index + 1}": {4: HOSTS[4][index], 6: HOSTS[6][index]} for index in range(2)}
 LAN = GATEWAYS | WORKERS
 DAEMONS = {EDGE: "edge-agent", "orch-1": "orchestrator", **dict.fromkeys(GATEWAYS, "node-agent")}
+RELOAD = "cat >/run/nftables.conf && nft -f /run/nftables.conf"
 
 
 def _extended(topology):
@@ -50,6 +52,9 @@ class Site:
         self.lab = lab
         self.traffic = traffic
         self.powered_off = ""
+        self.missing = set()
+        """The modules that the edge's kernel lacks."""
+        self._rulesets = {}
         self._commands = commands
         self._manifests = lab.disk_folder / "manifests"
 
@@ -82,11 +87,24 @@ class Site:
         for address in LAN[host].values():
             self.traffic.attach(address, self.lab.pid(host), ports)
 
-    def inject(self, fault, host):
+    def inject(self, fault, host, module=""):
         match fault:
             case "flush-ruleset":
                 self.lab.run_on(host, "nft", "flush", "ruleset")
                 control.wait_for("the rules", lambda: self.lab.run_on(host, "nft", "list", "tables") or None, 30)
+            case "save-ruleset":
+                self._rulesets[host] = self.lab.run_on(host, "nft", "--stateless", "list", "ruleset")
+            case "reload-ruleset":
+                if host not in self._rulesets:
+                    self.inject("save-ruleset", host)
+                self.lab.run_on(host, "sh", "-c", RELOAD, stdin=f"flush ruleset\n{self._rulesets[host]}")
+            case "lose-module":  # as after a reboot into another kernel, the rules that need it are gone
+                self.missing.add(module)
+                set_missing(self.lab, host, self.missing)
+                self.inject("flush-ruleset", host)
+            case "gain-module":
+                self.missing.discard(module)
+                set_missing(self.lab, host, self.missing)
             case "flush-conntrack":
                 self.lab.run_on(host, "conntrack", "--flush")
             case "restart":
@@ -124,6 +142,9 @@ class Site:
         """Return to a healthy site without exposures, from any state."""
         if self.powered_off:
             self.inject("power-on", self.powered_off)
+        for module in list(self.missing):
+            self.inject("gain-module", EDGE, module)
+        self._rulesets.clear()
         listing = self.listing()
         for pool in {row["pool"] for row in listing["exposures"]}:
             self.expose("remove", pool, "--wait", "0").check_returncode()

@@ -121,10 +121,30 @@ class Player:
         if script_first and not done.returncode:
             done = self.site.expose(*words)
         self._check_home_line(old, new)  # outbound.md: a new route holds once the command has confirmed it
-        if done.returncode:
+        if refused := self._refused_modules(selected if command.verb == "add" else ()):
+            self.totals["refused by the kernel"] += 1
+            if done.returncode != 1 or not all(each in done.stderr for each in refused):
+                self._report("output", [f"{refused} is missing, but the result is {done.returncode}: {done.stderr}"])
+        elif done.returncode:
             self._report("output", [f"exit code {done.returncode}: {done.stderr}"])
         elif command.verb == "add":
             self._report("output", self._false_claims(command, selected, done))
+
+    def _refused_modules(self, selected):
+        """Return the missing modules that the pools of these ports need."""
+        rows = self.site.listing()["exposures"] if self.site.missing else []
+        lacking = self._lacking(rows)
+        return {each for row in rows if _ports_of(row) in selected for each in lacking.get(row["pool"], ())}
+
+    def _lacking(self, rows):
+        """Return the missing modules that each pool needs, if it does."""
+        found = {}
+        for row in rows:
+            exposure = self.state.model.exposures.get(_ports_of(row))
+            needs = {"nft_hash": row["spread"] > 1, "nft_connlimit": exposure and exposure.limit}
+            for module in filter(needs.get, self.site.missing):
+                found.setdefault(row["pool"], set()).add(module)
+        return found
 
     def _mute_streams(self, old, new):
         """A service that loses a flow, but may still send from its port, would rightly start another by streaming."""
@@ -170,13 +190,18 @@ class Player:
         rows |= {row["source"].partition("/")[0]: row for row in listing["outbound"]}
         if difference := rows.keys() ^ {*model.exposures, *model.outbound}:
             yield f"the list and the model differ in {difference}"
-        if status["verdict"]["word"] != ("DEGRADED" if self.site.powered_off else "OK"):
+        lacking = self._lacking(listing["exposures"])
+        for module in set().union(*lacking.values()):
+            if not any(module in reason for reason in status["verdict"]["reasons"]):
+                yield f"the status does not name {module}: {status['verdict']['reasons']}"
+        if status["verdict"]["word"] != ("DEGRADED" if self.site.powered_off or lacking else "OK"):
             yield f"the status is {status['verdict']['word']}: {status['verdict']['reasons']}"
         placements = {}
         for key, row in rows.items():
             addresses = row.get("session_addresses", pools.get(row["pool"], {}).get("session_addresses", ()))
             placements[key] = Placement(row["pool"], tuple(addresses), tuple(row.get("shards") or [row["gateway"]]))
-            if row["state"] != "served" or self.site.powered_off in placements[key].owners:
+            state = "pending" if row["pool"] in lacking else "served"
+            if row["state"] != state or self.site.powered_off in placements[key].owners:
                 yield f"{row['pool']} is listed as {row['state']} on {row['gateway']}: {row['reasons']}"
             exposure = model.exposures.get(key)
             if exposure and row["keeps_client_address"] != (exposure.keeps_address or exposure.host == ON_GATEWAY):
@@ -229,7 +254,7 @@ class Player:
             client = next(filter(exposure.admits, CLIENTS[ports.version]), None)
             is_reached = model.exposure_at(ports.public, "tcp", ports.first) is exposure
             if client and is_reached and (exposure.limit or was_limited):
-                limit = exposure.limit or BURST
+                limit = BURST if "nft_connlimit" in self.site.missing else exposure.limit or BURST
                 held = sum(flow.probe.source == client and self._is_carried(flow, ports) for flow in self._flows)
                 admitted = self._burst(Probe("tcp", client, 0, ports.public, ports.first), limit - held)
                 # busy-clients.md: counts start at zero after a change or a flush, so older connections may not count.
@@ -342,6 +367,8 @@ class Player:
             for flow in self._flows:
                 rounds = {each for each in flow.sent if self._unchecked_round <= each <= last_round}
                 if self.state.model.expects(flow.probe) == BLOCKED:
+                    if self._step.startswith("reload-ruleset"):  # firewall.md: its lists apply until the repair
+                        continue
                     if self._before.model.expects(flow.probe) == BLOCKED and rounds & flow.arrivals.keys():
                         yield f"{flow} was admitted for a moment: {_since(flow.arrivals, min(rounds))}"
                 elif self._promise(flow) == Promise.LOSSLESS:
@@ -372,7 +399,7 @@ class Player:
     def _is_lost_by_gateway(self, leak):
         """reference/exposures.md: a service on a gateway uses the home line without its conntrack entry or rules."""
         gateway = next((name for name, addresses in GATEWAYS.items() if leak.source in addresses.values()), None)
-        is_flushed = self._step in (f"flush-ruleset {gateway}", f"flush-conntrack {gateway}")
+        is_flushed = self._step in (f"{x} {gateway}" for x in ("flush-ruleset", "reload-ruleset", "flush-conntrack"))
         for ports, old in self._before.model.exposures.items():
             maps_both_ways = old.keeps_address and ports.protocol == "udp"
             if gateway and not maps_both_ways and old.leads_to(ON_GATEWAY, leak.protocol, leak.source_port):

@@ -5,6 +5,8 @@ from enum import IntEnum
 
 from tests.lab.exposure_model.model import ON_GATEWAY, PUBLIC, Delivery, Model
 
+RULES_LOST = ("flush-ruleset", "reload-ruleset", "lose-module")
+
 
 class Promise(IntEnum):
     MAY_BREAK = 0
@@ -52,10 +54,14 @@ def _of_placement(delivery, old, new):
 
 def _of_fault(step, probe, delivery, placement):
     fault, host, *_ = step.split()
-    if fault not in ("flush-ruleset", "flush-conntrack") or host not in ("edge-1", *placement.owners):
+    # spread.md: without the rules, all clients use the first shard.
+    if fault in ("lose-module", "gain-module") and len(placement.owners) > 1:
+        return Promise.MAY_BREAK
+    if fault not in (*RULES_LOST, "flush-conntrack") or host not in ("edge-1", *placement.owners):
         return Promise.LOSSLESS
     # architecture.md, "The reset guard": a translation ends with its entry, and a gateway guards only some ports.
-    if fault == "flush-conntrack":
+    # firewall.md: until the repair, an older rule set may lack the port, or have a list that ends the connection.
+    if fault in ("flush-conntrack", "reload-ruleset"):
         return Promise.MAY_BREAK
     # outbound.md: the guard cannot tell outbound connections on the edge's own address from the edge's own.
     if not probe.is_inbound and any(address in PUBLIC.values() for address, _ in delivery.sources):

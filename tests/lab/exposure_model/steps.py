@@ -5,9 +5,10 @@ from tests.lab.exposure_model.model import CLIENTS, EXTRA, GATEWAYS, HOSTS, LIST
 MAX_EXPOSURES = 7
 WIDE_RANGES = ("32768-51799/udp", "51900-61000/udp")
 """Together they cover the ephemeral ports, except those of the tunnels."""
+MODULES = ("nft_connlimit", "nft_hash")
 
 
-def next_step(random, model, placements, powered_off):
+def next_step(random, model, placements, powered_off, missing=()):
     if powered_off and random.random() < 0.6:
         return f"power-on {powered_off}"
     gateways = [each for each in GATEWAYS if each != powered_off]
@@ -22,6 +23,9 @@ def next_step(random, model, placements, powered_off):
             (42, lambda: _change(random, exposure)),
             (2 * count, lambda: _remove(random, exposure.ports, placements)),
             (6, lambda: f"flush-ruleset {random.choice(['edge-1', *gateways])}"),
+            (5, lambda: f"save-ruleset {random.choice(['edge-1', 'edge-1', *gateways])}"),
+            (7, lambda: f"reload-ruleset {random.choice(['edge-1', 'edge-1', *gateways])}"),
+            (4, lambda: _module(random.choice(MODULES), missing)),
             (8, lambda: f"flush-conntrack {random.choice(['edge-1', 'worker-1', 'worker-2', *gateways])}"),
             (3, lambda: f"restart {random.choice(['edge-1', 'orch-1', *gateways])}"),
         ]
@@ -32,6 +36,10 @@ def next_step(random, model, placements, powered_off):
         ]
     weights, makers = zip(*choices, strict=True)
     return " ".join(random.choices(makers, weights)[0]().split())
+
+
+def _module(name, missing):
+    return f"{'gain' if name in missing else 'lose'}-module edge-1 {name}"
 
 
 def _sometimes(random, probability, words):
