@@ -12,6 +12,7 @@ from dataplane.probe.lan import LanProbe
 from fsm.keys import DesiredKey
 from fsm.records import EgressRoute, GatewayEgress
 from orchestrator.agents.node import preconditions
+from orchestrator.agents.node._egress_requests import egress_source
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.agents.node.egress_state import (
     EgressState,
@@ -122,3 +123,23 @@ def test_the_routes_that_a_rollback_must_delete_have_a_form_that_older_agents_kn
     routes = kernel_state(FABRIC, EgressState({"internet": order}), Uplink(7700, ("bgplb-e0",))).routes
     added = {route.encap for route in routes if route.prefix.startswith("2001:db8:500a:")}
     assert added == {"seg6local End.DX4", "seg6local End.DX6"}
+
+
+def test_egress_without_its_rules_has_no_srv6_route() -> None:
+    other = TenantNetwork(vpc="vpc-2", name="lan", interface="tenant2", vrf="vrf2", table=1002)
+    networks = {"1": "vpc-1", "2": "vpc-1", "3": "vpc-2"}
+    ways = {n: EgressRoute(vpc, "lan", "2001:db8:5001::/48", (f"10.200.0.{n}/32",)) for n, vpc in networks.items()}
+    state, uplink = EgressState({"internet": ORDER}, ways), Uplink(10200, ("bgplb-e0",))
+    source = egress_source(state, lambda each: routes(each, LAN, other, outside=uplink), has_tenants=True)
+    named = {each.subject: each for each in source.requests}
+
+    def exits(*left_out: str) -> set[int | str]:
+        kernel = source.without({named[each] for each in left_out})
+        assert {route.table for route in kernel.routes if route.kind == "unreachable"} == {1001, 1002}
+        encapsulating = [(route.table, *route.encap.split()) for route in kernel.routes if route.encap]
+        return {table if kind == "seg6" else action for table, kind, action, *_ in encapsulating}
+
+    assert exits() == {1001, 1002, "End.DT46", "End.DX4"}
+    assert exits("the policy 1") == {1002, "End.DT46", "End.DX4"}
+    assert exits("the NetworkGateway internet") == {1001, 1002, "End.DT46"}
+    assert exits("") == set(), "without the isolation of tenants"

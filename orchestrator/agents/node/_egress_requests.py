@@ -13,9 +13,12 @@ _ISOLATION = Request("the isolation of tenants", "no tenant's traffic passes thi
 def egress_source(state: EgressState, build: Callable[[EgressState], KernelState], *, has_tenants: bool) -> RuleSource:
     """`build` returns the kernel state for a state. What lacks its rules also loses its SRv6 routes."""
     effect = "its tenants' traffic is dropped"
+    # Only the first policy of a network has rules, and a second one must not take its place.
     policies = {
-        name: Request("egress", effect, subject=f"the policy {name}", settings=(route.inner, route.ports))
-        for name, route in state.tenants.items()
+        (route.vpc, route.attachment): Request(
+            "egress", effect, subject=f"the policy {name}", settings=(route.inner, route.ports)
+        )
+        for name, route in sorted(state.tenants.items(), reverse=True)
     }
     gateways = {
         name: Request("egress", effect, spec.addresses, f"the NetworkGateway {name}", True, settings=spec.inner)
@@ -27,12 +30,9 @@ def egress_source(state: EgressState, build: Callable[[EgressState], KernelState
         if _ISOLATION in left_out:
             kernel = build(replace(state, tenants={}, gateways={}))
             return replace(kernel, routes=frozenset(route for route in kernel.routes if not route.encap), nft=None)
-        return build(
-            replace(
-                state,
-                tenants={name: each for name, each in state.tenants.items() if policies[name] not in left_out},
-                gateways={name: each for name, each in state.gateways.items() if gateways.get(name) not in left_out},
-            )
-        )
+        closed = {network for network, request in policies.items() if request in left_out}
+        tenants = {name: each for name, each in state.tenants.items() if (each.vpc, each.attachment) not in closed}
+        served = {name: each for name, each in state.gateways.items() if gateways.get(name) not in left_out}
+        return build(replace(state, tenants=tenants, gateways=served))
 
     return RuleSource([*([_ISOLATION] if has_tenants else []), *policies.values(), *gateways.values()], without)

@@ -117,7 +117,7 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
         for gateway in gateways
     )
     unprotected = any(each["type"] == FLOWS_UNPROTECTED for each in pool["conditions"])
-    unprotected |= any(fault["kind"] in _SESSION_FAULTS for _, fault in faults)
+    unprotected |= any(fault["kind"] in (*_SESSION_FAULTS, FaultKind.RULES_REFUSED) for _, fault in faults)
     keeps = bool(pool.get("session_addresses")) and not unprotected
     notes = tuple(x["message"] for x in pool["conditions"] if x["type"] in (SERVICE_UNPROVEN, CHECK_BACKED_OFF))
     failing, unproven = check == Probe.FAILING, check == UNPROVEN
