@@ -138,6 +138,9 @@ class ClientLimits:
         self._counts = {name: min(self._counts.get(name, count), count) for name, count in counts.items()}
         self._rules = rules
 
+    async def has_drifted(self) -> bool:
+        return await self._table.has_drifted()
+
     async def refusal_of(self, rules: Rules, exempt: Collection[str] = ()) -> RulesRefused | None:
         """Return why `ensure` would be refused, if it would."""
         return await self._table.refusal_of(self._script(rules, exempt), keep=())

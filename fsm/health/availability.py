@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from ipaddress import ip_network
 
+from fsm._problems import FaultKind
 from fsm.health.gateway import GatewayView
 from fsm.health.local_traffic import endpoint_conditions
 from fsm.health.service import with_service
@@ -67,7 +68,12 @@ def path_conditions(
         text = "; ".join(f"{host}: {fault.detail}" for host, fault in blocking.items())
         conditions.append(Condition(PATH_BLOCKED, "NotForwarded", text))
     elif unmapped:
+        refusals = (
+            fault for edge, fault in owner.edge_faults if edge in unmapped and fault.kind == FaultKind.RULES_REFUSED
+        )
+        refusal = next((each for each in refusals if blocks(replace(each, certain=True), spec.addresses)), None)
         text = f"{', '.join(unmapped)} has not applied {_edge_settings(spec)}; if this lasts, upgrade its agent"
+        text = f"{', '.join(unmapped)}: {refusal.detail}" if refusal else text
         conditions.append(Condition(PATH_BLOCKED, NOT_MAPPED, text))
     elif updating:
         text = f"the new lists and limits are not in force on {', '.join(updating)}"

@@ -235,6 +235,7 @@ class AgentRuntime:
 
     async def _converge(self) -> KernelState | None:
         failure: Exception | None = None
+        await self.rules.retry()
         for controller in self.controllers:
             try:
                 await controller.prepare()

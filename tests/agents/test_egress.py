@@ -130,7 +130,8 @@ def test_egress_without_its_rules_has_no_srv6_route() -> None:
     networks = {"1": "vpc-1", "2": "vpc-1", "3": "vpc-2"}
     ways = {n: EgressRoute(vpc, "lan", "2001:db8:5001::/48", (f"10.200.0.{n}/32",)) for n, vpc in networks.items()}
     state, uplink = EgressState({"internet": ORDER}, ways), Uplink(10200, ("bgplb-e0",))
-    source = egress_source(state, lambda each: routes(each, LAN, other, outside=uplink), has_tenants=True)
+    config = FABRIC.model_copy(update={"tenants": (LAN, other)})
+    source = egress_source(config, state, lambda *parts: kernel_state(*parts, uplink))
     named = {each.subject: each for each in source.requests}
 
     def exits(*left_out: str) -> set[int | str]:
@@ -142,4 +143,5 @@ def test_egress_without_its_rules_has_no_srv6_route() -> None:
     assert exits() == {1001, 1002, "End.DT46", "End.DX4"}
     assert exits("the policy 1") == {1002, "End.DT46", "End.DX4"}
     assert exits("the NetworkGateway internet") == {1001, 1002, "End.DT46"}
-    assert exits("") == set(), "without the isolation of tenants"
+    assert exits("") == {"End.DX4"}, "without the isolation of tenants, it is only a gateway"
+    assert not any(rule.to == FABRIC.segments for rule in source.without({named[""]}).rules)

@@ -75,6 +75,8 @@ async def test_a_port_whose_allow_list_is_refused_is_closed_and_the_others_keep_
     await agent.expose(OPEN, restricted)
     assert agent.forwarded() == {OPEN.to}
     assert agent.faults() == [("--allow for 22/tcp is not in force, so the port is closed", ("10.79.0.2/32",), True)]
+    (closing,) = (x["rule"] for x in json.loads(agent.table)["nftables"] if OTHER.to in json.dumps(x))
+    assert closing["expr"][-1] == {"drop": None}, "the pool address may be routed"
     assert agent.rules.faults[0].mapping == "22/tcp"
     await agent.expose(replace(OPEN, to="10.79.0.3"), restricted)
     assert agent.forwarded() == {"10.79.0.3"}
@@ -107,8 +109,10 @@ async def test_a_refused_request_returns_by_itself_once_the_kernel_accepts_it():
     agent = Agent(OTHER.to)
     await agent.expose(OPEN, OTHER)
     agent.refuses = lambda _: False
+    await agent.rules.retry()
     assert not await agent.rules.ensure()
     agent.now += RETRY_S
+    await agent.rules.retry()
     assert await agent.rules.ensure()
     assert (agent.forwarded(), agent.faults()) == ({OPEN.to, OTHER.to}, [])
 
@@ -129,8 +133,35 @@ async def test_a_search_among_many_is_bounded_and_keeps_all_that_worked():
     await agent.expose(*refused, *working)
     assert agent.forwarded() == {each.to for each in working}
     assert agent.trials <= MAX_TRIALS + 10
-    assert [len(prefixes) for _, prefixes, _ in agent.faults()] == [1, 1, 1, 1]
-    assert agent.faults()[-1][1] == ("0.0.0.0/0",)
+    named = {prefix for _, prefixes, certain in agent.faults() for prefix in prefixes if certain}
+    assert (named, len(agent.faults())) == ({f"{each.to}/32" for each in refused}, 5)
+    await agent.expose(*refused, *working, OPEN)
+    assert OPEN.to in agent.forwarded(), "a new port does not wait behind the refused ones"
+
+
+@pytest.mark.parametrize("position", [0, 31, 60])
+async def test_a_good_request_among_many_refused_ones_gets_its_turn(position):
+    mappings = [replace(OPEN, port=2000 + n, end_port=2000 + n, to=f"10.79.2.{n}") for n in range(60)]
+    agent = Agent("10.79.2.")
+    await agent.expose(*mappings[:position], OPEN, *mappings[position:])
+    for _ in range(4):
+        agent.now += RETRY_S
+        await agent.rules.retry()
+        await agent.rules.ensure()
+    assert agent.forwarded() == {OPEN.to}
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+async def test_a_passing_error_beside_a_standing_table_closes_nothing(is_readable):
+    async def unreadable():
+        raise agent.error
+
+    agent = Agent()
+    agent.table, agent.error = "of the previous process", KernelTimeout("nft", 5)
+    agent.read = agent.read if is_readable else unreadable
+    with pytest.raises(KernelTimeout):
+        await agent.expose(OPEN)
+    assert (agent.faults(), agent.rules.left_out) == ([], frozenset())
 
 
 @pytest.mark.parametrize("failure", ["core", "timeout"])
@@ -144,11 +175,12 @@ async def test_if_nothing_loads_the_old_table_serves_and_without_it_no_port_coun
     with pytest.raises((RulesRefused, KernelTimeout)):
         await agent.expose(OPEN, OTHER)
     assert (agent.forwarded(), agent.rules.left_out) == ({OPEN.to}, frozenset())
-    assert [(x.mapping, x.certain) for x in agent.rules.faults] == [("22/tcp", True)]
+    stale = ("the port mapping for 22/tcp is not in force, so the previous rules still apply", ("10.79.0.2/32",), False)
+    assert agent.faults() == ([stale] if failure == "core" else [])
     agent.table = None
     with pytest.raises((RulesRefused, KernelTimeout)):
         await agent.rules.ensure()
-    assert [(x.mapping, x.certain) for x in agent.rules.faults] == [("80/tcp", True), ("22/tcp", True)]
+    assert [(x.mapping, x.certain) for x in agent.rules.faults] == [("22/tcp", True), ("80/tcp", True)]
     assert len(agent.rules.left_out) == 2
     agent.refuses, agent.error = lambda _: False, None
     await agent.rules.ensure()

@@ -180,28 +180,32 @@ class ClientGuard(Controller):
         """Install the limits and budgets that the kernel accepts."""
         what = "clients are not limited"
         async with self._lock:
-            limited, before = self._limited, (self._refused, self._in_force)
+            before = self._refused
             try:
                 self._read_refusals()
                 await self._load(renew=renew)
                 error = self._refused.get(_BUDGETS)
             except DataplaneError as failure:
                 error = failure.reason if isinstance(failure, RulesRefused) else format_error(failure)
-                self._refused = dict.fromkeys((*limited, _BUDGETS), error)
+                with suppress(DataplaneError):
+                    if await self._table.has_drifted():
+                        self._in_force = {}
+                working = self._working()
+                self._refused = {each: error for each in self._limited if each not in working}
                 self._failed = None, -inf
             if error is None:
                 self._errors.pop(what, None)
             else:
                 self._set_error(what, error)
-            self._in_force = {}
-            for pool, mapping in (each for request, each in limited.items() if request not in self._refused):
-                self._in_force.setdefault(pool, set()).add(mapping)
-            if (self._refused, self._in_force) != before:
-                self._runtime.reconcile_soon |= bool(self._refused or before[0])
+            if self._refused != before:
+                self._runtime.reconcile_soon = True
+
+    def _working(self) -> set[Request]:
+        return {_limit_request(each) for mappings in self._in_force.values() for each in mappings}
 
     async def _load(self, *, renew: bool) -> None:
-        requests = [*self._limited, *([_BUDGETS] if self._budgets.lines else [])]
-        now, working = self._runtime.clock.now(), {_limit_request(x) for each in self._in_force.values() for x in each}
+        limited, now = self._limited, self._runtime.clock.now()
+        requests = [*limited, *([_BUDGETS] if self._budgets.lines else [])]
         if requests != self._failed[0] or now >= self._failed[1]:
             left_out: dict[Request, str] = {}
         else:
@@ -209,10 +213,12 @@ class ClientGuard(Controller):
         try:
             await self._ensure(left_out, renew=renew)
         except RulesRefused:
-            left_out = await find_refused(requests, working, self._trial)
+            left_out = await find_refused(requests, self._working(), self._refused, self._trial)
             self._failed = requests, now + RETRY_S
             await self._ensure(left_out, renew=renew)
-        self._refused = left_out
+        self._refused, self._in_force = left_out, {}
+        for pool, mapping in (each for request, each in limited.items() if request not in left_out):
+            self._in_force.setdefault(pool, set()).add(mapping)
 
     async def _ensure(self, left_out: Collection[Request], *, renew: bool) -> None:
         rules = self._rules(left_out)
@@ -253,4 +259,5 @@ class ClientGuard(Controller):
 
 def _limit_request(mapping: PortMapping) -> Request:
     limits = mapping.client_connections, mapping.client_rate, mapping.client_rate_period_s
-    return Request("--limit", "its clients are not limited", (mapping.to,), mapping.label, settings=limits)
+    effect, variant = "its clients are not limited", (bool(mapping.client_connections), bool(mapping.client_rate))
+    return Request("--limit", effect, (mapping.to,), mapping.label, settings=limits, variant=variant)

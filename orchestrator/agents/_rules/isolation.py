@@ -1,8 +1,8 @@
 """Loads an agent's main table, without the requests whose rules the kernel refuses."""
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -16,7 +16,7 @@ from orchestrator.agents._rules.requests import Request, faults_of, find_refused
 from orchestrator.agents.controller import DesiredState, merge_desired
 
 RETRY_S = 30.0
-"""How often refused requests are tried again while nothing changes: a module may have been installed."""
+"""How often refused requests are tried again: a module may have been installed."""
 
 States = Mapping[str, DesiredState]
 
@@ -43,7 +43,7 @@ class RuleIsolation:
         self.faults: tuple[PathFault, ...] = ()
         self._loaded: tuple[str | None, States, Collection[Request]] | None = None
         """The last rule set that was in force, its controllers' states, and the requests that it left out."""
-        self._searched: list[object] = []
+        self._has_failed = False
         self._retry_s = inf
         self._lock = asyncio.Lock()
 
@@ -57,37 +57,56 @@ class RuleIsolation:
         The error means that no choice of requests helps. `refused` then has those that the kernel lacks.
         """
         async with self._lock:
-            before = self.refused, self.left_out
-            try:
-                return await self._load()
-            except DataplaneError as error:
-                await self._fail(error)
-                raise
-            finally:
-                if (self.refused, self.left_out) != before:
-                    self.faults = tuple(faults_of(self.refused))
-                    self._on_change()
+            with self._reporting():
+                try:
+                    return await self._load()
+                except DataplaneError as error:
+                    await self._fail(error)
+                    raise
+
+    async def retry(self) -> None:
+        """Try the refused requests again if that is due. It takes no lock, so a repair need not wait."""
+        if self.refused and not self._has_failed and self._clock.now() >= self._retry_s:
+            before = self.refused
+            with suppress(DataplaneError):  # the next load reports it
+                refused = await self._search()
+                if self.refused is before and not self._lock.locked():
+                    with self._reporting():
+                        self._leave_out(refused)
+
+    @contextmanager
+    def _reporting(self) -> Iterator[None]:
+        before = self.refused, self.left_out
+        try:
+            yield
+        finally:
+            if (self.refused, self.left_out) != before:
+                # What was not left out has an older version, or nothing, in the table that still stands.
+                told = {x if x in self.left_out else _superseded(x): reason for x, reason in self.refused.items()}
+                self.faults = tuple(faults_of(told))
+                self._on_change()
 
     async def _load(self) -> bool:
-        if self.refused and (_identity(self._states()) != self._searched or self._clock.now() >= self._retry_s):
-            await self._search()
-        try:
-            return await self._write()
-        except RulesRefused:
-            await self._search()
+        if not self._has_failed:
+            if self.refused and (gone := self.refused.keys() - set(_requests(self._states()))):
+                self._leave_out({each: reason for each, reason in self.refused.items() if each not in gone})
+            with suppress(RulesRefused):
+                return await self._write()
+        self._leave_out(await self._search())
         return await self._write()
 
+    def _leave_out(self, refused: Mapping[Request, str]) -> None:
+        self.refused, self.left_out = refused, frozenset(refused)
+
     async def _write(self) -> bool:
-        states, ruleset = self._states(), self._table()
+        states, ruleset, left_out = self._states(), self._table(), self.left_out
         written = await self._nft().ensure(ruleset)
-        self._loaded = ruleset, states, self.left_out
+        self._loaded, self._has_failed = (ruleset, states, left_out), False
         return written
 
-    async def _search(self) -> None:
-        states = self._states()
-        self.refused = await find_refused(_requests(states), self._in_force(), partial(self._trial, states))
-        self.left_out = frozenset(self.refused)
-        self._searched, self._retry_s = _identity(states), self._clock.now() + RETRY_S
+    async def _search(self) -> dict[Request, str]:
+        states, self._retry_s = self._states(), self._clock.now() + RETRY_S
+        return await find_refused(_requests(states), self._in_force(), self.refused, partial(self._trial, states))
 
     async def _trial(self, states: States, left_out: Collection[Request]) -> RulesRefused | None:
         ruleset = merge_desired(_without(states, frozenset(left_out)))[0].kernel.nft
@@ -98,23 +117,27 @@ class RuleIsolation:
 
     async def _fail(self, error: DataplaneError) -> None:
         """While the old table stands, it keeps serving what it has. Without it, every request fails closed."""
-        self._retry_s = -inf
-        present = None
-        with suppress(DataplaneError):
+        try:
             present = await self._nft().read()
+        except DataplaneError:
+            return  # nothing new is known
         requests = _requests(self._states())
-        if present is None or (self._loaded is not None and present != self._loaded[0]):
+        is_replaced = isinstance(error, RulesRefused) and self._loaded is not None and present != self._loaded[0]
+        if present is None or is_replaced:
             self._loaded, self.left_out = (None, {}, ()), frozenset(requests)
+        elif not isinstance(error, RulesRefused):
+            return  # it may pass, and is reported as the agent's problem
         in_force, reason = self._in_force(), error.reason if isinstance(error, RulesRefused) else str(error)
         self.refused = {each: reason for each in requests if each not in in_force}
+        self._has_failed = bool(self.refused)
 
 
 def _requests(states: States) -> list[Request]:
     return [request for state in states.values() if state.rules for request in state.rules.requests]
 
 
-def _identity(states: States) -> list[object]:
-    return [*(state.kernel.nft for state in states.values()), *_requests(states)]
+def _superseded(request: Request) -> Request:
+    return replace(request, effect="the previous rules still apply", is_essential=False, is_mapping=False)
 
 
 def _without(states: States, left_out: frozenset[Request]) -> States:

@@ -22,6 +22,7 @@ from fsm.records import PathFault
 from fsm.records._address_lists import DIGEST_PATTERN, LIST_TYPE, PackedList, Ranges
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
+from orchestrator.agents._rules.isolation import RETRY_S
 from orchestrator.agents._rules.requests import Request, faults_of
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge import state as edge_state
@@ -68,6 +69,7 @@ class AddressLists(Controller):
         self.has_filters = False
         """Whether the filters are in this table."""
         self._is_refused = False
+        self._retry_s = 0.0
         self._faults: tuple[PathFault, ...] = ()
         self._runtime.reconciler.before_table = self._write_rules
 
@@ -97,6 +99,8 @@ class AddressLists(Controller):
 
     async def stage(self, mappings: Sequence[PortMapping], hairpin: Sequence[SourceNat]) -> None:
         """Load the lists of `mappings`. The old rules stay in force meanwhile."""
+        if self._is_refused and mappings == self._staged and self._runtime.clock.now() < self._retry_s:
+            return
         used = {(ref.digest, each.version): ref.name for each in mappings for ref in each.lists}
         loaded: dict[str, Ranges] = {}
         errors: dict[str, str] = {}
@@ -123,6 +127,7 @@ class AddressLists(Controller):
             await self._write_rules()
         except RulesRefused as error:
             self.has_filters, self._is_refused, self.loaded = False, True, {}
+            self._retry_s = self._runtime.clock.now() + RETRY_S
             refused = {digest: error.reason for digest, _ in used}
         self._faults = tuple(faults_of(dict(_refused_requests(mappings, refused))))
 

@@ -4,6 +4,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from dataplane.nft.forwarding import mapping_rules
+from dataplane.nft.matches import address, port, span
+from dataplane.nft.rules import chain, is_, joined, rules, ruleset_of
+from fsm._numbers import Priority
 from fsm.records._two_way import public_ports
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
@@ -25,17 +28,18 @@ class MappingRules:
 
     def requests(self) -> Iterator[Request]:
         yield from map(port_request, self.mappings)
-        yield from (deny_request(each) for each in self.mappings if each.deny)
+        yield from (deny_request(each) for each in self.mappings if each.deny or each.deny_lists)
         yield from map(_outbound_request, self.source_nat)
 
     def render(self, left_out: Collection[Request] = ()) -> str | None:
         """A port is closed rather than opened without its allow-list, and outbound traffic is dropped."""
         mappings, source_nat = self.mappings, self.source_nat
+        closed = [each for each in mappings if left_out and each.is_filtered and port_request(each) in left_out]
         if left_out:
             mappings = [each for each in mappings if port_request(each) not in left_out]
-            mappings = [replace(each, deny=()) if deny_request(each) in left_out else each for each in mappings]
+            mappings = [replace(x, deny=(), deny_lists=()) if deny_request(x) in left_out else x for x in mappings]
             source_nat = [replace(each, to="") if _outbound_request(each) in left_out else each for each in source_nat]
-        return mapping_rules(
+        ruleset = mapping_rules(
             mappings,
             self.interface_prefix,
             source_nat,
@@ -45,17 +49,27 @@ class MappingRules:
             with_filters=self.with_filters,
             two_way=public_ports(mappings, source_nat, self.sources),
         )
+        return joined(ruleset, _closing_rules(closed))
+
+
+def _closing_rules(mappings: Sequence[PortMapping]) -> str | None:
+    """A filter also guards the pool address, which may be routed. These rules need no module."""
+    ends = ((x, is_(port(x.protocol, "dport"), span(x.port, x.end_port))) for x in mappings)
+    listed = rules("refused", ([is_(address(x.version, "daddr"), x.to), ports, {"drop": None}] for x, ports in ends))
+    return ruleset_of([chain("refused", "filter", "prerouting", Priority.ALLOW_LISTS)], listed) if listed else None
 
 
 def port_request(mapping: PortMapping) -> Request:
     """The request for a port's DNAT together with its allow-list."""
     option = "--allow" if mapping.sources or mapping.allow_lists else "the port mapping"
-    settings = mapping.sources, mapping.allow_lists
-    return Request(option, "the port is closed", (mapping.to,), mapping.label, True, True, settings)
+    settings, variant = (mapping.sources, mapping.allow_lists), (bool(mapping.address), mapping.protocol)
+    return Request(option, "the port is closed", (mapping.to,), mapping.label, True, True, settings, variant)
 
 
 def deny_request(mapping: PortMapping, option: str = "--deny") -> Request:
-    return Request(option, "those clients are served", (mapping.to,), mapping.label, settings=mapping.deny)
+    return Request(
+        option, "those clients are served", (mapping.to,), mapping.label, settings=(mapping.deny, mapping.deny_lists)
+    )
 
 
 def _outbound_request(rule: SourceNat) -> Request:

@@ -10,7 +10,9 @@ from typing import NamedTuple
 from dataplane.conntrack._translations import count_open
 from dataplane.conntrack.control import PrefixSet, SyncStatus
 from dataplane.nft._limits import ConnectionLimits, Limit
-from fsm.records import EgressRoute, GatewayEgress
+from dataplane.nft._owned import RulesRefused
+from fsm.records import EgressRoute, GatewayEgress, PathFault
+from orchestrator.agents._rules.requests import Request, faults_of
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.runtime import AgentRuntime
 
@@ -20,6 +22,7 @@ RECENT_S = 60.0
 """How long a drop is reported."""
 MAX_REPORTED = 64
 PROBLEM = "connection limits"
+_REQUEST = Request("maxConnectionsPerTenant", "this node's tenants are not limited")
 
 
 class LimitUsage(NamedTuple):
@@ -40,6 +43,10 @@ class TenantLimits(Controller):
         self._drops: dict[Limit, int] | None = None
         self._dropped_s: dict[Limit, float] = {}
         self._read_s = float("-inf")
+        self._faults: tuple[PathFault, ...] = ()
+
+    def faults(self) -> tuple[PathFault, ...]:
+        return self._faults
 
     async def after_apply(self) -> None:
         if (routes := self._routes()) is None:
@@ -49,7 +56,12 @@ class TenantLimits(Controller):
             is_due = (bool(limits) and now - self._read_s >= READ_INTERVAL_S) or await self._table.has_drifted()
             if is_due or self._drops is None or limits != self._drops.keys():
                 before, self._drops = self._drops or {}, None
-                self._drops, self._read_s = await self._table.ensure(limits, partial(_count_open, routes)), now
+                try:
+                    self._drops, self._read_s = await self._table.ensure(limits, partial(_count_open, routes)), now
+                except RulesRefused as error:
+                    self._faults = tuple(faults_of({_REQUEST: error.reason}))
+                    return
+                self._faults = ()
                 self._dropped_s = {limit: at_s for limit, at_s in self._dropped_s.items() if limit in limits}
                 self._dropped_s |= {limit: now for limit, n in self._drops.items() if n > before.get(limit, n)}
 

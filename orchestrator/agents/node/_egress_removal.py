@@ -37,7 +37,7 @@ class RemovedEgress(Controller):
         runtime, empty = self._runtime, replace(EgressState(), tables=self._state.tables)
         if self._state != empty and runtime.desired_state().is_complete:
             with runtime.problems.capture("egress"):
-                await runtime.kernel.nft.ensure(runtime.desired_state().kernel.nft)
+                await runtime.rules.ensure()
                 await remove_egress(self._state, runtime.kernel.netlink)
                 await asyncio.to_thread(self._save, empty)
                 self._state = empty

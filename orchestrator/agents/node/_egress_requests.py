@@ -6,12 +6,15 @@ from dataclasses import replace
 from dataplane.model import KernelState
 from orchestrator.agents._rules.requests import Request, RuleSource
 from orchestrator.agents.node.egress_state import EgressState
+from orchestrator.config.egress import Egress
 
-_ISOLATION = Request("the isolation of tenants", "no tenant's traffic passes this node")
+_ISOLATION = Request("the isolation of tenants", "this node's tenants have no egress")
 
 
-def egress_source(state: EgressState, build: Callable[[EgressState], KernelState], *, has_tenants: bool) -> RuleSource:
-    """`build` returns the kernel state for a state. What lacks its rules also loses its SRv6 routes."""
+def egress_source(
+    config: Egress, state: EgressState, build: Callable[[Egress, EgressState], KernelState]
+) -> RuleSource:
+    """`build` returns the kernel state for a configuration and a state. What lacks its rules loses its routes."""
     effect = "its tenants' traffic is dropped"
     # Only the first policy of a network has rules, and a second one must not take its place.
     policies = {
@@ -27,12 +30,16 @@ def egress_source(state: EgressState, build: Callable[[EgressState], KernelState
     }
 
     def without(left_out: Collection[Request]) -> KernelState:
-        if _ISOLATION in left_out:
-            kernel = build(replace(state, tenants={}, gateways={}))
-            return replace(kernel, routes=frozenset(route for route in kernel.routes if not route.encap), nft=None)
         closed = {network for network, request in policies.items() if request in left_out}
         tenants = {name: each for name, each in state.tenants.items() if (each.vpc, each.attachment) not in closed}
         served = {name: each for name, each in state.gateways.items() if gateways.get(name) not in left_out}
-        return build(replace(state, tenants=tenants, gateways=served))
+        rest = replace(state, tenants=tenants, gateways=served)
+        kernel = build(config, rest)
+        if _ISOLATION not in left_out:
+            return kernel
+        # The node stays a gateway. Its VRFs keep only their routes that discard, and no rule leads out of them.
+        gateway = build(config.model_copy(update={"tenants": ()}), rest)
+        routes = gateway.routes.union(route for route in kernel.routes if route.kind == "unreachable")
+        return replace(kernel, routes=routes, rules=gateway.rules, nft=gateway.nft)
 
-    return RuleSource([*([_ISOLATION] if has_tenants else []), *policies.values(), *gateways.values()], without)
+    return RuleSource([*([_ISOLATION] if config.tenants else []), *policies.values(), *gateways.values()], without)

@@ -244,12 +244,12 @@ class TenantEgress(Controller):
             self._inputs = inputs
             tables = project.tables(self._config).union(self.persisted.state.tables)
             build = partial(self._kernel_state, uplink)
-            source = egress_source(state, build, has_tenants=bool(self._config.tenants))
-            self._desired = DesiredState(build(state), tables, rules=source)
+            source = egress_source(self._config, state, build)
+            self._desired = DesiredState(build(self._config, state), tables, rules=source)
         return self._desired
 
-    def _kernel_state(self, uplink: Uplink | None, state: EgressState) -> KernelState:
-        kernel = project.kernel_state(self._config, state, uplink)
+    def _kernel_state(self, uplink: Uplink | None, config: Egress, state: EgressState) -> KernelState:
+        kernel = project.kernel_state(config, state, uplink)
         routes = frozenset(route for route in kernel.routes if route.device not in self._broken_vrfs)
         # Replies arrive on the VRF, but the route to their source leaves by another interface.
         sysctls = {**kernel.sysctls, **dict.fromkeys(map(project.reverse_path_sysctl, self._unfiltered_vrfs), "0")}
@@ -296,7 +296,7 @@ class TenantEgress(Controller):
         if is_due or ledger.stale_on_node or ledger.stale_on_gateway:
             desired = runtime.desired_state()
             if desired.kernel.nft is not None or desired.is_complete:
-                await runtime.kernel.nft.ensure(desired.kernel.nft)  # or an old rule could make new entries
+                await runtime.rules.ensure()  # or an old rule could make new entries
             if count := await asyncio.to_thread(delete_translations, *ledger.outdated()):
                 runtime.log("outdated translations deleted", count=count)
             self._scanned = basis, now

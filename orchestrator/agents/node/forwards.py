@@ -168,4 +168,12 @@ class PortForwards(Controller):
 
 def _request(forward: Forward, *, is_local: bool) -> Request:
     option, subject = "--to gateway" if is_local else "the forward", f"{forward.target}/{forward.protocol}"
-    return Request(option, "its clients are not served", (forward.address,), subject, True, settings=forward)
+    return Request(
+        option,
+        "its clients are not served",
+        (forward.address,),
+        subject,
+        True,
+        settings=forward,
+        variant=forward.masquerade,
+    )

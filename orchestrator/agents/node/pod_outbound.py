@@ -70,7 +70,7 @@ class GatewayPods(Controller):
         nft = pod_rules(self._groups, mask, prefixes(state.pools)) if self._groups else None
         kernel = replace(kernel, nft=nft)
         served = (x for pool in state.pools.values() if any(each.node for each in pool.outbound) for x in pool.prefixes)
-        source = all_or_nothing(kernel, "outbound traffic of pods", "it does not have the pool's address", served)
+        source = all_or_nothing(kernel, "outbound traffic of pods", "it cannot use the pool", served)
         self._desired = DesiredState(kernel, frozenset(self._tables), rules=source)
         remote = [each.source for each in pods if each.node != self._config.name]
         clash = f"outbound pods need the routing tables from {GATEWAY_NUMBERS.sink}, but {overlap}", "renumber it"

@@ -6,7 +6,7 @@ interface, and the agent answers ARP and NDP for it.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,7 +24,7 @@ from dataplane.probe.responder import ProbeNamespace
 from fsm._problems import FaultKind
 from fsm.keys import DesiredKey
 from fsm.records import NodePool, PathFault, TunnelConfig
-from orchestrator.agents._rules.requests import all_or_nothing
+from orchestrator.agents._rules.requests import Request, RuleSource
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.session_audit import SessionAudit, warning
@@ -181,12 +181,18 @@ class SessionAddresses(Controller):
         self._audit.direct = (*direct, *unmasqueraded)
         rules = SessionRules(self._device, self._translations(), self._audit.mask, self._own_addresses, exempt, direct)
         checked = [pool.spec.health_check.address for pool in self._pools.values() if pool.spec.health_check]
-        nft = with_checks(rules.ruleset(), ProbeNamespace().host_device, checked)
         leased = (_host_address(ADDRESS_HOLDER.name, a) for pool in self._pools.values() for a in pool.addresses)
-        kernel = KernelState(nft=nft, sysctls=SYSCTLS)
-        pools = (prefix for pool in self._pools.values() for prefix in pool.spec.prefixes)
-        source = all_or_nothing(kernel, "the session address", "a failover breaks connections", pools)
-        return DesiredState(kernel, leased=frozenset(leased), rules=source)
+        pools = tuple(sorted(prefix for pool in self._pools.values() for prefix in pool.spec.prefixes))
+        sessions = Request("the session address", "a failover breaks connections", pools)
+        checks = Request("healthCheck", "it fails on a standby", tuple(sorted(checked)))
+
+        def without(left_out: Collection[Request]) -> KernelState:
+            nft = None if sessions in left_out else rules.ruleset()
+            nft = with_checks(nft, ProbeNamespace().host_device, [] if checks in left_out else checked)
+            return KernelState(nft=nft, sysctls=SYSCTLS)
+
+        source = RuleSource([sessions, *([checks] if checked else [])], without)
+        return DesiredState(without(()), leased=frozenset(leased), rules=source)
 
     def _placed(self, address: str) -> Address:
         """Return a session address on the interface where it belongs."""

@@ -36,6 +36,7 @@ from fsm.records.cluster import Backend
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.outbound import SourceNat
 from orchestrator.agents import worker
+from orchestrator.agents.edge._mapping_rules import MappingRules
 from orchestrator.config.egress import PRIVATE_RANGES
 from orchestrator.intent._list_files import parse_ranges
 from orchestrator.site.expose.host_routes import host_routes
@@ -60,6 +61,8 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     ).ruleset()
     yield EdgeRules(TUNNELS, 1280).ruleset()
     yield forwarding.mapping_rules(mappings, PREFIX, source_nat, [public], [22, 443], [f"{session}/{bits}"])
+    requested = MappingRules(mappings, PREFIX, (), (), (), (), {}, with_filters=True)
+    yield requested.render(set(requested.requests()))
     yield forwarding.marking_rules(prefixes)
     yield spread_rules(dict.fromkeys(prefixes, 3), MASK, TUNNELS)
     yield forwarding.forward_rules(forwards, nat_ports={forwards[0]: range(1024, 32768)})
