@@ -80,13 +80,13 @@ def test_refused_long_lists_close_their_port_and_leave_the_short_ones_in_force(l
 
 
 def test_no_port_counts_as_served_while_the_edge_can_load_nothing(lab):
-    set_missing(lab, EDGE, ["nft_fib_inet"])
-    assert "nft_fib_inet" in expose(lab, f"449/tcp --to {ECHO} --check-interval 1", code=1)
+    refuse(lab, EDGE, "maxseg")
+    assert "the previous rules still apply" in expose(lab, f"449/tcp --to {ECHO} --check-interval 1", code=1)
     assert lab.ask() == "hello", "the previous table stays"
     assert "443/tcp" not in str(lab.status()["verdict"]["reasons"])
     lab.run_on(EDGE, "nft", "flush ruleset")
     until("the outage", lambda: "expose-tcp-443" in str(lab.status()["verdict"]["reasons"]))
     assert lab.status()["verdict"]["word"] == "OUTAGE"
     assert not lab.ask()
-    set_missing(lab, EDGE, [])
+    refuse(lab, EDGE)
     until("both ports", lambda: lab.ask() and lab.ask(449))
