@@ -84,7 +84,7 @@ class Content:
 class OwnedTable:
     """One table, named with its family. Methods raise DataplaneError, and a load that is refused RulesRefused.
 
-    With `large_sets`, the elements of sets are not compared: their feature checks them.
+    With `large_sets`, the elements of sets are not compared: their feature checks them after `intrusions`.
     """
 
     def __init__(
@@ -105,6 +105,9 @@ class OwnedTable:
         """What the trials found for each kind of refusal since the last write. They run nft a dozen times."""
         self._written_until: float = 0
         """The generation after the last own transaction; infinite during one."""
+        self._filled_until: float = 0
+        self.intrusions = 0
+        """The transactions of other programs on this table that `notice` has been given."""
         with _registry_lock:
             _registry.add(self)
 
@@ -227,13 +230,24 @@ class OwnedTable:
     def _interference(self) -> KernelError:
         return KernelError(f"table {self.name} was changed by another program during the update")
 
-    def has_caused(self, transaction: _netlink.Transaction) -> bool:
-        """Whether a transaction's changes to this table are the owner's, or at least were seen by it."""
-        return transaction.generation <= self._written_until or not self._changes_in(transaction)
+    def notice(self, transaction: _netlink.Transaction) -> bool:
+        """Take note of a transaction, and return whether it is another program's that the owner has not seen."""
+        is_foreign = transaction.generation > self._written_until and bool(self._changes_in(transaction))
+        self.intrusions += is_foreign
+        return is_foreign
+
+    @contextmanager
+    def filling(self) -> Iterator[None]:
+        """Take the changes of elements meanwhile as the feature's own, which writes large sets through netlink."""
+        self._filled_until = inf
+        try:
+            yield
+        finally:
+            self._filled_until = int.from_bytes(self.generation())
 
     def _changes_in(self, transaction: _netlink.Transaction) -> set[int]:
-        filling = {Message.NEW_ELEMENTS} if self._large_sets else set()
-        return transaction.changes.get(self.name, set()) - filling
+        own = {Message.NEW_ELEMENTS, Message.DELETE_ELEMENTS} if transaction.generation <= self._filled_until else set()
+        return transaction.changes.get(self.name, set()) - own
 
     def _transactions(self, events: socket) -> list[set[int]]:
         """Return the kinds of changes to this table in each transaction that `events` has received."""

@@ -145,7 +145,7 @@ class RemovalMonitor:
         for transaction in self._transactions.feed(data):
             owners = [table for table in owned_tables(self._namespace) if table.name in transaction.changes]
             watched = {_MAIN_TABLE, *(table.name for table in owners)}.intersection(transaction.changes)
-            if watched - {table.name for table in owners if table.has_caused(transaction)}:
+            if watched - {table.name for table in owners if not table.notice(transaction)}:
                 self._on_removal(Removal("an nftables rule", transaction.author))
 
 

@@ -280,3 +280,23 @@ async def test_only_other_programs_transactions_on_owned_tables_are_events(names
         await eventually(lambda: removals, "the reload is reported")
         await asyncio.sleep(0)
     assert [each.by.split()[0] for each in removals] == ["nft"]
+
+
+@pytest.mark.parametrize(
+    "edit", ["delete element {} {{ 192.0.2.1 }}", "add element {} {{ 10.0.0.0/8, 192.0.2.2, 255.255.255.255 }}"]
+)
+async def test_a_changed_range_of_a_long_list_is_corrected(namespace, host, edit):
+    reconcile, removals = lists(namespace), []
+    with closing(RemovalMonitor("bgplb-", namespace)) as monitor:
+        monitor.start(removals.append)
+        await reconcile(1)
+        wanted = host.listing()
+        host.nft(edit.format(f"inet {NftTable.LISTS} {host.objects('set')[0]['name']}"))
+        await eventually(lambda: removals, "the edit is reported")
+        assert host.listing() != wanted
+        await reconcile(1)
+        assert host.listing() == wanted
+        host.nft("-f", "-", script=f"flush ruleset\n{host.nft('list ruleset')}")
+        await eventually(lambda: removals[1:], "the reload is reported")
+        await reconcile(1)
+    assert (host.listing(), len(removals)) == (wanted, 2)
