@@ -23,6 +23,7 @@ from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.transport import NETLINK_GENERIC, NETLINK_NETFILTER, NetlinkSocket
 from dataplane.rtnetlink.wire import DUMP
 from dataplane.wireguard.kernel import _family
+from fsm._numbers import RouteTable, RulePriority
 
 TUN_DEVICE = Path("/dev/net/tun")
 
@@ -51,7 +52,7 @@ _ABSENT = frozenset(
 )
 """How the kernel refuses what it does not know. Any other error leaves the question open."""
 _CT_GET_CPU_STATS = 1 << 8 | 4
-_TABLE = 100
+_TABLE = RouteTable.FIRST
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +143,9 @@ class _Scratch:
         return True
 
     async def _rule(self, family: Family) -> None:
-        await self.netlink.apply([AddRule(Rule(family, 1, _TABLE, fwmark=1, tcp=True, destination_port=1))])
+        await self.netlink.apply(
+            [AddRule(Rule(family, RulePriority.BY_MARK, _TABLE, fwmark=1, tcp=True, destination_port=1))]
+        )
 
     async def _conntrack_statistics(self) -> None:
         with closing(NetlinkSocket(NETLINK_NETFILTER, self._namespace)) as sock:

@@ -13,6 +13,7 @@ from functools import partial
 
 from dataplane.errors import DataplaneError, KernelRefused
 from dataplane.nft import inventory, program
+from fsm._numbers import Priority
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +35,7 @@ class Feature:
 
 def _trial(rule: str = "", hook: str = "filter hook prerouting", *, declared: str = "", family: str = "inet") -> str:
     table = f"{family} bgplb_trial"
-    chain = f"chain trial {{\ntype {hook} priority 0;\n{rule}\n}}"
+    chain = f"chain trial {{\ntype {hook} priority {Priority.FILTER};\n{rule}\n}}"
     # The listing keeps nft from reading other tables, which may be huge or crash it.
     return f"table {table} {{\n{declared}\n{chain}\n}}\nlist table {table}\n"
 
