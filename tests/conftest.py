@@ -53,11 +53,12 @@ TIERS = {
     "packages": "building and installing the Debian packages",
     "containers": "building and running the container image",
     "vm": "kernel WireGuard and IPVS, in a guest kernel",
+    "old_kernel": "the rules on Debian 11's modular kernel, in qemu",
     "lab": "whole labs: namespaces, real packets, faults",
 }
 QUICK = ("style", "fsm", "scripts", "sim")
 LAST = ("contract", "kubernetes", "lab")
-SERVERS = ("wiring", "trust", "contract", "cni", "kubernetes", "egress", "containers", "vm", "lab")
+SERVERS = ("wiring", "trust", "contract", "cni", "kubernetes", "egress", "containers", "vm", "old_kernel", "lab")
 # Markers of tests that have a make target of their own.
 ON_DEMAND = ("chaos", "vm", "containers", "benchmark")
 # Set on the tests that `SYSTEM` lists, but that run in `make test` because they are pure.

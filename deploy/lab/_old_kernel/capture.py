@@ -13,6 +13,7 @@ _SETTINGS = ("find", "/proc/sys/net", "-type", "f", "-perm", "-600", "!", "-name
 _READ_SETTINGS = (*_SETTINGS, "grep", "--with-filename", "", "{}", "+")
 _PER_DEVICE = re.compile(r"(net/ipv[46]/(?:conf|neigh))/(?!all/|default/)[^/]+/")
 _CONNECTING = re.compile(r"(?m)^(Endpoint|PersistentKeepalive) = .*\n")
+_ROUTE_STATE = re.compile(r" linkdown| expires \S+")
 _KERNEL_RULES = ("0", "32766", "32767")
 
 
@@ -52,8 +53,8 @@ def _links(lab: Lab, host: str, tunnels: Sequence[str]) -> Iterator[str]:
 def _routing(lab: Lab, host: str, family: str) -> Iterator[str]:
     routes = lab.run_on(host, "ip", family, "route", "show", "table", "all").replace("\n\t", " ").splitlines()
     for route in sorted(routes, key=lambda line: " via " in line):  # a next hop must be reachable first
-        if " proto kernel " not in route:
-            yield f"route append {route.replace(' linkdown', '').strip()}\n"
+        if " proto kernel " not in route or re.search(r" table \d", route):  # the others come with the addresses
+            yield f"route append {_ROUTE_STATE.sub('', route).strip()}\n"
     for rule in lab.run_on(host, "ip", family, "rule").splitlines():
         priority, _, selector = rule.partition(":\t")
         if priority not in _KERNEL_RULES or " proto " in selector:

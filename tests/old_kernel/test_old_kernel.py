@@ -1,0 +1,53 @@
+"""Each check of the files `in_*.py` is a test. A file's checks run in order, in one guest."""
+
+import json
+import platform
+import sys
+
+import pytest
+from bgplb_lab._old_kernel import machine
+from bgplb_lab.errors import MissingPrerequisite
+
+from tests.old_kernel import checks, site
+from tests.pinned import outside_time_limit, unavailable
+
+TIMEOUT_S = 1200
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(TIMEOUT_S + 300)]
+
+
+@pytest.fixture(scope="module")
+def kernel():
+    if platform.machine() != "x86_64":
+        pytest.skip("the old kernel needs an x86_64 machine")
+    try:
+        with outside_time_limit():
+            machine.prepare(print)
+    except MissingPrerequisite as missing:
+        unavailable(str(missing))
+
+
+def run_checks(module, folder):
+    print(machine.run([sys.executable, "-m", f"tests.old_kernel.{module}"], folder, print, TIMEOUT_S))
+    return json.loads((folder / checks.RESULTS).read_text())
+
+
+@pytest.fixture(scope="module")
+def site_failures(kernel, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("site")
+    site.save(folder / "site")
+    return run_checks("in_site", folder)
+
+
+@pytest.fixture(scope="module")
+def bare_failures(kernel, tmp_path_factory):
+    return run_checks("in_bare", tmp_path_factory.mktemp("bare"))
+
+
+@pytest.mark.parametrize("check", checks.names_in("in_site"))
+def test_a_site(site_failures, check):
+    assert not site_failures[check], site_failures[check]
+
+
+@pytest.mark.parametrize("check", checks.names_in("in_bare"))
+def test_a_bare_kernel(bare_failures, check):
+    assert not bare_failures[check], bare_failures[check]
