@@ -80,15 +80,13 @@ async def check_the_owner_sees_and_repairs_each_edit():
 
 async def check_egress_is_refused():
     found = await needs.assess([needs.EGRESS])
-    expect(
-        {lack.feature.option: lack.stops for lack in found.lacks},
-        dict.fromkeys(("Linux 5.15", "Linux 6.0"), (needs.EGRESS,)),
-    )
+    expect([(lack.fix, lack.stops) for lack in found.lacks], [("boot Linux 6.0 or later", (needs.EGRESS,))])
 
 
 def check_the_trials_agree_with_iproute2():
-    subprocess.run(["modprobe", "vrf"], check=True)  # its sysctl would otherwise appear, and count as a change
-    expect(missing_features(), ["SRv6's End.DT46", "SRv6's encap.red", "egress hook", "nf_hooks_lwtunnel"])
+    # vrf's sysctl would otherwise appear, and count as a change. Without udev, only tun itself creates its device.
+    subprocess.run(["modprobe", "--all", "vrf", "tun"], check=True)
+    expect(missing_features(), ["SRv6's encap.red", "egress hook"])
 
 
 async def check_every_generated_table_loads():

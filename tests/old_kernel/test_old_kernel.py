@@ -1,29 +1,15 @@
 """Each check of the files `in_*.py` is a test. A file's checks run in order, in one guest."""
 
 import json
-import platform
 import sys
 
 import pytest
 from bgplb_lab._old_kernel import machine
-from bgplb_lab.errors import MissingPrerequisite
 
 from tests.old_kernel import checks, site
-from tests.pinned import outside_time_limit, unavailable
 
 TIMEOUT_S = 1200
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(TIMEOUT_S + 300)]
-
-
-@pytest.fixture(scope="module")
-def kernel():
-    if platform.machine() != "x86_64":
-        pytest.skip("the old kernel needs an x86_64 machine")
-    try:
-        with outside_time_limit():
-            machine.prepare(print)
-    except MissingPrerequisite as missing:
-        unavailable(str(missing))
 
 
 def run_checks(module, folder):

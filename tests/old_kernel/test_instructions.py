@@ -1,0 +1,20 @@
+"""The instrument of `bgplb lab bench instructions`, on sites whose difference is known."""
+
+import pytest
+from bgplb_lab.benchmarks import _by_hand, _instructions
+
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
+
+RULES = "".join(f"ip saddr 192.0.2.{number} drop\n" for number in range(250))
+FILTER = f"table ip more {{\nchain forward {{\ntype filter hook forward priority 0;\n{RULES}}}\n}}\n"
+
+
+def test_equal_sites_take_equal_counts_and_many_more_rules_miss_the_target(kernel, tmp_path):
+    for name in (_instructions.BASELINE, "twin", _instructions.PRODUCT):
+        _by_hand.save_site(tmp_path / name)
+    with (tmp_path / _instructions.PRODUCT / "gateway-1.nft").open("a") as rules:
+        rules.write(FILTER)
+    result = _instructions.count(tmp_path, 3)
+    twin = result["sites"]["twin"]["ratios"]
+    assert [twin["packet"], twin["connection"]] == pytest.approx([1, 1], abs=0.02)
+    assert [check["ok"] for check in result["checks"]] == [False, False], result
