@@ -102,6 +102,7 @@ AREAS = {
     "expose": _labs("expose home home_clock notify one_gateway real_services verdict"),
     "routed-hosts": _labs("allow_lists edge_outbound haproxy long_lists recipes routed_host_packages routed_hosts"),
     "exposure-model": _labs("exposure_model refused_rules"),
+    "rule-reports": _labs("rule_reports"),
     "egress": _files("egress", "connection_survival failover kernel_trials manual upgrade"),
     "egress-paths": _files("egress", "guarantees"),
     "egress-tenants": _files("egress", "abuse_report boot_isolation compute_pod separation"),
