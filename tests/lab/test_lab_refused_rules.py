@@ -85,7 +85,10 @@ def test_no_port_counts_as_served_while_the_edge_can_load_nothing(lab):
     assert lab.ask() == "hello", "the previous table stays"
     assert "443/tcp" not in str(lab.status()["verdict"]["reasons"])
     lab.run_on(EDGE, "nft", "flush ruleset")
-    until("the outage", lambda: "expose-tcp-443" in str(lab.status()["verdict"]["reasons"]))
+    until(
+        "the outage",
+        lambda: "443/tcp is not in force, so the port is closed" in str(lab.status()["verdict"]["reasons"]),
+    )
     assert lab.status()["verdict"]["word"] == "OUTAGE"
     assert not lab.ask()
     refuse(lab, EDGE)

@@ -104,7 +104,8 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
     on_path = {pool["owner"], *(edge["name"] for edge in edges)}
     refusals = (host for host, x in faults if x["kind"] == FaultKind.RULES_REFUSED and x["prefixes"])
     is_refused = not on_path.isdisjoint(refusals)
-    if check == Probe.FAILING or any(h in on_path and _is_fatal(f) for h, f in faults):
+    is_closed = is_refused and overall["word"] == Level.OUTAGE
+    if check == Probe.FAILING or is_closed or any(h in on_path and _is_fatal(f) for h, f in faults):
         state = State.DOWN
     else:
         confirmed = check in (Probe.PASSING, UNCHECKED, UNPROVEN) and all(edge["agent"] == "fresh" for edge in edges)
