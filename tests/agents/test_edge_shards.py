@@ -10,6 +10,7 @@ from dataplane.errors import KernelRefused
 from fsm.records import EdgePool, Plan
 from orchestrator.agents.edge.journal import EdgeJournal
 from orchestrator.agents.edge.owner_notices import OwnerNotices
+from orchestrator.agents.edge.spread import ClientSpreader
 from tests.agents.edge_world import EdgeWorld, command, serving
 from tests.agents.fakes import MAIL, WEB, eventually
 from tests.agents.test_edge_plans import armed, die
@@ -155,3 +156,20 @@ async def test_a_spread_pool_sends_no_owner_notices(world, monkeypatch):
     monkeypatch.setattr("orchestrator.agents.edge.owner_notices.Channel", lambda *_: pytest.fail("opened a channel"))
     async with spread(world) as agent:
         OwnerNotices(world.config, agent)._send()
+
+
+async def test_a_new_shard_is_reported_only_after_its_rules_were_tried(world):
+    async with armed(world, POOL) as agent:
+        runtime, seen = agent.runtime, []
+        runtime.controllers += (ClientSpreader(world.config, agent),)
+        publish = runtime.publish
+
+        def record(value, type_="", name=""):
+            if name == "web.1":
+                seen.append("jhash" in (world.kernel.ruleset or ""))
+            publish(value, type_, name)
+
+        runtime.publish = record
+        await apply(world, shard(1, "gw-b", 2))
+        await eventually(lambda: seen, "the shard's report")
+        assert all(seen)

@@ -60,6 +60,8 @@ class Reporter:
         """Set whenever the state of a pool in the kernel may have changed."""
         self.mapped: Mapping[str, str] = {}
         """By pool, the digest of the port mappings that are installed."""
+        self.is_withheld: Callable[[str, EdgePool], bool] = lambda pool, command: False
+        """Whether a command's rules have yet to be tried. Whoever says so reports the pool afterwards."""
         self._unfiltered: dict[str, str] = {}
         self.service_probe: Callable[[str, EdgePool | None], ServiceProbeResult | None] = lambda pool, command: None
         """Returns the result of a pool's Service probe, given the command in force."""
@@ -119,6 +121,8 @@ class Reporter:
         for pool in pools:
             accepted, entry = self._fence.pools.get(pool), self.moves.pools.get(pool)
             if entry is None or (accepted is None and entry.refused is None):
+                continue
+            if accepted is not None and self.is_withheld(pool, accepted.command):
                 continue
             report = entry.report(accepted, self._announcers(accepted.command, of_prefix) if accepted else ())
             probe = self.service_probe(pool, accepted.command if accepted else None)

@@ -10,7 +10,7 @@ from dataplane.model import KernelState, Route, Rule, canonical
 from dataplane.nft.spread import spread_rules
 from fsm._numbers import edge_marks
 from fsm.fence import spread_pools
-from fsm.records import Tunnel
+from fsm.records import EdgePool, Tunnel
 from orchestrator.agents._rules.requests import Request, RuleSource
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge.controller import EdgePoolController
@@ -28,6 +28,27 @@ class ClientSpreader(Controller):
         self._config, self._pools = config, pools
         self._inputs: tuple[Mapping[str, int], list[Tunnel]] = {}, []
         self._desired = DesiredState()
+        self._tried = self._reported = spread_pools(pools.state.fence)
+        self._withheld: set[str] = set()
+        pools.reporter.is_withheld = self._withhold
+
+    def _withhold(self, pool: str, command: EdgePool) -> bool:
+        """A new shard is confirmed only once its rules are in the kernel, or their refusal has been reported."""
+        if command.deleted or all(command.shard < self._reported.get(x, 1) for x in command.prefixes):
+            return False
+        current = spread_pools(self._pools.state.fence)
+        if is_new := any(self._reported.get(x, 1) <= command.shard < current.get(x, 1) for x in command.prefixes):
+            self._withheld.add(pool)
+        return is_new
+
+    async def prepare(self) -> None:
+        before, self._tried = self._tried, spread_pools(self._pools.state.fence)
+        if self._tried != before:
+            await self._pools.runtime.reconciler.ensure_rules()
+
+    def report(self) -> None:
+        self._reported, withheld, self._withheld = self._tried, self._withheld, set()
+        self._pools.reporter.report_pools(withheld)
 
     def desired_state(self) -> DesiredState:
         state, marks = self._pools.state, self._config.marks
