@@ -14,6 +14,7 @@ _READ_SETTINGS = (*_SETTINGS, "grep", "--with-filename", "", "{}", "+")
 _PER_DEVICE = re.compile(r"(net/ipv[46]/(?:conf|neigh))/(?!all/|default/)[^/]+/")
 _CONNECTING = re.compile(r"(?m)^(Endpoint|PersistentKeepalive) = .*\n")
 _ROUTE_STATE = re.compile(r" linkdown| expires \S+")
+_ADDRESS_FLAGS = {"noprefixroute": " noprefixroute", "deprecated": " preferred_lft 0"}
 _KERNEL_RULES = ("0", "32766", "32767")
 
 
@@ -46,7 +47,8 @@ def _links(lab: Lab, host: str, tunnels: Sequence[str]) -> Iterator[str]:
         yield f"link set {name} mtu {link['mtu']} group {link['group']} up\n"
         for address in link["addr_info"]:
             if address["scope"] == "global":
-                flags = " nodad" * (address["family"] == "inet6") + " noprefixroute" * ("noprefixroute" in address)
+                flags = "".join(words for flag, words in _ADDRESS_FLAGS.items() if address.get(flag))
+                flags += " nodad" * (address["family"] == "inet6")
                 yield f"address add {address['local']}/{address['prefixlen']} dev {name}{flags}\n"
 
 
