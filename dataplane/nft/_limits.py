@@ -49,9 +49,6 @@ class ConnectionLimits:
         """Delete the table, if it exists."""
         await self._table.remove()
 
-    async def has_drifted(self) -> bool:
-        return await self._table.has_drifted()
-
     async def ensure(
         self, limits: Collection[Limit], count_open: Callable[[], Awaitable[Mapping[int, int]]]
     ) -> dict[Limit, int]:

@@ -90,7 +90,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         partial(layout._served_layout, config),
     )
     guard = _client_guard(pools)
-    mappings.enforces_limits = guard.enforces
+    mappings.enforces_limits = lambda pool, stated: guard.enforces(pool, stated)
     runtime.controllers = (pools, OwnerNotices(config, pools), guard, mappings, lists, path_controller)
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
     runtime.controllers += (ClosedPrefixes(pools), *_edge_telemetry(config, pools), EdgeSnapshots(config, pools))

@@ -104,9 +104,6 @@ class NoClientGuard(Controller):
     def warnings(self):
         return ()
 
-    def enforces(self, _pool, _mappings):
-        return True
-
 
 def _store(*_settings: object) -> SimStore:
     host = current_host()

@@ -112,9 +112,6 @@ class Limits:
     def __init__(self, _device):
         pass
 
-    async def has_drifted(self):
-        return False
-
     async def ensure(self, limits, _count_open):
         return dict.fromkeys(limits, 0)
 

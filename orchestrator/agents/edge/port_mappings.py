@@ -69,6 +69,7 @@ _IDLE_SWEEP_S = 60.0
 """The kernel has no event for a new listener, and DNS waits for the result."""
 _FALLBACK_METRIC = 4096
 """Lets another program's route to an extra address, such as a blackhole for BGP, stay in force."""
+_NO_MAPPINGS = MappingRules((), "", (), (), (), (), {}, with_filters=True)
 
 
 @dataclass(frozen=True)
@@ -294,7 +295,7 @@ class PortMappings(Controller):
             routes=frozenset(self._routes(extra)),
             sysctls={PROXY_NDP: "1"} if any(":" in address for address in self._proxied) else {},
         )
-        await self._install(kernel, table, self._leak_guard(source_nat))
+        await self._install(kernel, self._leak_guard(source_nat), table)
         loaded = self._lists.loaded if self._lists else {}
         self._installed = FlowPolicy(self._active, source_nat, host.addresses | host.tunnel_addresses, loaded)
         self._confirm(pools, loaded)
@@ -317,7 +318,7 @@ class PortMappings(Controller):
                 confirmed[name] = self._digests[name] if is_whole else _unfiltered_digest(*settings)
         self._controller.reporter.mapped = confirmed
 
-    async def _install(self, kernel: KernelState, table: MappingRules, guard: KernelState) -> None:
+    async def _install(self, kernel: KernelState, guard: KernelState, table: MappingRules = _NO_MAPPINGS) -> None:
         """Make all the desired state, and apply the table. A diverting rule without its mark would cut a pool off."""
         actual = set(self._lookup.read_rules())
         present = set(filter(is_diverting, actual))

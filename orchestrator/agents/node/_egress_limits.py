@@ -42,7 +42,7 @@ class TenantLimits(Controller):
         self._runtime, self._routes, self._table = runtime, routes, table
         self._drops: dict[Limit, int] | None = None
         self._dropped_s: dict[Limit, float] = {}
-        self._read_s = float("-inf")
+        self._read_s, self._repairs = float("-inf"), 0
         self._faults: tuple[PathFault, ...] = ()
 
     def faults(self) -> tuple[PathFault, ...]:
@@ -53,7 +53,8 @@ class TenantLimits(Controller):
             return
         with self._runtime.problems.capture(PROBLEM):
             limits, now = self._limits(routes), self._runtime.clock.now()
-            is_due = (bool(limits) and now - self._read_s >= READ_INTERVAL_S) or await self._table.has_drifted()
+            before_repairs, self._repairs = self._repairs, self._runtime.reconciler.repairs  # a reload hits both tables
+            is_due = (bool(limits) and now - self._read_s >= READ_INTERVAL_S) or self._repairs != before_repairs
             if is_due or self._drops is None or limits != self._drops.keys():
                 before, self._drops = self._drops or {}, None
                 try:
