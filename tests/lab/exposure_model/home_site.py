@@ -1,6 +1,7 @@
 """The home lab with a second LAN host, IPv6 and several clients, and what its owner and its faults do to it."""
 
 import json
+import re
 import subprocess
 import sys
 from contextlib import closing, contextmanager
@@ -73,6 +74,12 @@ class Site:
 
     def saved(self):
         return {path: path.read_bytes() for path in self._manifests.rglob("[!.]*") if path.is_file()}
+
+    def tracked(self, client, ports):
+        """Count a client's open entries on the edge. After a reset with an inexact number, one stays for 300 s."""
+        options = "--dump", "-p", "tcp", "--state", "ESTABLISHED", "-s", client, "-d", ports.public
+        entries = self.lab.run(EDGE, "conntrack", *options).stdout.splitlines()
+        return sum(ports.first <= int(re.search(r"dport=(\d+)", each)[1]) <= ports.last for each in entries)
 
     def run_script(self, address):
         """The lab's hosts have no systemd, so the unit stays in their /run."""

@@ -194,7 +194,8 @@ class Player:
         for module in set().union(*lacking.values()):
             if not any(module in reason for reason in status["verdict"]["reasons"]):
                 yield f"the status does not name {module}: {status['verdict']['reasons']}"
-        if status["verdict"]["word"] != ("DEGRADED" if self.site.powered_off or lacking else "OK"):
+        is_degraded = self.site.powered_off or lacking or self._warns_of_older_flows(status["verdict"]["reasons"])
+        if status["verdict"]["word"] != ("DEGRADED" if is_degraded else "OK"):
             yield f"the status is {status['verdict']['word']}: {status['verdict']['reasons']}"
         placements = {}
         for key, row in rows.items():
@@ -207,6 +208,15 @@ class Player:
             if exposure and row["keeps_client_address"] != (exposure.keeps_address or exposure.host == ON_GATEWAY):
                 yield f"{row['pool']} is listed with keeps_client_address: {row['keeps_client_address']}"
         self.state = State(model, placements)
+
+    def _warns_of_older_flows(self, reasons):
+        """problems.md, `connections-unprotected`: an open connection keeps the client's address that it began with."""
+        changes = (
+            (x.probe, self._before.model.expects(x.probe), self.state.model.expects(x.probe)) for x in self._flows
+        )
+        tcp = ((old, new) for probe, old, new in changes if probe.protocol == "tcp" and isinstance(old, Delivery))
+        has_older = any(old.sources and isinstance(new, Delivery) and not new.sources for old, new in tcp)
+        return has_older and reasons and all("they do not use the session address" in each for each in reasons)
 
     # Packets
 
@@ -256,6 +266,7 @@ class Player:
             if client and is_reached and (exposure.limit or was_limited):
                 limit = BURST if "nft_connlimit" in self.site.missing else exposure.limit or BURST
                 held = sum(flow.probe.source == client and self._is_carried(flow, ports) for flow in self._flows)
+                held = max(held, self.site.tracked(client, ports))
                 admitted = self._burst(Probe("tcp", client, 0, ports.public, ports.first), limit - held)
                 # busy-clients.md: counts start at zero after a change or a flush, so older connections may not count.
                 if not limit - held <= admitted <= limit:
@@ -399,6 +410,11 @@ class Player:
     def _is_lost_by_gateway(self, leak):
         """reference/exposures.md: a service on a gateway uses the home line without its conntrack entry or rules."""
         gateway = next((name for name, addresses in GATEWAYS.items() if leak.source in addresses.values()), None)
+        if self._step in (f"flush-ruleset {name}" for name in GATEWAYS) and not gateway:
+            # A reply that crosses the kernel during the flush may lack its mark, and yet have the pool's address.
+            local = (ports for ports, each in self._before.model.exposures.items() if each.host == ON_GATEWAY)
+            is_local = any(x.protocol == leak.protocol and x.first <= leak.source_port <= x.last for x in local)
+            return is_local and leak.source not in (*HOSTS[4], *HOSTS[6])
         is_flushed = self._step in (f"{x} {gateway}" for x in ("flush-ruleset", "reload-ruleset", "flush-conntrack"))
         for ports, old in self._before.model.exposures.items():
             maps_both_ways = old.keeps_address and ports.protocol == "udp"
