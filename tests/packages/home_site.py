@@ -135,8 +135,11 @@ class HomeSite(ExitStack):
             return self.router, "lan"
         return self.internet, "clients" if address == CLIENT else "cloud"
 
+    def _switch_of(self, name: str, address: str) -> tuple[NetworkNamespace, str]:
+        return self._switch(address)
+
     def _connect(self, host: NetworkNamespace | SystemdMachine, address: str) -> None:
-        router, bridge = self._switch(address)
+        router, bridge = self._switch_of(host.name, address)
         wire(host, "eth0", router, host.name)
         ip(router, f"link set {host.name} master {bridge}")
         mac = "02:00:" + ":".join(f"{int(part):02x}" for part in address.split("."))
@@ -172,7 +175,7 @@ class HomeSite(ExitStack):
 
     def power_off(self, name: str) -> None:
         """Cut a host's power. Its link goes first, so that peers see no connection close."""
-        router, _ = self._switch(self.addresses[name])
+        router, _ = self._switch_of(name, self.addresses[name])
         ip(router, f"link delete {name}")
         self[name].power_off()
 
