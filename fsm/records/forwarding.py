@@ -116,7 +116,10 @@ class PortMapping(PortRule):
 
 @dataclass(frozen=True, slots=True)
 class Forward(PortRule):
-    """On a gateway: sends ports of the pool address `address` to a service. An empty `to` means the gateway itself."""
+    """On a gateway: sends ports of the pool address `address` to a service.
+
+    `to` is an address, a host name that each gateway resolves, or empty for the gateway itself.
+    """
 
     to_port: int
     """The service's port for `port`; the rest of a range follows it."""

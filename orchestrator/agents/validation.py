@@ -19,6 +19,7 @@ from fsm.pool.desired import MAX_EDGES, MAX_GATEWAYS
 from fsm.records import EdgePool, HealthCheck, NodePool, Tunnel, TunnelConfig
 from fsm.records._address_lists import DIGEST_PATTERN, MAX_LISTS
 from fsm.records._claims import MAX_CLOSED
+from fsm.records._host_names import is_name
 from fsm.records.cluster import MAX_HOST_BACKENDS, MAX_PODS, Backend, PodTarget, is_pod_address
 from fsm.records.forwarding import (
     MAX_ALLOWED,
@@ -274,7 +275,8 @@ def _check_port_rule(rule: PortRule) -> None:
     """Raise ValueError for a port mapping or forward that would make nftables reject the whole table."""
     if rule.protocol not in ("tcp", "udp"):
         raise ValueError(f"protocol {_truncate(rule.protocol)!r} is neither tcp nor udp")
-    for address in filter(None, (rule.address, rule.to)):
+    is_named = isinstance(rule, Forward) and rule.masquerade and is_name(rule.to)
+    for address in filter(None, (rule.address,) if is_named else (rule.address, rule.to)):
         _check_host(address)
         if "%" in address or ip_address(address).version != rule.version:
             raise ValueError(f"{address} is not a plain IPv{rule.version} address")

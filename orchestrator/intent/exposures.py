@@ -14,10 +14,11 @@ from typing import Any
 from fsm.overlap import intersects, span
 from fsm.ranges import POOL_RANGES as POOL_RANGES
 from fsm.records import PoolSpec
+from fsm.records._host_names import is_name
 from fsm.records.forwarding import FIRST_PORT, HOST, NO_CHECK, PortMapping, format_ports
 from orchestrator.config.problems import quoted
 from orchestrator.intent._spelling import has_padded_group, tidy
-from orchestrator.intent.forwarding import client_prefix, unicast
+from orchestrator.intent.forwarding import _host, client_prefix, unicast
 from orchestrator.intent.loader import Intent
 from orchestrator.intent.manifests import API_VERSION
 from orchestrator.intent.pools import valid_label
@@ -110,23 +111,24 @@ def parse_label(text: str) -> str:
 
 
 def parse_target(text: str, first: int, last: int) -> tuple[str, int]:
-    """Parse `--to HOST[:PORT[-PORT]]`, where the ports `first` to `last` are forwarded, into (address, first port).
+    """Parse `--to HOST[:PORT[-PORT]]`, where the ports `first` to `last` are forwarded, into (host, first port).
 
-    The address is "" if HOST is the word `gateway`, which means the gateway itself.
+    The host is an address or a name. It is "" if HOST is the word `gateway`, which means the gateway itself.
     """
     context = f"--to: {quoted(text)}:"
     match = re.fullmatch(rf"(\[[^]]+\]|[^:]+)(?::{_RANGE})?", text)
     host, port, end = (match[1].strip("[]"), int(match[2] or first), match[3]) if match else (text, first, None)
-    if host in ("localhost", "::1") or host.startswith("127."):
+    if host.lower().rstrip(".") in ("localhost", "::1") or host.startswith("127."):
         hint = f"let the service listen on all addresses, and give --to {GATEWAY}:{port}"
         raise ValueError(f"{context} clients cannot be forwarded to loopback; {hint}")
     if not 1 <= port <= 65535 - (last - first) or (end and int(end) - port != last - first):
         raise ValueError(f"{context} must have as many ports as {format_ports('', first, last)}, within 1 to 65535")
     try:
-        return "" if host == GATEWAY else unicast(host), port
+        return "" if host == GATEWAY else unicast(host) if text.startswith("[") else _host(host), port
     except ValueError:
-        examples = f"192.168.1.20:443, [fd00::20]:443 or {GATEWAY}:8080"
-        raise ValueError(f"{context} must be a unicast IP address or '{GATEWAY}', such as {examples}") from None
+        examples = f"192.168.1.20:443, [fd00::20]:443, nas.lan:443 or {GATEWAY}:8080"
+        rule = f"a unicast IP address or '{GATEWAY}', or a host name, such as {examples}"
+        raise ValueError(f"{context} must be {rule}") from None
 
 
 def parse_targets(text: str, ranges: Sequence[Ports]) -> list[tuple[str, int]]:
@@ -158,7 +160,7 @@ def bracketed_form(text: str) -> str:
 def free_address(intent: Intent, version: int, reserved: Iterable[str]) -> str:
     """Pick a private address for a new pool: the first that neither the manifests nor the prefixes `reserved` use."""
     used = [*reserved, *(x for pool in intent.pools for x in (*pool.addresses, *pool.session_addresses))]
-    used += [forward.to for pool in intent.pools for forward in pool.forwards]
+    used += [forward.to for pool in intent.pools for forward in pool.forwards if not is_name(forward.to)]
     used += [x for g in intent.edge_gateways for x in (g.tunnel_ipv4, g.tunnel_ipv6, g.probe_ipv4, g.probe_ipv6)]
     spans = sorted(span(each) for each in used if each)
     ranges = POOL_RANGES[version], *SPARE_RANGES[version]
@@ -205,6 +207,8 @@ def is_editable(pool: PoolSpec) -> bool:
 
 def shared_pool_name(host: str, version: int) -> str:
     """Return the name of the pool for several ports of one service host, such as `expose-host-192-168-1-20`."""
+    if is_name(host):
+        return f"expose-host-{re.sub('[._]', '-', host)[:44].rstrip('-')}{'-ipv6' * (version == 6)}"
     return f"expose-host-{_dashed(host) or (GATEWAY if version == 4 else f'{GATEWAY}-ipv6')}"
 
 
@@ -340,7 +344,8 @@ def _drop_none(fields: Json) -> Json:
 
 def ip_version(addresses: Iterable[str], *, ipv6: bool) -> int:
     """Return the IP version implied by `addresses` and --ipv6, by default 4. Raises ValueError if they disagree."""
-    versions = {ip_address(address).version for address in addresses if address} | ({6} if ipv6 else set())
+    versions = {ip_address(address).version for address in addresses if address and not is_name(address)}
+    versions |= {6} if ipv6 else set()
     if len(versions) > 1:
         raise ValueError("--to, --address, --pool-address and --ipv6 must agree: IPv4 is not translated to IPv6")
     return max(versions, default=4)

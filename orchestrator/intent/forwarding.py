@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import ConfigDict, Field, JsonValue, model_validator
 
 from fsm.records._address_lists import MAX_LISTS, ListRef
+from fsm.records._host_names import EXCLUDED_PATTERN, MAX_NAME_LENGTH, NAME_PATTERN, is_name
 from fsm.records.forwarding import (
     CHECK_INTERVAL_S,
     HOST,
@@ -23,9 +24,11 @@ from fsm.records.forwarding import (
 )
 from fsm.records.services import PortRange
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
-from orchestrator.intent.fields import MAX_PREFIX_LENGTH, RULES, Check, Manifest, Name, matching, network
+from orchestrator.intent.fields import MAX_PREFIX_LENGTH, RULES, Check, Manifest, Name, cel_text, matching, network
 
 UNICAST_RULE = "a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20"
+_HOST_RULE = f"{UNICAST_RULE}, or a host name such as nas.lan"
+_NAMED_RULE = "true if to is a name: the route of the replies needs the host's fixed address"
 REQUEST_RULE = "1 to 512 bytes in hexadecimal, such as 70696e67"
 ASCENDING_RULE = "at least port"
 SAME_FAMILY_RULE = "of the same IP version as address"
@@ -50,6 +53,14 @@ def unicast(text: str) -> str:
     if special or "%" in text or text == "255.255.255.255" or getattr(address, "ipv4_mapped", None):
         raise ValueError(UNICAST_RULE)
     return str(address)
+
+
+def _host(text: str) -> str:
+    """Return `text` as a normalised host name or unicast address. Raises ValueError."""
+    try:
+        return text.lower() if is_name(text) else unicast(text)
+    except ValueError:
+        raise ValueError(_HOST_RULE) from None
 
 
 def client_prefix(text: str) -> str:
@@ -88,12 +99,17 @@ _AllowList = Annotated[tuple[_Client, ...], Field(strict=False, min_length=1, ma
 Unicast = Annotated[
     str, Check(unicast, "isIP(self) && ip(self).isGlobalUnicast()", UNICAST_RULE, max_length=MAX_PREFIX_LENGTH)
 ]
+_CEL_NAME = f"self.matches({cel_text(NAME_PATTERN)}) && !self.matches({cel_text(EXCLUDED_PATTERN)})"
+_Host = Annotated[
+    str, Check(_host, f"isIP(self) ? ip(self).isGlobalUnicast() : {_CEL_NAME}", _HOST_RULE, max_length=MAX_NAME_LENGTH)
+]
 Request = Annotated[str, matching(r"^([0-9A-Fa-f]{2})+$", REQUEST_RULE, 1024)]
 
 _RELATIONS: list[JsonValue] = [
     {"rule": "!has(self.endPort) || self.endPort >= self.port", "message": ASCENDING_RULE, "fieldPath": ".endPort"},
     {
-        "rule": "!has(self.address) || !has(self.to) || self.address.contains(':') == self.to.contains(':')",
+        "rule": "!has(self.address) || !has(self.to) || !isIP(self.to) || "
+        "self.address.contains(':') == self.to.contains(':')",
         "message": SAME_FAMILY_RULE,
         "fieldPath": ".to",
     },
@@ -125,6 +141,11 @@ _FORWARD_RELATIONS: list[JsonValue] = [
         "!(self.check in ['Host', 'None'])))",
         "message": UDP_ONLY_RULE,
         "fieldPath": ".udpRequest",
+    },
+    {
+        "rule": "!has(self.to) || isIP(self.to) || !has(self.masquerade) || self.masquerade",
+        "message": _NAMED_RULE,
+        "fieldPath": ".masquerade",
     },
 ]
 
@@ -228,7 +249,11 @@ class ForwardSpec(_Ports):
     model_config = ConfigDict(json_schema_extra={RULES: [*_RELATIONS, *_FORWARD_RELATIONS]})
 
     address: Unicast = setting(..., "Address at which the traffic arrives", allowed="an address of the pool")
-    to: Unicast | None = setting(None, "Address of the service. Default: each gateway itself", allowed="an IP address")
+    to: _Host | None = setting(
+        None,
+        "Address of the service, or a name that each gateway resolves. Default: each gateway itself",
+        allowed="an IP address or a host name",
+    )
     to_port: int | None = ranged(None, "Port of the service, or the first of its range. Default: port", 1, 65535)
     masquerade: bool = flag(
         True, "Use the gateway's address as the source, so that a service on another host replies to the gateway"
@@ -266,6 +291,8 @@ class ForwardSpec(_Ports):
             broken.append(("toPort", SHIFTED_RULE))
         if self.udp_request and (self.protocol != "UDP" or self.check in (HOST, NO_CHECK)):
             broken.append(("udpRequest", UDP_ONLY_RULE))
+        if is_name(rule.to) and not rule.masquerade:
+            broken.append(("masquerade", _NAMED_RULE))
         raise_if_invalid(broken)
         return self
 
@@ -273,7 +300,7 @@ class ForwardSpec(_Ports):
 def _errors(rule: PortRule) -> Iterator[tuple[str, str]]:
     if rule.end_port < rule.port:
         yield "endPort", ASCENDING_RULE
-    if rule.address and rule.to and (":" in rule.address) != (":" in rule.to):
+    if rule.address and rule.to and not is_name(rule.to) and (":" in rule.address) != (":" in rule.to):
         yield "to", SAME_FAMILY_RULE
 
 

@@ -13,7 +13,7 @@ def hint(loc: tuple[int | str, ...], value: Any) -> str:
         case ("spec", "forwards", _, "toPort"), str() if "-" in value:
             return "; give only the first port of the range"
         case ("spec", "forwards", _, "to"), str():
-            if match := re.fullmatch(r"(gateway|[0-9.]{7,15}|\[[0-9A-Fa-f:]{2,39}\])(?::([0-9]{1,5}))?", value):
+            if match := re.fullmatch(r"([-.\w]{1,253}|\[[0-9A-Fa-f:]{2,39}\])(?::([0-9]{1,5}))?", value):
                 advice = "; for each gateway itself, leave out to" if match[1] == "gateway" else ""
                 return advice + (f"; give the port as toPort: {match[2]}" if match[2] else "")
     return ""

@@ -1020,7 +1020,7 @@ spec:
                     rule: '!has(self.endPort) || self.endPort >= self.port'
                   - fieldPath: .to
                     message: of the same IP version as address
-                    rule: '!has(self.address) || !has(self.to) || self.address.contains('':'') == self.to.contains('':'')'
+                    rule: '!has(self.address) || !has(self.to) || !isIP(self.to) || self.address.contains('':'') == self.to.contains('':'')'
                   - fieldPath: .sources
                     message: of the same IP version as to
                     rule: '!has(self.sources) || self.sources.all(s, s.contains('':'') == self.to.contains('':''))'
@@ -1110,12 +1110,15 @@ spec:
                       - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
                         rule: isIP(self) && ip(self).isGlobalUnicast()
                     to:
-                      description: 'Address of the service. Default: each gateway itself. Allowed: an IP address.'
+                      description: 'Address of the service, or a name that each gateway resolves. Default: each gateway itself.
+                        Allowed: an IP address or a host name.'
                       type: string
-                      maxLength: 43
+                      maxLength: 253
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
-                        rule: isIP(self) && ip(self).isGlobalUnicast()
+                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20, or a
+                          host name such as nas.lan
+                        rule: 'isIP(self) ? ip(self).isGlobalUnicast() : self.matches(''^[A-Za-z0-9]([-_A-Za-z0-9]{0,61}[A-Za-z0-9])?(\\.[A-Za-z0-9]([-_A-Za-z0-9]{0,61}[A-Za-z0-9])?)*\\.?$'')
+                          && !self.matches(''(?i)((^|\\.)([0-9]+|0x[0-9a-f]*|localhost)|^gateway|^([0-9]+\\.){3}[^.]+)\\.?$'')'
                     toPort:
                       description: 'Port of the service, or the first of its range. Default: port. Allowed: 1 to 65535.'
                       type: integer
@@ -1162,7 +1165,7 @@ spec:
                     rule: '!has(self.endPort) || self.endPort >= self.port'
                   - fieldPath: .to
                     message: of the same IP version as address
-                    rule: '!has(self.address) || !has(self.to) || self.address.contains('':'') == self.to.contains('':'')'
+                    rule: '!has(self.address) || !has(self.to) || !isIP(self.to) || self.address.contains('':'') == self.to.contains('':'')'
                   - fieldPath: .toPort
                     message: equal to port, or the start of at most 1024 ports that end at or below 65535
                     rule: '!has(self.toPort) || !has(self.endPort) || self.toPort == self.port || (self.endPort - self.port
@@ -1171,6 +1174,9 @@ spec:
                     message: left out unless protocol is UDP and check is neither Host nor None
                     rule: '!has(self.udpRequest) || (self.protocol == ''UDP'' && (!has(self.check) || !(self.check in [''Host'',
                       ''None''])))'
+                  - fieldPath: .masquerade
+                    message: 'true if to is a name: the route of the replies needs the host''s fixed address'
+                    rule: '!has(self.to) || isIP(self.to) || !has(self.masquerade) || self.masquerade'
               outbound:
                 description: 'Hosts and pods that reach the internet from the pool''s address. Needs `sessionAddresses`, their
                   next hop. Allowed: a mapping with sources or allowServices.'

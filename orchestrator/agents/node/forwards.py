@@ -1,7 +1,7 @@
 """Forwards ports of pool addresses to services, and checks the services' health, on owner and standby gateways."""
 
 import asyncio
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_network
@@ -16,6 +16,7 @@ from dataplane.nft.forwarding import forward_rules
 from dataplane.probe.responder import ProbeNamespace
 from fsm._problems import FaultKind
 from fsm.records import PathFault
+from fsm.records._host_names import is_name
 from fsm.records.forwarding import Forward
 from fsm.records.return_routes import gateway_digest
 from fsm.targets import Target, permits
@@ -33,9 +34,18 @@ _RESPONDER = ProbeNamespace().with_ipv6()
 
 
 class PortForwards(Controller):
-    """Installs the pools' port forwarding rules from the gateway's saved state, so they also work without etcd."""
+    """Installs the pools' port forwarding rules from the gateway's saved state, so they also work without etcd.
 
-    def __init__(self, config: NodeAgentConfig, pools: GatewayPoolController) -> None:
+    `resolved` replaces a forward's host names by addresses. A name that it leaves has none, and gets no rule.
+    """
+
+    def __init__(
+        self,
+        config: NodeAgentConfig,
+        pools: GatewayPoolController,
+        resolved: Callable[[Forward], Forward] = lambda forward: forward,
+    ) -> None:
+        self._resolved = resolved
         self._pools, self._runtime = pools, pools.runtime
         self._services = ServiceChecks(self._runtime.clock, _RESPONDER.name, self._publish, pools.check_context)
         self._targets = tuple(map(Target.parse, config.allowed_targets))
@@ -117,22 +127,24 @@ class PortForwards(Controller):
         own = {"", self._pools.lan_address, *self._pools.own_addresses()}
         checks = {}
         for pool, rules in sorted(stated.items()):
-            forwards = tuple(replace(x, to=x.to or self._local_target(x, bound)) for x in rules)
-            here = frozenset(each for each, rule in zip(forwards, rules, strict=True) if each.to and rule.to in own)
+            resolved = tuple(map(self._resolved, rules))
+            unresolved = frozenset((x, f"{x.to} has no usable address") for x in resolved if is_name(x.to))
+            forwards = tuple(replace(x, to=x.to or self._local_target(x, bound)) for x in resolved)
+            here = frozenset(each for each, rule in zip(forwards, resolved, strict=True) if each.to and rule.to in own)
             spec = state.pools[pool]
             digest = gateway_digest(rules, spec.floating_addresses, outbound=bool(spec.next_hops))
-            limited = (each for each in forwards if each.to and self._targets)
+            limited = (each for each in forwards if _has_address(each) and self._targets)
             refused = frozenset(each for each in limited if not permits(self._targets, each, each in here))
-            checks[pool] = ForwardCheck(forwards, digest, local=here, refused=refused)
+            checks[pool] = ForwardCheck(forwards, digest, local=here, refused=refused, unresolved=unresolved)
         local = frozenset(each for check in checks.values() for each in check.local)
         await self._ranges.refresh(local)
-        active = tuple(each for check in checks.values() for each in check.forwards if each.to)
+        active = tuple(each for check in checks.values() for each in check.forwards if _has_address(each))
         rewritten = local - self._ranges.excluded
         guarded = [
             (each, state.pools[pool].floating_addresses)
             for pool, check in checks.items()
             for each in check.forwards
-            if each.to and each not in local and can_guard(each)
+            if _has_address(each) and each not in local and can_guard(each)
         ]
         ports = nat_ports(ephemeral_ports()) if guarded else range(0)
         inputs = active, rewritten, {each: ports for each, _ in guarded}
@@ -164,6 +176,10 @@ class PortForwards(Controller):
         for version in {forward.version for forward in self.active if forward.protocol == "udp"}:
             if source := default_source(version):
                 yield Route(_RESPONDER.inside_address(version), TABLE_MAIN, _RESPONDER.host_device, source=source)
+
+
+def _has_address(forward: Forward) -> bool:
+    return bool(forward.to) and not is_name(forward.to)
 
 
 def _request(forward: Forward, *, is_local: bool) -> Request:

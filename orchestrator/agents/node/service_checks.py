@@ -45,7 +45,8 @@ class ForwardCheck:
 
     `digest` tells the leader which version of the forwarding rules was checked. `local` lists the forwards whose target
     is an address of this gateway. `refused` lists those outside its allowed targets, which fail without a packet being
-    sent. `interval_s` is unused: each forward has its own.
+    sent. So do those in `unresolved`, whose target is a name without an address; it gives the reason. `interval_s` is
+    unused: each forward has its own.
     """
 
     forwards: tuple[Forward, ...]
@@ -53,6 +54,7 @@ class ForwardCheck:
     interval_s: int = CHECK_INTERVAL_S
     local: frozenset[Forward] = frozenset()
     refused: frozenset[Forward] = frozenset()
+    unresolved: frozenset[tuple[Forward, str]] = frozenset()
 
 
 Check = HealthCheck | ForwardCheck
@@ -144,6 +146,8 @@ class ServiceChecks:
         run = partial(probe.run, min(TIMEOUT_FRACTION * forward.check_interval_s, MAX_FORWARD_TIMEOUT_S))
         if forward in check.refused and forward.check != NO_CHECK:
             run = partial(_refusal, forward)
+        if reason := dict(check.unresolved).get(forward):
+            run = partial(_failure, reason)
         connects = (forward.check, forward.protocol) == (CONNECT, "tcp")
         return _Target(run, forward.check_interval_s, forward.address, forward.protocol, forward.ports, connects)
 
@@ -251,6 +255,10 @@ def _forward_of(target: _Target, pool: NodePool | None) -> Forward | None:
 async def _refusal(forward: Forward, **_: bool) -> CheckResult:
     """A probe would also ping the target from the gateway itself, which no filter limits."""
     return CheckResult(f"{forward.target}/{forward.protocol} is not among the gateway's allowed targets")
+
+
+async def _failure(reason: str, **_: bool) -> CheckResult:
+    return CheckResult(reason)
 
 
 def _result(errors: Sequence[str]) -> tuple[Probe, str]:

@@ -13,7 +13,8 @@ Ports = Annotated[
 To = Annotated[
     str | None,
     typer.Option(
-        metavar="HOST[:PORT]", help="The service's IP address, or 'gateway' for each gateway itself. New ports need it."
+        metavar="HOST[:PORT]",
+        help="The service's IP address or host name, or 'gateway' for each gateway itself. New ports need it.",
     ),
 ]
 Label = Annotated[

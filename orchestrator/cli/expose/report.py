@@ -7,6 +7,7 @@ from ipaddress import ip_network
 
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.records import EdgeGatewaySpec, PoolSpec
+from fsm.records._host_names import is_name
 from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping
 from fsm.records.return_routes import CHECK_SOURCES, OUTBOUND_ROUTE, RETURN_ROUTE, return_routes
 from fsm.text import name_list
@@ -141,7 +142,7 @@ def print_route_hints(
     """Print the script for each LAN host whose routes the command has changed."""
     before = planned.folder.intent.pools_of(planned.group)
     specs = [*planned.specs, *(each.before for each in planned.changes if each.before)]
-    hosts = {each.to for spec in specs for each in spec.forwards if each.to}
+    hosts = {each.to for spec in specs for each in spec.forwards if each.to and not is_name(each.to)}
     for network in {ip_network(each.source) for spec in specs for each in spec.outbound_sources}:
         if network.num_addresses == 1:
             hosts.add(str(network.network_address))

@@ -1,6 +1,7 @@
 """Decides whether an exposure has a session address, from the manifest that a command results in. No I/O."""
 
 from fsm.records import PoolSpec
+from fsm.records._host_names import is_name
 from orchestrator.intent.exposures import Json
 
 _ONE_HOLDER = "a session address, which only one gateway can hold"
@@ -24,6 +25,12 @@ def needs_address(
         if keep_connections:
             raise ValueError("--keep-connections: a connection to a service on the gateways ends with its gateway")
         return False if keep_connections is False or (was_on_lan and not spec.get("outbound")) else None
+
+    for each in spec["forwards"]:
+        if each.get("masquerade") is False and is_name(each.get("to") or ""):
+            other = "drop the option" if keep_client_address else "add --no-keep-client-address"
+            text = f"the route of the replies needs a fixed address, but {each['to']} is a name"
+            raise ValueError(f"--keep-client-address: {text}; give the address with --to, or {other}")
 
     has_address = bool(spec.get("sessionAddresses"))
     # A manifest may turn masquerading off without a session address, if its author routes the replies in another way.

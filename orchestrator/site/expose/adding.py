@@ -8,6 +8,7 @@ from pathlib import Path
 
 from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec, PoolSpec
+from fsm.records._host_names import is_name
 from fsm.records.forwarding import PortMapping
 from fsm.records.return_routes import return_routes
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -147,7 +148,7 @@ def plan_exposures(
     for pool in folder.intent.pools_of(group):
         if target in pool.session_addresses:
             raise ValueError(f"--to: {target} is a session address of {pool.name}; give the service's own address")
-    reserved = [target, public, *own]
+    reserved = ["" if is_name(target) else target, public, *own]
     if addresses.pool and addresses.pool in reserved:
         raise ValueError(f"--pool-address: {addresses.pool} is in use; it must be a private address that no host has")
     in_use = cache(lambda: [*site_networks(), *(networks.likely_networks(target, "the target") if target else ())])
@@ -234,7 +235,7 @@ class _Planner:
         """Raise BgplbError if the ports would have to leave their pool, which would end their connections."""
         fix = f"remove {mapping.label}, and expose it again with all its options"
         is_retargeted = any(each.to != host for each in pool.forwards)
-        if host and is_retargeted:
+        if host and is_retargeted and not is_name(host):
             lan = next(networks.likely_networks(host, "the target"))
             if intersects(span(address := pool.port_mappings[0].to), span(lan.prefix)):
                 raise BgplbError(ExitCode.REFUSED, f"--to: {pool.name} has the address {address} in {lan.what}; {fix}")

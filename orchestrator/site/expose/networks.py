@@ -14,6 +14,7 @@ from dataplane.errors import DataplaneError
 from dataplane.host.networks import host_networks
 from fsm.overlap import intersects, span
 from fsm.records import Identity
+from fsm.records._host_names import is_name
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.cli import CliConfig
@@ -37,7 +38,9 @@ class Network(NamedTuple):
 
 
 def likely_networks(address: str, description: str) -> Iterator[Network]:
-    """Yield the networks in which the host with this address probably lies."""
+    """Yield the networks in which the host with this address probably lies; none for a host name."""
+    if is_name(address):
+        return
     version = ip_network(address).version
     for lengths, certain in ((_LAN_LENGTH, True), (_SITE_LENGTH, False)):
         prefix = str(ip_network((address, lengths[version]), strict=False))

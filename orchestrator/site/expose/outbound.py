@@ -5,6 +5,7 @@ from ipaddress import ip_network
 
 from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec, PoolSpec
+from fsm.records._host_names import is_name
 from fsm.records._two_way import covers
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
@@ -69,7 +70,7 @@ def _port_warnings(pools: Iterable[PoolSpec], sources: Sequence[str]) -> Iterato
     The service would know one peer under two addresses, and conntrack can give only one of those flows the port.
     """
     for each in (forward for pool in pools if not pool.outbound for forward in pool.forwards):
-        if each.protocol == "udp" and each.masquerade and each.to and covers(sources, each.to):
+        if each.protocol == "udp" and each.masquerade and each.to and not is_name(each.to) and covers(sources, each.to):
             text = f"what {each.target}/udp sends first does not leave from its public port"
             yield f"{text}; to change that, expose it with --keep-client-address"
 

@@ -5,6 +5,7 @@ from ipaddress import ip_network
 
 from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec
+from fsm.records._host_names import is_name
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import ConfigError, quoted
 from orchestrator.intent._spelling import typed_range
@@ -36,7 +37,7 @@ def parse(text: str) -> str:
 def save(folder: Folder, group: EdgeGatewaySpec, entries: Sequence[str], hosts: Collection[tuple[str, str]]) -> None:
     """Replace the group's ranges. Raises BgplbError if one includes a host of `hosts`, (address, description) pairs."""
     targets = {(x.to, f"the target of {pool.name}") for pool in folder.intent.pools for x in pool.forwards if x.to}
-    for address, what in sorted({*hosts, *targets}):
+    for address, what in sorted({*hosts, *(each for each in targets if not is_name(each[0]))}):
         for entry in entries:
             if any(intersects(span(address), span(prefix)) for prefix in prefixes_of(entry)):
                 text = f"RANGE: {quoted(entry)}: must be unused addresses, but {address} is {what}"
