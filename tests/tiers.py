@@ -145,6 +145,7 @@ AREAS = {
     "servers": _files("packages", "dns three_servers"),
     "server-states": _files("packages", "server_states"),
     "two-servers": _files("packages", "server_guards two_servers"),
+    "homes": ("tests/packages/test_homes_", "tests/lab/test_lab_homes"),
     "dns-providers": _files("packages", "dns_providers"),
     "lost-data": (*_files("packages", "lost_data"), *_files("compat", "mixed_sharing shared_formats")),
     "upgrades": (*_labs("upgrade"), *_files("packages", "upgrade")),

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, fields
 from operator import attrgetter
 
 from fsm.keys import MachineId
+from fsm.records._lans import Home
 from fsm.records.desired import Plan
 from fsm.records.outages import Uptime
 from fsm.records.schema import SCHEMA
@@ -149,6 +150,8 @@ class PoolRecord:
     """The host of that backend. After a change of target it is the old one, until the pool has joined the others."""
     reserve: tuple[Plan, ...] = ()
     """Plans that continue `plan`, for independent edges. They count only as far as they follow from `epoch`."""
+    home: Home | None = None
+    """None if the pool depends on no LAN, names its gateways, or has not been placed by a release that knows LANs."""
 
     @property
     def id(self) -> MachineId:

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from fsm.records._egress import DEFAULT_CONNECTION_LIMIT
+from fsm.records._lans import Lan
 from fsm.records.cluster import Backend, PodTarget
 from fsm.records.forwarding import NO_CHECK, Forward, PortMapping
 from fsm.records.outbound import Outbound, SourceNat
@@ -69,11 +70,18 @@ class EdgeGatewaySpec:
     max_mtu: int = 0
     """How far probes may raise the MTU above `mtu`, or 0; see `fsm.health.path_mtu`."""
     decided_by: str = "leader"
+    backups: tuple[str, ...] = ()
+    """Gateways that hold a pool only while no other can."""
+    failback_delay_s: int = 60
+    lans: tuple[Lan, ...] = ()
+    """The LANs that the leader has learned. A gateway is on at most one."""
+    lan_unknown: tuple[str, ...] = ()
+    """Gateways whose agent is too old to tell. One that is neither here nor in `lans` is undecided."""
 
     def as_declared(self) -> "EdgeGatewaySpec":
         """Return the spec as its manifest states it, without what the leader added, such as tunnel indices."""
         declared = tuple(gateway for gateway in self.gateways if gateway not in self.leaving)
-        spec = replace(self, cordoned={}, nodes_not_ready=(), pods=None, host_backends={})
+        spec = replace(self, cordoned={}, nodes_not_ready=(), pods=None, host_backends={}, lans=(), lan_unknown=())
         return replace(spec, gateways=declared, leaving=(), slots={}, edge_numbers={}, deleted=False, ipv6=False)
 
     @property
@@ -191,6 +199,10 @@ class PoolSpec:
     """Into how many shards its clients are divided; see `fsm.shards`."""
     optional: bool = False
     """Its service may be off without that being a fault."""
+    gateways: tuple[str, ...] = ()
+    """The only gateways that may hold it, most preferred first; empty for no such limit."""
+    lan: str = ""
+    """A LAN, or one of its gateways: only that LAN's gateways may hold the pool."""
 
     def as_declared(self) -> "PoolSpec":
         """Return the spec without `services` and the port mappings that were derived from them."""
