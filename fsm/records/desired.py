@@ -171,6 +171,8 @@ class NodePool:
 
     An agent that knows nothing of outbound traffic must not hold them, because it would pass it to the home router.
     """
+    backend_advice: str = ""
+    """An `Advice`, if a forward has a backup."""
 
     @property
     def floating_addresses(self) -> tuple[str, ...]:

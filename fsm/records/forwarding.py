@@ -1,7 +1,8 @@
 """Records for the two halves of port forwarding: from an edge's address to a pool, and from a pool to a service."""
 
 from bisect import bisect_right
-from dataclasses import astuple, dataclass
+from collections.abc import Iterable
+from dataclasses import astuple, dataclass, replace
 from functools import lru_cache
 from hashlib import sha256
 from ipaddress import collapse_addresses, ip_address, ip_network
@@ -128,6 +129,9 @@ class Forward(PortRule):
     udp_request: str = ""
     """A datagram, in hexadecimal, to which the service must reply."""
     check_interval_s: int = CHECK_INTERVAL_S
+    backup: str = ""
+    backup_port: int = 0
+    """Like `to` and `to_port`, for new connections while that service fails. Port 0 means that there is no backup."""
 
     def translated(self, port: int) -> int:
         return port - self.port + self.to_port
@@ -136,6 +140,19 @@ class Forward(PortRule):
     def target(self) -> str:
         """The service's address and ports, such as `192.168.1.20:443` or `gateway:8080`."""
         return format_ports(self.to or "gateway", self.to_port, self.translated(self.end_port))
+
+    def to_primary(self) -> "Forward":
+        """Return the forward without its backup."""
+        return replace(self, backup="", backup_port=0) if self.backup_port else self
+
+    def to_backup(self) -> "Forward":
+        """Return the forward with its backup, if it has one, as the only target."""
+        return replace(self.to_primary(), to=self.backup, to_port=self.backup_port) if self.backup_port else self
+
+
+def _to_each_target(forwards: Iterable[Forward]) -> list[Forward]:
+    """Return a forward without a backup for each service that `forwards` may lead to."""
+    return [x for each in forwards for x in ((each.to_primary(), each.to_backup()) if each.backup_port else (each,))]
 
 
 @lru_cache(maxsize=1024)
@@ -182,5 +199,6 @@ def _hashed_fields(rule: PortRule) -> tuple[object, ...]:
     if isinstance(rule, PortMapping) and not (rule.deny or rule.lists or rule.is_limited):
         ports = rule.address, rule.protocol, rule.port, rule.end_port, rule.to
         return (*ports, rule.sources) if rule.sources else ports
-    default = isinstance(rule, Forward) and rule.check_interval_s == CHECK_INTERVAL_S
-    return astuple(rule)[:-1] if default else astuple(rule)
+    if isinstance(rule, Forward) and not rule.backup_port:
+        return astuple(rule)[: -3 if rule.check_interval_s == CHECK_INTERVAL_S else -2]
+    return astuple(rule)

@@ -6,6 +6,7 @@ from operator import attrgetter
 
 from fsm.keys import MachineId
 from fsm.records._lans import Home
+from fsm.records._backends import BackendStatus
 from fsm.records.desired import Plan
 from fsm.records.outages import Uptime
 from fsm.records.schema import SCHEMA
@@ -152,6 +153,8 @@ class PoolRecord:
     """Plans that continue `plan`, for independent edges. They count only as far as they follow from `epoch`."""
     home: Home | None = None
     """None if the pool depends on no LAN, names its gateways, or has not been placed by a release that knows LANs."""
+    backends: BackendStatus | None = None
+    """None unless a forward has or had a backup; see `fsm._backend.leader`."""
 
     @property
     def id(self) -> MachineId:

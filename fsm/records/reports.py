@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from fsm.records._backends import BackendReport
 from fsm.records._egress import InnerClaim, PathResult
 from fsm.records.checks import PLAIN, CheckBasis
 from fsm.records.cluster import ClusterReport
@@ -336,6 +337,8 @@ class NodePoolReport:
     """The `forwarding.digest` of the forwards that `service` covers."""
     service_basis: CheckBasis | None = None
     """None for a plain result, which keeps most reports small."""
+    backends: BackendReport | None = None
+    """None unless a forward has a backup."""
 
     @property
     def basis(self) -> CheckBasis:

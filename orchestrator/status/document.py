@@ -141,6 +141,8 @@ class ForwardStatus(PortRuleStatus):
     check: str
     udp_request: NotRequired[str]
     check_interval_s: NotRequired[int]
+    backup: NotRequired[str]
+    backup_port: NotRequired[int]
 
 
 class OutboundStatus(TypedDict):

@@ -34,6 +34,7 @@ from fsm.records import (
     Request,
     SyncReport,
 )
+from fsm.records._backends import BackendReport
 from fsm.records._clients import (
     MAX_CLIENTS,
     MAX_REPORTED,
@@ -443,6 +444,16 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "service_error": text,
         "forwarded": name,
         "service_basis": nested(CheckBasis),
+        "backends": nested(BackendReport),
+    },
+    BackendReport: {
+        "state": name,
+        "primary": one_of(Probe),
+        "primary_error": text,
+        "backup": one_of(Probe),
+        "backup_error": text,
+        "hold_down_s": number,
+        "backed_off": unchecked,
     },
     CheckBasis: {
         "overruled": text,
