@@ -78,7 +78,7 @@ SHORT_HELP = {
     "notify": "Get a message when a problem begins or a pool moves.",
     "problem": "List the problems, or acknowledge one for a time.",
     "page": "Turn the live status page on or off.",
-    "pool": "Move a pool without packet loss, or pause its failover.",
+    "pool": "Move a pool to another gateway, or pause its failover.",
     "gateway": "Take a gateway out of service for maintenance, or remove it.",
     "egress": "Show how tenants reach the internet.",
     "manifests": "Check or apply a folder of manifests.",

@@ -6,10 +6,11 @@ from typing import Annotated
 
 import typer
 
+from fsm.text import name_list
 from orchestrator.cli.durations import _not_nan
 from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.operate.drain_progress import DEFAULT_TIMEOUT_S, await_drained
-from orchestrator.cli.operate.pool import ReasonOption
+from orchestrator.cli.operate.pool import ReasonOption, _DryRun, _Yes
 from orchestrator.cli.setup.common import as_root
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import send_request
@@ -31,11 +32,17 @@ def drain(
         float, typer.Option("--timeout", metavar="SECONDS", min=0, callback=_not_nan, help="Maximum time to wait.")
     ] = DEFAULT_TIMEOUT_S,
     config: ConfigOption = None,
+    dry_run: _DryRun = False,
+    yes: _Yes = False,
 ) -> None:
     """Move every pool off a gateway, and wait until it carries nothing.
 
-    Each pool moves without packet loss as soon as another gateway is ready. The drained gateway gets no pool until you
-    undrain it, unless a pool's owner fails or shuts down and no other gateway can take over.
+    Each pool moves as soon as another gateway is ready, and new connections are served throughout. Open ones are reset
+    unless a session address keeps them, which it cannot do for a service on the gateways. The command names those
+    first, and asks if you typed it on a terminal.
+
+    The drained gateway gets no pool until you undrain it, unless a pool's owner fails or shuts down and no other
+    gateway can take over.
 
     Reboot only after the line "GATEWAY carries nothing: safe to reboot". If no pool can move yet, the command says why
     at once, and keeps waiting. Exit code 7: the time is up, and the gateway still carries the pools that are listed.
@@ -43,14 +50,21 @@ def drain(
 
     \b
     Examples:
+      bgplb gateway drain gw-a --reason "new disks" --dry-run
       bgplb gateway drain gw-a --reason "new disks"
       bgplb gateway drain gw-a --reason "new kernel" --timeout 300 && ssh gw-a reboot
     """
+    from orchestrator.cli.operate._resets import before_drain
+
     env = environment(ctx)
+    hosted = before_drain(env, config, gateway, dry_run=dry_run, yes=yes) if dry_run or reason.strip() else []
+    if dry_run:
+        return
     print(send_request(env, config, "gateway-drain", gateway, reason), flush=True)
     if wait:
         await_drained(env, config, gateway, timeout_s)
-        print(f"{gateway} carries nothing: safe to reboot")
+        exception = f", except for what runs on it: {name_list(hosted)}" if hosted else ""
+        print(f"{gateway} carries nothing: safe to reboot{exception}")
 
 
 @app.command()

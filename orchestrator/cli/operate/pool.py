@@ -12,7 +12,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import send_request
 
 app = command_group(
-    "Move a pool to another gateway without packet loss, pause its failover, or list its addresses.\n\n"
+    "Move a pool to another gateway, pause its failover, or list its addresses.\n\n"
     "Every request needs a reason; 'bgplb history' shows it."
 )
 
@@ -20,6 +20,8 @@ Pool = Annotated[str, typer.Argument(metavar="POOL", help="Name of the EIPPool."
 Movable = Annotated[str, typer.Argument(metavar="POOL", help="Name of the EIPPool, or POOL.N for a shard.")]
 ReasonOption = Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason; kept in the history.")]
 AloneOption = Annotated[bool, typer.Option("--alone", help="Leave the other pools of the same backend where they are.")]
+_DryRun = Annotated[bool, typer.Option("--dry-run", help="Name the connections that this resets, and change nothing.")]
+_Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before resetting connections.")]
 
 
 @app.command()
@@ -32,17 +34,21 @@ def drain(
     ] = None,
     config: ConfigOption = None,
     alone: AloneOption = False,
+    dry_run: _DryRun = False,
+    yes: _Yes = False,
 ) -> None:
-    """Move a pool off its gateway without packet loss.
+    """Move a pool off its gateway.
 
-    The new gateway is ready before the old one stops. The command is refused if no other gateway is ready.
+    The new gateway is ready before the old one stops, so new connections are served throughout. Open ones are reset
+    unless a session address keeps them. The command names those first, and asks if you typed it on a terminal. It is
+    refused if no other gateway is ready.
 
     \b
     Examples:
       bgplb pool drain external-ip-pool-1 --reason "kernel update on gw-a"
       bgplb pool drain external-ip-pool-1 --to gw-b --reason "kernel update on gw-a"
     """
-    print(send_request(environment(ctx), config, "drain", pool, reason, to, alone=alone))
+    _request_move(environment(ctx), config, "drain", pool, reason, to, alone=alone, dry_run=dry_run, yes=yes)
 
 
 @app.command()
@@ -53,14 +59,39 @@ def move(
     reason: ReasonOption,
     config: ConfigOption = None,
     alone: AloneOption = False,
+    dry_run: _DryRun = False,
+    yes: _Yes = False,
 ) -> None:
-    """Move a pool to the gateway that you name, without packet loss.
+    """Move a pool to the gateway that you name.
+
+    New connections are served throughout. Open ones are reset unless a session address keeps them. The command names
+    those first, and asks if you typed it on a terminal.
 
     \b
     Example:
       bgplb pool move external-ip-pool-1 --to gw-b --reason "gw-b has the bigger link"
     """
-    print(send_request(environment(ctx), config, "move", pool, reason, to, alone=alone))
+    _request_move(environment(ctx), config, "move", pool, reason, to, alone=alone, dry_run=dry_run, yes=yes)
+
+
+def _request_move(
+    env: Environment,
+    config: Path | None,
+    verb: str,
+    pool: str,
+    reason: str,
+    to: str | None,
+    *,
+    alone: bool,
+    dry_run: bool,
+    yes: bool,
+) -> None:
+    from orchestrator.cli.operate._resets import before_move
+
+    if dry_run or reason.strip():
+        before_move(env, config, pool, to, alone=alone, dry_run=dry_run, yes=yes)
+    if not dry_run:
+        print(send_request(env, config, verb, pool, reason, to, alone=alone))
 
 
 @app.command()

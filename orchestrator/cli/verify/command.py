@@ -13,6 +13,7 @@ from typing import Annotated
 import typer
 
 from dataplane.rtnetlink.reader import RtnetlinkReader
+from fsm.shards import pool_name
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.main import plugin_hook
@@ -28,10 +29,13 @@ from orchestrator.cli.verify.reports import (
     result_table,
     write,
 )
+from orchestrator.client._resets import read_site
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
+from orchestrator.status._resets import MAX_PORTS, Site, describe
 from orchestrator.status.document import PoolStatus, Status
+from orchestrator.status.shards import by_shard
 from orchestrator.verify import clients, drill
 from orchestrator.verify.application import Protocol
 from orchestrator.verify.datapath import ECHO_PORT, run_site_tests
@@ -139,7 +143,7 @@ def failover(
     the service sees it. A planned move must lose no more of them than are lost without a move. One real connection
     through each gateway must get an answer from the application.
 
-    The moves reset open connections unless the pool has sessionAddresses. On a terminal, the command asks first.
+    The moves reset open connections unless a session address keeps them. On a terminal, the command asks first.
 
     On an edge, as root, an exposed TCP port needs no --connect. The connections come from a temporary network namespace
     and pass the edge's firewall as if they had arrived on its uplink. On a gateway the test is partial.
@@ -170,7 +174,7 @@ def failover(
         raise typer.BadParameter(f"--connect and --picture apply to one pool; name it: {names}")
     test = FailoverTest(env, config, status["edges"], service, protocol, partial(print, flush=True), warn_if_inside)
     pools = _testable_pools(test, status, [each["name"] for each in pools], named=pool is not None)
-    _confirm(pools, unplanned=unplanned, yes=yes)
+    _confirm(pools, unplanned=unplanned, yes=yes, site=read_site(env, config, status))
     began_s = env.clock.now()
 
     def refresh(name: str) -> PoolStatus:
@@ -244,16 +248,13 @@ def _await_standby(env: Environment, config: Path | None, name: str) -> Status:
         asyncio.run(env.clock.sleep(REFRESH_INTERVAL_S))
 
 
-def _confirm(pools: list[PoolStatus], *, unplanned: bool, yes: bool) -> None:
+def _confirm(pools: list[PoolStatus], *, unplanned: bool, yes: bool, site: Site | None = None) -> None:
     """Warn about what the test disrupts, and ask unless `yes`. Without a terminal, only `unplanned` needs an answer."""
-    reset = [
-        pool["name"]
-        for pool in pools
-        if not pool.get("session_addresses") or any(each["type"] == "FlowsUnprotected" for each in pool["conditions"])
-    ]
-    if reset:
+    site = site or Site()
+    resets = [each for pool in by_shard(pools) for each in site.resets(pool)]
+    if reset := {pool_name(each.pool) for each in resets}:
         text = f"the test resets open connections to {name_list(reset)}, such as SSH sessions and downloads"
-        print(f"warning: {text}", file=sys.stderr, flush=True)
+        print(f"warning: {text}", *describe(resets, site, MAX_PORTS), sep="\n", file=sys.stderr, flush=True)
     if unplanned and not yes:
         names = name_list([pool["name"] for pool in pools])
         question = f"The gateway that serves {names} will drop all tunnel traffic for 5 seconds. Continue?"

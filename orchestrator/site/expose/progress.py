@@ -18,12 +18,12 @@ from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
 from orchestrator.status._optional import is_off
+from orchestrator.status._resets import SESSION_FAULTS
 from orchestrator.status.document import EdgeStatus, FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
 from orchestrator.status.shards import by_shard, spread_notes
 from orchestrator.status.survival import reaches_a_gateway
 from orchestrator.status.verdict import UNCHECKED, UNPROVEN, Level, gateway_problem, verdict
 
-_SESSION_FAULTS = ("session-address-taken", "session-address-refused", "session-address-conflict")
 POLL_S = 0.5
 SETTLE_S = 6.0
 """How long an imperfect result must last to be final: standbys report later, and a fault takes time to clear."""
@@ -118,7 +118,7 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
         for gateway in gateways
     )
     unprotected = any(each["type"] == FLOWS_UNPROTECTED for each in pool["conditions"])
-    unprotected |= any(fault["kind"] in (*_SESSION_FAULTS, FaultKind.RULES_REFUSED) for _, fault in faults)
+    unprotected |= any(fault["kind"] in (*SESSION_FAULTS, FaultKind.RULES_REFUSED) for _, fault in faults)
     keeps = bool(pool.get("session_addresses")) and not unprotected
     notes = tuple(x["message"] for x in pool["conditions"] if x["type"] in (SERVICE_UNPROVEN, CHECK_BACKED_OFF))
     failing, unproven = check == Probe.FAILING, check == UNPROVEN

@@ -98,7 +98,7 @@ class _GatewayRemoval:
             raise BgplbError(ExitCode.NOT_FOUND, f"{self._gateway} is not a gateway of this site; nothing to remove")
 
     def drain(self, timeout_s: float) -> None:
-        """Move the gateway's pools without packet loss. Raises BgplbError if they have nowhere to go."""
+        """Move the gateway's pools away. Raises BgplbError if they have nowhere to go."""
         env, gateway = self._env, self._gateway
         pools = [pool for pool in by_shard(self._status()["pools"]) if gateway in (pool["owner"], pool["target"])]
         fix = "its access is not revoked; --force removes it anyway"

@@ -1,0 +1,207 @@
+"""`gateway drain`, `pool move` and `pool drain` name the connections that they reset, before they act."""
+
+import os
+import pty
+import sys
+from dataclasses import replace
+
+import pytest
+
+from fsm.records import Condition, NodeReport, PathFault, PoolRecord, PoolSpec, SyncReport
+from fsm.records._clients import Client, ClientsReport, PoolClients
+from fsm.records.forwarding import Forward, PortMapping
+from fsm.records.machine import Identity
+from fsm.records.outbound import Outbound, SourceNat
+from fsm.records.services import LocalService, PoolServices
+from orchestrator.cli.operate import _resets
+from orchestrator.store.schema.keys import IDENTITY_KIND
+from orchestrator.store.schema.records import decode
+from tests.cli.fakes import KEYS, POOL
+
+DRAIN = ("gateway", "drain", "gw-a", "--reason", "test", "--no-wait")
+MOVE = ("pool", "move", "web", "--to", "gw-b", "--reason", "test")
+HOST, SESSION = "192.168.1.20", ("192.168.1.240",)
+
+
+def add_pool(site, name="web", to=HOST, port=443, masquerade=True, machine=None, record=None, **fields):
+    address = f"10.79.{port // 256}.{port % 256}"
+    spec = PoolSpec(name, "", (f"{address}/32",), "edge-gateway")
+    if to is not None:
+        forward = Forward(address, "tcp", port, port, to, 8000 + port, masquerade)
+        spec = replace(spec, port_mappings=(PortMapping("", "tcp", port, port, address),), forwards=(forward,))
+    site.put(KEYS.spec("EIPPool", name), replace(spec, **fields))
+    model = decode(site.server.items[key := KEYS.machine("pool", POOL)].value, PoolRecord, key)
+    changes = {"name": machine or name, "conditions": (), **(record or {})}
+    site.put(KEYS.machine("pool", machine or name), replace(model, **changes))
+
+
+def sync(site, state="ok", faults=()):
+    for name, peer in (("gw-a", "gw-b"), ("gw-b", "gw-a")):
+        report = SyncReport({peer: state if name == "gw-b" else "ok"}) if state else None
+        site.put(KEYS.host_report("node", name), NodeReport(instance="i", ready=True, sync=report, faults=faults))
+
+
+@pytest.mark.parametrize("command", [DRAIN, MOVE, ("pool", "drain", "web", "--reason", "test")])
+def test_without_a_terminal_it_warns_and_acts(bgplb, cli_site, command):
+    add_pool(cli_site)
+    result = bgplb(*command)
+    assert (result.exit_code, result.stdout, len(cli_site.leader.requests)) == (0, "done\n", 1)
+    assert "resets the open connections of:\n  443/tcp -> 192.168.1.20:8443 (web)\n    why: " in result.stderr
+    assert "bgplb expose range RANGE --existing" in result.stderr
+
+
+@pytest.mark.parametrize("command", [DRAIN, MOVE])
+def test_dry_run_names_the_same_and_requests_nothing(bgplb, cli_site, command):
+    add_pool(cli_site)
+    result = bgplb(*command, "--dry-run")
+    assert (result.exit_code, cli_site.leader.requests) == (0, [])
+    assert "443/tcp -> 192.168.1.20:8443 (web)" in result.stdout
+
+
+LOCAL = PoolServices(local=(LocalService("shop/web", "10.79.1.187", ("gw-a", "gw-b")),))
+OUTBOUND = Outbound(hosts=(SourceNat(f"{HOST}/32", "10.79.1.187"),))
+
+
+@pytest.mark.parametrize(
+    ("pool", "state", "what", "says"),
+    [
+        ({"session_addresses": SESSION}, "ok", None, None),
+        ({"session_addresses": SESSION, "masquerade": False}, "ok", None, None),
+        ({"session_addresses": SESSION, "to": None}, "ok", None, None),
+        ({"session_addresses": SESSION, "to": None, "outbound": OUTBOUND}, "ok", None, None),
+        ({"locator": "2001:db8::/48", "to": None}, "ok", None, None),
+        ({"to": ""}, None, "443/tcp -> gateway:8443", "run the service on another host"),
+        ({"to": "", "session_addresses": SESSION}, "ok", "443/tcp -> gateway:8443", "no session address can keep"),
+        ({"session_addresses": ("fd00::f0",)}, "ok", "443/tcp", "has no session address"),
+        ({"session_addresses": SESSION}, "lagging", "443/tcp", "between gw-a and gw-b is lagging"),
+        ({"session_addresses": SESSION}, None, "443/tcp", "between gw-a and gw-b is off"),
+        ({"port_mappings": ()}, None, "10.79.1.187:443/tcp", "sessionAddresses in the pool's manifest"),
+        ({"per_edge": True}, None, "443/tcp", "PerEdge cannot have a session address"),
+        ({"to": None}, None, "all ports", "sessionAddresses in the pool's manifest"),
+        ({"forwards": ()}, None, "443/tcp -> 10.79.1.187", "sessionAddresses in the pool's manifest"),
+        ({"to": None, "services": LOCAL, "session_addresses": SESSION}, "ok", "the Service shop/web", "Local"),
+        ({"to": None, "services": replace(LOCAL, mixed=True)}, None, "its other Services", "no session address"),
+        ({"locator": "2001:db8::/48", "to": None}, "silent", "tenants' egress", "is silent"),
+        ({"session_addresses": SESSION, "to": None, "outbound": OUTBOUND}, "stopped", "outbound from", "is stopped"),
+    ],
+)
+def test_reason_and_remedy_fit_the_pool(bgplb, cli_site, pool, state, what, says):
+    add_pool(cli_site, **pool)
+    sync(cli_site, state)
+    said = bgplb(*MOVE, "--dry-run").stdout
+    if what is None:
+        assert said == "moving web would reset no connection\n"
+    else:
+        assert f"\n  {what}" in said and says in said
+        assert "expose range" not in said or says == "has no session address"
+
+
+def test_a_sync_condition_counts_unless_it_is_about_another_gateway(bgplb, cli_site):
+    sync(cli_site)
+    for reason, resets in (("PeerSilent", False), ("TranslatedByIpvs", True)):
+        condition = Condition("FlowsUnprotected", reason, "the details")
+        add_pool(cli_site, session_addresses=SESSION, record={"conditions": (condition,)})
+        assert ("the details" in bgplb(*MOVE).stderr) == resets
+        assert "the details" in bgplb(*DRAIN).stderr, "the leader may choose any standby"
+
+
+@pytest.mark.parametrize(("prefixes", "resets"), [((), True), (("10.79.1.187/32",), True), (("10.79.9.9/32",), False)])
+def test_a_fault_of_the_session_address_is_quoted_with_its_fix(bgplb, cli_site, prefixes, resets):
+    add_pool(cli_site, session_addresses=SESSION)
+    sync(cli_site, faults=(PathFault("session-address-taken", "a printer has it", prefixes, False, "choose another"),))
+    assert ("a printer has it\n    remedy: choose another" in bgplb(*MOVE).stderr) == resets
+
+
+def test_the_pools_that_follow_are_named_unless_it_moves_alone(bgplb, cli_site):
+    add_pool(cli_site)
+    add_pool(cli_site, "ssh", port=22)
+    add_pool(cli_site, "other-host", "192.168.1.30", 25)
+    add_pool(cli_site, "exempt", port=80, backend_affinity=False)
+    add_pool(cli_site, "elsewhere", port=81, record={"owner": "gw-b"})
+
+    def named(*command):
+        return {line.rpartition("(")[2][:-1] for line in bgplb(*command).stderr.splitlines() if " -> " in line}
+
+    assert named(*MOVE) == {"web", "ssh"}
+    assert named(*MOVE, "--alone") == {"web"}
+    assert named(*DRAIN) == {"web", "ssh", "other-host", "exempt"}
+
+
+def test_only_the_shards_on_the_gateway_are_named(bgplb, cli_site):
+    add_pool(cli_site, spread=2, record={"owner": "gw-b"})
+    add_pool(cli_site, spread=2, machine="web.1")
+    said = bgplb(*DRAIN).stderr
+    assert "(web.1)" in said and "web.0" not in said and "a spread pool cannot have a session address" in said
+    assert "(web.0)" in bgplb("pool", "drain", "web.0", "--reason", "test").stderr
+    assert bgplb(*MOVE).stderr == "", "the leader refuses it"
+
+
+@pytest.mark.parametrize(
+    ("clients", "count"), [(2, "3 open, from 198.51.100.2)"), (9, "at least 3 open, from up to 9 clients)")]
+)
+def test_the_edges_count_is_given(bgplb, cli_site, clients, count):
+    add_pool(cli_site)
+    busiest = Client("198.51.100.2", 3, 7), Client("198.51.100.3", 0, 2)
+    cli_site.put(KEYS._clients("edge", "edge-1"), ClientsReport({"web": PoolClients(clients, 12, busiest)}))
+    assert f"(web; the pool has {count}" in bgplb(*MOVE).stderr
+
+
+def test_a_pool_of_bare_addresses_is_named_once_it_has_clients(bgplb, cli_site):
+    assert bgplb(*DRAIN).stderr == ""
+    report = ClientsReport({POOL: PoolClients(1, 1, (Client("198.51.100.2", 1, 0),))})
+    cli_site.put(KEYS._clients("edge", "edge-1"), report)
+    assert f"all ports ({POOL}" in bgplb(*DRAIN).stderr
+
+
+def test_a_long_list_is_cut_except_in_a_dry_run(bgplb, cli_site):
+    for port in range(1, 16):
+        add_pool(cli_site, f"port-{port}", port=port)
+    assert "\n  and 3 more\n" in bgplb(*DRAIN).stderr
+    assert bgplb(*DRAIN, "--dry-run").stdout.count(" -> ") == 15
+
+
+def test_a_service_at_the_gateways_own_address_is_not_safe_from_its_reboot(bgplb, cli_site, monkeypatch):
+    monkeypatch.setattr("orchestrator.cli.operate.gateway.await_drained", lambda *_: None)
+    add_pool(cli_site, to="192.168.1.11", record={"owner": "gw-b"})
+    cli_site.put(KEYS.spec(IDENTITY_KIND, "node.gw-a"), Identity("node", "gw-a", "", "192.168.1.11"))
+    result = bgplb(*DRAIN[:-1])
+    assert "a reboot of gw-a stops 443/tcp -> 192.168.1.11:8443" in result.stderr
+    assert "gw-a carries nothing: safe to reboot, except for what runs on it: 443/tcp" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        ("gateway drain gw-x", 4),
+        ("pool move nothing --to gw-b", 4),
+        ("pool move web --to gw-x", 4),
+        ("pool move web --to gw-a", 6),
+        ("pool drain held", 6),
+    ],
+)
+def test_an_impossible_move_gets_no_warning_and_fails_a_dry_run(bgplb, cli_site, command, code):
+    add_pool(cli_site)
+    add_pool(cli_site, "held", port=22, record={"state": "Held"})
+    assert bgplb(*command.split(), "--reason", "test", "--dry-run").exit_code == code
+    assert "warning" not in bgplb(*command.split(), "--reason", "test").stderr
+
+
+def test_on_a_terminal_it_acts_only_after_a_yes(bgplb, cli_site, monkeypatch):
+    add_pool(cli_site)
+    monkeypatch.setattr(_resets, "is_typed", lambda: True)
+    assert bgplb(*DRAIN).exit_code != 0 and cli_site.leader.requests == []
+    assert bgplb(*DRAIN, "--yes").exit_code == 0
+    add_pool(cli_site, session_addresses=SESSION)
+    sync(cli_site)
+    assert bgplb(*DRAIN).exit_code == 0, "nothing to ask"
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("script", "typed"), [("exec {}", 1), ("{}; exit $?", 0), ("exec {} </dev/null", 0)])
+def test_a_script_on_a_terminal_is_not_asked(script, typed):
+    command = f"{sys.executable} -c 'from orchestrator.cli._terminal import is_typed; exit(10 + is_typed())'"
+    pid, terminal = pty.fork()
+    if not pid:
+        os.execv("/bin/sh", ["sh", "-c", script.format(command)])
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 10 + typed
+    os.close(terminal)
