@@ -110,6 +110,13 @@ class WarningKind(Declaration):
         "the exposed port {subject} takes the clients of the NAT rule {rule}",
         "give one of them another port or address",
     )
+    BACKEND_DEVICE = _warning(
+        "backend-device",
+        "Another device has taken a backend's address within the last week (docs/expose.md).",
+        "another device took the backend address {address} on {date} (MAC address from {old} to {new})",
+        "give the backend a fixed address; if you have replaced it, this note ends after {days} days, or accept it "
+        "with 'bgplb problem ack backend-device --for {days}d --reason TEXT'",
+    )
     REPLY_MTU = _warning(
         "reply-mtu",
         "A gateway cannot keep the tunnel's MTU for Cilium's replies.",

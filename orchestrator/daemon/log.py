@@ -27,6 +27,8 @@ PRIORITIES = {"debug": 7, "info": 6, "warning": 4, "error": 3, "critical": 2}
 WARNINGS = frozenset(
     {
         "Kubernetes API write failed",
+        "another device has a backend's address",
+        "cannot remember the backends' devices",
         "command refused",
         "etcd write failed",
         "kernel state restored",

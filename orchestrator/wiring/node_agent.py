@@ -1,7 +1,7 @@
 """Assembles and runs the node agent."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -24,16 +24,19 @@ from dataplane.probe.kube_proxy import KubeProxy
 from dataplane.probe.lan import LanProbe
 from dataplane.probe.pods import PodProbe
 from dataplane.probe.responder import ProbeNamespace
+from dataplane.rtnetlink._link_addresses import LinkAddresses
 from dataplane.wireguard.keys import read_private_key
 from fsm._numbers import DeviceGroup
 from fsm.records import AgentRecord, GatewayEgress
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
+from fsm.records.forwarding import Forward
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator._build import read_build
 from orchestrator.agents._clients.controller import ClientGuard
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge.state import _probe_sources
 from orchestrator.agents.metrics import CountingLog
+from orchestrator.agents.node._backend_devices import BackendDevices
 from orchestrator.agents.node._egress_firewall import TenantFirewall
 from orchestrator.agents.node._egress_limits import TenantLimits
 from orchestrator.agents.node._egress_probes import PathProbes
@@ -79,6 +82,7 @@ from orchestrator.daemon.sharing import SyncSupervisor
 from orchestrator.daemon.state_file import load, save
 from orchestrator.store.connect import certificate_expiry_ms, open_store
 from orchestrator.wiring.agents import (
+    _BACKEND_DEVICES,
     EGRESS_STATE,
     acquire_host,
     attach_store_session,
@@ -123,11 +127,15 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
         ),
     )
     guard = _client_guard(config, pools)
-    runtime.controllers += (guard,)
+    devices = _backend_devices(config, pools)
+    runtime.controllers += (guard, devices)
     store = open_store(config.etcd, clock)
     replies = runtime.controller_of(RedirectedReplies)
     host = HostMonitor(
-        config, wall_ms, store.status, more=lambda: (*guard.warnings(), *(replies.warnings if replies else ()))
+        config,
+        wall_ms,
+        store.status,
+        more=lambda: (*guard.warnings(), *(replies.warnings if replies else ()), *devices.warnings()),
     )
 
     def describe() -> AgentRecord:
@@ -160,6 +168,17 @@ def _client_guard(config: NodeAgentConfig, pools: GatewayPoolController) -> Clie
         wall_ms,
         exempt=lambda: _probe_sources(pools.state.base.tunnels),
     )
+
+
+def _backend_devices(config: NodeAgentConfig, pools: GatewayPoolController) -> BackendDevices:
+    ports = pools.runtime.controller_of(PortForwards)
+
+    def forwards() -> Iterator[Forward]:
+        """The active ones have the addresses of names, and the stated ones also the backend that is not in use."""
+        yield from ports.active if ports else ()
+        yield from (each for pool in pools.state.pools.values() for each in pool.forwards)
+
+    return BackendDevices(forwards, LinkAddresses(), config.state_dir / _BACKEND_DEVICES, wall_ms, pools.runtime.log)
 
 
 async def _wait_for_certificate(etcd: Etcd, stop: asyncio.Event, clock: BootClock) -> bool:
