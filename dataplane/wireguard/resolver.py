@@ -45,7 +45,7 @@ def without_name(update: PeerUpdate) -> PeerUpdate:
     return update if host_name(update.endpoint) is None else replace(update, endpoint=None)
 
 
-def _start_lookup(endpoint: str) -> Future[tuple[str, ...]]:
+def _start_lookup(endpoint: str, family: int = socket.AF_UNSPEC) -> Future[tuple[str, ...]]:
     """Resolve `NAME:PORT` to numeric endpoints, in the system's order of preference.
 
     getaddrinfo cannot be cancelled. In a shared thread pool a dead DNS server would delay other names, writes to disk
@@ -57,7 +57,7 @@ def _start_lookup(endpoint: str) -> Future[tuple[str, ...]]:
 
     def look_up() -> None:
         try:
-            records = socket.getaddrinfo(host, int(port), type=socket.SOCK_DGRAM)
+            records = socket.getaddrinfo(host, int(port), family=family, type=socket.SOCK_DGRAM)
         except (OSError, ValueError) as error:
             result.set_exception(error)
         else:
@@ -68,9 +68,19 @@ def _start_lookup(endpoint: str) -> Future[tuple[str, ...]]:
     return result
 
 
-async def addresses_of(host: str) -> list[str]:
-    """Resolve a host name or an address, in a way that can be cancelled. Raises OSError."""
-    return [host_of(each) for each in await asyncio.wrap_future(_start_lookup(f"{host}:0"))]
+async def addresses_of(host: str, version: int = 0) -> list[str]:
+    """Resolve a host name or an address, in a way that can be cancelled. Raises OSError.
+
+    With `version`, only addresses of that IP version are asked for.
+    """
+    family = {4: socket.AF_INET, 6: socket.AF_INET6}.get(version, socket.AF_UNSPEC)
+    return [host_of(each) for each in await asyncio.wrap_future(_start_lookup(f"{host}:0", family))]
+
+
+def _is_not_found(error: Exception) -> bool:
+    """Return whether a lookup failed because the name has no such address, and not because DNS did."""
+    absent = socket.EAI_NONAME, socket.EAI_NODATA, socket.EAI_ADDRFAMILY
+    return isinstance(error, socket.gaierror) and error.errno in absent
 
 
 async def resolved(update: PeerUpdate, deadline_s: float) -> PeerUpdate:
@@ -131,6 +141,10 @@ class Resolver:
         elif now - entry.started_s >= OVERDUE_S and not entry.error:
             entry.error = f"no answer within {OVERDUE_S:g} s"
         return entry.addresses
+
+    def _addresses(self) -> set[str]:
+        """Return the cached addresses of all names."""
+        return {host_of(each) for entry in self._entries.values() for each in entry.addresses}
 
     def retain(self, endpoints: Collection[str | None]) -> None:
         """Drop the cached DNS results of every endpoint that is not in `endpoints`."""

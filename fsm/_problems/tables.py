@@ -35,6 +35,7 @@ _silent_edge = partial(
     Problem, layer=Layer.EDGE, causes=(Part.HEARTBEATS,), breaks=(Part.EDGE_AGENT, Part.SERVICE), topic="ServerDown"
 )
 _failed_check = partial(Problem, causes=(Part.CHECK, Part.CHECKS), breaks=(Part.STANDBY,), transient=True)
+_name = partial(Problem, layer=Layer.PROBE, transient=True)
 _gateway = partial(
     Problem,
     layer=Layer.GATEWAY,
@@ -217,6 +218,29 @@ CONDITIONS = {
         "Replies to clients or to an edge have overruled a failing check.",
         "let the service admit the gateways' checks, or change the check: docs/health.md",
         brief="{pool} answers clients, but not its health check",
+    ),
+    "NameUnresolved": _name(
+        "A gateway has no address for a backend's name, so it forwards nothing there.",
+        "correct the name or its record; on that gateway, 'getent ahosts NAME' shows the answer",
+        brief="a gateway has no address for the backend of {pool}",
+        breaks=_CLIENTS,
+    ),
+    "NameUnsupported": _name(
+        "A gateway's release rejects a pool whose backend is a name.",
+        "upgrade that gateway, or give the backend's address",
+        brief="a gateway is too old for the named backend of {pool}",
+        breaks=_CLIENTS,
+    ),
+    "NameOutdated": _name(
+        "A backend's name has vanished, or has only refused addresses. Another device may take its last address.",
+        "renew the host's DHCP lease, or correct its record; on a gateway, 'getent ahosts NAME' shows the answer",
+        brief="the backend's name of {pool} no longer resolves",
+    ),
+    "NameDisputed": _name(
+        "Gateways on one LAN have different addresses for a backend's name, so a failover would change the backend.",
+        "give them the same DNS servers, search domains and /etc/hosts; 'getent ahosts NAME' shows each one's answer",
+        brief="the gateways disagree about the backend's address of {pool}",
+        breaks=(Part.STANDBY,),
     ),
     "FiltersPending": Problem(
         "An edge serves the pool, but does not have its new lists and limits in force.",

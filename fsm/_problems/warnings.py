@@ -123,6 +123,12 @@ class WarningKind(Declaration):
         "Cilium's large UDP replies bypass the tunnel's MTU, and are lost if the uplink drops fragments",
         'look for "cannot fragment" in the agent\'s log, and see docs/reference/mtu.md',
     )
+    RESOLVER = _warning(
+        "resolver",
+        "A gateway's DNS fails, so it forwards to the last addresses of backends' names (docs/backend-names.md).",
+        "DNS fails ({error}), so it keeps forwarding to {addresses}",
+        "repair its DNS server; on the gateway, try: getent ahosts {name}",
+    )
     SYNC_FAILING = _urgent(
         "shared-files",
         "A server cannot keep its files in sync with the others.",

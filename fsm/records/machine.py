@@ -5,8 +5,9 @@ from dataclasses import dataclass, field, fields
 from operator import attrgetter
 
 from fsm.keys import MachineId
-from fsm.records._lans import Home
 from fsm.records._backends import BackendStatus
+from fsm.records._host_names import NameChange
+from fsm.records._lans import Home
 from fsm.records.desired import Plan
 from fsm.records.outages import Uptime
 from fsm.records.schema import SCHEMA
@@ -155,6 +156,8 @@ class PoolRecord:
     """None if the pool depends on no LAN, names its gateways, or has not been placed by a release that knows LANs."""
     backends: BackendStatus | None = None
     """None unless a forward has or had a backup; see `fsm._backend.leader`."""
+    name_changes: tuple[NameChange, ...] = ()
+    """The latest addresses of the forwards' host names, oldest first; see `fsm.pool._name_history`."""
 
     @property
     def id(self) -> MachineId:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from fsm.records._backends import BackendReport
 from fsm.records._egress import InnerClaim, PathResult
+from fsm.records._host_names import NameAnswer
 from fsm.records.checks import PLAIN, CheckBasis
 from fsm.records.cluster import ClusterReport
 from fsm.records.desired import Plan
@@ -339,6 +340,8 @@ class NodePoolReport:
     """None for a plain result, which keeps most reports small."""
     backends: BackendReport | None = None
     """None unless a forward has a backup."""
+    names: tuple[NameAnswer, ...] = ()
+    """The forwards' host names that the gateway has looked up."""
 
     @property
     def basis(self) -> CheckBasis:

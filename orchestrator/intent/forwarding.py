@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import ConfigDict, Field, JsonValue, model_validator
 
 from fsm.records._address_lists import MAX_LISTS, ListRef
-from fsm.records._host_names import EXCLUDED_PATTERN, MAX_NAME_LENGTH, NAME_PATTERN, is_name
+from fsm.records._host_names import EXCLUDED_PATTERN, MAX_NAME_LENGTH, NAME_PATTERN, is_name, is_unicast
 from fsm.records.forwarding import (
     CHECK_INTERVAL_S,
     HOST,
@@ -45,14 +45,9 @@ _LISTS_RULE = f"a list of 1 to {MAX_LISTS} names of AddressLists"
 
 def unicast(text: str) -> str:
     """Return `text` as a normalised IP address. Raises ValueError unless it is a forwardable unicast address."""
-    try:
-        address = ip_address(text)
-    except ValueError:
-        raise ValueError(UNICAST_RULE) from None
-    special = address.is_loopback or address.is_link_local or address.is_multicast or address.is_unspecified
-    if special or "%" in text or text == "255.255.255.255" or getattr(address, "ipv4_mapped", None):
+    if not is_unicast(text):
         raise ValueError(UNICAST_RULE)
-    return str(address)
+    return str(ip_address(text))
 
 
 def _host(text: str) -> str:

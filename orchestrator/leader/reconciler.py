@@ -7,6 +7,7 @@ from fsm.health.causes import Shutdown
 from fsm.keys import DesiredKey, MachineId, MachineKey
 from fsm.kinds import KINDS
 from fsm.pool import core
+from fsm.pool._name_history import with_name_changes
 from fsm.pool.conditions import update_status, with_known_edges
 from fsm.pool.desired import with_shard_announcements
 from fsm.pool.effects import Write
@@ -81,6 +82,7 @@ class PoolReconciler:
         step = core.settle(record, event_source, instant, counter)
         after = with_service_change(update_status(step.record, view), view, instant.wall_ms)
         change = after.service_changes[-1] if after.service_changes != record.service_changes else None
+        after = with_name_changes(after, view, instant.wall_ms)
         after, outages = track_outages(before, after, view, instant, self._coverage)
         if after.uptime and not record.uptime and (count := deleted_pools.outage_count(self._cache, machine.name)):
             after = after.updated(uptime=replace(after.uptime, count=count))

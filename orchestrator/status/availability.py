@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from msgspec import to_builtins
 
 from fsm.health._filtered_checks import with_edge_evidence
+from fsm.health._names import NAME_CONDITIONS, current_answers, name_conditions, older_gateway_conditions
 from fsm.health.availability import blocks, health_for_pool, is_observed, kubernetes_conditions, path_conditions
 from fsm.health.features import Requirements, filter_snapshot, gateways_for, requirements_of
 from fsm.health.gateway import GatewayView, HealthSnapshot, assess_gateway
@@ -24,12 +25,13 @@ from fsm.pool.split import EDGES_SPLIT, split_conditions
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from fsm.records.checks import PLAIN
 from fsm.types import _FILTERS_PENDING, SERVICE_ABSENT, SERVICE_UNREACHABLE, UNSERVED_CONDITIONS, Heartbeat, Probe
+from orchestrator.status._names import names_status
 from orchestrator.status.document import PoolHealth
 from orchestrator.status.verdict import UNCHECKED, UNPROVEN
 from orchestrator.store.cache import StoreCache
 
 _DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED, SERVICE_ABSENT, ENDPOINTS_MISSING, SERVICE_REFUSED, EDGES_SPLIT}
-_DERIVED |= {SERVICE_UNREACHABLE, _FILTERS_PENDING}
+_DERIVED |= {SERVICE_UNREACHABLE, _FILTERS_PENDING, *NAME_CONDITIONS}
 
 
 class Availability:
@@ -63,10 +65,13 @@ class Availability:
         owner = gateways[record.owner]
         basis = reports[owner.name].basis if owner.name in reports and owner.service != Probe.UNKNOWN else PLAIN
         probes = probe_results(owner.name, owner.by_edge, edge_reports)
+        answers = current_answers(spec, gateways, reports)
         conditions = [
             *path_conditions(spec, owner, edges, edge_reports),
             *service_conditions(record.owner, gateways, reports, absent_on(record, spec, gateways)),
             *basis_conditions(basis),
+            *name_conditions(owner.name, answers, group),
+            *older_gateway_conditions(spec, (self._cache.agents.get((NODE, name)) for name in gateways)),
             *kubernetes_conditions(spec, owner, _latest_results(owner.by_edge, edge_reports)),
             *unreachable_conditions(owner.name, probes, owner.replacement),
             *unchecked_conditions(spec, owner.name, probes),
@@ -84,6 +89,8 @@ class Availability:
             health["service_probe"] = pool_outcome(probes)
         if spec.session_addresses:
             health["session_addresses"] = list(spec.session_addresses)
+        if answers:
+            health["names"] = names_status(owner.name, answers)
         if spec.health_check is not None:
             health["health_check_spec"] = to_builtins(spec.gateway_check)
         if owner.service:

@@ -156,6 +156,16 @@ class OutboundStatus(TypedDict):
     public_address: str | None
 
 
+class _NameStatus(TypedDict):
+    """A host name in a pool's forwards. `address` is the one that its owner uses, if it has one."""
+
+    name: str
+    ip_version: int
+    address: str | None
+    gateways: dict[str, str | None]
+    """The same for each live gateway that has looked it up."""
+
+
 class PoolHealth(TypedDict, total=False):
     """The part of a pool's status that `Availability.of_pool` derives from reports, and other optional keys."""
 
@@ -173,6 +183,7 @@ class PoolHealth(TypedDict, total=False):
     """Only in the local status of an independent edge."""
     service_lost_on: list[str]
     client_address_needs: str
+    names: list[_NameStatus]
     label: str
     optional: bool
     last_outage_ms: int

@@ -5,7 +5,15 @@ from collections.abc import Iterator, Sequence
 from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
 from fsm.records.forwarding import format_ports
-from orchestrator.status.document import ForwardStatus, OutboundStatus, PoolStatus, PortRuleStatus, RawStatus
+from orchestrator.status._names import address_of, with_address
+from orchestrator.status.document import (
+    ForwardStatus,
+    OutboundStatus,
+    PoolStatus,
+    PortRuleStatus,
+    RawStatus,
+    _NameStatus,
+)
 
 
 def exposures(status: RawStatus) -> list[dict[str, str]]:
@@ -13,7 +21,7 @@ def exposures(status: RawStatus) -> list[dict[str, str]]:
     return [
         {"public": public, "target": target, "pool": pool["name"]}
         for pool in status["pools"]
-        for public, target in _paths(_with_endpoint(status, pool), pool.get("forwards", ()))
+        for public, target in _paths(_with_endpoint(status, pool), pool.get("forwards", ()), pool.get("names", ()))
     ]
 
 
@@ -33,20 +41,22 @@ def public_addresses(address: str, endpoints: Sequence[str], *, ipv6: bool) -> l
     return list(dict.fromkeys(address or (each if (":" in each) == ipv6 else "") for each in endpoints or [""]))
 
 
-def _paths(mappings: Sequence[PortRuleStatus], forwards: Sequence[ForwardStatus]) -> Iterator[tuple[str, str]]:
+def _paths(
+    mappings: Sequence[PortRuleStatus], forwards: Sequence[ForwardStatus], names: Sequence[_NameStatus] = ()
+) -> Iterator[tuple[str, str]]:
     """Yield (public, target) for each port mapping, and for each forward that clients reach without one."""
     for mapping in mappings:
         followed = [forward for forward in forwards if _leads_to(mapping, forward)]
         for forward in followed:
             first, last = max(mapping["port"], forward["port"]), min(mapping["end_port"], forward["end_port"])
-            yield _public(mapping, first, last), _target(forward, first, last)
+            yield _public(mapping, first, last), _target(forward, first, last, names)
         if not followed:
             ports = mapping["port"], mapping["end_port"]
             yield _public(mapping, *ports), format_ports(mapping["to"], *ports)
     for forward in forwards:
         if not any(_leads_to(mapping, forward) for mapping in mappings):
             ports = forward["port"], forward["end_port"]
-            yield _public(forward, *ports), _target(forward, *ports)
+            yield _public(forward, *ports), _target(forward, *ports, names)
 
 
 def _leads_to(mapping: PortRuleStatus, forward: ForwardStatus) -> bool:
@@ -58,9 +68,10 @@ def _public(rule: PortRuleStatus, first: int, last: int) -> str:
     return f"{format_ports(rule['address'] or 'edge', first, last)}/{rule['protocol']}"
 
 
-def _target(forward: ForwardStatus, first: int, last: int) -> str:
+def _target(forward: ForwardStatus, first: int, last: int, names: Sequence[_NameStatus] = ()) -> str:
     shift = forward["to_port"] - forward["port"]
-    return format_ports(forward["to"] or "gateway", first + shift, last + shift)
+    address = address_of(names, forward["to"], 6 if ":" in forward["address"] else 4)
+    return with_address(format_ports(forward["to"] or "gateway", first + shift, last + shift), address)
 
 
 def outbound_sources(spec: PoolSpec) -> list[OutboundStatus]:

@@ -8,6 +8,7 @@ from typing import Any
 
 from fsm.shards import pool_name, shard_index, shard_label, shard_name
 from fsm.types import NOT_OBSERVED, RESTORED, SERVER_DOWN, SERVICE_DOWN, PoolState
+from orchestrator.status._names import name_summaries
 from orchestrator.status.document import Transition
 from orchestrator.status.units import duration
 from orchestrator.status.verdict import failing_signals
@@ -45,6 +46,7 @@ def summaries(machines: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = []
     for machine in machines:
         rows += _service_summaries(machine["name"], machine.get("service_changes", ()), machine.get("state", ""))
+        rows += name_summaries(machine)
         for episode in _group_transitions(machine["history"]):
             first, last = episode[0], episode[-1]
             if all(entry["event"] in BOOKKEEPING for entry in episode):

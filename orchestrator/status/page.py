@@ -32,7 +32,7 @@ from orchestrator.status.history import summaries, with_outages, with_shard_labe
 from orchestrator.status.host_reasons import gateway_problems
 from orchestrator.status.outages import OutageReport
 from orchestrator.status.records import Reader
-from orchestrator.status.service_history import service_changes
+from orchestrator.status.service_history import _name_changes, service_changes
 from orchestrator.status.shards import by_shard
 from orchestrator.status.verdict import displayed_states, unconfirmed_pools, unserved_pools, verdict
 from orchestrator.status.view import episodes
@@ -92,6 +92,7 @@ class HistoryCache:
             newest_first = merge(*(_dump_entries(reader, record) for record in last), key=_order, reverse=True)
             services = (
                 {"name": record.name, "state": record.state, "history": (), **service_changes(record, MAX_EPISODES)}
+                | _name_changes(record, MAX_EPISODES)
                 for record in last
             )
             self._episodes = summaries([*islice(newest_first, MAX_EPISODES), *services])[-MAX_EPISODES:]
@@ -102,7 +103,8 @@ class HistoryCache:
 def _changed_ms(record: PoolRecord) -> int:
     uptime = record.uptime
     outage_ms = 0 if uptime is None else uptime.current.start_ms if uptime.current else uptime.last_end_ms
-    return max(record.since_ms, outage_ms, record.service_changes[-1].at_ms if record.service_changes else 0)
+    named_ms = record.name_changes[-1].at_ms if record.name_changes else 0
+    return max(record.since_ms, outage_ms, named_ms, record.service_changes[-1].at_ms if record.service_changes else 0)
 
 
 def _dump_entries(reader: Reader, record: PoolRecord) -> Iterator[Json]:

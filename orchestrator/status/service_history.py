@@ -18,3 +18,18 @@ def service_changes(record: PoolRecord, limit: int) -> dict[str, Any]:
         for before, change in zip((None, *record.service_changes), record.service_changes, strict=False)
     ]
     return {"service_changes": changes[-limit:]} if changes and limit else {}
+
+
+def _name_changes(record: PoolRecord, limit: int) -> dict[str, Any]:
+    """Return the last `limit` addresses of a pool's host names as `name_changes`, if there are any."""
+    changes = [
+        {
+            "at": iso(each.at_ms),
+            "name": each.name,
+            "address": each.address,
+            "before": each.before or None,
+            "gateway": each.gateway,
+        }
+        for each in record.name_changes
+    ]
+    return {"name_changes": changes[-limit:]} if changes and limit else {}

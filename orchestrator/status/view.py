@@ -62,7 +62,7 @@ from orchestrator.status.mtu import too_big_notes
 from orchestrator.status.mute import acknowledgements, mute_notes
 from orchestrator.status.outages import OutageReport
 from orchestrator.status.records import Reader
-from orchestrator.status.service_history import service_changes
+from orchestrator.status.service_history import _name_changes, service_changes
 from orchestrator.status.shards import nest_shards, shard_keys, spread_pools
 from orchestrator.status.telemetry import add_telemetry
 from orchestrator.store._certificate_dates import RENEWS
@@ -112,6 +112,7 @@ def dump(
     spread = spread_pools(record.name for record in found)
     machines = [
         {**machine_json(record), "history": _history(reader, record, history), **service_changes(record, history)}
+        | _name_changes(record, history)
         for record in records
     ]
     specs = reader.all(f"{keys.specs_prefix}{POOL_KIND}/", PoolSpec)

@@ -29,6 +29,7 @@ from dataplane.wireguard.keys import read_private_key
 from fsm._numbers import DeviceGroup
 from fsm.records import AgentRecord, GatewayEgress
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
+from fsm.records._host_names import RESOLVES_NAMES
 from fsm.records.forwarding import Forward
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator._build import read_build
@@ -37,6 +38,7 @@ from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge.state import _probe_sources
 from orchestrator.agents.metrics import CountingLog
 from orchestrator.agents.node._backend_devices import BackendDevices
+from orchestrator.agents.node._backend_names import BackendNames
 from orchestrator.agents.node._egress_firewall import TenantFirewall
 from orchestrator.agents.node._egress_limits import TenantLimits
 from orchestrator.agents.node._egress_probes import PathProbes
@@ -130,17 +132,18 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     devices = _backend_devices(config, pools)
     runtime.controllers += (guard, devices)
     store = open_store(config.etcd, clock)
-    replies = runtime.controller_of(RedirectedReplies)
+    sources = [each for each in runtime.controllers if isinstance(each, RedirectedReplies | BackendNames)]
     host = HostMonitor(
         config,
         wall_ms,
         store.status,
-        more=lambda: (*guard.warnings(), *(replies.warnings if replies else ()), *devices.warnings()),
+        more=lambda: (*guard.warnings(), *(x for each in sources for x in each.warnings), *devices.warnings()),
     )
 
     def describe() -> AgentRecord:
         record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, pools.lan_address)
         record = replace(record, capabilities=(OUTBOUND_PODS, NO_EGRESS if config.egress is None else EGRESS_CHECKS))
+        record = replace(record, capabilities=(*record.capabilities, RESOLVES_NAMES))
         return replace(record, sync_certificate=certificate, certificate_ends_ms=certificate_expiry_ms(config.etcd))
 
     attach_store_session(config, store, clock, describe, runtime, host=host, pace=runtime.pace)
@@ -261,7 +264,8 @@ def _extra_controllers(
         translation_log=lambda: translation_log_config(config, network_gateways(), pools.state.base.tunnels),
     )
     drill = Drill(runtime, pools.devices, silence.block, silence.unblock)
-    ports = PortForwards(config, pools)
+    backend_names = BackendNames(config, pools)
+    ports = PortForwards(config, pools, backend_names.resolved, backend_names.forwards_of)
     replacement = ProxyReplacement(config, pools, KubeProxy(), has_ingress_program)
     filters = replacement, GatewayTunnelFilter(config, pools, lambda: ports.active, lambda: replacement.translating)
     fragmenter = Fragmenter(ProbeNamespace())
@@ -288,7 +292,8 @@ def _extra_controllers(
     routed_ports = RoutedPorts(config, pools, session_addresses, lambda: ports.active)
     outbound = OutboundSources(config, pools, routed_ports.explains)
     routed = routed_ports, outbound, GatewayPods(config, pools), ReturnRoutes(config, pools, session_addresses)
-    return (*egress, conntrack_sync, drill, ports, *filters, replies, path_controller, session_addresses, *routed)
+    forwarding = backend_names, ports, *filters
+    return (*egress, conntrack_sync, drill, *forwarding, replies, path_controller, session_addresses, *routed)
 
 
 def session_sync(config: NodeAgentConfig, certificate: str = "") -> SyncSupervisor:

@@ -32,6 +32,14 @@ ONE = [
             ("forwards", "address: 192.0.2.200", "address: value '192.0.2.200': must be an address within"),
             ("forwards", "address: 192.0.2.1, to: 127.0.0.1", "to: value '127.0.0.1': must be a unicast"),
             ("forwards", "address: 192.0.2.1, to: 'fd00::1'", "to: value 'fd00::1': must be of the same IP version"),
+            ("forwards", "address: 192.0.2.1, to: 192.168.1.300", "to: value '192.168.1.300': must be a unicast"),
+            ("forwards", "address: 192.0.2.1, to: Gateway", "to: value 'Gateway': must be a unicast"),
+            ("forwards", "address: 192.0.2.1, to: 'nas.lan:80'", "to: value 'nas.lan:80': must be a unicast"),
+            (
+                "forwards",
+                "address: 192.0.2.1, to: nas, masquerade: false",
+                "masquerade: value 'false': must be true if",
+            ),
             ("forwards", "address: 192.0.2.1, endPort: 81, toPort: 65535", "toPort: value '65535': must be equal"),
             ("forwards", "address: 192.0.2.1, udpRequest: ab", "udpRequest: value 'ab': must be left out"),
             (

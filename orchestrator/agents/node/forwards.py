@@ -15,7 +15,7 @@ from dataplane.model import TABLE_MAIN, KernelState, Route
 from dataplane.nft.forwarding import forward_rules
 from dataplane.probe.responder import ProbeNamespace
 from fsm._problems import FaultKind
-from fsm.records import PathFault
+from fsm.records import NodePool, PathFault
 from fsm.records._host_names import is_name
 from fsm.records.forwarding import Forward
 from fsm.records.return_routes import gateway_digest
@@ -36,7 +36,8 @@ _RESPONDER = ProbeNamespace().with_ipv6()
 class PortForwards(Controller):
     """Installs the pools' port forwarding rules from the gateway's saved state, so they also work without etcd.
 
-    `resolved` replaces a forward's host names by addresses. A name that it leaves has none, and gets no rule.
+    `resolved` replaces a forward's host name by its address. A name that it leaves has none, and gets no rule.
+    `forwards_of` returns the forwards to install for the pool of a given name.
     """
 
     def __init__(
@@ -44,8 +45,9 @@ class PortForwards(Controller):
         config: NodeAgentConfig,
         pools: GatewayPoolController,
         resolved: Callable[[Forward], Forward] = lambda forward: forward,
+        forwards_of: Callable[[str, NodePool], tuple[Forward, ...]] = lambda _, pool: pool.forwards,
     ) -> None:
-        self._resolved = resolved
+        self._resolved, self._forwards_of = resolved, forwards_of
         self._pools, self._runtime = pools, pools.runtime
         self._services = ServiceChecks(self._runtime.clock, _RESPONDER.name, self._publish, pools.check_context)
         self._targets = tuple(map(Target.parse, config.allowed_targets))
@@ -121,7 +123,7 @@ class PortForwards(Controller):
     async def _compute(self) -> None:
         state = self._pools.state
         pools = state.pools.items() if state.base.tunnels else ()
-        stated = {name: pool.forwards for name, pool in pools if pool.forwards or pool.next_hops}
+        stated = {name: self._forwards_of(name, pool) for name, pool in pools if pool.forwards or pool.next_hops}
         local_udp = any(each.protocol == "udp" and not each.to for rules in stated.values() for each in rules)
         bound = await asyncio.to_thread(listeners, ["udp"]) if local_udp else []
         own = {"", self._pools.lan_address, *self._pools.own_addresses()}

@@ -8,6 +8,7 @@ from dataplane.probe.lan import LanProbe
 from fsm.health.features import Requirements
 from fsm.health.service import worst_result
 from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition, SyncReport
+from fsm.records._host_names import NameAnswer
 from fsm.records.checks import PLAIN, CheckBasis
 from fsm.records.cluster import ClusterReport
 from fsm.records.replacement import ReplacementReport
@@ -78,6 +79,7 @@ class PoolReports:
         self._families: frozenset[str] = frozenset()
         self._forwards: dict[str, tuple[str, tuple[str, str], CheckBasis]] = {}
         self._failing_forwards: set[str] = set()
+        self._names: Mapping[str, tuple[NameAnswer, ...]] = {}
 
     def is_stale(self, preconditions: Iterable[Precondition]) -> bool:
         """Return whether the address families with working reply routing have changed since the last `publish`."""
@@ -118,6 +120,7 @@ class PoolReports:
         if self._pools[name].forwards or self._pools[name].next_hops:
             digest, result, of_forwards = self._forwards.get(name, ("", (Probe.UNKNOWN, ""), PLAIN))
             basis |= of_forwards
+            report = replace(report, names=self._names.get(name, ()))
             report = replace(report, forwarded=digest)
             results.append(result)
         if results:
@@ -143,6 +146,18 @@ class PoolReports:
                 self._runtime.log("forwards checked", pool=name, result=str(result), error=error or basis.overruled)
             self._forwards[name] = now
             self.republish(name)
+
+    def has_failed_lately(self, name: str) -> bool:
+        """Return whether the check of a pool's forwarded ports fails, or is unstable."""
+        is_doubtful = name in self._forwards and self._forwards[name][1][0] == Probe.DOUBTFUL
+        return is_doubtful or name in self._failing_forwards
+
+    def on_names_resolved(self, answers: Mapping[str, tuple[NameAnswer, ...]]) -> None:
+        """Publish what is known about host names. `answers` has each pool that forwards to one."""
+        before, self._names = self._names, answers
+        for name in sorted(before.keys() | answers.keys()):
+            if name in self._pools and before.get(name) != answers.get(name):
+                self.republish(name)
 
     def delete(self, name: str) -> None:
         self._reports.pop(name, None)

@@ -64,6 +64,8 @@ class NodeState:
     """The smallest MTU that the CNI plugin may see on a tunnel interface, or 0."""
     closed_ports: tuple[RoutedPort, ...] = ()
     """Ports that are no longer exposed, but which their hosts may still route through this gateway."""
+    name_addresses: Mapping[str, str] = field(default_factory=dict)
+    """The last good address of each host name in a forward, by NAME/IP_VERSION."""
 
     @property
     def device_mtu(self) -> int:

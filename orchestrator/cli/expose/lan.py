@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from fsm.records._host_names import is_name
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose._scripts import script_for
@@ -86,8 +87,14 @@ def routes(
     with user_input(), locked(locate(env, manifests), read_only=True) as folder:
         edges = folder.group(group)
         pools = folder.intent.pools_of(edges)
+        _refuse_name(host, "a route's rules")
         address = exposures.parse_address("HOST", host)
     print(script_for(env, config, address, pools, edges), end="")
+
+
+def _refuse_name(host: str, rules: str) -> None:
+    if is_name(host):
+        raise ValueError(f"HOST: {quoted(host)}: must be a fixed address, not a name, because {rules} match the source")
 
 
 def outbound_(
@@ -114,6 +121,7 @@ def outbound_(
     """
     env, target = reporting(environment(ctx)), workflow.Target(manifests, group, config)
     with user_input():
+        _refuse_name(source, "the gateways' rules for outbound traffic")
         try:
             prefix = host_prefix(typed_range(source))
         except ValueError as error:

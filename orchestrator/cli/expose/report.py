@@ -21,6 +21,7 @@ from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.outbound import _port_warnings
 from orchestrator.site.expose.progress import Outcome, State, check_text
 from orchestrator.site.expose.workflow import Planned
+from orchestrator.status._names import address_of, with_address
 from orchestrator.status.backends import uneven_spread_notes
 from orchestrator.status.exposures import outbound_sources, public_addresses
 from orchestrator.status.units import count
@@ -91,6 +92,7 @@ def _print_served(
     unchecked = forward.check == NO_CHECK and spec.health_check is None
     verb = "forwarded" if unchecked or (result.unproven and forward.protocol == "udp") else "served"
     route = _route(mapping, forward, group, result.left_out)
+    route = with_address(route, address_of(result.names, forward.to, forward.version))
     print(f"{route} is {verb} by {_carriers(result)}")
     if mapping.address and group.independent_edges:
         print(f"Only the server that receives {mapping.address} serves it; without --address, all would.")
@@ -249,6 +251,7 @@ def print_list(exposures: Sequence[Json], sources: Sequence[Json]) -> None:
         columns.insert(4, "spread")
     shown = (row | {"gateway": ",".join(sorted(set(row["shards"])))} if row.get("shards") else row for row in exposures)
     shown = (row | {"state": f"{row['state']} (optional)"} if row.get("optional") else row for row in shown)
+    shown = (row | {"target": with_address(row["target"], row.get("target_address"))} for row in shown)
     clients = _access.columns(exposures)
     cells = [
         [*(row[column] for column in columns), _kept(row), *lists, row["check"]]
@@ -292,7 +295,9 @@ def rows(pool: PoolSpec, result: Outcome, access: Access | None = None) -> Itera
     """Yield the entry of `bgplb expose list` for each port mapping of a pool."""
     for mapping in pool.port_mappings:
         forwards = list(filter(replace(mapping, address=mapping.to).overlaps, pool.forwards))
-        yield {
+        addresses = (address_of(result.names, each.to, each.version) for each in forwards)
+        named = {"target_address": ", ".join(filter(None, addresses)) or None, "names": list(result.names)}
+        yield (named if result.names else {}) | {
             "ports": mapping.label,
             "target": ", ".join(forward.target for forward in forwards) or mapping.to,
             "state": str(result.state),

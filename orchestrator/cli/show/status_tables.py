@@ -9,6 +9,7 @@ from fsm.text import name_list
 from orchestrator.cli.output import edge_texts, format_age, format_ago, print_headline, table
 from orchestrator.cli.show._servers import show_servers
 from orchestrator.cli.show.status_telemetry import UNKNOWN, show_traffic, show_tunnels
+from orchestrator.status._names import name_lines
 from orchestrator.status.document import (
     DaemonStatus,
     EdgeStatus,
@@ -99,6 +100,7 @@ def _print_pools(status: Status, now_ms: int, *, wide: bool) -> None:
         rows.append([*row, pool.get("label")] if labelled else row)
     table([*columns, "LABEL"] if labelled else columns, rows, "no pools")
     _print_lines(line for pool in status["pools"] for line in outbound_lines(pool["name"], pool.get("outbound", ())))
+    _print_lines(_capped(list(name_lines(status["pools"])), wide=wide))
 
 
 def _print_gateways(gateways: Sequence[GatewayStatus], *, wide: bool, local: bool = False) -> None:

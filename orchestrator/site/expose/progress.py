@@ -19,7 +19,15 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
 from orchestrator.status._optional import is_off
 from orchestrator.status._resets import SESSION_FAULTS
-from orchestrator.status.document import EdgeStatus, FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
+from orchestrator.status.document import (
+    EdgeStatus,
+    FaultStatus,
+    HostStatus,
+    PoolStatus,
+    PortRuleStatus,
+    Status,
+    _NameStatus,
+)
 from orchestrator.status.shards import by_shard, spread_notes
 from orchestrator.status.survival import reaches_a_gateway
 from orchestrator.status.verdict import UNCHECKED, UNPROVEN, Level, gateway_problem, verdict
@@ -66,6 +74,8 @@ class Outcome:
     """It is optional, and only its service is missing."""
     is_refused: bool = False
     """A host on its path lacks the rules of one of its options."""
+    names: tuple[_NameStatus, ...] = ()
+    """The host names among its targets, with their addresses."""
 
 
 def find_pool(status: Status, name: str) -> PoolStatus | None:
@@ -88,6 +98,7 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
     owners = tuple(each["owner"] for each in shards if each["owner"]) if "shards" in pool else ()
     notes = (*worst.notes, *spread_notes(pool))
     worst = replace(worst, is_off=is_off(pool) and not any(_is_fatal(fault) for _, fault in worst.faults))
+    worst = replace(worst, names=tuple(pool.get("names", ())))
     return replace(worst, owner=pool["owner"], standby=pool["standby"], shards=owners, notes=notes)
 
 

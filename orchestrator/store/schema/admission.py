@@ -53,6 +53,7 @@ from fsm.records._egress import (
     InnerClaim,
     PathResult,
 )
+from fsm.records._host_names import MAX_ALTERNATIVES, MAX_REPORTED_NAMES, NameAnswer
 from fsm.records._servers import ServerRecord, ServerTransition
 from fsm.records._usage import MAX_NETWORKS, MAX_USES, PortUse, UsageReport
 from fsm.records.checks import CheckBasis
@@ -444,6 +445,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "service_error": text,
         "forwarded": name,
         "service_basis": nested(CheckBasis),
+        "names": tuple_of(nested(NameAnswer), MAX_REPORTED_NAMES),
         "backends": nested(BackendReport),
     },
     BackendReport: {
@@ -454,6 +456,13 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "backup_error": text,
         "hold_down_s": number,
         "backed_off": unchecked,
+    },
+    NameAnswer: {
+        **dict.fromkeys(("name", "detail"), text),
+        "version": number,
+        "address": address,
+        "alternatives": tuple_of(address, MAX_ALTERNATIVES),
+        "problem": name,
     },
     CheckBasis: {
         "overruled": text,

@@ -1,0 +1,82 @@
+"""Compares what a pool's gateways report about the host names in its forwards.
+
+Nothing here moves a pool. A gateway without an address fails the pool's health check, which does.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from fsm.health.gateway import GatewayView
+from fsm.records import AgentRecord, Condition, EdgeGatewaySpec, NodePoolReport, PoolSpec
+from fsm.records._host_names import RESOLVES_NAMES, NameAnswer, NameKey, NameProblem, named_targets
+from fsm.text import name_list
+from fsm.types import _NAME_DISPUTED, _NAME_OUTDATED, _NAME_UNRESOLVED, _NAME_UNSUPPORTED
+
+NAME_CONDITIONS = (_NAME_UNSUPPORTED, _NAME_UNRESOLVED, _NAME_OUTDATED, _NAME_DISPUTED)
+Answers = Mapping[NameKey, Mapping[str, NameAnswer]]
+"""For each name, by gateway."""
+
+
+def current_answers(
+    spec: PoolSpec, gateways: Mapping[str, GatewayView], reports: Mapping[str, NodePoolReport]
+) -> Answers:
+    """Return the answers of the live ones of `gateways`, which are those that may hold the pool."""
+    found: dict[NameKey, dict[str, NameAnswer]] = {key: {} for key in named_targets(spec.forwards)}
+    for gateway, report in sorted(reports.items()) if found else ():
+        if gateway in gateways and gateways[gateway].heartbeat_fresh:
+            for each in (answer for answer in report.names if answer.key in found):
+                found[each.key][gateway] = each
+    return found
+
+
+def name_conditions(owner: str, answers: Answers, group: EdgeGatewaySpec | None) -> list[Condition]:
+    """Return at most one condition of each type. A DNS outage gives none: each gateway warns of that itself."""
+    if not answers:
+        return []
+    every = [(gateway, each) for by_gateway in answers.values() for gateway, each in by_gateway.items()]
+    lacking = [(gateway, each) for gateway, each in every if not each.address]
+    outdated = [(x, each) for x, each in every if each.address and each.problem not in ("", NameProblem.NO_ANSWER)]
+    found = [Condition(_NAME_UNRESOLVED, lacking[0][1].problem, _describe(lacking))] if lacking else []
+    if outdated:
+        found.append(Condition(_NAME_OUTDATED, outdated[0][1].problem, _describe(outdated)))
+    if disputes := list(_disputes(answers, owner, group)):
+        found.append(Condition(_NAME_DISPUTED, "DifferentAddresses", "; ".join(disputes)))
+    return found
+
+
+def older_gateway_conditions(spec: PoolSpec, agents: Iterable[AgentRecord | None]) -> list[Condition]:
+    """Return a condition if one of `agents` rejects the pool for its names."""
+    names = {name for name, _ in named_targets(spec.forwards)}
+    older = [each.name for each in agents if each and RESOLVES_NAMES not in each.capabilities] if names else []
+    if not older:
+        return []
+    text = f"the release on {name_list(older)} cannot resolve {name_list(names)}, so it applies no change of this pool"
+    return [Condition(_NAME_UNSUPPORTED, "OlderGateway", text)]
+
+
+def _describe(pairs: Iterable[tuple[str, NameAnswer]]) -> str:
+    gateways: dict[tuple[str, str, str], list[str]] = {}
+    for gateway, each in pairs:
+        gateways.setdefault((each.name, each.address, each.detail), []).append(gateway)
+    return "; ".join(
+        f"{name} {f'stays at {address}' if address else 'has no address'} on {name_list(members)}: {detail}"
+        for (name, address, detail), members in gateways.items()
+    )
+
+
+def _disputes(answers: Answers, owner: str, group: EdgeGatewaySpec | None) -> Iterator[str]:
+    """Gateways on different LANs are not compared: each house has its own DNS, and its own host of that name."""
+    lans = {gateway: lan.name for lan in (group.lans if group else ()) for gateway in lan.gateways}
+    for (name, _), by_gateway in answers.items():
+        known = {gateway: each for gateway, each in by_gateway.items() if each.address}
+        disputed = {
+            one
+            for one in known
+            for other in known
+            if not known[one].agrees_with(known[other])
+            if one not in lans or other not in lans or lans[one] == lans[other]
+        }
+        users: dict[str, list[str]] = {}
+        for gateway in sorted(disputed, key=lambda each: (each != owner, each)):
+            users.setdefault(known[gateway].address, []).append(gateway)
+        if users:
+            yield f"{name} is {', but '.join(f'{address} on {name_list(x)}' for address, x in users.items())}"

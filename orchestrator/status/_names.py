@@ -1,0 +1,49 @@
+"""Shows the addresses of backends' host names: in the status, beside a target, and in the history. No I/O."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from orchestrator.status.document import PoolStatus, _NameStatus
+
+if TYPE_CHECKING:  # `bgplb status` starts without loading the records
+    from fsm.health._names import Answers
+
+
+def names_status(owner: str, answers: "Answers") -> list[_NameStatus]:
+    result = []
+    for (name, version), by_gateway in answers.items():
+        gateways = {gateway: each.address or None for gateway, each in by_gateway.items()}
+        result.append(_NameStatus(name=name, ip_version=version, address=gateways.get(owner), gateways=gateways))
+    return result
+
+
+def address_of(names: Iterable[_NameStatus], host: str, version: int) -> str | None:
+    """Return the address that a pool's owner uses for `host`, if that is one of its `names` and has one."""
+    return next((each["address"] for each in names if (each["name"], each["ip_version"]) == (host, version)), None)
+
+
+def with_address(target: str, address: str | None) -> str:
+    """Return a target such as `nas.lan:443 (192.168.1.20)`."""
+    return f"{target} ({address})" if address else target
+
+
+def name_lines(pools: Iterable[PoolStatus]) -> Iterator[str]:
+    """Yield one line for each name and address in use."""
+    pairs = ((each["name"], each["address"]) for pool in pools for each in pool.get("names", ()))
+    return (f"{name} is {address}" if address else f"{name} has no address" for name, address in dict.fromkeys(pairs))
+
+
+def name_summaries(machine: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield a row of the history for each of the `name_changes` of a pool in `fsm dump`."""
+    for change in machine.get("name_changes", ()):
+        yield {
+            "at": change["at"],
+            "machine": machine["name"],
+            "what": f"{change['name']} is {change['address']}",
+            "moved": False,
+            "outage_ms": None,
+            "why": f"resolved by {change['gateway']}" + f"; it was {change['before']}" * bool(change["before"]),
+            "first_state": None,
+            "state": machine.get("state", ""),
+            "phases_ms": {},
+        }
