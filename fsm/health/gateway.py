@@ -228,7 +228,8 @@ def lan_is_lost(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> 
         return False
     record = snapshot.nodes[name].record
     own = record.lan_address if record is not None else ""
-    peers = (peer for peer in group.gateways if peer != name and _is_live_observer(peer, group, snapshot))
+    excluded = group.apart_from(name) | {name}  # another house may have hosts at the same addresses
+    peers = (peer for peer in group.gateways if peer not in excluded and _is_live_observer(peer, group, snapshot))
     observations = [reached for peer in peers if (reached := set(snapshot.node_reports[peer].lan_answering) - {own})]
     return len(observations) > 1 or any(reached & set(report.lan_missed) for reached in observations)
 

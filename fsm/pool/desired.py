@@ -247,16 +247,18 @@ def tunnel_configs(
             at_edge[edge.name].append(_tunnel(group, edge, index, gateway, gateway, ends[1].public_key, ipv6))
             at_node[gateway].append(_tunnel(group, edge, index, gateway, edge.name, ends[0].public_key, ipv6))
     configs: dict[AgentId, TunnelConfig] = {}
+    lans = tuple(lan.gateways for lan in group.lans if lan.gateways)
     for name, tunnels in at_edge.items():
-        configs[EDGE, name] = _tunnel_config(group, tunnels, accept, ())
+        configs[EDGE, name] = replace(_tunnel_config(group, tunnels, accept, ()), lans=lans if len(lans) > 1 else ())
     nodes = filter(None, (agents.get((NODE, name)) for name in sorted(group.gateways)))
     on_lan = [SyncPeer(node.name, node.lan_address, node.sync_certificate) for node in nodes if node.lan_address]
     synced = any(map(needs_conntrack_sync, pools))
     for name, tunnels in at_node.items():
-        peers = tuple(peer for peer in on_lan if peer.name != name)
+        apart, lan = group.apart_from(name), group.lan_of(name)
+        peers = tuple(peer for peer in on_lan if peer.name != name and peer.name not in apart)
         config = _tunnel_config(group, tunnels, accept, tuple(sorted(peer.address for peer in peers)))
         config = replace(config, pods=group.pods, host_backends=group.host_backends.get(name, ()))
-        configs[NODE, name] = replace(config, sync_peers=peers if synced else ())
+        configs[NODE, name] = replace(config, sync_peers=peers if synced else (), lan=lan.name if lan else "")
     return configs
 
 

@@ -2,6 +2,19 @@
 
 from dataclasses import dataclass
 
+TELLS_LAN = "tells-lan"
+"""The capability of a node agent that reports `LanEvidence`."""
+MAX_NETWORKS, MAX_ROUTERS, MAX_HEARD = 8, 4, 32
+"""Limits of one gateway's evidence."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sighting:
+    """The MAC address of a router, as a gateway last saw it on its LAN."""
+
+    gateway: str
+    router: str
+
 
 @dataclass(frozen=True, slots=True)
 class Lan:
@@ -11,6 +24,46 @@ class Lan:
     gateways: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
     """The prefixes to which its gateways are attached. Another LAN may have the same."""
+    routers: tuple[Sighting, ...] = ()
+    """They outlast the last gateway, so that its replacement is recognised."""
+
+
+@dataclass(frozen=True, slots=True)
+class LanSurvey:
+    """Asks a gateway to send its beacon to the other gateways' LAN `addresses`, and to listen for theirs."""
+
+    id: str
+    addresses: tuple[str, ...] = ()
+    all_listen: bool = False
+    """From now on, a beacon that does not arrive counts as evidence."""
+
+
+@dataclass(frozen=True, slots=True)
+class SurveyResult:
+    """A gateway's part in the survey `id`. Its beacon is a random value, which only those who receive it can know."""
+
+    id: str
+    beacon_digest: str
+    heard: tuple[str, ...] = ()
+    """The beacons that it has received."""
+    done: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class LanEvidence:
+    """What a gateway knows about its LAN; see `fsm._lans`."""
+
+    session: str
+    """Unique to the agent's process."""
+    networks: tuple[str, ...] = ()
+    """The prefixes of its LAN interface, beginning with that of its LAN address."""
+    routers: tuple[str, ...] = ()
+    """The last known MAC address of its router or, without one, of its `lan.targets`."""
+    cut_off: bool = False
+    """Its LAN interface is down, or none of those hosts answers ARP or NDP."""
+    remembered: str = ""
+    """The name that its LAN last had. It outlasts a loss of etcd, and proves nothing."""
+    survey: SurveyResult | None = None
 
 
 @dataclass(frozen=True, slots=True)

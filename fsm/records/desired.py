@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from fsm.records._egress import InnerClaim, PathProbe
+from fsm.records._lans import LanSurvey
 from fsm.records.cluster import Backend, PodTarget
 from fsm.records.forwarding import Forward, PortMapping, digest
 from fsm.records.outbound import SourceNat
@@ -81,6 +82,11 @@ class TunnelConfig:
     """The MTU above `mtu` that probes may try, and the one that they have proven; otherwise 0."""
     independent_edges: tuple[EdgeSpec, ...] = ()
     """All edges of the group, if each fails over by itself (`EdgeGatewaySpec.independent_edges`)."""
+    lan: str = ""
+    """The name of a gateway's LAN, if that is known."""
+    lan_survey: LanSurvey | None = None
+    lans: tuple[tuple[str, ...], ...] = ()
+    """On an edge, the gateways of each LAN, if there are several."""
 
     @property
     def device_mtu(self) -> int:

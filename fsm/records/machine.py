@@ -27,6 +27,7 @@ class Identity:
     lacks_egress: bool = False
     certificate_ends_ms: int = 0
     """As in its last registration."""
+    tells_lan: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from fsm.records._backends import BackendReport
 from fsm.records._egress import InnerClaim, PathResult
 from fsm.records._host_names import NameAnswer
+from fsm.records._lans import LanEvidence
 from fsm.records.checks import PLAIN, CheckBasis
 from fsm.records.cluster import ClusterReport
 from fsm.records.desired import Plan
@@ -258,6 +259,7 @@ class NodeReport:
     """As in `EdgeReport`."""
     edges: EdgeView | None = None
     """None with one edge, and from versions that do not report it."""
+    lan: LanEvidence | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,6 +77,8 @@ class EdgeGatewaySpec:
     """The LANs that the leader has learned. A gateway is on at most one."""
     lan_unknown: tuple[str, ...] = ()
     """Gateways whose agent is too old to tell. One that is neither here nor in `lans` is undecided."""
+    declared_lans: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """The manifest's LANs with their gateways. They override what the leader learns."""
 
     def as_declared(self) -> "EdgeGatewaySpec":
         """Return the spec as its manifest states it, without what the leader added, such as tunnel indices."""
@@ -92,6 +94,15 @@ class EdgeGatewaySpec:
     def independent_edges(self) -> bool:
         """Whether it has several edges that each fail over by themselves, and a dead one holds nothing up."""
         return self.decided_by == "edges" and len(self.edges) > 1
+
+    def lan_of(self, gateway: str) -> Lan | None:
+        return next((lan for lan in self.lans if gateway in lan.gateways), None)
+
+    def apart_from(self, gateway: str) -> frozenset[str]:
+        """Return the gateways that are known to be on another LAN than `gateway`."""
+        if len(self.lans) < 2 or (own := self.lan_of(gateway)) is None:
+            return frozenset()
+        return frozenset(other for lan in self.lans if lan is not own for other in lan.gateways)
 
     def edge_index(self, edge: str) -> int:
         """Return the index that determines the edge's tunnel addresses, fwmark and return routing table.

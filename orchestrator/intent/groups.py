@@ -9,7 +9,7 @@ from pydantic import ConfigDict, Field, JsonValue, model_validator
 from fsm.pool.desired import MAX_EDGES, MAX_GATEWAYS
 from fsm.ranges import TUNNEL_RANGES as TUNNEL_RANGES
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
-from orchestrator.config.sections import NAME_RULE
+from orchestrator.config.sections import NAME_RULE, NODE_NAME_RULE
 from orchestrator.intent.addresses import ROUTABLE, Entry
 from orchestrator.intent.fields import (
     ASN_RULE,
@@ -20,6 +20,7 @@ from orchestrator.intent.fields import (
     Labels,
     Manifest,
     Name,
+    NodeName,
     NodeNames,
     cel_text,
     range_of,
@@ -163,6 +164,24 @@ class Failover(Manifest):
     )
 
 
+_MAX_LANS, _MAX_DECLARED = 16, 32
+"""The API server limits the cost of the rule that compares all LANs' gateways."""
+
+
+class _Lan(Manifest):
+    """Gateways that reach the same hosts, such as those of one house."""
+
+    name: NodeName = setting(..., "Name by which pools refer to it", allowed=NODE_NAME_RULE)
+    gateways: NodeNames = setting(
+        ...,
+        "Its gateways; others join it if they are found to be next to one of them",
+        allowed=f"a list of 1 to {_MAX_DECLARED} names",
+        min_length=1,
+        max_length=_MAX_DECLARED,
+    )
+
+
+_ONE_LAN_RULE = "a gateway that is on no other LAN"
 GATEWAYS_OR_SELECTOR_RULE = "either gateways or nodeSelector, not both and not none"
 RELATIONS: JsonValue = [
     {
@@ -179,6 +198,11 @@ RELATIONS: JsonValue = [
         "rule": "self.edges.all(e, self.edges.exists_one(o, o.endpoint == e.endpoint))",
         "message": "an endpoint that is not in the list already",
         "fieldPath": ".edges",
+    },
+    {
+        "rule": "!has(self.lans) || self.lans.all(l, l.gateways.all(g, self.lans.exists_one(o, g in o.gateways)))",
+        "message": _ONE_LAN_RULE,
+        "fieldPath": ".lans",
     },
 ]
 """The cross-field checks of `EdgeGatewayManifestSpec`, in CEL."""
@@ -222,6 +246,12 @@ class EdgeGatewayManifestSpec(Manifest):
         allowed="a list of up to 8 addresses, prefixes and ranges",
         max_length=8,
     )
+    lans: Annotated[tuple[_Lan, ...], Field(strict=False), Keyed("name")] = setting(
+        (),
+        "Which gateways share a LAN, instead of what bgplb has learned about them",
+        allowed=f"a list of up to {_MAX_LANS} LANs, each with name and gateways",
+        max_length=_MAX_LANS,
+    )
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
@@ -229,6 +259,13 @@ class EdgeGatewayManifestSpec(Manifest):
         errors += _duplicate_errors("edges", [edge.name for edge in self.edges], ".name", "a name")
         errors += _duplicate_errors("edges", [edge.endpoint for edge in self.edges], ".endpoint", "an endpoint")
         errors += _duplicate_errors("gateways", self.gateways or (), "", "a name")
+        errors += _duplicate_errors("lans", [lan.name for lan in self.lans], ".name", "a name")
+        for index, lan in enumerate(self.lans):
+            errors += _duplicate_errors(f"lans.{index}.gateways", lan.gateways, "", "a name")
+            earlier = {name for other in self.lans[:index] for name in other.gateways}
+            errors += [
+                (f"lans.{index}.gateways.{n}", _ONE_LAN_RULE) for n, x in enumerate(lan.gateways) if x in earlier
+            ]
         if (self.gateways is None) == (self.node_selector is None):
             errors.append(("gateways", GATEWAYS_OR_SELECTOR_RULE))
         for index, edge in enumerate(self.edges):

@@ -123,6 +123,7 @@ class EdgeGateway(Manifest):
             drain_linger_ms=failover.drain_linger_milliseconds,
             standbys=spec.standbys,
             session_ranges=spec.session_address_ranges,
+            declared_lans={lan.name: lan.gateways for lan in spec.lans},
         )
 
 

@@ -15,6 +15,7 @@ from fsm.shards import machine_name, pool_name
 from orchestrator.leader import deleted_pools, egress
 from orchestrator.leader._address_lists import ListDistributor
 from orchestrator.leader._claims import expire_claims, release_claim
+from orchestrator.leader._lans import with_lans
 from orchestrator.leader.backoff import Backoff
 from orchestrator.leader.epochs import last_epoch
 from orchestrator.leader.intent import (
@@ -90,6 +91,7 @@ class Housekeeping:
             # It would look deleted, and its tunnels or prefixes would be removed. Its manifest may still repair it.
             drills = (Write(key, None) for key in self._cache.drills)
             return [Batch((write,)) for write in (*intended, *status, *drills)]
+        intended, surveys = with_lans(self._cache, intended, wall_ms)
         restored = {write.key for write in intended}
         gone = [deletion for deletion in finished_deletions(self._cache) if deletion.key not in restored]
         writes: list[Write] = [*intended, *identity_writes(self._cache), *gone, *departed_agent_writes(self._cache)]
@@ -101,7 +103,8 @@ class Housekeeping:
         for group in self._cache.groups().values():  # one that is being deleted, too: its pools may not be gone yet
             mtu = path_mtu(group, reports, self._cache.route_mtu(group))
             for agent, config in self._tunnel_configs()[group.name].items():
-                desired[DesiredKey(*agent, "group", group.name)] = replace(config, path_mtu=mtu)
+                survey = surveys.get((group.name, agent))
+                desired[DesiredKey(*agent, "group", group.name)] = replace(config, path_mtu=mtu, lan_survey=survey)
         # A removed agent gets an empty configuration: a missing key removes no tunnel, and the agent may be offline.
         members = {(key.role, key.agent) for key in desired}
         desired |= {key: TunnelConfig() for key in stored if (key.role, key.agent) not in members}

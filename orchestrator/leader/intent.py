@@ -24,6 +24,7 @@ from fsm.records import (
 )
 from fsm.records._address_lists import Lists
 from fsm.records._egress import NO_EGRESS
+from fsm.records._lans import TELLS_LAN
 from fsm.shards import SHARDS_CAPABILITY, shard_index
 from fsm.text import name_list, printable
 from fsm.types import PoolState
@@ -243,6 +244,8 @@ class IntentReconciler:
             ipv6 = group.name in self._ipv6_groups.of(desired).values()
             ipv6 = ipv6 or bool(before and before.ipv6 and not _can_drop_ipv6(group, cache))
             spec = replace(group, gateways=gateways, leaving=leaving, slots=slots, edge_numbers=indices, ipv6=ipv6)
+            if before is not None:
+                spec = replace(spec, lans=before.lans, lan_unknown=before.lan_unknown)
             if spec != before:
                 writes.append(Write(SpecKey(EDGE_GATEWAY_KIND, group.name), spec))
         suspects = {*self._differing(cache), *exceptions}
@@ -397,6 +400,7 @@ def identity_writes(cache: StoreCache) -> tuple[Write, ...]:
         identity = Identity(role, name, agent.public_key, agent.lan_address, sync_certificate=agent.sync_certificate)
         identity = replace(identity, supports_shards=SHARDS_CAPABILITY in agent.capabilities)
         identity = replace(identity, lacks_egress=NO_EGRESS in agent.capabilities)
+        identity = replace(identity, tells_lan=TELLS_LAN in agent.capabilities)
         identity = replace(identity, certificate_ends_ms=agent.certificate_ends_ms)
         if agent.public_key and before.get((role, name)) != identity:
             writes.append(Write(SpecKey(IDENTITY_KIND, f"{role}.{name}"), identity))

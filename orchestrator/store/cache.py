@@ -368,7 +368,7 @@ class StoreCache:
                     del self._desired[machine]
                 return touched
             case ReportKey(role, agent):
-                same = _path_mtus(value) == _path_mtus(self.reports.get((role, agent)))
+                same = _config_inputs(value) == _config_inputs(self.reports.get((role, agent)))
                 return _put(self.reports, (role, agent), value, {Job.HEALTH} if same else {Job.HEALTH, Job.CONFIG})
             case ObservedKey(agent=agent, type="egress"):
                 self._paths_outdated = True
@@ -649,8 +649,11 @@ def _significant_fields(agent: object | None) -> tuple[object, ...] | None:
     return agent.public_key, agent.lan_address, agent.incarnation, capabilities
 
 
-def _path_mtus(report: object | None) -> Mapping[str, int]:
-    return report.path_mtus if isinstance(report, EdgeReport) else {}
+def _config_inputs(report: object | None) -> object:
+    """Return the part of an agent's report on which specs or tunnel configs depend."""
+    if isinstance(report, EdgeReport):
+        return report.path_mtus or None
+    return report.lan if isinstance(report, NodeReport) else None
 
 
 def _put(into: dict, key: object, value: object | None, touched: WorkItems) -> WorkItems:  # type: ignore[type-arg]

@@ -17,6 +17,7 @@ from dataplane.nft import silence
 from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft._limits import ConnectionLimits
 from dataplane.nft.counters import PrefixCounters, gateway_counts
+from dataplane.probe._beacons import Beacons
 from dataplane.probe._encapsulated import EncapsulatedPings
 from dataplane.probe._tenant import StandInTenant
 from dataplane.probe.bpf_hooks import has_ingress_program
@@ -25,11 +26,13 @@ from dataplane.probe.lan import LanProbe
 from dataplane.probe.pods import PodProbe
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink._link_addresses import LinkAddresses
+from dataplane.rtnetlink._surroundings import LanSurroundings
 from dataplane.wireguard.keys import read_private_key
 from fsm._numbers import DeviceGroup
 from fsm.records import AgentRecord, GatewayEgress
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
 from fsm.records._host_names import RESOLVES_NAMES
+from fsm.records._lans import TELLS_LAN
 from fsm.records.forwarding import Forward
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator._build import read_build
@@ -44,6 +47,7 @@ from orchestrator.agents.node._egress_limits import TenantLimits
 from orchestrator.agents.node._egress_probes import PathProbes
 from orchestrator.agents.node._egress_removal import RemovedEgress
 from orchestrator.agents.node._egress_spot_checks import SpotChecks
+from orchestrator.agents.node._lan_witness import LanWitness
 from orchestrator.agents.node._redirected_replies import RedirectedReplies
 from orchestrator.agents.node._routed_ports import RoutedPorts
 from orchestrator.agents.node.cluster import ClusterChecks
@@ -128,6 +132,7 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
             clock, pools.tunnels, pools.report, runtime.pace, lambda: pools.reports.down_services(pools.state.pools)
         ),
     )
+    runtime.controllers += (LanWitness(config.lan, pools, LanSurroundings(), Beacons, new_id()),)
     guard = _client_guard(config, pools)
     devices = _backend_devices(config, pools)
     runtime.controllers += (guard, devices)
@@ -143,7 +148,7 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     def describe() -> AgentRecord:
         record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, pools.lan_address)
         record = replace(record, capabilities=(OUTBOUND_PODS, NO_EGRESS if config.egress is None else EGRESS_CHECKS))
-        record = replace(record, capabilities=(*record.capabilities, RESOLVES_NAMES))
+        record = replace(record, capabilities=(*record.capabilities, RESOLVES_NAMES, TELLS_LAN))
         return replace(record, sync_certificate=certificate, certificate_ends_ms=certificate_expiry_ms(config.etcd))
 
     attach_store_session(config, store, clock, describe, runtime, host=host, pace=runtime.pace)

@@ -262,6 +262,7 @@ class GatewayHost(AgentHost):
     def boot(self) -> None:
         super().boot()
         self.lan: SimLanProbe | None = None
+        self.beacons: Any = None
         self.forwards = True
         """Whether packets pass behind the tunnel."""
         self.failing_services: set[str] = set()

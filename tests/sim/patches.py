@@ -28,7 +28,7 @@ from orchestrator.wiring import agents, edge_agent, node_agent, orchestrator, re
 from tests.agents.fakes import key_of
 from tests.agents.node_world import FakeResponder
 from tests.contract.kernel import fakes as kernel
-from tests.sim import inputs, translations, uplinks
+from tests.sim import inputs, lans, translations, uplinks
 from tests.sim.etcd import SimStore
 from tests.sim.virtual_time import CURRENT, VirtualClock, current_host
 
@@ -141,6 +141,9 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "Bird"): lambda _client: current_host().bird,
     (agents, "RemovalMonitor"): inputs.SimRemovalMonitor,
     (agents, "LanProbe"): inputs.make_lan_probe,
+    (agents, "LanSurroundings"): lans.SimSurroundings,
+    (agents, "Beacons"): lans.SimBeacons,
+    (node_agent, "new_id"): lambda: f"id-{current_host().name}-{current_host().starts}-{current_host().loop.now}",
     (agents, "ConntrackSyncController"): lambda *_parts, **_options: (
         Controller()
     ),  # the simulated kernels have no conntrack

@@ -29,6 +29,10 @@ class SimNetwork:
         """Pairs of machines: nothing passes from the first to the second."""
         self.lan_cut: set[str] = set()
         """Gateways that are off the cluster's LAN."""
+        self.house_of: dict[str, str] = {}
+        """The house of each gateway that is not in the first one. All houses have the same address range."""
+        self.router_macs: dict[str, str] = {}
+        """By house, for a router that has been replaced; the first house is ""."""
         self._up: dict[tuple[str, str], str] = {}
         """Sessions that are up: edge and gateway to the edge's device."""
         self._pending_sessions: dict[tuple[str, str], Call] = {}
@@ -84,11 +88,14 @@ class SimNetwork:
         """Addresses that answer a gateway on the cluster's LAN."""
         if not host.powered or host.name in self.lan_cut:
             return set()
-        return {self.lan_router} | {
-            other.lan_address
-            for other in self.gateways.values()
-            if other is not host and other.powered and other.name not in self.lan_cut
-        }
+        return {self.lan_router} | {other.lan_address for other in self.neighbours(host)}
+
+    def neighbours(self, host: "GatewayHost") -> list["GatewayHost"]:
+        """The other gateways that a gateway's packets reach on its LAN."""
+        house = self.house_of.get(host.name, "")
+        plugged_in = [each for each in self.gateways.values() if each.powered and each.name not in self.lan_cut]
+        together = [each for each in plugged_in if self.house_of.get(each.name, "") == house]
+        return [each for each in together if each is not host] if host in together else []
 
     # ---- sessions and routes -----------------------------------------------------------------------------------------
 

@@ -478,6 +478,44 @@ spec:
                       && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                       >= 16 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                       >= 32 && cidr(self).prefixLength() <= 128))))'
+              lans:
+                description: 'Which gateways share a LAN, instead of what bgplb has learned about them. Allowed: a list of
+                  up to 16 LANs, each with name and gateways.'
+                type: array
+                maxItems: 16
+                x-kubernetes-list-map-keys:
+                - name
+                x-kubernetes-list-type: map
+                items:
+                  description: Gateways that reach the same hosts, such as those of one house.
+                  type: object
+                  properties:
+                    name:
+                      description: 'Name by which pools refer to it. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'',
+                        joined by dots, 63 characters at most.'
+                      type: string
+                      maxLength: 63
+                      x-kubernetes-validations:
+                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                        rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+                    gateways:
+                      description: 'Its gateways; others join it if they are found to be next to one of them. Allowed: a list
+                        of 1 to 32 names.'
+                      type: array
+                      maxItems: 32
+                      x-kubernetes-list-type: set
+                      items:
+                        type: string
+                        maxLength: 63
+                        x-kubernetes-validations:
+                        - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                          rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+                      x-kubernetes-validations:
+                      - rule: size(self) >= 1
+                        message: a list of 1 to 32 names
+                  required:
+                  - name
+                  - gateways
             required:
             - edges
             - gatewayASN
@@ -491,6 +529,9 @@ spec:
             - fieldPath: .edges
               message: an endpoint that is not in the list already
               rule: self.edges.all(e, self.edges.exists_one(o, o.endpoint == e.endpoint))
+            - fieldPath: .lans
+              message: a gateway that is on no other LAN
+              rule: '!has(self.lans) || self.lans.all(l, l.gateways.all(g, self.lans.exists_one(o, g in o.gateways)))'
           status:
             description: Observed state of the edges and gateways.
             type: object

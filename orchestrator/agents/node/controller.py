@@ -133,7 +133,7 @@ class GatewayPoolController(Controller):
 
     def _validated(self, received: TunnelConfig, before: TunnelConfig) -> TunnelConfig:
         """Return the `received` tunnel config minus invalid entries and tunnels for which no fwmark is left."""
-        received = replace(received, pods=None)  # a change of pods must cause no write to disk and no reconcile pass
+        received = replace(received, pods=None, lan_survey=None)  # these must cause no write to disk and no pass
         valid = self.runtime.validate_tunnel_config(received, before, partial(node_state.device_name, self._config))
         tunnel_config, self._marks_error = node_state.limit_to_marks(self._config, valid)
         return tunnel_config

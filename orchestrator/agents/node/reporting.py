@@ -9,6 +9,7 @@ from fsm.health.features import Requirements
 from fsm.health.service import worst_result
 from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition, SyncReport
 from fsm.records._host_names import NameAnswer
+from fsm.records._lans import LanEvidence
 from fsm.records.checks import PLAIN, CheckBasis
 from fsm.records.cluster import ClusterReport
 from fsm.records.replacement import ReplacementReport
@@ -60,6 +61,7 @@ def node_report(
         cluster=next((each for each in sections if isinstance(each, ClusterReport)), None),
         replacement=next((each for each in sections if isinstance(each, ReplacementReport)), None),
         edges=next((each for each in sections if isinstance(each, EdgeView)), None),
+        lan=next((each for each in sections if isinstance(each, LanEvidence)), None),
         silent_edges=tuple(sorted(silent_edges)),
         handshakes_ms={edge: int(at_s * 1000) for edge, at_s in handshakes_s.items() if at_s},
     )

@@ -33,6 +33,7 @@ from fsm.records import (
     Precondition,
     Request,
     SyncReport,
+    _lans,
 )
 from fsm.records._backends import BackendReport
 from fsm.records._clients import (
@@ -54,6 +55,7 @@ from fsm.records._egress import (
     PathResult,
 )
 from fsm.records._host_names import MAX_ALTERNATIVES, MAX_REPORTED_NAMES, NameAnswer
+from fsm.records._lans import LanEvidence, SurveyResult
 from fsm.records._servers import ServerRecord, ServerTransition
 from fsm.records._usage import MAX_NETWORKS, MAX_USES, PortUse, UsageReport
 from fsm.records.checks import CheckBasis
@@ -397,9 +399,18 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "replacement": nested(ReplacementReport),
         "handshakes_ms": mapping_of(timestamp, 64),
         "edges": nested(EdgeView),
+        "lan": nested(LanEvidence),
         "silent_edges": tuple_of(name, 64),
         "faults": tuple_of(nested(PathFault), 16),
     },
+    LanEvidence: {
+        **dict.fromkeys(("session", "remembered"), name),
+        "networks": tuple_of(prefix, _lans.MAX_NETWORKS),
+        "routers": tuple_of(name, _lans.MAX_ROUTERS),
+        "cut_off": unchecked,
+        "survey": nested(SurveyResult),
+    },
+    SurveyResult: {"id": name, "beacon_digest": name, "heard": tuple_of(name, _lans.MAX_HEARD), "done": unchecked},
     EdgeView: {"reached": tuple_of(name, 64), "lost": tuple_of(name, 64), "down_services": tuple_of(name, 64)},
     ClusterReport: {
         "kube_proxy": unchecked,
