@@ -107,6 +107,7 @@ class NotReady(StrEnum):
     FLAPPING = "Flapping"
     HEALTH_CHECK = "HealthCheckNotPassing"
     NOT_FORWARDING = "NotForwarding"
+    NOT_ALLOWED = "NotAllowed"
 
 
 class Impairment(StrEnum):
@@ -238,6 +239,8 @@ NOT_MAPPED = "PortsNotMapped"
 """A reason of PathBlocked: an edge does not confirm the pool's port mappings or proxy entries."""
 _FILTERS_PENDING = "FiltersPending"
 """The condition that an edge forwards the pool's ports, but without their new lists and limits."""
+ON_BACKUP, WRONG_LAN = "OnBackup", "WrongLan"
+"""The conditions that a pool uses a backup gateway, and that its owner is on another LAN than it may use."""
 UNSERVED_CONDITIONS = frozenset(code for code, problem in CONDITIONS.items() if problem.blocks)
 """Conditions that mean an outage, whatever the pool's state."""
 SERVER_DOWN, RESTORED, NOT_OBSERVED = "ServerDown", "Restored", "NotObserved"

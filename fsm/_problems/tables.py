@@ -6,6 +6,7 @@ from fsm._problems.model import UNLISTED, Layer, Level, Part, Problem
 
 PROBE_FIX = "that gateway must forward ICMP and TCP 443 from its tunnels to bgplb-p0: see docs/firewall.md"
 _OR_REMOVE = "if it is gone for good: bgplb gateway remove {host}"
+_SAY_WHERE = "say where it belongs: bgplb expose PORTS --lan GATEWAY, or --via GATEWAYS; see docs/homes.md"
 LAYER_FIXES = {
     Layer.CONFIGURATION: "correct what the message names; on a host that it names, 'bgplb doctor' says more",
     Layer.ETCD: "on that host: systemctl status bgplb-etcd; without that unit: systemctl status etcd",
@@ -275,6 +276,35 @@ CONDITIONS = {
         "remove that obstacle, or: bgplb gateway undrain GATEWAY --reason TEXT",
         brief="{pool} cannot leave its drained gateway",
     ),
+    "OnBackup": Problem(
+        "The pool is on a backup gateway, although it prefers another.",
+        "repair or undrain the preferred gateway; to return at once: bgplb pool move POOL --reason TEXT",
+        brief="{pool} is on a backup gateway",
+        causes=_STANDBYS,
+    ),
+    "NoGatewayAllowed": Problem(
+        "The pool's `gateways` or LAN leave it no gateway, or it is unclear which LAN is meant.",
+        _SAY_WHERE,
+        layer=Layer.CONFIGURATION,
+        brief="no gateway may hold {pool}",
+        breaks=(Part.SERVICE, Part.STANDBY),
+    ),
+    "GatewayNotAllowed": Problem(
+        "The owner may no longer hold the pool, and no gateway that may is ready.",
+        "repair the gateways that it may use, or " + _SAY_WHERE,
+        causes=_STANDBYS,
+        transient=True,
+    ),
+    "WrongLan": _blocking(
+        "The same, but the owner is on another LAN, so it does not forward.",
+        "repair the gateways that it may use, or " + _SAY_WHERE,
+        causes=_STANDBYS,
+    ),
+    "OnOtherLan": Problem(
+        "The pool has moved to a standby on another LAN, which it had before an upgrade.",
+        _SAY_WHERE,
+        brief="{pool} has left its LAN",
+    ),
     "Damped": _consequence("Flap damping delays the pool's next move.", "'bgplb history' shows why it moved"),
     "Makeshift": _consequence("The owner took over as a last resort, although it is not ready.", causes=OWNER),
     "Suspect": _consequence("Traffic flows through the owner, but its agent sends no heartbeats.", causes=OWNER),
@@ -289,7 +319,9 @@ CONDITIONS = {
     "IntentMissing": Problem("The pool's manifest is missing."),
     "AgentError": Problem("An agent cannot apply the pool."),
     "ManualFailover": _note("The pool moves only on request, on a drain, or when its gateway shuts down."),
-    "SingleGateway": _note("The pool's group has one gateway."),
+    "SingleGateway": _note("Only one gateway may hold the pool."),
+    "StandbyOnOtherLan": _note("The pool keeps a standby on another LAN, which it had before an upgrade."),
+    "UnknownGateway": _note("The pool's `gateways` name one that its EdgeGateway does not have."),
     "ServiceAbsent": _note("The pool's service was not set up on some gateways."),
     "ServiceUnproven": _note("No check can prove that the service works, as with a silent UDP port."),
     "CheckBackedOff": _note("The check runs less often, to spare a rate limit (docs/health.md#rate-limits)."),
@@ -311,6 +343,7 @@ NOT_READY = {
     "ShuttingDown": Problem("Its agent is stopping."),
     "Flapping": Problem("It has failed repeatedly."),
     "HealthCheckNotPassing": Problem("A pool's health check does not pass on it."),
+    "NotAllowed": Problem("A pool's `gateways` or LAN exclude it."),
     "NotForwarding": Problem("A fault on it blocks a pool's traffic."),
 }
 """Why a gateway cannot take a pool, by `NotReady`."""

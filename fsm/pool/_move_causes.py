@@ -69,6 +69,13 @@ def _removal_move(pool: Pool) -> Event | None:
     return pool.leave("gateway removed", pool.evacuation_target())
 
 
+def _exclusion_move(pool: Pool) -> Event | None:
+    """The pool's `gateways` or its LAN no longer include the owner."""
+    if pool.record.owner not in pool.view.placement.excluded:
+        return None
+    return pool.leave("the pool may no longer use this gateway", pool.evacuation_target())
+
+
 def _evacuation(pool: Pool) -> Event | None:
     """The owner shuts down, or it is drained and no Local Service would lose its endpoints."""
     if (owner := pool.owner) is None or not (owner.leaving or owner.drained):
@@ -129,6 +136,21 @@ def _partial_path_move(pool: Pool) -> Event | None:
     return pool.leave(f"the path from {', '.join(pool.owner.failing_at)} to the owner fails", target)
 
 
+def _failback_move(pool: Pool) -> Event | None:
+    """The owner is a backup, and a gateway that the pool prefers has worked for its hold-down time.
+
+    The pool must also have been on the backup for `failbackDelaySeconds`, which matters after `pool move`.
+    """
+    record, view = pool.record, pool.view
+    if view.group is None or not (tier := view.placement.tier(record.owner)):
+        return None
+    if record.moves_s and view.now_s - record.moves_s[-1] < view.group.failback_delay_s:
+        return None
+    due = {name for name, each in view.failback.items() if each.is_due and view.placement.tier(name) < tier}
+    target = next((name for name in pool.equal_standbys() if name in due), None) if due else None
+    return Event(PoolEvent.MOVE_WANTED, f"failback from the backup {record.owner}", target) if target else None
+
+
 def _preempt_move(pool: Pool) -> Event | None:
     """With `preempt`, the standby is the preferred gateway and has been ready for the preemption delay.
 
@@ -138,6 +160,8 @@ def _preempt_move(pool: Pool) -> Event | None:
     target = selection.preferred_gateway(pool.record, view)
     if view.group is None or target is None or target == pool.record.owner or target != pool.standby:
         return None
+    if view.placement.tier(target) < view.placement.tier(pool.record.owner):
+        return None  # a failback, which has its own hold-down
     if target not in view.ready_since_s or view.now_s - view.ready_since_s[target] < view.group.preempt_delay_s:
         return None
     return Event(PoolEvent.MOVE_WANTED, "preempt", target)
@@ -148,7 +172,8 @@ def _rebalance_move(pool: Pool) -> Event | None:
     record, view = pool.record, pool.view
     if not view.siblings or not balance.is_next_to_move(record, view.siblings):
         return None
-    target = max(pool.equal_standbys(), key=lambda name: balance.load_gain(record, view.siblings, name), default=None)
+    peers = (name for name in pool.equal_standbys() if view.placement.tier(name) == view.placement.tier(record.owner))
+    target = max(peers, key=lambda name: balance.load_gain(record, view.siblings, name), default=None)
     if target is None or balance.load_gain(record, view.siblings, target) <= 0:
         return None
     if view.now_s - view.ready_since_s.get(target, view.now_s) < balance.REBALANCE_AFTER_S:
@@ -159,17 +184,25 @@ def _rebalance_move(pool: Pool) -> Event | None:
 def _affinity_move(pool: Pool) -> Event | None:
     """The backend's other pools are on a gateway that serves this one as well.
 
-    It follows an operator's move at once. Otherwise that gateway must have stayed ready, and flap damping applies.
+    It follows an operator's move at once. Otherwise that gateway must have stayed ready and be no backup of this pool,
+    and flap damping applies.
     """
     record, view = pool.record, pool.view
     if (affinity := view.affinity) is None or affinity.gateway == record.owner or pool.owner is None:
         return None
     requested = record.owner == affinity.requested_from and move_epoch(record) < affinity.requested_epoch
     may_return = record.placement_key and record.move_reason != MoveReason.REQUESTED_ALONE
+    may_return = may_return and _keeps_the_order(pool, affinity.gateway or "")
     due = requested or (may_return and view.affinity_ready_s >= REJOIN_AFTER_S and not damped(pool))
     if not due or affinity.gateway not in pool.equal_standbys():
         return None
     return Event(PoolEvent.MOVE_WANTED, f"following {affinity.anchor}, which has the same backend", affinity.gateway)
+
+
+def _keeps_the_order(pool: Pool, target: str) -> bool:
+    """Whether a move to `target` neither ends on a backup nor cuts a failback's hold-down short."""
+    tier, own = pool.view.placement.tier(target), pool.view.placement.tier(pool.record.owner)
+    return tier == own or (tier < own and target in pool.view.failback and pool.view.failback[target].is_due)
 
 
 def _follow_edges_move(pool: Pool) -> Event | None:
@@ -252,6 +285,7 @@ class Cause(NamedTuple):
 
 CAUSES = (
     Cause(MoveReason.GATEWAY_REMOVED, _removal_move),
+    Cause(MoveReason.NOT_ALLOWED, _exclusion_move),
     Cause(MoveReason.EVACUATION, _evacuation),
     Cause(MoveReason.ENDPOINTS, _endpoints_move, (manual, unproven, endpoints_damped)),
     Cause(MoveReason.SESSION_DOWN, _session_move, (manual, unproven, damped, only_local)),
@@ -259,6 +293,7 @@ CAUSES = (
     Cause(MoveReason.LAST_RESORT, _last_resort_move, (manual, unproven, damped, only_local)),
     Cause(MoveReason.SUSPECT, _suspect_move, (manual, unproven, damped, only_local)),
     Cause(MoveReason.PARTIAL_PATH, _partial_path_move, (manual, unproven, damped, fewer_endpoints)),
+    Cause(MoveReason.FAILBACK, _failback_move, (manual, unproven, damped)),
     Cause(MoveReason.PREEMPTION, _preempt_move, (manual, unproven, damped, fewer_endpoints)),
     Cause(MoveReason.BALANCE, _rebalance_move, (manual, unproven, damped, fewer_endpoints, kept_by_affinity)),
     Cause(MoveReason.AFFINITY, _affinity_move, (manual, kept_by_preemption)),

@@ -9,10 +9,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from fsm.pool._homes import home_of, lan_of
 from fsm.pool.balance import arrival, crowding
 from fsm.pool.events import MoveReason
-from fsm.records import PoolRecord, PoolSpec
-from fsm.shards import shard_index, shard_names
+from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
+from fsm.shards import pool_name, shard_index, shard_names
 from fsm.types import PoolState
 
 REJOIN_AFTER_S = 30.0
@@ -67,6 +68,23 @@ def pools_by_backend(specs: Iterable[PoolSpec]) -> dict[BackendId, list[PoolSpec
     return pools
 
 
+def on_same_lan(
+    spec: PoolSpec, pools: Iterable[PoolSpec], group: EdgeGatewaySpec | None, records: Mapping[str, PoolRecord]
+) -> list[PoolSpec]:
+    """Return those of a backend's `pools` that mean the same host as `spec`: another LAN's may have its address."""
+    if group is None or len(group.lans) < 2 or not spec.forwards[0].to:
+        return list(pools)
+    lan = backend_lan(spec, group, records)
+    return [each for each in pools if backend_lan(each, group, records) == lan]
+
+
+def backend_lan(spec: PoolSpec, group: EdgeGatewaySpec, records: Mapping[str, PoolRecord]) -> str:
+    """Return the name of the LAN on which the pool's backend is, or "" if that is not known."""
+    if spec.gateways:
+        return lan.name if (lan := lan_of(group, spec.gateways[0])) else ""
+    return home_of(spec, group, records.get(pool_name(spec.name))).lan
+
+
 class _Precedence(NamedTuple):
     """Sorts a backend's pools. The lowest becomes the anchor."""
 
@@ -76,7 +94,7 @@ class _Precedence(NamedTuple):
     pinned: bool
     """It is held or manual, so it may be left on a failed gateway."""
     seniority: tuple[int, ...]
-    """An operator's latest move comes first, then the most complete and even pool, then the earliest arrival."""
+    """First the latest move of an operator or of a pool with `gateways`, then the most even pool, then the oldest."""
     name: str
 
 
@@ -85,6 +103,7 @@ def affinity_of(pools: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) ->
 
     The anchor is the pool that an operator moved last, or else the one that has been in place longest. So a pool that
     leaves because of its own health check takes no other along, and one that could not fail over calls none back.
+    A pool that names its gateways cannot follow everywhere, so the others follow it.
 
     Shards follow the most even of their pools. With anchors in different pools, they could undo each other's balance.
     """
@@ -95,7 +114,7 @@ def affinity_of(pools: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) ->
         pinned, epoch = spec.manual or record.state == PoolState.HELD, move_epoch(record)
         retargeted = bool(record.placement_key) and record.placement_host != spec.forwards[0].to
         seniority: tuple[int, ...] = (epoch,)
-        if _was_requested(record):
+        if _was_requested(record) or (spec.gateways and spec.spread == 1):
             seniority = (-epoch,)
         elif shards := _placed_shards(spec, records):
             seniority = (spec.spread - len(shards), crowding(shards), *max(map(arrival, shards)))

@@ -14,6 +14,8 @@ from fsm.health.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, owner_is_down
 from fsm.health.service import service_conditions
 from fsm.health.service_probe import _latest_results, probe_results, unreachable_conditions
 from fsm.pool._move_causes import is_damped
+from fsm.pool._placement import ANYWHERE
+from fsm.pool._placement_conditions import placement_conditions
 from fsm.pool.affinity import with_placement
 from fsm.pool.edge_epochs import incarnation_of, kept_state
 from fsm.pool.evaluate import hold_requested
@@ -22,6 +24,7 @@ from fsm.pool.selection import best_reachable, candidates, is_automatic
 from fsm.pool.split import detours, split_conditions
 from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, may_split, still_announcing
 from fsm.records import Condition, EdgePoolReport, EdgeView, PoolRecord, PoolSpec
+from fsm.shards import pool_name
 from fsm.text import printable
 from fsm.types import MANUAL, SINGLE_GATEWAY, STABLE, Health, Heartbeat, PoolState
 
@@ -36,6 +39,8 @@ def update_status(record: PoolRecord, view: PoolView) -> PoolRecord:
     if record.makeshift and _last_resort_ended(record, view):
         record = replace(record, makeshift="")
     record = with_placement(record, view.spec, view.affinity)
+    if record.home != view.placement.home:
+        record = record.updated(home=view.placement.home)
     if view.spec is not None and view.group is not None:
         record = record_redundancy(record, view.spec, view.group, view.gateways)
     edges, active = _edge_views(record, view), pool_conditions(record, view)
@@ -60,6 +65,8 @@ def pool_conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]
     """Return the status conditions that currently apply to the pool, in a fixed order."""
     absent = absent_on(record, view.spec, view.gateways) if view.spec is not None else ()
     conditions = _standby_conditions(record, view, absent)
+    if view.placement is not ANYWHERE:
+        conditions += placement_conditions(record, view, absent)
     owner = view.gateways.get(record.owner or "")
     if owner is not None and view.spec is not None:
         conditions += _traffic_conditions(record, view, view.spec, owner, absent)
@@ -219,7 +226,8 @@ def _standby_conditions(record: PoolRecord, view: PoolView, absent: Sequence[str
         and view.group is not None
         and not (required and lost_node(record, view.group))
     ):
-        text = f"{record.owner} is the only gateway, so there is no standby"
+        limit = f" that may hold {pool_name(record.name)}" if view.placement.excluded else ""
+        text = f"{record.owner} is the only gateway{limit}, so there is no standby"
         return [] if absent else [Condition(SINGLE_GATEWAY, "NoOtherGateway", text)]
     if len(ready) >= required:
         return []

@@ -123,7 +123,9 @@ def reachable_gateways(
 
 
 def _ranked(record: PoolRecord, view: PoolView, gateways: Iterable[str]) -> tuple[str, ...]:
-    """Order equally healthy gateways: by the pool's Local Services, other shards, backend, then its placement."""
+    """Order the allowed among equally healthy gateways: by Local Services, tier, other shards, backend, then a hash."""
+    if excluded := view.placement.excluded:
+        gateways = (name for name in gateways if name not in excluded)
     ranked = rank(view.affinity.placement_key if view.affinity else record.name, gateways)
     if view.affinity is not None:
         used = [name for name in view.affinity.gateways if name in ranked]
@@ -131,6 +133,8 @@ def _ranked(record: PoolRecord, view: PoolView, gateways: Iterable[str]) -> tupl
     joins_backend = record.owner is None and view.affinity is not None and view.affinity.gateway in ranked
     if view.siblings and not joins_backend:
         ranked = least_loaded_first(record, view.siblings, ranked)
+    if view.placement.tiers:
+        ranked = tuple(sorted(ranked, key=view.placement.tier))
     return sort_by_endpoints(view.spec, ranked)
 
 
@@ -138,7 +142,8 @@ def preferred_gateway(record: PoolRecord, view: PoolView) -> str | None:
     """Return the gateway to which the pool returns by itself, if preemption is on."""
     if view.group is None or not view.group.preempt or view.siblings:
         return None
-    return next(iter(rank(record.placement_key or record.name, view.group.gateways)), None)
+    allowed = (name for name in view.group.gateways if name not in view.placement.excluded)
+    return min(rank(record.placement_key or record.name, allowed), key=view.placement.tier, default=None)
 
 
 def _endpoints_first(view: PoolView, gateways: Iterable[str]) -> tuple[str, ...]:

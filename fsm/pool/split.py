@@ -27,9 +27,12 @@ def reserve_targets(record: PoolRecord, view: PoolView, targets: tuple[str, ...]
     """
     if view.group is None or not view.group.independent_edges or not may_split(view) or record.owner is None:
         return ()
-    others = sorted(name for name, gateway in view.gateways.items() if not gateway.drained and name != record.owner)
+    placement = view.placement
+    in_service = (name for name, each in view.gateways.items() if not each.drained and name not in placement.excluded)
+    others = sorted(set(in_service) - {record.owner}, key=lambda name: (placement.tier(name), name))
     standbys = tuple(dict.fromkeys((*targets, *others)))[: RESERVE_GATEWAYS - 1]
-    turns = cycle((*standbys, record.owner) if standbys else ())
+    rotation = (*standbys, record.owner) if record.owner not in placement.excluded else standbys
+    turns = cycle(rotation if standbys else ())
     return tuple(islice(turns, len(targets), len(targets) + RESERVE_PLANS))
 
 
@@ -44,7 +47,10 @@ def chosen_in_absence(record: PoolRecord, view: PoolView) -> GatewayView | None:
     gateway = view.gateways.get(latest.owner or "") if latest and latest.owner != record.owner else None
     return (
         None
-        if gateway is None or gateway.drained or loses_endpoints(view.spec, record.owner, gateway.name)
+        if gateway is None
+        or gateway.drained
+        or gateway.name in view.placement.excluded
+        or loses_endpoints(view.spec, record.owner, gateway.name)
         else gateway
     )
 

@@ -6,6 +6,8 @@ from math import inf
 
 from fsm.health.edges import dead_edges
 from fsm.health.gateway import GatewayView, Liveness
+from fsm.pool._failback import Failback
+from fsm.pool._placement import ANYWHERE, Placement
 from fsm.pool.affinity import Affinity
 from fsm.pool.desired import egress_epoch
 from fsm.records import EdgeGatewaySpec, EdgePool, EdgePoolReport, NodePoolReport, PoolRecord, PoolSpec
@@ -47,6 +49,10 @@ class PoolView:
     """The other shards of an active-active pool."""
     in_contact_s: float = inf
     """With independent edges: for how long the leader has heard some gateway without a break."""
+    placement: Placement = ANYWHERE
+    """`gateways` has only those that it leaves visible."""
+    failback: Mapping[str, Failback] = field(default_factory=dict)
+    """By gateway, if the pool has backups."""
 
     # These methods are all that the state machine knows about the data plane.
 

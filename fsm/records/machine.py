@@ -154,7 +154,7 @@ class PoolRecord:
     reserve: tuple[Plan, ...] = ()
     """Plans that continue `plan`, for independent edges. They count only as far as they follow from `epoch`."""
     home: Home | None = None
-    """None if the pool depends on no LAN, names its gateways, or has not been placed by a release that knows LANs."""
+    """None if it was written by a release that knows no LANs."""
     backends: BackendStatus | None = None
     """None unless a forward has or had a backup; see `fsm._backend.leader`."""
     name_changes: tuple[NameChange, ...] = ()

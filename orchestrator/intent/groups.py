@@ -140,9 +140,20 @@ class Failover(Manifest):
         "and even without etcd",
         allowed="leader or edges",
     )
-    preempt: bool = flag(False, "Move pools back to their preferred gateway once it has recovered")
+    preempt: bool = flag(
+        False,
+        "Move each pool back to the gateway that a hash of the names picks. To choose it, see `backupGateways`",
+    )
     preempt_delay_seconds: int = ranged(
         300, "How long that gateway must be ready before pools move back, in seconds", 0, 86_400, "seconds"
+    )
+    failback_delay_seconds: int = ranged(
+        60,
+        "How long a preferred gateway must work before pools return to it from a backup, in seconds. Four times that "
+        "after its second recent failure, and ten times after its third",
+        1,
+        86_400,
+        "seconds",
     )
     on_store_loss: Literal["hold", "withdraw"] = setting(
         "hold",
@@ -226,6 +237,13 @@ class EdgeGatewayManifestSpec(Manifest):
         allowed=f"a list of up to {MAX_GATEWAYS} names",
         max_length=MAX_GATEWAYS,
     )
+    backup_gateways: NodeNames = setting(
+        (),
+        "Gateways that hold a pool only while no other can, such as one on a metered line. A pool's own `gateways` "
+        "override this",
+        allowed=f"a list of up to {MAX_GATEWAYS} names",
+        max_length=MAX_GATEWAYS,
+    )
     gateway_asn: Asn = setting(
         ..., "AS number of all gateways in the private BGP", allowed=ASN_RULE, alias="gatewayASN"
     )
@@ -266,6 +284,7 @@ class EdgeGatewayManifestSpec(Manifest):
             errors += [
                 (f"lans.{index}.gateways.{n}", _ONE_LAN_RULE) for n, x in enumerate(lan.gateways) if x in earlier
             ]
+        errors += _duplicate_errors("backupGateways", self.backup_gateways, "", "a name")
         if (self.gateways is None) == (self.node_selector is None):
             errors.append(("gateways", GATEWAYS_OR_SELECTOR_RULE))
         for index, edge in enumerate(self.edges):

@@ -83,6 +83,8 @@ class EIPPool(Manifest):
             label=spec.label,
             optional=spec.optional,
             spread=spec.spread,
+            gateways=spec.gateways,
+            lan=spec.lan or "",
         )
 
 
@@ -122,6 +124,8 @@ class EdgeGateway(Manifest):
             suspect_action=failover.suspect_action,
             drain_linger_ms=failover.drain_linger_milliseconds,
             standbys=spec.standbys,
+            backups=spec.backup_gateways,
+            failback_delay_s=failover.failback_delay_seconds,
             session_ranges=spec.session_address_ranges,
             declared_lans={lan.name: lan.gateways for lan in spec.lans},
         )

@@ -24,6 +24,8 @@ from orchestrator.intent.fields import (
     Name,
     Names,
     Network,
+    NodeName,
+    NodeNames,
     cel_text,
     is_subnet,
     matching,
@@ -40,6 +42,7 @@ from orchestrator.intent.forwarding import (
 from orchestrator.intent.outbound import OUTBOUND_RELATION, OutboundSpec
 
 MAX_PREFIXES = 64
+MAX_POOL_GATEWAYS = 32
 AGGREGATE_RULE = "an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24"
 
 Aggregate = Annotated[str, prefix(AGGREGATE_RULE, {4: (0, 32), 6: (0, 128)})]
@@ -208,6 +211,7 @@ HTTPS_WITH_PATH = "HTTP unless path is given: a TCP check does not use TLS"
 WITH_HTTPS_AND_HOST = "false unless scheme is HTTPS and host names the certificate's subject"
 SINGLE_OWNER_RULE = "Automatic or Manual in a pool with sessionAddresses, which need all edges to use the same gateway"
 NO_SPREAD_RULE = "1 in a pool with sessionAddresses, which only one gateway can hold"
+_LAN_OR_GATEWAYS_RULE = "left out in a pool that names its gateways"
 _CEL_OVERLAPS = "(a != b && (cidr(a).containsCIDR(b) || cidr(b).containsCIDR(a)))"
 
 
@@ -307,6 +311,11 @@ RELATIONS: JsonValue = [
         "message": NO_SPREAD_RULE,
         "fieldPath": ".spread",
     },
+    {
+        "rule": "!has(self.lan) || !has(self.gateways) || size(self.gateways) == 0",
+        "message": _LAN_OR_GATEWAYS_RULE,
+        "fieldPath": ".lan",
+    },
     OUTBOUND_RELATION,
     {
         "rule": "self.gatewayRef == oldSelf.gatewayRef",
@@ -342,6 +351,18 @@ class EIPPoolSpec(Manifest):
         max_length=64,
     )
     gateway_ref: Name = setting(..., "Name of the EdgeGateway", allowed=NAME_RULE)
+    gateways: NodeNames = setting(
+        (),
+        "The only gateways that may hold the pool, on any LAN, most preferred first. The later ones are backups, from "
+        "which it returns by itself",
+        allowed=f"a list of up to {MAX_POOL_GATEWAYS} names of gateways, each once",
+        max_length=MAX_POOL_GATEWAYS,
+    )
+    lan: NodeName | None = setting(
+        None,
+        "A LAN or one of its gateways: only the gateways on that LAN may hold the pool. Not with `gateways`",
+        allowed="the name of a gateway, or of a LAN in 'bgplb status'",
+    )
     label: PoolLabel = setting("", "What status and notifications call the pool's service", allowed=LABEL_RULE)
     optional: bool = flag(False, "The pool's service may be off: status shows that, but stays OK")
     auto_assign: bool = flag(False, "Services that name no pool may get addresses of this one")
@@ -502,6 +523,11 @@ class EIPPoolSpec(Manifest):
             broken.append(("failover", SINGLE_OWNER_RULE))
         if self.spread > 1 and self.session_addresses:
             broken.append(("spread", NO_SPREAD_RULE))
+        if self.lan and self.gateways:
+            broken.append(("lan", _LAN_OR_GATEWAYS_RULE))
+        for index, name in enumerate(self.gateways):
+            if name in self.gateways[:index]:
+                broken.append((f"gateways.{index}", "a name that is not in the list already"))
         for index, address in enumerate(reserved):
             if address in reserved[:index]:
                 broken.append((f"reservations.{index}.address", "an address that is not in the list already"))

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from fsm.health.gateway import GatewayView
 from fsm.keys import MachineId
-from fsm.pool.affinity import Affinity, BackendId, affinity_of, backend_of, pools_by_backend
+from fsm.pool.affinity import Affinity, BackendId, affinity_of, backend_lan, backend_of, on_same_lan, pools_by_backend
 from fsm.records import PoolRecord, PoolSpec
 from fsm.types import STABLE
 from orchestrator.leader._pool_timers import PoolTimers
@@ -18,8 +18,8 @@ class AffinityTracker:
         self._cache = cache
         self._specs: Mapping[str, PoolSpec] = {}
         self._pools: dict[BackendId, list[PoolSpec]] = {}
-        self._affinities: dict[BackendId, Affinity] = {}
-        self._current: set[BackendId] = set()
+        self._affinities: dict[tuple[BackendId, str], Affinity] = {}
+        self._current: set[tuple[BackendId, str]] = set()
         self._affected: set[MachineId] = set()
         self._timers = timers or PoolTimers(cache)
 
@@ -33,14 +33,16 @@ class AffinityTracker:
             return None
         if (specs := self._cache.specs_of("pool")) is not self._specs:
             self._specs, self._pools, self._current = specs, pools_by_backend(specs.values()), set()
-            self._affinities = {key: each for key, each in self._affinities.items() if key in self._pools}
-        if backend not in self._current:
-            self._current.add(backend)
-            before, affinity = self._affinities.get(backend), affinity_of(self._pools[backend], self._cache.pools)
-            self._affinities[backend] = affinity
-            if before is None or before.gateways != affinity.gateways:
-                self._affected.update(MachineId("pool", each.name) for each in self._pools[backend])
-        return self._affinities[backend]
+            self._affinities = {key: each for key, each in self._affinities.items() if key[0] in self._pools}
+        group, records = self._cache.groups().get(spec.gateway_ref), self._cache.pools
+        key = backend, backend_lan(spec, group, records) if group and len(group.lans) > 1 and backend.host else ""
+        if key not in self._current:
+            self._current.add(key)
+            pools = on_same_lan(spec, self._pools[backend], group, records)
+            before, self._affinities[key] = self._affinities.get(key), affinity_of(pools, records)
+            if before is None or before.gateways != self._affinities[key].gateways:
+                self._affected.update(MachineId("pool", each.name) for each in pools)
+        return self._affinities[key]
 
     def ready_for_s(
         self, record: PoolRecord, affinity: Affinity, gateways: Mapping[str, GatewayView], now: float

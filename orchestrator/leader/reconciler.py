@@ -8,6 +8,7 @@ from fsm.keys import DesiredKey, MachineId, MachineKey
 from fsm.kinds import KINDS
 from fsm.pool import core
 from fsm.pool._name_history import with_name_changes
+from fsm.pool._placement import restrict_desired
 from fsm.pool.conditions import update_status, with_known_edges
 from fsm.pool.desired import with_shard_announcements
 from fsm.pool.effects import Write
@@ -124,6 +125,7 @@ class PoolReconciler:
         desired = KINDS[machine.type].desired(record, spec, group) if record and spec and group else {}
         if view.siblings:
             desired = with_shard_announcements(desired, view.siblings)
+        desired = restrict_desired(desired, view.placement)
         changed = (agent for agent, value in desired.items() if stored.get(agent) != value)
         writes = [Write(DesiredKey(*agent, *machine), desired[agent]) for agent in changed]
         writes += [Write(DesiredKey(*agent, *machine), None) for agent in stored if agent not in desired]

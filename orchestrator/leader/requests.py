@@ -7,7 +7,7 @@ from fsm.health.local_traffic import gained_services, gains_endpoints, service_n
 from fsm.health.redundancy import lost_node, lost_on
 from fsm.keys import DesiredKey, MachineId, SpecKey
 from fsm.policy.table import PolicyEvent, PolicyState, Trigger
-from fsm.pool.affinity import backend_of
+from fsm.pool.affinity import backend_of, on_same_lan
 from fsm.pool.effects import Write
 from fsm.pool.events import Event, MoveReason, PoolEvent
 from fsm.pool.handover import handover_obstacle
@@ -111,7 +111,8 @@ def _followers(cache: StoreCache, record: PoolRecord, view: PoolView) -> list[st
         return []
     specs = cache.specs_of("pool")
     beside = (x.name for x in cache.pools.values() if x.owner == record.owner and x.state in STABLE and x is not record)
-    return [name for name in beside if name in specs and backend_of(specs[name]) == backend and not specs[name].manual]
+    pools = (specs[name] for name in beside if name in specs and backend_of(specs[name]) == backend)
+    return [each.name for each in on_same_lan(view.spec, pools, view.group, cache.pools) if not each.manual]
 
 
 def _already_followed(request: Request, record: PoolRecord, view: PoolView) -> Decision | None:
@@ -135,6 +136,10 @@ def _move(request: Request, record: PoolRecord, view: PoolView, followers: list[
     ready = (reachable_gateways if manual_failover else candidates)(record, view, (record.owner,))
     if request.target == record.owner:
         return refuse(f"{_title(record, view)} is on {record.owner} already")
+    if request.target in view.placement.excluded:
+        allowed = name_list(view.gateways.keys() - view.placement.excluded)
+        text = f"{_title(record, view)} may not use {request.target}, only {allowed}"
+        return refuse(f"{text}; 'bgplb expose PORTS --via GATEWAYS' changes that (docs/homes.md)")
     if request.target is not None and request.target not in view.gateways:
         return refuse(f"no gateway {request.target}; there are: {name_list(view.gateways)}")
     if request.target is not None and request.target not in ready:
@@ -150,6 +155,8 @@ def _move(request: Request, record: PoolRecord, view: PoolView, followers: list[
     answer = f"{_title(record, view)} moves from {record.owner} to {target}"
     if missing:
         answer += f"; warning: {target} has no ready endpoint of {service_names(missing)}, so clients get nothing"
+    if view.group and view.placement.tier(target) > view.placement.tier(record.owner) and is_automatic(record, view):
+        answer += f", a backup, and returns after {view.group.failback_delay_s} s unless you hold it"
     if followers and not request.alone:
         answer += f", and with it the other pools of its backend that work there: {name_list(followers)}"
     reason = MoveReason.REQUESTED_ALONE if request.alone else MoveReason.REQUESTED
@@ -208,8 +215,10 @@ def _drain_or_undrain(request: Request, cache: StoreCache, views: Mapping[Machin
         drain = GatewayDrain(request.subject, request.reason, request.by)
         owned = [record for record in cache.pools.values() if record.owner == request.subject]
         names = name_list(_labels(cache, owned), "no pool")
-        if owned and all(len(x.gateways) == 1 for x in cache.groups().values() if request.subject in x.gateways):
-            text = f"{request.subject} is the only gateway, so no other can take {names}; nothing was changed"
+        is_alone = all(len(x.gateways) == 1 for x in cache.groups().values() if request.subject in x.gateways)
+        if owned and (is_alone or all(each.id in views and len(views[each.id].gateways) == 1 for each in owned)):
+            which = "gateway" if is_alone else "gateway that its pools may use"
+            text = f"{request.subject} is the only {which}, so no other can take {names}; nothing was changed"
             return refuse(f"{text}. Add a gateway, or reboot without a drain: clients are cut off until it is back")
         answer = f"gateway {request.subject} takes no new pools; it has {names} to hand over"
         if stuck := [each for each in owned if each.id in views and handover_obstacle(each, views[each.id])]:

@@ -8,12 +8,14 @@ from operator import attrgetter
 from fsm.health._filtered_checks import with_edge_evidence
 from fsm.health.availability import health_for_pool
 from fsm.health.features import Requirements, gateways_for, requirements_of
+from fsm.health.gateway import GatewayView
 from fsm.keys import MachineId
 from fsm.kinds import KINDS
 from fsm.pool.table import MOVING
 from fsm.pool.view import PoolView
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord
 from fsm.types import Heartbeat, PoolState
+from orchestrator.leader._placement import PlacementTracker
 from orchestrator.leader._pool_timers import PoolTimers
 from orchestrator.leader.affinity import AffinityTracker
 from orchestrator.leader.backlog import Backlog, Priority
@@ -50,6 +52,7 @@ class ViewBuilder:
         self._timers = PoolTimers(cache)
         self._affinities = AffinityTracker(cache, self._timers)
         self._shards = ShardTracker(cache, self._timers)
+        self._placements = PlacementTracker(cache, self._timers)
         self._refreshed_s = 0.0
         self._synced_s = 0.0
         """When the store cache was last known to be current, as of the last pass."""
@@ -57,6 +60,7 @@ class ViewBuilder:
     def reset(self) -> None:
         """Reset the record of how long each gateway has been ready and reachable, when this replica becomes leader."""
         self._affinities = AffinityTracker(self._cache, self._timers)
+        self._placements = PlacementTracker(self._cache, self._timers)
         self._timers.running.clear()
         for tracker in self._all_trackers():
             tracker.ready_since_s.clear()
@@ -161,13 +165,16 @@ class ViewBuilder:
         edge_reports = self._edge_reports(machine, edges, now)
         record = self._cache.records[machine.type].get(machine.name)
         owner = record.owner if record else None
-        reported = self._cache.gateway_pool_reports(machine, group.gateways)
+        placement = self._placements.placement(spec, group, record, edge_reports.values())
+        reported = placement.visible(self._cache.gateway_pool_reports(machine, group.gateways))
         reports = with_edge_evidence(reported, edge_reports.values(), owner)
-        required, gateways = gateways_for(
-            requirements_of(spec),
-            lambda required: health_for_pool(self._tracker_for(group, required, now).views, spec, reports, group),
-            owner,
-        )
+
+        def health(required: Requirements) -> Mapping[str, GatewayView]:
+            return health_for_pool(
+                placement.narrow(self._tracker_for(group, required, now).views), spec, reports, group
+            )
+
+        required, gateways = gateways_for(requirements_of(spec), health, owner)
         tracker = self._tracker_for(group, required, now)
         view = KINDS[machine.type].view(
             now_s=now,
@@ -183,7 +190,10 @@ class ViewBuilder:
             control_plane_degraded=degraded,
             intent_missing=machine in missing,
             grace_s=self._deadlines.grace_s,
+            placement=placement,
         )
+        if failback := self._placements.failback(view, spec, group):
+            view = replace(view, failback=failback)
         view = self._shards.extended(view, spec)
         if group.independent_edges:
             view = replace(view, in_contact_s=self._in_contact_s(group, now))

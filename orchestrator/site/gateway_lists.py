@@ -52,9 +52,14 @@ def set_fields(folder: Path, group: str, fields: Mapping[str, Any]) -> None:
 
 
 def _with_fields(text: str, parent: yaml.Node, fields: Mapping[str, Any]) -> str:
-    """Return `text` with `fields` merged into the mapping `parent`. New values are written as JSON, which is YAML."""
+    """Return `text` with `fields` merged into the mapping `parent`. New values are written as JSON, which is YAML.
+
+    A single field whose value is None is removed, so that an earlier release accepts the manifest again.
+    """
     present = {key.value: value for key, value in parent.value}
     key_ends = {key.value: key.end_mark.index for key, _ in parent.value}
+    if len(fields) == 1 and None in fields.values():
+        return _without_field(text, parent, *fields)
     for name in sorted(fields.keys() & present.keys(), key=lambda name: -present[name].start_mark.index):
         node = present[name]
         if isinstance(node, yaml.MappingNode) and node.value:
@@ -68,6 +73,17 @@ def _with_fields(text: str, parent: yaml.Node, fields: Mapping[str, Any]) -> str
         if name not in present
     )
     return text[: first.index] + "".join(new) + text[first.index :]
+
+
+def _without_field(text: str, parent: yaml.Node, name: str) -> str:
+    for index, (key, value) in enumerate(parent.value):
+        if key.value == name and index:
+            before = _end(parent.value[index - 1][1])
+            start = before if getattr(parent, "flow_style", False) else text.rindex("\n", 0, key.start_mark.index)
+            return text[:start] + text[_end(value) :]
+        if key.value == name:
+            return text[: key.start_mark.index] + text[parent.value[1][0].start_mark.index :]
+    return text
 
 
 def _edit_spec(folder: Path, group: str, edit: Callable[[str, yaml.Node, bool], str], dry_run: bool) -> None:

@@ -20,11 +20,20 @@ from fsm.health.service_probe import (
     unreachable_conditions,
 )
 from fsm.health.shared_ports import SERVICE_REFUSED
+from fsm.pool._placement import placement_of
 from fsm.pool.desired import NODE
 from fsm.pool.split import EDGES_SPLIT, split_conditions
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from fsm.records.checks import PLAIN
-from fsm.types import _FILTERS_PENDING, SERVICE_ABSENT, SERVICE_UNREACHABLE, UNSERVED_CONDITIONS, Heartbeat, Probe
+from fsm.types import (
+    _FILTERS_PENDING,
+    SERVICE_ABSENT,
+    SERVICE_UNREACHABLE,
+    UNSERVED_CONDITIONS,
+    WRONG_LAN,
+    Heartbeat,
+    Probe,
+)
 from orchestrator.status._names import names_status
 from orchestrator.status.document import PoolHealth
 from orchestrator.status.verdict import UNCHECKED, UNPROVEN
@@ -32,6 +41,7 @@ from orchestrator.store.cache import StoreCache
 
 _DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED, SERVICE_ABSENT, ENDPOINTS_MISSING, SERVICE_REFUSED, EDGES_SPLIT}
 _DERIVED |= {SERVICE_UNREACHABLE, _FILTERS_PENDING, *NAME_CONDITIONS}
+_DERIVED -= {WRONG_LAN}  # the leader's own doing
 
 
 class Availability:
@@ -55,11 +65,12 @@ class Availability:
             return {"conditions": to_builtins(list(record.conditions)), "owner_judgement": None, "observed": True}
         edges = [edge.name for edge in group.edges]
         edge_reports = self._cache.edge_pool_reports(record.id, edges)
+        placement = placement_of(spec, group, record.home, record, edge_reports.values())
         reported = self._cache.gateway_pool_reports(record.id, group.gateways) if spec.has_service_check else {}
-        reports = with_edge_evidence(reported, edge_reports.values(), record.owner)
+        reports = with_edge_evidence(placement.visible(reported), edge_reports.values(), record.owner)
         _, gateways = gateways_for(
             requirements_of(spec),
-            lambda required: health_for_pool(self._gateways(group, required), spec, reports, group),
+            lambda required: health_for_pool(placement.narrow(self._gateways(group, required)), spec, reports, group),
             record.owner,
         )
         owner = gateways[record.owner]
@@ -83,6 +94,8 @@ class Availability:
             "owner_judgement": str(owner.health),
             "observed": is_observed(owner),
         }
+        if placement.excluded:
+            health["allowed_gateways"] = sorted(set(group.gateways) - placement.excluded)
         if group.independent_edges:
             health["blocked_at"] = sorted({edge for edge, fault in owner.edge_faults if blocks(fault, spec.addresses)})
         if spec.services is not None and (spec.services.targets or spec.services.unprobed):

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from fsm.pool.affinity import affinity_of, pools_by_backend
-from fsm.records import PoolRecord, PoolSpec
+from fsm.pool.affinity import BackendId, affinity_of, on_same_lan, pools_by_backend
+from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from fsm.records.forwarding import HOST
 from fsm.shards import shard_label
 from fsm.text import name_list
@@ -11,9 +11,11 @@ from fsm.text import name_list
 _EFFECT = "which breaks protocols that pair connections, such as passive FTP"
 
 
-def split_notes(specs: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) -> Iterator[str]:
+def split_notes(
+    specs: Iterable[PoolSpec], records: Mapping[str, PoolRecord], groups: Mapping[str, EdgeGatewaySpec] | None = None
+) -> Iterator[str]:
     """Yield a note for each backend whose pools use different gateways, unless one of them is moving."""
-    for backend, pools in sorted(pools_by_backend(specs).items()):
+    for backend, pools in _by_backend_and_lan(specs, records, groups or {}):
         placed = [record for spec in pools if (record := records.get(spec.name)) and record.owner]
         if len({record.owner for record in placed}) < 2 or any(record.target for record in placed):
             continue
@@ -25,6 +27,16 @@ def split_notes(specs: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) ->
             f"not on {target}: {name_list(apart)}. "
             f"If it works there, run: bgplb pool move {apart[0]} --to {target} --reason TEXT"
         )
+
+
+def _by_backend_and_lan(
+    specs: Iterable[PoolSpec], records: Mapping[str, PoolRecord], groups: Mapping[str, EdgeGatewaySpec]
+) -> Iterator[tuple[BackendId, list[PoolSpec]]]:
+    for backend, pools in sorted(pools_by_backend(specs).items()):
+        while pools:
+            together = on_same_lan(pools[0], pools, groups.get(backend.group), records)
+            yield backend, together
+            pools[:] = [each for each in pools if each not in together]
 
 
 def uneven_spread_notes(specs: Iterable[PoolSpec]) -> Iterator[str]:

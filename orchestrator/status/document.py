@@ -182,6 +182,12 @@ class PoolHealth(TypedDict, total=False):
     plans_left: NotRequired[int]
     """Only in the local status of an independent edge."""
     service_lost_on: list[str]
+    via: NotRequired[list[str]]
+    """The gateways that its manifest names, most preferred first."""
+    lan: NotRequired[str]
+    """The LAN or gateway that its manifest names."""
+    allowed_gateways: NotRequired[list[str]]
+    """The gateways that may hold the pool, unless all of its group may."""
     client_address_needs: str
     names: list[_NameStatus]
     label: str
@@ -269,6 +275,7 @@ class GatewayStatus(HostStatus):
     evidence: dict[str, str]
     drained: bool
     leaving: bool
+    backup: NotRequired[bool]
     shutdown: NotRequired[str]
     """After a clean shutdown `stopped`, and then `starting` until an edge reaches it."""
     conntrack_sync: NotRequired[SyncStatus | None]

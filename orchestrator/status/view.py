@@ -353,6 +353,8 @@ def _gateways(
         if name in leader_status.restless and view.usable:
             view = mark_flapping(view)
         gateway = _gateway(view, group, snapshot, records, unconfirmed)
+        if name in group.backups:
+            gateway["backup"] = True
         if phase := leader_status.shutdowns.get(name):
             is_back = name in snapshot.node_reports and not view.leaving  # true even if no leader has noticed
             gateway["shutdown"] = str(Shutdown.STARTING) if is_back else phase
@@ -372,7 +374,7 @@ def _pool_notes(cache: StoreCache, records: Mapping[str, PoolRecord], snapshot: 
     endpoints = {edge.endpoint for group in cache.groups().values() for edge in group.edges}
     return [
         *(each.text for each in bypasses(cache.pool_specs().values(), endpoints, {})),
-        *split_notes(cache.specs_of("pool").values(), records),
+        *split_notes(cache.specs_of("pool").values(), records, cache.groups()),
         *session_address_notes(cache.pool_specs().values()),
         *uneven_spread_notes(cache.pool_specs().values()),
         *too_big_notes(cache, snapshot),
@@ -467,6 +469,10 @@ def _pool(
         result["label"] = spec.label
     if spec is not None and spec.optional:
         result["optional"] = True
+    if spec is not None and spec.gateways:
+        result["via"] = list(spec.gateways)
+    if spec is not None and spec.lan:
+        result["lan"] = spec.lan
     if record.uptime and record.uptime.last_ms and record.uptime.current is None:
         result["last_outage_ms"] = record.uptime.last_ms
     if not result["port_mappings"]:

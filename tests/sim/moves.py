@@ -1,10 +1,11 @@
-"""Trials of the causes of planned moves, with forwarded ports, Local Services, shards and preemption.
+"""Trials of the causes of planned moves, with forwarded ports, Local Services, shards, backups and preemption.
 
 A trial first provokes one row of `CAUSES`, chosen by its seed. Random changes follow, which set the causes against each
 other. Some of them last, such as a service that fails on one gateway. Besides S1 to S5:
 
 C1  The provoked cause moves a pool.
 O1  While nothing else changes, no pool makes the same move twice, and all come to rest.
+P1  At rest, no pool is on an excluded gateway, nor on a backup, while an equally good standby that it prefers is ready.
 """
 
 from dataclasses import replace
@@ -23,6 +24,7 @@ from tests.sim.shards import ShardInstallation, ShardTrial
 BACKEND = "10.10.0.20"
 REST_S = max(REJOIN_AFTER_S, REBALANCE_AFTER_S) + 15.0
 """The longest delay of a cause, plus a reconcile period and the time in which a gateway becomes ready."""
+FAILBACK_S = 3
 REST_TIMEOUT_S = 600.0
 CHANGES, CHANGE_S = 4, 5.0
 
@@ -145,8 +147,23 @@ def link_blips_without_a_leader(world):
     yield
 
 
+def set_order(world, pool, gateways):
+    world.change({**world.pools, pool: replace(world.pools[pool], gateways=tuple(gateways))})
+
+
+def owner_is_excluded(world):
+    set_order(world, "p1", [gateway.name for gateway in others(world)])
+    yield
+
+
+def preferred_gateway_reboots(world):
+    world.change(backups=tuple(gateway.name for gateway in others(world)))
+    yield from owner_reboots(world)
+
+
 STORIES = {
     R.GATEWAY_REMOVED: (owner_is_removed, {}),
+    R.NOT_ALLOWED: (owner_is_excluded, {}),
     R.EVACUATION: (owner_shuts_down, {}),
     R.ENDPOINTS: (pod_moves, {}),
     R.SESSION_DOWN: (session_drops, {}),
@@ -154,6 +171,7 @@ STORIES = {
     R.LAST_RESORT: (owner_reboots_without_a_ready_standby, {}),
     R.SUSPECT: (agent_dies, {"suspect_action": "move"}),
     R.PARTIAL_PATH: (link_fails, {"edges": 2}),
+    R.FAILBACK: (preferred_gateway_reboots, {}),
     R.PREEMPTION: (owner_reboots, {"preempt": True, "spread": 1}),
     R.BALANCE: (owner_reboots, {"spread": 3}),
     R.AFFINITY: (service_recovers, {"preempt": False, "spread": 1}),
@@ -184,7 +202,19 @@ def toggle_preemption(context):
     context.world.change(preempt=not context.world.group.preempt)
 
 
-OWN_STEPS = {step.__name__: step for step in (toggle_service, interrupt_service, move_pods, toggle_preemption)}
+def reorder(context):
+    names = list(context.world.gateways)
+    set_order(context.world, context.pool, context.random.sample(names, context.random.choice((0, 2, len(names)))))
+
+
+def mark_backups(context):
+    context.world.change(backups=tuple(name for name in context.world.gateways if context.random.random() < 0.4))
+
+
+OWN_STEPS = {
+    step.__name__: step
+    for step in (toggle_service, interrupt_service, move_pods, toggle_preemption, reorder, mark_backups)
+}
 KINDS = (*OWN_STEPS, "toggle_service", "drain", "drain", "drain_gateway", "power_cut", "link_cut")
 
 
@@ -203,7 +233,7 @@ class MoveTrial(ShardTrial):
 
     def _install(self, folder, size):
         settings = {name: value for name, value in size.items() if name != "spread"}
-        world = ShardInstallation(self.seed, folder, preempt_delay_s=5, **settings)
+        world = ShardInstallation(self.seed, folder, preempt_delay_s=5, failback_delay_s=FAILBACK_S, **settings)
         for port, (name, spec) in enumerate(world.pools.items(), 8000):
             forward = Forward(address(spec), "tcp", port, port, BACKEND, port)
             world.pools[name] = replace(spec, forwards=(forward,), spread=size["spread"])
@@ -250,3 +280,17 @@ class MoveTrial(ShardTrial):
             world.run(1)
             if moved_s > began_s + REST_TIMEOUT_S:
                 world.report_violation(f"O1: the pools do not come to rest: {', '.join(moves)}")
+        self._check_order()
+
+    def _check_order(self):
+        world = self.world
+        for name, spec in world.pools.items():
+            record, order = world.record(name), spec.gateways
+            if record.standby is None or spec.services or spec.spread > 1:
+                continue
+            ranks = [
+                (order.index(each) if each in order else len(order)) if order else each in world.group.backups
+                for each in (record.owner, record.standby)
+            ]
+            if ranks[1] < ranks[0] or (order and record.standby not in order):
+                world.report_violation(f"P1: {name} rests on {record.owner} with the standby {record.standby}")

@@ -99,6 +99,18 @@ spec:
                   x-kubernetes-validations:
                   - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                     rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+              backupGateways:
+                description: 'Gateways that hold a pool only while no other can, such as one on a metered line. A pool''s
+                  own `gateways` override this. Allowed: a list of up to 255 names.'
+                type: array
+                maxItems: 255
+                x-kubernetes-list-type: set
+                items:
+                  type: string
+                  maxLength: 63
+                  x-kubernetes-validations:
+                  - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                    rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               gatewayASN:
                 description: 'AS number of all gateways in the private BGP. Allowed: 1 to 4294967294, but not 23456 or 65535
                   (RFC 6793, RFC 7300).'
@@ -405,8 +417,8 @@ spec:
                     - rule: self in ['leader', 'edges']
                       message: leader or edges
                   preempt:
-                    description: 'Move pools back to their preferred gateway once it has recovered. Allowed: true or false.
-                      Default: false.'
+                    description: 'Move each pool back to the gateway that a hash of the names picks. To choose it, see `backupGateways`.
+                      Allowed: true or false. Default: false.'
                     type: boolean
                   preemptDelaySeconds:
                     description: 'How long that gateway must be ready before pools move back, in seconds. Allowed: 0 to 86400
@@ -416,6 +428,15 @@ spec:
                     x-kubernetes-validations:
                     - rule: self >= 0 && self <= 86400
                       message: 0 to 86400 seconds
+                  failbackDelaySeconds:
+                    description: 'How long a preferred gateway must work before pools return to it from a backup, in seconds.
+                      Four times that after its second recent failure, and ten times after its third. Allowed: 1 to 86400
+                      seconds. Default: 60.'
+                    type: integer
+                    format: int64
+                    x-kubernetes-validations:
+                    - rule: self >= 1 && self <= 86400
+                      message: 1 to 86400 seconds
                   onStoreLoss:
                     description: 'When a gateway can''t reach etcd: `hold` keeps serving; `withdraw` hands its pools over
                       before its lease expires (needs lease.ttl_ms of at least 6000). Allowed: hold or withdraw. Default:
@@ -776,6 +797,26 @@ spec:
                 x-kubernetes-validations:
                 - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
+              gateways:
+                description: 'The only gateways that may hold the pool, on any LAN, most preferred first. The later ones are
+                  backups, from which it returns by itself. Allowed: a list of up to 32 names of gateways, each once.'
+                type: array
+                maxItems: 32
+                x-kubernetes-list-type: set
+                items:
+                  type: string
+                  maxLength: 63
+                  x-kubernetes-validations:
+                  - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                    rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+              lan:
+                description: 'A LAN or one of its gateways: only the gateways on that LAN may hold the pool. Not with `gateways`.
+                  Allowed: the name of a gateway, or of a LAN in ''bgplb status''.'
+                type: string
+                maxLength: 63
+                x-kubernetes-validations:
+                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                  rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               label:
                 description: 'What status and notifications call the pool''s service. Allowed: up to 40 printable characters
                   without a space at either end, such as nextcloud.'
@@ -1556,6 +1597,9 @@ spec:
               message: 1 in a pool with sessionAddresses, which only one gateway can hold
               rule: '!has(self.spread) || self.spread <= 1 || !has(self.sessionAddresses) || size(self.sessionAddresses) ==
                 0'
+            - fieldPath: .lan
+              message: left out in a pool that names its gateways
+              rule: '!has(self.lan) || !has(self.gateways) || size(self.gateways) == 0'
             - fieldPath: .outbound
               message: left out unless the pool has sessionAddresses, through which the sources are routed
               rule: '!has(self.outbound) || (has(self.sessionAddresses) && size(self.sessionAddresses) > 0)'

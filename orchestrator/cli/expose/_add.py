@@ -40,7 +40,13 @@ class AddCommand:
             plan = self._for_exposed_ports() if self.to is None else self._for_target(self.to)
             try:
                 planned = workflow.apply(
-                    env, target, plan, dry_run=dry_run, open_firewall=open_firewall, servers=self.servers
+                    env,
+                    target,
+                    plan,
+                    dry_run=dry_run,
+                    open_firewall=open_firewall,
+                    servers=self.servers,
+                    homes=self.options.homes,
                 )
             except _changing.MissingTarget as error:  # a usage error, as in the releases that always need --to
                 raise typer.BadParameter(str(error)) from None

@@ -17,6 +17,19 @@ To = Annotated[
         help="The service's IP address or host name, or 'gateway' for each gateway itself. New ports need it.",
     ),
 ]
+Via = Annotated[
+    str | None,
+    typer.Option(
+        metavar="GATEWAYS",
+        help="Use only these gateways, in this order, and fail back, such as gw-a,gw-b. 'any' ends that.",
+    ),
+]
+Lan = Annotated[
+    str | None,
+    typer.Option(
+        "--lan", metavar="GATEWAY", help="With gateways in several places: the host is on the LAN of this gateway."
+    ),
+]
 Label = Annotated[
     str | None, typer.Option(metavar="TEXT", help="What status and notifications call it. '' removes the label.")
 ]

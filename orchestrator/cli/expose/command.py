@@ -25,6 +25,7 @@ from orchestrator.client.status import fetch_status
 from orchestrator.intent import _client_options, exposures
 from orchestrator.intent.exposures import Ports
 from orchestrator.site.expose import adding, removal, selection, server, workflow
+from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose.folder import locate, locked
 from orchestrator.site.expose.progress import Outcome, State, outcome, poll_status
 
@@ -73,6 +74,8 @@ def add(
     ports: _flags.Ports,
     *,
     to: _flags.To = None,
+    via: _flags.Via = None,
+    on_lan: _flags.Lan = None,
     label: _flags.Label = None,
     optional: _flags.Optional = None,
     address: Address = None,
@@ -119,6 +122,7 @@ def add(
       bgplb expose 443/tcp --to 192.168.1.20:443
       bgplb expose 80,443/tcp --to 192.168.1.20:8080,8443 --label nextcloud
       bgplb expose 443/tcp --to 192.168.1.20 --spread 3
+      bgplb expose 443/tcp --to 192.168.1.20 --via gw-a,gw-b
       bgplb expose 53/tcp+udp --to 192.168.1.53
       bgplb expose 25565/tcp --to 192.168.1.40 --optional
       bgplb expose 80/tcp --to gateway:8080 --http-path /healthz
@@ -142,7 +146,15 @@ def add(
             ipv6=ipv6,
             build=partial(adding.build_exposures, settings=settings, udp_request=udp_request, http=http),
             options=adding.Options(
-                keep_connections, keep_client_address, share_pool, None, label, spread, clients, optional
+                keep_connections,
+                keep_client_address,
+                share_pool,
+                None,
+                label,
+                spread,
+                clients,
+                optional,
+                Homes(via, on_lan),
             ),
         )
     target = workflow.Target(manifests, group, config)

@@ -9,6 +9,7 @@ import typer
 from fsm.records._host_names import is_name
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
+from orchestrator.cli.expose import _flags
 from orchestrator.cli.expose._scripts import script_for
 from orchestrator.cli.expose.options import Address, DryRun, Group, Manifests, Wait, user_input
 from orchestrator.cli.expose.report import print_route_hints, report_outbound
@@ -18,6 +19,7 @@ from orchestrator.intent import exposures
 from orchestrator.intent._spelling import typed_range
 from orchestrator.intent.outbound import host_prefix
 from orchestrator.site.expose import adding, networks, outbound, removal, session_range, workflow
+from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import locate, locked, render
 from orchestrator.site.expose.progress import poll_status
@@ -102,6 +104,8 @@ def outbound_(
     source: Annotated[str, typer.Argument(metavar="HOST", help="An address or prefix on the gateways' LAN.")],
     *,
     address: Address = None,
+    via: _flags.Via = None,
+    lan: _flags.Lan = None,
     remove: Annotated[bool, typer.Option("--remove", help="Take the host off the list.")] = False,
     group: Group = None,
     dry_run: DryRun = False,
@@ -138,9 +142,9 @@ def outbound_(
         print(f"{source} is not listed. If it has bgplb's route, run on it what 'bgplb expose routes' now prints.")
         return
     with user_input():
-        servers = Servers()
-        plan = partial(outbound.plan, prefix, public, servers=servers)
-        planned = workflow.apply(env, target, plan, dry_run=dry_run, servers=servers)
+        servers, homes = Servers(), Homes(via, lan)
+        plan = partial(outbound.plan, prefix, public, servers=servers, homes=homes)
+        planned = workflow.apply(env, target, plan, dry_run=dry_run, servers=servers, homes=homes)
     if dry_run:
         print(render(planned.changes[0].document), end="")
         return

@@ -58,6 +58,9 @@ def report(
             _print_served(spec, group, result, mapping, forward, access)
         for note in result.notes:
             print(f"Note: {note}.")
+        if len(spec.gateways) > spec.spread:
+            first, backups = (", ".join(x) for x in (spec.gateways[: spec.spread], spec.gateways[spec.spread :]))
+            print(f"Backup: {backups}. It returns to {first} after a hold-down of at least {group.failback_delay_s} s.")
         if result.keeps_connections:
             print(f"Connections survive a failover, through {', '.join(spec.session_addresses)}.")
     for address in dict.fromkeys(each.address for spec, _ in served for each in spec.port_mappings):
@@ -249,9 +252,12 @@ def print_list(exposures: Sequence[Json], sources: Sequence[Json]) -> None:
         columns.append("label")
     if any(row.get("spread", 1) > 1 for row in exposures):
         columns.insert(4, "spread")
+    if any(row.get("via") or row.get("lan") for row in exposures):
+        columns.insert(4, "via")
     shown = (row | {"gateway": ",".join(sorted(set(row["shards"])))} if row.get("shards") else row for row in exposures)
     shown = (row | {"state": f"{row['state']} (optional)"} if row.get("optional") else row for row in shown)
     shown = (row | {"target": with_address(row["target"], row.get("target_address"))} for row in shown)
+    shown = (row | {"via": _via(row)} for row in shown)
     clients = _access.columns(exposures)
     cells = [
         [*(row[column] for column in columns), _kept(row), *lists, row["check"]]
@@ -266,6 +272,10 @@ def print_list(exposures: Sequence[Json], sources: Sequence[Json]) -> None:
         print(f"- {reason}")
     for note in dict.fromkeys(note for row in exposures for note in row.get("notes", ())):
         print(f"- {note}")
+
+
+def _via(row: Json) -> str:
+    return f"LAN of {row['lan']}" if row.get("lan") else ",".join(row.get("via", ())) or "-"
 
 
 def _kept(row: Json) -> str:
@@ -306,6 +316,8 @@ def rows(pool: PoolSpec, result: Outcome, access: Access | None = None) -> Itera
             "label": pool.label,
             "optional": pool.optional,
             "spread": pool.spread,
+            "via": list(pool.gateways),
+            "lan": pool.lan,
             "shards": list(result.shards),
             "check": "; ".join(check_text(pool, forward) for forward in forwards),
             "reasons": list(result.reasons),

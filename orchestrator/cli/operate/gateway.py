@@ -9,6 +9,7 @@ import typer
 from fsm.text import name_list
 from orchestrator.cli.durations import _not_nan
 from orchestrator.cli.environment import ConfigOption, command_group, environment
+from orchestrator.cli.operate._gateway_backup import backup
 from orchestrator.cli.operate.drain_progress import DEFAULT_TIMEOUT_S, await_drained
 from orchestrator.cli.operate.pool import ReasonOption, _DryRun, _Yes
 from orchestrator.cli.setup.common import as_root
@@ -69,13 +70,16 @@ def drain(
 
 @app.command()
 def undrain(ctx: typer.Context, gateway: Gateway, reason: ReasonOption, config: ConfigOption = None) -> None:
-    """Let a drained gateway carry pools again. They move back automatically only with `failover.preempt`.
+    """Let a drained gateway carry pools again. They return by themselves from a backup, or with `failover.preempt`.
 
     \b
     Example:
       bgplb gateway undrain gw-a --reason "disks are in"
     """
     print(send_request(environment(ctx), config, "gateway-undrain", gateway, reason))
+
+
+app.command()(backup)
 
 
 @app.command()

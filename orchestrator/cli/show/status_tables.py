@@ -124,7 +124,7 @@ def _pools_cell(gateway: GatewayStatus) -> str:
     state = "drained" if gateway["drained"] else "shutting down" if gateway["leaving"] else ""
     pools = gateway["carries"]
     served = f"{len(pools)} pools" if len(pools) > 2 else name_list(carried_by(gateway), "")
-    return ", ".join(filter(None, (state, served)))
+    return ", ".join(filter(None, (state, "backup" * gateway.get("backup", False), served)))
 
 
 def _print_members(status: Status) -> None:

@@ -17,6 +17,7 @@ from orchestrator.intent._client_options import ClientOptions
 from orchestrator.intent.exposures import Json, Ports
 from orchestrator.intent.loader import Intent
 from orchestrator.site.expose import _sessions, networks, session_range
+from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import Folder, locked, render
 from orchestrator.site.expose.host_routes import conflict
@@ -57,6 +58,7 @@ class Options:
     spread: int | None = None
     clients: ClientOptions = field(default_factory=ClientOptions)
     optional: bool | None = None
+    homes: Homes = field(default_factory=Homes)
 
 
 @dataclass(frozen=True)
@@ -86,6 +88,9 @@ class Change:
         for mapping, new in zip(self.spec.port_mappings, self.spec.forwards, strict=True):
             if (old := before.get(mapping.label, new)).target != new.target:
                 return f"updated: {mapping.label} goes to {new.target}, no longer to {old.target}"
+        if (self.before.gateways, self.before.lan) != (self.spec.gateways, self.spec.lan):
+            lan = f"on the LAN of {self.spec.lan}" if self.spec.lan else "no order of gateways"
+            return f"updated: {'via ' + ','.join(self.spec.gateways) if self.spec.gateways else lan}"
         if self.before.label not in ("", self.spec.label):
             return f"updated: no longer labelled {self.before.label}"
         if self.before.spread != self.spec.spread:
@@ -223,7 +228,12 @@ class _Planner:
             document = exposures.with_fields(document, {"optional": self.options.optional or None})
         if spread := self.options.spread:
             document = exposures.with_fields(document, {"spread": spread if spread > 1 else None})
+        hosts = {host for each in document["spec"]["forwards"] for x in ("to", "backup") if (host := each.get(x))}
+        document = exposures.with_fields(document, self.options.homes.fields(self.group, hosts, self._before(document)))
         self.manifests[document["metadata"]["name"]] = document
+
+    def _before(self, document: Json) -> PoolSpec | None:
+        return next((pool for pool in self.folder.intent.pools if pool.name == document["metadata"]["name"]), None)
 
     def finish(self) -> list[Change]:
         """Settle what depends on all ports of a pool, and validate the result."""
@@ -276,29 +286,36 @@ class _Planner:
         return self._document(best) if best else None
 
     def _pools_of(self, host: str) -> list[PoolSpec]:
+        """Return the pools of this host, and not of another LAN's with the same address."""
+        homes = self.options.homes
+        lan = homes.lan_name(homes.fields(self.group, [host])) if host else ""
         return [
             pool
             for pool in self.folder.intent.pools_of(self.group)
             if pool.forwards and exposures.is_editable(pool)
             if (pool.forwards[0].to, pool.forwards[0].version) == (host, self.addresses.version)
+            if not lan or homes.lan_name({}, pool) == lan
         ]
 
     def _with_session_address(self, document: Json) -> Json:
         """Add or remove the pool's session address."""
-        version = _version(document)
+        version, homes = _version(document), self.options.homes
+        group = session_range.on_lan(
+            self.group, homes.networks(homes.lan_name(document["spec"], self._before(document)))
+        )
         needed = _sessions.needs_address(
             document,
-            next((pool for pool in self.folder.intent.pools if pool.name == document["metadata"]["name"]), None),
+            self._before(document),
             keep_connections=self.options.keep_connections,
             keep_client_address=self.options.keep_client_address,
-            has_range=session_range.has_range(self.group, version),
+            has_range=session_range.has_range(group, version),
         )
         if needed is False:
             return exposures.with_fields(document, {"sessionAddresses": None})
         present = document["spec"].get("sessionAddresses") or ()
         if not needed or any(span(each)[0] == version for each in present):
             return document
-        self.reserved.append(address := session_range.allocate(self.folder.intent, self.group, version, self.reserved))
+        self.reserved.append(address := session_range.allocate(self.folder.intent, group, version, self.reserved))
         return exposures.with_fields(document, {"sessionAddresses": [*present, address]})
 
 

@@ -10,6 +10,7 @@ from fsm.records._two_way import covers
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
 from orchestrator.site.expose import adding, networks, session_range
+from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.adding import Change
 from orchestrator.site.expose.folder import Folder
@@ -33,6 +34,7 @@ def plan(
     own: set[str],
     site_networks: Callable[[], Sequence[networks.Network]],
     servers: Servers | None = None,
+    homes: Homes | None = None,
 ) -> list[Change]:
     """Return the change that has the prefix `source` leave from `public`, or from the edge's own address if empty."""
     version = ip_network(source).version
@@ -40,23 +42,29 @@ def plan(
         text = f"outbound traffic leaves through the first server, {group.edges[0].name}, which does not have {public}"
         raise BgplbError(ExitCode.REFUSED, f"{text}; leave --address out")
     public = (servers or Servers()).mapping_address(public, group, own)
-    pools = folder.intent.pools_of(group)
-    listed = listing_pool(folder, group, source)
+    homes, listed = homes or Homes(), listing_pool(folder, group, source)
+    where = homes.fields(group, [source], listed)
+    lan = homes.lan_name(where, listed)
+    pools = [each for each in folder.intent.pools_of(group) if not lan or homes.lan_name({}, each) == lan]
+    if listed and listed not in pools and len(listed.outbound_sources) > 1:
+        text = f"{source} is listed for another LAN, in {listed.name}; remove it there first, with --remove"
+        raise BgplbError(ExitCode.REFUSED, text)
     pool = next((x for x in ([listed] if listed else pools) if _leaves_from(x, version, public)), None)
     if listed and not pool:
         text = f"{source} leaves from another address, in {listed.name}; remove it there first, with --remove"
         raise BgplbError(ExitCode.REFUSED, text)
     if pool is not None:
         document = folder.document(pool)
+        where = where if homes.via or homes.lan else {}
     else:
         host = source.partition("/")[0]
         in_use = [*site_networks(), *networks.likely_networks(host, "the source")]
         address = adding.pool_address(folder.intent, adding.Addresses(version, public, ""), [public, *own], in_use)
-        hop = session_range.allocate(folder.intent, group, version, [host])
+        hop = session_range.allocate(folder.intent, session_range.on_lan(group, homes.networks(lan)), version, [host])
         name = adding.free_name(folder, exposures.outbound_pool_name(version, public))
         document = exposures.outbound_manifest(name, group.name, address, hop, public)
     sources = dict.fromkeys((*(each.source for each in (pool.outbound_sources if pool else ())), source))
-    return adding.changes(folder, [exposures.with_sources(document, list(sources))])
+    return adding.changes(folder, [exposures.with_sources(exposures.with_fields(document, where), list(sources))])
 
 
 def _leaves_from(pool: PoolSpec, version: int, public: str) -> bool:

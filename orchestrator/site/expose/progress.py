@@ -87,6 +87,7 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
     pool = find_pool(status, spec.name)
     mapped = pool is not None and _matches_mappings(pool.get("port_mappings", []), spec.port_mappings)
     mapped &= pool is not None and (pool.get("spread", 1), pool.get("optional", False)) == (spec.spread, spec.optional)
+    mapped &= pool is not None and (tuple(pool.get("via", ())), pool.get("lan", "")) == (spec.gateways, spec.lan)
     if pool is None or not (mapped and _matches_rules(pool.get("forwards", []), spec.forwards) and _routes(pool, spec)):
         return Outcome(State.PENDING, ("the leader has not accepted the manifest", *status.get("problems", ())))
     shards = by_shard([pool])
@@ -106,6 +107,8 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
     """Return the outcome for the clients of `pool`, which is either `whole` or one of its shards."""
     edges = [x | {"faults": _faults(x, spec)} for x in status["edges"] if x["group"] == spec.gateway_ref]
     gateways = [x | {"faults": _faults(x, spec)} for x in status["gateways"] if x["group"] == spec.gateway_ref]
+    allowed = pool.get("allowed_gateways")
+    gateways = [x for x in gateways if allowed is None or x["name"] in (*allowed, pool["owner"])]
     overall = verdict(status | {"pools": [whole | {"optional": False}], "edges": edges, "gateways": gateways})
     hosts: list[HostStatus] = [*edges, *gateways]
     faults = tuple((host["name"], fault) for host in hosts for fault in host["faults"])
@@ -120,6 +123,7 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
         state = State.DOWN
     else:
         confirmed = check in (Probe.PASSING, UNCHECKED, UNPROVEN) and all(edge["agent"] == "fresh" for edge in edges)
+        confirmed &= allowed is None or pool["owner"] in allowed
         confirmed &= not is_refused and not any(each["type"] == _FILTERS_PENDING for each in pool["conditions"])
         state = State.SERVED if confirmed and overall["word"] in (Level.OK, Level.DEGRADED) else State.PENDING
     reasons = tuple(overall["reasons"]) or (() if state is State.SERVED else (overall["text"],))

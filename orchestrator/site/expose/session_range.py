@@ -1,6 +1,7 @@
 """The range of free LAN addresses from which `bgplb expose` gives pools their session addresses."""
 
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
 from ipaddress import ip_network
 
 from fsm.overlap import intersects, span
@@ -46,6 +47,12 @@ def save(folder: Folder, group: EdgeGatewaySpec, entries: Sequence[str], hosts: 
         gateway_lists.set_fields(folder.path, group.name, {"sessionAddressRanges": list(entries)})
     except ConfigError as error:
         raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
+
+
+def on_lan(group: EdgeGatewaySpec, networks: Collection[str]) -> EdgeGatewaySpec:
+    """Return the group with only the ranges in these `networks` of one of its LANs, if any are given."""
+    within = (x for x in group.session_ranges if any(intersects(span(prefixes_of(x)[0]), span(n)) for n in networks))
+    return replace(group, session_ranges=tuple(within)) if networks else group
 
 
 def has_range(group: EdgeGatewaySpec, version: int) -> bool:

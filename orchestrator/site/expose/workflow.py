@@ -9,6 +9,7 @@ from fsm.records import EdgeGatewaySpec, PoolSpec
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.expose import adding, server
+from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.adding import Change
 from orchestrator.site.expose.folder import Folder, locate, locked
@@ -56,16 +57,19 @@ def apply(
     dry_run: bool = False,
     open_firewall: bool = False,
     servers: Servers | None = None,
+    homes: Homes | None = None,
 ) -> Planned:
     """Plan the changes and, unless `dry_run`, save them. Raises BgplbError, and ValueError for bad input.
 
-    `servers` are asked before `plan` is called.
+    `servers` and `homes` are asked before `plan` is called.
     """
     servers = servers or Servers()
     with locked(locate(env, target.manifests), read_only=dry_run) as folder:
         group, own = folder.group(target.group), server.edge_addresses(env)
         in_use = partial(site_networks, env, target.config, group.gateways, on_edge=bool(own))
         servers.ask(env, target.config, group)
+        if homes is not None:
+            homes.ask(env, target.config, group)
         planned = Planned(folder, group, own, plan(folder, group, own, lambda: [*in_use(), *servers.networks()]))
         if dry_run:
             return planned

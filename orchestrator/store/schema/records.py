@@ -1,8 +1,9 @@
 """JSON encoding and decoding of the dataclasses in `fsm.records`."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import msgspec
 
@@ -44,6 +45,12 @@ class _Schema(msgspec.Struct):
 
 
 def encode(value: object) -> bytes:
+    """Return a record as JSON.
+
+    Releases up to 0.6.0 would move a pool to a gateway that its `gateways` or `lan` exclude, so they read it as held.
+    """
+    if isinstance(value, records.PoolSpec) and (value.gateways or value.lan) and not value.hold:
+        value = replace(value, hold=True, held_for_older=True)
     return set_apart(_encoder.encode(value))
 
 
@@ -61,6 +68,8 @@ def decode(data: bytes, type_: type[T], key: str = "") -> T:
         raise RecordError(key, f"not a {type_.__name__}: the text is not UTF-8") from error
     if getattr(value, "schema", records.SCHEMA) != records.SCHEMA:
         _check_schema(data, key)
+    if isinstance(value, records.PoolSpec) and value.held_for_older:
+        return cast(T, replace(value, hold=False, held_for_older=False))
     return value
 
 

@@ -97,6 +97,18 @@ spec:
                   x-kubernetes-validations:
                   - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                     rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+              backupGateways:
+                description: 'Gateways that hold a pool only while no other can, such as one on a metered line. A pool''s
+                  own `gateways` override this. Allowed: a list of up to 255 names.'
+                type: array
+                maxItems: 255
+                x-kubernetes-list-type: set
+                items:
+                  type: string
+                  maxLength: 63
+                  x-kubernetes-validations:
+                  - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                    rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               gatewayASN:
                 description: 'AS number of all gateways in the private BGP. Allowed: 1 to 4294967294, but not 23456 or 65535
                   (RFC 6793, RFC 7300).'
@@ -403,8 +415,8 @@ spec:
                     - rule: self in ['leader', 'edges']
                       message: leader or edges
                   preempt:
-                    description: 'Move pools back to their preferred gateway once it has recovered. Allowed: true or false.
-                      Default: false.'
+                    description: 'Move each pool back to the gateway that a hash of the names picks. To choose it, see `backupGateways`.
+                      Allowed: true or false. Default: false.'
                     type: boolean
                   preemptDelaySeconds:
                     description: 'How long that gateway must be ready before pools move back, in seconds. Allowed: 0 to 86400
@@ -414,6 +426,15 @@ spec:
                     x-kubernetes-validations:
                     - rule: self >= 0 && self <= 86400
                       message: 0 to 86400 seconds
+                  failbackDelaySeconds:
+                    description: 'How long a preferred gateway must work before pools return to it from a backup, in seconds.
+                      Four times that after its second recent failure, and ten times after its third. Allowed: 1 to 86400
+                      seconds. Default: 60.'
+                    type: integer
+                    format: int64
+                    x-kubernetes-validations:
+                    - rule: self >= 1 && self <= 86400
+                      message: 1 to 86400 seconds
                   onStoreLoss:
                     description: 'When a gateway can''t reach etcd: `hold` keeps serving; `withdraw` hands its pools over
                       before its lease expires (needs lease.ttl_ms of at least 6000). Allowed: hold or withdraw. Default:

@@ -147,6 +147,26 @@ spec:
                 x-kubernetes-validations:
                 - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
+              gateways:
+                description: 'The only gateways that may hold the pool, on any LAN, most preferred first. The later ones are
+                  backups, from which it returns by itself. Allowed: a list of up to 32 names of gateways, each once.'
+                type: array
+                maxItems: 32
+                x-kubernetes-list-type: set
+                items:
+                  type: string
+                  maxLength: 63
+                  x-kubernetes-validations:
+                  - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                    rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+              lan:
+                description: 'A LAN or one of its gateways: only the gateways on that LAN may hold the pool. Not with `gateways`.
+                  Allowed: the name of a gateway, or of a LAN in ''bgplb status''.'
+                type: string
+                maxLength: 63
+                x-kubernetes-validations:
+                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                  rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               label:
                 description: 'What status and notifications call the pool''s service. Allowed: up to 40 printable characters
                   without a space at either end, such as nextcloud.'
@@ -927,6 +947,9 @@ spec:
               message: 1 in a pool with sessionAddresses, which only one gateway can hold
               rule: '!has(self.spread) || self.spread <= 1 || !has(self.sessionAddresses) || size(self.sessionAddresses) ==
                 0'
+            - fieldPath: .lan
+              message: left out in a pool that names its gateways
+              rule: '!has(self.lan) || !has(self.gateways) || size(self.gateways) == 0'
             - fieldPath: .outbound
               message: left out unless the pool has sessionAddresses, through which the sources are routed
               rule: '!has(self.outbound) || (has(self.sessionAddresses) && size(self.sessionAddresses) > 0)'

@@ -1,0 +1,102 @@
+"""Where the user wants a pool: which gateways may hold it, and which of them are only backups."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import TypeVar
+
+from fsm.health.gateway import GatewayView
+from fsm.pool._homes import NO_HOME, allowed_gateways, is_elsewhere, lan_hosts
+from fsm.pool.desired import NODE, AgentId
+from fsm.records import EdgeGatewaySpec, EdgePool, EdgePoolReport, NodePool, PoolRecord, PoolSpec
+from fsm.records._lans import Home
+from fsm.types import SETTLED, NotReady
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """The default allows all gateways, and prefers none."""
+
+    home: Home | None = NO_HOME
+    excluded: frozenset[str] = frozenset()
+    """The group's gateways that may not hold the pool."""
+    outgoing: frozenset[str] = frozenset()
+    """Those of them that still carry its traffic. They stay in the pool's view until it has left."""
+    misplaced: frozenset[str] = frozenset()
+    """Those of `outgoing` that are on another LAN, where they would reach the wrong hosts."""
+    tiers: Mapping[str, int] = field(default_factory=dict)
+
+    def tier(self, gateway: str | None) -> int:
+        """Return 0 for a gateway of the first choice. A higher tier is used only while no lower one is ready."""
+        return self.tiers.get(gateway or "", 0)
+
+    def visible(self, by_gateway: Mapping[str, T]) -> Mapping[str, T]:
+        """Return the entries of the gateways that may hold the pool, or still do."""
+        if not self.excluded:
+            return by_gateway
+        return {name: each for name, each in by_gateway.items() if name not in self.excluded or name in self.outgoing}
+
+    def narrow(self, gateways: Mapping[str, GatewayView]) -> Mapping[str, GatewayView]:
+        """Return the health of the visible gateways, of which the outgoing ones are not ready."""
+        if not self.outgoing:
+            return self.visible(gateways)
+        text = "the pool may not use it"
+        outgoing = {name: gateways[name].not_ready_because(NotReady.NOT_ALLOWED, text) for name in self.outgoing}
+        return {**self.visible(gateways), **outgoing}
+
+
+ANYWHERE = Placement()
+
+
+def placement_of(
+    spec: PoolSpec,
+    group: EdgeGatewaySpec,
+    home: Home | None,
+    record: PoolRecord | None,
+    edge_reports: Iterable[EdgePoolReport],
+) -> Placement:
+    allowed, tiers = allowed_gateways(spec, group, home), _tiers(spec, group)
+    if len(allowed) == len(group.gateways):
+        return Placement(home, tiers=tiers) if tiers or home is not NO_HOME else ANYWHERE
+    excluded = frozenset(group.gateways).difference(allowed)
+    outgoing = excluded.intersection(_carriers(record, edge_reports))
+    misplaced = (name for name in outgoing if lan_hosts(spec) and is_elsewhere(group, name, allowed, home))
+    return Placement(home, excluded, outgoing, frozenset(misplaced), tiers)
+
+
+def _tiers(spec: PoolSpec, group: EdgeGatewaySpec) -> Mapping[str, int]:
+    """The pool's own order overrides the group's backups. A spread pool's first choice has a gateway for each shard."""
+    if not spec.gateways:
+        return dict.fromkeys(group.backups, 1)
+    present = [name for name in spec.gateways if name in group.gateways]
+    return {name: tier for tier, name in enumerate(present[spec.spread :], 1)}
+
+
+def _carriers(record: PoolRecord | None, edge_reports: Iterable[EdgePoolReport]) -> set[str | None]:
+    """Return the gateways that clients may use, including one whose replies the edges accept after a planned move."""
+    reports = [report for report in edge_reports if not report.removed]
+    found = {report.owner for report in reports}
+    if record is None:
+        return found
+    has_left = record.state in SETTLED and not any(report.lingering for report in reports)
+    return found | {record.owner, record.target, None if has_left else record.previous}
+
+
+def restrict_desired(
+    desired: Mapping[AgentId, EdgePool | NodePool], placement: Placement
+) -> Mapping[AgentId, EdgePool | NodePool]:
+    """Return a pool's desired state in which no excluded gateway checks or forwards to a host, unless it is outgoing.
+
+    Those of an egress pool keep the rest, because all gateways answer the compute nodes' path probes.
+    """
+    if not placement.excluded:
+        return desired
+    restricted = dict(desired)
+    for name in placement.excluded - (placement.outgoing - placement.misplaced):
+        pool = restricted.pop((NODE, name), None)
+        if isinstance(pool, NodePool) and (pool.locator or name in placement.misplaced):
+            restricted[NODE, name] = replace(
+                pool, forwards=(), health_check=None, session_addresses=(), holds=False, outbound=(), next_hops=()
+            )
+    return restricted

@@ -1,0 +1,73 @@
+"""The conditions of a pool that is not, or may not stay, where the user wants it."""
+
+from collections.abc import Collection, Iterator
+
+from fsm.pool._homes import is_elsewhere, lan_hosts, possible_lans
+from fsm.pool.selection import is_automatic
+from fsm.pool.view import PoolView
+from fsm.records import Condition, EdgeGatewaySpec, PoolRecord, PoolSpec
+from fsm.text import name_list
+from fsm.types import ON_BACKUP, WRONG_LAN, PoolState
+
+
+def placement_conditions(record: PoolRecord, view: PoolView, absent: Collection[str]) -> Iterator[Condition]:
+    """`absent` are the gateways on which the pool's service was never set up."""
+    spec, group, placement = view.spec, view.group, view.placement
+    if spec is None or group is None or record.state == PoolState.TERMINATING:
+        return
+    allowed = [name for name in view.gateways if name not in placement.excluded]
+    if placement.excluded and not allowed:
+        yield _no_gateway(spec, group, view)
+    elif unknown := [name for name in spec.gateways if name not in group.gateways]:
+        text = f"its gateways include {name_list(unknown)}, which {group.name} does not have"
+        yield Condition("UnknownGateway", "NotInGroup", text)
+    if (owner := record.owner) in placement.misplaced:
+        yield Condition(WRONG_LAN, "NotForwarded", f"{owner} is on another LAN than the service, and forwards nothing")
+    elif owner in placement.excluded and allowed and not record.target:
+        text = f"{owner} keeps the pool until it can move to {name_list(allowed)}"
+        yield Condition("GatewayNotAllowed", "NoHandover", text)
+    if owner is not None and placement.tiers and owner not in placement.excluded:
+        yield from _on_backup(record, view, [name for name in allowed if name not in absent])
+    if placement.home is not None and placement.home.lan:
+        kept = (name for name in placement.home.kept if name not in absent)
+        yield from _other_lans(record, spec, [x for x in kept if is_elsewhere(group, x, (), placement.home)], view)
+
+
+def _no_gateway(spec: PoolSpec, group: EdgeGatewaySpec, view: PoolView) -> Condition:
+    home = view.placement.home
+    if spec.gateways:
+        reason, text = "NotInGroup", f"{group.name} has none of its gateways, {name_list(spec.gateways)}"
+    elif lan := spec.lan or (home.lan if home else ""):
+        reason, text = "EmptyLan", f"no gateway is known to be on its LAN, that of {lan}"
+    else:
+        lans = name_list(each.name for each in possible_lans(group, lan_hosts(spec)))
+        reason, text = "LanUnclear", f"{name_list(lan_hosts(spec))} could be on any of these LANs: {lans}"
+    return Condition("NoGatewayAllowed", reason, text)
+
+
+def _on_backup(record: PoolRecord, view: PoolView, gateways: list[str]) -> Iterator[Condition]:
+    tier = view.placement.tier
+    better = [name for name in gateways if tier(name) < tier(record.owner)]
+    if not better:
+        return
+    delays = {name: each.delay_s for name, each in view.failback.items()}
+    preferred = min(better, key=lambda name: (not view.gateways[name].usable, tier(name), delays.get(name, 0), name))
+    if record.state == PoolState.HELD or not is_automatic(record, view):
+        outlook = f"it does not return to {preferred} by itself"
+    else:
+        outlook = f"it returns to {preferred} once that has worked for {delays.get(preferred, 0)} s"
+    yield Condition(ON_BACKUP, "PreferredGatewayUnused", f"traffic uses the backup gateway {record.owner}; {outlook}")
+
+
+def _other_lans(record: PoolRecord, spec: PoolSpec, elsewhere: list[str], view: PoolView) -> Iterator[Condition]:
+    """Warn of the standbys on another LAN that the pool keeps from before the LANs were known."""
+    if not elsewhere or view.placement.home is None:
+        return
+    hosts, lan = name_list(lan_hosts(spec)), view.placement.home.lan
+    if record.owner in elsewhere:
+        text = f"{record.owner} is not on the LAN of {lan}, so its {hosts} may be another device"
+        yield Condition("OnOtherLan", "KeptStandby", text)
+    else:
+        risk = f"standby {name_list(elsewhere)} is not on the LAN of {lan}, so its {hosts} may be another device"
+        fix = f"bgplb expose PORTS --lan {lan} drops that standby, and --via keeps it (docs/homes.md)"
+        yield Condition("StandbyOnOtherLan", "KeptStandby", f"warning: {risk}; {fix}")
