@@ -129,6 +129,18 @@ class WarningKind(Declaration):
         "DNS fails ({error}), so it keeps forwarding to {addresses}",
         "repair its DNS server; on the gateway, try: getent ahosts {name}",
     )
+    NEW_SOURCE = _warning(
+        "line",
+        "Within the last hour, a tunnel has left an address that it used to keep.",
+        "within the last hour, the source address of {gateways} changed from {subject} to {address}",
+        "if that is a backup line, check the main one; tunnels return to it by themselves",
+    )
+    BACKUP_LINE = _warning(
+        "line/backup",
+        "A tunnel is on the address that it had during an earlier outage of its router's main line.",
+        "the router of {gateways} uses its backup line {address} instead of {subject}",
+        "check the main line; tunnels return to it by themselves",
+    )
     SYNC_FAILING = _urgent(
         "shared-files",
         "A server cannot keep its files in sync with the others.",

@@ -76,6 +76,8 @@ class TunnelTelemetry:
     handshake_age_s: int | None = None
     bgp: str | None = None
     bfd: str | None = None
+    source: str | None = None
+    """The address from which the gateway's packets arrive."""
 
 
 @dataclass(frozen=True, slots=True)

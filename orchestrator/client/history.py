@@ -39,6 +39,7 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | 
     from fsm.keys import HistoryKey, MachineKey, SpecKey
     from fsm.records.outages import OUTAGE_TYPE
     from orchestrator.status import view
+    from orchestrator.status._sources import edge_names
     from orchestrator.status.egress import node_prefixes
     from orchestrator.store.schema.keys import DELETED_POOL_KIND, EGRESS_POLICY_KIND, Keys
 
@@ -60,6 +61,8 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | 
             items |= await read_keys(store, keys.history_prefix("pool", name))
     if history and pool is None:
         items |= await read_keys(store, keys.prefix_of(HistoryKey, OUTAGE_TYPE))
+        items |= (edges := await read_keys(store, f"{keys.agents_prefix}edge/"))
+        items |= await read_keys(store, *map(keys._sources, edge_names(edges, keys.agents_prefix)))
     elif history and pool and "/" not in pool:
         names = deleted | {kv.key.rpartition("/")[2] for kv in snapshot.items}
         items |= await read_keys(store, *(keys.history_prefix(OUTAGE_TYPE, x) for x in names if selects(pool, x)))

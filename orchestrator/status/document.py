@@ -312,6 +312,7 @@ class TunnelStatus(TypedDict):
     handshake_age_s: int | None
     bgp: str | None
     bfd: str | None
+    source: NotRequired[str]
 
 
 class ClientStatus(TypedDict):

@@ -26,6 +26,7 @@ from orchestrator.daemon.http import TEXT, Reply
 from orchestrator.daemon.response_cache import ResponseCache
 from orchestrator.status._clients import dump_overloads, overload_stories
 from orchestrator.status._servers import dump_servers, server_stories
+from orchestrator.status._sources import dump_source_changes, source_stories
 from orchestrator.status.document import RawStatus
 from orchestrator.status.exposures import exposures
 from orchestrator.status.history import summaries, with_outages, with_shard_labels
@@ -63,7 +64,7 @@ class HistoryCache:
         self._availability: tuple[int, list[Json]] = 0, []
 
     def events(self, items: Mapping[str, KeyValue], records: Collection[PoolRecord], now_ms: int) -> list[Json]:
-        """Return `episodes` together with the latest outages and overloads."""
+        """Return `episodes` together with the latest outages, overloads and changes of source address."""
         last = nlargest(MAX_EPISODES, records, key=_changed_ms)
         seen = [record.uptime for record in last], now_ms // OUTAGE_REFRESH_MS
         if seen != self._outages[0]:
@@ -72,7 +73,8 @@ class HistoryCache:
         rows = with_shard_labels(rows, (record.name for record in records if record.type == "pool"))
         # Only a few, so that they do not push the moves off the page.
         overloads = overload_stories(dump_overloads(Reader(items, self._keys))[-3:])
-        return sorted([*rows, *overloads], key=lambda row: row["at"] or "")
+        sources = source_stories(dump_source_changes(Reader(items, self._keys)))[-2:]
+        return sorted([*rows, *overloads, *sources], key=lambda row: row["at"] or "")
 
     def availability(self, items: Mapping[str, KeyValue], records: Collection[PoolRecord], now_ms: int) -> list[Json]:
         """Return each pool's availability, worst first."""

@@ -9,7 +9,7 @@ from fsm.records._clients import ClientsReport
 from fsm.records.telemetry import FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
 from fsm.types import Heartbeat
 from orchestrator.status._clients import add_clients
-from orchestrator.status.document import FlowStatus, HostStatus, RawStatus, TrafficStatus
+from orchestrator.status.document import FlowStatus, HostStatus, RawStatus, TrafficStatus, TunnelStatus
 from orchestrator.status.records import Reader
 from orchestrator.status.shards import owners_of
 from orchestrator.status.verdict import STALE_CACHE_MS
@@ -39,7 +39,7 @@ def add_telemetry(status: RawStatus, reader: Reader) -> None:
         add_clients(edge, report(edge, keys._clients("edge", edge["name"]), ClientsReport))
         measured = (report(edge, keys.tunnels(edge["name"]), TunnelsReport) or TunnelsReport()).tunnels
         names = (gateway["name"] for gateway in status["gateways"] if gateway["group"] == edge["group"])
-        edge["tunnels"] = {name: to_builtins(measured.get(name, TunnelTelemetry())) for name in names}
+        edge["tunnels"] = {name: _tunnel(measured.get(name, TunnelTelemetry())) for name in names}
     for gateway in status["gateways"]:
         traffic = report(gateway, keys.traffic("node", gateway["name"]), TrafficReport)
         gateway["traffic"] = to_builtins(traffic and traffic.total)
@@ -66,7 +66,14 @@ def add_local_telemetry(
     for host in status["edges"] or status["gateways"]:
         host["traffic"] = to_builtins(total)
     for edge in status["edges"]:
-        edge["tunnels"] = to_builtins(dict(sorted(tunnels.items())))
+        edge["tunnels"] = {name: _tunnel(each) for name, each in sorted(tunnels.items())}
+    return status
+
+
+def _tunnel(tunnel: TunnelTelemetry) -> TunnelStatus:
+    status: TunnelStatus = to_builtins(tunnel)
+    if tunnel.source is None:
+        del status["source"]
     return status
 
 

@@ -37,6 +37,7 @@ from orchestrator.status._certificates import add_remembered_dates, current_warn
 from orchestrator.status._clients import dump_overloads
 from orchestrator.status._mappings import mapping_status
 from orchestrator.status._servers import dump_servers, server_status
+from orchestrator.status._sources import dump_source_changes
 from orchestrator.status.availability import Availability
 from orchestrator.status.backends import session_address_notes, split_notes, uneven_spread_notes
 from orchestrator.status.document import (
@@ -132,6 +133,8 @@ def dump(
             dumped["deleted"] = deleted
         if overloads := dump_overloads(reader, pool):
             dumped["overloads"] = overloads
+        if pool is None and (changes := dump_source_changes(reader)):
+            dumped["source_changes"] = changes
         report = OutageReport(reader, now_ms)
         if outages := report.outages(records, (each["name"] for each in deleted)):
             dumped["outages"] = outages

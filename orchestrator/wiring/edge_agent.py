@@ -19,6 +19,7 @@ from orchestrator.agents._clients.controller import ClientGuard
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge._address_lists import AddressLists
 from orchestrator.agents.edge._closed import ClosedPrefixes
+from orchestrator.agents.edge._lines import TunnelLines
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.journal import EdgeJournal, journal_path
 from orchestrator.agents.edge.owner_notices import OwnerNotices
@@ -89,13 +90,16 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         lambda: (pools.state, (*pools.faults(), *mappings.faults(), *runtime.rules.faults)),
         partial(layout._served_layout, config),
     )
-    guard = _client_guard(pools)
+    guard, lines = _client_guard(pools), TunnelLines(pools, wall_ms)
     mappings.enforces_limits = lambda pool, stated: guard.enforces(pool, stated)
     runtime.controllers = (pools, OwnerNotices(config, pools), guard, mappings, lists, path_controller)
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
-    runtime.controllers += (ClosedPrefixes(pools), *_edge_telemetry(config, pools), EdgeSnapshots(config, pools))
+    runtime.controllers += (ClosedPrefixes(pools), *_edge_telemetry(config, pools, lines), EdgeSnapshots(config, pools))
+    runtime.controllers += (lines,)
     store = open_store(config.etcd, clock)
-    host = HostMonitor(config, wall_ms, store.status, more=lambda: (*inspector.warnings, *guard.warnings()))
+    host = HostMonitor(
+        config, wall_ms, store.status, more=lambda: (*inspector.warnings, *guard.warnings(), *lines.warnings())
+    )
 
     def describe() -> AgentRecord:
         highest = pools.readings().fence.reserved_epoch
@@ -132,10 +136,12 @@ def _client_guard(controller: EdgePoolController) -> ClientGuard:
     )
 
 
-def _edge_telemetry(config: EdgeAgentConfig, controller: EdgePoolController) -> tuple[Controller, ...]:
+def _edge_telemetry(
+    config: EdgeAgentConfig, controller: EdgePoolController, lines: TunnelLines
+) -> tuple[Controller, ...]:
     counts = edge_counts(config.wireguard.interface_prefix, DeviceGroup.TUNNELS)
     meter = Meter(PrefixCounters(counts), controller.runtime.clock)
     bird = Bird(BirdClient(config.bird.socket, timeout_s=BIRD_TIMEOUT_S, read_only=True))
     return TrafficCounters(controller.runtime, meter, partial(_prefixes, controller)), TunnelMonitor(
-        controller, bird, wall_ms, controller.runtime.pace
+        controller, bird, wall_ms, controller.runtime.pace, lines.source_of
     )

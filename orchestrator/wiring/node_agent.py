@@ -48,6 +48,7 @@ from orchestrator.agents.node._egress_probes import PathProbes
 from orchestrator.agents.node._egress_removal import RemovedEgress
 from orchestrator.agents.node._egress_spot_checks import SpotChecks
 from orchestrator.agents.node._lan_witness import LanWitness
+from orchestrator.agents.node._lines import LineChanges
 from orchestrator.agents.node._redirected_replies import RedirectedReplies
 from orchestrator.agents.node._routed_ports import RoutedPorts
 from orchestrator.agents.node.cluster import ClusterChecks
@@ -133,6 +134,7 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
         ),
     )
     runtime.controllers += (LanWitness(config.lan, pools, LanSurroundings(), Beacons, new_id()),)
+    runtime.controllers += (LineChanges(runtime, pools.tunnels, parts.wireguard, ProbeNamespace().name),)
     guard = _client_guard(config, pools)
     devices = _backend_devices(config, pools)
     runtime.controllers += (guard, devices)

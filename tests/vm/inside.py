@@ -13,6 +13,7 @@ JOBS: dict[str, tuple[str, ...]] = {
     "wireguard": (
         "tests/contract/kernel/test_wireguard.py",
         "tests/contract/kernel/test_endpoint_names.py",
+        "tests/contract/kernel/test_line_probes.py",
         "tests/contract/kernel/test_unnumbered.py",
         "tests/contract/kernel/test_transport.py::test_every_kind_of_netlink_dump_is_retried_when_interrupted[wireguard_device]",
         "tests/wiring/test_backend.py",

@@ -13,6 +13,7 @@ from dataplane.nft.rules import EdgeRules
 from fsm._numbers import RulePriority, edge_marks
 from fsm.fence import AcceptedCommand, FenceState, spread_pools
 from fsm.records import EdgePool, Tunnel, TunnelConfig
+from fsm.records._sources import SourceHistory
 from fsm.records.forwarding import PortRule
 from orchestrator.agents.controller import BirdFragment
 from orchestrator.agents.edge._ipv6 import without_ipv6
@@ -51,6 +52,8 @@ class EdgeState:
     """The mapped ports that have not been compared with other programs' NAT rules yet."""
     yielded_ports: tuple[PortRule, ...] = ()
     """The mapped ports that such a rule had first. It gets them whenever it exists."""
+    sources: Mapping[str, SourceHistory] = field(default_factory=dict)
+    """For each gateway whose source address has changed."""
 
 
 def with_tunnel_config(state: EdgeState, tunnel_config: TunnelConfig, groups: frozenset[str]) -> EdgeState:

@@ -63,11 +63,11 @@ class Tunnels:
             if state.endpoints.get(tunnel.name) != endpoint:
                 self._persisted.save_async(replace(state, endpoints={**state.endpoints, tunnel.name: endpoint}))
 
-    async def change_port(self, device: str) -> None:
+    async def change_port(self, device: str, port: int = ANY_PORT) -> None:
         """Move a tunnel to a new source port. Its session stays. Raises DataplaneError."""
         if tunnel := self.by_device().get(device):
             key_file, mtu = self._config.wireguard.private_key_file, self._persisted.state.device_mtu
-            await self._wireguard.ensure_device(device, key_file, ANY_PORT, mtu, f"bgplb:{tunnel.name}")
+            await self._wireguard.ensure_device(device, key_file, port, mtu, f"bgplb:{tunnel.name}")
 
     async def run(self, on_change: Callable[[], None]) -> None:
         """Periodically reset tunnels that receive nothing, as after an edge reboot. Reports changes of `silent`."""

@@ -1,4 +1,4 @@
-"""The edge controller that collects each tunnel's RTT, jitter, loss, handshake age, and BGP and BFD state."""
+"""The edge controller that collects each tunnel's RTT, jitter, loss, handshake age, source, and BGP and BFD state."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -28,8 +28,14 @@ class TunnelMonitor(Controller):
     """Publishes the state of an edge's tunnels. `bird` is a connection of its own, so that nothing waits for it."""
 
     def __init__(
-        self, pools: EdgePoolController, bird: Bird, wall_ms: Callable[[], int], pace: Pace | None = None
+        self,
+        pools: EdgePoolController,
+        bird: Bird,
+        wall_ms: Callable[[], int],
+        pace: Pace | None = None,
+        source_of: Callable[[str], str | None] = lambda _gateway: None,
     ) -> None:
+        self._source_of = source_of
         self._pace = pace or Pace()
         self._pools, self._runtime, self._bird, self._wall_ms = pools, pools.runtime, bird, wall_ms
         self.latest: Mapping[str, TunnelTelemetry] = {}
@@ -70,7 +76,8 @@ class TunnelMonitor(Controller):
     def _with_path(self, gateway: str, tunnel: TunnelTelemetry) -> TunnelTelemetry:
         if (at_s := self._pools.tunnels.handshakes.get(gateway)) is not None:
             tunnel = replace(tunnel, handshake_age_s=max(0, round(self._wall_ms() / 1000 - at_s)))
-        return _with_probes(tunnel, self._pools.health.probe(gateway))
+        tunnel = _with_probes(tunnel, self._pools.health.probe(gateway))
+        return tunnel if tunnel.rtt_ms is None else replace(tunnel, source=self._source_of(gateway))
 
 
 def _with_probes(tunnel: TunnelTelemetry, probe: ProbeState | None) -> TunnelTelemetry:
@@ -90,5 +97,5 @@ def _bgp_state(row: ProtocolState) -> str:
 
 
 def _states(tunnels: Mapping[str, TunnelTelemetry]) -> dict[str, object]:
-    """Return what must not be outdated in a report: the sessions' states, and which measurements exist."""
-    return {n: (t.bgp, t.bfd, t.rtt_ms is None, t.handshake_age_s is None) for n, t in tunnels.items()}
+    """Return what must not be outdated in a report: the sessions' states, the source, and which measurements exist."""
+    return {n: (t.bgp, t.bfd, t.source, t.rtt_ms is None, t.handshake_age_s is None) for n, t in tunnels.items()}

@@ -22,6 +22,7 @@ from orchestrator.config.problems import problems_of
 from orchestrator.status import history_check
 from orchestrator.status._clients import overload_stories
 from orchestrator.status._servers import server_stories
+from orchestrator.status._sources import source_stories
 from orchestrator.status.history import format_time, outage_machine, summaries, with_outages, with_shard_labels
 from orchestrator.status.units import duration
 
@@ -74,7 +75,10 @@ def recent(
     if overloads := dump.get("overloads", ()):
         result["overloads"] = overloads
     refusals = overload_stories(overloads)[-max(newest // 4, 1) :]  # they must not crowd out the moves
-    events = sorted([*events, *servers, *refusals], key=lambda each: each["at"] or "")[-newest:]
+    if changes := dump.get("source_changes", ()):
+        result["source_changes"] = changes
+    sources = source_stories(changes)[-max(newest // 4, 2) :]
+    events = sorted([*events, *servers, *refusals, *sources], key=lambda each: each["at"] or "")[-newest:]
     if not print_structured(result, output):
         _show_availability(pools, max(newest, DEFAULT_ENTRIES))
         rows = [[format_time(e), e["machine"] or "all", e["what"], _outage(e["outage_ms"]), _why(e)] for e in events]

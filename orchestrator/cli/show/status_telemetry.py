@@ -18,8 +18,13 @@ def show_tunnels(edges: Sequence[EdgeStatus]) -> None:
         for edge in edges
         for gateway, tunnel in edge.get("tunnels", {}).items()
     ]
+    columns = ["TUNNEL", "BGP", "BFD", "RTT", "JITTER", "LOSS", "HANDSHAKE", "CONGESTED"]
+    sources = [tunnel.get("source") for edge in edges for tunnel in edge.get("tunnels", {}).values()]
+    if any(sources):
+        columns.append("SOURCE")
+        rows = [[*row, source or UNKNOWN] for row, source in zip(rows, sources, strict=True)]
     if rows:
-        table(["TUNNEL", "BGP", "BFD", "RTT", "JITTER", "LOSS", "HANDSHAKE", "CONGESTED"], rows, "")
+        table(columns, rows, "")
         print()
 
 

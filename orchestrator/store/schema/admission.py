@@ -57,6 +57,7 @@ from fsm.records._egress import (
 from fsm.records._host_names import MAX_ALTERNATIVES, MAX_REPORTED_NAMES, NameAnswer
 from fsm.records._lans import LanEvidence, SurveyResult
 from fsm.records._servers import ServerRecord, ServerTransition
+from fsm.records._sources import MAX_REPORTED_CHANGES, SourceChange, SourcesReport
 from fsm.records._usage import MAX_NETWORKS, MAX_USES, PortUse, UsageReport
 from fsm.records.checks import CheckBasis
 from fsm.records.cluster import MAX_PODS, ClusterReport
@@ -309,7 +310,10 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "handshake_age_s": number,
         "bgp": one_of(BgpState),
         "bfd": one_of(BfdState),
+        "source": lambda value: None if value is None else prefix(value),
     },
+    SourcesReport: {"changes": tuple_of(nested(SourceChange), MAX_REPORTED_CHANGES)},
+    SourceChange: {"gateway": name, "at_ms": timestamp, "before": prefix, "after": prefix, "followed": unchecked},
     TrafficReport: {"total": nested(PoolTraffic), "pools": mapping_of(nested(PoolTraffic), MAX_POOLS)},
     ClientsReport: {
         "pools": mapping_of(nested(PoolClients), MAX_POOLS),
@@ -533,6 +537,7 @@ UNTRUSTED_TYPES = (
     NodeReport,
     NodePoolReport,
     Request,
+    SourcesReport,
     TrafficReport,
     TunnelsReport,
     UsageReport,

@@ -262,6 +262,10 @@ class Keys:
         """Key of an edge's `TunnelsReport`, which `parse` rejects too."""
         return f"{self.observed_prefix('edge', edge)}tunnels"
 
+    def _sources(self, edge: str) -> str:
+        """Key of an edge's `SourcesReport`, which `parse` rejects too."""
+        return f"{self.observed_prefix('edge', edge)}sources"
+
     def _usage(self, edge: str) -> str:
         """Key of an edge's `UsageReport`, which `parse` rejects too."""
         return f"{self.observed_prefix('edge', edge)}usage"
