@@ -87,7 +87,7 @@ from orchestrator.daemon.process import DONE, VERSION, new_id, shutdown_event
 from orchestrator.daemon.registry import registry_of
 from orchestrator.daemon.sharing import SyncSupervisor
 from orchestrator.daemon.state_file import load, save
-from orchestrator.store.connect import certificate_expiry_ms, open_store
+from orchestrator.store.connect import _refresh_connections, certificate_expiry_ms, open_store
 from orchestrator.wiring.agents import (
     _BACKEND_DEVICES,
     EGRESS_STATE,
@@ -134,12 +134,13 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
         ),
     )
     runtime.controllers += (LanWitness(config.lan, pools, LanSurroundings(), Beacons, new_id()),)
-    runtime.controllers += (LineChanges(runtime, pools.tunnels, parts.wireguard, ProbeNamespace().name),)
     guard = _client_guard(config, pools)
     devices = _backend_devices(config, pools)
     runtime.controllers += (guard, devices)
     store = open_store(config.etcd, clock)
     sources = [each for each in runtime.controllers if isinstance(each, RedirectedReplies | BackendNames)]
+    reconnect = partial(_refresh_connections, store)
+    runtime.controllers += (LineChanges(runtime, pools.tunnels, parts.wireguard, ProbeNamespace().name, reconnect),)
     host = HostMonitor(
         config,
         wall_ms,

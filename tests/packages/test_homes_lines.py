@@ -79,6 +79,11 @@ class TwoLines(HomesSite):
         self.restore()
         self.router.run("nft", "flush chain ip lines choose")
 
+    def etcd_clients(self) -> set[str]:
+        """The lines from which the server has connections to etcd."""
+        listed = self[SERVER].run("ss", "-Htn", "state", "established", "sport = 2379")
+        return {source for source in (FIBRE_SOURCE, LTE_SOURCE) if source in listed}
+
     def sources(self) -> set[str | None]:
         return {tunnel.get("source") for edge in self.status()["edges"] for tunnel in edge["tunnels"].values()}
 
@@ -121,11 +126,13 @@ def test_tunnels_return_to_the_main_line_without_loss(site: TwoLines) -> None:
     site.wait_healthy()
     assert note in (shown := site.enter(SERVER, "bgplb status -o wide")) and shown.count(LTE_SOURCE) > len(GATEWAYS)
 
+    assert LTE_SOURCE in site.etcd_clients()
     print(file=client.stdin, flush=True)
     site.restore_main_line()
     took_s = site.wait(lambda: site.sources() == {FIBRE_SOURCE}, "the tunnels return", 180)
     speed.target("return to the main line, in seconds", took_s, 120)
     site.wait(lambda: note not in str(site.status().get("notes")), "the note ends")
+    site.wait(lambda: site.etcd_clients() == {FIBRE_SOURCE}, "etcd's connections return")
     sent, lost, alive = map(int, client.communicate("\n", timeout=60)[0].split())
     print(f"{lost} of {sent} datagrams lost, {alive} of 20 connections alive")
     assert (lost, alive, site.moves()) == (0, 20, moves) and sent > 1000

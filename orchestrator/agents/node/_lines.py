@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import ExitStack, closing
 
 from dataplane.errors import DataplaneError
@@ -28,7 +28,16 @@ _MAX_RUNNING = 2
 class LineChanges(Controller):
     """Does nothing between requests. A failure is only logged, because the tunnel works where it is."""
 
-    def __init__(self, runtime: AgentRuntime, tunnels: Tunnels, wireguard: WireGuard, responder: str) -> None:
+    def __init__(
+        self,
+        runtime: AgentRuntime,
+        tunnels: Tunnels,
+        wireguard: WireGuard,
+        responder: str,
+        after_move: Callable[[], Awaitable[None]],
+    ) -> None:
+        """`after_move` takes the agent's other lasting flows to the new line."""
+        self._after_move = after_move
         self._runtime, self._tunnels, self._wireguard = runtime, tunnels, wireguard
         self._listener = RequestListener(responder, self._on_request)
         self._requests = asyncio.Queue[tuple[str, Tunnel, Request]]()
@@ -77,6 +86,7 @@ class LineChanges(Controller):
                 flow.send(request, number)
             if len(flows) >= QUORUM and (chosen := await _agreed(flows)):
                 await self._move(device, tunnel, edge, chosen)
+                await self._after_move()
 
     async def _move(self, device: str, tunnel: Tunnel, edge: Peer, flow: NewFlow) -> None:
         """Give the tunnel the port of `flow`, and with it the router's entry that has just worked both ways."""

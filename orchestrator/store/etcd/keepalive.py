@@ -7,7 +7,7 @@ import grpc
 import grpc.aio
 
 from orchestrator.store.etcd.login import NotConnected
-from orchestrator.store.etcd.members import MemberPool, _LeaseStream, needs_new_token
+from orchestrator.store.etcd.members import Member, MemberPool, Metadata, _LeaseStream, needs_new_token
 from orchestrator.store.port import LeaseLost, Refused, StoreError, Unavailable
 from orchestrator.store.stubs import etcd_pb2 as pb
 
@@ -24,6 +24,7 @@ class EtcdKeepalive:
         self._waiting: dict[int, deque[asyncio.Future[int]]] = {}
         self._open_lock = asyncio.Lock()
         self._write_lock = asyncio.Lock()
+        self._refreshes = 0
         self.revision = 0
         """etcd's revision at the last renewal."""
         self.opened = 0
@@ -69,6 +70,8 @@ class EtcdKeepalive:
 
     async def _open(self) -> Call:
         async with self._open_lock:
+            if (stream := self._members.lease_stream) and stream.member._refreshes != self._refreshes:
+                await self._reopen(stream.member)
             if self._call is None:
                 member = self._members.current
                 try:
@@ -79,9 +82,20 @@ class EtcdKeepalive:
                     raise
                 self.opened += 1
                 self._members.lease_stream = _LeaseStream(member)
-                self._call = member.lease.LeaseKeepAlive(metadata=metadata)
-                self._reader = asyncio.create_task(self._read(self._call), name="keepalive answers")
+                return self._start(member, metadata)
             return self._call
+
+    def _start(self, member: Member, metadata: Metadata) -> Call:
+        self._call, self._refreshes = member.lease.LeaseKeepAlive(metadata=metadata), member._refreshes
+        self._reader = asyncio.create_task(self._read(self._call), name="keepalive answers")
+        return self._call
+
+    async def _reopen(self, member: Member) -> None:
+        """Continue on the member's new connection, unless a renewal is pending."""
+        metadata = await self._members.metadata(member)
+        if (old := self._call) is not None and not self._waiting:
+            self._start(member, metadata)
+            old.cancel()
 
     async def _read(self, call: Call) -> None:
         """Match each response to its lease's oldest pending renewal. When the stream ends, fail all pending ones.

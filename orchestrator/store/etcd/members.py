@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -47,6 +48,7 @@ _CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
 
 _MIN_BACKOFF_S = 0.01
 _MAX_BACKOFF_S = 0.1
+_REFRESH_S = 5.0
 
 _ROUND_TRIPS = 4
 _MAX_TIMEOUT_SCALE = 5.0
@@ -72,19 +74,23 @@ class Member:
             raise ValueError(f"etcd endpoint {endpoint!r}: https needs a CA, and a CA needs https")
         self.endpoint = rest.rstrip("/")
         self._closing: set[asyncio.Task[None]] = set()
+        self._refreshes = 0
+        """A stream that was opened before the last `_refresh` moves to the new connection between two messages."""
         self._connect(tls)
 
-    def _connect(self, tls: Tls | None) -> None:
-        """Create the channel and its stubs. It connects on first use."""
-        self.tls = tls
+    def _new_channel(self, tls: Tls | None) -> grpc.aio.Channel:
+        """Return a channel, which connects on first use."""
         options: list[tuple[str, int | str]] = list(_CHANNEL_OPTIONS)
         if tls is None:
-            self.channel = grpc.aio.insecure_channel(self.endpoint, options=options)
-        else:
-            if tls.server_name is not None:
-                options.append(("grpc.ssl_target_name_override", tls.server_name))
-            credentials = grpc.ssl_channel_credentials(tls.ca, tls.key, tls.cert)
-            self.channel = grpc.aio.secure_channel(self.endpoint, credentials, options=options)
+            return grpc.aio.insecure_channel(self.endpoint, options=options)
+        if tls.server_name is not None:
+            options.append(("grpc.ssl_target_name_override", tls.server_name))
+        credentials = grpc.ssl_channel_credentials(tls.ca, tls.key, tls.cert)
+        return grpc.aio.secure_channel(self.endpoint, credentials, options=options)
+
+    def _connect(self, tls: Tls | None, channel: grpc.aio.Channel | None = None) -> None:
+        """Create the stubs for `channel`, or for a new one."""
+        self.tls, self.channel = tls, channel or self._new_channel(tls)
         self.kv = rpc.KVStub(self.channel)
         self.watch = rpc.WatchStub(self.channel)
         self.lease = rpc.LeaseStub(self.channel)
@@ -99,12 +105,28 @@ class Member:
         """
         self._replace_channel(tls)
 
-    def _replace_channel(self, tls: Tls | None) -> None:
+    async def _refresh(self) -> None:
+        """Replace a working connection with a new one, but only once that works too."""
+        if (old := self.channel).get_state() is not grpc.ChannelConnectivity.READY:
+            return
+        channel = self._new_channel(self.tls)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_REFRESH_S):
+                    await channel.channel_ready()
+                if self.channel is old and old.get_state() is not grpc.ChannelConnectivity.SHUTDOWN:
+                    self._replace_channel(self.tls, channel)
+                    self._refreshes += 1
+        finally:
+            if self.channel is not channel:
+                await channel.close()
+
+    def _replace_channel(self, tls: Tls | None, channel: grpc.aio.Channel | None = None) -> None:
         # A limited grace would cancel the tasks that read its streams. Those end with the connection.
         closing = asyncio.create_task(self.channel.close(grace=math.inf), name="closing a replaced channel")
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)
-        self._connect(tls)
+        self._connect(tls, channel)
 
     async def close(self) -> None:
         """Close this member's gRPC channel. Requests in flight fail, except on a channel that was replaced."""
@@ -363,6 +385,9 @@ class MemberPool:
             return method(member)(request, metadata=metadata, timeout=timeout_s)
 
         return await self.call(what, invoke, write=write, lease_id=lease_id)
+
+    async def _refresh(self) -> None:
+        await asyncio.gather(*(member._refresh() for member in self._members))
 
     async def unreachable(self) -> tuple[str, ...]:
         """Return the endpoints that do not connect within one attempt's timeout. All are tried concurrently."""

@@ -72,12 +72,14 @@ class EtcdWatch:
         member = self._members.current
         while True:
             try:
-                response = await self._open(member)
+                refreshes, response = member._refreshes, await self._open(member)
                 while True:
                     self._fragments += map(_change, response.events)
                     if not response.created and not response.fragment:
                         pause_s = _MIN_BACKOFF_S
                         yield self._new_changes()
+                        if member._refreshes != refreshes:
+                            raise _Move(member)
                     response = await self._next_response(member)
             except _Move as move:
                 member = move.member
@@ -87,9 +89,9 @@ class EtcdWatch:
             except grpc.aio.AioRpcError as error:
                 self._raise_if_permanent(error, member)
             finally:
-                call, self._call = self._call, None
-                if call is not None:
-                    call.cancel()
+                if self._call is not None:
+                    self._call.cancel()
+                    self._call = None  # any reference to it would keep a replaced connection open
             self._members.rotate(member)
             await self._members.clock.sleep(pause_s)
             pause_s = min(pause_s * 2, _MAX_BACKOFF_S)

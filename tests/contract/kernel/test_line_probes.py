@@ -151,7 +151,7 @@ class Site:
             clock=SimpleNamespace(sleep=lambda _: asyncio.sleep(600)),  # a slow machine must not outlast the relay
             log=lambda event, **fields: self.logged.append((event, fields)),
         )
-        self.controller = LineChanges(runtime, tunnels, gateway.wireguard, self.responder)
+        self.controller = LineChanges(runtime, tunnels, gateway.wireguard, self.responder, lambda: asyncio.sleep(0))
 
         async def begin() -> asyncio.Task[None]:
             await self.controller.after_apply()

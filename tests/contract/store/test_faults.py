@@ -4,11 +4,12 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, asynccontextmanager
+from pathlib import Path
 
 import pytest
 
 from orchestrator.daemon.clock import BootClock
-from orchestrator.store.connect import has_changed_since
+from orchestrator.store.connect import _refresh_connections, has_changed_since
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.keepalive import EtcdKeepalive
 from orchestrator.store.etcd.login import Credentials
@@ -353,3 +354,35 @@ async def test_idle_watch_rests_at_the_member_that_renews_the_lease_and_leaves_w
             await eventually_put(writer, prefix + "b", b"")
             await store.keepalive(lease_id)
             assert [change.key for change in await response] == [prefix + "b"]
+
+
+def client_ports(endpoint: str) -> set[str]:
+    """The local ports of this machine's established connections to a member."""
+    port = f":{int(endpoint.rpartition(':')[2]):04X}"
+    rows = (line.split() for name in ("tcp", "tcp6") for line in Path("/proc/net", name).read_text().splitlines())
+    return {row[1] for row in rows if row[2].endswith(port) and row[3] == "01"}
+
+
+async def test_refreshing_replaces_the_connection_and_loses_no_call_or_event(
+    single_member: EtcdCluster, prefix: str
+) -> None:
+    (endpoint,) = single_member.endpoints
+    others = client_ports(endpoint)  # etcd's own
+    async with client([endpoint]) as store, asyncio.timeout(LIMIT_S):
+        lease = await store.grant(60)
+        async with aclosing(store.watch(prefix, await store.put(prefix + "a", b"first"))) as watch:
+
+            async def use() -> list[bytes | None]:
+                assert await store.keepalive(lease.lease_id) == 60
+                while not (changes := await anext(watch)):
+                    pass
+                return [change.value for change in changes]
+
+            assert await use() == [b"first"]
+            old = client_ports(endpoint) - others
+            assert len(old) == 1
+            refreshing, count = asyncio.create_task(_refresh_connections(store)), 0
+            while not refreshing.done() or old & client_ports(endpoint):
+                await store.put(prefix + "a", value := str(count := count + 1).encode())
+                assert await use() == [value]
+            assert len(client_ports(endpoint) - others) == 1 and store._keepalive.opened == 1
