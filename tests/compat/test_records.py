@@ -12,6 +12,7 @@ from dataplane.conntrack._log_files import FOLDER
 from dataplane.conntrack._log_lookup import Query, lookup
 from fsm.records._address_lists import PackedList
 from fsm.records._clients import ClientsReport, Overloads
+from fsm.records._sources import SourcesReport
 from fsm.records._usage import UsageReport
 from fsm.records.host import HostWarning
 from orchestrator._build import Build, read_build
@@ -48,6 +49,8 @@ def test_etcd_records_keep_their_keys_and_fields(store):
     answer = store.pop(_turns.answer_key(KEYS, "edge", "server"))
     assert_whole(decode(answer, _turns.Answer), answer)
     reports = {KEYS._clients("edge", "server"): ClientsReport, KEYS._usage("server"): UsageReport}
+    if KEYS._sources("server") in store:  # not in 0.6.0
+        reports[KEYS._sources("server")] = SourcesReport
     for key, type_ in (reports | {KEYS._overloads: Overloads}).items():
         assert_whole(admit_as(type_, key, store[key]), store.pop(key))
     assert len(store) >= 6

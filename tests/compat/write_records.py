@@ -62,7 +62,7 @@ def server_records():
     busiest = _clients.PoolClients(1, 5, (_clients.Client("198.51.100.7", 2, 3, True),))
     ports, networks = (_usage.PortUse("tcp", 22, 22),), ("203.0.113.0/24",)
     observed = KEYS.observed_prefix("edge", "server")
-    return {
+    return source_records() | {
         KEYS.spec(_servers.STATE_KIND, "server"): state,
         KEYS.spec(_servers.DRAIN_KIND, "server"): _servers.ServerMark(state.drain),
         KEYS.spec(_servers.ACCEPTED_KIND, "server"): _servers.ServerMark("root: private port"),
@@ -72,6 +72,14 @@ def server_records():
         f"{observed}usage": _usage.UsageReport(ports, ports, ("203.0.113.10",), networks, networks),
         _turns.answer_key(KEYS, "edge", "server"): _turns.Answer("7", "second must be upgraded first", yields=True),
     }
+
+
+def source_records():
+    try:
+        from fsm.records._sources import SourceChange, SourcesReport
+    except ImportError:  # 0.6.0
+        return {}
+    return {KEYS._sources("server"): SourcesReport((SourceChange("gw-a", 5, "192.0.2.1", "192.0.2.2", True),))}
 
 
 def write_files(folder):
