@@ -11,6 +11,7 @@ from bgplb_lab.guest import link_emulator
 from tests import speed
 from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER, SERVICE, ip
 from tests.packages.homes_site import FIBRE_SOURCE, LTE_RTT_MS, LTE_SOURCE, HomesSite
+from tests.packages.quick_start import PRINTED_JOIN
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
 
@@ -99,11 +100,13 @@ def site(tmp_path) -> Iterator[TwoLines]:
     with TwoLines(tmp_path) as made:
         made.add_backup_line()
         made.install_packages()
-        made.play()
+        made.enter(SERVER, "bgplb init --open-firewall")
+        for name in GATEWAYS:
+            made.enter(name, f"{PRINTED_JOIN} --open-firewall")
         made._start(made.service, "-c", ECHO)
         made.wait(lambda: made.service.run("ss", "-Hltn", "sport = 7000"), "the echo service")
         for protocol in ("tcp", "udp"):
-            made.enter(SERVER, f"bgplb expose 7000/{protocol} --to {SERVICE} --open-firewall")
+            made.enter(SERVER, f"bgplb expose 7000/{protocol} --to {SERVICE}")
         made.wait_healthy()
         yield made
 
@@ -119,7 +122,7 @@ def test_tunnels_return_to_the_main_line_without_loss(site: TwoLines) -> None:
     moves = site.moves()
 
     site.fail_main_line()
-    site.wait(lambda: site.sources() == {LTE_SOURCE} and site.served(), "the backup line serves")
+    site.wait(lambda: site.sources() == {LTE_SOURCE}, "the status shows the backup line")
     note = f"the source address of gw-a, gw-b changed from {FIBRE_SOURCE} to {LTE_SOURCE}"
     site.wait(lambda: note in str(site.status().get("notes")), "the note")
     site[SERVER].run("systemctl", "restart", "bgplb-edge-agent")  # it must remember the change

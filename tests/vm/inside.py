@@ -13,13 +13,13 @@ JOBS: dict[str, tuple[str, ...]] = {
     "wireguard": (
         "tests/contract/kernel/test_wireguard.py",
         "tests/contract/kernel/test_endpoint_names.py",
-        "tests/contract/kernel/test_line_probes.py",
         "tests/contract/kernel/test_unnumbered.py",
         "tests/contract/kernel/test_transport.py::test_every_kind_of_netlink_dump_is_retried_when_interrupted[wireguard_device]",
         "tests/wiring/test_backend.py",
         # wireguard-go is tested on the host. It cannot run on virtual time (see deploy/lab/usermode.sh).
         *("-k", "not userspace and not fake and not wireguard_go"),
     ),
+    "line-probes": ("tests/contract/kernel/test_line_probes.py", "-k", "not userspace"),
     "both-backends": ("tests/wiring/test_backend.py",),
     "answers": ("tests/contract/kernel/test_ipvs.py",),
     "failover": ("tests/vm/failover.py",),
@@ -30,6 +30,7 @@ JOBS: dict[str, tuple[str, ...]] = {
 """The tests of each job. pytest does not collect `failover.py` by default, because it runs only in a guest."""
 MIN_CASES = {
     "wireguard": 20,
+    "line-probes": 6,
     "both-backends": 4,
     "answers": 4,
     "failover": 3,

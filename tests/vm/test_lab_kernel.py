@@ -16,7 +16,9 @@ WITHIN_S = 1200.0
 pytestmark = [pytest.mark.root, pytest.mark.timeout(WITHIN_S + 60)]
 
 
-@pytest.mark.parametrize("job", ["wireguard", "failover", pytest.param("kube-proxy", marks=pytest.mark.chaos)])
+@pytest.mark.parametrize(
+    "job", ["wireguard", "line-probes", "failover", pytest.param("kube-proxy", marks=pytest.mark.chaos)]
+)
 def test_vm_job_passes_with_kernel_wireguard(job: str) -> None:
     record = RESULTS / f"{job}.xml"
     record.unlink(missing_ok=True)
