@@ -38,7 +38,7 @@ from fsm.records.services import OUTBOUND_PODS
 from orchestrator._build import read_build
 from orchestrator.agents._clients.controller import ClientGuard
 from orchestrator.agents.controller import Controller
-from orchestrator.agents.edge.state import _probe_sources
+from orchestrator.agents.edge.state import _probe_sources, probe_source
 from orchestrator.agents.metrics import CountingLog
 from orchestrator.agents.node._backend_devices import BackendDevices
 from orchestrator.agents.node._backend_names import BackendNames
@@ -139,8 +139,8 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     runtime.controllers += (guard, devices)
     store = open_store(config.etcd, clock)
     sources = [each for each in runtime.controllers if isinstance(each, RedirectedReplies | BackendNames)]
-    reconnect = partial(_refresh_connections, store)
-    runtime.controllers += (LineChanges(runtime, pools.tunnels, parts.wireguard, ProbeNamespace().name, reconnect),)
+    responder, reconnect = ProbeNamespace().name, partial(_refresh_connections, store)
+    runtime.controllers += (LineChanges(runtime, pools.tunnels, parts.wireguard, responder, probe_source, reconnect),)
     host = HostMonitor(
         config,
         wall_ms,

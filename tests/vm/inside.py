@@ -30,7 +30,7 @@ JOBS: dict[str, tuple[str, ...]] = {
 """The tests of each job. pytest does not collect `failover.py` by default, because it runs only in a guest."""
 MIN_CASES = {
     "wireguard": 20,
-    "line-probes": 6,
+    "line-probes": 7,
     "both-backends": 4,
     "answers": 4,
     "failover": 3,

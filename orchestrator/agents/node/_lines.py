@@ -14,7 +14,6 @@ from dataplane.wireguard.port import WireGuard
 from fsm.health._lines import FLOWS, QUORUM, address_of
 from fsm.records import Tunnel
 from orchestrator.agents.controller import Controller
-from orchestrator.agents.edge.state import probe_source
 from orchestrator.agents.node.tunnels import Tunnels
 from orchestrator.agents.problems import format_error
 from orchestrator.agents.runtime import AgentRuntime
@@ -34,10 +33,11 @@ class LineChanges(Controller):
         tunnels: Tunnels,
         wireguard: WireGuard,
         responder: str,
+        probe_source: Callable[[Tunnel], str],
         after_move: Callable[[], Awaitable[None]],
     ) -> None:
-        """`after_move` takes the agent's other lasting flows to the new line."""
-        self._after_move = after_move
+        """Requests come from a tunnel's `probe_source`. `after_move` takes other lasting flows to the new line."""
+        self._probe_source, self._after_move = probe_source, after_move
         self._runtime, self._tunnels, self._wireguard = runtime, tunnels, wireguard
         self._listener = RequestListener(responder, self._on_request)
         self._requests = asyncio.Queue[tuple[str, Tunnel, Request]]()
@@ -60,7 +60,7 @@ class LineChanges(Controller):
 
     def _on_request(self, source: str, request: Request) -> None:
         for device, tunnel in self._tunnels.by_device().items():
-            if source == probe_source(tunnel) and self._running[device] < _MAX_RUNNING:
+            if source == self._probe_source(tunnel) and self._running[device] < _MAX_RUNNING:
                 self._running[device] += 1
                 self._requests.put_nowait((device, tunnel, request))
 

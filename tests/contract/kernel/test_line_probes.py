@@ -151,7 +151,9 @@ class Site:
             clock=SimpleNamespace(sleep=lambda _: asyncio.sleep(600)),  # a slow machine must not outlast the relay
             log=lambda event, **fields: self.logged.append((event, fields)),
         )
-        self.controller = LineChanges(runtime, tunnels, gateway.wireguard, self.responder, lambda: asyncio.sleep(0))
+        self.controller = LineChanges(
+            runtime, tunnels, gateway.wireguard, self.responder, probe_source, lambda: asyncio.sleep(0)
+        )
 
         async def begin() -> asyncio.Task[None]:
             await self.controller.after_apply()
@@ -235,6 +237,22 @@ async def test_a_tunnel_moves_only_with_consent_and_loses_nothing(site: Site) ->
     assert (lost, site.logged) == (0, [(MOVED, {"edge": TUNNEL.name, "relayed": True})])
     assert await site.source() == site.main
     assert await site.stream(until=lambda: True) == 0
+
+
+async def test_a_gateway_with_two_uplinks_of_its_own_leaves_the_old_one(site: Site) -> None:
+    """WireGuard keeps sending from the address at which it last received, so the relay must use the new one."""
+    gateway = site.gateway.namespace
+    configure(site.router, f"link add two up type veth peer two netns {gateway}", "address add 192.168.2.1/24 dev two")
+    configure(
+        gateway, "link set two up", "address add 192.168.2.11/24 dev two", "route replace default via 192.168.2.1"
+    )
+    for setting in ("all", "lan"):
+        inside(gateway, "sysctl", "-w", f"net.ipv4.conf.{setting}.rp_filter=0")
+    configure(gateway, "route add default via 192.168.1.1 metric 9")
+    nft(site.router, f"insert rule ip lines out ip saddr 192.168.2.11 snat to {site.main}")
+    lost, _ = await asyncio.gather(site.stream(until=lambda: site.logged), site.probe(consent=True))
+    assert (lost, site.logged) == (0, [(MOVED, {"edge": TUNNEL.name, "relayed": True})])
+    assert await site.source() == site.main
 
 
 async def test_a_tunnel_does_not_move_to_a_line_that_only_sends(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
