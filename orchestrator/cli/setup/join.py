@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fsm.targets import Target
+from orchestrator.cli._terminal import is_typed
 from orchestrator.cli.environment import environment
 from orchestrator.cli.setup.common import OpenFirewallOption, Role, as_root
 from orchestrator.cli.setup.init import LocalAddressOption, parse_endpoint, running_message
@@ -18,6 +19,7 @@ from orchestrator.site.join.protocol import Token
 from orchestrator.site.setup.host import parse_unicast
 
 if TYPE_CHECKING:
+    from orchestrator.site.setup._lan_choice import Choice, Network
     from orchestrator.site.setup.gateway import GatewayOptions
 
 TOKEN_VARIABLE = "BGPLB_TOKEN"  # noqa: S105
@@ -33,7 +35,11 @@ NameOption = Annotated[
 ]
 LanAddressOption = Annotated[
     str | None,
-    typer.Option(metavar="IP", help="This host's address on the services' LAN. Default: the one towards SERVER."),
+    typer.Option(
+        metavar="IP",
+        help="This host's address on the services' LAN. Default: the one towards SERVER, unless that is only an "
+        "uplink, as on a router.",
+    ),
 ]
 TargetsOption = Annotated[
     list[str] | None,
@@ -101,6 +107,8 @@ def join(
     it again needs no token: that completes an interrupted run and fetches etcd's current members. 'bgplb reset' undoes
     it.
 
+    On a host with several networks it asks which is the LAN of your services. In a script, give --lan-address.
+
     With --role server, this host becomes another server: it gets the site's CA, and serves every exposure. If it
     uses an exposed port itself, the join is refused (exit code 6) unless you give --keep-used-ports.
 
@@ -126,14 +134,12 @@ def join(
     if role is not Role.SERVER and keep_used_ports:
         raise BgplbError(ExitCode.BAD_INPUT, "--keep-used-ports needs --role server")
     with as_root(environment(ctx)) as env:
-        from orchestrator.site.setup.gateway import join_with_token
-
         options = parse_options(server, token, name, lan_address, targets, open_firewall, allowed_targets)
         if role is Role.SERVER:
             _join_as_server(env, options, address and parse_endpoint(address), local_address, keep_used_ports)
             return
-        options = replace(options, compute=role is Role.COMPUTE, egress=egress)
-        name = join_with_token(env, options, partial(failed_checks, env))
+        options = replace(options, compute=role is Role.COMPUTE, egress=egress, can_ask=is_typed())
+        name = _join_as_node(env, options)
     if role is Role.COMPUTE:
         step = f"List its tenants' networks under egress.tenants in {env.etc / 'node-agent.yaml'}."
     elif egress:
@@ -141,6 +147,29 @@ def join(
     else:
         step = "When all gateways have, run 'bgplb expose' on the server."
     print(f"{name} has joined {options.server}. {step}")
+
+
+def _join_as_node(env: SetupEnv, options: "GatewayOptions") -> str:
+    from orchestrator.site.setup._lan import LanUnclear
+    from orchestrator.site.setup.gateway import join_with_token
+
+    try:
+        return join_with_token(env, options, partial(failed_checks, env))
+    except LanUnclear as unclear:  # nothing has been changed yet
+        if not options.can_ask:
+            raise
+        lan = _ask_for_lan(unclear.choice)
+    options = replace(options, lan_address=lan.address, targets=options.targets or lan.routers)
+    return join_with_token(env, options, partial(failed_checks, env))
+
+
+def _ask_for_lan(choice: "Choice") -> "Network":
+    numbered = {str(number): each for number, each in enumerate(choice.candidates, 1)}
+    print("This host has several networks:", *(f"  {number}  {each}" for number, each in numbered.items()), sep="\n")
+    default = next((number for number, each in numbered.items() if each is choice.best), None)
+    while (answer := typer.prompt("Which is the LAN of your services?", default).strip()) not in numbered:
+        print(f"Give a number from 1 to {len(numbered)}.")
+    return numbered[answer]
 
 
 def _join_as_server(

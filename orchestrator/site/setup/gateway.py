@@ -1,7 +1,7 @@
 """Makes this host a gateway or a compute node of a server, with a token."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -37,6 +37,7 @@ from orchestrator.site.join.membership import Membership
 from orchestrator.site.join.protocol import Denied, Token
 from orchestrator.site.server import DISTRIBUTE_MANIFESTS
 from orchestrator.site.setup import _fabric
+from orchestrator.site.setup._lan import find_lan
 from orchestrator.site.setup.bundle import Failure, HealthCheck, install_files, start_units, wait_until_healthy
 from orchestrator.site.setup.firewall_rules import check_firewall, sync_openings
 from orchestrator.site.setup.host import ca_pin, host_name, require_unconfigured, setup_lock, utc_now
@@ -63,6 +64,8 @@ class GatewayOptions:
     compute: bool = False
     egress: Mapping[str, object] = field(default_factory=dict)
     """The given fields of the section `egress`."""
+    can_ask: bool = False
+    """Raise LanUnclear whenever the host has several LANs, instead of taking the likeliest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +117,8 @@ async def enrol_only(env: SetupEnv, options: GatewayOptions, more: Mapping[str, 
 async def _plan(env: SetupEnv, options: GatewayOptions) -> _Plan:
     member, server_ip = await _identity(env, options.server, options.token, options.name)
     tunnel_range = await _check_with_server(env, member, options.token, options.compute)
-    lan = await _lan(env, server_ip, options.lan_address, options.targets)
+    choice = None if options.compute else partial(find_lan, env, targets=options.targets, can_ask=options.can_ask)
+    lan = await _lan(env, server_ip, options.lan_address, options.targets, choice)
     egress = _fabric.plan_egress(env.etc, options.egress, compute=options.compute)
     return _Plan(member, Lan(address=lan.address) if options.compute else lan, tunnel_range, egress)
 
@@ -182,10 +186,17 @@ async def _check_with_server(env: SetupEnv, member: Membership, token: Token | N
     return reply.ranges.get("ipv4", "")
 
 
-async def _lan(env: SetupEnv, server_ip: str, address: str | None, targets: tuple[str, ...]) -> Lan:
+async def _lan(
+    env: SetupEnv,
+    server_ip: str,
+    address: str | None,
+    targets: tuple[str, ...],
+    choose: Callable[[local_network.Uplink], Awaitable[Lan]] | None = None,
+) -> Lan:
     """Return the gateway's LAN address and ping targets, with defaults for those not given.
 
-    Defaults come from node-agent.yaml if this host still has the address in it, otherwise from the routing table.
+    Defaults come from node-agent.yaml if this host still has the address in it, otherwise from the route to the
+    server, for which `choose` may find a better network.
     """
     with suppress(ConfigError):
         before = load(env.etc / "node-agent.yaml", NodeAgentConfig).lan
@@ -193,6 +204,8 @@ async def _lan(env: SetupEnv, server_ip: str, address: str | None, targets: tupl
             return Lan(address=before.address, targets=targets or before.targets)
     # An IPv6 source address is often temporary, so IPv4 is preferred even if the server is reached over IPv6.
     route = await local_network.uplink(local_network.INTERNET[4] if ":" in server_ip else server_ip, server_ip)
+    if route is not None and address is None and choose is not None:
+        return await choose(route)
     if route is not None and address in (None, route.address):
         return Lan(address=route.address, targets=targets or route.routers)
     if address is None:
