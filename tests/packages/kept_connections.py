@@ -1,0 +1,28 @@
+"""Open connections from a HomeSite's client, to see which survive a move."""
+
+import socket
+from contextlib import suppress
+
+from tests.notify.receivers import inside
+from tests.packages.home_site import PUBLIC, HomeSite
+
+ECHO = """
+import socketserver, sys
+class Echo(socketserver.StreamRequestHandler):
+    def handle(self):
+        for line in self.rfile:
+            self.wfile.write(line)
+socketserver.ThreadingTCPServer.handle_error = lambda *_: None
+socketserver.ThreadingTCPServer(("", int(sys.argv[1])), Echo).serve_forever()
+"""
+
+
+def connect(site: HomeSite, port: int) -> socket.socket:
+    return site.enter_context(inside(site.client.pid, socket.create_connection, (PUBLIC, port), 8))
+
+
+def echoes(connection: socket.socket) -> bool:
+    with suppress(OSError):
+        connection.sendall(b"ping\n")
+        return connection.recv(100) == b"ping\n"
+    return False
