@@ -21,13 +21,9 @@ def lan_hosts(spec: PoolSpec) -> tuple[str, ...]:
     return tuple(dict.fromkeys(filter(None, (*targets, *spec.session_addresses))))
 
 
-def lan_of(group: EdgeGatewaySpec, gateway: str | None) -> Lan | None:
-    return next((lan for lan in group.lans if gateway in lan.gateways), None)
-
-
 def find_lan(group: EdgeGatewaySpec, name: str) -> Lan | None:
     """Return the LAN with this name, or else that of the gateway with this name. It has at least one gateway."""
-    return next((lan for lan in group.lans if lan.name == name and lan.gateways), None) or lan_of(group, name)
+    return next((lan for lan in group.lans if lan.name == name and lan.gateways), None) or group.lan_of(name)
 
 
 def possible_lans(group: EdgeGatewaySpec, hosts: Iterable[str]) -> list[Lan]:
@@ -47,9 +43,9 @@ def home_of(spec: PoolSpec, group: EdgeGatewaySpec, record: PoolRecord | None, r
         lan = find_lan(group, spec.lan) or (None if spec.lan in group.gateways else _remembered(group, before))
         return Home(lan.name) if lan else Home(kept=(spec.lan,))
     if holder is not None:
-        lan = _remembered(group, before) or lan_of(group, holder)
+        lan = _remembered(group, before) or group.lan_of(holder)
     else:
-        routed = (found for gateway in routed_to if (found := lan_of(group, gateway)))
+        routed = (found for gateway in routed_to if (found := group.lan_of(gateway)))
         choices = list(dict.fromkeys(routed)) or possible_lans(group, lan_hosts(spec))
         if len(choices) > 1:
             return NO_HOME
@@ -70,7 +66,7 @@ def allowed_gateways(spec: PoolSpec, group: EdgeGatewaySpec, home: Home | None) 
     """Return the gateways of `group` that may hold the pool. `home` is None in a record of an earlier release."""
     if spec.gateways:
         return [name for name in spec.gateways if name in group.gateways]
-    if home is None or not (spec.lan or ((group.lans or group.lan_unknown) and lan_hosts(spec))):
+    if home is None or not (spec.lan or lan_hosts(spec)):
         return group.gateways
     members = next((lan.gateways for lan in group.lans if lan.name == home.lan), ())
     return [name for name in group.gateways if name in members or name in home.kept]
@@ -78,8 +74,8 @@ def allowed_gateways(spec: PoolSpec, group: EdgeGatewaySpec, home: Home | None) 
 
 def is_elsewhere(group: EdgeGatewaySpec, gateway: str, others: Sequence[str], home: Home | None) -> bool:
     """Whether `gateway` is known to be on another LAN than the pool's `home`, or than all of `others`."""
-    if (own := lan_of(group, gateway)) is None:
+    if (own := group.lan_of(gateway)) is None:
         return False
     if home is not None and home.lan:
         return own.name != home.lan
-    return bool(others) and all(lan_of(group, name) not in (None, own) for name in others)
+    return bool(others) and all(group.lan_of(name) not in (None, own) for name in others)

@@ -17,7 +17,7 @@ def placement_conditions(record: PoolRecord, view: PoolView, absent: Collection[
         return
     allowed = [name for name in view.gateways if name not in placement.excluded]
     if placement.excluded and not allowed:
-        yield _no_gateway(spec, group, view)
+        yield from _no_gateway(spec, group, view)
     elif unknown := [name for name in spec.gateways if name not in group.gateways]:
         text = f"its gateways include {name_list(unknown)}, which {group.name} does not have"
         yield Condition("UnknownGateway", "NotInGroup", text)
@@ -33,16 +33,18 @@ def placement_conditions(record: PoolRecord, view: PoolView, absent: Collection[
         yield from _other_lans(record, spec, [x for x in kept if is_elsewhere(group, x, (), placement.home)], view)
 
 
-def _no_gateway(spec: PoolSpec, group: EdgeGatewaySpec, view: PoolView) -> Condition:
+def _no_gateway(spec: PoolSpec, group: EdgeGatewaySpec, view: PoolView) -> Iterator[Condition]:
     home = view.placement.home
     if spec.gateways:
         reason, text = "NotInGroup", f"{group.name} has none of its gateways, {name_list(spec.gateways)}"
     elif lan := spec.lan or (home.lan if home else ""):
         reason, text = "EmptyLan", f"no gateway is known to be on its LAN, that of {lan}"
-    else:
-        lans = name_list(each.name for each in possible_lans(group, lan_hosts(spec)))
+    elif len(possible := possible_lans(group, lan_hosts(spec))) > 1:
+        lans = name_list(each.name for each in possible)
         reason, text = "LanUnclear", f"{name_list(lan_hosts(spec))} could be on any of these LANs: {lans}"
-    return Condition("NoGatewayAllowed", reason, text)
+    else:
+        return  # no gateway has reported yet
+    yield Condition("NoGatewayAllowed", reason, text)
 
 
 def _on_backup(record: PoolRecord, view: PoolView, gateways: list[str]) -> Iterator[Condition]:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from fsm.pool._homes import home_of, lan_of
+from fsm.pool._homes import home_of
 from fsm.pool.balance import arrival, crowding
 from fsm.pool.events import MoveReason
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
@@ -81,7 +81,7 @@ def on_same_lan(
 def backend_lan(spec: PoolSpec, group: EdgeGatewaySpec, records: Mapping[str, PoolRecord]) -> str:
     """Return the name of the LAN on which the pool's backend is, or "" if that is not known."""
     if spec.gateways:
-        return lan.name if (lan := lan_of(group, spec.gateways[0])) else ""
+        return lan.name if (lan := group.lan_of(spec.gateways[0])) else ""
     return home_of(spec, group, records.get(pool_name(spec.name))).lan
 
 

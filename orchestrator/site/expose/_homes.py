@@ -5,6 +5,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from fsm.keys import MachineKey
 from fsm.pool._homes import find_lan, lan_hosts, possible_lans
 from fsm.pool.affinity import backend_lan
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
@@ -39,7 +40,7 @@ class Homes:
             learned = decode(stored.value, EdgeGatewaySpec, stored.key) if stored else group
             if sum(bool(lan.gateways) for lan in learned.lans) > 1:
                 self._learned = learned
-                for each in (await store.list(keys.machine("pool", ""))).items:
+                for each in (await store.list(keys.prefix_of(MachineKey, "pool"))).items:
                     record = decode(each.value, PoolRecord, each.key)
                     self._records[record.name] = record
 
@@ -103,7 +104,7 @@ def _parse_via(text: str, group: EdgeGatewaySpec) -> list[str]:
     names = [each.strip() for each in tidy(text).split(",")]
     for index, name in enumerate(names):
         if name in names[:index]:
-            raise ValueError(f"--via: {quoted(text)}: must name each gateway once, but has {quoted(name)} twice")
+            raise ValueError(f"--via: {quoted(text)}: must name each gateway once, but has {name} twice")
         if name not in group.gateways:
             rule = f"gateways that have joined, separated by commas, or '{ANYONE}'"
             raise ValueError(f"--via: {quoted(name)}: must be {rule}; there are: {name_list(group.gateways)}")

@@ -1,0 +1,115 @@
+"""A pool with a LAN host stays on its LAN, although another house has the same addresses."""
+
+from dataclasses import replace
+
+import pytest
+
+from fsm.records import AgentRecord, NodeReport
+from fsm.records._lans import TELLS_LAN, LanEvidence
+from orchestrator.store.port import Delete
+from tests.leader.model import KEYS, World, group, settled
+from tests.leader.test_affinity import THREE, failing, port, request, wait  # noqa: F401 - a fixture
+from tests.leader.test_gateway_order import conditions, holders, moves
+from tests.leader.test_redundancy import status
+
+HOUSES = {"first": ("gw-a", "gw-b"), "second": ("gw-c",)}
+
+
+def upgrade(world, name, network="192.168.1.0/24"):
+    """Give a gateway an agent that tells its LAN."""
+    key = KEYS.agent("node", name)
+    world.put(key, replace(world.read(key, AgentRecord), capabilities=(TELLS_LAN,)))
+    world.lan[name] = NodeReport(f"i-{name}", True, lan=LanEvidence(name, (network,)))
+
+
+def site(*gateways):
+    return group(*gateways, declared_lans=HOUSES)
+
+
+async def houses(*pools, gateways=THREE, second="192.168.1.0/24"):
+    world = World(THREE)
+    world.edges["edge-1"].autonomous = True
+    for name in THREE:
+        upgrade(world, name, second if name == "gw-c" else "192.168.1.0/24")
+    return await settled(site(*gateways), *pools, world=world)
+
+
+async def test_a_gateway_that_joins_in_another_house_is_no_standby():
+    pools = port(1), port(2, host="")
+    world, leader = await houses(*pools, gateways=("gw-a",))
+    leader.offer(site("gw-a", "gw-c"), *pools)
+    await wait(world, leader, 5)
+    assert (holders(world, "p1"), world.machine("p1").plan, status(world)["verdict"]["word"]) == (["gw-a"], (), "OK")
+    world.power_cut("gw-a")
+    await wait(world, leader, 20)
+    assert (world.state("p1"), world.state("p2")) == (("Stranded", "gw-a"), ("ActiveHealthy", "gw-c"))
+    leader.offer(site(*THREE), *pools)
+    await wait(world, leader, 10)
+    assert (world.state("p1"), holders(world, "p1").count("gw-c")) == (("ActiveHealthy", "gw-b"), 0)
+
+
+async def test_a_new_pool_waits_until_it_is_told_which_house_is_meant():
+    world, leader = await houses(port(1))
+    verdict = status(world)["verdict"]
+    assert (world.state("p1"), holders(world, "p1"), verdict["word"]) == (("Pending", None), [], "OUTAGE")
+    assert "192.168.1.20 could be on any of these LANs: first, second" in verdict["reasons"][0]
+    leader.offer(site(*THREE), port(1, lan="gw-b"), port(2, lan="second"), port(3, gateways=("gw-c", "gw-a")))
+    await wait(world, leader, 5)
+    assert [holders(world, name) for name in ("p1", "p2", "p3")] == [["gw-a", "gw-b"], ["gw-c"], ["gw-a", "gw-c"]]
+    assert (status(world)["verdict"]["word"], world.machine("p3").owner) == ("OK", "gw-c")
+    assert not any("different gateways" in note for note in status(world)["verdict"]["notes"])
+
+
+async def test_distinct_ranges_tell_the_house():
+    world, _ = await houses(port(1), port(2, "192.168.2.20"), second="192.168.2.0/24")
+    assert (holders(world, "p1"), holders(world, "p2")) == (["gw-a", "gw-b"], ["gw-c"])
+
+
+async def test_a_pool_keeps_its_house_when_etcd_loses_its_record():
+    world, leader = await houses(port(1), gateways=("gw-c",))
+    leader.offer(site(*THREE), port(1))
+    await wait(world, leader, 5)
+    world.server.commit([Delete(KEYS.machine("pool", "p1"))])
+    await wait(world, leader, 10)
+    assert (world.machine("p1").owner, holders(world, "p1")) == ("gw-c", ["gw-c"])
+
+
+async def test_the_ports_of_one_house_follow_each_other_and_not_those_of_the_other():
+    pools = port(1, lan="second"), port(2, lan="first"), port(3, lan="first")
+    world, leader = await houses(*pools)
+    for gateway in ("gw-a", "gw-b", "gw-a"):
+        await request(world, leader, "move", "p2", gateway)
+        await wait(world, leader, 5)
+        assert [world.machine(each.name).owner for each in pools] == ["gw-c", gateway, gateway]
+
+
+@pytest.mark.parametrize("gateways_first", [False, True])
+async def test_an_upgrade_keeps_a_standby_in_another_house_and_warns(gateways_first):
+    world, leader = await settled(group("gw-a", "gw-c"), port(1), world=World(THREE))
+    await request(world, leader, "move", "p1", "gw-a")
+    before = moves(world, "p1")
+    for name in THREE:
+        upgrade(world, name)
+    if gateways_first:
+        world.put(KEYS.machine("pool", "p1"), replace(world.machine("p1"), home=None))
+    leader.offer(site("gw-a", "gw-c"), port(1))
+    await wait(world, leader, 5)
+    verdict = status(world)["verdict"]
+    assert (world.machine("p1").standby, moves(world, "p1"), verdict["word"]) == ("gw-c", before, "OK")
+    assert any("warning: standby gw-c is not on the LAN of first" in note for note in verdict["notes"])
+    await request(world, leader, "move", "p1", "gw-c")
+    assert status(world)["verdict"]["cause"] == "p1 has left its LAN"
+
+
+async def test_an_owner_in_the_wrong_house_stops_forwarding_at_once():
+    world, leader = await houses(port(1, lan="second"))
+    world.power_cut("gw-a")
+    world.power_cut("gw-b")
+    leader.offer(site(*THREE), port(1, lan="first"))
+    await wait(world, leader, 5)
+    assert (world.gateways["gw-c"].commands["p1"].forwards, "WrongLan" in conditions(world, "p1")) == ((), True)
+    assert status(world)["verdict"]["word"] == "OUTAGE"
+    world.power_on("gw-a")
+    upgrade(world, "gw-a")
+    await wait(world, leader, 10)
+    assert (world.state("p1"), holders(world, "p1").count("gw-c")) == (("ActiveHealthy", "gw-a"), 0)
