@@ -1,8 +1,9 @@
 """Reads what is needed to tell which connections a move resets."""
 
+from dataclasses import replace
 from pathlib import Path
 
-from fsm.records import PoolSpec
+from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.machine import Identity
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.sources import read_keys
@@ -13,19 +14,22 @@ from orchestrator.status.document import Status
 from orchestrator.status.records import Reader
 from orchestrator.status.shards import by_shard
 from orchestrator.store.port import Store
-from orchestrator.store.schema.keys import IDENTITY_KIND, POOL_KIND, Keys
+from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND, IDENTITY_KIND, POOL_KIND, Keys
 
 
 def read_site(env: Environment, config: Path | None, status: Status | None = None) -> Site:
-    """Read the pools' specs from etcd, and the status unless it is given. Raises BgplbError."""
+    """Read the specs from etcd, and the status unless it is given. Raises BgplbError."""
 
-    async def read(store: Store, cli: CliConfig) -> tuple[dict[str, PoolSpec], dict[str, Identity]]:
+    async def read(store: Store, cli: CliConfig) -> Site:
         keys = Keys(cli.etcd.prefix)
-        pools, nodes = f"{keys.specs_prefix}{POOL_KIND}/", keys.spec(IDENTITY_KIND, "node.")
-        reader = Reader(await read_keys(store, pools, nodes), keys)
-        return reader.all(pools, PoolSpec), reader.all(nodes, Identity)
+        pools, groups = (f"{keys.specs_prefix}{kind}/" for kind in (POOL_KIND, EDGE_GATEWAY_KIND))
+        reader = Reader(await read_keys(store, pools, groups, nodes := keys.spec(IDENTITY_KIND, "node.")), keys)
+        return Site(
+            specs=reader.all(pools, PoolSpec),
+            lan_addresses={name: each.lan_address for name, each in reader.all(nodes, Identity).items()},
+            groups=reader.all(groups, EdgeGatewaySpec),
+        )
 
-    specs, identities = with_store(env, config, read)
+    site = with_store(env, config, read)
     status = status or fetch_status(env, None, config, None)
-    addresses = {name: each.lan_address for name, each in identities.items()}
-    return Site(by_shard(status["pools"]), status["gateways"], status["edges"], specs, addresses)
+    return replace(site, pools=by_shard(status["pools"]), gateways=status["gateways"], edges=status["edges"])

@@ -9,7 +9,7 @@ from fsm._problems import FaultKind
 from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.pool.affinity import backend_of
-from fsm.records import PathFault, PoolSpec
+from fsm.records import EdgeGatewaySpec, PathFault, PoolSpec
 from fsm.records.forwarding import Forward, PortMapping, _to_each_target
 from fsm.shards import pool_name, shard_index
 from fsm.text import name_list
@@ -57,6 +57,10 @@ _PER_EDGE = Cause(
     "a pool with failover: PerEdge cannot have a session address",
     f"use another failover mode and sessionAddresses, or {_QUIET}",
 )
+_OTHER_LAN = Cause(
+    "the next gateway is on another LAN, and connections are kept only within one",
+    f"move the pool to a gateway on the same LAN, or {_QUIET}",
+)
 _SYNC_REMEDY = "wait until conntrack sync works; see docs/conntrack-sync.md#peer-health"
 _NOT_ABOUT_PEERS = {
     "TranslatedByIpvs": "see docs/conntrack-sync.md#peer-health",
@@ -80,16 +84,24 @@ class Site:
     specs: Mapping[str, PoolSpec] = field(default_factory=dict)
     lan_addresses: Mapping[str, str] = field(default_factory=dict)
     """By gateway."""
+    groups: Mapping[str, EdgeGatewaySpec] = field(default_factory=dict)
+
+    def alternatives(self, pool: PoolStatus) -> set[str]:
+        """Return the gateways other than its owner that may hold the pool."""
+        group = (each["name"] for each in self.gateways if each["group"] == pool["group"])
+        return {name for name in pool.get("allowed_gateways", group) if name != pool["owner"]}
 
     def resets(self, pool: PoolStatus, target: str | None = None) -> list[Reset]:
         """Return what a move to `target`, by default to the standby, resets."""
         name, spec = pool["name"], self.specs.get(pool_name(pool["name"]))
         sessions = pool.get("session_addresses", ())
         is_synced = bool(sessions or (spec and spec.locator))
-        sync = self._sync_fault(pool, target) if is_synced else None
+        group = self.groups.get(pool["group"] or "")
+        is_far = group is not None and (target or pool["standby"]) in group.apart_from(pool["owner"] or "")
+        sync = _OTHER_LAN if is_far else self._sync_fault(pool, target) if is_synced else None
 
         def passed_on(version: int | None, without: Cause) -> Cause | None:
-            if any(version in (None, 6 if ":" in each else 4) for each in sessions):
+            if is_far or any(version in (None, 6 if ":" in each else 4) for each in sessions):
                 return sync or self._session_fault(pool, target)
             return _SPREAD if name != pool_name(name) else _PER_EDGE if spec and spec.per_edge else without
 
@@ -141,7 +153,7 @@ class Site:
                     return Cause(f"{gateway['name']} reports: {fault['detail']}", fault["fix"])
         return None
 
-    def followers(self, pool: PoolStatus) -> list[PoolStatus]:
+    def followers(self, pool: PoolStatus, target: str | None) -> list[PoolStatus]:
         """Return the pools that backend affinity moves along with this one, if they work on its new gateway."""
 
         def backend(each: PoolStatus) -> tuple[object, int] | None:
@@ -151,7 +163,8 @@ class Site:
 
         own = backend(pool)
         beside = (x for x in self.pools if x is not pool and x["owner"] == pool["owner"] and x["state"] in STABLE)
-        return [each for each in beside if own and backend(each) == own]
+        others = (each for each in beside if own and backend(each) == own)
+        return [each for each in others if self.alternatives(each) & ({target} if target else self.alternatives(pool))]
 
     def is_unused(self, pool: PoolStatus) -> bool:
         """Whether a pool has only addresses, with no known service on them, and no traffic that an edge reports."""

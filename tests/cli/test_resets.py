@@ -7,8 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import Condition, NodeReport, PathFault, PoolRecord, PoolSpec, SyncReport
+from fsm.records import Condition, EdgeGatewaySpec, NodeReport, PathFault, PoolRecord, PoolSpec, SyncReport
 from fsm.records._clients import Client, ClientsReport, PoolClients
+from fsm.records._lans import Lan
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.machine import Identity
 from fsm.records.outbound import Outbound, SourceNat
@@ -125,6 +126,16 @@ def test_the_pools_that_follow_are_named_unless_it_moves_alone(bgplb, cli_site):
     assert named(*MOVE) == {"web", "ssh"}
     assert named(*MOVE, "--alone") == {"web"}
     assert named(*DRAIN) == {"web", "ssh", "other-host", "exempt"}
+
+
+def test_no_session_address_is_offered_for_a_move_to_another_lan(bgplb, cli_site):
+    group = decode(cli_site.server.items[key := KEYS.spec("EdgeGateway", "edge-gateway")].value, EdgeGatewaySpec, key)
+    cli_site.put(key, replace(group, lans=(Lan("home", ("gw-a",)), Lan("cabin", ("gw-b",)))))
+    add_pool(cli_site, gateways=("gw-a", "gw-b"))
+    add_pool(cli_site, "stays", port=22, gateways=("gw-a",))
+    for command in (MOVE, DRAIN):
+        said = bgplb(*command).stderr
+        assert "(web)" in said and "another LAN" in said and "stays" not in said and "session address" not in said
 
 
 def test_only_the_shards_on_the_gateway_are_named(bgplb, cli_site):

@@ -23,11 +23,11 @@ def before_drain(env: Environment, config: Path | None, gateway: str, *, dry_run
         return []
     if dry_run:
         _require_known(gateway, {each["name"] for each in site.gateways}, "gateway")
-    groups = {each["group"] for each in site.gateways if each["name"] != gateway}
     owned = [each for each in site.pools if each["owner"] == gateway]
-    pools = [each for each in owned if each["group"] in groups]
+    pools = [each for each in owned if site.alternatives(each)]
     if dry_run and not pools:
-        print(f"nothing would move: {gateway} {'is the only gateway' if owned else 'carries no pool'}")
+        why = "is the only gateway that its pools may use" if owned else "carries no pool"
+        print(f"nothing would move: {gateway} {why}")
     resets = [reset for pool in pools if dry_run or not site.is_unused(pool) for reset in site.resets(pool)]
     hosted = site.hosted_by(gateway)
     notes = [f"a reboot of {gateway} stops {name_list(hosted)}, as that is its own address"] if hosted else []
@@ -49,7 +49,7 @@ def before_move(
     shards = [each for each in site.pools if pool_name(each["name"]) == pool_name(name)]
     named = (each for each in shards if name == each["name"] or (len(shards) == 1 and _is_first(name, each["name"])))
     pool = next(named, None)
-    others = {x["name"] for x in site.gateways if pool and x["group"] == pool["group"] and x["name"] != pool["owner"]}
+    others = site.alternatives(pool) if pool else set()
     if pool is None:
         obstacle = f"name one of {name_list(each['name'] for each in shards)}"
     elif pool["state"] not in STABLE:
@@ -57,7 +57,7 @@ def before_move(
     elif not others or target not in (None, *others):
         obstacle = f"{name} is on {pool['owner']}, and its other gateways are: {name_list(others)}"
     else:
-        pools = [pool, *([] if alone else site.followers(pool))]
+        pools = [pool, *([] if alone else site.followers(pool, target))]
         resets = [x for each in pools if dry_run or not site.is_unused(each) for x in site.resets(each, target)]
         _announce(f"moving {name}", site, resets, (), moves=True, dry_run=dry_run, yes=yes)
         return
