@@ -8,7 +8,7 @@ import pytest
 from fsm.placement import rank
 from fsm.records import PoolSpec
 from orchestrator.store.schema.records import decode, encode
-from tests.leader.model import KEYS, World, group, pool, settled
+from tests.leader.model import World, group, pool, settled
 from tests.leader.test_affinity import THREE, TWO, failing, port, request, wait  # noqa: F401 - a fixture
 from tests.leader.test_redundancy import status
 from tests.leader.test_shard_placement import upgrade
