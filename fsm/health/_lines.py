@@ -24,6 +24,8 @@ HOLD_S, MAX_HOLD_S = 30.0, 960.0
 It doubles with each move that has no effect, or does not last for SETTLED_S.
 """
 SETTLED_S = 600.0
+FORGET_S = 1800.0
+"""A line that was away for this long has had an outage, and is not flapping."""
 _MOVE_S = 30.0
 """The edge has read the result of a move by then."""
 
@@ -86,6 +88,8 @@ class LineFollower:
     _offer: tuple[str, str, float] = ("", "", -inf)
     """The last move that the gateway was offered: the tunnel's endpoint then, the other address, and the time."""
     _moved_s: float = -inf
+    _seen_s: float = -inf
+    """When a flow last came from another address than the tunnel's."""
 
     def flows_due(self, now_s: float, has_changed: bool) -> int:
         """Return how many new flows to ask the gateway for now."""
@@ -100,6 +104,9 @@ class LineFollower:
         """Take the addresses of the flows that arrived from a probe at `now_s`. Returns whether to move the tunnel."""
         self._probed_s = now_s
         other = sources[0] if len(sources) >= (QUORUM if self._candidate else 1) else ""
+        if other and not same_line(other, address_of(endpoint)):
+            self.hold_s = HOLD_S if now_s - self._seen_s >= FORGET_S else self.hold_s
+            self._seen_s = now_s
         if not other or same_line(other, address_of(endpoint)) or not all(same_line(other, x) for x in sources):
             self._interrupt()
         elif not same_line(other, self._candidate):

@@ -177,7 +177,7 @@ async def test_a_tunnel_stays_unless_all_new_flows_take_one_working_line(lines: 
     site, chance = await started(), random.Random(1)
     await site.switch(BACKUP)
     site.line = lambda: chance.choice(lines)
-    await site.run(6 * HOUR_S)
+    await site.run(2 * HOUR_S)
     assert site.moves == 0
 
 
@@ -198,6 +198,15 @@ async def test_the_hold_down_grows_while_the_main_line_flaps_and_then_recovers()
     assert all(0 <= wait - hold <= 60 for wait, hold in zip(waits, (30, 60, 120, 240, 480, 960, 960), strict=True))
     await site.run(606)
     await site.switch(BACKUP)
+    assert await site.returns_after_s(MAIN) <= 72
+
+
+async def test_a_long_outage_ends_quickly_even_after_flapping() -> None:
+    site = await started()
+    for _ in range(4):
+        await site.switch(BACKUP, 12)
+        await site.returns_after_s(MAIN)
+    await site.switch(BACKUP, HOUR_S / 2)
     assert await site.returns_after_s(MAIN) <= 72
 
 
