@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 from zlib import crc32
 
-from fsm.records.forwarding import HOST, Forward, digest
+from fsm.records.forwarding import HOST, Forward, _to_each_target, digest
 from fsm.records.outbound import SourceNat
 
 RETURN_ROUTE, OUTBOUND_ROUTE = "return-route", "outbound-route"
@@ -42,8 +42,13 @@ def next_hop(session_addresses: Iterable[str], like: str) -> str:
 
 
 def direct_forwards(forwards: Iterable[Forward], session_addresses: Sequence[str]) -> tuple[Forward, ...]:
-    """Return the forwards whose service sees its clients although the pool has a session address."""
-    return tuple(each for each in forwards if not each.masquerade and next_hop(session_addresses, each.address))
+    """Return the forwards whose service sees its clients although the pool has a session address.
+
+    One with a backup gives two, which have none.
+    """
+    return tuple(
+        each for each in _to_each_target(forwards) if not each.masquerade and next_hop(session_addresses, each.address)
+    )
 
 
 def return_routes(

@@ -31,6 +31,7 @@ from fsm.records.forwarding import (
     Forward,
     PortMapping,
     PortRule,
+    _to_each_target,
 )
 from fsm.records.outbound import MAX_SOURCES, SourceNat
 from fsm.records.service_probes import INTERVAL_S, MAX_INTERVAL_S, MAX_TARGETS, ServiceTarget
@@ -196,7 +197,7 @@ def _check_values(pool: EdgePool | NodePool) -> None:
         srv6.locator(pool.locator)
     if isinstance(pool, NodePool) and pool.health_check is not None:
         _check_health_check(pool.health_check, pool.prefixes)
-    for rule in pool.port_mappings if isinstance(pool, EdgePool) else pool.forwards:
+    for rule in pool.port_mappings if isinstance(pool, EdgePool) else _to_each_target(pool.forwards):
         _check_port_rule(rule)
     for address in pool.direct if isinstance(pool, NodePool) else ():
         _check_plain_address(address)

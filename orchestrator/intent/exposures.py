@@ -15,7 +15,7 @@ from fsm.overlap import intersects, span
 from fsm.ranges import POOL_RANGES as POOL_RANGES
 from fsm.records import PoolSpec
 from fsm.records._host_names import is_name
-from fsm.records.forwarding import FIRST_PORT, HOST, NO_CHECK, PortMapping, format_ports
+from fsm.records.forwarding import FIRST_PORT, HOST, NO_CHECK, PortMapping, _to_each_target, format_ports
 from orchestrator.config.problems import quoted
 from orchestrator.intent._spelling import has_padded_group, tidy
 from orchestrator.intent.forwarding import _host, client_prefix, unicast
@@ -160,7 +160,9 @@ def bracketed_form(text: str) -> str:
 def free_address(intent: Intent, version: int, reserved: Iterable[str]) -> str:
     """Pick a private address for a new pool: the first that neither the manifests nor the prefixes `reserved` use."""
     used = [*reserved, *(x for pool in intent.pools for x in (*pool.addresses, *pool.session_addresses))]
-    used += [forward.to for pool in intent.pools for forward in pool.forwards if not is_name(forward.to)]
+    used += [
+        forward.to for pool in intent.pools for forward in _to_each_target(pool.forwards) if not is_name(forward.to)
+    ]
     used += [x for g in intent.edge_gateways for x in (g.tunnel_ipv4, g.tunnel_ipv6, g.probe_ipv4, g.probe_ipv6)]
     spans = sorted(span(each) for each in used if each)
     ranges = POOL_RANGES[version], *SPARE_RANGES[version]

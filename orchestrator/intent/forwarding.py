@@ -34,6 +34,9 @@ ASCENDING_RULE = "at least port"
 SAME_FAMILY_RULE = "of the same IP version as address"
 SHIFTED_RULE = f"equal to port, or the start of at most {MAX_REMAPPED_PORTS} ports that end at or below 65535"
 UDP_ONLY_RULE = "left out unless protocol is UDP and check is neither Host nor None"
+_OTHER_TARGET_RULE = "another host or port than to and toPort"
+_CHECKED_RULE = "left out if check is None: only a check can switch to the backup"
+_ONE_SENDER_RULE = "left out for UDP without masquerade: that port maps both ways, and only one host can send from it"
 CLIENT_RULE = "an address, or a prefix without host bits, such as 198.51.100.7 or 203.0.113.0/24"
 ALLOW_LIST_RULE = f"a list of 1 to {MAX_ALLOWED} addresses and prefixes; leave it out to allow everyone"
 CLIENT_FAMILY_RULE = "of the same IP version as to"
@@ -143,6 +146,38 @@ _FORWARD_RELATIONS: list[JsonValue] = [
         "fieldPath": ".masquerade",
     },
 ]
+_CEL_PORT = "(has(self.toPort) ? self.toPort : self.port)"
+_BACKUP_RELATIONS: list[JsonValue] = [
+    {"rule": f"!has(self.backup) || {rule}", "message": message, "fieldPath": path}
+    for path, message, rule in (
+        (
+            ".backup",
+            _OTHER_TARGET_RULE,
+            "has(self.to) != has(self.backup.to) || (has(self.to) && self.to != self.backup.to) || "
+            f"(has(self.backup.toPort) && self.backup.toPort != {_CEL_PORT})",
+        ),
+        (".backup", _CHECKED_RULE, "!has(self.check) || self.check != 'None'"),
+        (".backup", _ONE_SENDER_RULE, "self.protocol != 'UDP' || !has(self.masquerade) || self.masquerade"),
+        (
+            ".backup.to",
+            SAME_FAMILY_RULE,
+            "!has(self.backup.to) || !isIP(self.backup.to) || "
+            "self.address.contains(':') == self.backup.to.contains(':')",
+        ),
+        (
+            ".backup.toPort",
+            SHIFTED_RULE,
+            "!has(self.backup.toPort) || !has(self.endPort) || self.backup.toPort == self.port || "
+            f"(self.endPort - self.port < {MAX_REMAPPED_PORTS} && "
+            "self.backup.toPort + self.endPort - self.port <= 65535)",
+        ),
+        (
+            ".masquerade",
+            _NAMED_RULE,
+            "!has(self.backup.to) || isIP(self.backup.to) || !has(self.masquerade) || self.masquerade",
+        ),
+    )
+]
 
 
 class _Ports(Manifest):
@@ -238,10 +273,19 @@ class SharedPortsSpec(_Ports):
         return self
 
 
+class _Backup(Manifest):
+    """The service that gets new connections while the forward's own fails its check."""
+
+    to: _Host | None = setting(
+        None, "Its address or name. Default: each gateway itself", allowed="an IP address or a host name"
+    )
+    to_port: int | None = ranged(None, "Its port, or the first of its range. Default: the forward's toPort", 1, 65535)
+
+
 class ForwardSpec(_Ports):
     """Ports of a pool address that the gateways DNAT to a service, with a health check of that service."""
 
-    model_config = ConfigDict(json_schema_extra={RULES: [*_RELATIONS, *_FORWARD_RELATIONS]})
+    model_config = ConfigDict(json_schema_extra={RULES: [*_RELATIONS, *_FORWARD_RELATIONS, *_BACKUP_RELATIONS]})
 
     address: Unicast = setting(..., "Address at which the traffic arrives", allowed="an address of the pool")
     to: _Host | None = setting(
@@ -271,25 +315,48 @@ class ForwardSpec(_Ports):
         "Datagram to which a UDP service must reply. Without it, a silent port is not proven",
         allowed=REQUEST_RULE,
     )
+    backup: _Backup | None = setting(
+        None,
+        "The service that gets new connections while this one fails its check. A pool's forwards switch together",
+        allowed="a mapping with to, toPort or both",
+    )
 
     def record(self) -> Forward:
         target = self.to or "", self.to_port or self.port, self.masquerade
         check = self.check, self.udp_request or "", self.check_interval_seconds
-        return Forward(self.address, *self._range(), *target, *check)
+        backup = (self.backup.to or "", self.backup.to_port or target[1]) if self.backup else ("", 0)
+        return Forward(self.address, *self._range(), *target, *check, *backup)
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
         rule = self.record()
         broken = list(_errors(rule))
-        too_many = len(rule.ports) > MAX_REMAPPED_PORTS
-        if rule.to_port != rule.port and (too_many or rule.translated(rule.end_port) > 65535):
+        if not _can_shift(rule):
             broken.append(("toPort", SHIFTED_RULE))
         if self.udp_request and (self.protocol != "UDP" or self.check in (HOST, NO_CHECK)):
             broken.append(("udpRequest", UDP_ONLY_RULE))
-        if is_name(rule.to) and not rule.masquerade:
+        if (is_name(rule.to) or is_name(rule.backup)) and not rule.masquerade:
             broken.append(("masquerade", _NAMED_RULE))
-        raise_if_invalid(broken)
+        raise_if_invalid([*broken, *(_backup_errors(rule) if self.backup else ())])
         return self
+
+
+def _can_shift(rule: Forward) -> bool:
+    fits = len(rule.ports) <= MAX_REMAPPED_PORTS and rule.translated(rule.end_port) <= 65535
+    return fits or rule.to_port == rule.port
+
+
+def _backup_errors(rule: Forward) -> Iterator[tuple[str, str]]:
+    backup = rule.to_backup()
+    if backup == rule.to_primary():
+        yield "backup", _OTHER_TARGET_RULE
+    if rule.check == NO_CHECK:
+        yield "backup", _CHECKED_RULE
+    if rule.protocol == "udp" and not rule.masquerade:
+        yield "backup", _ONE_SENDER_RULE
+    yield from (("backup.to", text) for field, text in _errors(backup) if field == "to")
+    if backup.to_port != rule.to_port and not _can_shift(backup):
+        yield "backup.toPort", SHIFTED_RULE
 
 
 def _errors(rule: PortRule) -> Iterator[tuple[str, str]]:

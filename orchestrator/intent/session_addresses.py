@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from fsm.overlap import Span, intersects, span
 from fsm.records import EdgeGatewaySpec, Identity, PoolSpec
 from fsm.records._host_names import is_name
+from fsm.records.forwarding import _to_each_target
 from orchestrator.config.problems import Problem, quoted
 
 
@@ -81,7 +82,7 @@ def _in_use(
     for pool in pools:
         for prefix in pool.addresses:
             yield pool.gateway_ref, prefix, f"within {prefix} of EIPPool/{pool.name}"
-        for target in (each.to for each in pool.forwards if each.to and not is_name(each.to)):
+        for target in (each.to for each in _to_each_target(pool.forwards) if each.to and not is_name(each.to)):
             yield pool.gateway_ref, target, f"the target of a forward of EIPPool/{pool.name}"
 
 

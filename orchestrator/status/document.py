@@ -190,6 +190,8 @@ class PoolHealth(TypedDict, total=False):
     """The gateways that may hold the pool, unless all of its group may."""
     client_address_needs: str
     names: list[_NameStatus]
+    backend: str
+    """The owner's `BackendState`, if a forward has a backup."""
     label: str
     optional: bool
     last_outage_ms: int

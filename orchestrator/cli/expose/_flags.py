@@ -30,6 +30,13 @@ Lan = Annotated[
         "--lan", metavar="GATEWAY", help="With gateways in several places: the host is on the LAN of this gateway."
     ),
 ]
+Backup = Annotated[
+    str | None,
+    typer.Option(
+        metavar="HOST[:PORT]",
+        help="Gets new connections while the service fails its check. Default port: that of --to. 'none' removes it.",
+    ),
+]
 Label = Annotated[
     str | None, typer.Option(metavar="TEXT", help="What status and notifications call it. '' removes the label.")
 ]

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
+from fsm.records.forwarding import _to_each_target
 from fsm.records.return_routes import return_routes
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
@@ -76,6 +77,7 @@ def add(
     to: _flags.To = None,
     via: _flags.Via = None,
     on_lan: _flags.Lan = None,
+    backup: _flags.Backup = None,
     label: _flags.Label = None,
     optional: _flags.Optional = None,
     address: Address = None,
@@ -123,6 +125,7 @@ def add(
       bgplb expose 80,443/tcp --to 192.168.1.20:8080,8443 --label nextcloud
       bgplb expose 443/tcp --to 192.168.1.20 --spread 3
       bgplb expose 443/tcp --to 192.168.1.20 --via gw-a,gw-b
+      bgplb expose 443/tcp --to 192.168.1.20 --backup 192.168.1.21
       bgplb expose 53/tcp+udp --to 192.168.1.53
       bgplb expose 25565/tcp --to 192.168.1.40 --optional
       bgplb expose 80/tcp --to gateway:8080 --http-path /healthz
@@ -144,7 +147,7 @@ def add(
             public=exposures.parse_address("--address", address),
             pool_address=exposures.parse_address("--pool-address", pool_address),
             ipv6=ipv6,
-            build=partial(adding.build_exposures, settings=settings, udp_request=udp_request, http=http),
+            build=partial(adding.build_exposures, settings=settings, udp_request=udp_request, http=http, backup=backup),
             options=adding.Options(
                 keep_connections,
                 keep_client_address,
@@ -234,7 +237,7 @@ def remove(
     closed = [Ports(x.protocol, x.port, x.end_port) for pool in done.deleted for x in pool.port_mappings]
     if others := selection.open_on_same_ports([*ranges, *closed], done.remaining):
         print(f"note: still exposed: {name_list(map(str, others))}", file=sys.stderr)
-    for forward in (each for pool in done.deleted for each in pool.forwards if not each.to):
+    for forward in (each for pool in done.deleted for each in _to_each_target(pool.forwards) if not each.to):
         print(f"If you opened {forward.target}/{forward.protocol} in the gateways' firewalls, you can close it again.")
     routed = (x for pool in done.deleted for x in return_routes(pool.forwards, (), pool.session_addresses))
     for host in dict.fromkeys(route.host for route in routed):

@@ -8,7 +8,7 @@ from ipaddress import ip_network
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records._host_names import is_name
-from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping
+from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping, _to_each_target
 from fsm.records.return_routes import CHECK_SOURCES, OUTBOUND_ROUTE, RETURN_ROUTE, return_routes
 from fsm.text import name_list
 from orchestrator.cli.expose import _access
@@ -94,8 +94,9 @@ def _print_served(
 ) -> None:
     unchecked = forward.check == NO_CHECK and spec.health_check is None
     verb = "forwarded" if unchecked or (result.unproven and forward.protocol == "udp") else "served"
-    route = _route(mapping, forward, group, result.left_out)
-    route = with_address(route, address_of(result.names, forward.to, forward.version))
+    in_use = forward.to_backup() if result.on_backup else forward
+    route = _route(mapping, in_use, group, result.left_out)
+    route = with_address(route, address_of(result.names, in_use.to, in_use.version))
     print(f"{route} is {verb} by {_carriers(result)}")
     if mapping.address and group.independent_edges:
         print(f"Only the server that receives {mapping.address} serves it; without --address, all would.")
@@ -103,6 +104,8 @@ def _print_served(
         print(f"It is not served on {name_list(result.left_out)} at present.")
     for line in access.lines(mapping):
         print(line)
+    if forward.backup_port:
+        print(f"While {forward.target} fails its check, new connections go to {forward.to_backup().target}.")
     if result.absent:
         print(f"Note: {result.absent}.")
     if unchecked:
@@ -147,7 +150,7 @@ def print_route_hints(
     """Print the script for each LAN host whose routes the command has changed."""
     before = planned.folder.intent.pools_of(planned.group)
     specs = [*planned.specs, *(each.before for each in planned.changes if each.before)]
-    hosts = {each.to for spec in specs for each in spec.forwards if each.to and not is_name(each.to)}
+    hosts = {each.to for spec in specs for each in _to_each_target(spec.forwards) if each.to and not is_name(each.to)}
     for network in {ip_network(each.source) for spec in specs for each in spec.outbound_sources}:
         if network.num_addresses == 1:
             hosts.add(str(network.network_address))
@@ -216,7 +219,7 @@ def http_check_warning(spec: PoolSpec) -> str:
 
 def shared_source_warning(spec: PoolSpec) -> str:
     """Return a warning if a service sees all clients at one address, and its port suggests that this does harm."""
-    for forward in (each for each in spec.forwards if each.to and each.masquerade):
+    for forward in (each for each in _to_each_target(spec.forwards) if each.to and each.masquerade):
         if risk := _SHARED_SOURCE_RISKS.get(forward.to_port) or _SHARED_SOURCE_RISKS.get(forward.port):
             source = ", ".join(spec.session_addresses) or "a gateway's address"
             return f"{forward.target} sees every client at {source}, {risk}; --keep-client-address prevents that"
@@ -254,10 +257,13 @@ def print_list(exposures: Sequence[Json], sources: Sequence[Json]) -> None:
         columns.insert(4, "spread")
     if any(row.get("via") or row.get("lan") for row in exposures):
         columns.insert(4, "via")
+    if any(row.get("backup") for row in exposures):
+        columns.insert(2, "backup")
     shown = (row | {"gateway": ",".join(sorted(set(row["shards"])))} if row.get("shards") else row for row in exposures)
     shown = (row | {"state": f"{row['state']} (optional)"} if row.get("optional") else row for row in shown)
     shown = (row | {"target": with_address(row["target"], row.get("target_address"))} for row in shown)
     shown = (row | {"via": _via(row)} for row in shown)
+    shown = (row | {"backup": f"{row['backup']} (in use)"} if row.get("on_backup") else row for row in shown)
     clients = _access.columns(exposures)
     cells = [
         [*(row[column] for column in columns), _kept(row), *lists, row["check"]]
@@ -310,6 +316,8 @@ def rows(pool: PoolSpec, result: Outcome, access: Access | None = None) -> Itera
         yield (named if result.names else {}) | {
             "ports": mapping.label,
             "target": ", ".join(forward.target for forward in forwards) or mapping.to,
+            "backup": ", ".join(each.to_backup().target for each in forwards if each.backup_port),
+            "on_backup": result.on_backup and any(each.backup_port for each in forwards),
             "state": str(result.state),
             "gateway": result.owner,
             "pool": pool.name,

@@ -9,14 +9,14 @@ from pathlib import Path
 from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records._host_names import is_name
-from fsm.records.forwarding import PortMapping
+from fsm.records.forwarding import PortMapping, _to_each_target
 from fsm.records.return_routes import return_routes
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
 from orchestrator.intent._client_options import ClientOptions
 from orchestrator.intent.exposures import Json, Ports
 from orchestrator.intent.loader import Intent
-from orchestrator.site.expose import _sessions, networks, session_range
+from orchestrator.site.expose import _backups, _sessions, networks, session_range
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import Folder, locked, render
@@ -33,6 +33,8 @@ class Exposure:
     settings: Json
     http_path: str | None
     http: Json | None = None
+    backup: Json | str | None = None
+    """A result of `_backups.parse`."""
 
 
 @dataclass(frozen=True)
@@ -88,6 +90,8 @@ class Change:
         for mapping, new in zip(self.spec.port_mappings, self.spec.forwards, strict=True):
             if (old := before.get(mapping.label, new)).target != new.target:
                 return f"updated: {mapping.label} goes to {new.target}, no longer to {old.target}"
+            if old.backup_port and (old.backup, old.backup_port) != (new.backup, new.backup_port):
+                return f"updated: {old.to_backup().target} is no longer the backup of {mapping.label}"
         if (self.before.gateways, self.before.lan) != (self.spec.gateways, self.spec.lan):
             lan = f"on the LAN of {self.spec.lan}" if self.spec.lan else "no order of gateways"
             return f"updated: {'via ' + ','.join(self.spec.gateways) if self.spec.gateways else lan}"
@@ -111,7 +115,12 @@ def http_check(http_path: str | None, https_path: str | None, host: str | None, 
 
 
 def build_exposures(
-    ranges: Sequence[Ports], targets: Sequence[tuple[str, int]], settings: Json, udp_request: str | None, http: Json
+    ranges: Sequence[Ports],
+    targets: Sequence[tuple[str, int]],
+    settings: Json,
+    udp_request: str | None,
+    http: Json,
+    backup: str | None = None,
 ) -> list[Exposure]:
     """Return an exposure for each range, with the check options that suit its protocol. Raises ValueError.
 
@@ -125,10 +134,11 @@ def build_exposures(
     tcp = {each: to_port for each, (_, to_port) in zip(ranges, targets, strict=True) if each.protocol == "tcp"}
     checked = [each for each, to_port in tcp.items() if to_port != other_scheme] or list(tcp)
     result = []
-    for ports, target in zip(ranges, targets, strict=True):
+    for ports, target, spare in zip(ranges, targets, _backups.parse(backup, ranges), strict=True):
         request = udp_request if ports.protocol == "udp" or "udp" not in protocols else None
         http_fields = http if ports in checked else {}
-        result.append(Exposure(ports, target, settings | {"udpRequest": request}, http_fields.get("path"), http_fields))
+        fields = settings | {"udpRequest": request}
+        result.append(Exposure(ports, target, fields, http_fields.get("path"), http_fields, spare))
     return result
 
 
@@ -148,19 +158,25 @@ def plan_exposures(
     taken.
     """
     target, public = requests[0].target[0], addresses.public
-    if target and target in {public, *(edge.endpoint for edge in group.edges)}:
-        raise ValueError(f"--to: {target} is where clients connect; give the service's address on the gateways' LAN")
-    for pool in folder.intent.pools_of(group):
-        if target in pool.session_addresses:
-            raise ValueError(f"--to: {target} is a session address of {pool.name}; give the service's own address")
-    reserved = ["" if is_name(target) else target, public, *own]
+    _check_target("--to", target, public, folder, group)
+    hosts = {target: "the target", _backups.host_of(requests[0].backup): "the backup"}
+    hosts = {host: what for host, what in hosts.items() if host and not is_name(host)}
+    reserved = [*hosts, public, *own]
     if addresses.pool and addresses.pool in reserved:
         raise ValueError(f"--pool-address: {addresses.pool} is in use; it must be a private address that no host has")
-    in_use = cache(lambda: [*site_networks(), *(networks.likely_networks(target, "the target") if target else ())])
+    in_use = cache(lambda: [*site_networks(), *(x for each in hosts.items() for x in networks.likely_networks(*each))])
     planner = _Planner(folder, group, addresses, options, own, reserved, in_use, servers or Servers())
     for item in requests:
         planner.add(item)
     return planner.finish()
+
+
+def _check_target(option: str, host: str, public: str, folder: Folder, group: EdgeGatewaySpec) -> None:
+    if host and host in {public, *(edge.endpoint for edge in group.edges)}:
+        raise ValueError(f"{option}: {host} is where clients connect; give the service's address on the gateways' LAN")
+    for pool in folder.intent.pools_of(group):
+        if host in pool.session_addresses:
+            raise ValueError(f"{option}: {host} is a session address of {pool.name}; give the service's own address")
 
 
 def changes(folder: Folder, documents: Iterable[Json]) -> list[Change]:
@@ -219,6 +235,11 @@ class _Planner:
         keep = self.options.keep_client_address
         settings = item.settings | {"masquerade": None if keep is None else not keep}
         document = exposures.with_target(document, item.target, settings, item.http_path, item.http, index)
+        document = _backups.applied(document, index, item.backup)
+        if backup := _backups.host_of(item.backup):
+            _check_target("--backup", backup, self.addresses.public, self.folder, self.group)
+            address = document["spec"]["forwards"][index]["address"]
+            _refuse_pool_on_lan("--backup", backup, document["metadata"]["name"], address, item.ports.label)
         if self.options.allow is not None:
             document = exposures.with_allow_list(document, index, self.options.allow)
         document = self.options.clients.applied(document, index, self.folder.intent.address_lists)
@@ -245,10 +266,8 @@ class _Planner:
         """Raise BgplbError if the ports would have to leave their pool, which would end their connections."""
         fix = f"remove {mapping.label}, and expose it again with all its options"
         is_retargeted = any(each.to != host for each in pool.forwards)
-        if host and is_retargeted and not is_name(host):
-            lan = next(networks.likely_networks(host, "the target"))
-            if intersects(span(address := pool.port_mappings[0].to), span(lan.prefix)):
-                raise BgplbError(ExitCode.REFUSED, f"--to: {pool.name} has the address {address} in {lan.what}; {fix}")
+        if host and is_retargeted:
+            _refuse_pool_on_lan("--to", host, pool.name, pool.port_mappings[0].to, mapping.label)
         if self.options.share_pool:
             names = list(self.manifests)
             is_shared = len(pool.forwards) > 1 or pool.name == exposures.shared_pool_name(host, mapping.version)
@@ -315,8 +334,16 @@ class _Planner:
         present = document["spec"].get("sessionAddresses") or ()
         if not needed or any(span(each)[0] == version for each in present):
             return document
+        self.reserved += filter(None, (_backups.host_of(each.get("backup")) for each in document["spec"]["forwards"]))
         self.reserved.append(address := session_range.allocate(self.folder.intent, group, version, self.reserved))
         return exposures.with_fields(document, {"sessionAddresses": [*present, address]})
+
+
+def _refuse_pool_on_lan(option: str, host: str, pool: str, address: str, ports: str) -> None:
+    lan = next(networks.likely_networks(host, "the target"), None)
+    if lan and intersects(span(address), span(lan.prefix)):
+        fix = f"remove {ports}, and expose it again with all its options"
+        raise BgplbError(ExitCode.REFUSED, f"{option}: {pool} has the address {address} in {lan.what}; {fix}")
 
 
 def _version(document: Json) -> int:
@@ -350,7 +377,7 @@ def pool_address(
     configured = [
         network
         for pool in intent.pools
-        for host in filter(None, (*pool.session_addresses, *(forward.to for forward in pool.forwards)))
+        for host in filter(None, (*pool.session_addresses, *(each.to for each in _to_each_target(pool.forwards))))
         for network in networks.likely_networks(host, f"{host} in {pool.name}")
     ]
     in_use = [*in_use, *configured]

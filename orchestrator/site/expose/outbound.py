@@ -7,6 +7,7 @@ from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records._host_names import is_name
 from fsm.records._two_way import covers
+from fsm.records.forwarding import _to_each_target
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
 from orchestrator.site.expose import adding, networks, session_range
@@ -77,7 +78,7 @@ def _port_warnings(pools: Iterable[PoolSpec], sources: Sequence[str]) -> Iterato
 
     The service would know one peer under two addresses, and conntrack can give only one of those flows the port.
     """
-    for each in (forward for pool in pools if not pool.outbound for forward in pool.forwards):
+    for each in (forward for pool in pools if not pool.outbound for forward in _to_each_target(pool.forwards)):
         if each.protocol == "udp" and each.masquerade and each.to and not is_name(each.to) and covers(sources, each.to):
             text = f"what {each.target}/udp sends first does not leave from its public port"
             yield f"{text}; to change that, expose it with --keep-client-address"

@@ -12,6 +12,7 @@ from fsm._problems import FaultKind
 from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.records import PathFault, PoolSpec
+from fsm.records._backends import ON_BACKUP
 from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortMapping, PortRule
 from fsm.types import _FILTERS_PENDING, CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, PoolState, Probe
 from orchestrator.client.environment import Environment
@@ -76,6 +77,8 @@ class Outcome:
     """A host on its path lacks the rules of one of its options."""
     names: tuple[_NameStatus, ...] = ()
     """The host names among its targets, with their addresses."""
+    on_backup: bool = False
+    """New connections go to the backup backend."""
 
 
 def find_pool(status: Status, name: str) -> PoolStatus | None:
@@ -151,6 +154,7 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
         notes,
         left_out,
         is_refused=is_refused,
+        on_backup=pool.get("backend") in ON_BACKUP,
     )
 
 
@@ -177,6 +181,7 @@ def _routes(pool: PoolStatus, spec: PoolSpec) -> bool:
 def _matches_rules(shown: Sequence[PortRuleStatus], rules: Sequence[PortRule]) -> bool:
     """Return whether the status lists exactly these rules. An older orchestrator omits the fields that it lacks."""
     expected = json.decode(json.encode(rules))
+    shown = [{"backup_port": 0} | each for each in shown]  # but it must not seem to have accepted a backup
     return len(shown) == len(rules) and all(rule | each == rule for each, rule in zip(shown, expected, strict=True))
 
 
