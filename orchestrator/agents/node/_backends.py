@@ -1,0 +1,115 @@
+"""Chooses between the primary backend and the backup of each pool that has one, on owner and standby gateways."""
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+
+from dataplane.probe.timer import Timer
+from fsm._backend.core import Choice, Evidence
+from fsm._backend.table import Draft
+from fsm.records import NodePool
+from fsm.records._backends import BackendReport, BackendState
+from fsm.records.forwarding import Forward
+from fsm.types import Probe
+from orchestrator.agents.node._backend_checks import Aliases, Backend, BackendChecks
+from orchestrator.agents.node.controller import GatewayPoolController
+from orchestrator.agents.node.service_checks import ForwardCheck
+from orchestrator.agents.node.state import _choice_key
+
+TICK_S = 0.5
+"""How often the timers are read while a pool is not simply on its primary."""
+
+
+class Backends:
+    """Runs the state machines of `fsm._backend`. A choice takes effect by way of `NodeState.on_backup`.
+
+    A reconcile pass calls `plan`, installs the rules of `aliased`, and then calls `start_checks`.
+    """
+
+    def __init__(self, pools: GatewayPoolController, namespace: str | None) -> None:
+        self._pools, self._runtime = pools, pools.runtime
+        clock = self._runtime.clock
+        self._checks = BackendChecks(clock, namespace, pools.check_context, self._has_clients, self._update)
+        self._timer = Timer(clock, self.update_all)
+        self._choices: dict[str, tuple[str, Choice]] = {}
+        """By pool, each with its `_choice_key`."""
+        self._planned: dict[str, Backend] = {}
+        self._keys: dict[str, str] = {}
+        self._aliases = Aliases()
+
+    def plan(self, pools: Mapping[str, NodePool], resolve: Callable[[tuple[Forward, ...]], ForwardCheck]) -> None:
+        self._planned, self._keys, self._aliases = {}, {}, Aliases()
+        for name, pool in sorted(pools.items()):
+            if forwards := [each for each in pool.forwards if each.backup_port]:
+                self._keys[name] = _choice_key(name, pool)
+                for on_backup, lead in ((False, Forward.to_primary), (True, Forward.to_backup)):
+                    key = _key(name, on_backup=on_backup)
+                    self._planned[key] = self._aliases.backend(key, name, map(lead, forwards), pool.health_check, resolve)
+
+    @property
+    def aliased(self) -> list[ForwardCheck]:
+        """The forwards through which the backends are checked."""
+        return [each.ports for each in self._planned.values()]
+
+    def stated(self) -> Iterator[Forward]:
+        return (forward for each in self._planned.values() for forward in each.stated)
+
+    def pool_address(self, alias: str) -> str | None:
+        return self._aliases.addresses.get(alias)
+
+    def is_usable(self, pool: str, *, on_backup: bool) -> bool:
+        """Return whether one of the pool's backends is not known to fail."""
+        return pool not in self._choices or self._checks.result(_key(pool, on_backup=on_backup))[0] != Probe.FAILING
+
+    def start_checks(self) -> None:
+        for name in self._choices.keys() - self._keys.keys():
+            self._pools.reports.on_backend_chosen(name, None)
+        known, saved = dict(self._choices.values()), self._pools.state.on_backup
+        self._choices = {}  # `configure` reports results of backends that it has yet to add
+        self._checks.configure(self._planned, self._aliases)
+        for name, key in self._keys.items():
+            initial = BackendState.BACKUP if key in saved else BackendState.PRIMARY
+            self._choices[name] = key, known.get(key) or Choice(Draft(initial))
+        self.update_all()
+        self._save()
+
+    def update_all(self) -> None:
+        for name in self._choices:
+            self._update(name)
+
+    async def close(self) -> None:
+        self._choices = {}
+        self._timer.cancel()
+        await self._checks.close()
+
+    def _update(self, name: str) -> None:
+        if name not in self._choices or (pool := self._pools.check_context.pool(name)) is None:
+            return
+        choice, primary_key = self._choices[name][1], _key(name, on_backup=False)
+        primary, backup = self._checks.result(primary_key), self._checks.result(_key(name, on_backup=True))
+        advice = pool.backend_advice if self._pools.has_lease() else ""
+        evidence = Evidence(primary[0], backup[0], advice, pool.announce)
+        for event, source, dest in choice.update(evidence, self._runtime.observed_clock.now()):
+            fields = {"from": str(source), "to": str(dest), "trigger": str(event), "error": primary[1] or backup[1]}
+            self._runtime.log("backend chosen", pool=name, **fields)
+            self._save()
+        state, backed_off = str(choice.draft.state), bool(self._checks.basis(primary_key).backed_off)
+        report = BackendReport(state, *primary, *backup, choice.draft.hold_down_s, backed_off)
+        self._pools.reports.on_backend_chosen(name, report)
+        if state != BackendState.PRIMARY:
+            self._timer.schedule((self._runtime.clock.now() // TICK_S + 1) * TICK_S)
+
+    def _save(self) -> None:
+        keys = tuple(sorted(key for key, choice in self._choices.values() if choice.on_backup))
+        if keys != self._pools.state.on_backup:
+            self._pools.persisted.save_async(replace(self._pools.state, on_backup=keys))
+            self._runtime.wake.set()
+
+    def _has_clients(self, key: str) -> bool:
+        name = key.rpartition("/")[0]
+        if name not in self._choices or (pool := self._pools.check_context.pool(name)) is None:
+            return False
+        return pool.announce and key == _key(name, on_backup=self._choices[name][1].on_backup)
+
+
+def _key(pool: str, *, on_backup: bool) -> str:
+    return f"{pool}/{'backup' if on_backup else 'primary'}"
