@@ -8,6 +8,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+from fsm._backend.table import BACKEND
 from fsm._server.table import SERVER
 from fsm.policy.table import POLICY
 from fsm.pool._move_causes import CAUSES
@@ -119,7 +120,7 @@ def _markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def generated() -> dict[Path, str]:
     """Each generated file with the text that it must have."""
-    return {REFERENCE / f"{table.name}-table.md": page(table) for table in (POOL, POLICY, SERVER)}
+    return {REFERENCE / f"{table.name}-table.md": page(table) for table in (POOL, POLICY, SERVER, BACKEND)}
 
 
 def main() -> None:

@@ -22,8 +22,7 @@ def delete_outdated(before: Sequence[PortRule], now: Sequence[PortRule], own: Co
     """
 
     def outdated(flow: Connection) -> bool:
-        actual = str(ip_address(flow.answering)), int.from_bytes(flow.answering_port)
-        former = _target(before, flow, own)
+        actual, former = _actual_target(flow), _target(before, flow, own)
         # A forward owns its address, so the flow is ours even if a container's rule gave it another destination.
         if former is None or (former != actual and not isinstance(before[0], Forward)):
             return False
@@ -44,6 +43,17 @@ def delete_untranslated(rules: Sequence[PortRule], own: Collection[str]) -> None
     if rules:
         unanswered = query.entries(0, query.DESTINATION_NAT | wire.SEEN_REPLY)
         query.delete([flow for flow in unanswered if _target(rules, flow, own)])
+
+
+def _delete_unanswered(former: Sequence[Forward]) -> None:
+    """Delete the entries of flows that these rules have sent to a dead host, so that a retransmission gets further."""
+    if former:
+        unanswered = query.entries(query.DESTINATION_NAT, query.DESTINATION_NAT | wire.SEEN_REPLY)
+        query.delete([flow for flow in unanswered if _target(former, flow, ()) == _actual_target(flow)])
+
+
+def _actual_target(flow: Connection) -> tuple[str, int]:
+    return str(ip_address(flow.answering)), int.from_bytes(flow.answering_port)
 
 
 def _target(rules: Iterable[PortRule], flow: Connection, own_addresses: Collection[str]) -> tuple[str, int] | None:

@@ -243,6 +243,24 @@ CONDITIONS = {
         brief="the gateways disagree about the backend's address of {pool}",
         breaks=(Part.STANDBY,),
     ),
+    "OnBackupBackend": Problem(
+        "The pool's primary backend has failed, so new connections go to its backup.",
+        "start the primary service; connections return by themselves: docs/backup-backend.md",
+        brief="{pool} is served by its backup backend",
+        breaks=(Part.CHECK,),
+    ),
+    "BackupBackendDown": Problem(
+        "The pool's backup backend does not pass its check, so it could not take over.",
+        "start the backup service, or remove it: bgplb expose PORTS --backup none",
+        brief="the backup backend of {pool} could not take over",
+        causes=(Part.LAN, Part.FORWARDING),
+    ),
+    "BackupBackendDown/Unproven": Problem(
+        "The check of the pool's backup backend is unstable, or has no result.",
+        "if this lasts, repair the backup service, or choose a check that can prove it: docs/expose.md#health-checks",
+        brief="the backup backend of {pool} is not proven",
+        transient=True,
+    ),
     "FiltersPending": Problem(
         "An edge serves the pool, but does not have its new lists and limits in force.",
         "wait a few seconds; if this lasts, run 'bgplb doctor' on that edge",
@@ -323,6 +341,7 @@ CONDITIONS = {
     "StandbyOnOtherLan": _note("The pool keeps a standby on another LAN, which it had before an upgrade."),
     "UnknownGateway": _note("The pool's `gateways` name one that its EdgeGateway does not have."),
     "ServiceAbsent": _note("The pool's service was not set up on some gateways."),
+    "BackupBackendAbsent": _note("The pool's backup backend fails its check on a standby."),
     "ServiceUnproven": _note("No check can prove that the service works, as with a silent UDP port."),
     "CheckBackedOff": _note("The check runs less often, to spare a rate limit (docs/health.md#rate-limits)."),
     "FragmentsDropped": _note("The owner's CNI plugin cannot translate fragments."),

@@ -113,6 +113,8 @@ class GatewayView:
     """Its heartbeats have only just resumed, so some of its reports may date from before the gap."""
     replacement: str = ""
     """The CNI plugin that serves its Services instead of kube-proxy, if any."""
+    on_backup_backend: bool = False
+    """In a pool's view: it would send new connections to the pool's backup backend."""
 
     @property
     def only_drained(self) -> bool:

@@ -31,7 +31,8 @@ def record_redundancy(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec
 def expected_on(record: PoolRecord, spec: PoolSpec, gateways: Gateways) -> tuple[str, ...]:
     """Return the gateways on which the pool's health check passes, or has passed since its targets last changed."""
     before = record.service_passed_on if record.service_id == _service_id(spec) else ()
-    return tuple(sorted(name for name, view in gateways.items() if name in before or view.service == Probe.PASSING))
+    passing = (name for name, view in gateways.items() if view.service == Probe.PASSING and not view.on_backup_backend)
+    return tuple(sorted({*passing, *filter(gateways.__contains__, before)}))
 
 
 def absent_on(record: PoolRecord, spec: PoolSpec, gateways: Gateways) -> tuple[str, ...]:

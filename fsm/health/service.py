@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
+from fsm._backend.comparison import standby_results, with_backends
 from fsm.health.gateway import UNREACHABLE, GatewayView
 from fsm.records import Condition, NodePoolReport, PoolSpec
 from fsm.records.checks import CheckBasis
@@ -46,14 +47,16 @@ def with_service(
         if name in reports and (view.heartbeat_fresh or reports[name].service == Probe.FAILING):
             results[name] = reports[name].service
     results |= dict.fromkeys(_premature(results, reports), Probe.DOUBTFUL)
+    results |= standby_results(results, gateways, reports)
     # Only the owner has clients, so they say nothing against a standby whose check fails like the owner's.
     checks = results | {name: Probe.FAILING for name, report in reports.items() if report.basis.overruled}
     live = (name for name, g in gateways.items() if g.reachable or (g.heartbeat_fresh and g.health not in UNREACHABLE))
     best = min((checks[name] for name in live), key=_RANK.__getitem__, default=Probe.FAILING)
-    return {
+    views = {
         name: _demote_if_worse(replace(view, service=results[name], blocked=results[name] == Probe.FAILING), best)
         for name, view in gateways.items()
     }
+    return with_backends(views, reports)
 
 
 def _premature(results: Mapping[str, str], reports: Mapping[str, NodePoolReport]) -> list[str]:
@@ -119,7 +122,7 @@ def _describe_results(
 ) -> str:
     by_result: dict[tuple[str, str], list[str]] = {}
     for name in names:
-        error = reports[name].service_error if name in reports else ""
+        error = _error(reports[name]) if name in reports else ""
         premature = (
             gateways[name].service == Probe.DOUBTFUL and name in reports and reports[name].service == Probe.PASSING
         )
@@ -127,6 +130,11 @@ def _describe_results(
         by_result.setdefault((result, f" ({error})" if error else ""), []).append(name)
     parts = (f"{result} on {', '.join(members)}{error}" for (result, error), members in by_result.items())
     return f"the health check {'; '.join(parts)}"
+
+
+def _error(report: NodePoolReport) -> str:
+    """A standby that passes only with the backup may count as failing, for the primary's error."""
+    return report.service_error or (report.backends.primary_error if report.backends else "")
 
 
 def _fault_conditions(

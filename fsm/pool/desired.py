@@ -158,6 +158,7 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
             outbound=spec.outbound_sources,
             outbound_excluded=spec.outbound.excluded if spec.outbound else (),
             next_hops=spec.session_addresses if spec.outbound else (),
+            backend_advice=record.backends.advice if record.backends else "",
         )
     return desired
 

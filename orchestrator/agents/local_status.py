@@ -170,10 +170,14 @@ def gateway_status(
     own["faults"] = to_builtins(list(host_report.faults)) if host_report else []
     own["unproven"] = [f"nothing arrives from {edge}" for edge in host_report.silent_edges] if host_report else []
     own["unproven"] += [f"health check of {pool}: {r.service_error}" for pool, r in pools.items() if r.service_error]
+    backends = {pool: r.backends for pool, r in sorted(pools.items()) if r.backends}
+    own["unproven"] += [f"{pool} uses its backup backend" for pool, each in backends.items() if each.on_backup]
+    own["unproven"] += [f"backup backend of {pool}: {x.backup_error}" for pool, x in backends.items() if x.backup_error]
     return {
         **_envelope("node", name, problems),
         "pools": [
             _pool(pool, "announced" if r.announcing else "prepared", name if r.announcing else None, r.epoch, r.error)
+            | ({"backend": r.backends.state} if r.backends else {})
             for pool, r in sorted(pools.items())
         ],
         "gateways": [own],
@@ -182,7 +186,19 @@ def gateway_status(
 
 def dump(status: RawStatus) -> dict[str, Any]:
     """Convert a status to the format of `bgplb fsm dump`. The history is empty, because it is stored only in etcd."""
-    fields = ("name", "state", "owner", "target", "standby", "epoch", "superseded", "since", "cause", "conditions")
+    fields: tuple[str, ...] = (
+        "name",
+        "state",
+        "owner",
+        "target",
+        "standby",
+        "epoch",
+        "superseded",
+        "since",
+        "cause",
+        "conditions",
+    )
+    fields += ("backend",)
     machines = [
         {
             "type": "pool",

@@ -14,6 +14,7 @@ from fsm.policy.table import PolicyState
 from fsm.pool.effects import Committed, Outcome
 from fsm.ports import Clock
 from fsm.records import HistoryEntry, PoolRecord, Request
+from fsm.records._backends import ON_BACKUP
 from fsm.shards import pool_name, shard_index
 from fsm.types import PoolState
 from orchestrator.daemon.metric_families import counter, gauge, in_batches
@@ -156,6 +157,10 @@ def _pool_metrics(pools: Sequence[tuple[str, _Pool]], wall_ms: int, confirmed: C
     types = {(name, each.type) for name, pool in pools for shard in pool.shards for each in shard.conditions}
     conditions = [(labels, 1) for labels in sorted(types)]
     yield gauge("pool_condition", "1 for each condition of the pool that is true", ("pool", "type"), conditions)
+    backends = ((name, [x.backends.state for x in p.shards if x.backends and x.backends.state]) for name, p in pools)
+    on_backup = [((name,), any(each in ON_BACKUP for each in found)) for name, found in backends if found]
+    text = "1 while a pool's new connections go to its backup backend; absent if it has none"
+    yield gauge("pool_on_backup_backend", text, ("pool",), on_backup)
     live = [(name, pool.shards) for name, pool in pools if pool.state != PoolState.TERMINATING]
     causes = {(name, each.reason) for name, shards in live for each in map(availability_of, shards) if not each.served}
     unserved = [(labels, 1) for labels in sorted(causes)]

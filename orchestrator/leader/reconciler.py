@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 
+from fsm._backend.leader import with_backend_status
 from fsm.health.causes import Shutdown
 from fsm.keys import DesiredKey, MachineId, MachineKey
 from fsm.kinds import KINDS
@@ -84,6 +85,7 @@ class PoolReconciler:
         after = with_service_change(update_status(step.record, view), view, instant.wall_ms)
         change = after.service_changes[-1] if after.service_changes != record.service_changes else None
         after = with_name_changes(after, view, instant.wall_ms)
+        after = with_backend_status(after, view, instant.wall_ms)
         after, outages = track_outages(before, after, view, instant, self._coverage)
         if after.uptime and not record.uptime and (count := deleted_pools.outage_count(self._cache, machine.name)):
             after = after.updated(uptime=replace(after.uptime, count=count))

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from msgspec import to_builtins
 
+from fsm._backend import conditions as backends
 from fsm.health._filtered_checks import with_edge_evidence
 from fsm.health._names import NAME_CONDITIONS, current_answers, name_conditions, older_gateway_conditions
 from fsm.health.availability import blocks, health_for_pool, is_observed, kubernetes_conditions, path_conditions
@@ -40,7 +41,7 @@ from orchestrator.status.verdict import UNCHECKED, UNPROVEN
 from orchestrator.store.cache import StoreCache
 
 _DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED, SERVICE_ABSENT, ENDPOINTS_MISSING, SERVICE_REFUSED, EDGES_SPLIT}
-_DERIVED |= {SERVICE_UNREACHABLE, _FILTERS_PENDING, *NAME_CONDITIONS}
+_DERIVED |= {SERVICE_UNREACHABLE, _FILTERS_PENDING, *NAME_CONDITIONS, *backends.TYPES}
 _DERIVED -= {WRONG_LAN}  # the leader's own doing
 
 
@@ -80,6 +81,7 @@ class Availability:
         conditions = [
             *path_conditions(spec, owner, edges, edge_reports),
             *service_conditions(record.owner, gateways, reports, absent_on(record, spec, gateways)),
+            *backends.backend_conditions(spec, owner.name, gateways, reports),
             *basis_conditions(basis),
             *name_conditions(owner.name, answers, group),
             *older_gateway_conditions(spec, (self._cache.agents.get((NODE, name)) for name in gateways)),
@@ -111,6 +113,8 @@ class Availability:
             health["health_check"] = str(passed if owner.service == Probe.PASSING else owner.service)
             health["service_expected_on"] = list(expected_on(record, spec, gateways))
             health["service_lost_on"] = [] if basis.overruled else list(lost_on(record, spec, gateways))
+        if (report := backends.current_reports(spec, reports).get(owner.name)) and report.backends:
+            health["backend"] = report.backends.state
         if (host := self._service_host(spec, gateways)) and host != record.owner:
             health["client_address_needs"] = host
         return health

@@ -17,12 +17,23 @@ from orchestrator.status.document import (
 
 
 def exposures(status: RawStatus) -> list[dict[str, str]]:
-    """Return the `public` address and ports, the `target` and the `pool` of each forwarded port range in a status."""
-    return [
-        {"public": public, "target": target, "pool": pool["name"]}
-        for pool in status["pools"]
-        for public, target in _paths(_with_endpoint(status, pool), pool.get("forwards", ()), pool.get("names", ()))
-    ]
+    """Return the `public` address and ports, the `target` and the `pool` of each forwarded port range in a status.
+
+    One with a backup backend also has `backup`.
+    """
+    rows = []
+    for pool in status["pools"]:
+        mappings, forwards, names = _with_endpoint(status, pool), pool.get("forwards", ()), pool.get("names", ())
+        backups = _paths(mappings, list(map(_to_backup, forwards)), names)
+        for (public, target), (_, backup) in zip(_paths(mappings, forwards, names), backups, strict=True):
+            row = {"public": public, "target": target, "pool": pool["name"]}
+            rows.append(row if backup == target else row | {"backup": backup})
+    return rows
+
+
+def _to_backup(forward: ForwardStatus) -> ForwardStatus:
+    port = forward.get("backup_port")
+    return forward | {"to": forward.get("backup", ""), "to_port": port} if port else forward
 
 
 def _with_endpoint(status: RawStatus, pool: PoolStatus) -> list[PortRuleStatus]:

@@ -47,6 +47,7 @@ def summaries(machines: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     for machine in machines:
         rows += _service_summaries(machine["name"], machine.get("service_changes", ()), machine.get("state", ""))
         rows += name_summaries(machine)
+        rows += _backend_summaries(machine["name"], machine.get("backend_changes", ()), machine.get("state", ""))
         for episode in _group_transitions(machine["history"]):
             first, last = episode[0], episode[-1]
             if all(entry["event"] in BOOKKEEPING for entry in episode):
@@ -93,7 +94,7 @@ def with_outages(rows: Iterable[Mapping[str, Any]], outages: Iterable[Mapping[st
             backdated.append((down, outage["start"]))
             if up := next((row for row in own[own.index(down) :] if row.get("service_up")), None):
                 up["outage_ms"] = outage["duration_ms"]
-        elif began is None or "until" in began or "service_up" in began:
+        elif began is None or "until" in began or "service_up" in began or "on_backup" in began:
             merged.append(_outage_summary(outage))
         else:
             began |= {"until": outage["end"], "outage_ms": outage["duration_ms"], "why": outage["cause"]}
@@ -158,6 +159,22 @@ def _service_summaries(pool: str, changes: Iterable[Mapping[str, Any]], state: s
             "service_up": change["up"],
             "moved": False,
             "outage_ms": change["down_ms"],
+            "why": change["cause"],
+            "first_state": None,
+            "state": state,
+            "phases_ms": {},
+        }
+
+
+def _backend_summaries(pool: str, changes: Iterable[Mapping[str, Any]], state: str) -> Iterator[dict[str, Any]]:
+    for change in changes:
+        yield {
+            "at": change["at"],
+            "machine": pool,
+            "what": "backup backend" if change["on_backup"] else "primary backend",
+            "on_backup": change["on_backup"],
+            "moved": False,
+            "outage_ms": None,
             "why": change["cause"],
             "first_state": None,
             "state": state,

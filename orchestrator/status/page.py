@@ -105,8 +105,8 @@ class HistoryCache:
 def _changed_ms(record: PoolRecord) -> int:
     uptime = record.uptime
     outage_ms = 0 if uptime is None else uptime.current.start_ms if uptime.current else uptime.last_end_ms
-    named_ms = record.name_changes[-1].at_ms if record.name_changes else 0
-    return max(record.since_ms, outage_ms, named_ms, record.service_changes[-1].at_ms if record.service_changes else 0)
+    changes = record.service_changes, record.name_changes, record.backends.changes if record.backends else ()
+    return max(record.since_ms, outage_ms, *(each[-1].at_ms for each in changes if each))
 
 
 def _dump_entries(reader: Reader, record: PoolRecord) -> Iterator[Json]:

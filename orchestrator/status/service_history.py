@@ -7,7 +7,10 @@ from orchestrator.daemon.clock import iso
 
 
 def service_changes(record: PoolRecord, limit: int) -> dict[str, Any]:
-    """Return the last `limit` times that a pool's service went down or up as `service_changes`, if there are any."""
+    """Return the last `limit` times that a pool's service went down or up as `service_changes`, if there are any.
+
+    `backend_changes` likewise has the times that its new connections went to the backup backend, or left it.
+    """
     changes = [
         {
             "at": iso(change.at_ms),
@@ -17,7 +20,12 @@ def service_changes(record: PoolRecord, limit: int) -> dict[str, Any]:
         }
         for before, change in zip((None, *record.service_changes), record.service_changes, strict=False)
     ]
-    return {"service_changes": changes[-limit:]} if changes and limit else {}
+    switches = [
+        {"at": iso(change.at_ms), "on_backup": change.on_backup, "cause": change.cause}
+        for change in (record.backends.changes if record.backends else ())
+    ]
+    found: dict[str, list[Any]] = {"service_changes": changes, "backend_changes": switches}
+    return {key: entries[-limit:] for key, entries in found.items() if entries and limit}
 
 
 def _name_changes(record: PoolRecord, limit: int) -> dict[str, Any]:

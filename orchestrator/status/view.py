@@ -170,6 +170,7 @@ def machine_json(record: PoolRecord) -> Json:
         "conditions": to_builtins(list(record.conditions)),
         "edges": edges_of(record),
         **({"move_reason": str(record.move_reason)} if record.move_reason else {}),
+        **({"backend": record.backends.state} if record.backends and record.backends.state else {}),
     }
 
 

@@ -1,6 +1,6 @@
 """Chooses between the primary backend and the backup of each pool that has one, on owner and standby gateways."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 
 from dataplane.probe.timer import Timer
@@ -35,15 +35,25 @@ class Backends:
         self._planned: dict[str, Backend] = {}
         self._keys: dict[str, str] = {}
         self._aliases = Aliases()
+        self._planned_on_backup: Collection[str] = ()
+        self._failing: set[str] = set()
+        """The keys of the backends that fail their checks."""
 
-    def plan(self, pools: Mapping[str, NodePool], resolve: Callable[[tuple[Forward, ...]], ForwardCheck]) -> None:
-        self._planned, self._keys, self._aliases = {}, {}, Aliases()
-        for name, pool in sorted(pools.items()):
+    def plan(
+        self,
+        pools: Mapping[str, NodePool],
+        on_backup: Collection[str],
+        resolve: Callable[[tuple[Forward, ...]], ForwardCheck],
+    ) -> None:
+        self._planned, self._keys, self._aliases, self._planned_on_backup = {}, {}, Aliases(), on_backup
+        for name, pool in pools.items():
             if forwards := [each for each in pool.forwards if each.backup_port]:
                 self._keys[name] = _choice_key(name, pool)
-                for on_backup, lead in ((False, Forward.to_primary), (True, Forward.to_backup)):
-                    key = _key(name, on_backup=on_backup)
-                    self._planned[key] = self._aliases.backend(key, name, map(lead, forwards), pool.health_check, resolve)
+                for is_backup, lead in ((False, Forward.to_primary), (True, Forward.to_backup)):
+                    key = _key(name, on_backup=is_backup)
+                    self._planned[key] = self._aliases.backend(
+                        key, name, map(lead, forwards), pool.health_check, resolve
+                    )
 
     @property
     def aliased(self) -> list[ForwardCheck]:
@@ -53,12 +63,13 @@ class Backends:
     def stated(self) -> Iterator[Forward]:
         return (forward for each in self._planned.values() for forward in each.stated)
 
-    def pool_address(self, alias: str) -> str | None:
-        return self._aliases.addresses.get(alias)
+    def pool_address(self, alias: str) -> str:
+        """Return the address that `alias` stands for, or "" if it is no alias."""
+        return self._aliases.addresses.get(alias, "")
 
-    def is_usable(self, pool: str, *, on_backup: bool) -> bool:
-        """Return whether one of the pool's backends is not known to fail."""
-        return pool not in self._choices or self._checks.result(_key(pool, on_backup=on_backup))[0] != Probe.FAILING
+    def other_works(self, pool: str) -> bool:
+        """Return whether the backend that the last `plan` does not use is not known to fail."""
+        return _key(pool, on_backup=self._keys[pool] not in self._planned_on_backup) not in self._failing
 
     def start_checks(self) -> None:
         for name in self._choices.keys() - self._keys.keys():
@@ -66,6 +77,7 @@ class Backends:
         known, saved = dict(self._choices.values()), self._pools.state.on_backup
         self._choices = {}  # `configure` reports results of backends that it has yet to add
         self._checks.configure(self._planned, self._aliases)
+        self._failing &= self._planned.keys()
         for name, key in self._keys.items():
             initial = BackendState.BACKUP if key in saved else BackendState.PRIMARY
             self._choices[name] = key, known.get(key) or Choice(Draft(initial))
@@ -85,7 +97,7 @@ class Backends:
         if name not in self._choices or (pool := self._pools.check_context.pool(name)) is None:
             return
         choice, primary_key = self._choices[name][1], _key(name, on_backup=False)
-        primary, backup = self._checks.result(primary_key), self._checks.result(_key(name, on_backup=True))
+        primary, backup = self._read(primary_key), self._read(_key(name, on_backup=True))
         advice = pool.backend_advice if self._pools.has_lease() else ""
         evidence = Evidence(primary[0], backup[0], advice, pool.announce)
         for event, source, dest in choice.update(evidence, self._runtime.observed_clock.now()):
@@ -97,6 +109,14 @@ class Backends:
         self._pools.reports.on_backend_chosen(name, report)
         if state != BackendState.PRIMARY:
             self._timer.schedule((self._runtime.clock.now() // TICK_S + 1) * TICK_S)
+
+    def _read(self, key: str) -> tuple[str, str]:
+        """Return a backend's result and error. If it has begun to fail, a pass takes its flows away."""
+        result = self._checks.result(key)
+        if (result[0] == Probe.FAILING) != (key in self._failing):
+            self._failing ^= {key}
+            self._runtime.wake.set()
+        return result
 
     def _save(self) -> None:
         keys = tuple(sorted(key for key, choice in self._choices.values() if choice.on_backup))

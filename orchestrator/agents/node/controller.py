@@ -102,7 +102,7 @@ class GatewayPoolController(Controller):
             RateLimits(
                 state.limited_checks, lambda x: self.persisted.save_async(replace(self.state, limited_checks=x))
             ),
-            lambda name: self._pools.get(name) or self.state.pools.get(name),
+            self._pool_in_use,
         )
         self._services = ServiceChecks(self._clock, responder.name, self._on_service_change, self.check_context)
         self.reports = PoolReports(runtime, self._pools, self._services)
@@ -130,6 +130,10 @@ class GatewayPoolController(Controller):
     @property
     def state(self) -> NodeState:
         return self.persisted.state
+
+    def _pool_in_use(self, name: str) -> NodePool | None:
+        pool = self._pools.get(name) or self.state.pools.get(name)
+        return pool and node_state._in_use(name, pool, self.state)
 
     def _validated(self, received: TunnelConfig, before: TunnelConfig) -> TunnelConfig:
         """Return the `received` tunnel config minus invalid entries and tunnels for which no fwmark is left."""
@@ -397,6 +401,10 @@ class GatewayPoolController(Controller):
     def _expiring_addresses(self) -> frozenset[Address]:
         return node_state.leased_addresses(self._config, self.state.base, self.state.unnumbered)
 
+    def has_lease(self) -> bool:
+        """Return whether etcd has answered lately, so that the desired state is probably current."""
+        return self._synced and self._lease_remaining_s() > 0
+
     def _lease_remaining_s(self) -> float:
         return self.runtime.store_session.lease_remaining_s() if self.runtime.store_session is not None else 0.0
 
@@ -446,6 +454,9 @@ class GatewayPoolController(Controller):
 
     def _report_pools(self, pools: dict[str, NodePool], applied: Applied | None, error: str) -> None:
         self.reports.publish(pools, applied, error, self._preconditions, node_state.prefixes(self.state.pools))
+
+    def restart_health_check(self, pool: str) -> None:
+        self._services.restart(pool)
 
     def _on_service_change(self, pool: str) -> None:
         result, error = self._services.result(pool)

@@ -1,12 +1,13 @@
 """Forwards ports of pool addresses to services, and checks the services' health, on owner and standby gateways."""
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from ipaddress import ip_network
 
-from dataplane.conntrack.stale import delete_outdated
+from dataplane.conntrack.stale import _delete_unanswered, delete_outdated
 from dataplane.diff import DeleteRule
 from dataplane.errors import DataplaneError
 from dataplane.host._distribution import shell_name
@@ -15,19 +16,21 @@ from dataplane.model import TABLE_MAIN, KernelState, Route
 from dataplane.nft.forwarding import forward_rules
 from dataplane.probe.responder import ProbeNamespace
 from fsm._problems import FaultKind
-from fsm.records import NodePool, PathFault
+from fsm.records import NodePool, PathFault, TunnelConfig
 from fsm.records._host_names import is_name
-from fsm.records.forwarding import Forward
+from fsm.records.forwarding import Forward, _to_each_target
 from fsm.records.return_routes import gateway_digest
 from fsm.targets import Target, permits
 from fsm.types import Probe
 from orchestrator.agents._rules.requests import Request, RuleSource
 from orchestrator.agents.controller import Controller, DesiredState
+from orchestrator.agents.node._backends import Backends
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.published_ports import PublishedRanges
 from orchestrator.agents.node.reset_guard import can_guard, guard_rules, nat_ports
 from orchestrator.agents.node.return_routes import MAX_PREFIXES
 from orchestrator.agents.node.service_checks import ForwardCheck, ServiceChecks
+from orchestrator.agents.node.state import _in_use, _not_in_use
 from orchestrator.config.node_agent import NodeAgentConfig
 
 _RESPONDER = ProbeNamespace().with_ipv6()
@@ -54,8 +57,13 @@ class PortForwards(Controller):
         self._checks: Mapping[str, ForwardCheck] = {}
         self._desired = DesiredState()
         self.active: tuple[Forward, ...] = ()
-        """The forwards of all pools, with an address of this gateway in place of an empty target."""
+        """The forwards of all pools to the backends in use, with addresses in place of names and empty targets."""
+        self._backends = Backends(pools, _RESPONDER.name)
+        self._unused: Mapping[str, tuple[Forward, ...]] = {}
+        """The same for the other backend of each pool that has a backup."""
         self._applied: tuple[Forward, ...] = ()
+        self._spared: tuple[Forward, ...] = ()
+        """As of the last sweep, the unused forwards whose backends kept their flows."""
         self._has_table = False
         self._swept_repairs: int | None = None
         """The table's repairs as of the last sweep. A flow that begins without the table would stay untranslated."""
@@ -66,18 +74,35 @@ class PortForwards(Controller):
     async def setup(self) -> None:
         """Compute the rules before the first pass replaces the nftables table, so that a restart leaves no gap."""
         await self._compute()
-        self._applied = self.active
+        self._applied, self._spared = self.active, self._keeping_flows()
+
+    def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
+        self._backends.update_all()
 
     async def prepare(self) -> None:
         """Install changed port forwarding rules, and delete the conntrack entries that contradict them."""
         await self._compute()
-        repairs = self._runtime.reconciler.repairs
-        if self.active != self._applied or (self.active and self._has_table and repairs != self._swept_repairs):
+        repairs, spared = self._runtime.reconciler.repairs, self._keeping_flows()
+        changed = (self.active, spared) != (self._applied, self._spared)
+        if changed or (self.active and self._has_table and repairs != self._swept_repairs):
             await self._runtime.reconciler.ensure_rules()
             with self._runtime.problems.capture("forwards"):
-                await asyncio.to_thread(delete_outdated, self._applied, self.active)
-                self._applied = self.active
+                await asyncio.to_thread(self._sweep, spared)
+                self._applied, self._spared = self.active, spared
                 self._swept_repairs = repairs
+
+    def _keeping_flows(self) -> tuple[Forward, ...]:
+        """A backend that no longer gets new connections keeps its flows, even those of UDP, for as long as it works."""
+        return tuple(x for pool, unused in self._unused.items() if self._backends.other_works(pool) for x in unused)
+
+    def _sweep(self, spared: Sequence[Forward]) -> None:
+        """Delete the conntrack entries that lead to a backend which is neither in use nor `spared`. Blocks."""
+        kept, active = set(map(_path, spared)), set(map(_path, self.active))
+        before = (*(each for each in self._spared if _path(each) not in active), *self._applied)
+        left = tuple(each for each in before if _path(each) not in kept)
+        delete_outdated(left, self.active)
+        failed = {_path(each) for unused in self._unused.values() for each in unused}
+        _delete_unanswered([each for each in left if _path(each) in failed])
 
     def desired_state(self) -> DesiredState:
         return self._desired
@@ -85,11 +110,18 @@ class PortForwards(Controller):
     async def after_apply(self) -> None:
         """Start and stop the health checks of forwarded ports, now that their rules and routes are installed."""
         self._has_table = True
+        for pool in self._unused:
+            if (running := self._services.running(pool)) and running != self._checks[pool]:
+                self._pools.restart_health_check(pool)  # its results may be those of the other backend
         self._services.configure(self._checks)
-        self._pools.check_context.limits.retain(x for pool in self._pools.state.pools.values() for x in pool.forwards)
+        self._backends.start_checks()
+        stated = _to_each_target(each for pool in self._pools.state.pools.values() for each in pool.forwards)
+        self._pools.check_context.limits.retain((*stated, *self._backends.stated()))
 
     def faults(self) -> Sequence[PathFault]:
-        return (*self._ranges.faults, *self._missing_routes())
+        """A backend that is not in use has none: its check fails instead."""
+        ranges = (x for x in self._ranges.faults if not self._backends.pool_address(x.prefixes[0].partition("/")[0]))
+        return (*ranges, *self._missing_routes())
 
     def _missing_routes(self) -> Iterator[PathFault]:
         """Yield a fault for each IP version in which local services cannot reply, for lack of a default route.
@@ -114,6 +146,7 @@ class PortForwards(Controller):
         with suppress(DataplaneError):
             await self._runtime.kernel.netlink.apply([DeleteRule(rule) for rule in self._desired.kernel.rules])
         await self._services.close()
+        await self._backends.close()
 
     def _publish(self, pool: str) -> None:
         if isinstance(check := self._services.running(pool), ForwardCheck):
@@ -122,45 +155,54 @@ class PortForwards(Controller):
 
     async def _compute(self) -> None:
         state = self._pools.state
-        pools = state.pools.items() if state.base.tunnels else ()
-        stated = {name: self._forwards_of(name, pool) for name, pool in pools if pool.forwards or pool.next_hops}
-        local_udp = any(each.protocol == "udp" and not each.to for rules in stated.values() for each in rules)
+        stated = state.pools.items() if state.base.tunnels else ()
+        served = ((name, pool) for name, pool in sorted(stated) if pool.forwards or pool.next_hops)
+        pools = {name: replace(pool, forwards=self._forwards_of(name, pool)) for name, pool in served}
+        targets = _to_each_target(each for pool in pools.values() for each in pool.forwards)
+        local_udp = any(each.protocol == "udp" and not each.to for each in targets)
         bound = await asyncio.to_thread(listeners, ["udp"]) if local_udp else []
-        own = {"", self._pools.lan_address, *self._pools.own_addresses()}
-        checks = {}
-        for pool, rules in sorted(stated.items()):
-            resolved = tuple(map(self._resolved, rules))
-            unresolved = frozenset((x, f"{x.to} has no usable address") for x in resolved if is_name(x.to))
-            forwards = tuple(replace(x, to=x.to or self._local_target(x, bound)) for x in resolved)
-            here = frozenset(each for each, rule in zip(forwards, resolved, strict=True) if each.to and rule.to in own)
-            spec = state.pools[pool]
-            digest = gateway_digest(rules, spec.floating_addresses, outbound=bool(spec.next_hops))
-            limited = (each for each in forwards if _has_address(each) and self._targets)
-            refused = frozenset(each for each in limited if not permits(self._targets, each, each in here))
-            checks[pool] = ForwardCheck(forwards, digest, local=here, refused=refused, unresolved=unresolved)
-        local = frozenset(each for check in checks.values() for each in check.local)
+        resolve = partial(self._resolve, bound, {"", self._pools.lan_address, *self._pools.own_addresses()})
+        checks, others = {}, {}
+        for name, pool in pools.items():
+            digest = gateway_digest(pool.forwards, pool.floating_addresses, outbound=bool(pool.next_hops))
+            checks[name] = replace(resolve(_in_use(name, pool, state).forwards), digest=digest)
+            if unused := _not_in_use(name, pool, state):
+                others[name] = resolve(unused)
+        self._backends.plan(pools, state.on_backup, resolve)
+        local = frozenset(x for check in (*checks.values(), *self._backends.aliased) for x in check.local)
         await self._ranges.refresh(local)
-        active = tuple(each for check in checks.values() for each in check.forwards if _has_address(each))
-        rewritten = local - self._ranges.excluded
+        active, aliased = _with_address(checks.values()), _with_address(self._backends.aliased)
         guarded = [
-            (each, state.pools[pool].floating_addresses)
-            for pool, check in checks.items()
+            (each, pools[name].floating_addresses)
+            for name, check in (*checks.items(), *others.items())
             for each in check.forwards
-            if _has_address(each) and each not in local and can_guard(each)
+            if _has_address(each) and each not in check.local and can_guard(each)
         ]
         ports = nat_ports(ephemeral_ports()) if guarded else range(0)
-        inputs = active, rewritten, {each: ports for each, _ in guarded}
+        inputs = (*active, *aliased), local - self._ranges.excluded, {each: ports for each, _ in guarded}
         nft = self._desired.kernel.nft if inputs == self._rendered else forward_rules(*inputs)
         self._checks, self.active, self._rendered = checks, active, inputs
+        self._unused = {name: _with_address([check]) for name, check in others.items()}
         guard = guard_rules(guarded, ports, self._pools.lan_address)
         kernel = KernelState(routes=frozenset(self._check_routes()), rules=guard, nft=nft)
         requests = {_request(each, is_local=each in local): each for each in active}
+        requests |= {_check_request(x, self._backends.pool_address(x.address), is_local=x in local): x for x in aliased}
 
         def without(left_out: Collection[Request]) -> KernelState:
             rest = [forward for request, forward in requests.items() if request not in left_out]
             return replace(kernel, nft=forward_rules(rest, *inputs[1:]))
 
         self._desired = DesiredState(kernel, rules=RuleSource(list(requests), without))
+
+    def _resolve(self, bound: list[Listener], own: Collection[str], rules: tuple[Forward, ...]) -> ForwardCheck:
+        """Return the check of these forwards, which have no backup, with addresses in place of their hosts."""
+        resolved = tuple(map(self._resolved, rules))
+        unresolved = frozenset((x, f"{x.to} has no usable address") for x in resolved if is_name(x.to))
+        forwards = tuple(replace(x, to=x.to or self._local_target(x, bound)) for x in resolved)
+        here = frozenset(each for each, rule in zip(forwards, resolved, strict=True) if each.to and rule.to in own)
+        limited = (each for each in forwards if _has_address(each) and self._targets)
+        refused = frozenset(each for each in limited if not permits(self._targets, each, each in here))
+        return ForwardCheck(forwards, "", local=here, refused=refused, unresolved=unresolved)
 
     def _local_target(self, forward: Forward, bound: list[Listener]) -> str:
         """Return the DNAT target address for a service on this gateway itself, or "" if it has no route for replies.
@@ -182,6 +224,21 @@ class PortForwards(Controller):
 
 def _has_address(forward: Forward) -> bool:
     return bool(forward.to) and not is_name(forward.to)
+
+
+def _with_address(checks: Iterable[ForwardCheck]) -> tuple[Forward, ...]:
+    return tuple(each for check in checks for each in check.forwards if _has_address(each))
+
+
+def _path(forward: Forward) -> tuple[str, str]:
+    return forward.label, forward.target
+
+
+def _check_request(aliased: Forward, pool_address: str, *, is_local: bool) -> Request:
+    subject = f"{aliased.target}/{aliased.protocol}"
+    return Request(
+        "--backup", "this backend seems to fail", (pool_address,), subject, settings=aliased, variant=is_local
+    )
 
 
 def _request(forward: Forward, *, is_local: bool) -> Request:

@@ -8,6 +8,7 @@ from dataplane.probe.lan import LanProbe
 from fsm.health.features import Requirements
 from fsm.health.service import worst_result
 from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition, SyncReport
+from fsm.records._backends import BackendReport
 from fsm.records._host_names import NameAnswer
 from fsm.records._lans import LanEvidence
 from fsm.records.checks import PLAIN, CheckBasis
@@ -82,6 +83,7 @@ class PoolReports:
         self._forwards: dict[str, tuple[str, tuple[str, str], CheckBasis]] = {}
         self._failing_forwards: set[str] = set()
         self._names: Mapping[str, tuple[NameAnswer, ...]] = {}
+        self._backends: dict[str, BackendReport | None] = {}
 
     def is_stale(self, preconditions: Iterable[Precondition]) -> bool:
         """Return whether the address families with working reply routing have changed since the last `publish`."""
@@ -123,8 +125,10 @@ class PoolReports:
             digest, result, of_forwards = self._forwards.get(name, ("", (Probe.UNKNOWN, ""), PLAIN))
             basis |= of_forwards
             report = replace(report, names=self._names.get(name, ()))
-            report = replace(report, forwarded=digest)
+            report = replace(report, forwarded=digest, backends=self._backends.get(name))
             results.append(result)
+        if report.backends:  # the pool's checks start again after a switch, when this one has a result already
+            results = [report.backends.chosen if each[0] == Probe.UNKNOWN else each for each in results]
         if results:
             service, error = worst_result(*results)
             report = replace(
@@ -150,7 +154,9 @@ class PoolReports:
             self.republish(name)
 
     def has_failed_lately(self, name: str) -> bool:
-        """Return whether the check of a pool's forwarded ports fails, or is unstable."""
+        """Return whether the check of a pool's forwarded ports fails, or is unstable, or that of one of its backends."""
+        if (found := self._backends.get(name)) and {found.primary, found.backup} & {Probe.DOUBTFUL, Probe.FAILING}:
+            return True
         is_doubtful = name in self._forwards and self._forwards[name][1][0] == Probe.DOUBTFUL
         return is_doubtful or name in self._failing_forwards
 
@@ -161,11 +167,18 @@ class PoolReports:
             if name in self._pools and before.get(name) != answers.get(name):
                 self.republish(name)
 
+    def on_backend_chosen(self, name: str, backends: BackendReport | None) -> None:
+        """Publish a pool's choice of backend; None if it no longer has a backup."""
+        if name in self._pools and backends != self._backends.get(name):
+            self._backends[name] = backends
+            self.republish(name)
+
     def delete(self, name: str) -> None:
         self._reports.pop(name, None)
         self._inputs.pop(name, None)
         self._failing_forwards.discard(name)
         self._forwards.pop(name, None)
+        self._backends.pop(name, None)
         self._runtime.publish(None, "pool", name)
 
 

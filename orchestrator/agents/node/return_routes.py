@@ -15,7 +15,7 @@ from dataplane.probe.responder import ProbeNamespace
 from dataplane.probe.return_route import RouteResult, check_route
 from fsm._problems import FaultKind
 from fsm.records import PathFault
-from fsm.records.forwarding import CHECK_INTERVAL_S, HOST, NO_CHECK
+from fsm.records.forwarding import CHECK_INTERVAL_S, HOST, NO_CHECK, Forward
 from fsm.records.return_routes import ReturnRoute, direct_forwards, return_routes
 from fsm.targets import Target, permits
 from orchestrator.agents._rules.requests import all_or_nothing
@@ -23,6 +23,7 @@ from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.check_backoff import WINDOW_S
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.session_addresses import SessionAddresses
+from orchestrator.agents.node.state import _not_in_use
 from orchestrator.config.node_agent import NodeAgentConfig
 
 MAX_DETAILED, MAX_PREFIXES = 3, 64
@@ -37,6 +38,8 @@ class ReturnRoutes(Controller):
         self._targets = tuple(map(Target.parse, config.allowed_targets))
         self._routes: dict[ReturnRoute, str] = {}
         """The routes to check, each with its pool's address."""
+        self._unused: set[Forward] = set()
+        """The forwards to backends that get no new connections, so that none is lost without their routes."""
         self._inputs: object = None
         self._desired = DesiredState()
         self._tasks: dict[tuple[ReturnRoute, str], asyncio.Task[None]] = {}
@@ -52,6 +55,8 @@ class ReturnRoutes(Controller):
     def _compute(self) -> bool:
         """Update the desired state, and return whether it has changed."""
         pools = [pool for pool in self._gateway.state.pools.values() if pool.floating_addresses]
+        state = self._gateway.state
+        self._unused = {each for name, pool in state.pools.items() for each in _not_in_use(name, pool, state)}
         own = {self._gateway.lan_address, *self._gateway.own_addresses()}
         direct = [each for pool in pools for each in direct_forwards(pool.forwards, pool.floating_addresses)]
         self._routes = {
@@ -93,7 +98,7 @@ class ReturnRoutes(Controller):
         while True:
             result, before = await check_route(route, alias, _PROBE.name), self._results.get(route)
             failing_since_s = inf if result is RouteResult.PRESENT else min(failing_since_s, clock.now())
-            if forward is not None and result is not RouteResult.PRESENT:
+            if forward is not None and result is not RouteResult.PRESENT and forward not in self._unused:
                 clients = self._gateway.check_context.clients
                 if await clients.is_serving(forward.address, forward.protocol, forward.ports, failing_since_s):
                     result = RouteResult.PRESENT
@@ -133,7 +138,9 @@ class ReturnRoutes(Controller):
                     f"it has no route via {route.next_hop}, a VPN's rules come first, "
                     f"or its firewall drops or limits the check from {route.check_source}"
                 )
-                yield _fault(route, address, text, fix, certain=True)
+                yield _fault(route, address, text, fix, certain=route.forward not in self._unused)
+            elif route.forward in self._unused:
+                continue  # the check of that backend says why it is silent
             elif route.next_hop in held and (result is None or (result is RouteResult.SILENT and route.forward)):
                 fix = "let the host answer ping, or give --udp-request" if result and route.checked_by_ping else ""
                 yield _fault(route, address, "its route is not confirmed", fix, certain=False)

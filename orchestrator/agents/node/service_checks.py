@@ -112,8 +112,19 @@ class ServiceChecks:
                 if self._results.pop(pool, None) and pool in checks:
                     self._on_change(pool)
         for pool in checks.keys() - self._running.keys():
-            task = asyncio.create_task(self._run(pool, checks[pool]), name=f"health check of {pool}")
-            self._running[pool] = checks[pool], task
+            self._start(pool, checks[pool])
+
+    def restart(self, pool: str) -> None:
+        """Discard the results of the pool's check, if it has one."""
+        if pool in self._running:
+            check, task = self._running[pool]
+            task.cancel()
+            self._start(pool, check)
+            if self._results.pop(pool, None):
+                self._on_change(pool)
+
+    def _start(self, pool: str, check: Check) -> None:
+        self._running[pool] = check, asyncio.create_task(self._run(pool, check), name=f"health check of {pool}")
 
     def running(self, pool: str) -> Check | None:
         return self._running[pool][0] if pool in self._running else None

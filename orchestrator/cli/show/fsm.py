@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from fsm import diagram
+from fsm._backend.table import BACKEND
 from fsm._server.table import SERVER
 from fsm.policy.table import POLICY
 from fsm.pool.table import POOL
@@ -21,7 +22,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.history import MAX_HISTORY, fetch_dump
 from orchestrator.client.sources import require_readable
 from orchestrator.status.egress_history import merged_history
-from orchestrator.status.history import format_history, format_request, format_time
+from orchestrator.status.history import format_history, format_request, format_time, summaries
 from orchestrator.status.outbound_text import outbound_lines
 
 app = command_group("Show the state machines of pools, servers and egress policies, their history, and their tables.")
@@ -31,6 +32,7 @@ class MachineKind(enum.StrEnum):
     POOL = "pool"
     EGRESS_POLICY = "egress-policy"
     SERVER = "server"
+    BACKEND = "backend"
 
 
 class DumpFormat(enum.StrEnum):
@@ -138,7 +140,7 @@ def _dump_policy(document: dict[str, Any], output: DumpFormat) -> None:
 @app.command("table")
 def show_table(
     kind: Annotated[
-        MachineKind, typer.Option("--kind", metavar="KIND", help="pool, server or egress-policy.")
+        MachineKind, typer.Option("--kind", metavar="KIND", help="pool, server, backend or egress-policy.")
     ] = MachineKind.POOL,
 ) -> None:
     """Print a state machine's states, deadlines, transitions and ignored events.
@@ -152,7 +154,7 @@ def show_table(
 
 
 def _table(kind: MachineKind) -> Table[Any]:
-    tables: tuple[Table[Any], ...] = (POOL, POLICY, SERVER)
+    tables: tuple[Table[Any], ...] = (POOL, POLICY, SERVER, BACKEND)
     return next(each for each in tables if each.name == kind)
 
 
@@ -191,6 +193,8 @@ def _show(document: dict[str, Any], *, wide: bool) -> None:
         rows.append(row)
     table(columns, rows, "no pools")
     for machine in document["machines"]:
+        if "backend" in machine:
+            print(f"  the backend of {_name(machine)} is in state {machine['backend']}")
         for line in outbound_lines(machine["name"], machine.get("outbound", ())):
             print(f"  {line}")
     if "servers" in document:
@@ -209,6 +213,9 @@ def _show_histories(document: dict[str, Any], *, wide: bool) -> None:
         if machine["history"]:
             title = f"{machine['type']}/{_name(machine)}, times in UTC"
             print("", title, *format_history(machine["history"], wide=wide), sep="\n")
+        if switches := summaries([{"name": "", "history": (), "backend_changes": machine.get("backend_changes", ())}]):
+            lines = (f"{format_time(each)}  {each['what']}: {each['why']}" for each in switches)
+            print(f"\nbackend/{_name(machine)}, times in UTC", *lines, sep="\n")
     for pool in document.get("deleted", ()):
         fate = "shard removed" if "shard" in pool else "deleted"
         title = f"pool/{pool['name']} ({fate}, history kept until {pool['kept_until'][:10]}), times in UTC"

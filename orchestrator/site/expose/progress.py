@@ -181,8 +181,8 @@ def _routes(pool: PoolStatus, spec: PoolSpec) -> bool:
 def _matches_rules(shown: Sequence[PortRuleStatus], rules: Sequence[PortRule]) -> bool:
     """Return whether the status lists exactly these rules. An older orchestrator omits the fields that it lacks."""
     expected = json.decode(json.encode(rules))
-    shown = [{"backup_port": 0} | each for each in shown]  # but it must not seem to have accepted a backup
-    return len(shown) == len(rules) and all(rule | each == rule for each, rule in zip(shown, expected, strict=True))
+    known = [{"backup_port": 0, **each} for each in shown]  # but it must not seem to have accepted a backup
+    return len(shown) == len(rules) and all(rule | each == rule for each, rule in zip(known, expected, strict=True))
 
 
 def _matches_mappings(shown: Sequence[PortRuleStatus], mappings: tuple[PortMapping, ...]) -> bool:

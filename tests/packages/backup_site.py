@@ -1,0 +1,127 @@
+"""A site from the packages with two hosts on its LAN, A and B, that run nginx, and clients that log every request."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import NamedTuple
+
+from tests.packages import backup_clients
+from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER, SERVICE
+from tests.packages.quick_start import PRINTED_JOIN, QuickStart
+from tests.trust.small_internet import NetworkNamespace
+from tests.wiring.box import need
+
+A, B = SERVICE, "192.168.1.21"
+NGINX = """daemon off; master_process off; user root; pid {folder}/{name}-{port}.pid; error_log /dev/null; events {{}}
+http {{ access_log off; keepalive_requests 1000000; server {{ listen {port};
+  location = /health {{ if (-f {folder}/{name}.sick) {{ return 503; }} return 200; }}
+  location / {{ return 200 "{name} $remote_addr"; }}
+}} }}"""
+UDP_SERVICE = """
+import socket, sys
+sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+sock.bind(("", int(sys.argv[2])))
+while True:
+    sock.sendto(sys.argv[1].encode(), sock.recvfrom(100)[1])
+"""
+
+
+class Request(NamedTuple):
+    began_s: float
+    ended_s: float
+    answer: str
+    """The name of the backend, or "!" and an error."""
+    source: str = ""
+
+
+class Client:
+    def __init__(self, log) -> None:
+        self._log = log
+
+    def requests(self, since_s: float = 0) -> list[Request]:
+        lines = (line.split() for line in self._log.read_text().split("\n")[:-1])
+        return [Request(float(began), float(ended), *rest) for began, ended, *rest in lines if float(began) >= since_s]
+
+    def answers(self, since_s: float = 0) -> set[str]:
+        return {each.answer for each in self.requests(since_s)}
+
+
+class BackupSite(QuickStart):
+    def set_up(self, *join_options: str) -> None:
+        need("nginx")
+        self.backends = {"A": self.service, "B": self.enter_context(closing(NetworkNamespace("backup")))}
+        self._connect(self.backends["B"], B)
+        self._programs: dict[tuple[str, int], subprocess.Popen] = {}
+        self.install_packages()
+        self.enter(SERVER, "bgplb init --open-firewall")
+        for gateway in GATEWAYS:
+            self.enter(gateway, " ".join([PRINTED_JOIN, "--open-firewall", *join_options]))
+
+    def _spawn(self, host, *command: str, stdout=None) -> subprocess.Popen:
+        process = subprocess.Popen(["nsenter", f"--target={host.pid}", "--net", *command], stdout=stdout)
+        self.callback(self.enter_context(process).kill)
+        return process
+
+    def start(self, name: str, port: int, *, udp: bool = False) -> None:
+        """Start nginx, or a UDP service, on A, B or a gateway. Both answer with that name."""
+        host, config = self.backends.get(name) or self[name], self.folder / f"{name}-{port}.conf"
+        config.write_text(NGINX.format(folder=self.folder, name=name, port=port))
+        nginx = "nginx", "-e", "/dev/null", "-c", str(config)
+        command = (sys.executable, "-I", "-S", "-c", UDP_SERVICE, name, str(port)) if udp else nginx
+        self._programs[name, port] = self._spawn(host, *command)
+        self.wait(lambda: host.run("ss", "-Hlntu", f"sport = {port}"), f"port {port} of {name}")
+
+    def kill(self, name: str, port: int) -> float:
+        """Kill a service, and return the time of its death."""
+        os.kill(self._programs[name, port].pid, signal.SIGKILL)
+        self._programs.pop((name, port)).wait()
+        return time.monotonic()
+
+    @contextmanager
+    def clients(self, kind: str, port: int) -> Iterator[Client]:
+        """Run `load` (new connections), `open` (one connection) or `udp` (one flow) until the block ends."""
+        log = self.folder / f"{kind}-{port}-{time.monotonic_ns()}.log"
+        with log.open("w") as out:
+            command = sys.executable, "-I", "-S", backup_clients.__file__, kind, PUBLIC, str(port)
+            process = self._spawn(self.client, *command, stdout=out)
+        try:
+            self.wait((client := Client(log)).requests, "the first request")
+            yield client
+        finally:
+            process.kill()
+
+    def await_answer(self, client: Client, name: str, since_s: float) -> float:
+        """Return when `name` first answered a request that ended after `since_s`."""
+
+        def times() -> list[float]:
+            return [x.ended_s for x in client.requests() if x.answer == name and x.ended_s > since_s]
+
+        self.wait(times, f"an answer from {name}")
+        return min(times())
+
+    def await_requests(self, client: Client, count: int = 40) -> set[str]:
+        """Return the answers to the next requests."""
+        now_s = time.monotonic()
+        self.wait(lambda: len(client.requests(now_s)) >= count, "more requests")
+        return client.answers(now_s)
+
+    def pool(self, name: str) -> dict:
+        return next(each for each in self.status()["pools"] if each["name"] == name)
+
+    def await_verdict(self, word: str, *codes: str) -> None:
+        def is_reached() -> bool:
+            verdict = self.status()["verdict"]
+            return (verdict["word"], set(verdict["reason_codes"])) == (word, set(codes))
+
+        self.wait(is_reached, f"{word} with {codes}")
+
+    def stories(self) -> list[dict]:
+        return json.loads(self[SERVER].run("bgplb", "history", "-n", "100", "-o", "json"))["stories"]
+
+    def moves(self) -> int:
+        return sum(each["moved"] for each in self.stories())
