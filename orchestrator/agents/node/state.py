@@ -142,8 +142,9 @@ def _in_use(name: str, pool: NodePool, state: NodeState) -> NodePool:
 
 def _not_in_use(name: str, pool: NodePool, state: NodeState) -> tuple[Forward, ...]:
     """Return the forwards to the pool's other backend, if it has one."""
-    lead = Forward.to_primary if _choice_key(name, pool) in state.on_backup else Forward.to_backup
-    return tuple(lead(each) for each in pool.forwards if each.backup_port)
+    backed = [each for each in pool.forwards if each.backup_port]
+    on_backup = bool(backed) and _choice_key(name, pool) in state.on_backup
+    return tuple(map(Forward.to_primary if on_backup else Forward.to_backup, backed))
 
 
 def without_ipv6(state: KernelState) -> KernelState:
