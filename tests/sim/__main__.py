@@ -60,6 +60,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--idle", action="store_true", help="idle sites; servers from seed 1000, unhealthy from 2000")
     parser.add_argument("--shards", action="store_true", help="trials with active-active pools")
     parser.add_argument("--causes", action="store_true", help="trials of each cause of a planned move in turn")
+    parser.add_argument("--backends", action="store_true", help="trials with a backup backend")
     return parser.parse_args()
 
 
@@ -103,6 +104,7 @@ def main() -> int:
         else partial(Task, egress=asked.egress, shards=asked.shards, causes=asked.causes)
     )
     task = partition_task if asked.partitions else shared_fault_task if asked.shared_faults else task
+    task = partial(Task, backends=True) if asked.backends else task
     task = idle_task if asked.idle else task
     if asked.seed is not None:
         only = {int(number) for number in asked.only.split(",")} if asked.only else None

@@ -55,6 +55,7 @@ class TrialResult:
     idle: bool = False
     shards: bool = False
     causes: bool = False
+    backends: bool = False
 
 
 @dataclass(frozen=True)
@@ -86,6 +87,8 @@ class Task:
     """Whether it is a trial of `tests.sim.shards`."""
     causes: bool = False
     """Whether it is a trial of `tests.sim.moves`."""
+    backends: bool = False
+    """Whether it is a trial of `tests.sim.backends`."""
 
 
 def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
@@ -200,7 +203,7 @@ class Trial:
             time.process_time() - began_s,
             world.etcd.revision, self.size, [f"{at:9.4f} {name:7} {event}" for at, name, event in world.logged],
             isinstance(world, EgressInstallation), self.task.partitions, self.task.shared_faults, self.task.idle,
-            self.task.shards, self.task.causes,
+            self.task.shards, self.task.causes, backends=self.task.backends,
         )  # fmt: skip
 
     def _count_moves(self) -> None:
