@@ -6,7 +6,9 @@ import pytest
 
 from dataplane.conntrack import wire
 from dataplane.conntrack._two_way import sweep_clients
+from fsm.records.checks import PLAIN
 from fsm.records.forwarding import NO_CHECK, Forward
+from orchestrator.agents.node._backend_checks import BackendChecks
 from orchestrator.agents.node.forwards import PortForwards
 from tests.agents.fakes import eventually
 from tests.agents.flow_table import flow, flow_table
@@ -52,3 +54,43 @@ def test_a_port_that_moves_to_the_gateway_keeps_the_flows_that_have_followed_it(
     table = flow_table(monkeypatch, old, followed)
     sweep_clients([replace(FORWARD, masquerade=False)], [])
     assert table == {followed}
+
+
+async def test_a_backend_keeps_its_flows_for_as_long_as_it_works(tmp_path, monkeypatch):
+    forward = replace(FORWARD, backup="10.10.0.21", backup_port=53)
+    on_primary, on_backup = (
+        flow(f"198.51.100.9:{5000 + host}", "192.0.2.1:53", dnat=f"10.10.0.{host}:53", protocol=wire.UDP)
+        for host in (20, 21)
+    )
+    waiting, established = (
+        flow(f"198.51.100.9:{6000 + answered}", "192.0.2.1:53", dnat="10.10.0.20:53", answered=answered)
+        for answered in (False, True)
+    )
+    table, world, failing = flow_table(monkeypatch, on_primary, waiting, established), NodeWorld(tmp_path), set()
+    monkeypatch.setattr(BackendChecks, "configure", lambda *_: None)
+    monkeypatch.setattr(BackendChecks, "basis", lambda *_: PLAIN)
+    monkeypatch.setattr(BackendChecks, "result", lambda _, key: ("failing" if key in failing else "passing", ""))
+    async with gateway(world) as agent:
+        pool = replace(node_pool(False, 2, ("192.0.2.1/32",)), forwards=(forward, replace(forward, protocol="tcp")))
+        world.deliver(("dns", replace(pool, backend_advice="primary")))
+        await eventually(lambda: "dns" in agent.state.pools, "the pool")
+        monkeypatch.setattr(agent, "has_lease", lambda: True)  # so that it returns at once
+        ports = PortForwards(world.config, agent)
+
+        async def backend_while_failing(*keys):
+            failing.clear()
+            failing.update(keys)
+            ports.on_batch_end(None)
+            await ports.prepare()
+            await ports.after_apply()
+            return ports.active[0].to
+
+        assert await backend_while_failing() == "10.10.0.20"
+        assert await backend_while_failing("dns/primary") == "10.10.0.21"
+        assert table == {established}
+        table.add(on_backup)
+        assert await backend_while_failing() == "10.10.0.20"
+        assert table == {established, on_backup}
+        await backend_while_failing("dns/backup")
+        assert table == {established}
+        await ports.close()

@@ -1237,6 +1237,29 @@ spec:
                       x-kubernetes-validations:
                       - message: 1 to 512 bytes in hexadecimal, such as 70696e67
                         rule: self.matches('^([0-9A-Fa-f]{2})+$')
+                    backup:
+                      description: 'The service that gets new connections while this one fails its check. A pool''s forwards
+                        switch together. Allowed: a mapping with to, toPort or both.'
+                      type: object
+                      properties:
+                        to:
+                          description: 'Its address or name. Default: each gateway itself. Allowed: an IP address or a host
+                            name.'
+                          type: string
+                          maxLength: 253
+                          x-kubernetes-validations:
+                          - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20, or
+                              a host name such as nas.lan
+                            rule: 'isIP(self) ? ip(self).isGlobalUnicast() : self.matches(''^[A-Za-z0-9]([-_A-Za-z0-9]{0,61}[A-Za-z0-9])?(\\.[A-Za-z0-9]([-_A-Za-z0-9]{0,61}[A-Za-z0-9])?)*\\.?$'')
+                              && !self.matches(''(?i)((^|\\.)([0-9]+|0x[0-9a-f]*|localhost)|^gateway|^([0-9]+\\.){3}[^.]+)\\.?$'')'
+                        toPort:
+                          description: 'Its port, or the first of its range. Default: the forward''s toPort. Allowed: 1 to
+                            65535.'
+                          type: integer
+                          format: int64
+                          x-kubernetes-validations:
+                          - rule: self >= 1 && self <= 65535
+                            message: 1 to 65535
                   required:
                   - protocol
                   - port
@@ -1259,6 +1282,28 @@ spec:
                   - fieldPath: .masquerade
                     message: 'true if to is a name: the route of the replies needs the host''s fixed address'
                     rule: '!has(self.to) || isIP(self.to) || !has(self.masquerade) || self.masquerade'
+                  - fieldPath: .backup
+                    message: another host or port than to and toPort
+                    rule: '!has(self.backup) || has(self.to) != has(self.backup.to) || (has(self.to) && self.to != self.backup.to)
+                      || (has(self.backup.toPort) && self.backup.toPort != (has(self.toPort) ? self.toPort : self.port))'
+                  - fieldPath: .backup
+                    message: 'left out if check is None: only a check can switch to the backup'
+                    rule: '!has(self.backup) || !has(self.check) || self.check != ''None'''
+                  - fieldPath: .backup
+                    message: 'left out for UDP without masquerade: that port maps both ways, and only one host can send from
+                      it'
+                    rule: '!has(self.backup) || self.protocol != ''UDP'' || !has(self.masquerade) || self.masquerade'
+                  - fieldPath: .backup.to
+                    message: of the same IP version as address
+                    rule: '!has(self.backup) || !has(self.backup.to) || !isIP(self.backup.to) || self.address.contains('':'')
+                      == self.backup.to.contains('':'')'
+                  - fieldPath: .backup.toPort
+                    message: equal to port, or the start of at most 1024 ports that end at or below 65535
+                    rule: '!has(self.backup) || !has(self.backup.toPort) || !has(self.endPort) || self.backup.toPort == self.port
+                      || (self.endPort - self.port < 1024 && self.backup.toPort + self.endPort - self.port <= 65535)'
+                  - fieldPath: .masquerade
+                    message: 'true if to is a name: the route of the replies needs the host''s fixed address'
+                    rule: '!has(self.backup) || !has(self.backup.to) || isIP(self.backup.to) || !has(self.masquerade) || self.masquerade'
               outbound:
                 description: 'Hosts and pods that reach the internet from the pool''s address. Needs `sessionAddresses`, their
                   next hop. Allowed: a mapping with sources or allowServices.'

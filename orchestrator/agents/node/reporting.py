@@ -154,7 +154,7 @@ class PoolReports:
             self.republish(name)
 
     def has_failed_lately(self, name: str) -> bool:
-        """Return whether the check of a pool's forwarded ports fails, or is unstable, or that of one of its backends."""
+        """Return whether the check of a pool's forwarded ports or of one of its backends fails, or is unstable."""
         if (found := self._backends.get(name)) and {found.primary, found.backup} & {Probe.DOUBTFUL, Probe.FAILING}:
             return True
         is_doubtful = name in self._forwards and self._forwards[name][1][0] == Probe.DOUBTFUL
