@@ -40,6 +40,17 @@ ONE = [
                 "address: 192.0.2.1, to: nas, masquerade: false",
                 "masquerade: value 'false': must be true if",
             ),
+            *(
+                ("forwards", f"address: 192.0.2.1, {fields}", message)
+                for fields, message in (
+                    ("backup: {toPort: 80}", "backup: value 'a mapping': must be another host or port"),
+                    ("backup: {to: 127.0.0.1}", "backup.to: value '127.0.0.1': must be a unicast"),
+                    ("backup: {to: 'fd00::1'}", "backup.to: value 'fd00::1': must be of the same IP version"),
+                    ("endPort: 81, backup: {toPort: 65535}", "backup.toPort: value '65535': must be equal"),
+                    ("check: None, backup: {toPort: 81}", "backup: value 'a mapping': must be left out if check"),
+                    ("masquerade: false, backup: {to: nas}", "masquerade: value 'false': must be true if"),
+                )
+            ),
             ("forwards", "address: 192.0.2.1, endPort: 81, toPort: 65535", "toPort: value '65535': must be equal"),
             ("forwards", "address: 192.0.2.1, udpRequest: ab", "udpRequest: value 'ab': must be left out"),
             (

@@ -249,7 +249,8 @@ class _Planner:
             document = exposures.with_fields(document, {"optional": self.options.optional or None})
         if spread := self.options.spread:
             document = exposures.with_fields(document, {"spread": spread if spread > 1 else None})
-        hosts = {host for each in document["spec"]["forwards"] for x in ("to", "backup") if (host := each.get(x))}
+        targets = (x for each in document["spec"]["forwards"] for x in (each, each.get("backup") or {}))
+        hosts = {each["to"] for each in targets if each.get("to")}
         document = exposures.with_fields(document, self.options.homes.fields(self.group, hosts, self._before(document)))
         self.manifests[document["metadata"]["name"]] = document
 
