@@ -165,7 +165,7 @@ async def shows_telemetry(deployment: Deployment, page: Page) -> None:
     pools = {"web": flows(5200, 8100), "mail": flows(40, 35), "voice": flows(950, 120)}
     tunnels = {
         "gw-a": TunnelTelemetry(handshake_age_s=48, bgp="Active", bfd="Down"),
-        "gw-b": TunnelTelemetry(12.4, 0.6, 0.0, 21, "Established", "Up"),
+        "gw-b": TunnelTelemetry(12.4, 0.6, 0.0, 21, "Established", "Up", "203.0.113.177"),
     }
     for key, report in (
         (KEYS.traffic("edge", "edge-1"), TrafficReport(flows(0, 0), pools)),
@@ -179,7 +179,12 @@ async def shows_telemetry(deployment: Deployment, page: Page) -> None:
     assert (await row("pools", "web")).startswith("web 192.0.2.0/28 ")
     assert "8.32 Mbit/s, 5.2 kpps 77.8 Mbit/s, 8.1 kpps 2.5 pps" in await row("pools", "web")
     assert await row("tunnels", "edge-1 to gw-a") == "edge-1 to gw-a Active Down unknown unknown unknown 48 s ago"
-    assert await row("tunnels", "edge-1 to gw-b") == "edge-1 to gw-b Established Up 12.4 ms 0.6 ms 0.0 % 21 s ago"
+    working = "edge-1 to gw-b from 203.0.113.177 Established Up 12.4 ms 0.6 ms 0.0 % 21 s ago"
+    assert await row("tunnels", "edge-1 to gw-b") == working
+    assert await page.run("['2001:db8:1:2:a:b:c:d', '2001:db8::a:b:c:d'].map(shortSource)") == [
+        "2001:db8:1:2::/64",
+        "2001:db8::a:b:c:d",
+    ]
     assert await page.run(MANY) == [False, True]
     await assert_fits_a_phone(page, deployment.folder, "phone.png")
     await page.screenshot(1280, 800)
