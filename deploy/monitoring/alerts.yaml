@@ -57,6 +57,12 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The health check of {{ $labels.pool }} is unstable, or a standby has lost the service"
+      - alert: BgplbBackupBackend
+        expr: max by (pool, type) (bgplb_pool_condition{type=~"OnBackupBackend|BackupBackendDown"}) == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.pool }} has only one working backend: {{ $labels.type }}"
       - alert: BgplbStranded
         expr: max by (pool) (bgplb_pool_state{state="Stranded"}) == 1
         labels: {severity: page}

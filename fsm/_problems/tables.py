@@ -247,7 +247,13 @@ CONDITIONS = {
         "The pool's primary backend has failed, so new connections go to its backup.",
         "start the primary service; connections return by themselves: docs/backup-backend.md",
         brief="{pool} is served by its backup backend",
-        breaks=(Part.CHECK,),
+    ),
+    "BackupBackendUnsupported": Problem(
+        "A gateway's release ignores the pool's backup backend, so its check of the pool does not count.",
+        "upgrade that gateway, or remove the backup: bgplb expose PORTS --backup none",
+        layer=Layer.PROBE,
+        brief="a gateway is too old for the backup backend of {pool}",
+        breaks=_CLIENTS,
     ),
     "BackupBackendDown": Problem(
         "The pool's backup backend does not pass its check, so it could not take over.",

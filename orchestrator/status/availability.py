@@ -83,6 +83,7 @@ class Availability:
             *service_conditions(record.owner, gateways, reports, absent_on(record, spec, gateways)),
             *backends.backend_conditions(spec, owner.name, gateways, reports),
             *basis_conditions(basis),
+            *backends.older_gateway_conditions(spec, (self._cache.agents.get((NODE, name)) for name in gateways)),
             *name_conditions(owner.name, answers, group),
             *older_gateway_conditions(spec, (self._cache.agents.get((NODE, name)) for name in gateways)),
             *kubernetes_conditions(spec, owner, _latest_results(owner.by_edge, edge_reports)),

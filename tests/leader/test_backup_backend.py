@@ -4,14 +4,15 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records._backends import BackendReport
+from fsm.records import AgentRecord
+from fsm.records._backends import CHOOSES_BACKEND, BackendReport
 from fsm.records.forwarding import Forward, digest
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.status import view
 from orchestrator.status.exposures import exposures
 from orchestrator.status.history import summaries
 from tests.fake_agents import FakeGateway
-from tests.leader.model import KEYS, WEB, World, group, settled
+from tests.leader.model import KEYS, WEB, World, group, key_of, settled
 from tests.leader.test_pool_health import conditions, moves
 from tests.leader.test_redundancy import status
 
@@ -19,6 +20,14 @@ FORWARD = Forward("192.0.2.10", "tcp", 80, 80, "10.10.0.20", 80, backup="10.10.0
 POOL = replace(WEB, forwards=(FORWARD,))
 ON_PRIMARY = BackendReport("Primary", "passing", "", "passing")
 ON_BACKUP = BackendReport("Backup", "failing", "refused", "passing")
+
+
+class Site(World):
+    def register_node(self, name, lan_address="10.10.0.1", capabilities=(CHOOSES_BACKEND,)):
+        self.put(
+            KEYS.agent("node", name),
+            AgentRecord(name, "node", f"i-{name}", "1", key_of(name), lan_address, capabilities),
+        )
 
 
 @pytest.fixture
@@ -33,7 +42,7 @@ def site(monkeypatch):
         return replace(report, forwarded=digest((FORWARD,)), service=choice.chosen[0], backends=choice)
 
     async def start(pool=POOL):
-        world, leader = await settled(group(), pool, world=World())
+        world, leader = await settled(group(), pool, world=Site())
         world.submit("move", "web", "gw-a")
 
         async def report(owner, standby):
@@ -72,6 +81,12 @@ async def test_a_dead_backup_is_reported_before_it_is_needed(site):
     assert (await report(dead, dead))["reason_codes"] == ["BackupBackendDown"]
     verdict = await report(ON_PRIMARY, dead)
     assert verdict["word"] == "OK" and "fails its check on gw-b" in verdict["notes"][0]
+
+
+async def test_a_gateway_of_an_earlier_release_is_named(site):
+    world, report = await site()
+    world.register_node("gw-b", capabilities=())
+    assert "the release on gw-b ignores the backup" in (await report(ON_PRIMARY, ON_PRIMARY))["reasons"][0]
 
 
 async def test_an_optional_pool_on_its_backup_is_a_note(site):

@@ -167,6 +167,12 @@ BgplbServerPortClosed:
     'bgplb_server_closed_ports{server="a"}': '1x10'
   quiet:
     'bgplb_server_closed_ports{server="a"}': '0x10'
+BgplbBackupBackend:
+  at: 3m
+  fires:
+    'bgplb_pool_condition{pool="web",type="OnBackupBackend"}': '1x10'
+  quiet:
+    'bgplb_pool_condition{pool="web",type="BackupBackendAbsent"}': '1x10'
 BgplbServiceDegraded:
   at: 7m
   fires:

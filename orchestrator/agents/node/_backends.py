@@ -16,7 +16,7 @@ from orchestrator.agents.node.service_checks import ForwardCheck
 from orchestrator.agents.node.state import _choice_key
 
 TICK_S = 0.5
-"""How often the timers are read while a pool is not simply on its primary."""
+"""How often the timers are read in the states that time can end."""
 
 
 class Backends:
@@ -107,7 +107,7 @@ class Backends:
         state, backed_off = str(choice.draft.state), bool(self._checks.basis(primary_key).backed_off)
         report = BackendReport(state, *primary, *backup, choice.draft.hold_down_s, backed_off)
         self._pools.reports.on_backend_chosen(name, report)
-        if state != BackendState.PRIMARY:
+        if state not in (BackendState.PRIMARY, BackendState.BACKUP):
             self._timer.schedule((self._runtime.clock.now() // TICK_S + 1) * TICK_S)
 
     def _read(self, key: str) -> tuple[str, str]:

@@ -127,7 +127,8 @@ class PoolReports:
             report = replace(report, names=self._names.get(name, ()))
             report = replace(report, forwarded=digest, backends=self._backends.get(name))
             results.append(result)
-        if report.backends:  # the pool's checks start again after a switch, when this one has a result already
+        if report.backends and all(each.backup_port for each in self._pools[name].forwards):
+            # The pool's checks start again after a switch, when that of the backend has a result already.
             results = [report.backends.chosen if each[0] == Probe.UNKNOWN else each for each in results]
         if results:
             service, error = worst_result(*results)
