@@ -1,5 +1,6 @@
 """`expose --via` and `--lan`, and `gateway backup`. Packets are tested in tests/packages."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -28,7 +29,7 @@ def run(folder, words, code=0, second=None):
     lans = (Lan("gw-a", ("gw-a",), (SAME,)), Lan("gw-b", ("gw-b",), (second,))) if second else ()
     etcd.commit([Put(KEYS.spec("EdgeGateway", group.name), encode(replace(group, lans=lans)))])
     env = Environment(open_store=lambda *_: etcd.client(), etc=folder.parent, run=folder.parent)
-    wait = ["--wait=0"] * (" --" in words and words.startswith("expose"))
+    wait = ["--wait=0"] * (" --" in words and words.startswith("expose") and " routes " not in words)
     result = CliRunner().invoke(app, [*words.split(), *wait], obj=env, catch_exceptions=False)
     assert result.exit_code == code, result.output
     return result.output
@@ -76,6 +77,21 @@ def test_the_lan_is_written_down_where_the_ranges_tell_it_and_never_changes_unas
     assert places(folder) == ["gw-a", "gw-b", ""]
     for words in ("80 --to 192.168.2.20", "83 --to nas.lan", "83 --to 172.16.0.5"):
         assert "unclear" in run(folder, f"expose {words}", 3, DISTINCT)
+
+
+def test_a_hosts_script_has_only_the_routes_of_its_own_house(folder):
+    """The outbound route of the first house's host would cut the second one off from the internet."""
+    first, second = "via 192.168.1.240 ", "via 192.168.1.241 "
+    run(folder, "expose range 192.168.1.240-245")
+    run(folder, f"expose outbound {HOST} --lan gw-a", second=SAME)
+    printed = run(folder, f"expose 80 --to {HOST} --keep-client-address --lan gw-b", second=SAME)
+    assert re.findall("'bgplb (expose routes .*)'", printed) == [f"expose routes {HOST} --lan gw-b"]
+    scripts = [printed, *(run(folder, f"expose routes {HOST} --lan {x}", second=SAME) for x in ("gw-b", "gw-a"))]
+    assert [(first in each, second in each) for each in scripts] == [(False, True), (False, True), (True, False)]
+    assert "add --lan gw-a (for gw-a) or" in run(folder, f"expose routes {HOST}", 3, SAME)
+    assert first in run(folder, f"expose routes {HOST}", second=DISTINCT)
+    moved = run(folder, "expose 80 --via gw-a,gw-b", second=SAME)
+    assert re.findall("'bgplb (expose routes .*)'", moved) == [f"expose routes {HOST} --lan gw-a"]
 
 
 def test_each_house_has_its_own_shared_and_outbound_pools(folder):

@@ -54,7 +54,7 @@ class AddCommand:
         self._print_plan(planned, access, dry_run=dry_run)
         if dry_run:
             return
-        print_route_hints(planned, partial(script_for, env, target.config))
+        print_route_hints(planned, partial(script_for, env, target.config), self.options.homes)
         if wait_s:
             report(workflow.await_results(env, target, planned, wait_s), planned.group, planned.own, access)
 

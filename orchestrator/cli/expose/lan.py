@@ -22,6 +22,7 @@ from orchestrator.site.expose import adding, networks, outbound, removal, sessio
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import locate, locked, render
+from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.progress import poll_status
 
 
@@ -75,6 +76,7 @@ def routes(
     group: Group = None,
     manifests: Manifests = None,
     config: ConfigOption = None,
+    lan: _flags.Lan = None,
 ) -> None:
     """Print the script that routes a LAN host's replies or outbound traffic through the gateways.
 
@@ -91,6 +93,11 @@ def routes(
         pools = folder.intent.pools_of(edges)
         _refuse_name(host, "a route's rules")
         address = exposures.parse_address("HOST", host)
+    homes = Homes(lan=lan)
+    if host_routes(address, pools, edges.device_mtu).commands:  # otherwise it is the same everywhere
+        homes.ask(env, config, edges)
+        with user_input():
+            pools = homes.pools_at(edges, address, pools)
     print(script_for(env, config, address, pools, edges), end="")
 
 
@@ -152,6 +159,6 @@ def outbound_(
     print(f"warning: the host's IPv{other} and other addresses keep the home line unless listed too", file=sys.stderr)
     for warning in outbound._port_warnings(planned.pools, [prefix]):
         print(f"warning: {warning}", file=sys.stderr)
-    print_route_hints(planned, partial(script_for, env, target.config))
+    print_route_hints(planned, partial(script_for, env, target.config), homes)
     if wait:
         report_outbound(prefix, *workflow.await_results(env, target, planned, wait)[0], planned.group)

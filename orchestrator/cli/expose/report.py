@@ -4,6 +4,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict, replace
 from ipaddress import ip_network
+from itertools import product
 
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.records import EdgeGatewaySpec, PoolSpec
@@ -17,6 +18,7 @@ from orchestrator.cli.output import table
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Json
 from orchestrator.site.expose import host_script
+from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.outbound import _port_warnings
 from orchestrator.site.expose.progress import Outcome, State, check_text
@@ -145,10 +147,13 @@ def report_outbound(source: str, spec: PoolSpec, result: Outcome, group: EdgeGat
 
 
 def print_route_hints(
-    planned: Planned, script_for: Callable[[str, Sequence[PoolSpec], EdgeGatewaySpec], str] | None = None
+    planned: Planned,
+    script_for: Callable[[str, Sequence[PoolSpec], EdgeGatewaySpec], str] | None = None,
+    homes: Homes | None = None,
 ) -> None:
     """Print the script for each LAN host whose routes the command has changed."""
-    before = planned.folder.intent.pools_of(planned.group)
+    homes, mtu = homes or Homes(), planned.group.device_mtu
+    before = homes.pools_by_lan(planned.folder.intent.pools_of(planned.group))
     specs = [*planned.specs, *(each.before for each in planned.changes if each.before)]
     hosts = {each.to for spec in specs for each in _to_each_target(spec.forwards) if each.to and not is_name(each.to)}
     for network in {ip_network(each.source) for spec in specs for each in spec.outbound_sources}:
@@ -156,11 +161,11 @@ def print_route_hints(
             hosts.add(str(network.network_address))
         else:
             print(f"On each host of {network}, run what 'bgplb expose routes HOST' prints.")
-    for host in sorted(hosts):
-        needed = host_routes(host, planned.pools, planned.group.device_mtu)
-        if needed != host_routes(host, before, planned.group.device_mtu):
-            text = script_for(host, planned.pools, planned.group) if script_for else host_script.script(needed)
-            print(f"\nOn {host}, run this script as root; 'bgplb expose routes {host}' prints it again:\n")
+    for host, (lan, pools) in product(sorted(hosts), homes.pools_by_lan(planned.pools).items()):
+        if (needed := host_routes(host, pools, mtu)) != host_routes(host, before[lan], mtu):
+            text = script_for(host, pools, planned.group) if script_for else host_script.script(needed)
+            where, words = (f"{host} on the LAN of {lan}", f"{host} --lan {lan}") if lan else (host, host)
+            print(f"\nOn {where}, run this script as root; 'bgplb expose routes {words}' prints it again:\n")
             print(text, flush=True)
 
 

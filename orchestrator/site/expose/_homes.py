@@ -1,6 +1,6 @@
 """Settles which gateways an exposure may use: `--via`, `--lan`, and the LAN that is meant if there are several."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -9,6 +9,7 @@ from fsm.keys import MachineKey
 from fsm.pool._homes import find_lan, lan_hosts, possible_lans
 from fsm.pool.affinity import backend_lan
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
+from fsm.records._lans import Lan
 from fsm.text import name_list
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError
@@ -16,6 +17,7 @@ from orchestrator.config.cli import CliConfig
 from orchestrator.config.problems import quoted
 from orchestrator.intent._spelling import tidy
 from orchestrator.intent.exposures import ANYONE, Json
+from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND, Keys
 from orchestrator.store.schema.records import RecordError, decode
@@ -30,6 +32,7 @@ class Homes:
     _learned: EdgeGatewaySpec | None = field(default=None, init=False)
     """The group as the leader has stored it, if its gateways are on several LANs."""
     _records: dict[str, PoolRecord] = field(default_factory=dict, init=False)
+    _has_read: bool = field(default=False, init=False)
 
     def ask(self, env: Environment, config: Path | None, group: EdgeGatewaySpec) -> None:
         """Read the LANs. Without etcd they stay unknown, and the leader does not place a pool whose LAN is unclear."""
@@ -44,9 +47,10 @@ class Homes:
                     record = decode(each.value, PoolRecord, each.key)
                     self._records[record.name] = record
 
-        if len(group.gateways) > 1:
-            with suppress(BgplbError, RecordError):
+        with suppress(BgplbError, RecordError):
+            if len(group.gateways) > 1:
                 with_store(env, config, read)
+            self._has_read = True
 
     def fields(self, group: EdgeGatewaySpec, hosts: Collection[str], before: PoolSpec | None = None) -> Json:
         """Return the changes to the `spec` of a pool with these LAN `hosts`, where None removes a field.
@@ -66,8 +70,7 @@ class Homes:
             return {"gateways": None, "lan": None}
         lans = possible_lans(self._learned, hosts)
         if len(lans) > 1 or (before is not None and not lifts):
-            every = (lan for lan in self._learned.lans if lan.gateways)
-            choices = " or ".join(f"--lan {lan.name} (for {name_list(lan.gateways)})" for lan in every)
+            choices = _choices(lan for lan in self._learned.lans if lan.gateways)
             text = f"the gateways are on several LANs, and it is unclear on which {name_list(hosts)} is"
             raise ValueError(f"{text}; add {choices}, or name the gateways with --via")
         return {"gateways": None, "lan": lans[0].name}
@@ -80,6 +83,36 @@ class Homes:
         if name := gateways[0] if isinstance(gateways, list) and gateways else spec.get("lan"):
             return lan.name if (lan := find_lan(self._learned, str(name))) else ""
         return backend_lan(before, self._learned, self._records) if before else ""
+
+    def pools_by_lan(self, pools: Iterable[PoolSpec]) -> dict[str, list[PoolSpec]]:
+        """Return the pools that may reach the hosts of each LAN. The only LAN has the name ""."""
+        if (group := self._learned) is None:
+            return {"": list(pools)}
+        found: dict[str, list[PoolSpec]] = {lan.name: [] for lan in group.lans if lan.gateways}
+        for pool in pools:
+            names = pool.gateways or [backend_lan(pool, group, self._records)]
+            for lan in {lan.name for name in names if (lan := find_lan(group, name))} or found:
+                found[lan].append(pool)
+        return found
+
+    def pools_at(self, group: EdgeGatewaySpec, host: str, pools: Iterable[PoolSpec]) -> list[PoolSpec]:
+        """Return the pools from which a host's script is made. Raises ValueError if that depends on an unclear LAN.
+
+        Another house may have the same address, and its routes would lead this host's traffic nowhere.
+        """
+        by_lan = self.pools_by_lan(pools)
+        if self._learned is None:
+            if self.lan is not None and not self._has_read:
+                raise ValueError("--lan: the LANs cannot be read while etcd is down")
+            return by_lan[""]
+        if self.lan is not None:
+            if (lan := find_lan(self._learned, self._checked_lan(group, self.lan))) is None:
+                raise ValueError(f"--lan: the LAN of {self.lan} is not known yet; see 'bgplb status'")
+            return by_lan[lan.name]
+        lans = possible_lans(self._learned, [host])
+        if len({host_routes(host, by_lan[lan.name], group.device_mtu) for lan in lans}) > 1:
+            raise ValueError(f"the script depends on the LAN on which {host} is; add {_choices(lans)}")
+        return by_lan[lans[0].name]
 
     def networks(self, lan: str) -> tuple[str, ...]:
         found = find_lan(self._learned, lan) if self._learned else None
@@ -98,6 +131,10 @@ class Homes:
         if name not in known:
             raise ValueError(f"--lan: {quoted(name)}: must be a gateway or a LAN; there are: {name_list(known)}")
         return name
+
+
+def _choices(lans: Iterable[Lan]) -> str:
+    return " or ".join(f"--lan {lan.name} (for {name_list(lan.gateways)})" for lan in lans)
 
 
 def _parse_via(text: str, group: EdgeGatewaySpec) -> list[str]:
