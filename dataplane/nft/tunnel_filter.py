@@ -16,7 +16,7 @@ from ipaddress import IPv4Address, IPv6Address
 from dataplane.nft.matches import family, one_of
 from dataplane.nft.rules import MANGLE, Json, chain, is_, meta, regular_chains, rules, ruleset_of
 from fsm._numbers import Priority
-from fsm.overlap import span
+from fsm.overlap import intersects, span
 from fsm.records.outbound import INTERNAL_NETWORKS
 from fsm.targets import Target
 
@@ -66,12 +66,21 @@ def gateway_filter(ends: TunnelEnds, destinations: Collection[str], translated: 
     )
 
 
-def edge_filter(ends: TunnelEnds, peers: Collection[str], pools: Collection[str], allowed: Collection[str] = ()) -> str:
+def edge_filter(
+    ends: TunnelEnds,
+    peers: Collection[str],
+    pools: Collection[str],
+    allowed: Collection[str] = (),
+    isolated: bool = False,
+) -> str:
     """Render an edge's rules, which need no conntrack.
 
     Replies and tunnel traffic pass, and so does all traffic to `pools` and `allowed`. Other packets pass only from a
     pool address to the internet. WireGuard admits no source but pool addresses and `peers`, the gateways' own
     addresses. Packets from those leave the tunnels only for `allowed`, or as ICMP errors, such as "packet too big".
+
+    `isolated` gateways reach each other only as the internet does: not at `peers`, nor at a private pool address,
+    where no allow-list applies.
     """
     # These cover nearly all packets, including WireGuard's own, and cost less than looking up the interface.
     common: list[Rule] = [
@@ -89,14 +98,20 @@ def edge_filter(ends: TunnelEnds, peers: Collection[str], pools: Collection[str]
     leaving = [_from(ends.devices), is_(meta("oifname"), one_of(sorted(ends.devices)), "!="), _goto("tunnel_out")]
     exempt = [*_icmp(_ICMP_ERRORS), *([match, _ACCEPT] for match in _addresses("daddr", allowed))]
     own = [[is_(_field("tcp", "dport"), ends.bgp_port), _ACCEPT], *_common_end(ends)]
+    private = (each for each in pools if any(intersects(span(each), span(x)) for x in NOT_INTERNET))
+    inner = _addresses("daddr", (*peers, *private)) if isolated else ()
+    between = [[match, _from(ends.devices), _goto("tunnel_between")] for match in inner]
+    refused = [*([match, _ACCEPT] for match in _addresses("daddr", allowed)), _REFUSE] if between else []
     return ruleset_of(
         [
+            *(regular_chains("tunnel_between") if between else ()),
             chain("tunnel_filter", "filter", "prerouting", Priority.TUNNEL_FILTER),
             chain("forward", "filter", "forward", MANGLE),
             *regular_chains("tunnel_sort", "tunnel_in", "tunnel_ends", "tunnel_out"),
         ],
         [
-            *rules("tunnel_filter", [*common, [_from(ends.devices), _goto("tunnel_sort")]]),
+            *rules("tunnel_filter", [*between, *common, [_from(ends.devices), _goto("tunnel_sort")]]),
+            *rules("tunnel_between", refused),
             *rules("tunnel_sort", [*replies, *([match, _goto()] for match in closed)]),
             *rules("tunnel_in", [*_to_ends(ends, "tunnel_ends"), *admitted, _REFUSE]),
             *rules("tunnel_ends", own),

@@ -7,13 +7,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from dataplane.errors import KernelRefused
-from dataplane.rtnetlink.lookup import CLIENTS, RouteLookup
-from dataplane.rtnetlink.wire import ACK, CREATE, RTM_GETROUTE, RTMSG, attributes
+from dataplane.rtnetlink.lookup import CLIENTS
+from dataplane.rtnetlink.transport import NetlinkSocket
+from dataplane.rtnetlink.wire import ACK, CREATE, IFINFOMSG, RTM_GETLINK, RTM_GETROUTE, RTMSG, attributes
 
 _NUMBER, _NDMSG = struct.Struct("=I"), struct.Struct("=BxxxiHBB")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_VIA = 1, 4, 5, 18
 _RTM_NEWNEIGH, _RTM_GETNEIGH, _NDA_DST, _NDA_LLADDR, _NTF_USE = 28, 30, 1, 2, 0x1
-_MAC_BYTES = 6
+_MAC_BYTES, _IFF_NOARP, _IFF_LOWER_UP = 6, 0x80, 0x10000
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +25,15 @@ class Surroundings:
     cut_off: bool = False
 
 
-class LanSurroundings(RouteLookup):
+class LanSurroundings:
+    """Keeps one netlink socket, which is opened on first use."""
+
+    def __init__(self) -> None:
+        self._socket = NetlinkSocket(socket.NETLINK_ROUTE)
+
+    def close(self) -> None:
+        self._socket.close()
+
     def look(self, device: str, version: int, hosts: Iterable[str]) -> Surroundings:
         """Find the MAC address of the default router on `device`, or without one those of the on-link `hosts`.
 
@@ -35,8 +44,10 @@ class LanSurroundings(RouteLookup):
             index = socket.if_nametoindex(device)
         except OSError:
             return Surroundings(cut_off=True)
-        if not self.has_carrier(index):
-            return Surroundings(cut_off=True)
+        (link,) = self._socket.ask(RTM_GETLINK, IFINFOMSG.pack(0, 0, index, 0, 0), {})
+        flags = IFINFOMSG.unpack_from(link)[3]
+        if not flags & _IFF_LOWER_UP or flags & _IFF_NOARP:
+            return Surroundings(cut_off=not flags & _IFF_LOWER_UP)
         routers = (self._next_hop(index, CLIENTS[each][1]) for each in (version, 10 - version))
         neighbours = [router] if (router := next(filter(None, routers), "")) else list(hosts)
         macs = {mac for address in neighbours if (mac := self._mac(index, address)) is not None}

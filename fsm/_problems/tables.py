@@ -120,7 +120,7 @@ REASONS = {
         transient=True,
     ),
     "SharedFault": Problem(
-        "An edge sees the same fault on all gateways, or they are returning from one.",
+        "An edge sees the same fault on all gateways, or on all of one LAN, or they are returning from one.",
         layer=Layer.SHARED,
         causes=(Part.ALL_TUNNELS,),
         breaks=(Part.LINE,),

@@ -117,6 +117,12 @@ class WarningKind(Declaration):
         "give the backend a fixed address; if you have replaced it, this note ends after {days} days, or accept it "
         "with 'bgplb problem ack backend-device --for {days}d --reason TEXT'",
     )
+    LAN_UNDECIDED = _warning(
+        "lan",
+        "It is not known which LAN a gateway is on, so it gets no pool with a LAN target (docs/homes.md).",
+        "its LAN is not known: {reason}",
+        "correct that, or list the gateway under 'lans' in the EdgeGateway (docs/homes.md)",
+    )
     REPLY_MTU = _warning(
         "reply-mtu",
         "A gateway cannot keep the tunnel's MTU for Cilium's replies.",

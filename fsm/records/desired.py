@@ -263,6 +263,8 @@ class StandbyAnswer:
     query: str
     missing: str = ""
     schema: int = SCHEMA
+    note: str = ""
+    """Says that the gateway is on another LAN than others, if it is."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -95,6 +95,10 @@ class EdgeGatewaySpec:
         """Whether it has several edges that each fail over by themselves, and a dead one holds nothing up."""
         return self.decided_by == "edges" and len(self.edges) > 1
 
+    def with_lans_of(self, stored: "EdgeGatewaySpec | None") -> "EdgeGatewaySpec":
+        """Return this declared spec with what the leader has learned about the LANs."""
+        return self if stored is None else replace(self, lans=stored.lans, lan_unknown=stored.lan_unknown)
+
     def lan_of(self, gateway: str) -> Lan | None:
         return next((lan for lan in self.lans if gateway in lan.gateways), None)
 

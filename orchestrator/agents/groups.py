@@ -52,5 +52,6 @@ class GroupConfigs:
             lan_peers=tuple(dict.fromkeys(peer for config in configs for peer in config.lan_peers)),
             sync_peers=tuple(dict.fromkeys(peer for peers in peer_lists for peer in peers)) if peer_lists else None,
             pods=tuple(dict.fromkeys(pod for pods in pod_lists for pod in pods)) if pod_lists else None,
+            lans=tuple(lan for config in configs for lan in config.lans),
             host_backends=tuple(dict.fromkeys(each for config in configs for each in config.host_backends)),
         )

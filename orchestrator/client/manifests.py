@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass
 from typing import TypeVar
 
 from fsm.policy.table import PolicyState
-from fsm.records import EdgeGatewaySpec, EgressPolicySpec, Identity, NetworkGatewaySpec, PoolSpec
+from fsm.records import EdgeGatewaySpec, EgressPolicySpec, Identity, NetworkGatewaySpec, PoolRecord, PoolSpec
 from fsm.text import printable
 from orchestrator.client.environment import Environment
 from orchestrator.config.cli import CliConfig
@@ -42,11 +42,17 @@ class ManifestDiff:
 
 
 def address_conflicts(
-    intent: Intent, stored: Mapping[str, PoolSpec], identities: Collection[Identity]
+    intent: Intent,
+    stored: Mapping[str, PoolSpec],
+    identities: Collection[Identity],
+    stored_groups: Iterable[EdgeGatewaySpec] = (),
+    records: Mapping[str, PoolRecord] | None = None,
 ) -> tuple[str, ...]:
     """Return an error for each session address of the manifests that is in use. `stored` are the pools in force."""
     declared = {pool.name: pool for pool in intent.pools}
-    found = conflicts({**stored, **declared}.values(), intent.edge_gateways, stored, identities)
+    learned = {group.name: group for group in stored_groups}
+    groups = [group.with_lans_of(learned.get(group.name)) for group in intent.edge_gateways]
+    found = conflicts({**stored, **declared}.values(), groups, stored, identities, records)
     problems = [each.problem(intent.origins.get(("EIPPool", each.pool), "")) for each in found if each.pool in declared]
     return tuple(map(str, cap_problems(problems)))
 
@@ -60,7 +66,8 @@ async def compare(store: Store, cli: CliConfig, intent: Intent) -> ManifestDiff:
         return [decode(kv.value, record, kv.key) for name, kv in stored.items() if name.startswith(f"{kind}/")]
 
     pools = {pool.name: pool for pool in specs(keys.POOL_KIND, PoolSpec) if not pool.deleted}
-    groups = [group.as_declared() for group in specs(keys.EDGE_GATEWAY_KIND, EdgeGatewaySpec) if not group.deleted]
+    stored_groups = [group for group in specs(keys.EDGE_GATEWAY_KIND, EdgeGatewaySpec) if not group.deleted]
+    groups = [group.as_declared() for group in stored_groups]
     policies = [
         EgressPolicySpec(policy.name, policy.vpc, policy.attachment)
         for policy in specs(keys.EGRESS_POLICY_KIND, EgressPolicySpec)
@@ -82,6 +89,8 @@ async def compare(store: Store, cli: CliConfig, intent: Intent) -> ManifestDiff:
     # A folder's pool may take over the session address of one that it deletes.
     surviving = {*desired, *retained}
     remaining_pools = {name: pool for name, pool in pools.items() if f"{keys.POOL_KIND}/{name}" in surviving}
+    identities = specs(keys.IDENTITY_KIND, Identity)
+    records = await _pool_records(store, cli) if any(len(group.lans) > 1 for group in stored_groups) else {}
     return ManifestDiff(
         new=tuple(sorted(set(desired) - set(accepted))),
         changed={
@@ -91,8 +100,13 @@ async def compare(store: Store, cli: CliConfig, intent: Intent) -> ManifestDiff:
         },
         missing=tuple(sorted(set(accepted) - set(desired) - set(retained))),
         retained=tuple(escaped(f"{file}: {name}: {RETAINED_MESSAGE}") for name, file in sorted(retained.items())),
-        conflicts=address_conflicts(intent, remaining_pools, specs(keys.IDENTITY_KIND, Identity)),
+        conflicts=address_conflicts(intent, remaining_pools, identities, stored_groups, records),
     )
+
+
+async def _pool_records(store: Store, cli: CliConfig) -> dict[str, PoolRecord]:
+    listed = await store.list(keys.Keys(cli.etcd.prefix).machines_prefix)
+    return {record.name: record for record in (decode(kv.value, PoolRecord, kv.key) for kv in listed.items)}
 
 
 def _field_changes(before: object, after: object) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ import json
 import socket
 from collections.abc import Mapping
 from contextlib import closing, suppress
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
@@ -68,10 +69,21 @@ def _read_line(sock: socket.socket, deadline_s: float) -> bytes:
 
 def pending_standby_reason(listen: str) -> str:
     """Return why the node agent that serves HTTP at `listen` is no standby yet; "" if it is, or does not answer."""
-    from http.client import SERVICE_UNAVAILABLE, HTTPConnection, HTTPException  # slow to import, and rarely needed
+    status, text = _standby_page(listen)
+    return text if status == HTTPStatus.SERVICE_UNAVAILABLE else ""
+
+
+def _standby_note(listen: str) -> str:
+    """Return the note on its LAN with which the leader counted that agent as a standby, if any."""
+    status, text = _standby_page(listen)
+    return text.partition("\n")[2].strip() if status == HTTPStatus.OK else ""
+
+
+def _standby_page(listen: str) -> tuple[int, str]:
+    from http.client import HTTPConnection, HTTPException  # slow to import, and rarely needed
 
     with suppress(OSError, HTTPException), closing(HTTPConnection(listen, timeout=2)) as connection:
         connection.request("GET", "/standbyz")
-        if (reply := connection.getresponse()).status == SERVICE_UNAVAILABLE:
-            return reply.read(500).decode(errors="replace")
-    return ""
+        reply = connection.getresponse()
+        return reply.status, reply.read(500).decode(errors="replace")
+    return 0, ""

@@ -59,7 +59,7 @@ class HealthTracker:
         evaluated = self._evaluate(group, snapshot)
         has_standby = any(view.ready for view in evaluated.values())
         interval_s = PROFILES[group.profile].probe_interval_ms / 1000
-        evaluated = self._shared_faults.apply(evaluated, snapshot, interval_s, now - age_s)
+        evaluated = self._shared_faults.apply(evaluated, snapshot, interval_s, now - age_s, group.apart_from)
         views = {n: self._damp_flapping(self._hold_down(v, now, has_standby), now) for n, v in evaluated.items()}
         summaries = {n: self._summaries[n] if v is self.views.get(n) else _summary(v) for n, v in views.items()}
         for name, view in views.items():

@@ -244,9 +244,7 @@ class IntentReconciler:
             ipv6 = group.name in self._ipv6_groups.of(desired).values()
             ipv6 = ipv6 or bool(before and before.ipv6 and not _can_drop_ipv6(group, cache))
             spec = replace(group, gateways=gateways, leaving=leaving, slots=slots, edge_numbers=indices, ipv6=ipv6)
-            if before is not None:
-                spec = replace(spec, lans=before.lans, lan_unknown=before.lan_unknown)
-            if spec != before:
+            if (spec := spec.with_lans_of(before)) != before:
                 writes.append(Write(SpecKey(EDGE_GATEWAY_KIND, group.name), spec))
         suspects = {*self._differing(cache), *exceptions}
         pairs = ((desired[name], pools.get(name)) for name in filter(suspects.__contains__, desired))
@@ -278,8 +276,10 @@ def _closing_writes(pools: Iterable[PoolSpec], closed: Mapping[str, tuple[str, .
 def _session_conflicts(
     intent: Intent, pools: Collection[PoolSpec], cache: StoreCache
 ) -> list[session_addresses.Conflict]:
-    groups = {**cache.groups(), **{group.name: group for group in intent.edge_gateways}}
-    return session_addresses.conflicts(pools, groups.values(), cache.pool_specs(), cache.identities().values())
+    stored = cache.groups()
+    groups = {**stored, **{group.name: group.with_lans_of(stored.get(group.name)) for group in intent.edge_gateways}}
+    identities = cache.identities().values()
+    return session_addresses.conflicts(pools, groups.values(), cache.pool_specs(), identities, cache.pools)
 
 
 def _suspect_removals(intent: Intent, absent: Iterable[ObjectId], files: Mapping[ObjectId, str]) -> dict[ObjectId, str]:

@@ -4,7 +4,7 @@ Each gateway notices such a fault, and reports it, at a different time. In betwe
 but a move would only reset connections. The edge compares the results of its own probes (`agents.edge.proof`).
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from fsm._hold_down import HoldDown
@@ -38,11 +38,17 @@ class SharedFaults:
         self._snapshot_s: float | None = None
 
     def apply(
-        self, views: Mapping[str, GatewayView], snapshot: HealthSnapshot, interval_s: float, now: float
+        self,
+        views: Mapping[str, GatewayView],
+        snapshot: HealthSnapshot,
+        interval_s: float,
+        now: float,
+        apart_from: Callable[[str], frozenset[str]] = lambda gateway: frozenset(),
     ) -> dict[str, GatewayView]:
         """Return the gateways' health with `unproven` and `catching_up` set.
 
-        `now` is the time of `snapshot`, and `interval_s` that between two probes of a gateway.
+        `now` is the time of `snapshot`, and `interval_s` that between two probes of a gateway. `apart_from` returns the
+        gateways on other LANs, which cannot witness the state of a gateway's own.
         """
         heard_s = {name: now - snapshot.nodes[name].age_s for name, view in views.items() if view.heartbeat_fresh}
         resumed = {name for name, at_s in heard_s.items() if at_s < snapshot.nodes[name].fresh_since_s + CATCH_UP_S}
@@ -74,7 +80,7 @@ class SharedFaults:
             return heard_s.get(other, float("-inf")) >= self._began_s[fault] + interval_s
 
         self._lan_witnesses = {
-            name: {other for other in views.keys() - {name} if passed_since((name, NotReady.LAN_LOST), other)}
+            name: {x for x in views.keys() - {name} - apart_from(name) if passed_since((name, NotReady.LAN_LOST), x)}
             for name, view in views.items()
             if _fails_only_lan(view)
         }

@@ -1,15 +1,17 @@
 """Answers node agents that ask whether they count as a standby, and tells those that shut down if they have one."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
+from fsm._lans.messages import is_undecided, undecided_reason, whereabouts
 from fsm.health.redundancy import absent_on
 from fsm.health.standby import not_ready_reason
 from fsm.keys import DesiredKey, MachineId
+from fsm.pool._homes import lan_hosts
 from fsm.pool.desired import announcers
 from fsm.pool.effects import Write
 from fsm.pool.handover import handover_obstacle
 from fsm.pool.view import PoolView
-from fsm.records import NodePool, NodeReport, StandbyAnswer
+from fsm.records import EdgeGatewaySpec, NodePool, NodeReport, StandbyAnswer
 from fsm.records.desired import HANDOVER
 from fsm.shards import pool_name
 from fsm.text import printable
@@ -37,7 +39,10 @@ class StandbyResponder:
         desired: dict[DesiredKey, StandbyAnswer] = {}
         for (role, name), report in self._cache.reports.items():
             if isinstance(report, NodeReport) and report.standby_query:
-                answer = StandbyAnswer(report.standby_query, self._not_ready_reason(name, views))
+                groups = [group for group in self._cache.groups().values() if name in group.gateways]
+                missing = self._not_ready_reason(name, views) or self._lan_reason(name, report, groups)
+                note = next(filter(None, (whereabouts(group, name) for group in groups)), "")
+                answer = StandbyAnswer(report.standby_query, missing, note=note)
                 desired[DesiredKey(role, name, "standby", "answer")] = answer
             if isinstance(report, NodeReport) and report.leaving:
                 answer = StandbyAnswer(HANDOVER, self._handover_obstacle(name, views))
@@ -45,6 +50,16 @@ class StandbyResponder:
         stored = self._cache.standby_answers
         changed = (key for key in {**stored, **desired} if stored.get(key) != desired.get(key))
         return [Batch((Write(key, desired.get(key)),)) for key in changed if key.name != ANSWER_NAME]
+
+    def _lan_reason(self, gateway: str, report: NodeReport, groups: Iterable[EdgeGatewaySpec]) -> str:
+        """Return a reason if the gateway's LAN is about to be known, or if a pool needs it to be."""
+        for group in (group for group in groups if is_undecided(group, gateway)):
+            config = self._cache.tunnel_configs.get(DesiredKey("node", gateway, "group", group.name))
+            reason = undecided_reason(group, gateway, report.lan, config.lan_survey if config else None)
+            pools = (spec for spec in self._cache.pool_specs().values() if spec.gateway_ref == group.name)
+            if (config and config.lan_survey) or any(spec.lan or lan_hosts(spec) for spec in pools):
+                return f"its LAN is not known: {reason or 'it is looking for the other gateways'}"
+        return ""
 
     def _handover_obstacle(self, gateway: str, views: Mapping[MachineId, PoolView]) -> str:
         """Return why none of the pools that `gateway` announces can move, or "" if one can."""

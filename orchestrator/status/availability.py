@@ -152,7 +152,8 @@ class Availability:
         report = self._snapshot.node_reports.get(name)
         if report is None or not report.lan_targets or report.lan_reached:
             return False
-        peers = (self._snapshot.nodes[other] for other in group.gateways if other != name)
+        excluded = group.apart_from(name) | {name}
+        peers = (self._snapshot.nodes[other] for other in group.gateways if other not in excluded)
         expected = bool(report.lan_missed) or any(peer.heartbeat is Heartbeat.FRESH for peer in peers)
         pools = (spec for spec in self._cache.pool_specs().values() if spec.gateway_ref == group.name)
         return expected and not all(spec.has_service_check for spec in pools)

@@ -284,6 +284,8 @@ class GatewayStatus(HostStatus):
     carries: list[str]
     shards: NotRequired[list[str]]
     """Its shards of the active-active pools in `carries`."""
+    lan: NotRequired[str]
+    """The name of its LAN, if other gateways of its group are on another."""
 
 
 class ObservationStatus(TypedDict):
@@ -446,6 +448,16 @@ class EtcdStatus(TypedDict):
     """With several servers, the names of the voting members according to etcd."""
 
 
+class _LanStatus(TypedDict):
+    """A LAN of an EdgeGateway. One without gateways is remembered for their replacement."""
+
+    name: str
+    group: str
+    gateways: list[str]
+    networks: list[str]
+    declared: bool
+
+
 class RawStatus(TypedDict):
     """The status as a daemon serves it. An agent's has `machine` (`role` and `name`), and covers only its host.
 
@@ -462,6 +474,7 @@ class RawStatus(TypedDict):
     pools: list[PoolStatus]
     gateways: list[GatewayStatus]
     edges: list[EdgeStatus]
+    lans: NotRequired[list[_LanStatus]]
     tenants: NotRequired[EgressStatus]
     unrenewed: NotRequired[list[str]]
     unreadable_pools: NotRequired[list[str]]

@@ -87,16 +87,34 @@ _SYMPTOMS = (
 
 
 def shared_reasons(status: RawStatus) -> Iterator[Reason]:
-    """Yield a reason for each symptom that edges see on all of their gateways."""
-    edges: dict[tuple[_Symptom, tuple[str, ...]], list[str]] = {}
+    """Yield a reason for each symptom that edges see on all of their gateways, or on all of one LAN."""
+    edges: dict[tuple[str, _Symptom, tuple[str, ...]], list[str]] = {}
     for edge in status["edges"]:
-        if edge["agent"] == Heartbeat.FRESH and (found := _shared_symptom(edge, status["gateways"])):
+        for found in _symptoms_by_lan(edge, status["gateways"]) if edge["agent"] == Heartbeat.FRESH else ():
             edges.setdefault(found, []).append(edge["name"])
-    for (symptom, gateways), names in edges.items():
+    for (lan, symptom, gateways), names in edges.items():
         subject = names[0] if len(names) == 1 else f"each of {name_list(names)}"
-        scopes = ({Part.ALL_TUNNELS: (name,), Part.LINE: gateways} for name in names)
         text, fix = symptom.text.format(subject), symptom.fix.format(subject)
-        yield reason_for(ReasonCode.SHARED_FAULT, *scopes, host=names[0], detail=text, fix=fix)
+        if lan:
+            detail = f"on the LAN {lan}, {text}"
+            yield reason_for(ReasonCode.SHARED_FAULT, {Part.LINE: gateways}, host=gateways[0], detail=detail, fix=fix)
+        else:
+            scopes = ({Part.ALL_TUNNELS: (name,), Part.LINE: gateways} for name in names)
+            yield reason_for(ReasonCode.SHARED_FAULT, *scopes, host=names[0], detail=text, fix=fix)
+
+
+def _symptoms_by_lan(
+    edge: EdgeStatus, gateways: list[GatewayStatus]
+) -> Iterator[tuple[str, _Symptom, tuple[str, ...]]]:
+    """Yield the LAN, its symptom and the gateways that this explains. The LAN is "" if no one LAN explains it."""
+    lans = {each["name"]: each.get("lan", "") for each in gateways if each["group"] == edge["group"]}
+    found = _shared_symptom(edge, gateways)
+    if found and (len(spanned := {lans[name] for name in found[1]}) > 1 or "" in spanned):
+        yield "", *found
+        return
+    for lan in sorted(set(lans.values()) - {""}):
+        if found := _shared_symptom(edge, [each for each in gateways if each.get("lan") == lan]):
+            yield lan, *found
 
 
 def _shared_symptom(edge: EdgeStatus, gateways: list[GatewayStatus]) -> tuple[_Symptom, tuple[str, ...]] | None:

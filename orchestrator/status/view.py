@@ -35,6 +35,7 @@ from fsm.types import GATEWAY_VERBS, PROFILES, SETTLED, STALE_AFTER_MS, PoolStat
 from orchestrator.daemon.clock import iso
 from orchestrator.status._certificates import add_remembered_dates, current_warnings
 from orchestrator.status._clients import dump_overloads
+from orchestrator.status._lans import add_lans, lan_warnings
 from orchestrator.status._mappings import mapping_status
 from orchestrator.status._servers import dump_servers, server_status
 from orchestrator.status._sources import dump_source_changes
@@ -340,7 +341,9 @@ def status(
         document["notes"] = notes
     if acknowledged := acknowledgements(items.get(keys.notifications)):
         document["acknowledged"] = acknowledged
-    return add_host_warnings(document, ((name, current_warnings(x)) for (_, name), x in sorted(cache.agents.items())))
+    add_lans(document, cache)
+    reported = ((name, current_warnings(x)) for (_, name), x in sorted(cache.agents.items()))
+    return add_host_warnings(document, (*reported, *lan_warnings(cache)))
 
 
 def _gateways(

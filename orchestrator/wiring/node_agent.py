@@ -208,7 +208,7 @@ async def _standby_page(runtime: AgentRuntime, standby: StandbyQuery, path: str,
         return None
     if reason := standby.pending_reason():
         return Reply(503, TEXT, "; ".join(filter(None, (reason, unready_reason(runtime)))).encode() + b"\n")
-    return Reply(200, TEXT, b"standby\n")
+    return Reply(200, TEXT, b"standby\n" + (f"{standby.note}\n".encode() if standby.note else b""))
 
 
 async def _fabric_session_up(bird: Bird, config: Egress) -> bool:

@@ -9,7 +9,7 @@ from fsm.types import INFORMATIONAL_CONDITIONS, UNSERVED_CONDITIONS, Health, Hea
 from orchestrator.doctor.members import check_all_hosts
 from orchestrator.doctor.network import path_faults
 from orchestrator.status.host_reasons import gateway_problems
-from orchestrator.status.verdict import verdict, with_verdict
+from orchestrator.status.verdict import incidents, verdict, with_verdict
 from tests.cli.test_verdict_rules import DEAD_B, ON_EDGE, ON_GATEWAY, STRANDED, V4, V6, edge, fault, gateway, pool, site
 
 LEVELS = list(Level)
@@ -171,3 +171,12 @@ def test_silent_daemons_are_consequences_of_a_full_etcd():
     (incident,) = verdict(status)["incidents"]
     assert incident["text"] == "etcd refuses the orchestrator: full"
     assert len(incident["consequences"]) == 2
+
+
+def test_the_cut_of_one_house_is_one_incident_although_the_other_is_well():
+    home = [gateway(name, "dead", agent="expired", lan="home") for name in NAMES]
+    seen = dict.fromkeys(NAMES, SILENT) | {"gw-c": UP}
+    status = site(gateways=[*home, gateway("gw-c", lan="cabin")], edges=[edge(gateways=seen)])
+    (incident,) = incidents(status)
+    assert incident.cause.text.startswith("on the LAN home, ")
+    assert [each.host for each in incident.consequences] == list(NAMES)

@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import NodePool, PoolSpec
+from fsm.records import Identity, NodePool, PoolSpec
+from fsm.records._lans import Lan
 from fsm.records.forwarding import Forward
 from orchestrator.intent.session_addresses import conflicts
 from tests.leader.model import KEYS, MAIL, WEB, World, group, settled
@@ -67,3 +68,25 @@ async def test_session_address_with_another_use_is_omitted_and_reported(address,
 def test_separate_groups_may_use_the_same_session_address():
     far = PoolSpec("far", "", ("198.51.100.0/24",), "other", session_addresses=(FREE,))
     assert conflicts([using(WEB, FREE), far], [group()], {}, ()) == []
+
+
+@pytest.mark.parametrize(
+    ("lan", "address", "used_as"),
+    [
+        ("home", "10.10.0.1", "the LAN address of the gateway gw-a"),
+        ("home", "10.10.0.2", ""),
+        ("cabin", "10.10.0.2", "the LAN address of the gateway gw-b"),
+        ("home", "10.10.0.3", ""),
+        ("home", "10.10.0.25", ""),
+        ("cabin", "10.10.0.25", "the target of a forward of EIPPool/mail"),
+        ("home", FREE, ""),
+        ("cabin", FREE, "the session address of EIPPool/mail, and each pool needs its own"),
+    ],
+)
+def test_a_use_in_another_house_or_by_an_undecided_gateway_is_no_conflict(lan, address, used_as):
+    gateways = "gw-a", "gw-b", "gw-c"
+    houses = replace(group(), gateways=gateways, lans=(Lan("home", ("gw-a",)), Lan("cabin", ("gw-b",))))
+    identities = [Identity("node", name, "", f"10.10.0.{number}") for number, name in enumerate(gateways, 1)]
+    mail = replace(using(MAIL, FREE), lan="cabin", forwards=(Forward("192.0.2.65", "tcp", 25, 25, "10.10.0.25", 25),))
+    found = conflicts([replace(using(WEB, address), lan=lan), mail], [houses], {}, identities)
+    assert [each.used_as for each in found] == [used_as] * bool(used_as)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
+from tests.sim.homes import homes_task
 from tests.sim.idle import FIRST_SERVERS_SEED, FIRST_UNHEALTHY_SEED, idle_task
 from tests.sim.moves import seed_for
 from tests.sim.networks import CASES, network_task
@@ -61,6 +62,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--shards", action="store_true", help="trials with active-active pools")
     parser.add_argument("--causes", action="store_true", help="trials of each cause of a planned move in turn")
     parser.add_argument("--backends", action="store_true", help="trials with a backup backend")
+    parser.add_argument("--homes", action="store_true", help="trials with a second house that has the same range")
     return parser.parse_args()
 
 
@@ -75,6 +77,8 @@ def task_for_plant(plant: str, seed: int) -> Task:
         return replace(idle_task(FIRST_SERVERS_SEED + seed), plant=plant, only=bug.idle_servers)
     if bug.idle_unhealthy:
         return replace(idle_task(FIRST_UNHEALTHY_SEED + 4 * seed), plant=plant, only=bug.idle_unhealthy)
+    if bug.homes:
+        return replace(homes_task(seed), plant=plant, only=bug.homes)
     if bug.cause:
         return Task(seed_for(bug.cause, seed), steps=bug.steps, plant=plant, causes=True)
     return Task(seed, steps=bug.steps, edges=bug.edges, plant=plant, egress=bug.egress, shards=bug.shards)
@@ -105,7 +109,7 @@ def main() -> int:
     )
     task = partition_task if asked.partitions else shared_fault_task if asked.shared_faults else task
     task = partial(Task, backends=True) if asked.backends else task
-    task = idle_task if asked.idle else task
+    task = idle_task if asked.idle else homes_task if asked.homes else task
     if asked.seed is not None:
         only = {int(number) for number in asked.only.split(",")} if asked.only else None
         verdict = run(replace(task_for_plant(asked.plant, asked.seed) if asked.plant else task(asked.seed), only=only))

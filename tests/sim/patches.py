@@ -15,8 +15,8 @@ import structlog
 from dataplane.nft import rules as nft_rules
 from dataplane.probe import connect, lan, prober
 from orchestrator.agents.controller import Controller
+from orchestrator.agents.edge import _lines, health, tcp_probe
 from orchestrator.agents.edge import controller as edge
-from orchestrator.agents.edge import health, tcp_probe
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.node import egress as node_egress
 from orchestrator.agents.node import forwards, service_checks
@@ -122,6 +122,10 @@ async def _host_resources(*_settings: object) -> agents.HostResources:
     return machine
 
 
+async def _no_line_probe(_self: object) -> None:
+    pass
+
+
 def _capture_log(_logger: object, _method: str, event: Any) -> Any:
     process = CURRENT.get()
     if process is not None:
@@ -181,6 +185,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (service_checks, "ForwardProbe"): inputs.SimForwardProbe,
     (forwards, "delete_outdated"): lambda *_forwards: None,
     (forwards, "ephemeral_ports"): lambda: range(32768, 61000),
+    (_lines.TunnelLines, "probe"): _no_line_probe,  # the simulated routers have one line
     (health, "Prober"): inputs.Probe,
     (prober, "EchoSocket"): uplinks.Echo,
     (prober, "Counters"): uplinks.TunnelCounters,

@@ -11,6 +11,7 @@ from typing import Any
 from dataplane.model import Route
 from dataplane.probe.lan import LanProbe
 from fsm import fence
+from fsm._lans import links
 from fsm.kinds import KINDS
 from fsm.placement import rank
 from fsm.policy import core as policy_core
@@ -22,6 +23,7 @@ from fsm.pool.events import Event, MoveReason, PoolEvent
 from fsm.records import Plan, PoolSpec
 from fsm.types import PoolState
 from orchestrator.agents.edge import health, reconciler, shared_outage
+from orchestrator.agents.edge._site_outages import SiteOutages
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.commands import CommandQueue
 from orchestrator.agents.edge.controller import EdgePoolController
@@ -69,6 +71,8 @@ class Planted:
     idle_servers: tuple[int, ...] = ()
     """The phases of `tests.sim.idle_servers` that expose it."""
     idle_unhealthy: tuple[int, ...] = ()
+    homes: tuple[int, ...] = ()
+    """The phases of `tests.sim.homes` that expose it."""
 
 
 def _patch(owner: Any, name: str, value: object) -> Callable[[], None]:
@@ -391,6 +395,10 @@ PLANTED: dict[str, Planted] = {
         _returns(TenantEgress, "observe"), ("S4",),
         (Step("kill_compute_agent", 0.0, "node-1"), Step("toggle_policy", 0.1, "node-1")), egress=True,
     ),
+    "every gateway has the same router": Planted(
+        _returns(links, "distinctive", {"any"}), ("H1", "H3"), homes=(0,)
+    ),
+    "an edge sees no outage of one house": Planted(_returns(SiteOutages, "set_lans"), ("H2",), homes=(0, 1)),
     "translations outlive their rule": Planted(
         _returns_async(TenantEgress, "_delete_outdated"), ("S7",), (Step("replace_policy", 0.0, "node-1"),), egress=True
     ),

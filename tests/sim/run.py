@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from types import FrameType
 
 from tests.sim.backends import BackendTrial
+from tests.sim.homes import HomesTrial
 from tests.sim.idle import FIRST_UNHEALTHY_SEED, IdleTrial
 from tests.sim.idle_servers import IdleServersTrial
 from tests.sim.idle_unhealthy import UnhealthyServersTrial, UnhealthyTrial
@@ -64,6 +65,7 @@ def start(task: Task) -> RunningTrial:
         trial = PartitionTrial if task.partitions else SharedFaultTrial if task.shared_faults else Trial
         trial = MoveTrial if task.causes else trial
         trial = BackendTrial if task.backends else trial
+        trial = HomesTrial if task.homes else trial
         if task.idle:
             trial = IdleServersTrial if task.edges > 1 else IdleTrial
         if task.idle and task.seed >= FIRST_UNHEALTHY_SEED:
@@ -116,7 +118,7 @@ def format_failure(verdict: TrialResult) -> str:
     found, fault_lines = "\n".join(verdict.findings[:5]), "\n".join(f"  {fault}" for fault in verdict.faults)
     numbers = ",".join(fault.partition(":")[0] for fault in verdict.faults)
     again = f"again: make sim SEED={verdict.seed} ONLY={numbers}"
-    for kind in ("egress", "partitions", "shared_faults", "idle", "shards", "causes", "backends"):
+    for kind in ("egress", "partitions", "shared_faults", "idle", "shards", "causes", "backends", "homes"):
         if getattr(verdict, kind):
             again = f"again: python -m tests.sim --{kind.replace('_', '-')} --seed {verdict.seed} --only {numbers}"
     return f"seed {verdict.seed} ({verdict.size}): {found}\nafter\n{fault_lines}\n{again}"

@@ -56,6 +56,7 @@ class TrialResult:
     shards: bool = False
     causes: bool = False
     backends: bool = False
+    homes: bool = False
 
 
 @dataclass(frozen=True)
@@ -89,6 +90,8 @@ class Task:
     """Whether it is a trial of `tests.sim.moves`."""
     backends: bool = False
     """Whether it is a trial of `tests.sim.backends`."""
+    homes: bool = False
+    """Whether it is a trial of `tests.sim.homes`."""
 
 
 def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
@@ -203,7 +206,7 @@ class Trial:
             time.process_time() - began_s,
             world.etcd.revision, self.size, [f"{at:9.4f} {name:7} {event}" for at, name, event in world.logged],
             isinstance(world, EgressInstallation), self.task.partitions, self.task.shared_faults, self.task.idle,
-            self.task.shards, self.task.causes, backends=self.task.backends,
+            self.task.shards, self.task.causes, backends=self.task.backends, homes=self.task.homes,
         )  # fmt: skip
 
     def _count_moves(self) -> None:

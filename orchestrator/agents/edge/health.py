@@ -14,9 +14,9 @@ from fsm.ports import Clock
 from fsm.records import GatewayObservation, Tunnel, TunnelConfig
 from fsm.types import PROBE_UNFIT_AFTER, Feature
 from orchestrator.agents.edge import state as edge_state
+from orchestrator.agents.edge._site_outages import SiteOutages
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.proof import unproven_targets
-from orchestrator.agents.edge.shared_outage import SharedOutage
 from orchestrator.agents.edge.tcp_probe import TcpProbes
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.store.idle import Pace
@@ -136,7 +136,7 @@ class HealthMonitor:
         """Each gateway's probers, IPv4 first."""
         self._tcp_probes = TcpProbes(config, clock, on_change)
         self._mtu_probers: dict[str, MtuProber] = {}
-        self._outages = {family: SharedOutage() for family in _FAMILIES}
+        self._outages = {family: SiteOutages() for family in _FAMILIES}
         self._recheck = Timer(clock, on_change)
         self._interval_s = 0.0
 
@@ -145,6 +145,8 @@ class HealthMonitor:
         self._tcp_probes.configure(tunnel_config)
         self._configure_mtu_probers(tunnel_config)
         self._interval_s = tunnel_config.probe_interval_ms / 1000
+        for outages in self._outages.values():
+            outages.set_lans(tunnel_config.lans)
         tunnels: Mapping[str, Tunnel] = edge_state.by_gateway(tunnel_config)
         desired = {name: self._specs(tunnel, tunnel_config) for name, tunnel in tunnels.items()}
         before, self._probers = self._probers, {}

@@ -1,4 +1,7 @@
-"""Keeps gateways from opening connections to the edge's private networks, and from sending as anything but a pool."""
+"""Keeps gateways from opening connections to the edge's private networks, and from sending as anything but a pool.
+
+With several LANs, it also keeps gateways from reaching into each other's.
+"""
 
 from dataplane.model import KernelState
 from dataplane.nft.tunnel_filter import edge_filter
@@ -31,4 +34,5 @@ class EdgeTunnelFilter(Controller):
         own = [address for tunnel in tunnels for address in (tunnel.edge_ipv4, tunnel.edge_ipv6)]
         peers = [address for tunnel in tunnels for address in (tunnel.gateway_ipv4, tunnel.gateway_ipv6) if address]
         ends = tunnel_ends((device_name(self._config, each) for each in tunnels), own + [own for own, _ in probes])
-        return edge_filter(ends, peers + [peer for _, peer in probes], base.accept, settings.allow)
+        peers += [peer for _, peer in probes]
+        return edge_filter(ends, peers, base.accept, settings.allow, isolated=bool(base.lans))

@@ -80,6 +80,8 @@ class LanWitness(Controller):
             hosts = [x for x in self._config.targets if x not in own and _is_within(x, known.networks)][:MAX_ROUTERS]
             found = self._surroundings.look(device, ip_address(self._gateway.lan_address).version, hosts)
         routers = known.routers if set(found.routers) <= set(known.routers) else found.routers
+        if routers != known.routers:
+            self._runtime.log("LAN router found", mac=list(routers), before=list(known.routers))
         self._evidence = replace(known, routers=routers, cut_off=found.cut_off)
 
     def report_sections(self) -> Sequence[object]:
@@ -104,6 +106,8 @@ class LanWitness(Controller):
         others = [address for address in request.addresses if address != own and _is_address(address)]
         destinations, heard, counted = cycle(others), set[str](), 0
         for _ in range(MAX_ROUNDS):
+            if self._request is None:
+                self._runtime.log("LAN survey ended", gateways_heard=len(heard))
             if self._request is None or self._request.id != request.id:
                 return
             self._asked.clear()

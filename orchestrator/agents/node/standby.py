@@ -19,6 +19,8 @@ class StandbyQuery(Controller):
     def __init__(self, runtime: AgentRuntime, query: str) -> None:
         self._runtime, self._query = runtime, query
         self._pending_reason = "the leader has not answered yet"
+        self.note = ""
+        """What the leader added to its confirmation."""
 
     def pending_reason(self) -> str:
         """Return why the leader has not yet counted this gateway as a standby, or "" once it has."""
@@ -33,7 +35,7 @@ class StandbyQuery(Controller):
         answer = decode(change.value, StandbyAnswer, change.key)
         if answer.query != self._query or answer.missing == self._pending_reason:
             return
-        self._pending_reason = answer.missing
+        self._pending_reason, self.note = answer.missing, answer.note
         if answer.missing:
             self._runtime.log("not a standby yet", reason=answer.missing)
         else:

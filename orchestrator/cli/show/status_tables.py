@@ -116,6 +116,9 @@ def _print_gateways(gateways: Sequence[GatewayStatus], *, wide: bool, local: boo
         health = gateway.get("shutdown", gateway["judgement"])
         extra = [carried_by(gateway), gateway["group"], health, gateway["not_ready"]]
         rows.append([*row, *extra] if wide else [*row, _pools_cell(gateway)])
+    if any("lan" in gateway for gateway in gateways):
+        columns.insert(1, "LAN")
+        rows = [[row[0], gateway.get("lan"), *row[1:]] for row, gateway in zip(rows, gateways, strict=True)]
     table(columns, rows, "no gateways")
     _print_lines(["The server's status has the standby, the session and the probe."] * local)
 

@@ -69,6 +69,7 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield forwarding.forward_rules(forwards, local=forwards)
     yield tunnel_filter.gateway_filter(ends, prefixes)
     yield tunnel_filter.edge_filter(ends, prefixes, prefixes, prefixes)
+    yield tunnel_filter.edge_filter(ends, prefixes, prefixes, prefixes, isolated=True)
     yield tunnel_filter.closed_filter(prefixes)
     yield tunnel_filter.target_filter(ends, PROBE, ())
     yield SessionRules("lan0", sessions, MASK, tuple(hosts), exempt, (pool,)).ruleset()

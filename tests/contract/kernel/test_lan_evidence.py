@@ -83,11 +83,13 @@ def test_the_router_is_found_on_the_lan_interface_although_another_default_route
     ip("-n", here, "link", "add", "lte0", "up", "type", "veth", "peer", "name", "modem")
     ip("-n", here, "link", "set", "modem", "up")
     ip("-n", here, family, "route", "add", "default", "dev", "lte0", "metric", "1")
-    with in_namespace(here), closing(LanSurroundings(here)) as reader:
+    with in_namespace(here), closing(LanSurroundings()) as reader:
         until(lambda: reader.look("lan0", version, ()) == Surroundings())
         assert reader.look("lan0", version, [prefix + "9"]) == Surroundings(cut_off=True)
         until(lambda: reader.look("lan0", version, [prefix + "9", prefix + "2"]) == Surroundings((MAC,)))
         ip("-n", here, family, "route", "add", "default", "via", prefix + "2", "metric", "2")
         assert reader.look("lan0", 4, [prefix + "9"]) == Surroundings((MAC,))
+        ip("-n", here, "link", "set", "lte0", "arp", "off")  # as a VPN's interface is
+        assert reader.look("lte0", version, [prefix + "9"]) == Surroundings()
         ip("-n", there, "link", "set", "lan0", "down")
         assert reader.look("lan0", version, ()) == reader.look("gone", version, ()) == Surroundings(cut_off=True)

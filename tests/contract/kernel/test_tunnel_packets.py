@@ -97,6 +97,18 @@ def test_an_edge_passes_only_apparent_replies_to_its_private_networks(host, at, 
     assert not host.send("t0", at.pool, at.end, tcp(22))
 
 
+def test_isolated_gateways_reach_each_other_only_at_public_addresses(host, at, ends):
+    segments = tcp(443), tcp(443, ACK), udp(5000), host.icmp("echo-reply")
+    pools = [at.pool, at.client, at.printer]
+    host.load(ruleset := edge_filter(ends, [at.peer, at.other_peer], pools, [at.printer], isolated=True))
+    for segment in segments:
+        assert not any(host.send("t0", at.client, inner, segment) for inner in (at.pool, at.other_peer))
+        assert all(host.send("t0", at.pool, outer, segment) for outer in (at.client, at.printer))
+        assert host.send("lan", at.server, at.pool, segment)
+    assert host.send("t0", at.peer, at.end, udp(BFD))
+    assert host.listed_differently(ruleset) == []
+
+
 def test_an_edge_forwards_nothing_to_a_closed_address(host, at):
     host.load(ruleset := closed_filter([at.peer]))
     for segment in (tcp(443), tcp(443, ACK), udp(53)):

@@ -1,0 +1,42 @@
+"""The gateways' LANs in the status. No I/O."""
+
+from collections.abc import Iterator
+
+from fsm._lans.messages import undecided_reason
+from fsm._problems import WarningKind
+from fsm.keys import DesiredKey
+from fsm.records import NodeReport
+from fsm.records.host import HostWarning
+from orchestrator.status.document import RawStatus
+from orchestrator.store.cache import StoreCache
+
+
+def add_lans(status: RawStatus, cache: StoreCache) -> None:
+    """Add `lans`, and each gateway's `lan` if its EdgeGateway has several."""
+    groups = cache.groups()
+    for name, group in sorted(groups.items()):
+        for lan in group.lans:
+            status.setdefault("lans", []).append(
+                {
+                    "name": lan.name,
+                    "group": name,
+                    "gateways": sorted(lan.gateways),
+                    "networks": list(lan.networks),
+                    "declared": lan.name in group.declared_lans,
+                }
+            )
+    for gateway in status["gateways"]:
+        group = groups[gateway["group"] or ""]
+        if group.apart_from(gateway["name"]) and (own := group.lan_of(gateway["name"])):
+            gateway["lan"] = own.name
+
+
+def lan_warnings(cache: StoreCache) -> Iterator[tuple[str, list[HostWarning]]]:
+    """Yield a warning for each running gateway whose LAN will stay unknown until something changes."""
+    for group in cache.groups().values():
+        for name in group.gateways:
+            report = cache.reports.get(("node", name))
+            config = cache.tunnel_configs.get(DesiredKey("node", name, "group", group.name))
+            evidence = report.lan if isinstance(report, NodeReport) else None
+            if config is not None and (reason := undecided_reason(group, name, evidence, config.lan_survey)):
+                yield name, [WarningKind.LAN_UNDECIDED.report(reason=reason)]
