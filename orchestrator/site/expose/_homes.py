@@ -91,7 +91,7 @@ class Homes:
         found: dict[str, list[PoolSpec]] = {lan.name: [] for lan in group.lans if lan.gateways}
         for pool in pools:
             names = pool.gateways or [backend_lan(pool, group, self._records)]
-            for lan in {lan.name for name in names if (lan := find_lan(group, name))} or found:
+            for lan in {each.name for name in names if (each := find_lan(group, name))} or found:
                 found[lan].append(pool)
         return found
 
