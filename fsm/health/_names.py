@@ -1,13 +1,13 @@
 """Compares what a pool's gateways report about the host names in its forwards.
 
-Nothing here moves a pool. A gateway without an address fails the pool's health check, which does.
+No condition moves a pool. A gateway without an address fails the pool's health check, which does.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
 
 from fsm.health.gateway import GatewayView
-from fsm.records import AgentRecord, Condition, EdgeGatewaySpec, NodePoolReport, PoolSpec
-from fsm.records._host_names import RESOLVES_NAMES, NameAnswer, NameKey, NameProblem, named_targets
+from fsm.records import Condition, EdgeGatewaySpec, NodePoolReport, PoolSpec
+from fsm.records._host_names import NameAnswer, NameKey, NameProblem, named_targets
 from fsm.text import name_list
 from fsm.types import _NAME_DISPUTED, _NAME_OUTDATED, _NAME_UNRESOLVED, _NAME_UNSUPPORTED
 
@@ -43,14 +43,17 @@ def name_conditions(owner: str, answers: Answers, group: EdgeGatewaySpec | None)
     return found
 
 
-def older_gateway_conditions(spec: PoolSpec, agents: Iterable[AgentRecord | None]) -> list[Condition]:
-    """Return a condition if one of `agents` rejects the pool for its names."""
-    names = {name for name, _ in named_targets(spec.forwards)}
-    older = [each.name for each in agents if each and RESOLVES_NAMES not in each.capabilities] if names else []
-    if not older:
+def rejecting_gateways(spec: PoolSpec, gateways: Mapping[str, GatewayView]) -> list[str]:
+    """Return the gateways whose release rejects the pool for its names. They count as failing its health check."""
+    older = [name for name, view in gateways.items() if view.rejects_names]
+    return older if older and named_targets(spec.forwards) else []
+
+
+def older_gateway_conditions(spec: PoolSpec, gateways: Mapping[str, GatewayView]) -> list[Condition]:
+    if not (older := rejecting_gateways(spec, gateways)):
         return []
-    text = f"the release on {name_list(older)} cannot resolve {name_list(names)}, so it applies no change of this pool"
-    return [Condition(_NAME_UNSUPPORTED, "OlderGateway", text)]
+    names = name_list({name for name, _ in named_targets(spec.forwards)})
+    return [Condition(_NAME_UNSUPPORTED, "OlderGateway", f"the release on {name_list(older)} cannot resolve {names}")]
 
 
 def _describe(pairs: Iterable[tuple[str, NameAnswer]]) -> str:

@@ -18,6 +18,7 @@ from fsm.records import (
     PathFault,
     SyncReport,
 )
+from fsm.records._host_names import RESOLVES_NAMES
 from fsm.types import PROBE_UNFIT_AFTER, Feature, Health, Heartbeat, Impairment, NotReady, Probe, Session
 
 NO_OBSERVATION = GatewayObservation()
@@ -115,6 +116,8 @@ class GatewayView:
     """The CNI plugin that serves its Services instead of kube-proxy, if any."""
     on_backup_backend: bool = False
     """In a pool's view: it would send new connections to the pool's backup backend."""
+    rejects_names: bool = False
+    """Its release rejects a pool that forwards to a host name, and so reports nothing on it."""
 
     @property
     def only_drained(self) -> bool:
@@ -325,6 +328,7 @@ def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) 
         dead_edges=tuple(edge for edge in current.silent_edges if edge not in edge_observations) if current else (),
         sync=current.sync if current else None,
         replacement=replacement.plugin_of(report),
+        rejects_names=liveness.record is not None and RESOLVES_NAMES not in liveness.record.capabilities,
         faults=report.faults if report else (),
         edge_faults=tuple((edge, fault) for edge, r in edge_reports.items() for fault in r.faults),
     )

@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from fsm._backend.comparison import standby_results, with_backends
+from fsm.health._names import rejecting_gateways
 from fsm.health.gateway import UNREACHABLE, GatewayView
 from fsm.records import Condition, NodePoolReport, PoolSpec
 from fsm.records.checks import CheckBasis
@@ -46,6 +47,7 @@ def with_service(
     for name, view in gateways.items():
         if name in reports and (view.heartbeat_fresh or reports[name].service == Probe.FAILING):
             results[name] = reports[name].service
+    results |= dict.fromkeys(rejecting_gateways(spec, gateways), Probe.FAILING)
     results |= dict.fromkeys(_premature(results, reports), Probe.DOUBTFUL)
     results |= standby_results(results, gateways, reports)
     # Only the owner has clients, so they say nothing against a standby whose check fails like the owner's.

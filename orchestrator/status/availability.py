@@ -85,7 +85,7 @@ class Availability:
             *basis_conditions(basis),
             *backends.older_gateway_conditions(spec, (self._cache.agents.get((NODE, name)) for name in gateways)),
             *name_conditions(owner.name, answers, group),
-            *older_gateway_conditions(spec, (self._cache.agents.get((NODE, name)) for name in gateways)),
+            *older_gateway_conditions(spec, gateways),
             *kubernetes_conditions(spec, owner, _latest_results(owner.by_edge, edge_reports)),
             *unreachable_conditions(owner.name, probes, owner.replacement),
             *unchecked_conditions(spec, owner.name, probes),

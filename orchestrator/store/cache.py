@@ -57,6 +57,7 @@ from fsm.records import (
 from fsm.records._address_lists import PackedList
 from fsm.records._claims import CLAIMS_KIND, ClaimBucket
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS, RECOVERY_KIND, EgressRecovery
+from fsm.records._host_names import RESOLVES_NAMES
 from fsm.records._servers import PROBES_KIND, RECORD_TYPES, STATE_KIND, PortProbes, ServerMark, ServerRecord
 from fsm.shards import SHARDS_CAPABILITY, pool_name, shard_index, shard_names
 from fsm.types import Heartbeat
@@ -645,7 +646,7 @@ def _significant_fields(agent: object | None) -> tuple[object, ...] | None:
     """Return the fields of an agent's registration whose change triggers reconciliation; None if unregistered."""
     if not isinstance(agent, AgentRecord):
         return None
-    capabilities = {SHARDS_CAPABILITY, EGRESS_CHECKS, NO_EGRESS}.intersection(agent.capabilities)
+    capabilities = {SHARDS_CAPABILITY, EGRESS_CHECKS, NO_EGRESS, RESOLVES_NAMES}.intersection(agent.capabilities)
     return agent.public_key, agent.lan_address, agent.incarnation, capabilities
 
 

@@ -34,7 +34,7 @@ ONE = [
             ("forwards", "address: 192.0.2.1, to: 'fd00::1'", "to: value 'fd00::1': must be of the same IP version"),
             ("forwards", "address: 192.0.2.1, to: 192.168.1.300", "to: value '192.168.1.300': must be a unicast"),
             ("forwards", "address: 192.0.2.1, to: Gateway", "to: value 'Gateway': must be a unicast"),
-            ("forwards", "address: 192.0.2.1, to: 'nas.lan:80'", "to: value 'nas.lan:80': must be a unicast"),
+            ("forwards", "address: 192.0.2.1, to: nas..lan", "to: value 'nas..lan': must be a unicast"),
             (
                 "forwards",
                 "address: 192.0.2.1, to: nas, masquerade: false",

@@ -89,6 +89,9 @@ def test_api_server_rejects_bad_manifests_with_the_folders_messages(api: Control
 
 
 ACCEPTED = FORMS | {entry: with_addresses(entry) for entry in ADDRESSES}
+ACCEPTED["backend by name"] = (
+    f"{EDGE_GATEWAY}---\n{POOL}" + "  forwards: [{address: 192.0.2.1, protocol: TCP, port: 80, to: My_NAS.lan.}]\n"
+)
 ACCEPTED["no aggregate"] = f"{EDGE_GATEWAY}---\n" + POOL.replace("  aggregate: 192.0.2.0/24\n", "")
 
 

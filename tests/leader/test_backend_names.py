@@ -124,6 +124,10 @@ async def test_a_kept_address_moves_nothing(site, problem, word):
     assert verdict["reasons"] == [f"web: NameOutdated: nas.lan stays at {OLD} on gw-a: why"] * (word != "OK")
 
 
-async def test_an_older_gateway_is_named(site):
+async def test_an_older_gateway_is_named_and_gives_the_pool_up(site):
+    site.register_node("gw-a", capabilities=())
+    verdict = await site.hear(KNOWN, KNOWN)
+    assert verdict["reasons"][0] == "web: NameUnsupported: the release on gw-a cannot resolve nas.lan"
+    assert (site.machine().owner, site.machine().standby) == ("gw-b", None)
     site.register_node("gw-b", capabilities=())
-    assert "the release on gw-b cannot resolve nas.lan" in (await site.hear(KNOWN, KNOWN))["reasons"][0]
+    assert (await site.hear(KNOWN, KNOWN))["word"] == "OUTAGE"

@@ -5,7 +5,7 @@ TTL, and none is needed: the caches that it asks obey it.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -34,17 +34,12 @@ TIMED_OUT_S = 1.0
 """The resolver has one error for timeouts and for failures that a server reports. Only the time tells them apart."""
 _TIMED_OUT, _FAILED = "no server answers", "the server reports a failure, or is not running"
 
-LookUp = Callable[[str, int], Awaitable[Sequence[str]]]
-
 
 class BackendNames(Controller):
-    """Looks up each name in a task of its own, and saves the addresses with the gateway's state.
+    """Looks up each name in a task of its own, and saves the addresses with the gateway's state."""
 
-    `look_up` returns the addresses of a name in an IP version, or raises OSError.
-    """
-
-    def __init__(self, config: NodeAgentConfig, pools: GatewayPoolController, look_up: LookUp = addresses_of) -> None:
-        self._pools, self._runtime, self._clock, self._look_up = pools, pools.runtime, pools.runtime.clock, look_up
+    def __init__(self, config: NodeAgentConfig, pools: GatewayPoolController) -> None:
+        self._pools, self._runtime, self._clock = pools, pools.runtime, pools.runtime.clock
         self._targets = tuple(map(Target.parse, config.allowed_targets))
         self._trackers: dict[NameKey, NameTracker] = {}
         self._tasks: dict[NameKey, asyncio.Task[None]] = {}
@@ -143,7 +138,7 @@ class BackendNames(Controller):
 
     async def _attempt(self, key: NameKey, tracker: NameTracker) -> None:
         """Look a name up once. The resolver cannot be interrupted, so a name never has a second lookup under way."""
-        began_s, lookup = self._clock.now(), asyncio.ensure_future(self._look_up(*key))
+        began_s, lookup = self._clock.now(), asyncio.ensure_future(addresses_of(*key))
         try:
             while not (await asyncio.wait([lookup], timeout=OVERDUE_S))[0]:
                 self._update(tracker, partial(tracker.on_failure, NameProblem.NO_ANSWER, _TIMED_OUT))
