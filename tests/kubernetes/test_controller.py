@@ -200,6 +200,19 @@ async def test_failover_is_published_to_the_pool_status(operator: Operator) -> N
 
 
 @pytest.mark.parametrize("config", ["real"], indirect=True)
+async def test_pool_follows_its_order_of_gateways_and_shows_that_it_is_on_a_backup(operator: Operator) -> None:
+    await operator.serving()
+    backup = operator.orchestrators.state()[1]
+    await operator.apply(POOLS, "web", WEB | {"gateways": [other(backup)]})
+    await operator.until(POOLS, "web", lambda x: x["status"]["owner"] == other(backup), "it has moved")
+    await operator.apply(POOLS, "web", WEB | {"gateways": [other(backup), backup]})
+    await operator.until(POOLS, "web", lambda x: "SingleGateway" not in str(operator.orchestrators.world.machine()), "it has a standby")
+    operator.orchestrators.world.power_cut(other(backup))
+    text = f"OnBackup: traffic uses the backup gateway {backup}"
+    await operator.until(POOLS, "web", lambda x: ready(x) and text in str(x["status"]["conditions"]), "it says so")
+
+
+@pytest.mark.parametrize("config", ["real"], indirect=True)
 async def test_spread_pool_is_one_object_that_is_ready_only_with_all_shards(operator: Operator) -> None:
     async def listed(path: str) -> Any:
         return json.loads(await operator.api.call("GET", path))["items"]
