@@ -29,6 +29,7 @@ class _Draft:
     gateways: list[str] = field(default_factory=list)
     networks: tuple[str, ...] = ()
     routers: dict[str, set[str]] = field(default_factory=dict)
+    awaited: set[str] = field(default_factory=set)
 
 
 def learn(
@@ -54,7 +55,7 @@ def learn(
 class _Revision:
     def __init__(self, group: EdgeGatewaySpec, witnesses: Mapping[str, Witness], *, is_surveyed: bool) -> None:
         self._group, self._witnesses, self._is_surveyed = group, witnesses, is_surveyed
-        self._lans = [_Draft(lan.name, [], lan.networks) for lan in group.lans]
+        self._lans = [_Draft(lan.name, [], lan.networks, {}, set(lan.awaited)) for lan in group.lans]
         self._lan_of: dict[str, _Draft] = {}
         listed = set(group.gateways)
         for lan, draft in zip(group.lans, self._lans, strict=True):
@@ -190,6 +191,7 @@ class _Revision:
                     self._move(name, kept)
                 kept.routers |= lan.routers
                 kept.networks += lan.networks
+                kept.awaited |= lan.awaited
                 self._lans.remove(lan)
         return kept
 
@@ -216,6 +218,8 @@ class _Revision:
             if old is not None:
                 old.gateways.remove(name)
             lan.gateways.append(name)
+            if name in self._witnesses and self._group.lan_of(name) is None:
+                lan.awaited.update(self._witnesses[name].evidence.elsewhere)
             self._lan_of[name] = lan
 
     def _record(self, name: str) -> None:
@@ -243,4 +247,5 @@ class _Revision:
         if lan.gateways and all(name in self._witnesses and self._is_settled(name) for name in lan.gateways):
             networks = [prefix for name in lan.gateways for prefix in self._witnesses[name].evidence.networks]
         sightings = tuple(Sighting(name, mac) for name in sorted(routers) for mac in sorted(routers[name]))
-        return Lan(lan.name, tuple(lan.gateways), tuple(sorted(set(networks))[:MAX_NETWORKS]), sightings)
+        awaited = tuple(name for name in self._group.gateways if name in lan.awaited and name not in self._lan_of)
+        return Lan(lan.name, tuple(lan.gateways), tuple(sorted(set(networks))[:MAX_NETWORKS]), sightings, awaited)

@@ -46,8 +46,9 @@ def home_of(spec: PoolSpec, group: EdgeGatewaySpec, record: PoolRecord | None, r
         lan = _remembered(group, before) or group.lan_of(holder)
     else:
         routed = (found for gateway in routed_to if (found := group.lan_of(gateway)))
-        choices = list(dict.fromkeys(routed)) or possible_lans(group, lan_hosts(spec))
-        if len(choices) > 1:
+        known = list(dict.fromkeys(routed))
+        choices = known or possible_lans(group, lan_hosts(spec))
+        if len(choices) > 1 or (not known and any(each.awaited for each in group.lans)):
             return NO_HOME
         lan = next(iter(choices), None)
     # An upgrade takes no standby away, and an older agent cannot tell where it is.

@@ -42,6 +42,8 @@ def _no_gateway(spec: PoolSpec, group: EdgeGatewaySpec, view: PoolView) -> Itera
     elif len(possible := possible_lans(group, lan_hosts(spec))) > 1:
         lans = name_list(each.name for each in possible)
         reason, text = "LanUnclear", f"{name_list(lan_hosts(spec))} could be on any of these LANs: {lans}"
+    elif awaited := sorted({name for each in group.lans for name in each.awaited}):
+        reason, text = "LanUnclear", f"it may belong to the LAN of {name_list(awaited)}, which has not been heard yet"
     else:
         return  # no gateway has reported yet
     yield Condition("NoGatewayAllowed", reason, text)

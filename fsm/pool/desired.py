@@ -249,8 +249,9 @@ def tunnel_configs(
             at_node[gateway].append(_tunnel(group, edge, index, gateway, edge.name, ends[0].public_key, ipv6))
     configs: dict[AgentId, TunnelConfig] = {}
     lans = tuple(lan.gateways for lan in group.lans if lan.gateways)
+    lans = lans if len(lans) > 1 else ()
     for name, tunnels in at_edge.items():
-        configs[EDGE, name] = replace(_tunnel_config(group, tunnels, accept, ()), lans=lans if len(lans) > 1 else ())
+        configs[EDGE, name] = replace(_tunnel_config(group, tunnels, accept, ()), lans=lans)
     nodes = filter(None, (agents.get((NODE, name)) for name in sorted(group.gateways)))
     on_lan = [SyncPeer(node.name, node.lan_address, node.sync_certificate) for node in nodes if node.lan_address]
     synced = any(map(needs_conntrack_sync, pools))
@@ -258,7 +259,7 @@ def tunnel_configs(
         apart, lan = group.apart_from(name), group.lan_of(name)
         peers = tuple(peer for peer in on_lan if peer.name != name and peer.name not in apart)
         config = _tunnel_config(group, tunnels, accept, tuple(sorted(peer.address for peer in peers)))
-        config = replace(config, pods=group.pods, host_backends=group.host_backends.get(name, ()))
+        config = replace(config, pods=group.pods, host_backends=group.host_backends.get(name, ()), lans=lans)
         configs[NODE, name] = replace(config, sync_peers=peers if synced else (), lan=lan.name if lan else "")
     return configs
 

@@ -26,6 +26,8 @@ class Lan:
     """The prefixes to which its gateways are attached. Another LAN may have the same."""
     routers: tuple[Sighting, ...] = ()
     """They outlast the last gateway, so that its replacement is recognised."""
+    awaited: tuple[str, ...] = ()
+    """After a loss of etcd, the undecided gateways that its own remember on other LANs. Pools may belong there."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +66,8 @@ class LanEvidence:
     remembered: str = ""
     """The name that its LAN last had. It outlasts a loss of etcd, and proves nothing."""
     survey: SurveyResult | None = None
+    elsewhere: tuple[str, ...] = ()
+    """The gateways that it remembers on other LANs."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -86,7 +86,7 @@ class TunnelConfig:
     """The name of a gateway's LAN, if that is known."""
     lan_survey: LanSurvey | None = None
     lans: tuple[tuple[str, ...], ...] = ()
-    """On an edge, the gateways of each LAN, if there are several."""
+    """The gateways of each LAN, if there are several."""
 
     @property
     def device_mtu(self) -> int:

@@ -7,8 +7,9 @@ import pytest
 from fsm._lans.learning import MAX_ABANDONED, learn
 from fsm._lans.links import Witness, beacon_digest
 from fsm._lans.survey import REPEAT_MS
-from fsm.records import EdgeGatewaySpec
-from fsm.records._lans import LanEvidence, SurveyResult
+from fsm.pool._homes import home_of
+from fsm.records import EdgeGatewaySpec, PoolSpec
+from fsm.records._lans import Home, LanEvidence, SurveyResult
 
 ONE, TWO, THREE, VRRP = "02:00:00:00:00:01", "02:00:00:00:00:02", "02:00:00:00:00:03", "00:00:5e:00:01:01"
 
@@ -25,6 +26,7 @@ class Gateway:
     cut_off: bool = False
     synced: tuple[str, ...] = ()
     remembered: str = ""
+    elsewhere: tuple[str, ...] = ()
     invents: tuple[str, ...] = ()
     session: str = "1"
     result: SurveyResult | None = None
@@ -33,7 +35,7 @@ class Gateway:
         network = "fd00:1::/64" if ":" in self.address else self.address.rsplit(".", 1)[0] + ".0/24"
         routers = (self.router,) if self.router else ()
         evidence = LanEvidence(self.session, (network,), routers, self.cut_off, self.remembered, self.result)
-        return Witness(self.address, evidence, frozenset(self.synced))
+        return Witness(self.address, replace(evidence, elsewhere=self.elsewhere), frozenset(self.synced))
 
 
 def cabin(**changes):
@@ -255,6 +257,16 @@ def test_a_lost_store_keeps_the_houses_and_their_names():
     site.gateways = {"b": cabin(remembered="b"), "d": Gateway(remembered="a"), "e": Gateway(remembered="a")}
     assert site.settle() == {"b": "b", "a": "de"}
     assert all(lans["b"] == "b" for lans in site.history)
+
+
+def test_after_a_loss_of_etcd_a_pool_waits_for_the_house_that_is_not_back():
+    pool = PoolSpec("web", "", (), "default", session_addresses=("192.168.1.240",))
+    site = Site(a=Gateway(on=False), b=cabin(elsewhere=("a", "removed")))
+    assert site.group.lans[0].awaited == ("a",)
+    assert home_of(pool, site.group, None, ["a"]) == home_of(pool, site.group, None) == Home()
+    assert home_of(pool, site.group, None, ["b"]) == Home("b")
+    site.change("a", on=True)
+    assert (home_of(pool, site.group, None, ["a"]), site.group.lans[0].awaited) == (Home("a"), ())
 
 
 def test_a_remembered_name_must_be_a_name():

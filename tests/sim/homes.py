@@ -56,7 +56,7 @@ class HomesTrial(SharedFaultTrial):
         world.gateways[AWAY].power_on()
         world.run(20.0)
         phases = [self._cut_line, self._cut_line, self._cut_without_etcd, self._reboot, self._fail_switch]
-        phases += [self._replace_router, self._carry_standby, self._restore]
+        phases += [self._replace_router, self._carry_standby, self._restore, self._lose_etcd]
         order = Random(f"{self.seed} order").sample(range(len(phases)), len(phases))
         for number in (number for number in order if self.task.only is None or number in self.task.only):
             self.done.append(f"{number}: at {world.loop.now - BEGIN_S:.3f} s, {phases[number].__name__.strip('_')}")
@@ -89,6 +89,7 @@ class HomesTrial(SharedFaultTrial):
         world, owner, length_s = self.world, self._routes()[ON_LAN], random.choice((3.0, 5.0, 25.0))
 
         def check():
+            self._check_house()
             if self._routes().get(ON_LAN, owner) != owner:
                 world.report_violation(f"H2: {ON_LAN} has left {owner} after a cut of {length_s} s")
 
@@ -139,3 +140,9 @@ class HomesTrial(SharedFaultTrial):
         self.world.restore_server(self.world.server_backup())
         self.world.run(20.0)
         self._cut_home(random, 5.0)
+
+    def _lose_etcd(self, random):
+        """The other house may be the first to report to the empty store."""
+        self._cut_home(random, random.choice((0.0, 20.0)))
+        self.world.restore((1, {}, {}))
+        self.world.run(40.0)

@@ -12,6 +12,7 @@ from dataplane.model import KernelState
 from dataplane.probe._beacons import Beacons
 from dataplane.rtnetlink._surroundings import LanSurroundings, Surroundings
 from fsm._lans.links import beacon_digest, is_private
+from fsm.pool.desired import MAX_GATEWAYS
 from fsm.records import Precondition, TunnelConfig
 from fsm.records._lans import MAX_HEARD, MAX_NETWORKS, MAX_ROUTERS, LanEvidence, LanSurvey, SurveyResult
 from orchestrator.agents.controller import Controller
@@ -41,7 +42,8 @@ class LanWitness(Controller):
     ) -> None:
         self._config, self._gateway, self._surroundings = config, gateway, surroundings
         self._runtime, self._open_beacons = gateway.runtime, open_beacons
-        self._evidence = LanEvidence(session, cut_off=True, remembered=gateway.state.base.lan)
+        self._evidence = LanEvidence(session, cut_off=True)
+        self._remember(gateway.state.base)
         self._has_looked = False
         self._request: LanSurvey | None = None
         self._asked = asyncio.Event()
@@ -52,7 +54,14 @@ class LanWitness(Controller):
             self._asked.set()
         if tunnel_config is not None and tunnel_config.lan not in ("", self._evidence.remembered):
             self._runtime.log("LAN learned", lan=tunnel_config.lan)
-            self._evidence = replace(self._evidence, remembered=tunnel_config.lan)
+        if tunnel_config is not None:
+            self._remember(tunnel_config)
+
+    def _remember(self, config: TunnelConfig) -> None:
+        """Keep what the leader has learned. The first config from an empty etcd knows nothing, and erases nothing."""
+        if config.lan:
+            elsewhere = tuple(name for lan in config.lans if self._runtime.name not in lan for name in lan)
+            self._evidence = replace(self._evidence, remembered=config.lan, elsewhere=elsewhere[:MAX_GATEWAYS])
 
     async def check(self, observed: KernelState | None) -> Sequence[Precondition]:
         with suppress(DataplaneError):  # keep the last evidence

@@ -412,6 +412,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "networks": tuple_of(prefix, _lans.MAX_NETWORKS),
         "routers": tuple_of(name, _lans.MAX_ROUTERS),
         "cut_off": unchecked,
+        "elsewhere": tuple_of(name, 255),
         "survey": nested(SurveyResult),
     },
     SurveyResult: {"id": name, "beacon_digest": name, "heard": tuple_of(name, _lans.MAX_HEARD), "done": unchecked},
