@@ -43,6 +43,21 @@ def name_conditions(owner: str, answers: Answers, group: EdgeGatewaySpec | None)
     return found
 
 
+def comparable_reports(reports: Mapping[str, NodePoolReport]) -> Mapping[str, NodePoolReport]:
+    """Leave out the standbys that have only just changed to an address which the owner does not have yet.
+
+    Gateways ask at different moments, and the pool must not move because a standby was first.
+    """
+    owners = [each for report in reports.values() if report.announcing for each in report.names]
+    if not owners:
+        return reports
+
+    def is_ahead(answer: NameAnswer) -> bool:
+        return answer.is_new and any(each.key == answer.key and each.address != answer.address for each in owners)
+
+    return {name: x for name, x in reports.items() if x.announcing or not any(map(is_ahead, x.names))}
+
+
 def rejecting_gateways(spec: PoolSpec, gateways: Mapping[str, GatewayView]) -> list[str]:
     """Return the gateways whose release rejects the pool for its names. They count as failing its health check."""
     older = [name for name, view in gateways.items() if view.rejects_names]

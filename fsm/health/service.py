@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from fsm._backend.comparison import standby_results, with_backends
-from fsm.health._names import rejecting_gateways
+from fsm.health._names import comparable_reports, rejecting_gateways
 from fsm.health.gateway import UNREACHABLE, GatewayView
 from fsm.records import Condition, NodePoolReport, PoolSpec
 from fsm.records.checks import CheckBasis
@@ -42,7 +42,7 @@ def with_service(
         return gateways
     outbound = spec.outbound is not None and bool(spec.session_addresses)
     expected = gateway_digest(spec.forwards, spec.session_addresses, outbound=outbound)
-    reports = {name: report for name, report in reports.items() if report.forwarded == expected}
+    reports = comparable_reports({name: report for name, report in reports.items() if report.forwarded == expected})
     results: dict[str, str] = dict.fromkeys(gateways, Probe.UNKNOWN)
     for name, view in gateways.items():
         if name in reports and (view.heartbeat_fresh or reports[name].service == Probe.FAILING):

@@ -77,6 +77,8 @@ class NameAnswer:
     """The name's other usable addresses."""
     problem: str = ""
     detail: str = ""
+    is_new: bool = False
+    """It changed to `address` moments ago, so other gateways may be about to."""
 
     @property
     def key(self) -> NameKey:

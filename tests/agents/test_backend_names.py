@@ -13,9 +13,10 @@ from dataplane.probe.service import CheckResult
 from fsm.records._host_names import NameAnswer, NameProblem
 from fsm.records.forwarding import NO_CHECK, Forward, digest
 from orchestrator.agents.node import _backend_names, _name_tracker
+from orchestrator.agents.node._backend_checks import ALIASES
 from orchestrator.agents.node._backend_names import BackendNames
 from orchestrator.agents.node._name_guards import AddressGuard, change_refusal
-from orchestrator.agents.node._name_tracker import REPORT_AFTER_S, NameTracker
+from orchestrator.agents.node._name_tracker import NEW_FOR_S, REPORT_AFTER_S, NameTracker
 from orchestrator.agents.node.forwards import PortForwards
 from orchestrator.agents.node.service_checks import ServiceChecks
 from orchestrator.agents.node.state import NodeState
@@ -258,7 +259,7 @@ TUNNELS = make_tunnel_config("node", "gw-a", ("192.0.2.0/26", "2001:db8:2::/64")
         *((each, "tunnels") for each in (TUNNEL.edge_ipv4, TUNNEL.gateway_ipv4, TUNNEL.probe_ipv4, TUNNEL.edge_ipv6)),
         *((each, "server's public") for each in (TUNNEL.endpoint, "203.0.113.99")),
         *((each, "the pool nas") for each in ("192.0.2.65", "2001:db8:2::65")),
-        ("fd62:6770:6c62::2", "probes"),
+        *((each, "probes") for each in ("fd62:6770:6c62::2", str(ALIASES[6][1]))),
         ("nonsense", "no IP address"),
     ],
 )
@@ -292,6 +293,14 @@ def test_the_order_and_the_selection_of_addresses_change_nothing():
 def test_an_address_is_left_after_two_answers_or_at_once_if_it_was_only_saved():
     assert chosen([[OLD], [NEW], [NEW]]) == [OLD, OLD, NEW]
     assert chosen([[NEW]], saved=OLD) == [NEW]
+
+
+def test_a_changed_address_is_new_for_a_while_even_if_dns_then_fails():
+    tracker = NameTracker((NAS, 4), OLD)
+    tracker.on_addresses([NEW], lambda _: "", 0)
+    assert tracker.answer.is_new
+    tracker.on_failure(NameProblem.NO_ANSWER, "silent", NEW_FOR_S)
+    assert not tracker.answer.is_new
 
 
 def test_a_short_failure_is_not_reported_and_an_outage_hides_no_vanished_name():

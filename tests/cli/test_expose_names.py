@@ -72,3 +72,12 @@ def test_options_that_need_a_fixed_address_are_refused_with_the_reason(folder):
     assert "loopback" in expose(folder, "443/tcp --to LocalHost.", 3)
     assert files(folder) == before
     assert "On 192.168.1.20, run this script" in expose(folder, "22/tcp --to nas.lan --no-keep-client-address")
+
+
+def test_a_backup_may_be_a_name(folder):
+    expose(folder, "443/tcp --to 192.168.1.20 --backup Spare.lan:8443")
+    run(folder, "range 192.168.1.240-192.168.1.250")
+    expose(folder, "80/tcp --to nas.lan --backup spare.lan")
+    backups = {each.to_backup().target for pool in read_folder(folder).pools for each in pool.forwards}
+    assert backups == {"spare.lan:8443", "spare.lan:80"}
+    assert "fixed address" in expose(folder, "443/tcp --keep-client-address", 3)

@@ -28,10 +28,11 @@ NAS = pool("web", f"{ADDRESS}/32", forwards=(Forward(ADDRESS, "tcp", 443, 443, "
 
 
 class Site(World):
-    """The gateways report `answers`. The check passes on those that have an address."""
+    """The gateways report `answers`. The check passes on those whose address is `live`."""
 
     def __init__(self):
         self.answers = dict.fromkeys(("gw-a", "gw-b"), KNOWN)
+        self.live = {OLD, NEW}
         super().__init__()
 
     def register_node(self, name, lan_address="10.10.0.1", capabilities=(RESOLVES_NAMES,)):
@@ -54,7 +55,7 @@ async def site(monkeypatch):
 
     def report(self, name):
         answer, forwarded = world.answers[self.name], digest(self.commands[name].forwards)
-        service = "passing" if answer.address else "failing"
+        service = "passing" if answer.address in world.live else "failing"
         return replace(plain(self, name), service=service, forwarded=forwarded, names=(answer,))
 
     monkeypatch.setattr(Gateway, "pool_report", report)
@@ -93,6 +94,14 @@ async def test_disagreement_is_reported_and_moves_nothing(site):
     assert (await site.hear(KNOWN, replace(MOVED, alternatives=(OLD,))))["word"] == "OK"
     site.power_cut("gw-b")
     assert "NameDisputed" not in (await site.hear(KNOWN, MOVED))["reason_codes"]
+
+
+async def test_a_standby_that_is_first_at_the_new_address_gets_the_pool_only_if_the_owner_does_not_follow(site):
+    site.live = {NEW}
+    await site.hear(KNOWN, replace(MOVED, is_new=True))
+    assert site.machine().owner == "gw-a"
+    await site.hear(KNOWN, MOVED)
+    assert site.machine().owner == "gw-b"
 
 
 def test_gateways_of_different_houses_do_not_disagree():

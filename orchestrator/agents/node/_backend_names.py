@@ -26,8 +26,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.store._periodic import Periodic
 
 TICK_S, TICKS_PER_LOOKUP = 1.5, 3
-"""A name is looked up at each tick while its check fails. All gateways then have a new address before one of them has
-passed the check, so the pool does not move."""
+"""A name is looked up at each tick while its check fails, and while its address is changing."""
 OVERDUE_S = 6.0
 """Allows for one lost query, which the resolver repeats after 5 s. A later answer is still used."""
 TIMED_OUT_S = 1.0
@@ -133,7 +132,8 @@ class BackendNames(Controller):
                 await self._attempt(key, tracker)
             for _ in range(TICKS_PER_LOOKUP):
                 await ticks.wait()
-                if tracker.is_in_doubt or any(map(self._pools.reports.has_failed_lately, self._users[key])):
+                is_changing = tracker.is_in_doubt or tracker.answer.is_new
+                if is_changing or any(map(self._pools.reports.has_failed_lately, self._users[key])):
                     break
 
     async def _attempt(self, key: NameKey, tracker: NameTracker) -> None:

@@ -18,6 +18,8 @@ METADATA = ("169.254.169.254", "100.100.100.200", "168.63.129.16", "192.0.0.192"
 """Where cloud providers serve a host's credentials."""
 _TUNNELS_LENGTH = {4: 24, 6: 64}
 """The size of the prefix that holds all tunnels of one gateway."""
+_PROBES_LENGTH = 48
+"""The same for the IPv6 addresses of its probes and checks. Those of IPv4 are link-local."""
 
 
 class AddressGuard:
@@ -45,7 +47,8 @@ class AddressGuard:
 def _reserved(state: NodeState, servers: Iterable[str]) -> Iterator[tuple[str, str]]:
     yield from ((each, "a cloud's metadata service") for each in METADATA)
     yield from ((each, "a server's public address") for each in servers)
-    yield ProbeNamespace().with_ipv6().inside_address(6) + "/128", "an address of the probes"
+    probes = ip_network((ProbeNamespace().with_ipv6().inside_address(6), _PROBES_LENGTH), strict=False)
+    yield str(probes), "an address of the probes"
     for tunnel in state.base.tunnels:
         if _is_address(tunnel.endpoint):
             yield tunnel.endpoint, "a server's public address"

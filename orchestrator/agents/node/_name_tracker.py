@@ -3,12 +3,15 @@
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from ipaddress import ip_address
+from math import inf
 
 from fsm._hold_down import HoldDown
 from fsm.records._host_names import MAX_ALTERNATIVES, NameAnswer, NameKey, NameProblem
 
 REPORT_AFTER_S = 8.0
 """While there is an address, lookups must fail for this long to be reported. A DNS server's restart takes less."""
+NEW_FOR_S = 6.0
+"""By then, every gateway whose DNS has the same answer has changed too."""
 
 
 class NameTracker:
@@ -20,6 +23,7 @@ class NameTracker:
         """The last answer lacked the address in use, and the next one decides."""
         self._has_answered = False
         self._failing = HoldDown[None]()
+        self._changed_s = -inf
 
     @property
     def is_awaited(self) -> bool:
@@ -40,9 +44,11 @@ class NameTracker:
         self._has_answered = True
         self._failing.clear()
         if not self.is_in_doubt:
-            address = address if address in usable else usable[0]
+            if address not in usable:
+                address, self._changed_s = usable[0], now_s if address else -inf
             alternatives = tuple(each for each in usable if each != address)[:MAX_ALTERNATIVES]
             self.answer = NameAnswer(*self.answer.key, address, alternatives)
+        self._age(now_s)
 
     def on_failure(self, problem: NameProblem, detail: str, now_s: float) -> None:
         """Take a lookup that gave no usable address. A DNS outage does not hide what the last answer said."""
@@ -50,6 +56,10 @@ class NameTracker:
         is_reported = self._failing.observe(None, True, now_s, REPORT_AFTER_S) or not self.answer.address
         if is_reported and (problem != NameProblem.NO_ANSWER or self.answer.problem in ("", problem)):
             self.answer = replace(self.answer, problem=str(problem), detail=detail)
+        self._age(now_s)
+
+    def _age(self, now_s: float) -> None:
+        self.answer = replace(self.answer, is_new=bool(self.answer.address) and now_s - self._changed_s < NEW_FOR_S)
 
     def give_up(self, reason: str) -> None:
         """Stop using the address, which has become one that no backend can have."""

@@ -479,6 +479,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "address": address,
         "alternatives": tuple_of(address, MAX_ALTERNATIVES),
         "problem": name,
+        "is_new": unchecked,
     },
     CheckBasis: {
         "overruled": text,
