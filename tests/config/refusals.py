@@ -355,6 +355,11 @@ GROUPS = [
         "spec.edges[1].endpoint: value '203.0.113.1': must be an endpoint that is not in the list already, as number 1",
     ),
     (
+        "a gateway on two LANs",
+        EDGE_GATEWAY + "  lans: [{name: home, gateways: [gw-a]}, {name: cabin, gateways: [gw-b, gw-a]}]\n",
+        "spec.lans[1].gateways[1]: value 'gw-a': must be a gateway that is on no other LAN",
+    ),
+    (
         "two edges of one name",
         EDGE_GATEWAY.replace("asn: 64512}", "asn: 64512}, {name: edge-1, endpoint: 203.0.113.9, asn: 64512}"),
         "spec.edges[1].name: value 'edge-1': must be a name that is not in the list already, as number 1",
