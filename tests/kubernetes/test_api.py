@@ -153,11 +153,12 @@ PORTS = """\
   sharedPorts: [{protocol: UDP, port: 53}]
   forwards: [{address: 192.0.2.10, protocol: UDP, port: 53}]
 """
+LANS = "  lans: [{name: home, gateways: [gw-a]}]\n"
 WHOLE = BOTH + f"    namespaceSelectors: {SELECTORS}\n    serviceSelectors: {SELECTORS}\n{LEFT_OUT}{CHECKED}{PORTS}"
 
 
 @pytest.mark.many
-@pytest.mark.parametrize(("kind", "text"), [("EIPPool", WHOLE), ("EdgeGateway", EDGE_GATEWAY)])
+@pytest.mark.parametrize(("kind", "text"), [("EIPPool", WHOLE), ("EdgeGateway", EDGE_GATEWAY + LANS)])
 def test_api_server_and_folder_validate_every_field_alike(api: ControlPlane, kind: str, text: str) -> None:
     """The messages match too, except for an overlong string, which the schema rejects first."""
     good = yaml.safe_load(text)
