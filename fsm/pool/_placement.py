@@ -1,11 +1,11 @@
 """Where the user wants a pool: which gateways may hold it, and which of them are only backups."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from fsm.health.gateway import GatewayView
-from fsm.pool._homes import NO_HOME, allowed_gateways, is_elsewhere, lan_hosts
+from fsm.pool._homes import NO_HOME, allowed_gateways, is_misplaced
 from fsm.pool.desired import NODE, AgentId
 from fsm.records import EdgeGatewaySpec, EdgePool, EdgePoolReport, NodePool, PoolRecord, PoolSpec
 from fsm.records._lans import Home
@@ -50,19 +50,16 @@ ANYWHERE = Placement()
 
 
 def placement_of(
-    spec: PoolSpec,
-    group: EdgeGatewaySpec,
-    home: Home | None,
-    record: PoolRecord | None,
-    edge_reports: Iterable[EdgePoolReport],
+    spec: PoolSpec, group: EdgeGatewaySpec, home: Home | None, carriers: Iterable[str | None]
 ) -> Placement:
+    """`carriers` are the gateways that have the pool's traffic. They are read only if some gateway is excluded."""
     allowed, tiers = allowed_gateways(spec, group, home), _tiers(spec, group)
     if len(allowed) == len(group.gateways):
         return Placement(home, tiers=tiers) if tiers or home is not NO_HOME else ANYWHERE
     excluded = frozenset(group.gateways).difference(allowed)
-    outgoing = excluded.intersection(_carriers(record, edge_reports))
-    misplaced = (name for name in outgoing if lan_hosts(spec) and is_elsewhere(group, name, allowed, home))
-    return Placement(home, excluded, outgoing, frozenset(misplaced), tiers)
+    outgoing = excluded.intersection(carriers)
+    misplaced = frozenset(name for name in outgoing if is_misplaced(spec, group, home, name))
+    return Placement(home, excluded, outgoing, misplaced, tiers)
 
 
 def _tiers(spec: PoolSpec, group: EdgeGatewaySpec) -> Mapping[str, int]:
@@ -73,14 +70,13 @@ def _tiers(spec: PoolSpec, group: EdgeGatewaySpec) -> Mapping[str, int]:
     return {name: tier for tier, name in enumerate(present[spec.spread :], 1)}
 
 
-def _carriers(record: PoolRecord | None, edge_reports: Iterable[EdgePoolReport]) -> set[str | None]:
-    """Return the gateways that clients may use, including one whose replies the edges accept after a planned move."""
-    reports = [report for report in edge_reports if not report.removed]
-    found = {report.owner for report in reports}
-    if record is None:
-        return found
-    has_left = record.state in SETTLED and not any(report.lingering for report in reports)
-    return found | {record.owner, record.target, None if has_left else record.previous}
+def carriers_of(record: PoolRecord | None, reports: Collection[EdgePoolReport]) -> Iterator[str | None]:
+    """Yield the gateways that clients may use, including one whose replies the edges accept after a planned move."""
+    yield from (report.owner for report in reports if not report.removed)
+    if record is not None:
+        yield from (record.owner, record.target)
+        if record.state not in SETTLED or any(report.lingering for report in reports):
+            yield record.previous
 
 
 def restrict_desired(

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterator
 
-from fsm.pool._homes import is_elsewhere, lan_hosts, possible_lans
+from fsm.pool._homes import is_misplaced, lan_hosts, possible_lans
 from fsm.pool.selection import is_automatic
 from fsm.pool.view import PoolView
 from fsm.records import Condition, EdgeGatewaySpec, PoolRecord, PoolSpec
@@ -22,7 +22,9 @@ def placement_conditions(record: PoolRecord, view: PoolView, absent: Collection[
         text = f"its gateways include {name_list(unknown)}, which {group.name} does not have"
         yield Condition("UnknownGateway", "NotInGroup", text)
     if (owner := record.owner) in placement.misplaced:
-        yield Condition(WRONG_LAN, "NotForwarded", f"{owner} is on another LAN than the service, and forwards nothing")
+        yield Condition(
+            WRONG_LAN, "NotForwarded", f"{owner} is not known to be on the service's LAN, and forwards nothing"
+        )
     elif owner in placement.excluded and allowed and not record.target:
         text = f"{owner} keeps the pool until it can move to {name_list(allowed)}"
         yield Condition("GatewayNotAllowed", "NoHandover", text)
@@ -30,7 +32,7 @@ def placement_conditions(record: PoolRecord, view: PoolView, absent: Collection[
         yield from _on_backup(record, view, [name for name in allowed if name not in absent])
     if placement.home is not None and placement.home.lan:
         kept = (name for name in placement.home.kept if name not in absent)
-        yield from _other_lans(record, spec, [x for x in kept if is_elsewhere(group, x, (), placement.home)], view)
+        yield from _other_lans(record, spec, [x for x in kept if is_misplaced(spec, group, placement.home, x)], view)
 
 
 def _no_gateway(spec: PoolSpec, group: EdgeGatewaySpec, view: PoolView) -> Iterator[Condition]:

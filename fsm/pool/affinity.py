@@ -43,6 +43,8 @@ class Affinity:
     """If an operator moved the anchor: from where, and under which epoch."""
     crowding: int = 0
     """If the anchor is a shard: how unevenly its pool is divided."""
+    is_ordered: bool = False
+    """The anchor names its gateways."""
 
     @property
     def gateway(self) -> str | None:
@@ -80,8 +82,6 @@ def on_same_lan(
 
 def backend_lan(spec: PoolSpec, group: EdgeGatewaySpec, records: Mapping[str, PoolRecord]) -> str:
     """Return the name of the LAN on which the pool's backend is, or "" if that is not known."""
-    if spec.gateways:
-        return lan.name if (lan := group.lan_of(spec.gateways[0])) else ""
     return home_of(spec, group, records.get(pool_name(spec.name))).lan
 
 
@@ -114,7 +114,7 @@ def affinity_of(pools: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) ->
         pinned, epoch = spec.manual or record.state == PoolState.HELD, move_epoch(record)
         retargeted = bool(record.placement_key) and record.placement_host != spec.forwards[0].to
         seniority: tuple[int, ...] = (epoch,)
-        if _was_requested(record) or (spec.gateways and spec.spread == 1):
+        if _was_requested(record) or _leads_by_order(spec, record):
             seniority = (-epoch,)
         elif shards := _placed_shards(spec, records):
             seniority = (spec.spread - len(shards), crowding(shards), *max(map(arrival, shards)))
@@ -126,7 +126,13 @@ def affinity_of(pools: Iterable[PoolSpec], records: Mapping[str, PoolRecord]) ->
     gateways, anchor = tuple(dict.fromkeys(filter(None, used))), records.get(names[0])
     key = anchor.placement_key if anchor and anchor.placement_key else names[0]
     if anchor is None or not _was_requested(anchor):
-        return Affinity(names[0], key, gateways, crowding=crowding(_placed_shards(specs[0], records)))
+        return Affinity(
+            names[0],
+            key,
+            gateways,
+            crowding=crowding(_placed_shards(specs[0], records)),
+            is_ordered=bool(specs[0].gateways),
+        )
     return Affinity(names[0], key, gateways, str(anchor.last_move.get("from", "")), move_epoch(anchor))
 
 
@@ -138,6 +144,10 @@ def _placed_shards(spec: PoolSpec, records: Mapping[str, PoolRecord]) -> list[Po
 def move_epoch(record: PoolRecord) -> int:
     """Return the epoch of the pool's last move or first assignment. Epochs order the moves of all pools."""
     return epoch if isinstance(epoch := record.last_move.get("epoch"), int) else 0
+
+
+def _leads_by_order(spec: PoolSpec, record: PoolRecord) -> bool:
+    return bool(spec.gateways) and spec.spread == 1 and record.move_reason != MoveReason.IMPAIRED
 
 
 def _was_requested(record: PoolRecord) -> bool:

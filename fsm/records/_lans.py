@@ -78,3 +78,7 @@ class Home:
     """The name of the `Lan`; empty while the pool's gateway cannot tell."""
     kept: tuple[str, ...] = ()
     """Gateways that are not known to be on it, but were standbys before their LAN could be known."""
+    origin: str = ""
+    """The gateway that held the pool then. Once its LAN is known, that replaces `lan`."""
+    named: str = ""
+    """The `PoolSpec.lan` that `lan` was found by. The gateway of that name may since have been carried elsewhere."""

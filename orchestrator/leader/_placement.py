@@ -1,15 +1,22 @@
 """Tracks where each pool may be, and when it returns from a backup gateway."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from functools import partial
+from itertools import chain
 
 from fsm.pool._failback import Failback, FailureHistory
 from fsm.pool._homes import home_of
-from fsm.pool._placement import Placement, placement_of
+from fsm.pool._placement import Placement, carriers_of, placement_of
+from fsm.pool.desired import NODE
 from fsm.pool.view import PoolView
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord, PoolSpec
 from fsm.shards import pool_name
+from fsm.types import Heartbeat
 from orchestrator.leader._pool_timers import PoolTimers
 from orchestrator.store.cache import StoreCache
+
+LEARNING_S = 15.0
+"""How long a new pool waits for the LAN of a gateway that has just started. A survey takes a few seconds."""
 
 
 class PlacementTracker:
@@ -21,12 +28,28 @@ class PlacementTracker:
         self._specs: object = None
 
     def placement(
-        self, spec: PoolSpec, group: EdgeGatewaySpec, record: PoolRecord | None, reports: Collection[EdgePoolReport]
+        self,
+        spec: PoolSpec,
+        group: EdgeGatewaySpec,
+        record: PoolRecord | None,
+        reports: Collection[EdgePoolReport],
+        now: float,
     ) -> Placement:
-        """All shards of a pool have the home of the first."""
+        """All shards of a pool have the home of the first, and the gateways get their desired state from that one."""
         first = self._cache.pools.get(pool_name(spec.name), record) if spec.spread > 1 else record
         routed_to = (report.owner for report in reports if report.owner and not report.removed)
-        return placement_of(spec, group, home_of(spec, group, first, routed_to), record, reports)
+        home = home_of(spec, group, first, routed_to, partial(self._is_learning, group, now))
+        return placement_of(spec, group, home, chain(carriers_of(record, reports), self._shards_carriers(spec, group)))
+
+    def _shards_carriers(self, spec: PoolSpec, group: EdgeGatewaySpec) -> Iterator[str | None]:
+        edges = [edge.name for edge in group.edges]
+        for shard in self._cache.shard_records(spec.name)[1:]:
+            yield from carriers_of(shard, self._cache.edge_pool_reports(shard.id, edges).values())
+
+    def _is_learning(self, group: EdgeGatewaySpec, now: float) -> bool:
+        undecided = (name for name in group.gateways if name not in group.lan_unknown and not group.lan_of(name))
+        agents = (self._cache.liveness(NODE, name, now) for name in undecided)
+        return any(each.heartbeat is Heartbeat.FRESH and now - each.fresh_since_s < LEARNING_S for each in agents)
 
     def failback(self, view: PoolView, spec: PoolSpec, group: EdgeGatewaySpec) -> Mapping[str, Failback]:
         """Return the hold-down of each gateway, or nothing if the pool has no backup."""

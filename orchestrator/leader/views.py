@@ -165,7 +165,7 @@ class ViewBuilder:
         edge_reports = self._edge_reports(machine, edges, now)
         record = self._cache.records[machine.type].get(machine.name)
         owner = record.owner if record else None
-        placement = self._placements.placement(spec, group, record, edge_reports.values())
+        placement = self._placements.placement(spec, group, record, edge_reports.values(), self._synced_s)
         reported = placement.visible(self._cache.gateway_pool_reports(machine, group.gateways))
         reports = with_edge_evidence(reported, edge_reports.values(), owner)
 

@@ -21,7 +21,7 @@ from fsm.health.service_probe import (
     unreachable_conditions,
 )
 from fsm.health.shared_ports import SERVICE_REFUSED
-from fsm.pool._placement import placement_of
+from fsm.pool._placement import carriers_of, placement_of
 from fsm.pool.desired import NODE
 from fsm.pool.split import EDGES_SPLIT, split_conditions
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
@@ -66,7 +66,7 @@ class Availability:
             return {"conditions": to_builtins(list(record.conditions)), "owner_judgement": None, "observed": True}
         edges = [edge.name for edge in group.edges]
         edge_reports = self._cache.edge_pool_reports(record.id, edges)
-        placement = placement_of(spec, group, record.home, record, edge_reports.values())
+        placement = placement_of(spec, group, record.home, carriers_of(record, edge_reports.values()))
         reported = self._cache.gateway_pool_reports(record.id, group.gateways) if spec.has_service_check else {}
         reports = with_edge_evidence(placement.visible(reported), edge_reports.values(), record.owner)
         _, gateways = gateways_for(

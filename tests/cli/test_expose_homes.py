@@ -104,6 +104,14 @@ def test_each_house_has_its_own_shared_and_outbound_pools(folder):
     assert "unclear" in run(folder, "expose outbound 192.168.1.83 --dry-run", 3, SAME)
 
 
+def test_while_the_lans_are_unknown_a_new_port_or_source_does_not_take_a_pool_to_another_house(folder):
+    run(folder, "expose range 192.168.1.240-245")
+    for port, lan in ((80, "gw-a"), (81, "gw-b")):
+        run(folder, f"expose {port} --to {HOST} --share-pool --lan {lan}")
+        run(folder, f"expose outbound 192.168.1.{port} --lan {lan}")
+    assert sorted(places(folder)) == ["gw-a", "gw-a", "gw-b", "gw-b"]
+
+
 def test_a_session_address_comes_from_the_pools_own_lan(folder):
     run(folder, "expose range 192.168.1.240-241")
     run(folder, "expose 80 --to 192.168.2.20", second=DISTINCT)

@@ -206,7 +206,9 @@ async def test_pool_follows_its_order_of_gateways_and_shows_that_it_is_on_a_back
     await operator.apply(POOLS, "web", WEB | {"gateways": [other(backup)]})
     await operator.until(POOLS, "web", lambda x: x["status"]["owner"] == other(backup), "it has moved")
     await operator.apply(POOLS, "web", WEB | {"gateways": [other(backup), backup]})
-    await operator.until(POOLS, "web", lambda x: "SingleGateway" not in str(operator.orchestrators.world.machine()), "it has a standby")
+    await operator.until(
+        POOLS, "web", lambda x: "SingleGateway" not in str(operator.orchestrators.world.machine()), "it has a standby"
+    )
     operator.orchestrators.world.power_cut(other(backup))
     text = f"OnBackup: traffic uses the backup gateway {backup}"
     await operator.until(POOLS, "web", lambda x: ready(x) and text in str(x["status"]["conditions"]), "it says so")

@@ -203,17 +203,37 @@ async def test_shards_use_a_backup_only_while_no_other_gateway_is_left(spec, ord
     assert owners() == ["gw-b", "gw-c"]
 
 
+async def test_an_excluded_gateway_keeps_the_pool_while_any_shard_is_on_it():
+    world = World(THREE)
+    upgrade(world, "edge-1")
+    world, leader = await settled(site(*THREE), web(spread=2), world=world)
+    await request(world, leader, "hold", "web")
+    first, second = (each.owner for each in leader.cache.shard_records("web"))
+    leader.offer(site(*THREE), web(first, spread=2))
+    await wait(world, leader, 5)
+    assert holders(world) == sorted((first, second))
+
+
+async def test_a_port_with_an_order_that_fails_only_its_own_check_takes_no_other_along(failing):  # noqa: F811
+    world, leader = await settled(site(), port(1, gateways=TWO), port(2))
+    await wait(world, leader, 40)
+    failing.add(("p1", "gw-a"))
+    await wait(world, leader, 45)
+    assert (world.machine("p1").owner, world.machine("p2").owner) == ("gw-b", "gw-a")
+
+
+@pytest.mark.parametrize("preempt", [False, True])
 @pytest.mark.parametrize("order", [TWO, TWO[::-1]])
-async def test_the_other_ports_of_a_backend_follow_the_one_with_an_order(order):
+async def test_the_other_ports_of_a_backend_follow_the_one_with_an_order(order, preempt):
     ports = [port(1), port(2), port(3)]
-    world, leader = await settled(site(), *ports)
+    world, leader = await settled(site(preempt=preempt), *ports)
     await wait(world, leader, 15)
-    leader.offer(site(), *ports[:2], replace(ports[2], gateways=order))
+    leader.offer(site(preempt=preempt), *ports[:2], replace(ports[2], gateways=order))
     for _ in range(2):
         await wait(world, leader, 60)
         assert {world.machine(each.name).owner for each in ports} == {order[0]}
         await request(world, leader, "move", "p1", order[1])
-        assert {world.machine(each.name).owner for each in ports} == {order[1]}
+        assert preempt or {world.machine(each.name).owner for each in ports} == {order[1]}
 
 
 @pytest.mark.parametrize("fields", [{}, {"gateways": TWO}, {"lan": "gw-a"}, {"lan": "gw-a", "hold": True}])

@@ -6,6 +6,7 @@ import pytest
 
 from fsm.records import AgentRecord, NodeReport
 from fsm.records._lans import TELLS_LAN, LanEvidence
+from orchestrator.leader._placement import LEARNING_S
 from orchestrator.store.port import Delete
 from tests.leader.model import KEYS, World, group, settled
 from tests.leader.test_affinity import THREE, failing, port, request, wait  # noqa: F401 - a fixture
@@ -113,3 +114,49 @@ async def test_an_owner_in_the_wrong_house_stops_forwarding_at_once():
     upgrade(world, "gw-a")
     await wait(world, leader, 10)
     assert (world.state("p1"), holders(world, "p1").count("gw-c")) == (("ActiveHealthy", "gw-a"), 0)
+
+
+async def test_an_upgrade_that_hands_the_pool_to_the_other_house_does_not_make_that_its_home():
+    world, leader = await settled(group("gw-a", "gw-c"), port(1), world=World(THREE))
+    owner, other = world.machine("p1").owner, world.machine("p1").standby
+    for name in (other, owner):
+        upgrade(world, name)
+        known = {each: (each,) for each in (other, name)}
+        leader.offer(group("gw-a", "gw-c", declared_lans=known), port(1))
+        await wait(world, leader, 5)
+        await request(world, leader, "move", "p1", other)
+    assert (world.machine("p1").home.lan, status(world)["verdict"]["cause"]) == (owner, "p1 has left its LAN")
+
+
+async def test_a_pool_stays_behind_when_the_gateway_that_it_names_is_carried_away():
+    world, leader = await houses(port(1, lan="gw-b"))
+    leader.offer(group(*THREE, declared_lans={"first": ("gw-a",), "second": ("gw-b", "gw-c")}), port(1, lan="gw-b"))
+    await wait(world, leader, 10)
+    assert (world.state("p1"), holders(world, "p1")) == (("ActiveHealthy", "gw-a"), ["gw-a"])
+
+
+async def test_a_new_pool_waits_a_limited_time_for_a_gateway_whose_lan_is_undecided():
+    world = World(THREE)
+    for name in THREE:
+        upgrade(world, name)
+    world, leader = await settled(group("gw-a", "gw-c", declared_lans={"first": ("gw-a",)}), port(1), world=world)
+    assert world.state("p1") == ("Pending", None)
+    await wait(world, leader, LEARNING_S)
+    assert (world.state("p1"), holders(world, "p1")) == (("ActiveHealthy", "gw-a"), ["gw-a"])
+
+
+@pytest.mark.parametrize(("second", "served_by"), [("192.168.2.0/24", {"gw-a", "gw-b"}), ("192.168.1.0/24", set())])
+async def test_a_pool_that_gets_its_first_lan_target_does_not_assume_its_owners_house(second, served_by):
+    world, leader = await houses(port(1, host=""), second=second)
+    await request(world, leader, "move", "p1", "gw-c")
+    leader.offer(site(*THREE), port(1))
+    await wait(world, leader, 10)
+    assert {name for name in holders(world, "p1") if world.gateways[name].commands["p1"].forwards} == served_by
+    assert status(world)["verdict"]["word"] == ("OK" if served_by else "OUTAGE")
+
+
+async def test_a_pool_whose_list_of_gateways_is_removed_belongs_to_the_house_of_the_first():
+    world, leader = await houses(port(1, gateways=("gw-c", "gw-a")))
+    leader.offer(site(*THREE), port(1))
+    await wait(world, leader, 5)
+    assert (holders(world, "p1"), moves(world, "p1")) == (["gw-c"], [])

@@ -31,6 +31,8 @@ class Homes:
     lan: str | None = None
     _learned: EdgeGatewaySpec | None = field(default=None, init=False)
     """The group as the leader has stored it, if its gateways are on several LANs."""
+    _stored: EdgeGatewaySpec | None = field(default=None, init=False)
+    """The same with any number of LANs."""
     _records: dict[str, PoolRecord] = field(default_factory=dict, init=False)
     _has_read: bool = field(default=False, init=False)
 
@@ -41,6 +43,7 @@ class Homes:
             keys = Keys(cli.etcd.prefix)
             stored = await store.get(keys.spec(EDGE_GATEWAY_KIND, group.name))
             learned = decode(stored.value, EdgeGatewaySpec, stored.key) if stored else group
+            self._stored = learned
             if sum(bool(lan.gateways) for lan in learned.lans) > 1:
                 self._learned = learned
                 for each in (await store.list(keys.prefix_of(MachineKey, "pool"))).items:
@@ -60,7 +63,7 @@ class Homes:
         if self.via is not None and self.lan is not None:
             raise ValueError("give either --via or --lan")
         if self.lan is not None:
-            return {"gateways": None, "lan": self._checked_lan(group, self.lan)}
+            return {"gateways": None, "lan": self._stable_name(self._checked_lan(group, self.lan))}
         lifts = self.via is not None and tidy(self.via) == ANYONE and ANYONE not in group.gateways
         if self.via is not None and not lifts:
             return {"gateways": _parse_via(self.via, group), "lan": None}
@@ -83,6 +86,15 @@ class Homes:
         if name := gateways[0] if isinstance(gateways, list) and gateways else spec.get("lan"):
             return lan.name if (lan := find_lan(self._learned, str(name))) else ""
         return backend_lan(before, self._learned, self._records) if before else ""
+
+    def may_join(self, pool: PoolSpec, fields: Json) -> bool:
+        """Whether a new port or source with these `fields` may be added to `pool`, which must not change its house."""
+        gateways, name = tuple(fields.get("gateways") or ()), fields.get("lan") or ""
+        if not (gateways or name) or (gateways, name) == (pool.gateways, pool.lan):
+            return True
+        if self._stored is None or (lan := find_lan(self._stored, name or gateways[0])) is None:
+            return False
+        return backend_lan(pool, self._stored, self._records) == lan.name
 
     def pools_by_lan(self, pools: Iterable[PoolSpec]) -> dict[str, list[PoolSpec]]:
         """Return the pools that may reach the hosts of each LAN. The only LAN has the name ""."""
@@ -125,6 +137,10 @@ class Homes:
             return True
         lans = [each.name for each in possible_lans(self._learned, hosts)]
         return self.lan_name({}, pool) in lans
+
+    def _stable_name(self, name: str) -> str:
+        """Return the name of the LAN itself if it is known, because a gateway may be carried to another house."""
+        return lan.name if self._stored and (lan := find_lan(self._stored, name)) else name
 
     def _checked_lan(self, group: EdgeGatewaySpec, name: str) -> str:
         known = {*group.gateways, *(lan.name for lan in (self._learned.lans if self._learned else ()) if lan.gateways)}

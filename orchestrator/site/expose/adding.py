@@ -308,13 +308,13 @@ class _Planner:
     def _pools_of(self, host: str) -> list[PoolSpec]:
         """Return the pools of this host, and not of another LAN's with the same address."""
         homes = self.options.homes
-        lan = homes.lan_name(homes.fields(self.group, [host])) if host else ""
+        where = homes.fields(self.group, [host]) if host else {}
         return [
             pool
             for pool in self.folder.intent.pools_of(self.group)
             if pool.forwards and exposures.is_editable(pool)
             if (pool.forwards[0].to, pool.forwards[0].version) == (host, self.addresses.version)
-            if not lan or homes.lan_name({}, pool) == lan
+            if homes.may_join(pool, where)
         ]
 
     def _with_session_address(self, document: Json) -> Json:

@@ -46,7 +46,7 @@ def plan(
     homes, listed = homes or Homes(), listing_pool(folder, group, source)
     where = homes.fields(group, [source], listed)
     lan = homes.lan_name(where, listed)
-    pools = [each for each in folder.intent.pools_of(group) if not lan or homes.lan_name({}, each) == lan]
+    pools = [each for each in folder.intent.pools_of(group) if homes.may_join(each, where)]
     if listed and listed not in pools and len(listed.outbound_sources) > 1:
         text = f"{source} is listed for another LAN, in {listed.name}; remove it there first, with --remove"
         raise BgplbError(ExitCode.REFUSED, text)

@@ -205,6 +205,9 @@ class _GatewayRemoval:
         if edges := asyncio.run(wait_until(self._env.clock, read, not_, timeout_s, POLL_S)):
             text = f"{self._gateway} has lost its etcd user, but its tunnel on {', '.join(edges)} may still work"
             fix = "it closes once an orchestrator leads and the edge agent runs"
+            pools = by_shard(self._status()["pools"])
+            if stuck := ", ".join(x["name"] for x in pools if x["owner"] == self._gateway and not x["standby"]):
+                fix = f"no other gateway can take {stuck}, so remove that, or give it a gateway (docs/homes.md)"
             raise BgplbError(ExitCode.TIMED_OUT, f"{text}; {fix}")
 
     def _tunnels(self) -> list[str]:
