@@ -71,7 +71,7 @@ def test_a_primary_that_only_the_owner_misses_moves_the_pool_and_the_backup_gets
 def test_it_switches_and_returns_without_etcd_and_a_restarted_agent_keeps_the_choice(site):
     owner = site.pool(POOL)["owner"]
     with site.clients("load", 80) as load:
-        site.enter(SERVER, "systemctl kill -s STOP bgplb-etcd")
+        site.enter(SERVER, "systemctl stop bgplb-etcd")
         killed_s = site.kill("A", 80)
         switched_s = site.await_answer(load, "B", killed_s)
         speed.target("seconds until the backup serves without etcd", switched_s - killed_s, 5)
@@ -81,7 +81,7 @@ def test_it_switches_and_returns_without_etcd_and_a_restarted_agent_keeps_the_ch
         site.start("A", 80)
         site.await_answer(load, "A", time.monotonic())
         assert load.answers(switched_s) == {"A", "B"}
-        site.enter(SERVER, "systemctl kill -s CONT bgplb-etcd")
+        site.enter(SERVER, "systemctl start bgplb-etcd")
     site.wait_healthy()
 
 
