@@ -69,6 +69,9 @@ class _Revision:
         """The gateways that are where they were, and so show where their LAN is."""
 
     def _apply_declarations(self) -> None:
+        for lan in self._lans:
+            if lan.name not in self._group.declared_lans:
+                lan.name = self._declared_name(lan)
         for name, lan_name in self._declared.items():
             old = self._lan_of.get(name)
             lan = next((lan for lan in self._lans if lan.name == lan_name), None) or self._add(lan_name)
@@ -78,6 +81,16 @@ class _Revision:
                 if old.gateways == [name]:  # it has only been renamed
                     self._lans.remove(old)
             self._move(name, lan)
+
+    def _declared_name(self, lan: _Draft) -> str:
+        """Return the new name of a learned LAN that is declared by its first gateway, or by one with the same router.
+
+        Its unlisted gateways thus stay with the listed ones, even if they are off.
+        """
+        routers = distinctive(lan.routers.get(lan.gateways[0], ())) if lan.gateways else set()
+        like_first = (x for x in lan.gateways if x == lan.gateways[0] or routers & lan.routers.get(x, set()))
+        name = next((self._declared[x] for x in like_first if x in self._declared), lan.name)
+        return lan.name if any(other.name == name for other in self._lans) else name
 
     def _is_settled(self, name: str) -> bool:
         evidence = self._witnesses[name].evidence
@@ -159,8 +172,11 @@ class _Revision:
             return lan
         if self._lans and (not self._is_surveyed or all(self._witnesses[x].evidence.cut_off for x in linked)):
             return None
-        if any(self._may_be_on(lan, linked) for lan in self._lans):
+        candidates = [lan for lan in self._lans if self._may_be_on(lan, linked)]
+        if any(set(lan.gateways).difference(self._group.leaving) for lan in candidates):
             return None
+        if len(candidates) == 1:  # its gateways have been removed, so these are taken for their replacement
+            return candidates[0]
         return self._add(self._free_name(linked[0]))
 
     def _cluster_lan(self, linked: Iterable[str]) -> _Draft | None:
@@ -174,7 +190,7 @@ class _Revision:
 
     def _may_be_on(self, lan: _Draft, linked: Collection[str]) -> bool:
         """Return whether `lan` has the gateways' range, and neither a gateway nor a router to tell the two apart."""
-        if not lan.gateways or any(x in self._witnesses and not self._is_stranded(x) for x in lan.gateways):
+        if any(x in self._witnesses and not self._is_stranded(x) for x in lan.gateways):
             return False
         own = {router for name in linked for router in self._witnesses[name].evidence.routers}
         known = set[str]().union(*lan.routers.values())

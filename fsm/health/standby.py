@@ -19,7 +19,8 @@ def not_ready_reason(gateway: str, owner: str | None, view: PoolView) -> str:
     report = view.node_reports.get(gateway)
     if report is None or not (report.answers or gateway_view.lost_family):
         return "its return path is not installed"
-    if requirements_of(view.spec).conntrack_sync:
+    is_apart = view.group is not None and owner in view.group.apart_from(gateway)
+    if requirements_of(view.spec).conntrack_sync and not is_apart:
         states = gateway_view.sync.peers if gateway_view.sync is not None else {}
         source = view.gateways.get(owner or "")
         if source is not None and source.heartbeat_fresh and states.get(source.name) != SyncState.OK:

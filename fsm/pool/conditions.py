@@ -138,7 +138,8 @@ def _traffic_conditions(
         conditions += drain_conditions(spec, owner, view.gateways)
     conditions += limit_conditions(spec, owner.replacement, len(view.edges), may_split=may_split(view))
     if all(each.type != FLOWS_UNPROTECTED for each in conditions):
-        conditions += sync_conditions(spec, owner, view.gateways)
+        apart = view.group.apart_from(owner.name) if view.group else ()  # connections never follow to another LAN
+        conditions += sync_conditions(spec, owner, {n: each for n, each in view.gateways.items() if n not in apart})
     conditions += split_conditions(record, spec, view.edge_reports, view.group)
     return conditions
 

@@ -218,6 +218,15 @@ def test_without_a_router_to_tell_it_waits_for_the_others(router):
     assert site.change("a", on=True) == {"a": "ab"}
 
 
+@pytest.mark.parametrize("router", ["", VRRP])
+@pytest.mark.parametrize("still_has_pools", [True, False])
+def test_it_then_inherits_the_lan_if_they_are_removed(router, still_has_pools):
+    site = Site(a=Gateway(router=router))
+    site.change("a", on=False), site.add("b", Gateway(router=router))
+    site.group = replace(site.group, leaving=("a",))
+    assert site.settle() == {"a": "ab"} if still_has_pools else site.remove("a") == {"a": "b"}
+
+
 def test_a_new_gateway_that_is_cut_off_waits_for_its_lan():
     site = Site(a=Gateway(), b=Gateway(router="", cut_off=True))
     assert site.lans == {"a": "a"}
@@ -305,7 +314,7 @@ def test_only_the_latest_abandoned_lans_are_remembered():
 
 def test_a_declaration_unites_splits_and_renames():
     site = Site(a=Gateway(), b=cabin(), c=Gateway())
-    assert site.declare(home="ab") == {"home": "abc"}
+    assert site.declare(home="ab") == {"home": "acb"}
     assert site.declare(home="a", cabin="b") == {"home": "ac", "cabin": "b"}
     assert site.declare(home="a", cabin="b", attic="c") == {"home": "a", "cabin": "b", "attic": "c"}
     surveys, site.now_ms = len(site.surveys), REPEAT_MS
@@ -313,10 +322,24 @@ def test_a_declaration_unites_splits_and_renames():
     assert site.declare() == {"home": "ac", "cabin": "b"}
 
 
+@pytest.mark.parametrize(("listed", "router"), [("a", ONE), ("b", ONE), ("a", THREE)])
+def test_naming_a_lan_does_not_split_it(listed, router):
+    site = Site(a=Gateway(on=True), b=Gateway(router=router), c=cabin())
+    site.change("b" if listed == "a" else "a", on=False)
+    site.declare(home=listed)
+    assert all(lans == {"home": "ab", "c": "c"} for lans in site.history)
+
+
+def test_declaring_a_gateway_elsewhere_takes_no_other_along():
+    site = Site(a=Gateway(router=VRRP), b=Gateway(router=VRRP), c=cabin())
+    site.change("b", place="attic", session="2")
+    assert site.declare(attic="b") == {"a": "a", "c": "c", "attic": "b"}
+
+
 def test_a_declaration_covers_old_agents_and_gateways_that_are_off():
     site = Site(a=Gateway(on=False), b=Gateway())
     site.too_old = {"b"}
-    assert (site.declare(home="abx"), site.group.lan_unknown) == ({"home": "ab"}, ())
+    assert (site.declare(home="abx"), site.group.lan_unknown) == ({"home": "ba"}, ())
 
 
 def test_a_declared_gateway_that_is_carried_off_does_not_unite_the_houses():

@@ -2,14 +2,14 @@
 
 from dataclasses import replace
 
-from fsm.records import AgentRecord, EdgeGatewaySpec, NodeReport, StandbyAnswer, TunnelConfig
+from fsm.records import AgentRecord, EdgeGatewaySpec, NodeReport, StandbyAnswer, SyncReport, TunnelConfig
 from fsm.records._lans import TELLS_LAN, LanEvidence, SurveyResult
 from orchestrator.cli.show.status_tables import _print_gateways
 from tests.leader.model import KEYS, WEB, World, group, key_of, settled
 from tests.leader.test_redundancy import status
 
 NAMES, ROUTER = ("gw-a", "gw-b", "gw-c"), "10.10.0.254"
-SESSION_POOL = replace(WEB, session_addresses=("10.10.0.200",))
+SESSION_POOL = replace(WEB, lan="gw-a", session_addresses=("10.10.0.200",))
 
 
 def start(world, name, router, **evidence):
@@ -85,6 +85,18 @@ async def test_the_other_house_is_no_witness_that_a_lan_works():
     await world.round(leader, ticks=8)
     assert world.state() == ("ActiveHealthy", owner)
     assert not any("LanLost" in each["not_ready_codes"] for each in status(world)["gateways"])
+
+
+async def test_a_pool_of_both_houses_expects_conntrack_sync_only_within_one():
+    world, leader = await third_gateway(2)
+    await survey(world, leader)
+    for name, peers in zip(NAMES, ({"gw-b": "ok"}, {"gw-a": "ok"}, {}), strict=True):
+        world.lan[name] = replace(world.lan[name], sync=SyncReport(peers))
+    leader.offer(group(*NAMES), replace(SESSION_POOL, lan="", gateways=NAMES))
+    await world.round(leader, ticks=12)
+    assert world.machine().owner in NAMES[:2]
+    assert "FlowsUnprotected" not in [each.type for each in world.machine().conditions]
+    assert answer(world, "gw-c").missing == ""
 
 
 async def test_an_undecided_gateway_has_a_warning_until_its_lan_is_declared():
