@@ -11,8 +11,11 @@ from hashlib import sha256
 from fsm._lans.links import Witness
 from fsm.records._lans import LanSurvey
 
-REPEAT_MS = 600_000
-"""How often gateways that are apart or undecided try again, because a route or a firewall may have changed."""
+REPEAT_MS = 3_600_000
+"""How often gateways that are apart or undecided try again, because a route or a firewall may have changed.
+
+Each time wakes an idle site.
+"""
 
 
 @dataclass(frozen=True, slots=True)
