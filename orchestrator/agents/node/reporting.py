@@ -171,7 +171,11 @@ class PoolReports:
     def on_backend_chosen(self, name: str, backends: BackendReport | None) -> None:
         """Publish a pool's choice of backend; None if it no longer has a backup."""
         if name in self._pools and backends != self._backends.get(name):
-            self._backends[name] = backends
+            before, self._backends[name] = self._backends.get(name), backends
+            if before and backends and before.on_backup != backends.on_backup and name in self._forwards:
+                # The results are the other backend's. Reported with this one, a failure would move the pool.
+                self._forwards[name] = self._forwards[name][0], (Probe.UNKNOWN, ""), PLAIN
+                self._services.restart(name)
             self.republish(name)
 
     def delete(self, name: str) -> None:
