@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from fsm.health.gateway import GatewayView
 from fsm.records import Condition, EdgeGatewaySpec, NodePoolReport, PoolSpec
-from fsm.records._host_names import NameAnswer, NameKey, NameProblem, named_targets
+from fsm.records._host_names import NameAnswer, NameKey, NameProblem, is_name, named_targets
 from fsm.text import name_list
 from fsm.types import _NAME_DISPUTED, _NAME_OUTDATED, _NAME_UNRESOLVED, _NAME_UNSUPPORTED
 
@@ -59,15 +59,19 @@ def comparable_reports(reports: Mapping[str, NodePoolReport]) -> Mapping[str, No
 
 
 def rejecting_gateways(spec: PoolSpec, gateways: Mapping[str, GatewayView]) -> list[str]:
-    """Return the gateways whose release rejects the pool for its names. They count as failing its health check."""
-    older = [name for name, view in gateways.items() if view.rejects_names]
-    return older if older and named_targets(spec.forwards) else []
+    """Return the gateways whose release rejects the pool for a name. They count as failing its health check.
+
+    A backup's name is no reason, because they ignore the backup.
+    """
+    if not any(is_name(each.to) for each in spec.forwards):
+        return []
+    return [name for name, view in gateways.items() if view.rejects_names]
 
 
 def older_gateway_conditions(spec: PoolSpec, gateways: Mapping[str, GatewayView]) -> list[Condition]:
     if not (older := rejecting_gateways(spec, gateways)):
         return []
-    names = name_list({name for name, _ in named_targets(spec.forwards)})
+    names = name_list({each.to for each in spec.forwards if is_name(each.to)})
     return [Condition(_NAME_UNSUPPORTED, "OlderGateway", f"the release on {name_list(older)} cannot resolve {names}")]
 
 

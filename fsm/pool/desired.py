@@ -23,6 +23,7 @@ from fsm.records import (
     Tunnel,
     TunnelConfig,
 )
+from fsm.records._host_names import named_targets
 from fsm.records.service_probes import ServiceTarget
 from fsm.shards import shard_index
 from fsm.types import PROFILES, PoolState
@@ -140,6 +141,8 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
     holder = _session_address_holder(record)
     direct = tuple(sorted({service.address for service in local_services(spec)})) if spec.session_addresses else ()
     standbys = [plan.target for plan in record.plan] if spec.locator else []
+    public = {each.address for each in spec.port_mappings if each.address}
+    public_addresses = tuple(sorted(public)) if public and named_targets(spec.forwards) else ()
     for gateway in group.gateways:
         position = standbys.index(gateway) + 1 if gateway in standbys else 0
         holds = bool(spec.session_addresses) and gateway == holder
@@ -159,6 +162,7 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
             outbound_excluded=spec.outbound.excluded if spec.outbound else (),
             next_hops=spec.session_addresses if spec.outbound else (),
             backend_advice=record.backends.advice if record.backends else "",
+            public_addresses=public_addresses,
         )
     return desired
 

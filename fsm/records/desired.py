@@ -179,6 +179,8 @@ class NodePool:
     """
     backend_advice: str = ""
     """An `Advice`, if a forward has a backup."""
+    public_addresses: tuple[str, ...] = ()
+    """If a forward leads to a name: the addresses of the pool's port mappings, to which that must not resolve."""
 
     @property
     def floating_addresses(self) -> tuple[str, ...]:

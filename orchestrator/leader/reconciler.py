@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from fsm._backend.leader import with_backend_status
+from fsm.health._names import rejecting_gateways
 from fsm.health.causes import Shutdown
 from fsm.keys import DesiredKey, MachineId, MachineKey
 from fsm.kinds import KINDS
@@ -11,7 +12,7 @@ from fsm.pool import core
 from fsm.pool._name_history import with_name_changes
 from fsm.pool._placement import restrict_desired
 from fsm.pool.conditions import update_status, with_known_edges
-from fsm.pool.desired import with_shard_announcements
+from fsm.pool.desired import NODE, with_shard_announcements
 from fsm.pool.effects import Write
 from fsm.pool.evaluate import next_event
 from fsm.pool.events import Event, PoolEvent
@@ -128,6 +129,10 @@ class PoolReconciler:
         if view.siblings:
             desired = with_shard_announcements(desired, view.siblings)
         desired = restrict_desired(desired, view.placement)
+        if spec and (
+            older := rejecting_gateways(spec, view.gateways)
+        ):  # they would keep the last version they accepted
+            desired = {agent: x for agent, x in desired.items() if agent[0] != NODE or agent[1] not in older}
         changed = (agent for agent, value in desired.items() if stored.get(agent) != value)
         writes = [Write(DesiredKey(*agent, *machine), desired[agent]) for agent in changed]
         writes += [Write(DesiredKey(*agent, *machine), None) for agent in stored if agent not in desired]

@@ -10,12 +10,14 @@ import pytest
 
 from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.service import CheckResult
+from fsm.records._backends import BackendReport
 from fsm.records._host_names import NameAnswer, NameProblem
 from fsm.records.forwarding import NO_CHECK, Forward, digest
+from fsm.targets import Target
 from orchestrator.agents.node import _backend_names, _name_tracker
 from orchestrator.agents.node._backend_checks import ALIASES
 from orchestrator.agents.node._backend_names import BackendNames
-from orchestrator.agents.node._name_guards import AddressGuard, change_refusal
+from orchestrator.agents.node._name_guards import AddressGuard, target_refusal
 from orchestrator.agents.node._name_tracker import NEW_FOR_S, REPORT_AFTER_S, NameTracker
 from orchestrator.agents.node.forwards import PortForwards
 from orchestrator.agents.node.service_checks import ServiceChecks
@@ -257,22 +259,28 @@ TUNNELS = make_tunnel_config("node", "gw-a", ("192.0.2.0/26", "2001:db8:2::/64")
         *((each, "no unicast") for each in ("0.0.0.0", "0.1.2.3", "224.0.0.1", "240.0.0.1", "255.255.255.255")),
         *((each, "no unicast") for each in ("::", "ff02::1", "::ffff:a0a:14", "64:ff9b::a0a:14")),
         *((each, "tunnels") for each in (TUNNEL.edge_ipv4, TUNNEL.gateway_ipv4, TUNNEL.probe_ipv4, TUNNEL.edge_ipv6)),
-        *((each, "server's public") for each in (TUNNEL.endpoint, "203.0.113.99")),
+        *((each, "server's public") for each in (TUNNEL.endpoint, "203.0.113.98", "203.0.113.99")),
         *((each, "the pool nas") for each in ("192.0.2.65", "2001:db8:2::65")),
         *((each, "probes") for each in ("fd62:6770:6c62::2", str(ALIASES[6][1]))),
         ("nonsense", "no IP address"),
     ],
 )
 def test_guard_refuses_what_cannot_be_a_backend(address, reason):
-    guard = AddressGuard(NodeState(TUNNELS, {"nas": pool()}), ["203.0.113.99"])
+    guard = AddressGuard(
+        NodeState(TUNNELS, {"nas": replace(pool(), public_addresses=("203.0.113.98",))}), ["203.0.113.99"]
+    )
     assert reason in guard.refusal(address, 6 if ":" in address else 4)
     assert not guard.refusal(OLD, 4) and not guard.refusal("fd00::20", 6) and guard.refusal(OLD, 6)
 
 
-def test_a_private_name_does_not_turn_public():
-    public = "192.31.196.1"  # AS112; documentation ranges do not count as public
-    assert "public" in change_refusal(public, OLD, [FORWARD], (), ())
-    assert not change_refusal(public, "", [FORWARD], (), ()) and not change_refusal(OLD, public, [FORWARD], (), ())
+@pytest.mark.parametrize(
+    ("public", "near"), [("192.31.196.1", "192.31.196.2"), ("2620:4f:8000::1", "2620:4f:8000:7::2")]
+)
+def test_a_public_address_must_be_the_sites_or_an_allowed_target(public, near):
+    """These are AS112's, because documentation ranges do not count as public."""
+    assert "public" in target_refusal(public, [FORWARD], (), {"10.10.0.11", "fd00::11"})
+    assert not target_refusal(public, [FORWARD], (), {near})
+    assert not target_refusal(public, [FORWARD], [Target.parse(public)], ())
 
 
 def chosen(answers, saved=""):
@@ -322,3 +330,14 @@ def test_an_agent_rejects_invalid_names_and_those_that_need_a_route(fields):
     check_pool(pool(FORWARD))
     with pytest.raises(ValueError, match="address"):
         check_pool(pool(replace(FORWARD, **fields)))
+
+
+async def test_a_switch_to_the_backup_is_never_reported_with_the_primarys_failure(tmp_path, dns):
+    """The leader would move the pool to a standby whose next report arrives first."""
+    async with running(NodeWorld(tmp_path)) as gw:
+        gw.world.deliver(("nas", pool(replace(FORWARD, backup=NEW, backup_port=443))))
+        gw.agent.reports.on_backend_chosen("nas", BackendReport("Primary", "doubtful", "", "passing"))
+        gw.agent.reports.on_forwards_checked("nas", "", "failing", "connection refused")
+        await eventually(lambda: gw.world.report("nas"), "a report")
+        gw.agent.reports.on_backend_chosen("nas", BackendReport("Backup", "failing", "", "passing"))
+        assert gw.world.report("nas").service == "passing"

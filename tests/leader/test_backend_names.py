@@ -138,5 +138,23 @@ async def test_an_older_gateway_is_named_and_gives_the_pool_up(site):
     verdict = await site.hear(KNOWN, KNOWN)
     assert verdict["reasons"][0] == "web: NameUnsupported: the release on gw-a cannot resolve nas.lan"
     assert (site.machine().owner, site.machine().standby) == ("gw-b", None)
+    assert "web" not in site.gateways["gw-a"].commands, "it would keep announcing and forwarding"
     site.register_node("gw-b", capabilities=())
     assert (await site.hear(KNOWN, KNOWN))["word"] == "OUTAGE"
+    site.register_node("gw-a")
+    assert (await site.hear(KNOWN, KNOWN))["word"] == "DEGRADED" and site.machine().owner == "gw-a"
+
+
+async def test_an_older_gateway_keeps_a_pool_whose_backup_is_a_name(site):
+    forward = replace(NAS.forwards[0], to=OLD, backup="nas.lan", backup_port=443)
+    site.replica.offer(group(), replace(NAS, forwards=(forward,)))
+    site.register_node("gw-a", capabilities=())
+    assert "NameUnsupported" not in (await site.hear(KNOWN, KNOWN))["reason_codes"]
+    assert "web" in site.gateways["gw-a"].commands
+
+
+async def test_gateways_learn_the_address_at_which_clients_connect(site):
+    mapping = PortMapping("203.0.113.11", "tcp", 443, 443, ADDRESS)
+    site.replica.offer(group(), replace(NAS, port_mappings=(mapping,)))
+    await site.hear(KNOWN, KNOWN)
+    assert site.gateways["gw-b"].commands["web"].public_addresses == ("203.0.113.11",)

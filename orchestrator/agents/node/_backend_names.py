@@ -18,7 +18,7 @@ from fsm.records.host import HostWarning
 from fsm.targets import Target
 from fsm.text import name_list
 from orchestrator.agents.controller import Controller
-from orchestrator.agents.node._name_guards import AddressGuard, change_refusal
+from orchestrator.agents.node._name_guards import AddressGuard, target_refusal
 from orchestrator.agents.node._name_tracker import NameTracker
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.state import NodeState
@@ -160,9 +160,9 @@ class BackendNames(Controller):
 
     def _refusal(self, key: NameKey, address: str) -> str:
         forwards = [each for found in self._users[key].values() for each in found]
-        own, before = {self._pools.lan_address, *self._pools.own_addresses()}, self._trackers[key].answer.address
+        own = {self._pools.lan_address, *self._pools.own_addresses()}
         refusal = self._address_guard().refusal(address, key[1])
-        return refusal or change_refusal(address, before, forwards, self._targets, own)
+        return refusal or target_refusal(address, forwards, self._targets, own)
 
     def _update(self, tracker: NameTracker, event: Callable[[float], None]) -> None:
         """Give the tracker an event, which takes the time, and act on what has changed."""

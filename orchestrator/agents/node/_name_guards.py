@@ -20,6 +20,8 @@ _TUNNELS_LENGTH = {4: 24, 6: 64}
 """The size of the prefix that holds all tunnels of one gateway."""
 _PROBES_LENGTH = 48
 """The same for the IPv6 addresses of its probes and checks. Those of IPv4 are link-local."""
+_SITE_LENGTH = {4: 24, 6: 48}
+"""A public address is the site's if it shares a prefix of this size with one of the gateway."""
 
 
 class AddressGuard:
@@ -57,6 +59,7 @@ def _reserved(state: NodeState, servers: Iterable[str]) -> Iterator[tuple[str, s
             yield str(ip_network((each, length), strict=False)), "an address of the tunnels"
     for name, pool in state.pools.items():
         yield from ((each, f"an address of the pool {name}") for each in pool.prefixes)
+        yield from ((each, "a server's public address") for each in filter(_is_address, pool.public_addresses))
         yield from ((each, f"a session address of {name}") for each in filter(_is_address, pool.floating_addresses))
 
 
@@ -67,10 +70,8 @@ def _is_address(text: str) -> bool:
         return False
 
 
-def change_refusal(
-    address: str, before: str, forwards: Sequence[Forward], targets: Sequence[Target], own: Collection[str]
-) -> str:
-    """Return why the `forwards` of a name must not go to `address` instead of `before`, which may be empty, or "".
+def target_refusal(address: str, forwards: Sequence[Forward], targets: Sequence[Target], own: Collection[str]) -> str:
+    """Return why the `forwards` of a name must not go to `address`, or "".
 
     `targets` are the gateway's allowed targets, and `own` its addresses. One allowed forward is enough, because the
     tunnel filter drops and reports the others.
@@ -78,6 +79,8 @@ def change_refusal(
     if targets:
         is_allowed = any(permits(targets, replace(each, to=address), address in own) for each in forwards)
         return "" if is_allowed else "not among the gateway's allowed targets"
-    # A resolver that has lost a local name may pass the question on, and get a wildcard's or an advertiser's answer.
-    is_leaving = before and ":" not in address and ip_address(address).is_global and not ip_address(before).is_global
-    return "a public address, in place of a private one" if is_leaving else ""
+    # A resolver that lacks a local name passes the question on, and may get a wildcard's address, or our server's.
+    parsed = ip_address(address)
+    site = span(str(ip_network((address, _SITE_LENGTH[parsed.version]), strict=False)))
+    is_outside = parsed.is_global and not any(intersects(site, span(each)) for each in filter(_is_address, own))
+    return "a public address outside the gateway's networks, which only --allow-target admits" if is_outside else ""

@@ -116,7 +116,8 @@ def host_settings(pool: NodePool | None) -> tuple[object, ...]:
     if pool is None:
         return ()
     outbound = pool.outbound, pool.outbound_excluded, pool.next_hops
-    return pool.prefixes, pool.locator, pool.health_check, pool.session_addresses, pool.forwards, *outbound
+    forwarding = pool.forwards, pool.public_addresses
+    return pool.prefixes, pool.locator, pool.health_check, pool.session_addresses, *forwarding, *outbound
 
 
 def health_checks(pools: Mapping[str, NodePool]) -> dict[str, HealthCheck]:
