@@ -1,7 +1,7 @@
 """Where the user wants a pool: which gateways may hold it, and which of them are only backups."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 from fsm.health.gateway import GatewayView
@@ -26,6 +26,8 @@ class Placement:
     misplaced: frozenset[str] = frozenset()
     """Those of `outgoing` that are on another LAN, where they would reach the wrong hosts."""
     tiers: Mapping[str, int] = field(default_factory=dict)
+    undecided: frozenset[str] = frozenset()
+    """Those excluded that may yet be allowed. They are told nothing: after a loss of etcd, one may be serving."""
 
     def tier(self, gateway: str | None) -> int:
         """Return 0 for a gateway of the first choice. A higher tier is used only while no lower one is ready."""
@@ -59,7 +61,8 @@ def placement_of(
     excluded = frozenset(group.gateways).difference(allowed)
     outgoing = excluded.intersection(carriers)
     misplaced = frozenset(name for name in outgoing if is_misplaced(spec, group, home, name))
-    return Placement(home, excluded, outgoing, misplaced, tiers)
+    undecided = () if spec.gateways else (name for name in excluded if home == NO_HOME or not group.lan_of(name))
+    return Placement(home, excluded, outgoing, misplaced, tiers, frozenset(undecided) - misplaced)
 
 
 def _tiers(spec: PoolSpec, group: EdgeGatewaySpec) -> Mapping[str, int]:
@@ -84,15 +87,14 @@ def restrict_desired(
 ) -> Mapping[AgentId, EdgePool | NodePool]:
     """Return a pool's desired state in which no excluded gateway checks or forwards to a host, unless it is outgoing.
 
-    Those of an egress pool keep the rest, because all gateways answer the compute nodes' path probes.
+    Such a gateway keeps the bare pool. If it were off when the key is deleted, it would keep its old settings.
     """
     if not placement.excluded:
         return desired
     restricted = dict(desired)
     for name in placement.excluded - (placement.outgoing - placement.misplaced):
         pool = restricted.pop((NODE, name), None)
-        if isinstance(pool, NodePool) and (pool.locator or name in placement.misplaced):
-            restricted[NODE, name] = replace(
-                pool, forwards=(), health_check=None, session_addresses=(), holds=False, outbound=(), next_hops=()
-            )
+        if isinstance(pool, NodePool) and name not in placement.undecided:
+            bare = NodePool(pool.prefixes, pool.announce, pool.epoch, pool.locator, pool.turn, pool.serves)
+            restricted[NODE, name] = bare
     return restricted

@@ -142,7 +142,7 @@ def preferred_gateway(record: PoolRecord, view: PoolView) -> str | None:
     """Return the gateway to which the pool returns by itself, if preemption is on."""
     if view.group is None or not view.group.preempt or view.siblings:
         return None
-    if view.affinity is not None and view.affinity.is_ordered:
+    if (view.spec is not None and view.spec.gateways) or (view.affinity is not None and view.affinity.is_ordered):
         return None
     allowed = (name for name in view.group.gateways if name not in view.placement.excluded)
     return min(rank(record.placement_key or record.name, allowed), key=view.placement.tier, default=None)

@@ -6,9 +6,10 @@ import msgspec
 import pytest
 
 from fsm.placement import rank
-from fsm.records import PoolSpec
+from fsm.records import NodePool, PoolSpec
+from fsm.records.forwarding import Forward
 from orchestrator.store.schema.records import decode, encode
-from tests.leader.model import World, group, pool, settled
+from tests.leader.model import KEYS, World, group, pool, settled
 from tests.leader.test_affinity import THREE, TWO, failing, port, request, wait  # noqa: F401 - a fixture
 from tests.leader.test_redundancy import status
 from tests.leader.test_shard_placement import upgrade
@@ -19,7 +20,8 @@ FIRST, SECOND = reversed(rank("web", TWO))
 
 
 def web(*gateways, **fields):
-    return pool("web", "192.0.2.0/26", gateways=gateways, **fields)
+    forward = Forward("192.0.2.1", "tcp", 80, 80, "", 80)
+    return pool("web", "192.0.2.0/26", gateways=gateways, forwards=(forward,), **fields)
 
 
 def site(*gateways, **fields):
@@ -39,7 +41,8 @@ def conditions(world, name="web"):
 
 
 def holders(world, name="web"):
-    return sorted(each.name for each in world.gateways.values() if name in each.commands)
+    """Return the gateways that forward the pool and check its service."""
+    return sorted(x.name for x in world.gateways.values() if name in x.commands and x.commands[name].forwards)
 
 
 async def outage(world, leader, gateway):
@@ -170,12 +173,22 @@ async def test_an_owner_that_is_no_longer_named_serves_until_another_is_ready():
     assert (world.state(), moves(world), holders(world)) == (("ActiveHealthy", FIRST), ["NotAllowed"], [FIRST])
 
 
+async def test_a_gateway_that_is_off_while_it_is_excluded_finds_that_out():
+    """An agent keeps a pool whose key has vanished in its absence, because that also happens in a restore."""
+    world, leader = await settled(site(), web(FIRST, SECOND))
+    world.power_cut(FIRST)
+    leader.offer(site(), web(SECOND))
+    await wait(world, leader, 10)
+    told = world.read(KEYS.desired("node", FIRST, "pool", "web"), NodePool)
+    assert told == NodePool(("192.0.2.0/26",), False, world.machine().epoch)
+
+
 @pytest.mark.parametrize(
     ("names", "word", "kind"), [(("gone", FIRST), "OK", "UnknownGateway"), (("gone",), "OUTAGE", "NoGatewayAllowed")]
 )
 async def test_a_name_that_the_group_lacks_is_reported(names, word, kind):
     world, leader = await settled(site(), web(FIRST))
-    leader.offer(site(), replace(web(*names), name="mail", addresses=("192.0.2.64/26",)), web(FIRST))
+    leader.offer(site(), replace(web(*names), name="mail", addresses=("192.0.2.64/26",), forwards=()), web(FIRST))
     await wait(world, leader, 10)
     assert (status(world)["verdict"]["word"], "gone" in conditions(world, "mail")[kind]) == (word, True)
 

@@ -140,7 +140,7 @@ async def test_a_new_pool_waits_a_limited_time_for_a_gateway_whose_lan_is_undeci
     for name in THREE:
         upgrade(world, name)
     world, leader = await settled(group("gw-a", "gw-c", declared_lans={"first": ("gw-a",)}), port(1), world=world)
-    assert world.state("p1") == ("Pending", None)
+    assert (world.state("p1"), world.keys_under("desired/node/gw-a/pool")) == (("Pending", None), [])
     await wait(world, leader, LEARNING_S)
     assert (world.state("p1"), holders(world, "p1")) == (("ActiveHealthy", "gw-a"), ["gw-a"])
 
@@ -151,7 +151,7 @@ async def test_a_pool_that_gets_its_first_lan_target_does_not_assume_its_owners_
     await request(world, leader, "move", "p1", "gw-c")
     leader.offer(site(*THREE), port(1))
     await wait(world, leader, 10)
-    assert {name for name in holders(world, "p1") if world.gateways[name].commands["p1"].forwards} == served_by
+    assert set(holders(world, "p1")) == served_by
     assert status(world)["verdict"]["word"] == ("OK" if served_by else "OUTAGE")
 
 
