@@ -151,7 +151,7 @@ class BackendNames(Controller):
                 detail = _TIMED_OUT if self._clock.now() - began_s >= TIMED_OUT_S else _FAILED
                 self._update(tracker, partial(tracker.on_failure, NameProblem.NO_ANSWER, detail))
                 return
-            addresses = ()
+            addresses = []
         if addresses:
             self._update(tracker, partial(tracker.on_addresses, addresses, partial(self._refusal, key)))
         else:
