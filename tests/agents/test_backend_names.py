@@ -179,7 +179,7 @@ async def test_the_last_address_outlives_each_kind_of_failure_and_a_restart(tmp_
         await gw.ports.setup()
         assert [each.to for each in gw.ports.active] == [OLD], "before any lookup, and without etcd"
         await eventually(lambda: gw.names.warnings, "a warning")
-        assert "no server answers" in gw.names.warnings[0].detail and dns.queries[NAS] == 1
+        assert "no name server answers" in gw.names.warnings[0].detail and dns.queries[NAS] == 1
 
 
 async def test_a_hanging_lookup_delays_no_other_name(tmp_path, dns):

@@ -191,17 +191,30 @@ def test_a_cached_answer_is_replaced_after_its_ttl_and_without_etcd(site):
     site.wait_healthy()
 
 
+def test_a_session_address_keeps_connections_to_a_name(site):
+    site.enter(SERVER, "bgplb expose range 192.168.1.240-192.168.1.243")
+    assert "Connections survive" in site.enter(SERVER, "bgplb expose 7/tcp --keep-connections")
+    site.wait_healthy()
+    with site.connect() as connection:
+        address, standby = ask(connection), site.standby()
+        site.enter(SERVER, f"bgplb pool move expose-tcp-7 --to {standby} --reason test")
+        site.wait_healthy()
+        connection.settimeout(10)
+        assert (site.owner(), ask(connection)) == (standby, address)
+
+
 def test_an_older_gateway_gives_up_only_the_named_pool(site, tmp_path):
-    older = site.owner()
-    site.enter(SERVER, f"bgplb expose 8443/tcp --to {SERVICE}:443")
+    older, address = site.owner(), site.answering()
+    site.enter(SERVER, f"bgplb expose 8443/tcp --to {SERVICE}:443 --no-keep-connections")
     site[older].receive((released_packages("0.6.0", tmp_path) / "gateway").glob("*.deb"), "/root/older")
     site[older].type("apt-get install -y --allow-downgrades ./older/*.deb; systemctl restart bgplb-node-agent")
     assert older in site.wait_for_problem("NameUnsupported/expose-tcp-7")["text"]
-    site.wait(lambda: site.owner() != older and site.answering() == FOURTH, "the other gateway")
+    site.wait(lambda: site.owner() != older and site.answering() == address, "the other gateway")
     site.wait(lambda: older in map(site.status()["pools"][1].get, ("owner", "standby")), "the other pool")
     if site.status()["pools"][1]["owner"] != older:
         site.enter(SERVER, f"bgplb pool move expose-tcp-8443 --to {older} --reason test")
     assert site.fetch(8443) == ["service", site.addresses[older]]
+    site.wait(lambda: "nas.lan" not in site[older].read("/var/lib/bgplb/node.json"), "the pool's withdrawal")
     assert site.pool()["standby"] is None and "dport 7 " not in site[older].run("nft", "list", "ruleset")
     site.enter(SERVER, "bgplb status", exit_code=1)
 

@@ -31,7 +31,7 @@ OVERDUE_S = 6.0
 """Allows for one lost query, which the resolver repeats after 5 s. A later answer is still used."""
 TIMED_OUT_S = 1.0
 """The resolver has one error for timeouts and for failures that a server reports. Only the time tells them apart."""
-_TIMED_OUT, _FAILED = "no server answers", "the server reports a failure, or is not running"
+_TIMED_OUT, _FAILED = "no name server answers", "the name server reports a failure, or is not running"
 
 
 class BackendNames(Controller):
