@@ -1,21 +1,25 @@
 """What the leader and the status make of the gateways' answers for a backend's name."""
 
 from dataclasses import replace
+from ipaddress import ip_address
 
+import msgspec
 import pytest
 
 from fsm.health._names import name_conditions
 from fsm.pool._name_history import MAX_NAME_CHANGES
-from fsm.records import AgentRecord
+from fsm.records import AgentRecord, NodePool, PoolSpec
 from fsm.records._host_names import RESOLVES_NAMES, NameAnswer, NameProblem
 from fsm.records._lans import Lan
 from fsm.records.forwarding import Forward, PortMapping, digest
+from orchestrator.agents.validation import check_pool
 from orchestrator.cli.expose.report import print_list, rows
 from orchestrator.cli.show.status_tables import show
 from orchestrator.site.expose.progress import outcome
 from orchestrator.status import view
 from orchestrator.status.exposures import exposures
 from orchestrator.status.history import summaries
+from orchestrator.store.schema.records import decode, encode
 from tests.leader.model import KEYS, Gateway, World, group, key_of, pool, settled
 from tests.leader.test_pool_health import conditions
 from tests.leader.test_redundancy import status
@@ -158,3 +162,11 @@ async def test_gateways_learn_the_address_at_which_clients_connect(site):
     site.replica.offer(group(), replace(NAS, port_mappings=(mapping,)))
     await site.hear(KNOWN, KNOWN)
     assert site.gateways["gw-b"].commands["web"].public_addresses == ("203.0.113.11",)
+
+
+def test_an_older_leader_reads_an_address_that_no_gateway_accepts():
+    assert decode(encode(NAS), PoolSpec) == NAS
+    (forward,) = msgspec.json.decode(encode(NAS), type=PoolSpec).forwards
+    assert ip_address(forward.to).is_unspecified
+    with pytest.raises(ValueError, match="not an address of another host"):
+        check_pool(NodePool(NAS.addresses, True, 1, forwards=(forward,)))

@@ -10,6 +10,7 @@ import msgspec
 from dataplane import _nesting
 from fsm import records
 from fsm.text import printable
+from orchestrator.store.schema._stored_names import hide_names, restore_names
 from orchestrator.store.schema.restricted import rejoin, set_apart
 
 T = TypeVar("T")
@@ -51,7 +52,7 @@ def encode(value: object) -> bytes:
     """
     if isinstance(value, records.PoolSpec) and (value.gateways or value.lan) and not value.hold:
         value = replace(value, hold=True, held_for_older=True)
-    return set_apart(_encoder.encode(value))
+    return set_apart(hide_names(value, _encoder.encode(value)))
 
 
 def decode(data: bytes, type_: type[T], key: str = "") -> T:
@@ -60,7 +61,7 @@ def decode(data: bytes, type_: type[T], key: str = "") -> T:
     Raises RecordError for invalid JSON, a field of the wrong type, or an unsupported schema version.
     """
     try:
-        value: T = _decoder(type_).decode(rejoin(_nesting.checked(data)))
+        value: T = _decoder(type_).decode(restore_names(rejoin(_nesting.checked(data))))
     except msgspec.MsgspecError as error:
         _check_schema(data, key)
         raise RecordError(key, f"not a {type_.__name__}: {error}") from error
