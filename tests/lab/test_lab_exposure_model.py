@@ -2,7 +2,7 @@
 
 import os
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 
@@ -89,23 +89,60 @@ SEQUENCES = {
         flush-ruleset edge-1
         gain-module edge-1 nft_connlimit
     """,
+    "order-of-gateways": """
+        expose add 7000/tcp+udp --to 192.168.1.20 --via gw-b,gw-a --check-interval 1
+        power-off gw-b
+        power-on gw-b
+        move expose-tcp-7000
+        expose add 7000/tcp --via gw-a
+        move expose-tcp-7000 gw-b
+        expose add 7000/tcp --via any
+        backup gw-a
+        no-backup gw-a
+    """,
+    "backup-backend-and-name": """
+        expose add 7000/tcp+udp --to 192.168.1.20 --backup 192.168.1.21:8000 --check-interval 1
+        stop-service worker-1
+        move expose-tcp-7000
+        start-service worker-1
+        expose add 7001/tcp+udp --to nas.lan --check-interval 1
+        give-name worker-2
+        expose add 7000/tcp --backup none
+    """,
+    "two-houses": """
+        expose add 7000/tcp --to 192.168.1.20
+        expose add 7000/tcp --to 192.168.1.20 --lan gw-a --keep-client-address --check-interval 1
+        expose add 7001/tcp+udp --to 192.168.1.20 --lan gw-c --check-interval 1
+        move expose-tcp-7000 gw-c
+        power-off gw-c
+        power-on gw-c
+        expose add 7001/udp --lan gw-b
+        expose add 7001/tcp --via any
+        expose add 7001/tcp --via gw-a,gw-c
+        power-off gw-a
+        power-on gw-a
+    """,
 }
-"""Each of these once broke an invariant."""
+"""The last three cover the choice of gateways and backends. Each of the others once broke an invariant."""
 if replay := os.environ.get("BGPLB_REPLAY"):
     SEQUENCES = {Path(name).stem: Path(name).read_text() for name in replay.split(",")}
 
 
 @pytest.fixture(scope="module")
-def site():
-    with running_site(f"model{os.getpid()}") as running:
-        yield running
+def site_with():
+    """Return a function that gives a cleared site with this many houses. One lab runs at a time."""
+    running = {}
+    with ExitStack() as stack:
 
+        def get(houses):
+            if houses not in running:
+                running.clear()
+                stack.close()
+                running[houses] = stack.enter_context(running_site(f"model{os.getpid()}", houses))
+            running[houses].clear()
+            return running[houses]
 
-@pytest.fixture
-def player(site):
-    site.clear()
-    with closing(Player(site)) as playing:
-        yield playing
+        yield get
 
 
 def play(player, steps, origin):
@@ -121,20 +158,21 @@ def play(player, steps, origin):
             break
     print(f"{origin}: {len(played)} steps, {len(violations)} violations; {dict(player.totals)}")
     if violations:
-        hint = f"To replay {origin}, save these steps in a file, and run with BGPLB_REPLAY=FILE and -k fixed:"
+        file = "two-houses.txt" if player.site.houses > 1 else "steps.txt"
+        hint = f"To replay {origin}, save these steps in {file}, and run with BGPLB_REPLAY={file} and -k fixed:"
         pytest.fail("\n".join([*violations[:20], hint, *played]), pytrace=False)
 
 
 @pytest.mark.parametrize("name", SEQUENCES)
-def test_fixed_steps_agree_with_the_model(player, name):
-    play(player, filter(None, map(str.strip, SEQUENCES[name].splitlines())), name)
+def test_fixed_steps_agree_with_the_model(site_with, name):
+    with closing(Player(site_with(2 if name.startswith("two-houses") else 1))) as player:
+        play(player, filter(None, map(str.strip, SEQUENCES[name].splitlines())), name)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_steps_agree_with_the_model(player, site, seed):
-    random = Random(int(seed))
-    steps = (
-        next_step(random, player.state.model, player.state.placements, site.powered_off, site.missing)
-        for _ in range(STEPS)
-    )
-    play(player, steps, f"seed {seed}")
+def test_random_steps_agree_with_the_model(site_with, seed):
+    """An odd seed has two houses."""
+    random, site = Random(int(seed)), site_with(1 + int(seed) % 2)
+    with closing(Player(site)) as player:
+        steps = (next_step(random, player.state.model, player.state.placements, site.missing) for _ in range(STEPS))
+        play(player, steps, f"seed {seed}")

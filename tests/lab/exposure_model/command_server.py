@@ -27,7 +27,7 @@ def run(words):
 
 
 if __name__ == "__main__":
-    for name in ("expose", "status", "pool"):
+    for name in ("expose", "status", "pool", "gateway"):
         import_module(COMMANDS[name].partition(":")[0])
     for line in sys.stdin:
         print(json.dumps(run(json.loads(line))), flush=True)

@@ -16,7 +16,14 @@ CLIENTS = {
     6: ("2001:db8:51::10", "2001:db8:52::10", "2001:db8:53::10"),
 }
 HOSTS = {4: ("192.168.1.20", "192.168.1.21"), 6: ("fd00::20", "fd00::21")}
-GATEWAYS = {"gw-a": {4: "192.168.1.11", 6: "fd00::11"}, "gw-b": {4: "192.168.1.12", 6: "fd00::12"}}
+"""Each house has a device at each of these addresses."""
+NAME = "nas.lan"
+GATEWAYS = {
+    "gw-a": {4: "192.168.1.11", 6: "fd00::11"},
+    "gw-b": {4: "192.168.1.12", 6: "fd00::12"},
+    "gw-c": {4: "192.168.1.11", 6: "fd00::11"},
+}
+HOUSES = {"gw-a": 1, "gw-b": 1, "gw-c": 2}
 ON_GATEWAY = "gateway"
 PROBED_PORTS = {"tcp": (7000, 7001, 7100, 7102), "udp": (7000, 7001, 7100, 7102, 40000, 60000)}
 SERVICE_PORTS = (7000, 7001, 7100, 7101, 7102, 8000, 8001, 8002, 40000, 60000)
@@ -60,6 +67,17 @@ class Ports:
 
 
 @dataclass(frozen=True)
+class Place:
+    """`--via` or `--lan`. It applies to a whole pool."""
+
+    via: tuple = ()
+    lan: str = ""
+
+
+ANYWHERE, FIRST_HOUSE = Place(), Place(lan="gw-a")
+
+
+@dataclass(frozen=True)
 class Exposure:
     ports: Ports
     host: str = ""
@@ -69,6 +87,20 @@ class Exposure:
     denied: frozenset = frozenset()
     denied_by_file: frozenset = frozenset()
     limit: int = 0
+    place: Place = ANYWHERE
+    backup: str = ""
+    backup_port: int = 0
+    """0 follows `to_port`."""
+
+    @property
+    def backends(self):
+        """Itself, and the same with its backup as the target."""
+        spare = replace(self, host=self.backup, to_port=self.backup_port or self.to_port, backup="", backup_port=0)
+        return (self, spare) if self.backup else (self,)
+
+    @property
+    def needs_lan(self):
+        return any(each.host != ON_GATEWAY for each in self.backends)
 
     def admits(self, client):
         return (self.allowed is None or client in self.allowed) and client not in self.denied | self.denied_by_file
@@ -130,6 +162,8 @@ def parse(words):
     parser.add_argument("subject")
     for name in ("to", "address", "allow", "allow-file", "deny", "undeny", "deny-file", "limit", "check"):
         parser.add_argument(f"--{name}", default="")
+    for name in ("via", "lan", "backup"):
+        parser.add_argument(f"--{name}", default="")
     for name in ("keep-client-address", "keep-connections", "share-pool", "ipv6", "remove"):
         parser.add_argument(f"--{name}", action=argparse.BooleanOptionalAction)
     parser.add_argument("--spread", type=int)
@@ -155,9 +189,18 @@ def named_ports(command):
     return [Ports(version, command.address, protocol, int(span[0]), int(span[-1])) for span, protocol in pairs]
 
 
+def place_of(command):
+    """Return the place that a command gives, or None."""
+    if command.via or command.lan:
+        return Place(() if command.via in ("", "any") else tuple(command.via.split(",")), command.lan)
+    return None
+
+
 def _changed(exposure, command):
     version = exposure.ports.version
-    fields = {}
+    fields = {"place": place_of(command) or exposure.place}
+    if command.backup:
+        fields["backup"], fields["backup_port"] = ("", 0) if command.backup == "none" else _target(command.backup)
     if command.to:
         host, port = _target(command.to)
         fields.update(host=host, to_port=port or exposure.ports.first)
@@ -180,12 +223,95 @@ def _changed(exposure, command):
     return replace(exposure, **fields)
 
 
+def _has_impossible_backend(exposure):
+    """reference/exposures.md: what `--keep-client-address` and `--backup` rule out."""
+    primary, *spare = exposure.backends
+    if spare and (spare[0].host, spare[0].to_port) == (primary.host, primary.to_port):
+        return True
+    if not exposure.keeps_address:
+        return False
+    is_one_way = exposure.ports.protocol == "udp" or (primary.host == ON_GATEWAY and exposure.needs_lan)
+    return any(each.host == NAME for each in exposure.backends) or bool(spare and is_one_way)
+
+
 @dataclass(frozen=True)
 class Model:
     exposures: dict = field(default_factory=dict)
     """By their `Ports`."""
     outbound: dict = field(default_factory=dict)
-    """The `--address` of each listed host."""
+    """The `--address` of each listed host, which is in the first house."""
+    houses: int = 1
+    powered_off: str = ""
+    backup_gateways: frozenset = frozenset()
+    stopped: frozenset = frozenset()
+    """The addresses in the first house whose services are stopped."""
+    named: int = 0
+    """The index of the host that has NAME."""
+
+    @property
+    def gateways(self):
+        return [name for name, house in HOUSES.items() if house <= self.houses]
+
+    def place(self, key):
+        """`key` is an exposure's `Ports`, or an outbound host's address, here and below."""
+        return self.exposures[key].place if key in self.exposures else FIRST_HOUSE
+
+    def allowed(self, key):
+        """Return the gateways that the user has allowed."""
+        place = self.place(key)
+        return list(place.via) or [x for x in self.gateways if not place.lan or HOUSES[x] == HOUSES[place.lan]]
+
+    def allowed_houses(self, key):
+        return {HOUSES[name] for name in self.allowed(key)}
+
+    def is_unclear(self, exposure):
+        return self.houses > 1 and exposure.needs_lan and exposure.place == ANYWHERE
+
+    def tier(self, key, gateway, spread=1):
+        """homes.md: a pool's own order overrides the gateways' marks, and each shard has a first choice."""
+        via = self.place(key).via
+        return max(via.index(gateway) - spread + 1, 0) if gateway in via else int(gateway in self.backup_gateways)
+
+    def has_backups(self, key):
+        return len({self.tier(key, name) for name in self.allowed(key)}) > 1
+
+    def resolved(self, exposure):
+        return replace(exposure, host=HOSTS[exposure.ports.version][self.named]) if exposure.host == NAME else exposure
+
+    def works(self, backend, gateway):
+        return HOUSES[gateway] != 1 or self.resolved(backend).host not in self.stopped
+
+    def serving(self, key):
+        """Return the backend that gets new flows, and the gateways that reach it. The primary beats the backup."""
+        live = [name for name in self.allowed(key) if name != self.powered_off]
+        if key not in self.exposures:
+            return None, live
+        for backend in self.exposures[key].backends:
+            if reaching := [name for name in live if self.works(backend, name)]:
+                return backend, reaching
+        return None, []
+
+    def is_served(self, key):
+        return bool(self.serving(key)[1])
+
+    def best_gateways(self, key, spread=1):
+        tiers = {name: self.tier(key, name, spread) for name in self.serving(key)[1]}
+        return [name for name, tier in tiers.items() if tier == min(tiers.values())]
+
+    def services_in(self, house):
+        """Return the backends that a gateway of this house may reach."""
+        exposures = (each for ports, each in self.exposures.items() if house in self.allowed_houses(ports))
+        return [self.resolved(backend) for each in exposures for backend in each.backends]
+
+    def sharing_places(self, command, selected, pools):
+        """Return the model in which the `selected` ports and the others of their `pools` have one place."""
+        exposures = dict(self.exposures)
+        for ports in selected:
+            neighbours = [x for x in exposures if pools.get(x) == pools.get(ports)]
+            inherited = (exposures[x].place for x in neighbours if exposures[x].place != ANYWHERE)
+            place = place_of(command) or next(inherited, ANYWHERE)
+            exposures |= {x: replace(exposures[x], place=place) for x in neighbours}
+        return replace(self, exposures=exposures)
 
     def selected(self, command, placements):
         """Return the ports that `add` or `remove` acts on."""
@@ -215,6 +341,8 @@ class Model:
     def may_refuse(self, command, placements):
         """Return whether the manual has a reason to refuse the command. One that is accepted must work regardless."""
         if command.verb == "outbound":
+            if self.houses > 1 and not (command.remove or command.lan or command.subject in self.outbound):
+                return True
             return not command.remove and self.outbound.get(command.subject, command.address) != command.address
         selected = self.selected(command, placements)
         if command.verb == "remove":  # the port would stay open
@@ -238,10 +366,14 @@ class Model:
         keeps_connections = command.keep_connections
         if keeps_connections is None:
             keeps_connections = any(each.session_addresses for each in pools)
+        routed = [backend for each in others for backend in each.backends if backend.is_routed]
         return (
-            any(each.host != new.host for each in neighbours)
+            self.is_unclear(new)
+            or (command.via == "any" and self.houses > 1 and any(each.needs_lan for each in neighbours))
+            or _has_impossible_backend(new)
+            or any(each.host != new.host for each in neighbours)
             or any(each.ports.text == new.ports.text for each in neighbours)
-            or (new.is_routed and any(each.is_routed and each.shares_target(new) for each in others))
+            or any(own.is_routed and each.shares_target(own) for own in new.backends for each in routed)
             or (is_spread and (is_routed or keeps_connections))
             or (command.keep_connections is False and (is_routed or command.keep_client_address))
             or (command.keep_connections and new.host == ON_GATEWAY)
@@ -256,16 +388,20 @@ class Model:
     def service_of(self, probe):
         """Return (host, port, whether it sees the client) of an inbound probe, regardless of lists, or None."""
         if exposure := self.exposure_at(probe.destination, probe.protocol, probe.port):
+            exposure = self.resolved(self.serving(exposure.ports)[0] or exposure)
             port = exposure.to_port + probe.port - exposure.ports.first
             return exposure.host, port, exposure.keeps_address or exposure.host == ON_GATEWAY
         return None
 
     def routed_hosts(self):
-        return {*self.outbound, *(each.host for each in self.exposures.values() if each.is_routed)}
+        return {*self.outbound, *(each.host for each in self._backends() if each.is_routed)}
+
+    def _backends(self):
+        return [backend for each in self.exposures.values() for backend in each.backends]
 
     def routes(self, host, protocol, port):
         """Return whether the host's script, or a gateway's agent, keeps packets from this port off the home line."""
-        kept = any(each.keeps_address and each.leads_to(host, protocol, port) for each in self.exposures.values())
+        kept = any(each.keeps_address and each.leads_to(host, protocol, port) for each in self._backends())
         return kept or host in self.outbound
 
     def probes(self):
@@ -284,7 +420,7 @@ class Model:
         """Return a Delivery, BLOCKED or UNSPECIFIED. The lab's home line delivers nothing to clients."""
         if probe.is_inbound:
             exposure = self.exposure_at(probe.destination, probe.protocol, probe.port)
-            if exposure is None or not exposure.admits(probe.source):
+            if exposure is None or not exposure.admits(probe.source) or not self.is_served(exposure.ports):
                 return BLOCKED
             host, port, sees_client = self.service_of(probe)
             return Delivery((exposure.ports,), host, port, ((probe.source, 0),) if sees_client else ())
@@ -298,7 +434,7 @@ class Model:
     def _from_service(self, probe):
         service = (probe.source, "udp", probe.source_port)
         exposures = [each for each in self.exposures.values() if each.is_routed and each.leads_to(*service)]
-        if not exposures:
+        if not exposures or not all(self.is_served(each.ports) for each in exposures):
             return UNSPECIFIED
         sources = tuple((x.ports.public, x.ports.first + probe.source_port - x.to_port) for x in exposures)
         if [self.exposure_at(address, "udp", port) for address, port in sources] != exposures:
@@ -317,7 +453,9 @@ class Model:
             if self.exposure_at(ports.public, ports.protocol, ports.first) is not other:
                 continue
             same_port = (ports.public, ports.text) == (exposure.ports.public, exposure.ports.text)
-            if ports.version == exposure.ports.version and (same_port or other.shares_target(exposure)):
+            same_house = self.allowed_houses(ports) & self.allowed_houses(exposure.ports)
+            same_target = same_house and any(a.shares_target(b) for a, b in product(other.backends, exposure.backends))
+            if ports.version == exposure.ports.version and (same_port or same_target):
                 strangers = set(CLIENTS[ports.version]) - exposure.allowed
                 if any(map(other.admits, strangers)):
                     return True

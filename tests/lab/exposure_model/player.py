@@ -1,7 +1,8 @@
-"""Executes steps, and checks four invariants after each. A violation begins with the name of its invariant:
+"""Executes steps, and checks five invariants after each. A violation begins with the name of its invariant:
 
 served     exactly the permitted clients are served, from the right address and port, on old flows and new
-home line  no packet for a client reaches the home router
+home line  no packet for a client reaches a home router
+house      no packet reaches a device in a house where the user has not exposed it
 untouched  flows that the step does not concern lose nothing, and their pools stay
 output     the status, `expose list` and the command's own output are true
 """
@@ -9,12 +10,16 @@ output     the status, `expose list` and the command's own output are true
 import re
 import time
 from collections import Counter
+from dataclasses import replace
 
+from tests.lab.exposure_model.home_site import WORKERS
 from tests.lab.exposure_model.model import (
     BLOCKED,
     CLIENTS,
     GATEWAYS,
     HOSTS,
+    HOUSES,
+    NAME,
     ON_GATEWAY,
     PEER_PORT,
     UNSPECIFIED,
@@ -26,11 +31,13 @@ from tests.lab.exposure_model.model import (
     parse,
     version_of,
 )
-from tests.lab.exposure_model.promises import Promise, State, needless_moves, promise
+from tests.lab.exposure_model.promises import Promise, State, needless_moves, promise, stays_on_backup
 from tests.lab.exposure_model.traffic import ROUND_S
 
 FLOW_PATIENCE_S = 10
 STATUS_PATIENCE_S = 75
+BACKEND_HOLD_DOWN_S = 10
+"""It doubles with each failure of a service."""
 BURST = 20
 """More connections than any TCP limit of the steps."""
 REFUSED = (2, 3, 4, 6)
@@ -52,9 +59,10 @@ class Player:
     def __init__(self, site):
         self.site = site
         self.traffic = site.traffic
-        self.state = State(Model(), {})
+        self.state = State(Model(houses=site.houses), {})
         self.totals = Counter()
         self._before = self.state
+        self._earlier = self.state
         self._step = ""
         self._flows = []
         self._unchecked_round = 0
@@ -66,7 +74,7 @@ class Player:
     def play(self, step):
         """Execute a step, and return its violations."""
         self._step = step
-        self._before = self.state
+        self._earlier, self._before = self._before, self.state
         self._violations = []
         action, *words = step.split()
         self.totals[action] += 1
@@ -74,12 +82,16 @@ class Player:
             self._expose(words)
         elif action == "move":
             self._move(*words)
+        elif action in ("backup", "no-backup"):
+            self._mark_backup(*words, is_backup=action == "backup")
         else:
-            self.site.inject(action, *words)
-        patience_s = 0 if self._violations else STATUS_PATIENCE_S
+            self._inject(action, *words)
+        hold_down_s = BACKEND_HOLD_DOWN_S * 2 ** self.totals[action] if action == "start-service" else 0
+        patience_s = 0 if self._violations else STATUS_PATIENCE_S + hold_down_s
         self._report("output", _until_none(self._read_status, patience_s, 0.5))
         if self.state.placements.keys() == {*self.state.model.exposures, *self.state.model.outbound}:
             self._check_flows()
+        self._report("house", self._wrong_visits())
         return self._violations
 
     def _report(self, invariant, problems):
@@ -90,11 +102,37 @@ class Player:
 
     # Commands
 
-    def _move(self, pool):
-        owners = next(each.owners for each in self.state.placements.values() if each.pool == pool)
-        target = next(name for name in GATEWAYS if name != owners[0])
+    def _change_model(self, **fields):
+        self.state = replace(self.state, model=replace(self.state.model, **fields))
+
+    def _inject(self, action, host, *words):
+        if action in ("power-off", "power-on"):
+            self._change_model(powered_off=host if action == "power-off" else "")
+        elif action in ("stop-service", "start-service"):
+            self._change_model(stopped=frozenset(WORKERS[host].values() if action == "stop-service" else ()))
+        elif action == "give-name":
+            self._change_model(named=list(WORKERS).index(host))
+        self._mute_streams(self._before.model, self.state.model)
+        self._end(flow for flow in self._flows if self.state.model.expects(flow.probe) == UNSPECIFIED)
+        self.site.inject(action, host, *words)
+
+    def _mark_backup(self, gateway, is_backup):
+        others = self.state.model.backup_gateways - {gateway}
+        self._change_model(backup_gateways=others | {gateway} if is_backup else others)
+        if (done := self.site.mark_backup(gateway, is_backup)).returncode:
+            self._report("output", [f"exit code {done.returncode}: {done.stderr}"])
+
+    def _move(self, pool, target=""):
+        """Without a target, take an allowed gateway if there is one."""
+        model = self.state.model
+        key, owners = next((key, each.owners) for key, each in self.state.placements.items() if each.pool == pool)
+        target = target or next(name for name in (*model.allowed(key), *model.gateways) if name != owners[0])
         done = self.site.bgplb("pool", "move", f"{pool}.0" if owners[1:] else pool, "--to", target, "--reason", "test")
-        if done.returncode:
+        if target not in model.allowed(key):
+            self._step = f"refused {self._step}"  # nothing is exempt
+            if done.returncode not in REFUSED:
+                self._report("output", [f"the move to {target}, which is not allowed, was not refused: {done.stdout}"])
+        elif done.returncode:
             self._report("output", [f"the move failed: {done.stderr}"])
 
     def _expose(self, words):
@@ -103,7 +141,8 @@ class Player:
         placements = self.state.placements
         new = old.after(command, placements)
         selected = [] if command.verb == "outbound" else old.selected(command, placements)
-        hosts = {x.exposures[ports].host for x in (old, new) for ports in selected if ports in x.exposures}
+        changed = (x.exposures[ports] for x in (old, new) for ports in selected if ports in x.exposures)
+        hosts = {backend.host for each in changed for backend in each.backends}
         is_removal = command.verb == "remove" or command.remove
         script_first = not is_removal and {command.subject, *hosts} & (old.routed_hosts() | new.routed_hosts())
         self._mute_streams(old, new)
@@ -116,6 +155,11 @@ class Player:
             if self.site.saved() != saved:
                 self._report("output", ["the command was refused, but has changed the manifests"])
             return
+        if command.verb == "add":
+            pools = {_ports_of(row): row["pool"] for row in self.site.listing()["exposures"]}
+            new = new.sharing_places(command, selected, pools)
+            unclear = (ports.text for ports, each in new.exposures.items() if new.is_unclear(each))
+            self._report("house", (f"{each} was accepted, although either house may be meant" for each in unclear))
         self.state = State(new, placements)
         self._run_scripts(done.stdout + done.stderr, command)
         if script_first and not done.returncode:
@@ -155,7 +199,7 @@ class Player:
 
     def _run_scripts(self, printed, command):
         """Run a host's script only if the command says so, as a user would."""
-        hosts = set(re.findall(r"'bgplb expose routes ([\d.a-f:]+)'", printed))
+        hosts = set(re.findall(r"'bgplb expose routes ([\d.a-f:]+)(?: --lan gw-[ab])?'", printed))
         if "'bgplb expose routes'" in printed:
             hosts.add(command.subject)
         self._check_home_line(self._before.model)
@@ -194,20 +238,60 @@ class Player:
         for module in set().union(*lacking.values()):
             if not any(module in reason for reason in status["verdict"]["reasons"]):
                 yield f"the status does not name {module}: {status['verdict']['reasons']}"
-        is_degraded = self.site.powered_off or lacking or self._warns_of_older_flows(status["verdict"]["reasons"])
-        if status["verdict"]["word"] != ("DEGRADED" if is_degraded else "OK"):
-            yield f"the status is {status['verdict']['word']}: {status['verdict']['reasons']}"
         placements = {}
         for key, row in rows.items():
             addresses = row.get("session_addresses", pools.get(row["pool"], {}).get("session_addresses", ()))
             placements[key] = Placement(row["pool"], tuple(addresses), tuple(row.get("shards") or [row["gateway"]]))
-            state = "pending" if row["pool"] in lacking else "served"
-            if row["state"] != state or self.site.powered_off in placements[key].owners:
-                yield f"{row['pool']} is listed as {row['state']} on {row['gateway']}: {row['reasons']}"
-            exposure = model.exposures.get(key)
-            if exposure and row["keeps_client_address"] != (exposure.keeps_address or exposure.host == ON_GATEWAY):
-                yield f"{row['pool']} is listed with keeps_client_address: {row['keeps_client_address']}"
+            if key not in difference:
+                yield from self._wrong_row(key, row, placements[key].owners, row["pool"] in lacking)
         self.state = State(model, placements)
+        is_degraded = model.powered_off or lacking or self._warns_of_older_flows(status["verdict"]["reasons"])
+        if status["verdict"]["word"] not in self._verdicts(is_degraded):
+            yield f"the status is {status['verdict']['word']}: {status['verdict']['reasons']}"
+        if {each["name"] for each in status["gateways"] if each.get("backup")} != model.backup_gateways:
+            yield f"the status does not show the backup gateways {set(model.backup_gateways)}"
+
+    def _verdicts(self, is_degraded):
+        """health.md: a stopped service is a fault where it would be used. On a standby that depends on its past."""
+        model = self.state.model
+        if not all(map(model.is_served, model.exposures)):
+            return ("OUTAGE",)
+        on_owner, on_any = False, False
+        for ports, placement in self.state.placements.items():
+            for backend in model.exposures[ports].backends if ports in model.exposures else ():
+                failing = {name for name in model.allowed(ports) if not model.works(backend, name)}
+                on_owner |= not failing.isdisjoint(placement.owners)
+                on_any |= bool(failing)
+        return ("DEGRADED",) if is_degraded or on_owner else ("OK", "DEGRADED") if on_any else ("OK",)
+
+    def _wrong_row(self, key, row, owners, lacks_module):
+        model, pool = self.state.model, row["pool"]
+        backend, gateways = model.serving(key)
+        if not gateways:
+            is_right = row["state"] != "served" and set(owners) <= {*model.allowed(key), None, ""}
+        else:
+            is_placed = set(owners) <= set(model.best_gateways(key, len(owners)))
+            is_right = is_placed and row["state"] == ("pending" if lacks_module else "served")
+        if not is_right:
+            yield f"{pool} is listed as {row['state']} on {', '.join(map(str, owners))}: {row['reasons']}"
+        if (exposure := model.exposures.get(key)) is None:
+            return
+        expected = {
+            "keeps_client_address": exposure.keeps_address or exposure.host == ON_GATEWAY,
+            "via": list(exposure.place.via),
+            "lan": exposure.place.lan,
+        }
+        if gateways:
+            expected["on_backup"] = backend is not exposure
+        for name, value in expected.items():
+            if row[name] != value:
+                yield f"{pool} is listed with {name}: {row[name]}"
+        if exposure.backup not in row["backup"] or bool(exposure.backup) != bool(row["backup"]):
+            yield f"{pool} is listed with backup: {row['backup']}"
+        if gateways and any(each.host == NAME for each in exposure.backends):
+            answers = {x for each in row.get("names", ()) for x in (each["address"], *each["gateways"].values())}
+            if answers != {HOSTS[key.version][model.named]}:
+                yield f"{pool} is listed with the addresses {answers} for {NAME}"
 
     def _warns_of_older_flows(self, reasons):
         """problems.md, `connections-unprotected`: an open connection keeps the client's address that it began with."""
@@ -245,6 +329,16 @@ class Player:
         seen = {leak.source for leak in self._check_home_line(model)}
         self._report("served", (f"the other traffic of {host} has lost its route" for host in unlisted - seen))
 
+    def _wrong_visits(self):
+        """Yield the packets, also those of health checks, for services that no exposure leads to in their house.
+
+        The resets that ended the previous step's flows may be among them, so its model counts too.
+        """
+        models = [each.model for each in (self._earlier, self._before, self.state)]
+        for house, *service in sorted(self.site.take_visits()):
+            if not any(each.leads_to(*service) for model in models for each in model.services_in(house)):
+                yield f"{' '.join(map(str, service))} in house {house} has got a packet"
+
     def _missing_replicas(self):
         """conntrack-sync.md: a standby fetches deleted entries again, and only then do connections survive a move."""
         fault, host, *_ = self._step.split()
@@ -252,7 +346,8 @@ class Player:
             return
         entries = self.site.lab.run_on(host, "conntrack", "--dump")
         for key, placement in self.state.placements.items():
-            for flow in self._flows if placement.session_addresses else ():
+            is_standby = host in self.state.model.serving(key)[1] and HOUSES[host] == HOUSES.get(placement.owners[0])
+            for flow in self._flows if placement.session_addresses and is_standby else ():
                 if flow.probe.protocol == "tcp" and self._is_carried(flow, key) and f"={flow.own_port} " not in entries:
                     yield f"{host} has no entry for {flow}"
 
@@ -262,7 +357,7 @@ class Player:
         for ports, exposure in model.exposures.items():
             was_limited = self._before.model.exposures.get(ports, exposure).limit
             client = next(filter(exposure.admits, CLIENTS[ports.version]), None)
-            is_reached = model.exposure_at(ports.public, "tcp", ports.first) is exposure
+            is_reached = model.exposure_at(ports.public, "tcp", ports.first) is exposure and model.is_served(ports)
             if client and is_reached and (exposure.limit or was_limited):
                 limit = BURST if "nft_connlimit" in self.site.missing else exposure.limit or BURST
                 held = sum(flow.probe.source == client and self._is_carried(flow, ports) for flow in self._flows)
@@ -291,6 +386,8 @@ class Player:
     def _stays(self, flow):
         old = self._before.model.expects(flow.probe)
         new = self.state.model.expects(flow.probe)
+        if self._stays_on_backup(flow):
+            return False
         if flow.probe.protocol == "udp":
             return new != BLOCKED or not flow.far_end
         if old != new or not isinstance(new, Delivery) or self._promise(flow) == Promise.MAY_BREAK:
@@ -306,6 +403,9 @@ class Player:
     def _promise(self, flow):
         return promise(flow.probe, self._step, self._before, self.state)
 
+    def _stays_on_backup(self, flow):
+        return stays_on_backup(flow.probe, self._step, self._before, self.state)
+
     def _follow_moves(self):
         """Return whether a pool has moved since the status was read, as shards and a host's ports do by themselves."""
         known = self.state
@@ -316,7 +416,7 @@ class Player:
         expected = {}
         for flow in self._flows:
             delivery = self.state.model.expects(flow.probe)
-            if flow.probe.protocol == "udp" or delivery == BLOCKED:
+            if (flow.probe.protocol == "udp" and not self._stays_on_backup(flow)) or delivery == BLOCKED:
                 expected[flow] = delivery
             elif self._promise(flow) != Promise.MAY_BREAK:
                 expected[flow] = self._before.model.expects(flow.probe)
@@ -366,7 +466,10 @@ class Player:
         hidden = (placement.session_addresses or owners) if is_new else (*placement.session_addresses, *owners)
         sources = delivery.sources or [(address, 0) for address in hidden]
         hosts = owners if delivery.host == ON_GATEWAY else [delivery.host]
+        houses = {HOUSES[name] for name in placement.owners} if flow.probe.is_inbound else {1}
         for each in arrivals:
+            if each.house not in houses:
+                return f"arrives in house {each.house}, although its pool is on {placement.owners}"
             if each.host not in hosts or delivery.port not in (0, each.port):
                 return f"arrives at {each.host} {each.port}, not at {hosts} {delivery.port}"
             if (each.source, 0) not in sources and (each.source, each.source_port) not in sources:
@@ -409,13 +512,14 @@ class Player:
 
     def _is_lost_by_gateway(self, leak):
         """reference/exposures.md: a service on a gateway uses the home line without its conntrack entry or rules."""
-        gateway = next((name for name, addresses in GATEWAYS.items() if leak.source in addresses.values()), None)
+        gateway = [name for name, addresses in GATEWAYS.items() if leak.source in addresses.values()]
         if self._step in (f"flush-ruleset {name}" for name in GATEWAYS) and not gateway:
             # A reply that crosses the kernel during the flush may lack its mark, and yet have the pool's address.
             local = (ports for ports, each in self._before.model.exposures.items() if each.host == ON_GATEWAY)
             is_local = any(x.protocol == leak.protocol and x.first <= leak.source_port <= x.last for x in local)
             return is_local and leak.source not in (*HOSTS[4], *HOSTS[6])
-        is_flushed = self._step in (f"{x} {gateway}" for x in ("flush-ruleset", "reload-ruleset", "flush-conntrack"))
+        faults = ("flush-ruleset", "reload-ruleset", "flush-conntrack")
+        is_flushed = self._step in (f"{fault} {name}" for fault in faults for name in gateway)
         for ports, old in self._before.model.exposures.items():
             maps_both_ways = old.keeps_address and ports.protocol == "udp"
             if gateway and not maps_both_ways and old.leads_to(ON_GATEWAY, leak.protocol, leak.source_port):

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from enum import IntEnum
 
-from tests.lab.exposure_model.model import ON_GATEWAY, PUBLIC, Delivery, Model
+from tests.lab.exposure_model.model import HOUSES, ON_GATEWAY, PUBLIC, Delivery, Model
 
 RULES_LOST = ("flush-ruleset", "reload-ruleset", "lose-module")
 
@@ -28,16 +28,27 @@ def promise(probe, step, before, after):
     new = after.model.expects(probe)
     if not isinstance(old, Delivery) or old.carriers != new.carriers:
         return Promise.MAY_BREAK
-    promises = [_of_change(old, new)]
+    promises = [_of_change(step, old, new)]
     for key in new.carriers:
         promises.append(_of_placement(old, before.placements[key], after.placements[key]))
+        if _may_move_and_return(step, key, before):
+            promises.append(_of_round_trip(old, before.model.allowed_houses(key), before.placements[key]))
         promises.append(_of_fault(step, probe, old, before.placements[key]))
     return min(promises)
 
 
-def _of_change(old, new):
-    if old == new:
+def stays_on_backup(probe, step, before, after):
+    """backup-backend.md: when the primary is back, open flows stay where they are, of UDP too."""
+    old, new = before.model.expects(probe), after.model.expects(probe)
+    is_switched = step.startswith("start-service") and isinstance(old, Delivery) and old != new
+    return is_switched and before.placements[old.carriers[0]] == after.placements[old.carriers[0]]
+
+
+def _of_change(step, old, new):
+    if old == new or step.startswith("start-service"):
         return Promise.LOSSLESS
+    if step.startswith("stop-service"):
+        return Promise.MAY_BREAK
     # reference/exposures.md: connections finish with the old target, unless they need a route that the script removes.
     return Promise.MAY_BREAK if old.sources and old.host != ON_GATEWAY else Promise.RECOVERS
 
@@ -48,8 +59,27 @@ def _of_placement(delivery, old, new):
     # connections.md: connections survive only a move with an unchanged session address. spread.md: it has none.
     if set(old.session_addresses) - set(new.session_addresses):
         return Promise.MAY_BREAK
+    if {HOUSES[name] for name in old.owners} != {HOUSES[name] for name in new.owners}:  # it is another device
+        return Promise.MAY_BREAK
     is_kept = old.session_addresses and delivery.host != ON_GATEWAY
     return Promise.RECOVERS if is_kept or old.owners == new.owners else Promise.MAY_BREAK
+
+
+def _may_move_and_return(step, key, state):
+    """homes.md: a pool that is moved to a backup gateway returns by itself, and its host's pools follow it."""
+    action, pool, *_ = step.split()
+    if action != "move":
+        return False
+    exposures = state.model.exposures
+    moved = {x for x, placement in state.placements.items() if placement.pool == pool}
+    hosts = {exposures[x].host for x in moved & exposures.keys() if not state.placements[x].session_addresses}
+    moved |= {x for x, each in exposures.items() if each.host in hosts and not state.placements[x].session_addresses}
+    return key in moved and any(map(state.model.has_backups, moved))
+
+
+def _of_round_trip(delivery, houses, placement):
+    is_kept = placement.session_addresses and delivery.host != ON_GATEWAY and len(houses) == 1
+    return Promise.RECOVERS if is_kept else Promise.MAY_BREAK
 
 
 def _of_fault(step, probe, delivery, placement):
@@ -80,6 +110,8 @@ def needless_moves(step, before, after):
             continue
         if action == "power-off" and subject in old.owners:
             continue
+        if not before.model.is_served(key) or not set(old.owners) <= set(after.model.best_gateways(key)):
+            continue  # homes.md: the owner is no longer allowed, does not reach the backend, or is a backup
         if len(old.owners) > 1 or len(new.owners) > 1:  # spread.md: shards return to even the load
             continue
         if new.session_addresses or not _has_joined_its_host(key, after):

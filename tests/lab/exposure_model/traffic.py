@@ -1,4 +1,4 @@
-"""Both ends of all flows, and a tap on the home router. One thread serves their sockets in the hosts' namespaces.
+"""Both ends of all flows, and taps on the home routers. One thread serves their sockets in the hosts' namespaces.
 
 Every flow sends a numbered request in each round, which the other end answers. On every second flow that end also
 streams, so that it is the first to speak after a fault.
@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
+from weakref import WeakKeyDictionary
 
 from tests.lab.exposure_model.model import Probe
 
@@ -32,6 +33,7 @@ class Arrival(NamedTuple):
     port: int
     source: str
     source_port: int
+    house: int
 
 
 class Leak(NamedTuple):
@@ -89,6 +91,8 @@ class Traffic:
         self._flows = {}
         self._pids = {}
         self._listeners = {}
+        self._houses = WeakKeyDictionary()
+        """By socket. Both houses have the same addresses; clients count as the first."""
         self._leaks = []
         self._numbers = itertools.count()
         self._ports = itertools.cycle(range(10000, 32000))
@@ -104,20 +108,22 @@ class Traffic:
             self._discard(key.fileobj)
         self._selector.close()
 
-    def attach(self, address, pid, ports):
+    def attach(self, address, pid, ports, house=1):
         """Serve `ports` on this address of the host with that PID."""
         with self.lock:
-            self._pids[address] = pid
+            self._pids[house, address] = pid
             for protocol, port in itertools.product(("tcp", "udp"), ports):
-                sock = self._listeners[address, protocol, port] = self._bind(address, protocol, port)
+                sock = self._listeners[house, address, protocol, port] = self._bind(address, protocol, port, house)
                 if protocol == "tcp":
                     sock.listen(512)
                     self._selector.modify(sock, selectors.EVENT_READ, self._accept)
 
-    def detach(self, address):
+    def detach(self, address, ports, house=1):
+        """Close the listeners on these ports, and their connections."""
         with self.lock:
             for key in list(self._selector.get_map().values()):
-                if key.fileobj.getsockname()[0] == address:
+                own, port, *_ = key.fileobj.getsockname()
+                if own == address and port in ports and self._houses[key.fileobj] == house:
                     self._discard(key.fileobj)
 
     def tap(self, pid, device):
@@ -147,7 +153,7 @@ class Traffic:
             in_use = {flow.own_port for flow in self._flows.values()}
             port = next(each for each in self._ports if each not in in_use)
             if probe.source_port:
-                sock = self._listeners[probe.source, "udp", probe.source_port]
+                sock = self._listeners[1, probe.source, "udp", probe.source_port]
                 owned = self._bind(probe.destination, "udp", port)
             else:
                 sock = owned = self._bind(probe.source, probe.protocol, port)
@@ -193,14 +199,15 @@ class Traffic:
                     while key.fileobj.fileno() >= 0:
                         key.data(key.fileobj)
 
-    def _bind(self, address, protocol, port):
+    def _bind(self, address, protocol, port, house=1):
         kind = socket.SOCK_STREAM if protocol == "tcp" else socket.SOCK_DGRAM
-        with _network_of(self._pids[address]):
+        with _network_of(self._pids[house, address]):
             sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind | socket.SOCK_NONBLOCK)
         if protocol == "tcp":
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.bind((address, port))
+        self._houses[sock] = house
         self._selector.register(sock, selectors.EVENT_READ, self._read_datagram)
         return sock
 
@@ -222,6 +229,7 @@ class Traffic:
     def _accept(self, listener):
         sock, _ = listener.accept()
         sock.setblocking(False)
+        self._houses[sock] = self._houses[listener]
         self._selector.register(sock, selectors.EVENT_READ, self._read_stream)
 
     def _read_stream(self, sock, flow=None):
@@ -251,7 +259,7 @@ class Traffic:
         if (flow := self._flows.get(number)) is None:
             return
         if kind == REQUEST:
-            flow.arrivals[sent_in] = Arrival(*sock.getsockname()[:2], *peer)
+            flow.arrivals[sent_in] = Arrival(*sock.getsockname()[:2], *peer, self._houses[sock])
             flow.far_end = (sock, peer)
             if flow.probe.protocol == "tcp" and sock not in flow.owned:
                 flow.owned.append(sock)
