@@ -224,7 +224,7 @@ def _changed(exposure, command):
 
 
 def _has_impossible_backend(exposure):
-    """reference/exposures.md: what `--keep-client-address` and `--backup` rule out."""
+    """backup-backend.md and backend-names.md: what `--keep-client-address` and `--backup` rule out."""
     primary, *spare = exposure.backends
     if spare and (spare[0].host, spare[0].to_port) == (primary.host, primary.to_port):
         return True
