@@ -1,7 +1,7 @@
 """Assembles and runs the node agent."""
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -34,7 +34,7 @@ from fsm.records._backends import CHOOSES_BACKEND
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
 from fsm.records._host_names import RESOLVES_NAMES
 from fsm.records._lans import TELLS_LAN
-from fsm.records.forwarding import Forward
+from fsm.records.forwarding import Forward, _to_each_target
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator._build import read_build
 from orchestrator.agents._clients.controller import ClientGuard
@@ -183,12 +183,12 @@ def _client_guard(config: NodeAgentConfig, pools: GatewayPoolController) -> Clie
 
 
 def _backend_devices(config: NodeAgentConfig, pools: GatewayPoolController) -> BackendDevices:
-    ports = pools.runtime.controller_of(PortForwards)
+    backend_names = pools.runtime.controller_of(BackendNames)
 
-    def forwards() -> Iterator[Forward]:
-        """The active ones have the addresses of names, and the stated ones also the backend that is not in use."""
-        yield from ports.active if ports else ()
-        yield from (each for pool in pools.state.pools.values() for each in pool.forwards)
+    def forwards() -> Iterable[Forward]:
+        """Also those to a backend that is not in use: a primary's address may change hands while it is down."""
+        stated = _to_each_target(each for pool in pools.state.pools.values() for each in pool.forwards)
+        return map(backend_names.resolved, stated) if backend_names else stated
 
     return BackendDevices(forwards, LinkAddresses(), config.state_dir / _BACKEND_DEVICES, wall_ms, pools.runtime.log)
 

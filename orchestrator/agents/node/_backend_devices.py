@@ -12,7 +12,7 @@ from fsm._problems import WarningKind
 from fsm.health._backend_devices import NOTED_DAYS, Holder, Takeover, observe
 from fsm.records import SCHEMA
 from fsm.records._host_names import is_name
-from fsm.records.forwarding import Forward, _to_each_target
+from fsm.records.forwarding import Forward
 from fsm.records.host import HostWarning
 from orchestrator.agents.controller import Controller
 from orchestrator.daemon import state_file
@@ -81,7 +81,7 @@ class BackendDevices(Controller):
             self._log("cannot remember the backends' devices", error=error)
 
     def _read(self) -> None:
-        addresses = {each.to for each in _to_each_target(self._forwards()) if each.to and not is_name(each.to)}
+        addresses = {each.to for each in self._forwards() if each.to and not is_name(each.to)}
         holders = {address: holder for address, holder in self._known.holders.items() if address in addresses}
         for address, (mac, is_confirmed) in self._neighbours.read(addresses).items():
             if (before := holders.get(address)) is None:
