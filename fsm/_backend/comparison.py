@@ -31,13 +31,13 @@ def reaching_primary(gateways: Mapping[str, GatewayView], reports: Mapping[str, 
     ]
 
 
-def standby_results(
+def discounted_results(
     results: Mapping[str, str], gateways: Mapping[str, GatewayView], reports: Mapping[str, NodePoolReport]
 ) -> dict[str, str]:
-    """Return other results for the standbys that pass with a backend which does not count.
+    """Return other results for the gateways that pass with a backend which does not count.
 
-    The backup does not count while another gateway reaches the primary. Nor does the backend that a failing owner is
-    about to try too: gateways switch at different moments.
+    A standby's backup does not count while another gateway reaches the primary. Nor does the backend that a failing
+    owner is about to try too, even on the owner of another shard: gateways switch at different moments.
     """
     found = {name: each for name, each in backend_reports(reports).items() if name in results}
     failing = (each for name, each in found.items() if reports[name].announcing and results[name] == Probe.FAILING)
@@ -45,9 +45,9 @@ def standby_results(
     is_reached = bool(found) and bool(reaching_primary(gateways, reports))
     changed = {}
     for name, each in found.items():
-        if reports[name].announcing or results[name] != Probe.PASSING:
+        if results[name] != Probe.PASSING:
             continue
-        if is_reached and each.on_backup and each.primary != Probe.PASSING:
+        if is_reached and each.on_backup and each.primary != Probe.PASSING and not reports[name].announcing:
             changed[name] = each.primary
         elif (not each.on_backup) in left:
             changed[name] = Probe.DOUBTFUL

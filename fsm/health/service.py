@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
-from fsm._backend.comparison import standby_results, with_backends
+from fsm._backend.comparison import discounted_results, with_backends
 from fsm.health._names import comparable_reports, rejecting_gateways
 from fsm.health.gateway import UNREACHABLE, GatewayView
 from fsm.records import Condition, NodePoolReport, PoolSpec
@@ -49,7 +49,7 @@ def with_service(
             results[name] = reports[name].service
     results |= dict.fromkeys(rejecting_gateways(spec, gateways), Probe.FAILING)
     results |= dict.fromkeys(_premature(results, reports), Probe.DOUBTFUL)
-    results |= standby_results(results, gateways, reports)
+    results |= discounted_results(results, gateways, reports)
     # Only the owner has clients, so they say nothing against a standby whose check fails like the owner's.
     checks = results | {name: Probe.FAILING for name, report in reports.items() if report.basis.overruled}
     live = (name for name, g in gateways.items() if g.reachable or (g.heartbeat_fresh and g.health not in UNREACHABLE))

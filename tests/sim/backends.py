@@ -73,9 +73,9 @@ class Site(ShardInstallation):
                 return self.report_violation(f"K1: after {within_s} s, clients get {self.in_use()}, not {backend}")
             self.run(TICK_S)
 
-    def stays(self, backend, seconds):
-        for _ in range(int(seconds / TICK_S)):
-            self.run(TICK_S)
+    def stays(self, backend, seconds, tick_s=TICK_S):
+        for _ in range(int(seconds / tick_s)):
+            self.run(tick_s)
             if self.in_use() != {backend}:
                 return self.report_violation(f"K1: clients get {self.in_use()} while they should get {backend}")
 
@@ -115,7 +115,8 @@ def primary_dies_without_etcd(site):
 def only_the_owner_misses_the_primary(site):
     with site.moves(True):
         site.stop(A, owner := site.owners()[0])
-        site.stays(A, 30)
+        site.stays(A, 8, tick_s=0.005)  # a move would soon hide a switch
+        site.stays(A, 20)
     if owner in site.owners():
         site.report_violation(f"K2: the pool is still on {owner.name}")
 

@@ -36,6 +36,7 @@ class Backends:
         self._keys: dict[str, str] = {}
         self._aliases = Aliases()
         self._planned_on_backup: Collection[str] = ()
+        self._installed_on_backup: Collection[str] = ()
         self._failing: set[str] = set()
         """The keys of the backends that fail their checks."""
 
@@ -77,6 +78,7 @@ class Backends:
         known, saved = dict(self._choices.values()), self._pools.state.on_backup
         self._choices = {}  # `configure` reports results of backends that it has yet to add
         self._checks.configure(self._planned, self._aliases)
+        self._installed_on_backup = self._planned_on_backup
         self._failing &= self._planned.keys()
         for name, key in self._keys.items():
             initial = BackendState.BACKUP if key in saved else BackendState.PRIMARY
@@ -105,7 +107,10 @@ class Backends:
             self._runtime.log("backend chosen", pool=name, **fields)
             self._save()
         state, backed_off = str(choice.draft.state), bool(self._checks.basis(primary_key).backed_off)
-        report = BackendReport(state, *primary, *backup, choice.draft.hold_down_s, backed_off)
+        # Until a switch is in the kernel, clients and the pool's own checks still get the other backend.
+        is_installed = choice.on_backup == (self._choices[name][0] in self._installed_on_backup)
+        shown = state if is_installed else str(BackendState.PRIMARY if choice.on_backup else BackendState.BACKUP)
+        report = BackendReport(shown, *primary, *backup, choice.draft.hold_down_s, backed_off)
         self._pools.reports.on_backend_chosen(name, report)
         if state not in (BackendState.PRIMARY, BackendState.BACKUP):
             self._timer.schedule((self._runtime.clock.now() // TICK_S + 1) * TICK_S)
