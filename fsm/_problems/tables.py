@@ -322,7 +322,7 @@ CONDITIONS = {
     "WrongLan": _blocking(
         "The same, but the owner is on another LAN, so it does not forward.",
         "repair the gateways that it may use, or " + _SAY_WHERE,
-        causes=_STANDBYS,
+        causes=(Part.STANDBYS,),
     ),
     "OnOtherLan": Problem(
         "The pool has moved to a standby on another LAN, which it had before an upgrade.",

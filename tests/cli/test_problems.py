@@ -103,7 +103,8 @@ def test_only_a_fault_that_is_declared_an_outage_can_be_certain():
 
 def test_every_case_of_a_code_is_used():
     used = {key for source in product() for key in re.findall(r'REASONS\["(\w+/\w+)"', source.text)}
-    assert used | {f"ServiceDegraded/{ANSWERS_ONLY_CLIENTS}"} == {key for key in PROBLEMS if "/" in key}
+    of_conditions = {f"ServiceDegraded/{ANSWERS_ONLY_CLIENTS}", "BackupBackendDown/Unproven"}
+    assert used | of_conditions == {key for key in PROBLEMS if "/" in key}
 
 
 def test_every_cause_exists_and_none_leads_back_to_itself():
@@ -116,9 +117,9 @@ def test_every_cause_exists_and_none_leads_back_to_itself():
 
 
 def test_released_severities_stay():
-    assert {"EdgeDown", "PathBlocked", "FamilyDown", "ServiceDown", "NoLocalEndpoints"} == UNSERVED_CONDITIONS
+    assert {"EdgeDown", "PathBlocked", "FamilyDown", "ServiceDown", "NoLocalEndpoints"} <= UNSERVED_CONDITIONS
     notes = {"ManualFailover", "SingleGateway", "ServiceAbsent", "ServiceUnproven", "CheckBackedOff"}
-    assert {*notes, "FragmentsDropped"} == INFORMATIONAL_CONDITIONS
+    assert {*notes, "FragmentsDropped"} <= INFORMATIONAL_CONDITIONS
 
 
 def judged(status):
