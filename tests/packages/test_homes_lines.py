@@ -85,6 +85,9 @@ class TwoLines(HomesSite):
         listed = self[SERVER].run("ss", "-Htn", "state", "established", "sport = 2379")
         return {source for source in (FIBRE_SOURCE, LTE_SOURCE) if source in listed}
 
+    def lost_leases(self) -> int:
+        return sum(self[name].run("journalctl", "-u", "bgplb-node-agent").count("lease lost") for name in GATEWAYS)
+
     def sources(self) -> set[str | None]:
         return {tunnel.get("source") for edge in self.status()["edges"] for tunnel in edge["tunnels"].values()}
 
@@ -130,12 +133,12 @@ def test_tunnels_return_to_the_main_line_without_loss(site: TwoLines) -> None:
     assert note in (shown := site.enter(SERVER, "bgplb status -o wide")) and shown.count(LTE_SOURCE) > len(GATEWAYS)
 
     assert LTE_SOURCE in site.etcd_clients()
+    lost_leases = site.lost_leases()
     print(file=client.stdin, flush=True)
     site.restore_main_line()
     took_s = site.wait(lambda: site.sources() == {FIBRE_SOURCE}, "the tunnels return", 180)
     speed.target("return to the main line, in seconds", took_s, 120)
     site.wait(lambda: note not in str(site.status().get("notes")), "the note ends")
-    site.wait(lambda: site.etcd_clients() == {FIBRE_SOURCE}, "etcd's connections return")
     sent, lost, alive = map(int, client.communicate("\n", timeout=60)[0].split())
     print(f"{lost} of {sent} datagrams lost, {alive} of 20 connections alive")
     assert (lost, alive, site.moves()) == (0, 20, moves) and sent > 1000
@@ -144,4 +147,6 @@ def test_tunnels_return_to_the_main_line_without_loss(site: TwoLines) -> None:
     there_and_back = (FIBRE_SOURCE, LTE_SOURCE, False), (LTE_SOURCE, FIBRE_SOURCE, True)
     assert sorted(changes) == [(name, *change) for name in GATEWAYS for change in there_and_back]
     assert f"gw-a, gw-b: {LTE_SOURCE} -> {FIBRE_SOURCE}" in site.enter(SERVER, "bgplb history")
+    site.wait(lambda: site.etcd_clients() == {FIBRE_SOURCE}, "etcd's connections return")
+    assert site.lost_leases() == lost_leases
     site.wait_healthy()

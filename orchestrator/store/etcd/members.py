@@ -1,6 +1,7 @@
 """gRPC channels to etcd's members: endpoint rotation, deadlines, login and error classification."""
 
 import asyncio
+import gc
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -117,6 +118,8 @@ class Member:
                 if self.channel is old and old.get_state() is not grpc.ChannelConnectivity.SHUTDOWN:
                     self._replace_channel(self.tls, channel)
                     self._refreshes += 1
+                    for closing in self._closing:  # a failed call in a reference cycle keeps the connection open
+                        closing.add_done_callback(lambda _: gc.collect())
         finally:
             if self.channel is not channel:
                 await channel.close()

@@ -1,6 +1,7 @@
 """What the client does when members of a real etcd are killed, frozen, wiped, or refuse."""
 
 import asyncio
+import gc
 import socket
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, asynccontextmanager
@@ -16,6 +17,7 @@ from orchestrator.store.etcd.login import Credentials
 from orchestrator.store.etcd.members import MemberPool
 from orchestrator.store.idle import Pace
 from orchestrator.store.port import Change, CreatedAt, Indeterminate, Put, Refused, StoreChanged, Unavailable
+from orchestrator.store.stubs import etcd_pb2 as pb
 from tests.contract.store.cluster import EtcdCluster, free_ports, running
 
 LIMIT_S = 30.0
@@ -364,8 +366,10 @@ def client_ports(endpoint: str) -> set[str]:
 
 
 async def test_refreshing_replaces_the_connection_and_loses_no_call_or_event(
-    single_member: EtcdCluster, prefix: str
+    single_member: EtcdCluster, prefix: str, request: pytest.FixtureRequest
 ) -> None:
+    gc.disable()  # daemons collect rarely
+    request.addfinalizer(gc.enable)
     (endpoint,) = single_member.endpoints
     others = client_ports(endpoint)  # etcd's own
     async with client([endpoint]) as store, asyncio.timeout(LIMIT_S):
@@ -379,6 +383,10 @@ async def test_refreshing_replaces_the_connection_and_loses_no_call_or_event(
                 return [change.value for change in changes]
 
             assert await use() == [b"first"]
+            cycle = [store._members.current.maintenance.Status(pb.StatusRequest())]  # as a failed call leaves one
+            await cycle[0]
+            cycle.append(cycle)
+            del cycle
             old = client_ports(endpoint) - others
             assert len(old) == 1
             refreshing, count = asyncio.create_task(_refresh_connections(store)), 0
