@@ -227,7 +227,7 @@ CONDITIONS = {
         breaks=_CLIENTS,
     ),
     "NameUnsupported": _name(
-        "A gateway's release cannot resolve a backend's name, so it does not get the pool.",
+        "A gateway's release cannot resolve a backend's name, so it cannot serve the pool.",
         "upgrade that gateway, or give the backend's address",
         brief="a gateway is too old for the named backend of {pool}",
         breaks=_CLIENTS,

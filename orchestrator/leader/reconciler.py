@@ -10,9 +10,9 @@ from fsm.keys import DesiredKey, MachineId, MachineKey
 from fsm.kinds import KINDS
 from fsm.pool import core
 from fsm.pool._name_history import with_name_changes
-from fsm.pool._placement import restrict_desired
+from fsm.pool._placement import Placement, restrict_desired
 from fsm.pool.conditions import update_status, with_known_edges
-from fsm.pool.desired import NODE, with_shard_announcements
+from fsm.pool.desired import with_shard_announcements
 from fsm.pool.effects import Write
 from fsm.pool.evaluate import next_event
 from fsm.pool.events import Event, PoolEvent
@@ -129,10 +129,9 @@ class PoolReconciler:
         if view.siblings:
             desired = with_shard_announcements(desired, view.siblings)
         desired = restrict_desired(desired, view.placement)
-        if spec and (
-            older := rejecting_gateways(spec, view.gateways)
-        ):  # they would keep the last version they accepted
-            desired = {agent: x for agent, x in desired.items() if agent[0] != NODE or agent[1] not in older}
+        if spec and (older := rejecting_gateways(spec, view.gateways)):
+            # They would reject the pool, and keep the last version that they accepted.
+            desired = restrict_desired(desired, Placement(excluded=frozenset(older)))
         changed = (agent for agent, value in desired.items() if stored.get(agent) != value)
         writes = [Write(DesiredKey(*agent, *machine), desired[agent]) for agent in changed]
         writes += [Write(DesiredKey(*agent, *machine), None) for agent in stored if agent not in desired]

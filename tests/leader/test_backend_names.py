@@ -142,7 +142,8 @@ async def test_an_older_gateway_is_named_and_gives_the_pool_up(site):
     verdict = await site.hear(KNOWN, KNOWN)
     assert verdict["reasons"][0] == "web: NameUnsupported: the release on gw-a cannot resolve nas.lan"
     assert (site.machine().owner, site.machine().standby) == ("gw-b", None)
-    assert "web" not in site.gateways["gw-a"].commands, "it would keep announcing and forwarding"
+    command = site.gateways["gw-a"].commands["web"]
+    assert not (command.forwards or command.announce), "it would reject a name, and keep announcing and forwarding"
     site.register_node("gw-b", capabilities=())
     assert (await site.hear(KNOWN, KNOWN))["word"] == "OUTAGE"
     site.register_node("gw-a")
@@ -154,7 +155,7 @@ async def test_an_older_gateway_keeps_a_pool_whose_backup_is_a_name(site):
     site.replica.offer(group(), replace(NAS, forwards=(forward,)))
     site.register_node("gw-a", capabilities=())
     assert "NameUnsupported" not in (await site.hear(KNOWN, KNOWN))["reason_codes"]
-    assert "web" in site.gateways["gw-a"].commands
+    assert site.gateways["gw-a"].commands["web"].forwards
 
 
 async def test_gateways_learn_the_address_at_which_clients_connect(site):
