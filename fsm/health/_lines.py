@@ -14,7 +14,9 @@ from math import inf
 from fsm.records._sources import MAX_CHANGES, SourceChange, SourceHistory
 
 INTERVAL_S, UNCHANGED_INTERVAL_S = 30.0, 600.0
-"""Between two probes of a tunnel whose address has changed at some time, and of any other."""
+"""Between two probes of a tunnel that `may_be_stuck`, and of any other."""
+MAX_UNANSWERED = 10
+"""A gateway that has answered none of this many probes is taken for an older release, and rarely asked."""
 CONFIRM_INTERVAL_S = 6.0
 FLOWS, QUORUM = 4, 3
 """The flows of a probe that confirms another line, and how many of them must arrive, in each direction."""
@@ -76,6 +78,18 @@ def is_away(history: SourceHistory, now_ms: int) -> bool:
     return history.left_ms > 0 and 0 <= now_ms - history.left_ms < limit_ms
 
 
+def may_be_stuck(history: SourceHistory, now_ms: int) -> bool:
+    """Whether the tunnel's address changed within STATIC_MS, other than by its return from a backup line.
+
+    Within that time, an outage of the main line cannot be told from a new address.
+    """
+    if not history.changes:
+        return False
+    last, previous = history.changes[-1], history.changes[-2:][0]
+    has_returned = last.followed and not previous.followed and same_line(last.after, previous.before)
+    return not has_returned and now_ms - last.at_ms < STATIC_MS
+
+
 @dataclass(slots=True)
 class LineFollower:
     """Schedules the probes of one tunnel, and judges their results. Times are seconds on a monotonic clock."""
@@ -88,21 +102,25 @@ class LineFollower:
     _offer: tuple[str, str, float] = ("", "", -inf)
     """The last move that the gateway was offered: the tunnel's endpoint then, the other address, and the time."""
     _moved_s: float = -inf
+    _unanswered: int | None = 0
+    """Probes since the tunnel last changed, or None once the gateway has answered any."""
     _seen_s: float = -inf
     """When a flow last came from another address than the tunnel's."""
 
-    def flows_due(self, now_s: float, has_changed: bool) -> int:
+    def flows_due(self, now_s: float, is_urgent: bool) -> int:
         """Return how many new flows to ask the gateway for now."""
         if self._candidate:
             is_long = self._probed_s - self._since_s > HOLD_S
             interval_s, flows = INTERVAL_S if is_long else CONFIRM_INTERVAL_S, FLOWS
         else:
-            interval_s, flows = INTERVAL_S if has_changed else UNCHANGED_INTERVAL_S, 1
+            is_urgent = is_urgent and (self._unanswered or 0) < MAX_UNANSWERED
+            interval_s, flows = INTERVAL_S if is_urgent else UNCHANGED_INTERVAL_S, 1
         return flows if now_s - self._probed_s >= interval_s - CONFIRM_INTERVAL_S / 2 else 0
 
     def on_probe(self, endpoint: str, sources: Sequence[str], now_s: float) -> bool:
         """Take the addresses of the flows that arrived from a probe at `now_s`. Returns whether to move the tunnel."""
         self._probed_s = now_s
+        self._unanswered = None if sources or self._unanswered is None else self._unanswered + 1
         other = sources[0] if len(sources) >= (QUORUM if self._candidate else 1) else ""
         if other and not same_line(other, address_of(endpoint)):
             self.hold_s = HOLD_S if now_s - self._seen_s >= FORGET_S else self.hold_s
@@ -132,6 +150,7 @@ class LineFollower:
         was_offered = before == offered_at and now_s - offered_s <= _MOVE_S
         if not was_offered and same_line(address_of(before), address_of(after)):
             return False
+        self._unanswered = self._unanswered and 0
         followed = was_offered and same_line(other, address_of(after))
         if now_s - self._moved_s < SETTLED_S or (was_offered and not followed):
             self.hold_s = min(2 * self.hold_s, MAX_HOLD_S)

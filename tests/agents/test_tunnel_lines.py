@@ -201,6 +201,38 @@ async def test_the_hold_down_grows_while_the_main_line_flaps_and_then_recovers()
     assert await site.returns_after_s(MAIN) <= 72
 
 
+async def probes_in_an_hour(site: Site) -> int:
+    before = site.probes
+    await site.run(HOUR_S)
+    return site.probes - before
+
+
+async def test_frequent_probes_end_with_the_return_or_after_a_month() -> None:
+    site = await started()
+    await site.switch(BACKUP)
+    await site.returns_after_s(MAIN)
+    assert await probes_in_an_hour(site) == 6
+    await site.switch(NEW)
+    assert await probes_in_an_hour(site) == 120
+    site.now_s += 30 * DAY_S
+    assert await probes_in_an_hour(site) == 6
+
+
+async def test_a_tunnel_that_followed_its_router_to_the_backup_line_returns_as_quickly() -> None:
+    site = await started()
+    await site.returns_after_s(BACKUP)
+    assert await site.returns_after_s(MAIN) <= 72
+
+
+async def test_an_older_gateway_is_rarely_asked() -> None:
+    site = Site()
+    site.line = lambda: None
+    await site.run(60)
+    site.set_source(BACKUP)
+    await site.run(600)
+    assert await probes_in_an_hour(site) == 6
+
+
 async def test_a_long_outage_ends_quickly_even_after_flapping() -> None:
     site = await started()
     for _ in range(4):

@@ -90,10 +90,13 @@ class TunnelLines(Controller):
                 continue
             if not self._works(tunnel.name):
                 follower.on_silence()
-            elif flows := follower.flows_due(now, tunnel.name in self._histories):
+            elif flows := follower.flows_due(now, self._may_be_stuck(tunnel.name)):
                 probes.append(self._probe(tunnel, self._pools.tunnels.links[tunnel.name].device, follower, flows))
         if probes:
             await asyncio.gather(*probes)
+
+    def _may_be_stuck(self, gateway: str) -> bool:
+        return gateway in self._histories and lines.may_be_stuck(self._histories[gateway], self._wall_ms())
 
     def _works(self, gateway: str) -> bool:
         state = self._pools.health.probe(gateway)
