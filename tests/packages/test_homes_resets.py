@@ -91,10 +91,11 @@ def test_without_conntrack_sync_a_session_address_keeps_nothing(site):
     site.wait_healthy()
     rules = "tcp dport 3780 drop; tcp sport 3780 drop"
     site["gw-b"].run("nft", f"table inet cut {{ chain in {{ type filter hook input priority 0; {rules}; }}; }}")
-    command = f"bgplb pool move expose-tcp-{KEPT} --to gw-b --reason test"
+    target = other(site.owners()[KEPT])
+    command = f"bgplb pool move expose-tcp-{KEPT} --to {target} --reason test"
     site.wait(lambda: "conntrack sync" in site[SERVER].type(f"{command} --dry-run"), "the warning")
     connections = site.open_all()
     said = site.enter(SERVER, command)
-    site.wait(lambda: site.owners()[KEPT] == "gw-b", "the move")
+    site.wait(lambda: site.owners()[KEPT] == target, "the move")
     site.wait(lambda: broken(connections), "the reset")
     assert named(said) == broken(connections) == {KEPT}
