@@ -85,20 +85,29 @@ def _describe(pairs: Iterable[tuple[str, NameAnswer]]) -> str:
     )
 
 
-def _disputes(answers: Answers, owner: str, group: EdgeGatewaySpec | None) -> Iterator[str]:
+def disputing_gateways(owner: str, answers: Answers, group: EdgeGatewaySpec | None) -> set[str]:
+    """Return the gateways that would send the clients of a name to another host than `owner` does."""
+    return {other for each in answers.values() for one, other in _disagreements(each, group) if one == owner}
+
+
+def _disagreements(by_gateway: Mapping[str, NameAnswer], group: EdgeGatewaySpec | None) -> Iterator[tuple[str, str]]:
     """Gateways on different LANs are not compared: each house has its own DNS, and its own host of that name."""
     lans = {gateway: lan.name for lan in (group.lans if group else ()) for gateway in lan.gateways}
+    known = {gateway: each for gateway, each in by_gateway.items() if each.address}
+    return (
+        (one, other)
+        for one in known
+        for other in known
+        if not known[one].agrees_with(known[other])
+        if one not in lans or other not in lans or lans[one] == lans[other]
+    )
+
+
+def _disputes(answers: Answers, owner: str, group: EdgeGatewaySpec | None) -> Iterator[str]:
     for (name, _), by_gateway in answers.items():
-        known = {gateway: each for gateway, each in by_gateway.items() if each.address}
-        disputed = {
-            one
-            for one in known
-            for other in known
-            if not known[one].agrees_with(known[other])
-            if one not in lans or other not in lans or lans[one] == lans[other]
-        }
+        disputed = {one for one, _ in _disagreements(by_gateway, group)}
         users: dict[str, list[str]] = {}
         for gateway in sorted(disputed, key=lambda each: (each != owner, each)):
-            users.setdefault(known[gateway].address, []).append(gateway)
+            users.setdefault(by_gateway[gateway].address, []).append(gateway)
         if users:
             yield f"{name} is {', but '.join(f'{address} on {name_list(x)}' for address, x in users.items())}"

@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import cached_property
 from typing import NamedTuple
 
+from fsm.health._names import current_answers, disputing_gateways
 from fsm.health.local_traffic import gained_services, gains_endpoints, is_all_local, local_services, loses_endpoints
 from fsm.pool import balance, selection, split
 from fsm.pool.affinity import REJOIN_AFTER_S, move_epoch
@@ -41,6 +42,13 @@ class Pool:
         """Return the ready gateways that share no fault of the owner and lack none of its endpoints, best first."""
         ready = candidates(self.record, self.view, (self.record.owner, *selection.unproven(self.record, self.view)))
         return [name for name in ready if not loses_endpoints(self.view.spec, self.record.owner, name)]
+
+    @cached_property
+    def disputing(self) -> set[str]:
+        """The gateways with another address for a backend's name. It may be outdated, so only a fault leads there."""
+        view = self.view
+        answers = current_answers(view.spec, view.gateways, view.node_reports) if view.spec else {}
+        return disputing_gateways(self.record.owner or "", answers, view.group)
 
     def evacuation_target(self) -> str | None:
         return (
@@ -147,7 +155,7 @@ def _failback_move(pool: Pool) -> Event | None:
     if record.moves_s and view.now_s - record.moves_s[-1] < view.group.failback_delay_s:
         return None
     due = {name for name, each in view.failback.items() if each.is_due and view.placement.tier(name) < tier}
-    target = next((name for name in pool.equal_standbys() if name in due), None) if due else None
+    target = next((name for name in pool.equal_standbys() if name in due - pool.disputing), None) if due else None
     return Event(PoolEvent.MOVE_WANTED, f"failback from the backup {record.owner}", target) if target else None
 
 
@@ -164,7 +172,7 @@ def _preempt_move(pool: Pool) -> Event | None:
         return None  # a failback, which has its own hold-down
     if target not in view.ready_since_s or view.now_s - view.ready_since_s[target] < view.group.preempt_delay_s:
         return None
-    return Event(PoolEvent.MOVE_WANTED, "preempt", target)
+    return None if target in pool.disputing else Event(PoolEvent.MOVE_WANTED, "preempt", target)
 
 
 def _rebalance_move(pool: Pool) -> Event | None:
@@ -173,6 +181,7 @@ def _rebalance_move(pool: Pool) -> Event | None:
     if not view.siblings or not balance.is_next_to_move(record, view.siblings):
         return None
     peers = (name for name in pool.equal_standbys() if view.placement.tier(name) == view.placement.tier(record.owner))
+    peers = (name for name in peers if name not in pool.disputing)
     target = max(peers, key=lambda name: balance.load_gain(record, view.siblings, name), default=None)
     if target is None or balance.load_gain(record, view.siblings, target) <= 0:
         return None
@@ -193,6 +202,7 @@ def _affinity_move(pool: Pool) -> Event | None:
     requested = record.owner == affinity.requested_from and move_epoch(record) < affinity.requested_epoch
     may_return = record.placement_key and record.move_reason != MoveReason.REQUESTED_ALONE
     may_return = may_return and _keeps_the_order(pool, affinity.gateway or "")
+    may_return = may_return and affinity.gateway not in pool.disputing
     due = requested or (may_return and view.affinity_ready_s >= REJOIN_AFTER_S and not damped(pool))
     if not due or affinity.gateway not in pool.equal_standbys():
         return None

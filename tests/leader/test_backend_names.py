@@ -84,6 +84,20 @@ async def test_status_page_list_and_history_show_the_address(site, capsys):
     assert site.changes()[1:] == [f"nas.lan is {NEW}: resolved by gw-a; it was {OLD}"]
 
 
+@pytest.mark.parametrize(
+    "fields", [{"backups": ("gw-b",), "failback_delay_s": 1}, {"preempt": True, "preempt_delay_s": 0}]
+)
+async def test_no_failback_or_preemption_takes_the_clients_to_another_address(site, fields):
+    """gw-a has booted without DNS, and another device answers at the address that it had saved."""
+    site.submit("move", "web", "gw-b")
+    await site.hear(replace(KNOWN, problem=NameProblem.NO_ANSWER), MOVED)
+    site.replica.offer(group(**fields), NAS)
+    await site.round(site.replica, ticks=30)
+    assert site.machine().owner == "gw-b"
+    await site.hear(MOVED, MOVED)
+    assert site.machine().owner == "gw-a"
+
+
 async def test_history_keeps_only_the_latest_changes(site):
     for answer in (MOVED, KNOWN) * MAX_NAME_CHANGES:
         site.answers["gw-a"] = answer
