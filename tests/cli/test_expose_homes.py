@@ -94,6 +94,16 @@ def test_a_hosts_script_has_only_the_routes_of_its_own_house(folder):
     assert re.findall("'bgplb (expose routes .*)'", moved) == [f"expose routes {HOST} --lan gw-a"]
 
 
+def test_the_same_port_of_the_same_address_may_see_its_clients_once_in_each_house(folder):
+    run(folder, "expose range 192.168.1.240-245")
+    words = f"--to {HOST}:443 --keep-client-address"
+    for port, lan in ((80, "gw-a"), (81, "gw-b")):
+        run(folder, f"expose {port} {words} --lan {lan}", second=SAME)
+    run(folder, "expose 81 --label cabin", second=SAME)
+    for change in (f"82 {words} --lan gw-b", "81 --lan gw-a", "81 --via gw-b,gw-a"):
+        assert "cannot reply through both" in run(folder, f"expose {change}", 6, SAME)
+
+
 def test_each_house_has_its_own_shared_and_outbound_pools(folder):
     run(folder, "expose range 192.168.1.240-245")
     for port, lan in ((80, "gw-a"), (81, "gw-b"), (82, "gw-a")):

@@ -179,14 +179,15 @@ def _check_target(option: str, host: str, public: str, folder: Folder, group: Ed
             raise ValueError(f"{option}: {host} is a session address of {pool.name}; give the service's own address")
 
 
-def changes(folder: Folder, documents: Iterable[Json]) -> list[Change]:
+def changes(folder: Folder, documents: Iterable[Json], homes: Homes | None = None) -> list[Change]:
     """Validate these manifests together with the rest of the folder. Raises BgplbError."""
     manifests = {document["metadata"]["name"]: document for document in documents}
     before, after = {pool.name: pool for pool in folder.intent.pools}, folder.preview_all(manifests)
     for name in (name for name in manifests if not exposures.is_editable(after[name])):
         text = f"{name} has other ports of its present host; remove this port from it first"
         raise BgplbError(ExitCode.REFUSED, text)
-    _refuse_second_return_route([after[name] for name in manifests], [*(before | after).values()])
+    for pools in (homes or Homes()).pools_by_lan((before | after).values()).values():
+        _refuse_second_return_route([pool for pool in pools if pool.name in manifests], pools)
     return [Change(item, after[name], before.get(name), folder.content(name)) for name, item in manifests.items()]
 
 
@@ -261,7 +262,7 @@ class _Planner:
         """Settle what depends on all ports of a pool, and validate the result."""
         self.options.clients.require_effect({_version(each) for each in self.manifests.values()})
         self.folder._offer_lists(self.options.clients.files)
-        return changes(self.folder, map(self._with_session_address, self.manifests.values()))
+        return changes(self.folder, map(self._with_session_address, self.manifests.values()), self.options.homes)
 
     def _check_change(self, pool: PoolSpec, mapping: PortMapping, host: str) -> None:
         """Raise BgplbError if the ports would have to leave their pool, which would end their connections."""
