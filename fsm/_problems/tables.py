@@ -250,14 +250,14 @@ CONDITIONS = {
     ),
     "BackupBackendUnsupported": Problem(
         "A gateway's release ignores the pool's backup backend, so its check of the pool does not count.",
-        "upgrade that gateway, or remove the backup: bgplb expose PORTS --backup none",
+        "upgrade that gateway, or remove the backup: bgplb expose add PORTS --backup none",
         layer=Layer.PROBE,
         brief="a gateway is too old for the backup backend of {pool}",
         breaks=_CLIENTS,
     ),
     "BackupBackendDown": Problem(
         "The pool's backup backend does not pass its check, so it could not take over.",
-        "start the backup service, or remove it: bgplb expose PORTS --backup none",
+        "start the backup service, or remove it: bgplb expose add PORTS --backup none",
         brief="the backup backend of {pool} could not take over",
         causes=(Part.LAN, Part.FORWARDING),
     ),

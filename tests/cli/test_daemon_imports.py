@@ -29,7 +29,7 @@ AGENT = {"orchestrator.agents", "dataplane.rtnetlink.link_requests", "dataplane.
 NEEDED = {
     "orchestrator": LEADER,
     "edge-agent": AGENT | {"orchestrator.agents.edge.failover"},
-    "node-agent": AGENT | {"orchestrator.agents.node.controller"},
+    "node-agent": AGENT | {"orchestrator.agents.node.controller", "transitions"},
 }
 """These must be loaded at the start: later, a package upgrade may have replaced their files."""
 

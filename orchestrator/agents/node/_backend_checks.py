@@ -100,8 +100,11 @@ class _AliasEvidence(ClientEvidence):
     async def is_serving(
         self, address: str, protocol: str, ports: range, since_s: float, *, with_data: bool = False
     ) -> bool:
+        """Only a handshake is sure to be this backend's. A UDP flow may have stayed with the other."""
         address = self.addresses.get(address, address)
-        return await self._clients.is_serving(address, protocol, ports, since_s, with_data=with_data)
+        return protocol == "tcp" and await self._clients.is_serving(
+            address, protocol, ports, since_s, with_data=with_data
+        )
 
     async def has_replied(self, address: str, ports: range) -> bool:
         return await self._clients.has_replied(self.addresses.get(address, address), ports)

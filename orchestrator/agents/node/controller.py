@@ -455,9 +455,6 @@ class GatewayPoolController(Controller):
     def _report_pools(self, pools: dict[str, NodePool], applied: Applied | None, error: str) -> None:
         self.reports.publish(pools, applied, error, self._preconditions, node_state.prefixes(self.state.pools))
 
-    def restart_health_check(self, pool: str) -> None:
-        self._services.restart(pool)
-
     def _on_service_change(self, pool: str) -> None:
         result, error = self._services.result(pool)
         self._log("health check", pool=pool, result=str(result), error=error)

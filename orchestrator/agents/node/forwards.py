@@ -110,9 +110,6 @@ class PortForwards(Controller):
     async def after_apply(self) -> None:
         """Start and stop the health checks of forwarded ports, now that their rules and routes are installed."""
         self._has_table = True
-        for pool in self._unused:
-            if (running := self._services.running(pool)) and running != self._checks[pool]:
-                self._pools.restart_health_check(pool)  # its results may be those of the other backend
         self._services.configure(self._checks)
         self._backends.start_checks()
         stated = _to_each_target(each for pool in self._pools.state.pools.values() for each in pool.forwards)
