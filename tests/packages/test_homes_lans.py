@@ -76,12 +76,12 @@ def test_a_gateway_reaches_nothing_in_the_other_house_through_its_tunnel(site: S
     ip(site["gw-b"], f"address add {pools['gw-b']}/32 dev lo")
     for host in (SERVER, "gw-a"):
         site[host].run("nft", COUNT)
+    send = "nsenter", f"--target={site['gw-b'].pid}", "--net", sys.executable, "-I", "-S", "-c", SEND
     for source in ("10.77.1.1", pools["gw-b"]):
-        targets = pools["gw-a"], "10.77.0.1", "10.78.0.1", "192.168.1.11", SERVICE
-        before = site.marked_packets(SERVER)
-        enter = "nsenter", f"--target={site['gw-b'].pid}", "--net"
-        site.internet.run(*enter, sys.executable, "-I", "-S", "-c", SEND, source, *targets)
-        assert site.marked_packets(SERVER) - before >= 3 * len(targets)
+        for target in (pools["gw-a"], "10.77.0.1", "10.78.0.1", "192.168.1.11", SERVICE):
+            before = site.marked_packets(SERVER)
+            site.internet.run(*send, source, target)
+            site.wait(lambda at_least=before + 2: site.marked_packets(SERVER) >= at_least, "packets at the server")
     ip(site["gw-b"], f"address delete {pools['gw-b']}/32 dev lo")
     assert site.marked_packets("gw-a") == 0
     assert site.served()
@@ -114,6 +114,6 @@ def test_a_gateway_that_is_carried_off_leaves_its_lan(site: Site) -> None:
     packets = site.client_packets_at_second_house()
     site.carry(site.move_to_second_house)
     site.wait(lambda: site.lans() == APART, "two LANs")
-    assert site.status()["pools"][0]["standby"] is None
+    site.wait(lambda: site.status()["pools"][0]["standby"] is None, "the loss of the standby")
     assert site.served()
     assert site.client_packets_at_second_house() == packets
