@@ -9,7 +9,7 @@ import pytest
 
 from fsm.records import Condition, EdgeGatewaySpec, NodeReport, PathFault, PoolRecord, PoolSpec, SyncReport
 from fsm.records._clients import Client, ClientsReport, PoolClients
-from fsm.records._lans import Lan
+from fsm.records._lans import Home, Lan
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.machine import Identity
 from fsm.records.outbound import Outbound, SourceNat
@@ -32,7 +32,7 @@ def add_pool(site, name="web", to=HOST, port=443, masquerade=True, machine=None,
         spec = replace(spec, port_mappings=(PortMapping("", "tcp", port, port, address),), forwards=(forward,))
     site.put(KEYS.spec("EIPPool", name), replace(spec, **fields))
     model = decode(site.server.items[key := KEYS.machine("pool", POOL)].value, PoolRecord, key)
-    changes = {"name": machine or name, "conditions": (), **(record or {})}
+    changes = {"name": machine or name, "conditions": (), "home": Home(kept=("gw-a", "gw-b")), **(record or {})}
     site.put(KEYS.machine("pool", machine or name), replace(model, **changes))
 
 
