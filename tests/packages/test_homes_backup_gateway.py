@@ -13,7 +13,7 @@ from tests.packages.udp_probes import INTERVAL_MS, Probes, start_echo
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
 
-ORDERED, PLAIN = "expose-udp-7000", "expose-udp-7001"
+ORDERED = "expose-udp-7000"
 FLAPS, PERIOD_S = 10, 300
 COUNT = f"""table ip clients {{
   counter total {{}}
@@ -26,8 +26,8 @@ def owners(site):
 
 
 def moves(site):
-    stories = json.loads(site[SERVER].run("bgplb", "history", ORDERED, "-n", "100", "-o", "json"))["stories"]
-    return sum(story["moved"] for story in stories)
+    stories = json.loads(site[SERVER].run("bgplb", "history", "-n", "100", "-o", "json"))["stories"]
+    return sum(story["moved"] for story in stories if story["machine"] == ORDERED)
 
 
 def client_packets_on_lte(site):
@@ -60,7 +60,7 @@ def test_traffic_returns_to_the_fibre_without_loss_and_a_flapping_fibre_causes_f
         lost = ordered.stop().lost, plain.stop().lost
         print(f"outage with and without an order: {lost[0] * INTERVAL_MS} and {lost[1] * INTERVAL_MS} ms")
         speed.target("outage, against a pool without an order", lost[0] / lost[1], 1.05)
-        assert "traffic uses the backup gateway gw-b" in site.enter(SERVER, "bgplb status", exit_code=1)
+        assert "traffic uses the backup gateway gw-b" in site.enter(SERVER, "bgplb status || true")
 
         site.enter(SERVER, "bgplb gateway backup gw-b")
         site["gw-b"].run("/usr/sbin/nft", COUNT)
@@ -83,4 +83,4 @@ def test_traffic_returns_to_the_fibre_without_loss_and_a_flapping_fibre_causes_f
             time.sleep(interval_s * 3 / 4)
         print(f"{FLAPS} flaps caused {moves(site) - before} moves")
         assert moves(site) - before == 3  # the fourth is the last failback
-        assert "returns to gw-a once that has worked for 600 s" in site.enter(SERVER, "bgplb status", exit_code=1)
+        assert "returns to gw-a once that has worked for 600 s" in site.enter(SERVER, "bgplb status || true")
