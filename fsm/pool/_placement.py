@@ -49,6 +49,8 @@ class Placement:
 
 
 ANYWHERE = Placement()
+UNTRACKED = Placement(home=None)
+"""For a view whose builder knows no LANs. Its pool is treated like one that an earlier release has placed."""
 
 
 def placement_of(

@@ -66,7 +66,7 @@ def pool_conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]
     """Return the status conditions that currently apply to the pool, in a fixed order."""
     absent = absent_on(record, view.spec, view.gateways) if view.spec is not None else ()
     conditions = _standby_conditions(record, view, absent)
-    if view.placement is not ANYWHERE:
+    if view.placement is not ANYWHERE and view.placement.home is not None:
         conditions += placement_conditions(record, view, absent)
     owner = view.gateways.get(record.owner or "")
     if owner is not None and view.spec is not None:

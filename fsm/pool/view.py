@@ -7,7 +7,7 @@ from math import inf
 from fsm.health.edges import dead_edges
 from fsm.health.gateway import GatewayView, Liveness
 from fsm.pool._failback import Failback
-from fsm.pool._placement import ANYWHERE, Placement
+from fsm.pool._placement import UNTRACKED, Placement
 from fsm.pool.affinity import Affinity
 from fsm.pool.desired import egress_epoch
 from fsm.records import EdgeGatewaySpec, EdgePool, EdgePoolReport, NodePoolReport, PoolRecord, PoolSpec
@@ -49,7 +49,7 @@ class PoolView:
     """The other shards of an active-active pool."""
     in_contact_s: float = inf
     """With independent edges: for how long the leader has heard some gateway without a break."""
-    placement: Placement = ANYWHERE
+    placement: Placement = UNTRACKED
     """`gateways` has only those that it leaves visible."""
     failback: Mapping[str, Failback] = field(default_factory=dict)
     """By gateway, if the pool has backups."""

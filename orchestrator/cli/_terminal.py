@@ -1,12 +1,25 @@
 """Tells a command that a person typed from one that a script runs."""
 
 import os
+import select
 import sys
 
 
 def is_typed() -> bool:
-    """Whether this process is a terminal's foreground job. In a script it is not, even if that runs on a terminal."""
+    """Whether this process is a terminal's foreground job. In a script it usually is not.
+
+    `ssh -t`, `docker exec -t` and sudo can make it one, so a released command must never wait for an answer for good.
+    """
     try:
         return sys.stdout.isatty() and sys.stderr.isatty() and os.tcgetpgrp(sys.stdin.fileno()) == os.getpid()
     except (OSError, ValueError, AttributeError):  # stdin is no terminal, or is closed
         return False
+
+
+def ask(question: str, timeout_s: float) -> str | None:
+    """Return the answer, or None if none comes in time. Input that is there already is a script's, and stays unread."""
+    if select.select([sys.stdin], [], [], 0)[0]:
+        return None
+    print(question, end=" ", flush=True)
+    line = sys.stdin.readline() if select.select([sys.stdin], [], [], timeout_s)[0] else ""
+    return line.strip() if line else None

@@ -190,8 +190,17 @@ class Site:
         address = self.lan_addresses.get(gateway)
         groups = {each["group"] for each in self.gateways if each["name"] == gateway}
         specs = (each for each in self.specs.values() if address and each.gateway_ref in groups and not each.deleted)
+        specs = (each for each in specs if self._may_be_beside(each, gateway))
         forwards = ((spec, each) for spec in specs for each in _to_each_target(spec.forwards))
         return [what for spec, each in forwards if each.to == address for what in _paths(spec, each)]
+
+    def _may_be_beside(self, spec: PoolSpec, gateway: str) -> bool:
+        """Whether the pool may use a gateway on the LAN of `gateway`. Another LAN's host may have the same address."""
+        group = self.groups.get(spec.gateway_ref)
+        allowed = next(
+            (each.get("allowed_gateways") for each in self.pools if pool_name(each["name"]) == spec.name), None
+        )
+        return group is None or allowed is None or not group.apart_from(gateway).issuperset(allowed)
 
 
 def describe(resets: Iterable[Reset], site: Site, limit: int | None = None) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 import os
 import pty
+import select
 import sys
 from dataclasses import replace
 
@@ -14,6 +15,8 @@ from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.machine import Identity
 from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.services import LocalService, PoolServices
+from orchestrator.cli import _terminal
+from orchestrator.cli._terminal import ask
 from orchestrator.cli.operate import _resets
 from orchestrator.store.schema.keys import IDENTITY_KIND
 from orchestrator.store.schema.records import decode
@@ -197,14 +200,27 @@ def test_an_impossible_move_gets_no_warning_and_fails_a_dry_run(bgplb, cli_site,
     assert "warning" not in bgplb(*command.split(), "--reason", "test").stderr
 
 
-def test_on_a_terminal_it_acts_only_after_a_yes(bgplb, cli_site, monkeypatch):
+def test_on_a_terminal_it_pauses_but_needs_no_answer(bgplb, cli_site, monkeypatch):
     add_pool(cli_site)
     monkeypatch.setattr(_resets, "is_typed", lambda: True)
-    assert bgplb(*DRAIN).exit_code != 0 and cli_site.leader.requests == []
-    assert bgplb(*DRAIN, "--yes").exit_code == 0
+    done = bgplb(*DRAIN)
+    assert (done.exit_code, "Ctrl-C cancels" in done.stderr) == (0, True)
+    assert "Ctrl-C" not in bgplb(*DRAIN, "--yes").stderr
     add_pool(cli_site, session_addresses=SESSION)
     sync(cli_site)
-    assert bgplb(*DRAIN).exit_code == 0, "nothing to ask"
+    assert "Ctrl-C" not in bgplb(*DRAIN).stderr
+
+
+def test_a_question_times_out_and_leaves_a_scripts_input_alone(monkeypatch):
+    keyboard, terminal = pty.openpty()
+    with open(terminal) as stdin, open(keyboard, "w", buffering=1) as keys:
+        monkeypatch.setattr(sys, "stdin", stdin)
+        assert ask("Which?", 0) is None
+        monkeypatch.setattr(_terminal, "print", lambda *_, **__: keys.write("2\n"), raising=False)
+        assert ask("Which?", 30) == "2"
+        keys.write("reboot\n")
+        select.select([stdin], [], [], 30)
+        assert (ask("Which?", 30), stdin.readline()) == (None, "reboot\n")
 
 
 @pytest.mark.system

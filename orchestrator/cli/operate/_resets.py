@@ -1,10 +1,9 @@
 """Names the connections that a drain or a move resets, before it is requested."""
 
+import asyncio
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-
-import typer
 
 from fsm.shards import machine_name, pool_name
 from fsm.text import name_list
@@ -15,6 +14,9 @@ from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import _require_known
 from orchestrator.status._resets import MAX_PORTS, Reset, Site, describe
+
+PAUSE_S = 10
+"""On a terminal. A question would stop the scripts that have one."""
 
 
 def before_drain(env: Environment, config: Path | None, gateway: str, *, dry_run: bool, yes: bool) -> list[str]:
@@ -32,7 +34,7 @@ def before_drain(env: Environment, config: Path | None, gateway: str, *, dry_run
     hosted = site.hosted_by(gateway)
     notes = [f"a reboot of {gateway} stops {name_list(hosted)}, as that is its own address"] if hosted else []
     if pools or not owned:
-        _announce(f"draining {gateway}", site, resets, notes, moves=bool(pools), dry_run=dry_run, yes=yes)
+        _announce(env, f"draining {gateway}", site, resets, notes, moves=bool(pools), dry_run=dry_run, yes=yes)
     return hosted
 
 
@@ -59,7 +61,7 @@ def before_move(
     else:
         pools = [pool, *([] if alone else site.followers(pool, target))]
         resets = [x for each in pools if dry_run or not site.is_unused(each) for x in site.resets(each, target)]
-        _announce(f"moving {name}", site, resets, (), moves=True, dry_run=dry_run, yes=yes)
+        _announce(env, f"moving {name}", site, resets, (), moves=True, dry_run=dry_run, yes=yes)
         return
     if dry_run:  # otherwise the leader says so
         raise BgplbError(ExitCode.REFUSED, f"no planned move is possible: {obstacle}")
@@ -81,7 +83,15 @@ def _read(env: Environment, config: Path | None, *, dry_run: bool) -> Site | Non
 
 
 def _announce(
-    action: str, site: Site, resets: Sequence[Reset], notes: Sequence[str], *, moves: bool, dry_run: bool, yes: bool
+    env: Environment,
+    action: str,
+    site: Site,
+    resets: Sequence[Reset],
+    notes: Sequence[str],
+    *,
+    moves: bool,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
     if dry_run:
         verdict = [f"{action} would reset {'the open connections of:' if resets else 'no connection'}"] if moves else []
@@ -92,4 +102,5 @@ def _announce(
     for line in (*lines, *(f"warning: {each}" for each in notes)):
         print(line, file=sys.stderr, flush=True)
     if resets and not yes and is_typed():
-        typer.confirm("Continue?", abort=True)
+        print(f"Continuing in {PAUSE_S} s; Ctrl-C cancels.", file=sys.stderr, flush=True)
+        asyncio.run(env.clock.sleep(PAUSE_S))

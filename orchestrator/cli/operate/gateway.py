@@ -40,7 +40,7 @@ def drain(
 
     Each pool moves as soon as another gateway is ready, and new connections are served throughout. Open ones are reset
     unless a session address keeps them, which it cannot do for a service on the gateways. The command names those
-    first, and asks if you typed it on a terminal.
+    first, and pauses for 10 s on a terminal.
 
     The drained gateway gets no pool until you undrain it, unless a pool's owner fails or shuts down and no other
     gateway can take over.

@@ -21,7 +21,7 @@ Movable = Annotated[str, typer.Argument(metavar="POOL", help="Name of the EIPPoo
 ReasonOption = Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason; kept in the history.")]
 AloneOption = Annotated[bool, typer.Option("--alone", help="Leave the other pools of the same backend where they are.")]
 _DryRun = Annotated[bool, typer.Option("--dry-run", help="Name the connections that this resets, and change nothing.")]
-_Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before resetting connections.")]
+_Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not pause before resetting connections.")]
 
 
 @app.command()
@@ -40,7 +40,7 @@ def drain(
     """Move a pool off its gateway.
 
     The new gateway is ready before the old one stops, so new connections are served throughout. Open ones are reset
-    unless a session address keeps them. The command names those first, and asks if you typed it on a terminal. It is
+    unless a session address keeps them. The command names those first, and pauses for 10 s on a terminal. It is
     refused if no other gateway is ready.
 
     \b
@@ -65,7 +65,7 @@ def move(
     """Move a pool to the gateway that you name.
 
     New connections are served throughout. Open ones are reset unless a session address keeps them. The command names
-    those first, and asks if you typed it on a terminal.
+    those first, and pauses for 10 s on a terminal.
 
     \b
     Example:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fsm.targets import Target
-from orchestrator.cli._terminal import is_typed
+from orchestrator.cli._terminal import ask, is_typed
 from orchestrator.cli.environment import environment
 from orchestrator.cli.setup.common import OpenFirewallOption, Role, as_root
 from orchestrator.cli.setup.init import LocalAddressOption, parse_endpoint, running_message
@@ -56,6 +56,8 @@ AllowedTargetsOption = Annotated[
         "/udp; may be repeated. Replaces the earlier list. Default: that list, or no limit.",
     ),
 ]
+
+_ANSWER_S = 60.0
 
 
 def join(
@@ -159,17 +161,25 @@ def _join_as_node(env: SetupEnv, options: "GatewayOptions") -> str:
         if not options.can_ask:
             raise
         lan = _ask_for_lan(unclear.choice)
-    options = replace(options, lan_address=lan.address, targets=options.targets or lan.routers)
+    if lan is None:
+        options = replace(options, can_ask=False)
+    else:
+        options = replace(options, lan_address=lan.address, targets=options.targets or lan.routers)
     return join_with_token(env, options, partial(failed_checks, env))
 
 
-def _ask_for_lan(choice: "Choice") -> "Network":
+def _ask_for_lan(choice: "Choice") -> "Network | None":
+    """Return None if nobody answers."""
     numbered = {str(number): each for number, each in enumerate(choice.candidates, 1)}
     print("This host has several networks:", *(f"  {number}  {each}" for number, each in numbered.items()), sep="\n")
     default = next((number for number, each in numbered.items() if each is choice.best), None)
-    while (answer := typer.prompt("Which is the LAN of your services?", default).strip()) not in numbered:
+    question = "Which is the LAN of your services?" + f" [{default}]" * bool(default)
+    while (answer := ask(question, _ANSWER_S)) is not None:
+        if chosen := numbered.get(answer or default or ""):
+            return chosen
         print(f"Give a number from 1 to {len(numbered)}.")
-    return numbered[answer]
+    print()
+    return None
 
 
 def _join_as_server(
