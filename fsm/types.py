@@ -241,6 +241,8 @@ _FILTERS_PENDING = "FiltersPending"
 """The condition that an edge forwards the pool's ports, but without their new lists and limits."""
 ON_BACKUP, WRONG_LAN = "OnBackup", "WrongLan"
 """The conditions that a pool uses a backup gateway, and that its owner is on another LAN than it may use."""
+BACKEND_CONDITIONS = frozenset({"OnBackupBackend", "BackupBackendDown", "BackupBackendAbsent"})
+"""The conditions that say which of a pool's two backends work."""
 UNSERVED_CONDITIONS = frozenset(code for code, problem in CONDITIONS.items() if problem.blocks)
 """Conditions that mean an outage, whatever the pool's state."""
 SERVER_DOWN, RESTORED, NOT_OBSERVED = "ServerDown", "Restored", "NotObserved"

@@ -13,7 +13,6 @@ from fsm.types import Probe
 
 ON_BACKUP_BACKEND, BACKUP_BACKEND_DOWN = "OnBackupBackend", "BackupBackendDown"
 _BACKUP_BACKEND_ABSENT, _BACKUP_BACKEND_UNSUPPORTED = "BackupBackendAbsent", "BackupBackendUnsupported"
-TYPES = frozenset({ON_BACKUP_BACKEND, BACKUP_BACKEND_DOWN, _BACKUP_BACKEND_ABSENT})
 _RESULTS: Mapping[str, str] = {
     Probe.FAILING: "fails its check",
     Probe.DOUBTFUL: "has an unstable check",

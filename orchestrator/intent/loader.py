@@ -92,6 +92,10 @@ class Intent:
             return ""
         specs = (self.pools, self.edge_gateways, self.network_gateways, self.egress_policies)
         encoded = msgspec.json.encode(specs, order="deterministic").replace(UNUSED_MAPPING_FIELDS, b"")
+        encoded = encoded.replace(b',"backup":"","backup_port":0', b"")
+        encoded = encoded.replace(b',"gateways":[],"lan":"","held_for_older":false', b"")
+        encoded = encoded.replace(b',"backups":[],"failback_delay_s":60', b"")
+        encoded = encoded.replace(b',"lans":[],"lan_unknown":[],"declared_lans":{}', b"")
         encoded = encoded.replace(b',"port_mappings":[],"forwards":[],"proxy_neighbors":false', b"")  # newer defaults
         encoded = encoded.replace(b',"cordoned":{},"nodes_not_ready":[]', b"")  # only set with Kubernetes
         encoded = encoded.replace(b',"pods":null', b"").replace(b',"label":""', b"").replace(b',"max_mtu":0', b"")

@@ -28,6 +28,7 @@ from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from fsm.records.checks import PLAIN
 from fsm.types import (
     _FILTERS_PENDING,
+    BACKEND_CONDITIONS,
     SERVICE_ABSENT,
     SERVICE_UNREACHABLE,
     UNSERVED_CONDITIONS,
@@ -41,7 +42,7 @@ from orchestrator.status.verdict import UNCHECKED, UNPROVEN
 from orchestrator.store.cache import StoreCache
 
 _DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED, SERVICE_ABSENT, ENDPOINTS_MISSING, SERVICE_REFUSED, EDGES_SPLIT}
-_DERIVED |= {SERVICE_UNREACHABLE, _FILTERS_PENDING, *NAME_CONDITIONS, *backends.TYPES}
+_DERIVED |= {SERVICE_UNREACHABLE, _FILTERS_PENDING, *NAME_CONDITIONS, *BACKEND_CONDITIONS}
 _DERIVED -= {WRONG_LAN}  # the leader's own doing
 
 

@@ -5,13 +5,13 @@ The input is the JSON of `orchestrator.status.view.status`, so the result is the
 
 from collections.abc import Iterator, Sequence
 
-from fsm._backend.conditions import TYPES as _BACKEND_CONDITIONS
 from fsm._problems import OWNER, REASONS, condition_problem
 from fsm._problems import Level as Level
 from fsm.health.served import UNSERVED, Availability, availability
 from fsm.shards import pool_name
 from fsm.text import name_list
 from fsm.types import (
+    BACKEND_CONDITIONS,
     MANUAL,
     NOT_MAPPED,
     PATH_BLOCKED,
@@ -192,7 +192,7 @@ def pool_notes(status: RawStatus) -> list[str]:
             if condition["type"] == SINGLE_GATEWAY:
                 notes.append(condition["message"])
             elif (condition_problem(condition["type"]).severity is Level.OK and condition["type"] != MANUAL) or (
-                pool.get("optional") and condition["type"] in _BACKEND_CONDITIONS
+                pool.get("optional") and condition["type"] in BACKEND_CONDITIONS
             ):
                 names.setdefault(condition["message"], []).append(pool["name"])
         if pool.get("health_check") == UNCHECKED:
@@ -393,7 +393,7 @@ def _pool_reasons(status: RawStatus) -> Iterator[Reason]:
     common = _common_messages(status)
     unready = {gateway["group"] for gateway in status["gateways"] if gateway_problem(gateway)}
     for pool in _pools(status):
-        omitted = {PATH_BLOCKED, SERVICE_UNREACHABLE, *(_BACKEND_CONDITIONS if pool.get("optional") else ())}
+        omitted = {PATH_BLOCKED, SERVICE_UNREACHABLE, *(BACKEND_CONDITIONS if pool.get("optional") else ())}
         if pool["group"] in unready and not _has_resting_standby(pool, status["gateways"]):
             omitted.add(_NO_STANDBY)
         for condition in pool["conditions"]:

@@ -254,6 +254,7 @@ def test_status_document_with_optional_sections_matches_its_declared_type(cli_si
     found = fetch_status(cli_site.environment, None, None, None)
     assert Status.__optional_keys__ - found.keys() == {
         "acknowledged",
+        "lans",
         "unrenewed",
         "machine",
         "instead",

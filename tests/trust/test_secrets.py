@@ -46,6 +46,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "fsm dump": tuple(f"-o {form} --history 5 {{cli}}" for form in ("table", "yaml", "json", "mermaid", "dot")),
     "fsm table": ("",),
     "gateway drain": ("gw-a --no-wait {why} {cli}",),
+    "gateway backup": ("gw-a --no-backup --manifests {manifests}",),
     "gateway undrain": ("gw-a {why} {cli}",),
     "expose add": ("443/tcp --to 192.168.1.20 --dry-run --manifests {manifests} {cli}",),
     "expose list": ("--manifests {manifests} {cli}",),
