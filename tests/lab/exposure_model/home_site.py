@@ -43,6 +43,8 @@ ROUTERS = (ROUTER, "nat-b")
 FAILBACK_DELAY_S = 3
 DAEMONS = {EDGE: "edge-agent", "orch-1": "orchestrator", **dict.fromkeys(GATEWAYS, "node-agent")}
 RELOAD = "cat >/run/nftables.conf && nft -f /run/nftables.conf"
+UNLIMITED_ICMP = {"net.ipv4.icmp_ratelimit": "0", "net.ipv6.icmp.ratelimit": "0"}
+"""reference/checks.md: the default check misses a closed UDP port whose host rate-limits the ICMP error."""
 OWN_HOSTS_FILE = Service("hosts", ("ln", "-sfn", "/etc/bgplb/hosts", "/etc/hosts"), None, blocking=True)
 """A lab host's /etc is a private folder of links."""
 RECORD_VISITS = """table inet visits {{
@@ -69,8 +71,9 @@ def _extended(topology, houses):
     def add_routes(name, *routes):
         hosts[name] = replace(hosts[name], routes=(*hosts[name].routes, *routes))
 
+    sysctls = hosts[SERVICE_HOST].sysctls | UNLIMITED_ICMP
     for name in filter(lan.__contains__, WORKERS):
-        hosts[name] = replace(hosts[SERVICE_HOST], name=name, services=(), nft=RECORD_VISITS)
+        hosts[name] = replace(hosts[SERVICE_HOST], name=name, services=(), nft=RECORD_VISITS, sysctls=sysctls)
     for name in topology.gateways:
         config = yaml.safe_load(hosts[name].files["bgplb/node-agent.yaml"])
         config["lan"]["address"] = GATEWAYS[name][4]

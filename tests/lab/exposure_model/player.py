@@ -279,13 +279,14 @@ class Player:
         expected = {
             "keeps_client_address": exposure.keeps_address or exposure.host == ON_GATEWAY,
             "via": list(exposure.place.via),
-            "lan": exposure.place.lan,
         }
         if gateways:
             expected["on_backup"] = backend is not exposure
         for name, value in expected.items():
             if row[name] != value:
                 yield f"{pool} is listed with {name}: {row[name]}"
+        if HOUSES.get(row["lan"]) != HOUSES.get(exposure.place.lan):  # a LAN has the name of one of its gateways
+            yield f"{pool} is listed with lan: {row['lan']}"
         if exposure.backup not in row["backup"] or bool(exposure.backup) != bool(row["backup"]):
             yield f"{pool} is listed with backup: {row['backup']}"
         if gateways and any(each.host == NAME for each in exposure.backends):
@@ -335,9 +336,11 @@ class Player:
         The resets that ended the previous step's flows may be among them, so its model counts too.
         """
         models = [each.model for each in (self._earlier, self._before, self.state)]
-        for house, *service in sorted(self.site.take_visits()):
-            if not any(each.leads_to(*service) for model in models for each in model.services_in(house)):
-                yield f"{' '.join(map(str, service))} in house {house} has got a packet"
+        for house, host, protocol, port in sorted(self.site.take_visits()):
+            services = [each for model in models for each in model.services_in(house)]
+            # connections.md: a gateway tests its session address with a TCP handshake, also to a UDP service's port.
+            if not any(each.leads_to(host, x, port) for each in services for x in (protocol, "udp")):
+                yield f"{host} {protocol} {port} in house {house} has got a packet"
 
     def _missing_replicas(self):
         """conntrack-sync.md: a standby fetches deleted entries again, and only then do connections survive a move."""
