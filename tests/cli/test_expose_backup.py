@@ -43,6 +43,11 @@ def test_each_range_gets_its_own_backup_ports_and_the_pools_avoid_the_backups_ne
     assert not any(pool.addresses[0].startswith("10.79.0.") for pool in pools(folder).values())
 
 
+def test_a_udp_check_that_needs_no_reply_gets_a_warning(folder):
+    assert "can miss a dead" in expose(folder, f"53/udp --to {A} --backup {B}")
+    assert "can miss a dead" not in expose(folder, "53/udp --udp-request 00")
+
+
 def test_both_hosts_get_a_route_script_and_neither_becomes_a_session_address(folder):
     run(folder, "range 192.168.1.21-23")
     output = expose(folder, f"22/tcp --to {A} --backup {B} --keep-client-address")
