@@ -82,9 +82,9 @@ class BackupSite(QuickStart):
         self._programs.pop((name, port)).wait()
         return time.monotonic()
 
-    def route_replies(self, name: str, address: str) -> None:
+    def route_replies(self, name: str, address: str, *options: str) -> None:
         """Add the routes of a backend's script. The rest of it needs a host with files of its own."""
-        script = self[SERVER].run("bgplb", "expose", "routes", address)
+        script = self[SERVER].run("bgplb", "expose", "routes", address, *options)
         commands = script.partition("cat > $routes.new <<'END'\n")[2].partition("END\n")[0]
         self.backends[name].run("ip", "-batch", "-", stdin=commands)
 
