@@ -111,7 +111,8 @@ class TunnelLines(Controller):
             if follower.on_probe(self._endpoints.get(tunnel.name, endpoint), sources, now):
                 probe.consent()
                 self._runtime.reconcile_soon = True
-        except (OSError, DataplaneError) as error:  # only logged, because the tunnel works where it is
+        except (OSError, DataplaneError, NotImplementedError) as error:  # the last: an event loop without sockets
+            # It is only logged, because the tunnel works where it is.
             follower.on_probe(endpoint, (), now)
             if self._errors.get(tunnel.name) != (reason := format_error(error)):
                 self._errors[tunnel.name] = reason

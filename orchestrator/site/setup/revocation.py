@@ -98,7 +98,7 @@ class _GatewayRemoval:
             raise BgplbError(ExitCode.NOT_FOUND, f"{self._gateway} is not a gateway of this site; nothing to remove")
 
     def drain(self, timeout_s: float) -> None:
-        """Move the gateway's pools away. Raises BgplbError if they have nowhere to go."""
+        """Move the gateway's pools without packet loss. Raises BgplbError if they have nowhere to go."""
         env, gateway = self._env, self._gateway
         pools = [pool for pool in by_shard(self._status()["pools"]) if gateway in (pool["owner"], pool["target"])]
         fix = "its access is not revoked; --force removes it anyway"
@@ -205,9 +205,6 @@ class _GatewayRemoval:
         if edges := asyncio.run(wait_until(self._env.clock, read, not_, timeout_s, POLL_S)):
             text = f"{self._gateway} has lost its etcd user, but its tunnel on {', '.join(edges)} may still work"
             fix = "it closes once an orchestrator leads and the edge agent runs"
-            pools = by_shard(self._status()["pools"])
-            if stuck := ", ".join(x["name"] for x in pools if x["owner"] == self._gateway and not x["standby"]):
-                fix = f"no other gateway can take {stuck}, so remove that, or give it a gateway (docs/homes.md)"
             raise BgplbError(ExitCode.TIMED_OUT, f"{text}; {fix}")
 
     def _tunnels(self) -> list[str]:
