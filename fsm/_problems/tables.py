@@ -303,7 +303,7 @@ CONDITIONS = {
     "OnBackup": Problem(
         "The pool is on a backup gateway, although it prefers another.",
         "repair or undrain the preferred gateway; to return at once: bgplb pool move POOL --reason TEXT",
-        brief="{pool} is on a backup gateway",
+        brief="a backup gateway carries {pool}",
         causes=_STANDBYS,
     ),
     "NoGatewayAllowed": Problem(

@@ -65,7 +65,7 @@ async def test_a_pool_starts_on_its_first_choice_and_fails_back_once(spec, order
     assert (world.machine().owner, verdict["word"], verdict["cause"]) == (
         SECOND,
         "DEGRADED",
-        "web is on a backup gateway",
+        "a backup gateway carries web",
     )
     assert f"returns to {FIRST} once that has worked for {DELAY_S} s" in verdict["reasons"][0]
     await wait(world, leader, 2 * DELAY_S)
