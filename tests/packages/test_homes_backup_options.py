@@ -25,6 +25,8 @@ def test_a_failing_get_sends_a_spread_pool_to_a_page_on_the_gateways(site):
         site.start(gateway, 8090)
         site.enter(gateway, "ufw allow in on bgplb-+ to any port 8090 proto tcp")
     site.enter(SERVER, f"bgplb expose 80/tcp --to {A}:8080 --backup gateway:8090 --http-path /health --spread 2")
+    # Both shards may start on the gateway whose check passes first, and evening them out resets connections.
+    site.wait(lambda: len({each["owner"] for each in site.pool("expose-tcp-80")["shards"]}) == 2, "the spread", 90)
     site.wait_healthy()
     moves = site.moves()
     with site.clients("load", 80) as load:
