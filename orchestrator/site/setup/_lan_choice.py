@@ -72,6 +72,5 @@ def choose(uplink: Network, others: Sequence[Network], targets: Sequence[str] = 
         served = tuple(each for each in private if each.is_translated or each.has_router_address)
         candidates = served if behind else private
         return Choice(candidates[0] if len(candidates) == 1 else None, candidates, f"{uplink} is only an uplink")
-    if behind and not uplink.has_hosts:  # behind the provider's router, or a host of the LAN with a hotspot
-        return Choice(None, (*lans, uplink), f"this host is the router of {behind[0].interface.network}")
+    # A router behind the provider's looks like a host of the LAN with a hotspot, so its NAT is no evidence.
     return Choice(uplink, (uplink, *lans))

@@ -133,15 +133,14 @@ def test_a_vpn_with_the_default_route_is_not_the_lan(host, mode):
     assert host.lan(can_ask=True) == ("192.168.1.11", "192.168.1.1")
 
 
-def test_a_router_behind_a_private_range_is_refused_unless_that_has_other_hosts(host):
+def test_a_script_keeps_a_private_uplink_on_a_host_with_a_hotspot(host):
     host.port("wan0", "192.168.0.2/24", "192.168.0.1")
     host.port("eth1", "192.168.1.1/24")
     host.nat(MASQUERADE)
     host.ip("neighbour add 192.168.0.1 lladdr 02:00:00:00:00:01 dev wan0")
-    assert host.lan() == ASKS
-    assert "because this host is the router of 192.168.1.0/24" in host.said[0]
-    host.ip("neighbour add 192.168.0.20 lladdr 02:00:00:00:00:02 dev wan0")
     assert host.lan() == ("192.168.0.2", "192.168.0.1")
+    assert "if it is 192.168.1.1/24 on eth1, repeat with --lan-address" in host.said[0]
+    assert host.lan(can_ask=True) == ASKS
 
 
 def test_a_flow_shows_a_router_whose_rules_do_not(host):
