@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterator
 
+from fsm.health._names import current_answers, disputing_gateways
 from fsm.pool._homes import is_misplaced, lan_hosts, possible_lans
 from fsm.pool.selection import is_automatic
 from fsm.pool.view import PoolView
@@ -29,7 +30,7 @@ def placement_conditions(record: PoolRecord, view: PoolView, absent: Collection[
         text = f"{owner} keeps the pool until it can move to {name_list(allowed)}"
         yield Condition("GatewayNotAllowed", "NoHandover", text)
     if owner is not None and placement.tiers and owner not in placement.excluded:
-        yield from _on_backup(record, view, [name for name in allowed if name not in absent])
+        yield from _on_backup(record, spec, view, [name for name in allowed if name not in absent])
     if placement.home is not None and placement.home.lan:
         kept = (name for name in placement.home.kept if name not in absent)
         yield from _other_lans(record, spec, [x for x in kept if is_misplaced(spec, group, placement.home, x)], view)
@@ -51,15 +52,19 @@ def _no_gateway(spec: PoolSpec, group: EdgeGatewaySpec, view: PoolView) -> Itera
     yield Condition("NoGatewayAllowed", reason, text)
 
 
-def _on_backup(record: PoolRecord, view: PoolView, gateways: list[str]) -> Iterator[Condition]:
+def _on_backup(record: PoolRecord, spec: PoolSpec, view: PoolView, gateways: list[str]) -> Iterator[Condition]:
     tier = view.placement.tier
     better = [name for name in gateways if tier(name) < tier(record.owner)]
     if not better:
         return
     delays = {name: each.delay_s for name, each in view.failback.items()}
-    preferred = min(better, key=lambda name: (not view.gateways[name].usable, tier(name), delays.get(name, 0), name))
+    answers = current_answers(spec, view.gateways, view.node_reports)
+    disputing = disputing_gateways(record.owner or "", answers, view.group)
+    preferred = min(better, key=lambda x: (not view.gateways[x].usable, x in disputing, tier(x), delays.get(x, 0), x))
     if record.state == PoolState.HELD or not is_automatic(record, view):
         outlook = f"it does not return to {preferred} by itself"
+    elif preferred in disputing:
+        outlook = f"it does not return to {preferred} while that has another address for the backend's name"
     else:
         outlook = f"it returns to {preferred} once that has worked for {delays.get(preferred, 0)} s"
     yield Condition(ON_BACKUP, "PreferredGatewayUnused", f"traffic uses the backup gateway {record.owner}; {outlook}")

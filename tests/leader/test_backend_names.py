@@ -94,6 +94,8 @@ async def test_no_failback_or_preemption_takes_the_clients_to_another_address(si
     site.replica.offer(group(**fields), NAS)
     await site.round(site.replica, ticks=30)
     assert site.machine().owner == "gw-b"
+    outlooks = [each.message for each in site.machine().conditions if each.type == "OnBackup"]
+    assert ["does not return to gw-a while" in each for each in outlooks] == [True] * ("backups" in fields)
     await site.hear(MOVED, MOVED)
     assert site.machine().owner == "gw-a"
 
