@@ -14,6 +14,7 @@ from fsm.records.forwarding import Forward, PortMapping, _to_each_target
 from fsm.shards import pool_name, shard_index
 from fsm.text import name_list
 from fsm.types import STABLE, SyncState
+from orchestrator.status._names import address_of
 from orchestrator.status.document import EdgeStatus, GatewayStatus, PoolStatus
 
 MAX_PORTS = 12
@@ -192,7 +193,12 @@ class Site:
         specs = (each for each in self.specs.values() if address and each.gateway_ref in groups and not each.deleted)
         specs = (each for each in specs if self._may_be_beside(each, gateway))
         forwards = ((spec, each) for spec in specs for each in _to_each_target(spec.forwards))
-        return [what for spec, each in forwards if each.to == address for what in _paths(spec, each)]
+        return [what for spec, each in forwards if self._address(spec, each) == address for what in _paths(spec, each)]
+
+    def _address(self, spec: PoolSpec, forward: Forward) -> str:
+        """Return a forward's target; for a name, the address that the pool's owner uses."""
+        names = (x for pool in self.pools if pool_name(pool["name"]) == spec.name for x in pool.get("names", ()))
+        return address_of(names, forward.to, forward.version) or forward.to
 
     def _may_be_beside(self, spec: PoolSpec, gateway: str) -> bool:
         """Whether the pool may use a gateway on the LAN of `gateway`. Another LAN's host may have the same address."""

@@ -18,9 +18,11 @@ from fsm.records.services import LocalService, PoolServices
 from orchestrator.cli import _terminal
 from orchestrator.cli._terminal import ask
 from orchestrator.cli.operate import _resets
+from orchestrator.status._resets import Site
 from orchestrator.store.schema.keys import IDENTITY_KIND
 from orchestrator.store.schema.records import decode
 from tests.cli.fakes import KEYS, POOL
+from tests.leader.model import group as edge_gateway
 
 DRAIN = ("gateway", "drain", "gw-a", "--reason", "test", "--no-wait")
 MOVE = ("pool", "move", "web", "--to", "gw-b", "--reason", "test")
@@ -181,6 +183,21 @@ def test_a_service_at_the_gateways_own_address_is_not_safe_from_its_reboot(bgplb
     result = bgplb(*DRAIN[:-1])
     assert "a reboot of gw-a stops 443/tcp -> 192.168.1.11:8443" in result.stderr
     assert "gw-a carries nothing: safe to reboot, except for what runs on it: 443/tcp" in result.stdout
+
+
+@pytest.mark.parametrize(("to", "shown"), [("192.168.1.11", True), ("nas.lan", True), ("other.lan", False)])
+def test_a_gateway_hosts_what_a_name_leads_to_but_nothing_of_another_house(to, shown):
+    forward = Forward("10.79.0.1", "tcp", 443, 443, to, 443)
+    answers = {"nas.lan": "192.168.1.11", "other.lan": HOST}
+    names = [{"name": name, "ip_version": 4, "address": address} for name, address in answers.items()]
+    site = Site(
+        pools=[{"name": "web", "allowed_gateways": ["gw-a"], "names": names}],
+        gateways=[{"name": name, "group": "default"} for name in ("gw-a", "gw-b")],
+        specs={"web": PoolSpec("web", "", ("10.79.0.1/32",), "default", forwards=(forward,))},
+        lan_addresses={"gw-a": "192.168.1.11", "gw-b": "192.168.1.11"},
+        groups={"default": edge_gateway(lans=(Lan("home", ("gw-a",)), Lan("cabin", ("gw-b",))))},
+    )
+    assert (site.hosted_by("gw-a"), site.hosted_by("gw-b")) == ([f"{forward.label} -> {to}:443"] * shown, [])
 
 
 @pytest.mark.parametrize(
