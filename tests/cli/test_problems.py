@@ -117,9 +117,11 @@ def test_every_cause_exists_and_none_leads_back_to_itself():
 
 
 def test_released_severities_stay():
-    assert {"EdgeDown", "PathBlocked", "FamilyDown", "ServiceDown", "NoLocalEndpoints"} <= UNSERVED_CONDITIONS
+    unserved = {"EdgeDown", "PathBlocked", "FamilyDown", "ServiceDown", "NoLocalEndpoints", "WrongLan"}
+    assert unserved == UNSERVED_CONDITIONS
     notes = {"ManualFailover", "SingleGateway", "ServiceAbsent", "ServiceUnproven", "CheckBackedOff"}
-    assert {*notes, "FragmentsDropped"} <= INFORMATIONAL_CONDITIONS
+    notes |= {"FragmentsDropped", "UnknownGateway", "BackupBackendAbsent", "StandbyOnOtherLan"}
+    assert notes == INFORMATIONAL_CONDITIONS
 
 
 def judged(status):
