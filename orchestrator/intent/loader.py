@@ -8,20 +8,19 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from hashlib import sha256
 from itertools import islice
 from pathlib import PurePath
 from typing import Any
 
-import msgspec
 from pydantic import ValidationError
 
 from fsm.records import EdgeGatewaySpec, EgressPolicySpec, NetworkGatewaySpec, PoolSpec
-from fsm.records._address_lists import UNUSED_MAPPING_FIELDS, Ranges
+from fsm.records._address_lists import Ranges
 from orchestrator.config.problems import NO_VALUE, Problem, cap_problems, path_text, problems_of, quoted, split_path
 from orchestrator.config.yaml_text import Document, YamlError, documents, escaped
 from orchestrator.intent import limits, rules
 from orchestrator.intent._address_lists import LIST_KIND, UNKNOWN_RULE, AddressList, reference_violations, resolved
+from orchestrator.intent._digest import digest_of
 from orchestrator.intent.hints import hint
 from orchestrator.intent.manifests import (
     API_VERSION,
@@ -91,24 +90,7 @@ class Intent:
         if not self.ok:
             return ""
         specs = (self.pools, self.edge_gateways, self.network_gateways, self.egress_policies)
-        encoded = msgspec.json.encode(specs, order="deterministic").replace(UNUSED_MAPPING_FIELDS, b"")
-        encoded = encoded.replace(b',"backup":"","backup_port":0', b"")
-        encoded = encoded.replace(b',"gateways":[],"lan":"","held_for_older":false', b"")
-        encoded = encoded.replace(b',"backups":[],"failback_delay_s":60', b"")
-        encoded = encoded.replace(b',"lans":[],"lan_unknown":[],"declared_lans":{}', b"")
-        encoded = encoded.replace(b',"port_mappings":[],"forwards":[],"proxy_neighbors":false', b"")  # newer defaults
-        encoded = encoded.replace(b',"cordoned":{},"nodes_not_ready":[]', b"")  # only set with Kubernetes
-        encoded = encoded.replace(b',"pods":null', b"").replace(b',"label":""', b"").replace(b',"max_mtu":0', b"")
-        encoded = encoded.replace(b',"sources":[]}', b"}").replace(b',"outbound":null', b"")
-        encoded = encoded.replace(b',"node_port":0', b"").replace(b',"session_ranges":[]', b"")
-        encoded = encoded.replace(b',"check_interval_s":2}', b"}").replace(b',"host_backends":{}', b"")
-        encoded = encoded.replace(b',"tls":false,"verify_certificate":false', b"")
-        encoded = encoded.replace(b',"shared_ports":[],"services":null', b"").replace(b',"backend_affinity":true', b"")
-        encoded = encoded.replace(b',"optional":false', b"")
-        encoded = encoded.replace(b',"spread":1}', b"}").replace(b',"decided_by":"leader"', b"")
-        encoded = encoded.replace(b',"assigned_ms":0', b"")
-        # No manifest sets this field, and replicas of earlier versions hash the specs without it.
-        return sha256(encoded.replace(b',"deleted_by":""', b"")).hexdigest()[:12]
+        return digest_of(specs)
 
 
 ValidationCache = dict[str, tuple[Mapping[str, Any], Object | AddressList]]

@@ -1,0 +1,42 @@
+"""Hashes desired state so that all releases agree on manifests that use none of the newer fields."""
+
+from hashlib import sha256
+
+import msgspec
+
+from fsm.records._address_lists import UNUSED_MAPPING_FIELDS
+
+_NEWER_DEFAULTS = (
+    UNUSED_MAPPING_FIELDS,
+    b',"backup":"","backup_port":0',
+    b',"gateways":[],"lan":"","held_for_older":false',
+    b',"backups":[],"failback_delay_s":60',
+    b',"lans":[],"lan_unknown":[],"declared_lans":{}',
+    b',"port_mappings":[],"forwards":[],"proxy_neighbors":false',
+    b',"cordoned":{},"nodes_not_ready":[]',
+    b',"pods":null',
+    b',"label":""',
+    b',"max_mtu":0',
+    b',"sources":[]}',
+    b',"outbound":null',
+    b',"node_port":0',
+    b',"session_ranges":[]',
+    b',"check_interval_s":2}',
+    b',"host_backends":{}',
+    b',"tls":false,"verify_certificate":false',
+    b',"shared_ports":[],"services":null',
+    b',"backend_affinity":true',
+    b',"optional":false',
+    b',"spread":1}',
+    b',"decided_by":"leader"',
+    b',"assigned_ms":0',
+    b',"deleted_by":""',
+)
+"""Removed in this order. An unmatched brace, which stays, limits an entry to the end of an object."""
+
+
+def digest_of(specs: object) -> str:
+    encoded = msgspec.json.encode(specs, order="deterministic")
+    for fields in _NEWER_DEFAULTS:
+        encoded = encoded.replace(fields, b"}" * (fields.count(b"}") - fields.count(b"{")))
+    return sha256(encoded).hexdigest()[:12]
