@@ -29,12 +29,15 @@ class Homes:
 
     via: str | None = None
     lan: str | None = None
-    _learned: EdgeGatewaySpec | None = field(default=None, init=False)
-    """The group as the leader has stored it, if its gateways are on several LANs."""
     _stored: EdgeGatewaySpec | None = field(default=None, init=False)
-    """The same with any number of LANs."""
+    """The group as the leader has stored it."""
     _records: dict[str, PoolRecord] = field(default_factory=dict, init=False)
     _has_read: bool = field(default=False, init=False)
+
+    @property
+    def _learned(self) -> EdgeGatewaySpec | None:
+        """The stored group, if its gateways are on several LANs."""
+        return self._stored if self._stored and sum(bool(lan.gateways) for lan in self._stored.lans) > 1 else None
 
     def ask(self, env: Environment, config: Path | None, group: EdgeGatewaySpec) -> None:
         """Read the LANs. Without etcd they stay unknown, and the leader does not place a pool whose LAN is unclear."""
@@ -42,10 +45,8 @@ class Homes:
         async def read(store: Store, cli: CliConfig) -> None:
             keys = Keys(cli.etcd.prefix)
             stored = await store.get(keys.spec(EDGE_GATEWAY_KIND, group.name))
-            learned = decode(stored.value, EdgeGatewaySpec, stored.key) if stored else group
-            self._stored = learned
-            if sum(bool(lan.gateways) for lan in learned.lans) > 1:
-                self._learned = learned
+            self._stored = decode(stored.value, EdgeGatewaySpec, stored.key) if stored else group
+            if self._learned is not None:
                 for each in (await store.list(keys.prefix_of(MachineKey, "pool"))).items:
                     record = decode(each.value, PoolRecord, each.key)
                     self._records[record.name] = record
