@@ -106,6 +106,9 @@ GROUPS = {
         {f"fsm/_server/{name}.py": () for name in ("table", "core", "services", "listing", "history")},
         ("tests/fsm/test_server_machine.py",),
     ),
+    "placement": Group(
+        {f"fsm/pool/{name}.py": () for name in ("_homes", "_placement", "_failback")}, ("tests/fsm/test_pool_homes.py",)
+    ),
     "timers": Group(
         {"fsm/_hold_down.py": (), "orchestrator/store/_periodic.py": ()},
         ("tests/fsm/test_hold_down.py", "tests/agents/test_periodic.py"),
