@@ -2,6 +2,7 @@
 
 import ctypes
 import json
+import socket
 import socketserver
 import threading
 import time
@@ -82,7 +83,9 @@ class HttpHandler(BaseHTTPRequestHandler):
 
 
 class LoopbackDns(Serving, socketserver.UDPServer):
-    """Resolves every name to 127.0.0.1. It needs port 53, and so a network namespace."""
+    """Resolves every name to `answer`. It needs port 53, and so a network namespace."""
+
+    answer = "127.0.0.1"
 
     def __init__(self):
         super().__init__(("127.0.0.1", 53), DnsHandler)
@@ -94,7 +97,7 @@ class DnsHandler(socketserver.BaseRequestHandler):
         query, sock = self.request
         question = query[12 : query.index(0, 12) + 5]
         is_ipv4 = question.endswith(bytes.fromhex("0001 0001"))
-        answer = bytes.fromhex("c00c 0001 0001 00000000 0004 7f000001") * is_ipv4
+        answer = (bytes.fromhex("c00c 0001 0001 00000000 0004") + socket.inet_aton(self.server.answer)) * is_ipv4
         header = query[:2] + bytes.fromhex(f"8180 0001 {is_ipv4:04x} 0000 0000")
         sock.sendto(header + question + answer, self.client_address)
 

@@ -157,6 +157,14 @@ def check_spread():
     expect(again, first)
 
 
+def check_a_chosen_gateway():
+    expect(ask(8070), ("192.168.1.12", 8000))
+
+
+def check_a_backup_backend():
+    expect_masqueraded(ask(8060), 7000)
+
+
 def check_a_service_on_the_gateway():
     expect([ask(8051, kind) for kind in (TCP, UDP)], 2 * [(SOURCE, 9051)])
 

@@ -11,6 +11,7 @@ from tests.lab.routed_hosts import GATEWAYS, PORT, SERVICE_IPV6, expose, install
 
 LONG_LIST = [f"{IPv4Address('172.16.0.0') + 8 * number}/30" for number in range(5000)]
 MASQUERADED = (
+    f"8070/tcp --to {SERVICE}:8000 --via gw-b",
     f"8000/tcp+udp --to {SERVICE}",
     f"8000/tcp+udp --to {SERVICE_IPV6}",
     f"8010-8012/tcp+udp --to {SERVICE}:9010",
@@ -29,6 +30,7 @@ def save(folder):
         (long_list := lab.disk_folder / "denied.txt").write_text("\n".join(LONG_LIST))
         for words in MASQUERADED:
             expose(lab, f"{words.format(long_list=long_list)} --check none --wait 0")
+        expose(lab, f"8060/tcp --to {SERVICE}:9060 --backup {SERVICE}:{PORT} --optional --wait 0")  # 9060 is closed
         expose(lab, "range 192.168.1.240-249 fd00::f0-fd00::f9")
         for host in (SERVICE, SERVICE_IPV6):
             expose(lab, f"{PORT}/tcp+udp --to {host} --keep-client-address --wait 0")

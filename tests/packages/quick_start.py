@@ -36,10 +36,10 @@ class QuickStart(HomeSite):
         built = folder or packages()[0].parent
 
         def install(host: SystemdMachine) -> None:
-            kind = "gateway" if host.name in GATEWAYS else "server"
+            kind = "gateway" if host.name.startswith("gw-") else "server"
             host.run("rm", "-rf", f"/root/{kind}")
             host.receive((built / kind).glob("*.deb"), f"/root/{kind}")
-            command = dict(INSTALL)[host.name if host.name in GATEWAYS else SERVER]
+            command = dict(INSTALL).get(host.name) or dict(INSTALL)[GATEWAYS[0] if kind == "gateway" else SERVER]
             done = host.ask("sh", "-ec", f"cd; {command}", timeout_s=self.command_s)
             assert done.returncode == 0, done.stdout + done.stderr
 

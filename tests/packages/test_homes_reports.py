@@ -14,7 +14,6 @@ from tests.packages.backup_site import A, B, BackupSite
 from tests.packages.home_site import CLIENT, GATEWAYS, SERVER
 from tests.packages.homes_site import HomesSite
 from tests.packages.quick_start import PRINTED_JOIN
-from tests.style.sources import REPOSITORY
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.system, pytest.mark.timeout(600)]
 
@@ -31,8 +30,7 @@ class Site(BackupSite, HomesSite):
         self.backends["C"] = self.other_device
         self.elsewhere.add("gw-c")
         self.add_hosts({"gw-c": "192.168.1.13", "dns": DNS})
-        self["gw-c"].receive(REPOSITORY.glob("build/packages/gateway/*.deb"), "/root/gateway")
-        self["gw-c"].type("apt-get install -y ./gateway/*.deb")
+        self.install_packages(names=["gw-c"])
         self.enter("gw-c", f"{PRINTED_JOIN} --open-firewall")
         for name in GATEWAYS:
             self[name].type(f"rm -f /etc/resolv.conf; echo nameserver {DNS} >/etc/resolv.conf")

@@ -1,0 +1,163 @@
+"""A site with two houses from 0.6.0's packages is upgraded, gets a second server, and is restored. Run in order.
+
+gw-a and gw-b are in the first house. gw-c is in the second, where another device has the service's address.
+"""
+
+import json
+import sys
+import time
+from contextlib import closing
+
+import pytest
+import yaml
+
+from tests.notify.receivers import HttpReceiver, inside
+from tests.packages.home_site import CLIENT, FETCH, GATEWAYS, SERVER, SERVICE, ip
+from tests.packages.homes_site import OTHER_DEVICE, HomesSite
+from tests.packages.quick_start import PRINTED_JOIN
+from tests.packages.several_servers import ADDRESSES, ECHO, SECOND, SeveralServers
+from tests.packages.upgrading import released_packages
+from tests.trust.small_internet import NetworkNamespace
+
+pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+
+OLD, ORDERED = "expose-tcp-443", "expose-udp-7000"
+PRIMARY, GROUP, BACKUP = "192.168.1.21", "/etc/bgplb/manifests/gateways.yaml", "/root/site.backup"
+
+
+class Site(HomesSite, SeveralServers):
+    command_s = 150
+
+    def pool(self, name):
+        return next(each for each in self.status()["pools"] if each["name"] == name)
+
+    def answer(self, server, port):
+        """The host that answers through `server` and the source that it sees, or []."""
+        return self.client.run(sys.executable, "-I", "-S", "-c", FETCH, ADDRESSES[server], str(port)).split()
+
+    def await_answers(self, port, host, gateway, servers=(SERVER, SECOND)):
+        expected = [host, self.addresses[gateway]]
+        self.wait(lambda: all(self.answer(each, port) == expected for each in servers), f"{expected} at {port}", 90)
+
+    def await_message(self, text):
+        self.wait(lambda: text in json.dumps(self.receiver.events()), f"a message with {text!r}", 90)
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    return released_packages("0.6.0", tmp_path_factory.getbasetemp())
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory, released):
+    """It has one gateway in each house."""
+    with Site(tmp_path_factory.mktemp("old"), tools=["iproute2"]) as site:
+        site.elsewhere.add("gw-c")
+        site.add_hosts({"gw-c": "192.168.1.13"})
+        assert site.other_device
+        site.boot(SECOND, packages=released)
+        site.enter(SERVER, "bgplb init --open-firewall")
+        site.enter("gw-a", f"{PRINTED_JOIN} --open-firewall")
+        site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}")
+        site.enter("gw-c", f"{PRINTED_JOIN} --open-firewall")
+        site.wait_healthy()
+        yield site
+
+
+def test_the_upgrade_keeps_the_standby_and_leaves_the_pool_in_its_house(site):
+    site.install_packages()
+    for name in (SERVER, "gw-c", "gw-a"):
+        site.enter(name, "bgplb upgrade")
+    site.wait(lambda: len(site.status().get("lans", ())) == 2, "both LANs")
+    site.wait(site.served, "the first house")
+    assert "standby gw-c is not on the LAN of gw-a" in site.enter(SERVER, "bgplb status --wait 60")
+    assert site.pool(OLD)["standby"] == "gw-c"
+
+
+def test_the_warnings_command_drops_that_standby(site):
+    site.enter(SERVER, "bgplb expose 443/tcp --lan gw-a")
+    site.enter("gw-b", f"{PRINTED_JOIN} --open-firewall")
+    site.wait(lambda: site.pool(OLD).get("allowed_gateways") == list(GATEWAYS), "the new standby")
+    assert "not on the LAN" not in site.enter(SERVER, "bgplb status --wait 60")
+    site.strays = site.all_packets_at_second_house()
+
+
+def test_two_servers_fail_over_and_back_in_the_pools_order(site):
+    group = yaml.safe_load(site[SERVER].read(GROUP))
+    group["spec"]["failover"]["failbackDelaySeconds"] = 5
+    site[SERVER].write(GROUP, yaml.safe_dump(group))
+    site.receiver = site.enter_context(inside(site.client.pid, HttpReceiver, None, CLIENT))
+    site.enter(SERVER, f"bgplb notify add json://{CLIENT}:{site.receiver.port}/")
+    site.add_server(SECOND)
+    site._start(site.service, "-c", ECHO)
+    site.enter(SECOND, f"bgplb expose 7000/udp --to {SERVICE} --check host --via gw-a,gw-b")
+    site.enter(SECOND, "bgplb gateway backup gw-b")
+    site.await_answers(443, "service", "gw-a")
+    site.wait_healthy()
+    site.power_off("gw-a")
+    site.await_answers(443, "service", "gw-b")
+    site.await_message("backup gateway")
+    with site.no_loss(SERVER, SECOND):
+        site.power_on("gw-a")
+        site.await_answers(443, "service", "gw-a")
+        site.wait_healthy()
+    assert (site.pool(ORDERED)["owner"], site.all_packets_at_second_house()) == ("gw-a", site.strays)
+
+
+def test_two_servers_reach_the_backup_of_a_named_backend(site):
+    site.primary = site.enter_context(closing(NetworkNamespace("primary")))
+    site._connect(site.primary, PRIMARY)
+    site.listen(site.primary, 443)
+    for name in GATEWAYS:
+        site[name].type(f"echo {PRIMARY} nas.lan >>/etc/hosts")
+    site.enter(SERVER, f"bgplb expose 8443/tcp --to nas.lan:443 --backup {SERVICE} --lan gw-a")
+    site.await_answers(8443, "primary", "gw-a")
+    ip(site.router, "link set primary down")
+    site.await_answers(8443, "service", "gw-a")
+    site.await_message("OnBackupBackend")
+    ip(site.router, "link set primary up")
+    site.await_answers(8443, "primary", "gw-a")
+    site.wait_healthy()
+
+
+def test_the_second_server_keeps_to_the_house_without_etcd(site):
+    site.enter(SERVER, f"bgplb backup {BACKUP}")
+    site.power_off(SERVER)
+    site.power_off("gw-a")
+    site.await_answers(443, "service", "gw-b", [SECOND])
+    site.power_off("gw-b")
+    assert [site.answer(SECOND, port) for port in (443, 8443) * 3] == [[]] * 6
+    assert site.all_packets_at_second_house() == site.strays
+
+
+def test_a_restore_while_the_first_house_is_off_keeps_every_choice(site):
+    site.power_off(SECOND)
+    site.power_on(SERVER)
+    site.enter(SERVER, f"bgplb restore --force --open-firewall {BACKUP}")
+    site.wait(lambda: any(each["ready"] for each in site.status()["gateways"]), "gw-c", 120)
+    assert [site.answer(SERVER, port) for port in (443, 8443) * 3] == [[]] * 6
+    assert site.status()["verdict"]["word"] == "OUTAGE"
+    for gateway in reversed(GATEWAYS):
+        site.power_on(gateway)
+        site.await_answers(443, "service", gateway, [SERVER])
+        site.await_answers(8443, "primary", gateway, [SERVER])
+    site.wait_healthy()
+    assert site.all_packets_at_second_house() == site.strays
+
+
+def test_a_leader_of_0_6_0_sends_no_client_to_an_excluded_gateway(site, released):
+    before = site.client_packets_at_second_house()
+    site[SERVER].receive((released / "server").glob("*.deb"), "/root/older")
+    site[SERVER].type("apt-get install -y --allow-downgrades ./older/*.deb; systemctl restart bgplb-orchestrator")
+    site.wait(lambda: site.pool(OLD)["state"] == "Held", "the hold")
+    assert site.served()
+    site.cut()
+    deadline_s = time.monotonic() + 15
+    while time.monotonic() < deadline_s:
+        assert OTHER_DEVICE not in site.fetch()
+    site.restore()
+    site.install_packages(names=[SERVER])
+    site[SERVER].type("systemctl restart bgplb-orchestrator")
+    site.await_answers(8443, "primary", "gw-a", [SERVER])
+    site.wait_healthy()
+    assert site.client_packets_at_second_house() == before
