@@ -6,7 +6,7 @@ from hashlib import sha256
 
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.shards import pool_name
-from fsm.types import SETTLED, Health, PoolState
+from fsm.types import ON_BACKUP, SETTLED, Health, PoolState
 from orchestrator.status._optional import pools_off, without_pools_off
 from orchestrator.status._reasons import subject_of
 from orchestrator.status._servers import out_of_service
@@ -63,8 +63,9 @@ def _faults(status: Status, name: str) -> set[str]:
     hosts = (*status["gateways"], *status["edges"])
     excused = {each["group"] for each in status["gateways"] if each["name"] in known}
     alone = {x["name"] for x in required["pools"] if has_condition(x, "NoStandby") and x["group"] not in excused}
+    ids = (id_ for each in problems for id_ in (*each["ids"], *each["consequences"]))
     return {
-        *(_lasting_part(id_) for each in problems for id_ in (*each["ids"], *each["consequences"])),
+        *(_lasting_part(id_) for id_ in ids if not id_.startswith(f"{ON_BACKUP}/")),  # the result of a handover
         *(f"unserved {pool}" for pool in lost - known),
         *(f"no standby {pool}" for pool in alone - known),  # beside a failed gateway, this is no reason of its own
         *(f"silent {name}" for host in hosts if host["name"] == name and host["agent"] != "fresh"),

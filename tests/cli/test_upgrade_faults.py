@@ -194,3 +194,10 @@ async def test_only_a_member_that_has_moved_gets_the_alias(monkeypatch, tmp_path
     (step,) = etcd_plan._alias_steps(SetupEnv(report=print, progress=print, etc=tmp_path), after_move=True)
     await step.run()
     assert add_alias.called == has_moved
+
+
+def test_a_handover_to_a_backup_gateway_is_no_damage_but_the_loss_of_the_preferred_one_is():
+    """The failback may be an hour away, or manual."""
+    assert site_state(status(pool("OnBackup")), "node", "gw-b").faults == set()
+    assert site_state(status(pool("OnBackup"), b="unfit"), "node", "gw-b").faults
+    assert site_state(status(pool("OnOtherLan")), "node", "gw-b").faults
