@@ -57,7 +57,7 @@ def placement_of(
     spec: PoolSpec, group: EdgeGatewaySpec, home: Home | None, carriers: Iterable[str | None]
 ) -> Placement:
     """`carriers` are the gateways that have the pool's traffic. They are read only if some gateway is excluded."""
-    allowed, tiers = allowed_gateways(spec, group, home), _tiers(spec, group)
+    allowed, tiers = allowed_gateways(spec, group, home), _tiers(spec, group, home)
     if len(allowed) == len(group.gateways):
         return Placement(home, tiers=tiers) if tiers or home is not NO_HOME else ANYWHERE
     excluded = frozenset(group.gateways).difference(allowed)
@@ -67,10 +67,12 @@ def placement_of(
     return Placement(home, excluded, outgoing, misplaced, tiers, frozenset(undecided) - misplaced)
 
 
-def _tiers(spec: PoolSpec, group: EdgeGatewaySpec) -> Mapping[str, int]:
+def _tiers(spec: PoolSpec, group: EdgeGatewaySpec, home: Home | None) -> Mapping[str, int]:
     """The pool's own order overrides the group's backups. A spread pool's first choice has a gateway for each shard."""
     if not spec.gateways:
-        return dict.fromkeys(group.backups, 1)
+        # A standby that an upgrade has kept in another house comes last, unless it may be serving a shard there.
+        kept = home.kept if home is not None and not home.origin and spec.spread == 1 else ()
+        return dict.fromkeys(group.backups, 1) | {name: 2 for name in kept if is_misplaced(spec, group, home, name)}
     present = [name for name in spec.gateways if name in group.gateways]
     return {name: tier for tier, name in enumerate(present[spec.spread :], 1)}
 

@@ -29,11 +29,11 @@ def placement_conditions(record: PoolRecord, view: PoolView, absent: Collection[
     elif owner in placement.excluded and allowed and not record.target:
         text = f"{owner} keeps the pool until it can move to {name_list(allowed)}"
         yield Condition("GatewayNotAllowed", "NoHandover", text)
-    if owner is not None and placement.tiers and owner not in placement.excluded:
+    kept = placement.home.kept if placement.home else ()
+    elsewhere = [name for name in kept if name not in absent and is_misplaced(spec, group, placement.home, name)]
+    if owner is not None and placement.tiers and owner not in (*placement.excluded, *elsewhere):
         yield from _on_backup(record, spec, view, [name for name in allowed if name not in absent])
-    if placement.home is not None and placement.home.lan:
-        kept = (name for name in placement.home.kept if name not in absent)
-        yield from _other_lans(record, spec, [x for x in kept if is_misplaced(spec, group, placement.home, x)], view)
+    yield from _other_lans(record, spec, elsewhere, view)
 
 
 def _no_gateway(spec: PoolSpec, group: EdgeGatewaySpec, view: PoolView) -> Iterator[Condition]:

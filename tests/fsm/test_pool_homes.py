@@ -8,7 +8,7 @@ from fsm._hold_down import HoldDown
 from fsm.health.gateway import GatewayView
 from fsm.pool._failback import FailureHistory
 from fsm.pool._homes import NO_HOME, allowed_gateways, home_of, is_misplaced, lan_hosts
-from fsm.pool._placement import ANYWHERE, Placement, carriers_of, placement_of, restrict_desired
+from fsm.pool._placement import ANYWHERE, UNTRACKED, Placement, carriers_of, placement_of, restrict_desired
 from fsm.pool.desired import NODE
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, NodePool, PoolRecord, PoolSpec
 from fsm.records._lans import Home, Lan
@@ -130,7 +130,13 @@ def test_a_pools_order_overrides_the_backups(fields, tiers):
 
 def test_a_pool_that_may_be_anywhere_keeps_its_home():
     assert placement_of(pool(""), SITE, NO_HOME, ()) is ANYWHERE
-    assert placement_of(pool(), SITE, Home("house", ALL), ()) == Placement(Home("house", ALL))
+    assert placement_of(pool(), SITE, Home("", ALL), ()) == Placement(Home("", ALL), set(), set(), set(), {}, set())
+    assert placement_of(pool(), SITE, None, ()) == UNTRACKED
+
+
+@pytest.mark.parametrize(("spread", "origin", "tiers"), [(1, "", {"c": 2}), (2, "", {}), (1, "d", {})])
+def test_a_kept_standby_in_another_house_comes_last(spread, origin, tiers):
+    assert placement_of(pool(spread=spread), SITE, Home("house", ("c", "d"), origin), ()).tiers == tiers
 
 
 @pytest.mark.parametrize(

@@ -160,3 +160,17 @@ async def test_a_pool_whose_list_of_gateways_is_removed_belongs_to_the_house_of_
     leader.offer(site(*THREE), port(1))
     await wait(world, leader, 5)
     assert (holders(world, "p1"), moves(world, "p1")) == (["gw-c"], [])
+
+
+async def test_a_standby_that_is_kept_in_another_house_comes_last_and_is_left_again():
+    world, leader = await settled(group(*THREE), port(1), world=World(THREE))
+    await request(world, leader, "move", "p1", "gw-a")
+    for gateway in THREE:
+        upgrade(world, gateway)
+    leader.offer(replace(site(*THREE), failback_delay_s=10, backups=("gw-b",)), port(1))
+    await wait(world, leader, 5)
+    assert [plan.target for plan in world.machine("p1").plan] == ["gw-b", "gw-c"]
+    await request(world, leader, "move", "p1", "gw-c")
+    assert list(conditions(world, "p1")) == ["OnOtherLan"]
+    await wait(world, leader, 15)
+    assert (world.machine("p1").owner, status(world)["verdict"]["word"]) == ("gw-a", "OK")

@@ -26,7 +26,7 @@ PRIMARY, GROUP, BACKUP = "192.168.1.21", "/etc/bgplb/manifests/gateways.yaml", "
 
 
 class Site(HomesSite, SeveralServers):
-    command_s = 150
+    command_s = 200
 
     def pool(self, name):
         return next(each for each in self.status()["pools"] if each["name"] == name)
@@ -58,16 +58,21 @@ def site(tmp_path_factory, released):
         site.boot(SECOND, packages=released)
         site.enter(SERVER, "bgplb init --open-firewall")
         site.enter("gw-a", f"{PRINTED_JOIN} --open-firewall")
-        site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}")
+        site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}; bgplb expose 444/tcp --to {SERVICE}:443")
         site.enter("gw-c", f"{PRINTED_JOIN} --open-firewall")
         site.wait_healthy()
         yield site
 
 
-def test_the_upgrade_keeps_the_standby_and_leaves_the_pool_in_its_house(site):
+def test_the_upgrade_keeps_the_standby_and_returns_the_pool_to_its_house(site):
     site.install_packages()
-    for name in (SERVER, "gw-c", "gw-a"):
+    site.enter(SERVER, "bgplb upgrade")
+    site.enter(SERVER, "bgplb expose 444/tcp --via gw-a")
+    for name in ("gw-c", "gw-a"):
         site.enter(name, "bgplb upgrade")
+    stories = json.loads(site[SERVER].run("bgplb", "history", "-n", "100", "-o", "json"))["stories"]
+    assert [each["machine"] for each in stories if each["moved"]] == [OLD, OLD]
+    site.enter(SERVER, "bgplb expose remove 444/tcp")
     site.wait(lambda: len(site.status().get("lans", ())) == 2, "both LANs")
     site.wait(site.served, "the first house")
     assert "standby gw-c is not on the LAN of gw-a" in site.enter(SERVER, "bgplb status --wait 60")
