@@ -7,6 +7,7 @@ from fsm._problems import WarningKind
 from fsm.keys import DesiredKey
 from fsm.records import NodeReport
 from fsm.records.host import HostWarning
+from fsm.text import name_list
 from orchestrator.status.document import RawStatus
 from orchestrator.store.cache import StoreCache
 
@@ -40,3 +41,12 @@ def lan_warnings(cache: StoreCache) -> Iterator[tuple[str, list[HostWarning]]]:
             evidence = report.lan if isinstance(report, NodeReport) else None
             if config is not None and (reason := undecided_reason(group, name, evidence, config.lan_survey)):
                 yield name, [WarningKind.LAN_UNDECIDED.report(reason=reason)]
+
+
+def unknown_gateway_notes(cache: StoreCache) -> Iterator[str]:
+    """Yield a note for names that are of no gateway. A misspelt one has no effect, but it may also be yet to join."""
+    for group in cache.groups().values():
+        declared = {name for names in group.declared_lans.values() for name in names}
+        for field, names in (("backupGateways", set(group.backups)), ("lans", declared)):
+            if unknown := names.difference(group.gateways):
+                yield f"EdgeGateway {group.name}: {field} names {name_list(unknown)}, which is not among its gateways"

@@ -35,7 +35,7 @@ from fsm.types import GATEWAY_VERBS, PROFILES, SETTLED, STALE_AFTER_MS, PoolStat
 from orchestrator.daemon.clock import iso
 from orchestrator.status._certificates import add_remembered_dates, current_warnings
 from orchestrator.status._clients import dump_overloads
-from orchestrator.status._lans import add_lans, lan_warnings
+from orchestrator.status._lans import add_lans, lan_warnings, unknown_gateway_notes
 from orchestrator.status._mappings import mapping_status
 from orchestrator.status._servers import dump_servers, server_status
 from orchestrator.status._sources import dump_source_changes
@@ -386,6 +386,7 @@ def _pool_notes(cache: StoreCache, records: Mapping[str, PoolRecord], snapshot: 
         *uneven_spread_notes(cache.pool_specs().values()),
         *too_big_notes(cache, snapshot),
         *egress_notes(cache),
+        *unknown_gateway_notes(cache),
     ]
 
 

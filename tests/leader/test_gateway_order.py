@@ -258,3 +258,11 @@ def test_an_earlier_release_reads_a_restricted_pool_as_held(fields):
     spec = pool("web", "192.0.2.0/26", **fields)
     stored = encode(spec)
     assert (msgspec.json.decode(stored)["hold"], decode(stored, PoolSpec)) == (bool(fields), spec)
+
+
+async def test_a_misspelt_gateway_in_the_group_is_noted():
+    world, _ = await settled(site(backups=("gw-a", "gwb"), declared_lans={"home": ("gwa", *TWO)}), web())
+    assert status(world)["verdict"]["notes"] == [
+        "EdgeGateway group: backupGateways names gwb, which is not among its gateways",
+        "EdgeGateway group: lans names gwa, which is not among its gateways",
+    ]
