@@ -7,10 +7,12 @@ from tests.notify.receivers import inside
 from tests.packages.home_site import PUBLIC, HomeSite
 
 ECHO = """
-import socketserver, sys
+import os, socketserver, sys, time
 class Echo(socketserver.StreamRequestHandler):
     def handle(self):
         for line in self.rfile:
+            while line.startswith(b"/") and not os.path.exists(line.strip()):  # a path is echoed once it exists
+                time.sleep(0.1)
             self.wfile.write(line)
 socketserver.ThreadingTCPServer.handle_error = lambda *_: None
 socketserver.ThreadingTCPServer(("", int(sys.argv[1])), Echo).serve_forever()

@@ -1,6 +1,8 @@
 """A drain or a move resets exactly the real connections that it has named. The tests share one site, in order."""
 
 import re
+import time
+from contextlib import suppress
 
 import pytest
 
@@ -31,6 +33,12 @@ def named(output):
 
 def broken(connections):
     return {port for port, connection in connections.items() if not echoes(connection)}
+
+
+def receives(connection):
+    with suppress(OSError):
+        return bool(connection.recv(999))
+    return False
 
 
 def other(gateway):
@@ -88,14 +96,19 @@ def test_the_printed_remedy_keeps_the_connections(site):
 
 
 def test_without_conntrack_sync_a_session_address_keeps_nothing(site):
+    """The service sends first. A client's packet could rebuild the same translation on the new owner."""
     site.wait_healthy()
     rules = "tcp dport 3780 drop; tcp sport 3780 drop"
     site["gw-b"].run("nft", f"table inet cut {{ chain in {{ type filter hook input priority 0; {rules}; }}; }}")
     target = other(site.owners()[KEPT])
     command = f"bgplb pool move expose-tcp-{KEPT} --to {target} --reason test"
     site.wait(lambda: "conntrack sync" in site[SERVER].type(f"{command} --dry-run"), "the warning")
-    connections = site.open_all()
+    connections, moved = site.open_all(), site.folder / "moved"
+    for connection in connections.values():
+        connection.sendall(f"{moved}\n".encode())
     said = site.enter(SERVER, command)
     site.wait(lambda: site.owners()[KEPT] == target, "the move")
-    site.wait(lambda: broken(connections), "the reset")
-    assert named(said) == broken(connections) == {KEPT}
+    site.wait(lambda: site.status()["pools"][-1]["state"] == "ActiveHealthy", "its end")
+    time.sleep(5)  # the old owner passes replies on for a while
+    moved.touch()
+    assert named(said) == {port for port, each in connections.items() if not receives(each)} == {KEPT}
