@@ -7,6 +7,7 @@ import json
 import re
 import subprocess
 import sys
+import time
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -44,7 +45,7 @@ FAILBACK_DELAY_S = 3
 DAEMONS = {EDGE: "edge-agent", "orch-1": "orchestrator", **dict.fromkeys(GATEWAYS, "node-agent")}
 RELOAD = "cat >/run/nftables.conf && nft -f /run/nftables.conf"
 UNLIMITED_ICMP = {"net.ipv4.icmp_ratelimit": "0", "net.ipv6.icmp.ratelimit": "0"}
-"""reference/checks.md: the default check misses a closed UDP port whose host rate-limits the ICMP error."""
+"""reference/checks.md: the default check misses a closed UDP port whose host spends its errors on other ports."""
 OWN_HOSTS_FILE = Service("hosts", ("ln", "-sfn", "/etc/bgplb/hosts", "/etc/hosts"), None, blocking=True)
 """A lab host's /etc is a private folder of links."""
 RECORD_VISITS = """table inet visits {{
@@ -271,6 +272,7 @@ class Site:
         control.wait_for("the pools' deletion", lambda: not self.status()["pools"] or None, 120)
         self.lab.wait_until_ok(120)
         self.traffic.take_leaks()
+        time.sleep(1)  # a pool's record goes before the gateways have stopped its checks
         self.take_visits()
 
 
