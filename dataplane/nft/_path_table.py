@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import Enum, auto
 from typing import NamedTuple
 
-from dataplane.nft import clients, program, too_big
+from dataplane.nft import _closed_ports, clients, program, too_big
 from dataplane.nft._owned import OwnedTable
 from dataplane.nft._tunnel_match import tunnel_match
 from fsm._numbers import Dnat, NftTable, Priority
@@ -92,7 +92,8 @@ def for_gateway(prefix: str, probe_device: str, mask: int, marks: Iterable[int],
     replies_out = _reply_out("ct reply {ip} saddr . ct reply proto-src", "meta l4proto tcp ct direction reply")
     request = clients.request_rule(prefix, group)
     always = [
-        *clients.declarations(prefix, "tcp flags syn jump postrouting_syn", group),
+        *clients.declarations(prefix, "tcp flags syn jump postrouting_syn", group, _closed_ports.ENTRY_RULE),
+        *_closed_ports.declarations(),
         *too_big.declarations(edge=False),
         _chain("reply_in", _count("replies_in")),
         _chain("prerouting_syn", [request, from_probe, f"{reply} goto reply_in"]),

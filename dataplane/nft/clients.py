@@ -33,11 +33,11 @@ Activities = dict[tuple[str, str], dict[int, Activity]]
 """By the (address, protocol) and the port that clients connect to."""
 
 
-def declarations(prefix: str, last_rule: str = "", group: int = 0) -> list[str]:
+def declarations(prefix: str, last_rule: str = "", group: int = 0, other_rule: str = "") -> list[str]:
     """Render the sets and chains, for tunnels whose names start with `prefix`. See also `request_rule`.
 
     `last_rule` sees every packet that leaves the host, except TCP segments with neither SYN nor PSH. See `tunnel_match`
-    for `group`.
+    for `group`. `other_rule` sees those that leave by a tunnel and are no answers.
     """
     options = f"size {MAX_PORTS}; flags dynamic,timeout; timeout {LIFETIME_S}s;"
     sets, requests, replies = [], [], []
@@ -58,7 +58,7 @@ def declarations(prefix: str, last_rule: str = "", group: int = 0) -> list[str]:
         *sets,
         *("chain client_requests {", *requests, "}"),
         f"chain client_replies {{ type filter hook postrouting priority {Priority.COUNT_LAST};",
-        *(plain, last_rule, f"{elsewhere} accept", *replies, "}"),
+        *(plain, last_rule, f"{elsewhere} accept", *replies, other_rule, "}"),
     ]
 
 

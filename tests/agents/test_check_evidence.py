@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from dataplane.nft._closed_ports import LIFETIME_S
 from dataplane.nft.clients import Activity
 from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.return_route import RouteResult
@@ -16,6 +17,7 @@ from fsm.health.service import service_conditions, with_service
 from fsm.records import HealthCheck, NodePool, NodePoolReport
 from fsm.records.forwarding import Forward, digest
 from orchestrator.agents.node import return_routes, service_checks
+from orchestrator.agents.node._closed_ports import ClientErrors
 from orchestrator.agents.node.check_backoff import RateLimits
 from orchestrator.agents.node.client_evidence import ClientEvidence
 from orchestrator.agents.node.service_checks import CheckContext, ForwardCheck, ServiceChecks
@@ -36,9 +38,10 @@ class Gateway:
     def __init__(self, clock, forwards, *, owner=True, limit=False, http=None, known=()):
         self.clock, self.limit, self.reply, self.hits, self.known = clock, limit, PASSED, [], known
         self.pool = NodePool(("10.79.0.1/32",), owner, 1, forwards=forwards, health_check=http)
-        self.clients = {}
+        self.clients, self.refused = {}, {}
         self.limits = RateLimits(known, lambda keys: setattr(self, "known", keys))
         self.context = CheckContext(ClientEvidence(clock, self._activity), self.limits, lambda _: self.pool)
+        self.context = replace(self.context, errors=ClientErrors(clock, self._closed_ports))
         self.checks = ServiceChecks(clock, None, lambda _: None, self.context)
         ASKING.set(self)
         self.checks.configure({"web": ForwardCheck(forwards, "")} | ({"http": http} if http else {}))
@@ -46,6 +49,10 @@ class Gateway:
     async def _activity(self):
         ages = Activity(**{name: self.clock.now() - at for name, at in self.clients.items()})
         return {(SSH.address, self.pool.forwards[0].protocol): {22: ages}}
+
+    async def _closed_ports(self):
+        ages = {port: self.clock.now() - at for port, at in self.refused.items()}
+        return {SSH.to: {port: age_s for port, age_s in ages.items() if age_s < LIFETIME_S}}
 
     def client(self, *events):
         self.clients |= {f"{name}_s": self.clock.now() for name in events}
@@ -260,3 +267,30 @@ async def test_a_failed_health_check_says_whether_a_network_policy_could_be_the_
         assert (await gw.after(10, "http"), gw.checks.basis("http").filtered) == ("failing", filtered)
         gw.reply = PASSED
         assert (await gw.after(10, "http"), gw.checks.basis("http").filtered) == ("passing", False)
+
+
+@pytest.mark.parametrize(
+    ("check", "errors", "worst"),
+    [
+        ("EveryPort", [5001] * 8, "failing"),
+        ("EveryPort", [5000, 53, 53, 53] * 4, "failing"),
+        ("EveryPort", [5000] * 4, "doubtful"),
+        ("EveryPort", [22] * 8, "passing"),
+        ("FirstPort", [5001] * 8, "passing"),
+        ("Host", [5000] * 8, "passing"),
+    ],
+    ids=["stopped", "shared allowance", "restarted", "another service", "unchecked port", "unchecked ports"],
+)
+async def test_a_silent_udp_port_fails_while_clients_get_its_hosts_errors(monkeypatch, check, errors, worst):
+    """`errors` has the port about which the host sends its one error of each second."""
+    monkeypatch.setattr(ForwardProbe, "run", AsyncMock(return_value=CheckResult("", reach=Reach.HOST)))
+    async with running(replace(SSH, protocol="udp", end_port=23, to_port=5000, check=check)) as owner:
+        states = {await owner.after(20)}
+        for port in errors:
+            owner.refused[port] = owner.clock.now()
+            states.add(await owner.after(1))
+        if worst == "failing":
+            assert owner.report().service_error == f"{SSH.to}:{errors[0]}/udp: port unreachable"
+        states.update([await owner.after(1) for _ in range(8)])
+        assert max(states, key=["passing", "doubtful", "failing"].index) == worst
+        assert await owner.after(0) == "passing"

@@ -44,8 +44,8 @@ def test_each_range_gets_its_own_backup_ports_and_the_pools_avoid_the_backups_ne
 
 
 def test_a_udp_check_that_needs_no_reply_gets_a_warning(folder):
-    assert "can miss a dead" in expose(folder, f"53/udp --to {A} --backup {B}")
-    assert "can miss a dead" not in expose(folder, "53/udp --udp-request 00")
+    assert "misses a hung" in expose(folder, f"53/udp --to {A} --backup {B}")
+    assert "misses a hung" not in expose(folder, "53/udp --udp-request 00")
 
 
 def test_both_hosts_get_a_route_script_and_neither_becomes_a_session_address(folder):

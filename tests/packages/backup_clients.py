@@ -48,7 +48,7 @@ def main(kind, address, port):
         repeat(lambda: get(connection))
     else:
         sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        sock.settimeout(1)
+        sock.settimeout(0.1 if kind == "stream" else 1)
         sock.connect((address, port))
         repeat(lambda: sock.send(b"?") and sock.recv(100).decode())
 

@@ -27,7 +27,9 @@ import socket, sys
 sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 sock.bind(("", int(sys.argv[2])))
 while True:
-    sock.sendto(sys.argv[1].encode(), sock.recvfrom(100)[1])
+    request, peer = sock.recvfrom(100)
+    if request:
+        sock.sendto(sys.argv[1].encode(), peer)
 """
 
 
@@ -90,7 +92,10 @@ class BackupSite(QuickStart):
 
     @contextmanager
     def clients(self, kind: str, port: int) -> Iterator[Client]:
-        """Run `load` (new connections), `open` (one connection) or `udp` (one flow) until the block ends."""
+        """Run `load` (new connections), `open` (one connection) or `udp` (one flow) until the block ends.
+
+        `stream` is a UDP flow that does not slow down without answers.
+        """
         log = self.folder / f"{kind}-{port}-{time.monotonic_ns()}.log"
         with log.open("w") as out:
             command = sys.executable, "-I", "-S", backup_clients.__file__, kind, PUBLIC, str(port)

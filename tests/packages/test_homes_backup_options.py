@@ -74,6 +74,25 @@ def test_a_udp_flow_leaves_only_a_dead_backend(site):
     site.enter(SERVER, "bgplb expose remove 4001-4003/udp")
 
 
+def test_a_udp_service_that_ignores_the_check_is_found_dead_while_clients_keep_sending(site):
+    """The clients use up the host's allowance of ICMP errors."""
+    site.start("A", 5005, udp=True)
+    site.start("B", 5005, udp=True)
+    site.enter(SERVER, f"bgplb expose 5005/udp --to {A} --backup {B}")
+    site.wait_healthy()
+    moves = site.moves()
+    with site.clients("stream", 5005) as flow:
+        killed_s = site.kill("A", 5005)
+        print(f"the backup answered after {site.await_answer(flow, 'B', killed_s) - killed_s:.1f} s")
+        site.await_verdict("DEGRADED", "OnBackupBackend")
+        site.kill("B", 5005)
+        site.wait(lambda: site.status()["verdict"]["word"] == "OUTAGE", "the outage")
+        site.start("A", 5005, udp=True)
+        site.await_answer(flow, "A", time.monotonic())
+    assert site.moves() == moves
+    site.enter(SERVER, "bgplb expose remove 5005/udp")
+
+
 def test_both_backends_see_their_clients_and_the_first_to_recover_serves(site):
     site.start("B", 8080)
     site.enter(SERVER, "bgplb expose range 192.168.1.240-192.168.1.247")

@@ -127,7 +127,7 @@ class BackendChecks:
         self._has_clients, self._on_change = has_clients, on_change
         self._backends: Mapping[str, Backend] = {}
         self._evidence = _AliasEvidence(clock, context.clients)
-        own = CheckContext(self._evidence, context.limits, self._as_pool)
+        own = CheckContext(self._evidence, context.limits, self._as_pool, errors=context.errors)
         self._services = ServiceChecks(clock, namespace, self._on_result, own)
 
     def configure(self, backends: Mapping[str, Backend], aliases: Aliases) -> None:

@@ -24,6 +24,7 @@ from fsm.records.desired import HANDOVER
 from orchestrator.agents.controller import BirdFragment, Controller, DesiredState
 from orchestrator.agents.node import autodetection, marks
 from orchestrator.agents.node import state as node_state
+from orchestrator.agents.node._closed_ports import ClientErrors
 from orchestrator.agents.node.announcer import Announcer
 from orchestrator.agents.node.check_backoff import RateLimits
 from orchestrator.agents.node.client_evidence import ClientEvidence
@@ -103,6 +104,7 @@ class GatewayPoolController(Controller):
                 state.limited_checks, lambda x: self.persisted.save_async(replace(self.state, limited_checks=x))
             ),
             self._pool_in_use,
+            errors=ClientErrors(self._clock),
         )
         self._services = ServiceChecks(self._clock, responder.name, self._on_service_change, self.check_context)
         self.reports = PoolReports(runtime, self._pools, self._services)

@@ -18,6 +18,7 @@ from fsm.records import HealthCheck, NodePool
 from fsm.records.checks import PLAIN, CheckBasis
 from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, HOST, NO_CHECK, Forward
 from fsm.types import Probe
+from orchestrator.agents.node._closed_ports import ClientErrors
 from orchestrator.agents.node.check_backoff import MAX_TRIAL_INTERVAL_S, WINDOW_S, Backoff, RateLimits
 from orchestrator.agents.node.client_evidence import ClientEvidence
 
@@ -69,6 +70,7 @@ class CheckContext:
     pool: Callable[[str], NodePool | None] = lambda _: None
     from_host: set[str] = field(default_factory=set)
     """The pools whose address a CNI plugin translates within connect(), perhaps only in the host's namespace."""
+    errors: ClientErrors | None = None
 
 
 @dataclass(slots=True)
@@ -143,7 +145,7 @@ class ServiceChecks:
 
     async def _run(self, pool: str, check: Check) -> None:
         if isinstance(check, ForwardCheck):
-            targets = [self._forward_target(each, check) for each in check.forwards]
+            targets = [self._forward_target(pool, each, check) for each in check.forwards]
         else:
             spec = self._context.pool(pool)
             public = (spec.health_check if spec else None) or check  # `check` may use a node port
@@ -152,15 +154,27 @@ class ServiceChecks:
             targets = [_Target(run, check.interval_s, public.address, "tcp", ports, bool(check.path), True)]
         await asyncio.gather(*(self._repeat(pool, target, targets) for target in targets))
 
-    def _forward_target(self, forward: Forward, check: ForwardCheck) -> _Target:
+    def _forward_target(self, pool: str, forward: Forward, check: ForwardCheck) -> _Target:
         probe = ForwardProbe(forward, self._namespace, self._slots, local=forward in check.local)
         run = partial(probe.run, min(TIMEOUT_FRACTION * forward.check_interval_s, MAX_FORWARD_TIMEOUT_S))
+        if forward.protocol == "udp" and forward.check != HOST:
+            run = partial(self._run_udp_check, pool, forward, run)
         if forward in check.refused and forward.check != NO_CHECK:
             run = partial(_refusal, forward)
         if reason := dict(check.unresolved).get(forward):
             run = partial(_failure, reason)
         connects = (forward.check, forward.protocol) == (CONNECT, "tcp")
         return _Target(run, forward.check_interval_s, forward.address, forward.protocol, forward.ports, connects)
+
+    async def _run_udp_check(
+        self, pool: str, forward: Forward, run: Callable[..., Awaitable[CheckResult]], *, one_port: bool
+    ) -> CheckResult:
+        """A silent port fails on the owner if it refuses clients."""
+        sent_s, result = self._clock.now(), await run(one_port=one_port)
+        spec, errors = self._context.pool(pool), self._context.errors
+        if result.reach is Reach.HOST and errors is not None and spec is not None and spec.announce:
+            return await errors.failure(forward, sent_s) or result
+        return result
 
     async def _run_check(self, pool: str, check: HealthCheck, namespaces: list[str | None], **_: bool) -> CheckResult:
         """`namespaces` has the probe's and the host's. The one that last reached the service is kept first."""

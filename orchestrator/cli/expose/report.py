@@ -185,7 +185,7 @@ def warnings(planned: Planned) -> Iterator[str]:
     yield from filter(None, map(http_check_warning, planned.specs))
     for each in (forward for spec in planned.specs for forward in spec.forwards if forward.backup_port):
         if each.protocol == "udp" and not each.udp_request and each.check != HOST:
-            yield f"without --udp-request, the check can miss a dead {each.target}/udp, so its backup stays unused"
+            yield f"without --udp-request, the check misses a hung {each.target}/udp, so its backup stays unused"
     for change in planned.changes:
         known = return_routes(change.before.forwards, (), change.before.session_addresses) if change.before else ()
         for route in return_routes(change.spec.forwards, (), change.spec.session_addresses):

@@ -14,6 +14,7 @@ from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.service import Reach, run_check
 from fsm.records import HealthCheck
 from fsm.records.forwarding import Forward
+from orchestrator.agents.node._closed_ports import read_closed_ports
 from orchestrator.agents.node.client_evidence import read_activity
 from orchestrator.agents.node.session_audit import SessionAudit
 from tests.contract.kernel.forward_path import SERVICES, forward_path
@@ -75,6 +76,27 @@ async def test_only_a_reply_of_the_service_to_a_client_is_recorded(site, public,
         assert await recorded() == {"answered_s", "requested_s", *(["sent_data_s"] if protocol == "tcp" else [])}
     site.run("gateway", "nft flush ruleset")
     assert await recorded() == set()
+
+
+@pytest.mark.parametrize("case", ["masqueraded", "seen by the host", "banned on the gateway"])
+async def test_a_closed_udp_port_is_recorded_only_if_the_check_shares_its_clients_errors(site, public, pod, case):
+    if case != "seen by the host":
+        site.run("gateway", "nft 'table inet out { chain c { type nat hook postrouting priority 0; masquerade; }; }'")
+    with socket_on(site, "client", public, "udp") as client:
+        client.connect((public, 80))
+        with socket_on(site, "pod", pod, "udp") as server:
+            server.bind((pod, 8080))
+            client.send(b"?")
+            server.recv(9)
+        if case == "banned on the gateway":
+            site.filter("gateway", "udp dport 8080 reject")
+            site.run("gateway", "ip route replace default via 10.77.0.1; ip route replace ::/0 via fd77::1")
+        assert await read_closed_ports(site.hosts["gateway"]) == {}
+        client.send(b"?")
+        with pytest.raises(ConnectionRefusedError):
+            client.recv(9)
+    recorded = {pod: {8080: pytest.approx(0, abs=9)}} if case == "masqueraded" else {}
+    assert await read_closed_ports(site.hosts["gateway"]) == recorded
 
 
 async def test_checks_tell_a_firewalls_rejection_from_a_closed_port(site, public, pod):
