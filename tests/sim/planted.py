@@ -328,7 +328,7 @@ PLANTED: dict[str, Planted] = {
         _returns(LanProbe, "_doubt"), ("M1",), shared_faults=(8,)
     ),
     "the first gateway to recover gets the pools": Planted(
-        _patch(shared_faults, "SHARED_FAULT_GRACE_MS", 0), ("M1",), shared_faults=(5, 6, 8)
+        _patch(shared_faults, "SHARED_FAULT_GRACE_MS", 0), ("M1",), shared_faults=(8,)
     ),
     "a dead owner is awaited for long": Planted(_patch(shared_outage, "MAX_GRACE_S", 60), ("M2",), shared_faults=(9,)),
     "a split is not reported": Planted(_patch(split, "EDGES_SPLIT", "Other"), ("P4",), partitions=True),

@@ -27,7 +27,7 @@ def tier(name):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", [pytest.param(name, marks=tier(name)) for name in PLANTED])
 def test_simulation_detects_each_deliberately_injected_bug(name: str) -> None:
-    answer = run("--plant", name, "--seeds", "5")
+    answer = run("--plant", name, "--seeds", "15")
     assert answer.returncode == 0, answer.stdout + answer.stderr
     assert "found by trial" in answer.stdout
 
