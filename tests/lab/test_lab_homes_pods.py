@@ -39,7 +39,7 @@ def status(lab):
 def await_condition(lab, pool, kind):
     def is_published():
         found = kubectl.get(lab, f"--namespace={cluster.NAMESPACE}", f"eippool/{pool}")["status"]["conditions"]
-        return any((each["type"], each["status"]) == (kind, "True") for each in found)
+        return any(f"{kind}: " in each["message"] for each in found)
 
     lab.server.wait(is_published, kind, 30)
 
