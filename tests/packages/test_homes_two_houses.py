@@ -10,8 +10,13 @@ import pytest
 from tests.packages.home_site import SERVER, SERVICE
 from tests.packages.homes_site import OTHER_DEVICE, HomesSite
 from tests.packages.quick_start import PRINTED_JOIN
+from tests.packages.several_servers import SeveralServers
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+
+
+class Site(HomesSite, SeveralServers):
+    pass
 
 
 @contextmanager
@@ -40,7 +45,7 @@ def interrupt(site, begin, end):
 
 
 def test_no_client_reaches_the_wrong_house_through_cuts_reboots_and_a_stopped_etcd(tmp_path):
-    with HomesSite(tmp_path) as site:
+    with Site(tmp_path) as site:
         site.move_to_second_house("gw-b")
         site.install_packages()
         site.enter(SERVER, "bgplb init --open-firewall")
@@ -79,3 +84,5 @@ def test_no_client_reaches_the_wrong_house_through_cuts_reboots_and_a_stopped_et
         site.wait_healthy()
         site.cut()
         site.wait(lambda: site.fetch()[:1] == [OTHER_DEVICE], "the second house takes over, as the user said")
+        site.enter(SERVER, f"bgplb expose 8443/tcp --to {SERVICE}:9 --backup {SERVICE}:443")
+        site.wait(lambda: site.idle_daemons() == 3, "idle mode on a backup gateway and a backup backend", 150)
