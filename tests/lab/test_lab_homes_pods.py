@@ -28,7 +28,6 @@ def lab(tmp_path_factory):
     with closing(lab.server), or_skip(), running_lab(lab):
         lab.server.run("bgplb", "status", "--wait", "90")
         events.enable_session_addresses(lab)
-        events.patch(lab, "edgegateway/default", {"failover": {"failbackDelaySeconds": 10}})
         yield lab
 
 
@@ -52,11 +51,16 @@ def await_answer(lab, name):
 def test_a_pool_returns_to_its_first_node_without_loss(lab):
     backup, first = events.wait_settled(lab)
 
+    def set_hold_down(seconds):
+        events.patch(lab, "edgegateway/default", {"failover": {"failbackDelaySeconds": seconds}})
+
     def await_first():
+        set_hold_down(5)
         observe.wait_settled(lab, 2 * events.SETTLE_TIMEOUT_S, first)
 
     events.patch(lab, f"eippool/{lab.topology.pool}", {"gateways": [first, backup]})
     await_first()
+    set_hold_down(3600)
     catalog.inject(lab, "power-cut", first)
     await_condition(lab, lab.topology.pool, "OnBackup")
     catalog.heal(lab, "power-cut", first)
