@@ -8,7 +8,7 @@ import pytest
 
 from fsm.health._names import name_conditions
 from fsm.pool._name_history import MAX_NAME_CHANGES
-from fsm.records import AgentRecord, NodePool, PoolSpec
+from fsm.records import AgentRecord, HealthCheck, NodePool, PoolSpec
 from fsm.records._host_names import RESOLVES_NAMES, NameAnswer, NameProblem
 from fsm.records._lans import Lan
 from fsm.records.forwarding import Forward, PortMapping, digest
@@ -187,3 +187,18 @@ def test_an_older_leader_reads_an_address_that_no_gateway_accepts():
     assert ip_address(forward.to).is_unspecified
     with pytest.raises(ValueError, match="not an address of another host"):
         check_pool(NodePool(NAS.addresses, True, 1, forwards=(forward,)))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [{"session_addresses": ("192.168.1.240",)}, {"health_check": HealthCheck(NAS.forwards[0].address, 80, "/")}],
+)
+async def test_expose_waits_for_a_change_that_leaves_the_ports_as_they_are(site, change):
+    def is_awaited(spec):
+        return any("has not accepted" in each for each in outcome(status(site), spec).reasons)
+
+    changed = replace(NAS, **change)
+    assert (is_awaited(NAS), is_awaited(changed)) == (False, True)
+    site.replica.offer(group(), changed)
+    await site.hear(KNOWN, KNOWN)
+    assert (is_awaited(NAS), is_awaited(changed)) == (True, False)

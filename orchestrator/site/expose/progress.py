@@ -11,7 +11,7 @@ from msgspec import convert, json
 from fsm._problems import FaultKind
 from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
-from fsm.records import PathFault, PoolSpec
+from fsm.records import HealthCheck, PathFault, PoolSpec
 from fsm.records._backends import ON_BACKUP
 from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortMapping, PortRule
 from fsm.types import _FILTERS_PENDING, CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, PoolState, Probe
@@ -99,6 +99,8 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
     expected = 1 if "outdated_edges" in pool else spec.spread
     if worst.state is State.SERVED and len(shards) != expected and pool["state"] != PoolState.HELD:
         worst = replace(worst, state=State.PENDING, reasons=(f"{len(shards)} of {expected} shards are placed",))
+    if worst.state is State.SERVED:
+        worst = replace(worst, reasons=(*worst.reasons, *_unaccepted(pool, spec)))
     owners = tuple(each["owner"] for each in shards if each["owner"]) if "shards" in pool else ()
     notes = (*worst.notes, *spread_notes(pool))
     worst = replace(worst, is_off=is_off(pool) and not any(_is_fatal(fault) for _, fault in worst.faults))
@@ -176,6 +178,14 @@ def _routes(pool: PoolStatus, spec: PoolSpec) -> bool:
     """Return whether the leader has accepted the outbound sources of `spec`."""
     shown = {each["source"] for each in pool.get("outbound", ())}
     return shown.issuperset(each.source for each in spec.outbound_sources)
+
+
+def _unaccepted(pool: PoolStatus, spec: PoolSpec) -> Iterator[str]:
+    """Yield the changes that the leader lacks, although the pool is served without them."""
+    if tuple(pool.get("session_addresses", ())) != spec.session_addresses:
+        yield f"the leader has not accepted the session addresses of {spec.name}"
+    if convert(pool.get("health_check_spec"), HealthCheck | None) != spec.health_check:
+        yield f"the leader has not accepted the health check of {spec.name}"
 
 
 def _matches_rules(shown: Sequence[PortRuleStatus], rules: Sequence[PortRule]) -> bool:
