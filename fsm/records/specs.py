@@ -218,8 +218,6 @@ class PoolSpec:
     """The only gateways that may hold it, most preferred first; empty for no such limit."""
     lan: str = ""
     """A LAN, or one of its gateways: only that LAN's gateways may hold the pool."""
-    held_for_older: bool = False
-    """Only in the stored form; see `orchestrator.store.schema.records.encode`."""
 
     def as_declared(self) -> "PoolSpec":
         """Return the spec without `services` and the port mappings that were derived from them."""

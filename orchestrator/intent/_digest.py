@@ -9,7 +9,7 @@ from fsm.records._address_lists import UNUSED_MAPPING_FIELDS
 _NEWER_DEFAULTS = (
     UNUSED_MAPPING_FIELDS,
     b',"backup":"","backup_port":0',
-    b',"gateways":[],"lan":"","held_for_older":false',
+    b',"gateways":[],"lan":""',
     b',"backups":[],"failback_delay_s":60',
     b',"lans":[],"lan_unknown":[],"declared_lans":{}',
     b',"port_mappings":[],"forwards":[],"proxy_neighbors":false',

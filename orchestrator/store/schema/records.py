@@ -45,14 +45,20 @@ class _Schema(msgspec.Struct):
     schema: int | str | None = None
 
 
+class _Hold(msgspec.Struct):
+    held_for_older: bool = False
+
+
 def encode(value: object) -> bytes:
     """Return a record as JSON.
 
     Releases up to 0.6.0 would move a pool to a gateway that its `gateways` or `lan` exclude, so they read it as held.
     """
     if isinstance(value, records.PoolSpec) and (value.gateways or value.lan) and not value.hold:
-        value = replace(value, hold=True, held_for_older=True)
-    return set_apart(hide_names(value, _encoder.encode(value)))
+        data = _encoder.encode(replace(value, hold=True))[:-1] + b',"held_for_older":true}'
+    else:
+        data = _encoder.encode(value)
+    return set_apart(hide_names(value, data))
 
 
 def decode(data: bytes, type_: type[T], key: str = "") -> T:
@@ -62,6 +68,8 @@ def decode(data: bytes, type_: type[T], key: str = "") -> T:
     """
     try:
         value: T = _decoder(type_).decode(restore_names(rejoin(_nesting.checked(data))))
+        if isinstance(value, records.PoolSpec) and value.hold and _decoder(_Hold).decode(data).held_for_older:
+            value = cast(T, replace(value, hold=False))
     except msgspec.MsgspecError as error:
         _check_schema(data, key)
         raise RecordError(key, f"not a {type_.__name__}: {error}") from error
@@ -69,8 +77,6 @@ def decode(data: bytes, type_: type[T], key: str = "") -> T:
         raise RecordError(key, f"not a {type_.__name__}: the text is not UTF-8") from error
     if getattr(value, "schema", records.SCHEMA) != records.SCHEMA:
         _check_schema(data, key)
-    if isinstance(value, records.PoolSpec) and value.held_for_older:
-        return cast(T, replace(value, hold=False, held_for_older=False))
     return value
 
 
