@@ -55,7 +55,7 @@ class Runtime:
         """Copy the files, and the copyright notices of the Debian packages that they come from."""
         components = self._parts.install_product(staged := self._parts.folder / "modules")
         unpack(self._parts.libraries, staged)
-        self._home.parent.mkdir(parents=True)
+        self._home.parent.mkdir(parents=True, exist_ok=True)
         (staged / "usr").rename(self._home)
         for folder in (self._system / f"usr/lib/python{IMAGE_PYTHON}", self._libraries / "xtables"):
             ignore = shutil.ignore_patterns(*UNUSED)
