@@ -96,7 +96,8 @@ def test_connections_to_the_backup_survive_a_power_cut_and_then_the_return(site)
             site.wait(lambda: site.pool(POOL)["owner"] in set(GATEWAYS) - {owner}, "the failover")
             assert site.await_requests(load) == {"B"}
             site.start("A", 80)
-            site.await_answer(load, "A", time.monotonic())
+            started_s = time.monotonic()
+            site.wait(lambda: "A" in load.answers(started_s), "the hold-down, which three failures have doubled", 120)
             site.await_requests(connection)
             assert connection.answers() == {"B"}
     site.enter(SERVER, "bgplb history")

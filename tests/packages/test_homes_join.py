@@ -32,7 +32,10 @@ def test_a_router_finds_its_lan_and_another_host_asks(tmp_path):
         ip(router, "link set eth1 down")
         assert "LAN address 192.168.1.11," in site.enter("gw-a", PRINTED_JOIN)
 
-        said = site.enter("gw-b", f"(echo 7; echo 1) | script -qec 'exec {PRINTED_JOIN}' /dev/null")
+        # Input that comes before its question counts as a script's.
+        answer = 'answer() { until grep -qs "$1" screen; do sleep 0.2; done; sleep 1; echo $2; }'
+        keys = "(answer 'Which is' 7; answer 'Give a number' 1)"
+        said = site.enter("gw-b", f"{answer}; {keys} | script -qfec 'exec {PRINTED_JOIN}' screen")
         assert "2  192.168.20.12/24 on eth1" in said and "Give a number" in said
         assert "LAN address 192.168.1.12, ping targets 192.168.1.1" in said
 
