@@ -51,7 +51,7 @@ def test_tutorial_commands_print_what_the_page_shows() -> None:
     lab = Lab(lab_id := f"tuto{os.getpid()}", print)
     session = "".join(read_page("docs/tutorial.md").blocks("console"))
     session = session.replace("lab up", f"lab up --id {lab_id}").replace("lab down", f"lab down --id {lab_id}")
-    session = session.replace("bgplb-lab/lab/", f"bgplb-lab/{lab_id}/").replace("lab lab", f"lab {lab_id}")
+    session = session.replace("bgplb-lab/lab/", f"bgplb-lab/{lab_id}/").replace("'lab'", f"'{lab_id}'")
     steps = re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", session, re.MULTILINE)
     assert any("power-cut" in command for command, _ in steps)
     try:
