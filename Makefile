@@ -30,15 +30,15 @@ setup: python ## install what is missing: system packages (no service started or
 venv: python ## only .venv, which is all that a build host needs
 	@$(PYTHON) deploy/setup/setup.py --venv-only
 
-demo: setup ## fail a pool over across an emulated WAN and count lost packets (root; about a minute)
+demo: setup ## fail a pool over across an emulated WAN and count lost packets (root)
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab demo --network wan --json $(BUILD)/demo.json --picture $(BUILD)/demo.svg
 
-demo-kubernetes: setup ## failover demo on real Kubernetes nodes, from the chart and the image (root; about three minutes)
+demo-kubernetes: setup ## failover demo on real Kubernetes nodes, from the chart and the image (root; minutes)
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab demo --pods --json $(BUILD)/demo-kubernetes.json --picture $(BUILD)/demo-kubernetes.svg
 
-demo-egress: setup ## SRv6 egress demo: tenant connections survive a gateway failure (root; six minutes, twelve at first)
+demo-egress: setup ## SRv6 egress demo: tenant connections survive a gateway failure (root; minutes)
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab demo --egress --json $(BUILD)/demo-egress.json --picture $(BUILD)/demo-egress.svg
 
@@ -50,7 +50,7 @@ IN_AREA = $(if $(AREA),--area='$(AREA)')
 check: setup ## lint, and the quick tests that need neither root nor servers
 	$(BESIDE) quick
 
-test: setup ## lint, unit, contract and API-server tests, a short simulation, a pool failover; five minutes
+test: setup ## lint, unit, contract and API-server tests, a short simulation, a pool failover
 	$(BESIDE) every
 
 setup-system: setup ## prepare the slow tests: a browser, firewalls, clang, the image; builds a kernel and Go programs once
@@ -59,10 +59,10 @@ setup-system: setup ## prepare the slow tests: a browser, firewalls, clang, the 
 	@$(PYTHON) deploy/setup/pinned.py
 	$(BIN)/python deploy/image/build.py || [ "$$CI" != true ] # fills the cache of its layers
 
-test-smoke: setup-system site ## each real path once: packages, chart, egress, upgrade; stops at the first failure (root; ten minutes)
+test-smoke: setup-system site ## each real path once: packages, chart, egress, upgrade; stops at the first failure (root)
 	$(PYTEST) -n auto --exitfirst --durations=15 -m smoke tests
 
-test-system: setup-system $(if $(filter-out tooling,$(AREA)),,site) ## long sweeps, the manual, daemons, labs, packages, real nodes, egress (root; AREA=...: one area of CONTRIBUTING.md)
+test-system: setup-system $(if $(filter-out tooling,$(AREA)),,site) ## long sweeps, the manual, daemons, labs, packages, real nodes, egress (root; AREA=...: one area of docs/testing.md)
 	@$(PYTHON) deploy/setup/setup.py --rpm || [ "$$CI" != true ]
 	$(PYTEST) -n auto --durations=15 -m system $(IN_AREA) tests
 
@@ -96,7 +96,7 @@ $(BUILD)/mutants/tool: tests/mutants/requirements.lock | setup
 sim: setup ## simulate faults on virtual time (SEEDS=10000: number of runs; SEED=25: replay one with its log)
 	$(BIN)/python -m tests.sim $(if $(SEED),--seed $(SEED) $(if $(ONLY),--only $(ONLY)),--seeds $(or $(SEEDS),1000) --beside $$(nproc))
 
-vm: setup ## test WireGuard, IPVS and a failover on Debian's stock kernel, and the arm64 packages, in VMs (root; an hour)
+vm: setup ## test WireGuard, IPVS and a failover on Debian's stock kernel, and the arm64 packages, in VMs (root; slow)
 	@$(PYTHON) deploy/setup/setup.py --vm
 	$(BIN)/pytest tests/vm -m vm
 
@@ -140,7 +140,7 @@ bench-latency: setup-system ## check the tests' speed targets on the default tim
 	@$(PYTHON) deploy/setup/setup.py --rivals || [ "$$CI" != true ]
 	BGPLB_BENCHMARK=1 $(PYTEST) -s -m "benchmark or timed" $(IN_AREA) tests
 
-bench-rivals: setup ## compare outages of bgplb, keepalived and plain BIRD on the same network (root; ten minutes)
+bench-rivals: setup ## compare outages of bgplb, keepalived and plain BIRD on the same network (root; minutes)
 	@$(PYTHON) deploy/setup/setup.py --rivals
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab bench rivals --json $(BUILD)/rivals.json
@@ -149,11 +149,11 @@ setup-traffic: setup ## install what the benchmarks under traffic need: iperf3, 
 	@$(PYTHON) deploy/setup/setup.py --traffic
 	@$(PYTHON) deploy/setup/pinned.py --wait wireguard-go >/dev/null
 
-bench-traffic: setup-traffic ## throughput beside plain WireGuard, power cuts under load, sync beside conntrackd (root; 15 minutes)
+bench-traffic: setup-traffic ## throughput beside plain WireGuard, power cuts under load, sync beside conntrackd (root; minutes)
 	@mkdir -p $(BUILD)
 	@failed=0; for name in throughput loaded conntrack; do $(BIN)/bgplb lab bench $$name --json $(BUILD)/$$name.json || failed=1; done; exit $$failed
 
-measure: setup ## take every figure of docs/benchmarks.md at this commit (root; hours; NAMES=...: only these)
+measure: setup ## take every figure of docs/benchmarks.md at this commit (root; slow; NAMES=...: only these)
 	@$(PYTHON) deploy/setup/setup.py --rivals --traffic
 	@$(PYTHON) deploy/setup/pinned.py
 	$(BIN)/python -m tests.measure $(NAMES)

@@ -42,7 +42,7 @@ def test_every_smoke_entry_selects_a_test():
     assert unused(SMOKE, collect("-m", "smoke")) == []
 
 
-def test_contributing_lists_every_area_and_covers_every_source_folder():
+def test_manual_lists_every_area_and_covers_every_source_folder():
     assert list(covered()) == list(AREAS)
     folders = {path for paths in covered().values() for path in paths if re.fullmatch(r"[\w/]+", path)}
     assert [folder for folder in folders if not (REPOSITORY / folder).is_dir()] == []
