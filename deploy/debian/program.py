@@ -46,7 +46,7 @@ def install(root: Path, parts: Parts, version: str, etcd: list[Component]) -> li
     components = runtime.install(documents / "licences")
     runtime.relocate(build_path(version))
     runtime.redirect_extensions("/" / home.relative_to(root))
-    components += contents.go_program(
+    components = runtime.with_edits(components) + contents.go_program(
         "wireguard-go", parts.arch, home / "bin/wireguard-go", documents / "copyright.wireguard-go"
     )
     components += [each for each in etcd if each not in components]

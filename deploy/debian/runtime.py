@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import filecmp
 import hashlib
 import shutil
 from collections.abc import Iterable
@@ -46,7 +47,8 @@ class Runtime:
         self._home, self._parts, self._system = home, parts, parts.system_root
         self._libraries = next(self._system.glob("usr/lib/*-linux-gnu"))
         self._loader = next(self._libraries.glob("ld-linux*")).name
-        self._taken: set[str] = set()
+        self._taken: dict[str, Path] = {}
+        self._reasons: dict[Path, str] = {}
         tools = parts.folder / "patchelf"
         DebianArchive(PATCHELF_RELEASE, CACHE, tools, contents.LOG).unpack(["patchelf"], tools / "root")
         self._patchelf = unpacked_command(tools / "root", "usr/bin/patchelf")
@@ -68,7 +70,7 @@ class Runtime:
         for name in {*self._needed(linked), *NSS_SUPPORT, self._loader}:
             self._take(self._libraries / name, self._home / "lib" / name)
         system, *packages = self._parts.system[1]
-        used = [each for each in packages if self._has_files_of(each["name"])]
+        used = [each for each in packages if self._taken.keys() & self._files_of(each)]
         shutil.copytree(self._system / "usr/share/common-licenses", licences / "common-licenses", symlinks=True)
         for name in (each["name"] for each in used):
             shutil.copyfile(self._system / "usr/share/doc" / name / "copyright", licences / name)
@@ -85,6 +87,7 @@ class Runtime:
         paths = ["--set-interpreter", f"{prefix}/lib/{self._loader}", "--force-rpath", "--set-rpath", f"{prefix}/lib"]
         output(*self._patchelf, *paths, *(str(self._home / "bin" / name) for name in PROGRAMS))
         (self._home / "lib" / self._loader).chmod(0o755)
+        self._reasons |= {self._home / "bin" / x: f"Its loader and libraries are in {prefix}/lib." for x in PROGRAMS}
 
     def redirect_extensions(self, installed: Path) -> None:
         """Make nft load iptables' extensions from this folder, once it is at `installed`. The host's crash it."""
@@ -96,13 +99,22 @@ class Runtime:
         if content.count(default) != 1 or len(ours) != len(default):
             raise SetupError(f"cannot replace {default.decode()} with {ours.decode()} in {library.name}")
         library.write_bytes(content.replace(default, ours))
+        self._reasons[library] = f"It loads extensions from {installed}/xtables instead of {default.decode()}."
+
+    def with_edits(self, components: list[Component]) -> list[Component]:
+        """Return the components with a patch for each file that now differs from Debian's."""
+        edited = (x for x, path in self._taken.items() if not filecmp.cmp(self._system / x, path, shallow=False))
+        edits = {name: self._reasons.get(self._taken[name], "It is edited.") for name in edited}
+        edits[f"usr/lib/python{IMAGE_PYTHON}/site.py"] = f"It runs this sitecustomize.py:\n\n{SITECUSTOMIZE}"
+        return [contents.with_patches(x, {f: edits[f] for f in edits.keys() & self._files_of(x)}) for x in components]
 
     def _take(self, source: str | Path, target: str | Path) -> None:
-        self._taken.add(str(Path(source).resolve().relative_to(self._system.resolve())))
+        self._taken[str(Path(source).resolve().relative_to(self._system.resolve()))] = Path(target)
         shutil.copy(source, target)
 
-    def _has_files_of(self, package: str) -> bool:
-        return not self._taken.isdisjoint((self._system / f"var/lib/dpkg/info/{package}.md5sums").read_text().split())
+    def _files_of(self, component: Component) -> list[str]:
+        listing = self._system / f"var/lib/dpkg/info/{component['name']}.md5sums"
+        return listing.read_text().split() if component.get("purl", "").startswith("pkg:deb/") else []
 
     def _needed(self, files: Iterable[Path]) -> set[str]:
         """Return the names of the libraries that these files load, directly or not."""

@@ -10,7 +10,7 @@ import json
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
@@ -53,6 +53,8 @@ from orchestrator.cli.main import main
 main()
 """
 BUILD_ONLY = ("setuptools", "_distutils_hack", "distutils-precedence.pth", "pkg_resources")
+PRUNED = {"kubernetes": ("**/client/api/[!_]*.py", "**/client/models/[!_]*.py")}
+"""Files that are left out of a Python package. bgplb uses only the credentials and TLS of Kubernetes' client."""
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-input"]
 SOURCES = ("pyproject.toml", "setup.py", "README.md", "LICENSE", "fsm", "birdctl", "dataplane", "orchestrator")
 
@@ -114,12 +116,21 @@ def go_program(pin: str, arch: str, program: Path, licences: Path) -> list[Compo
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(built / name, target)
     program.chmod(0o755)
-    return [_go_component(name, version) for name, version in json.loads((built / "modules").read_text()).items()]
+    return [_go_component(pinned.PROGRAMS[pin], *each) for each in json.loads((built / "modules").read_text()).items()]
 
 
-def _go_component(name: str, version: str) -> Component:
+def _go_component(program: pinned.Program, name: str, version: str) -> Component:
     purl = f"pkg:golang/{name}@{quote(version)}"
-    return {"type": "library", "bom-ref": purl, "name": name, "version": version, "purl": purl}
+    texts = {str(path.relative_to(ROOT)): path.read_text() for path in program.patches if name == program.module}
+    component = {"type": "library", "bom-ref": purl, "name": name, "version": version, "purl": purl}
+    return with_patches(component, {file: text.partition("\n--- ")[0].strip() for file, text in texts.items()})
+
+
+def with_patches(component: Component, changes: Mapping[str, str]) -> Component:
+    """Add a pedigree if there are `changes`, which are descriptions by the patch's or the changed file's name."""
+    issues = ({"type": "enhancement", "name": name, "description": text} for name, text in sorted(changes.items()))
+    patches = [{"type": "unofficial", "resolves": [issue]} for issue in issues]
+    return component | {"pedigree": {"patches": patches}} if patches else component
 
 
 def libraries(place: Path, arch: str) -> None:
@@ -131,8 +142,8 @@ def libraries(place: Path, arch: str) -> None:
     for name in BUILD_ONLY:
         for found in place.glob(f"{name}*"):
             shutil.rmtree(found) if found.is_dir() else found.unlink()
-    for name in ("api", "models"):  # imported on demand; bgplb uses only the library's credentials and TLS
-        for found in list(place.glob(f"kubernetes/**/client/{name}/[!_]*.py")):
+    for name, patterns in PRUNED.items():
+        for found in [path for pattern in patterns for path in (place / name).glob(pattern)]:
             found.unlink()
 
 
@@ -196,7 +207,8 @@ def python_components(root: Path) -> Iterator[Component]:
     """List the Python packages of a layer."""
     for found in sorted(distributions(path=[str(root / PACKAGES)]), key=lambda each: each.name.lower()):
         purl = f"pkg:pypi/{found.name.lower().replace('_', '-')}@{quote(found.version)}"
-        yield {"type": "library", "bom-ref": purl, "name": found.name, "version": found.version, "purl": purl}
+        component = {"type": "library", "bom-ref": purl, "name": found.name, "version": found.version, "purl": purl}
+        yield with_patches(component, dict.fromkeys(PRUNED.get(found.name, ()), "These files are left out."))
 
 
 def sbom(found: list[Component]) -> str:

@@ -61,6 +61,11 @@ class Program:
         return b"".join(path.read_bytes() for path in files) + repr(self).encode()
 
     @property
+    def patches(self) -> list[Path]:
+        """The patches of `module`, in order. Each begins with its description."""
+        return sorted((HERE / self.folder).glob("*.patch"))
+
+    @property
     def version(self) -> str:
         """The version that is pinned, without a `v` in front."""
         return re.findall(rf"{re.escape(self.module)} v?([\d.]+)", self.pins.decode())[0]
@@ -153,7 +158,7 @@ def build_shipped_program(program: Program, go: str, folder: Path) -> Path:
     in_source = ["env", "-C", str(source), f"GIT_CEILING_DIRECTORIES={folder}"]
     run_go = [*in_source, *_go_command(program, go, folder)]
     run_logged([*run_go, "mod", "vendor"], LOG, failure)
-    for patch in sorted(source.glob("*.patch")):
+    for patch in program.patches:
         run_logged([*in_source, "git", "apply", f"--directory=vendor/{program.module}", patch.name], LOG, failure)
     options = ["-mod=vendor", "-buildvcs=false", "-trimpath", "-ldflags", "-s -w", "-o", str(made / program.name)]
     run_logged([*run_go, "build", *options, program.main], LOG, failure)

@@ -1,5 +1,6 @@
 """The packages on a bare Debian with systemd: installed, upgraded under a running agent, removed and purged."""
 
+import json
 import re
 import subprocess
 from collections.abc import Iterator
@@ -102,6 +103,14 @@ def test_a_private_ca_that_python_311_accepted_still_verifies(machine: SystemdMa
     machine.receive(tmp_path.iterdir(), "/root/tls")
     machine.run("/usr/lib/bgplb/bin/python3", "-c", HTTPS, "ca.pem")
     assert "CERTIFICATE_VERIFY_FAILED" in machine.ask("/usr/lib/bgplb/bin/python3", "-c", HTTPS, "other.pem").stderr
+
+
+def test_the_sbom_names_the_parts_that_the_build_changes(machine: SystemdMachine) -> None:
+    components = json.loads(machine.read("/usr/share/doc/bgplb/sbom.cdx.json"))["components"]
+    changed = {each["name"]: json.dumps(each["pedigree"]) for each in components if "pedigree" in each}
+    debian = {"bird2", "iproute2", "nftables", "libxtables12", "python3.13-minimal", "libpython3.13-minimal"}
+    assert changed.keys() == {*debian, "kubernetes", "golang.zx2c4.com/wireguard", "go.etcd.io/etcd/server/v3"}
+    assert "/usr/lib/bgplb/package/xtables" in changed["libxtables12"]
 
 
 def test_a_released_tuple_unpacks_at_both_lengths_on_the_packaged_python(machine: SystemdMachine) -> None:

@@ -1,6 +1,7 @@
 """What the packages are built from: versions, control fields and maintainer scripts, without building any."""
 
 import importlib.util
+import json
 import re
 import subprocess
 import sys
@@ -27,6 +28,18 @@ def build(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     return module
+
+
+@pytest.mark.parametrize(("pin", "folder"), [("wireguard-go", "wireguard-go"), ("etcd35", "etcd-3.5")])
+def test_the_sbom_names_each_patch_of_a_go_program(build, pin, folder, tmp_path, monkeypatch):
+    pinned = build.contents.pinned
+    for name in (pin, "copyright", "modules"):
+        (tmp_path / name).write_text(json.dumps({pinned.PROGRAMS[pin].module: "v1.0.0", "stdlib": "1.24"}))
+    monkeypatch.setattr(pinned, "shipped", lambda *_: tmp_path)
+    patched, other = build.contents.go_program(pin, "amd64", tmp_path / "program", tmp_path / "licences")
+    named = {x["name"]: x["description"] for patch in patched["pedigree"]["patches"] for x in patch["resolves"]}
+    assert {REPOSITORY / name for name in named} == set(REPOSITORY.glob(f"deploy/setup/{folder}/*.patch"))
+    assert all(text.endswith(".") for text in named.values()) and "pedigree" not in other
 
 
 def test_later_builds_have_higher_dpkg_versions(build: ModuleType) -> None:
