@@ -30,11 +30,6 @@ SITECUSTOMIZE = """import os
 
 # The host's openssl.cnf is for its own OpenSSL, and may name providers that ours lacks.
 os.environ["OPENSSL_CONF"] = os.devnull
-
-import _ssl
-
-# Verify certificates as Python 3.11 and curl do. 3.13 would refuse many private CAs, such as one without keyUsage.
-_ssl.VERIFY_X509_STRICT = 0
 """
 NSS_SUPPORT = ("libdl.so.2", "libpthread.so.0", "libresolv.so.2", "librt.so.1", "libnss_compat.so.2")
 """The host's NSS modules may load these, and they work only with the glibc that they came with."""

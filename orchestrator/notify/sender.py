@@ -5,7 +5,9 @@ It reads a JSON list of jobs from standard input, runs them in parallel, and pri
 
 import os
 import re
+import ssl
 import sys
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from dataclasses import replace
@@ -14,7 +16,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 import requests
+import urllib3.connection
 
+from dataplane.host._tls import without_strict_x509
 from dataplane.host.trust import DEBIAN_BUNDLE, ca_bundle
 from orchestrator.notify.failures import Failure, apprise_log, describe_error, http_failure
 from orchestrator.notify.jobs import _SAY_READY, _STAY, HTTP_TIMEOUT_S, Job, Result, describe_errors
@@ -130,8 +134,15 @@ def _request(method: str, url: str, document: dict[str, Any] | None) -> Failure:
 
 
 def _choose_certificates() -> None:
-    """Use the same CAs for HTTPS and SMTP."""
+    """Use the same CAs and checks for HTTPS and SMTP, in this process only."""
     os.environ["SSL_CERT_FILE"] = os.environ["REQUESTS_CA_BUNDLE"] = ca_bundle(DEBIAN_BUNDLE)
+    # Apprise accepts no context, so wrap the two factories that it gets its own from.
+    for module, name in ((ssl, "create_default_context"), (urllib3.connection, "create_urllib3_context")):
+        setattr(module, name, partial(_new_context, getattr(module, name)))
+
+
+def _new_context(create: Callable[..., ssl.SSLContext], *arguments: Any, **options: Any) -> ssl.SSLContext:
+    return without_strict_x509(create(*arguments, **options))
 
 
 def main() -> None:

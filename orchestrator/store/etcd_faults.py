@@ -4,6 +4,7 @@ import asyncio
 import ssl
 from pathlib import Path
 
+from dataplane.host._tls import without_strict_x509
 from orchestrator.config.sections import Etcd
 
 TRY_S = 3.0
@@ -41,9 +42,7 @@ async def _shake_hands(etcd: Etcd, now_ms: int, scheme: str, host: str, port: in
             if ALERT not in str(error.reason):
                 return ""
         return "it speaks TLS: write https://, with ca"
-    context = ssl.create_default_context(cafile=etcd.ca)
-    # Verify as gRPC does. Python 3.13's strict default would blame a working CA that lacks the key usage extension.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context = without_strict_x509(ssl.create_default_context(cafile=etcd.ca))
     if etcd.cert is not None and etcd.key is not None:
         context.load_cert_chain(str(etcd.cert), etcd.key, password="")
     try:

@@ -2,6 +2,7 @@
 
 import json
 import re
+import ssl
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,14 +21,6 @@ NOT_OURS = ("/dev", "/proc", "/run", "/sys", "/tmp", "/root", "/var/cache", "/va
 NEEDED = ("etcd-server", "netbase", "nftables")
 """The packages' dependency, the agent's etcd, and the tool of `system_snapshot`."""
 CONFIG = 'name: edge-1\netcd: {endpoints: ["http://127.0.0.1:2379"]}\n'
-HTTPS = """import http.server, os, requests, ssl, sys, threading
-os.chdir("/root/tls")
-server, tls = http.server.HTTPServer(("127.0.0.1", 0), http.server.BaseHTTPRequestHandler), ssl.SSLContext()
-tls.load_cert_chain("web.pem", "web.key")
-server.socket = tls.wrap_socket(server.socket, server_side=True)
-threading.Thread(target=server.serve_forever, daemon=True).start()
-requests.get(f"https://localhost:{server.server_port}", verify=sys.argv[1])
-"""
 COMPLETE = """\
 . /usr/share/bash-completion/completions/bgplb
 COMP_WORDS=(bgplb gateway dr) COMP_CWORD=2
@@ -95,14 +88,9 @@ def test_packaged_bgplb_command_runs_with_its_own_python(machine: SystemdMachine
         machine.run("bgplb", "config", "check", role, f"/usr/share/doc/bgplb-{package}/examples/{role}.yaml")
 
 
-def test_a_private_ca_that_python_311_accepted_still_verifies(machine: SystemdMachine, tmp_path: Path) -> None:
-    new = "openssl req -x509 -nodes -newkey rsa:2048 -keyout {0}.key -out {0}.pem -subj /CN={0} "
-    signed = "-CA ca.pem -CAkey ca.key -addext subjectAltName=DNS:localhost"
-    for command in (new.format("ca"), new.format("other"), new.format("web") + signed):
-        subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
-    machine.receive(tmp_path.iterdir(), "/root/tls")
-    machine.run("/usr/lib/bgplb/bin/python3", "-c", HTTPS, "ca.pem")
-    assert "CERTIFICATE_VERIFY_FAILED" in machine.ask("/usr/lib/bgplb/bin/python3", "-c", HTTPS, "other.pem").stderr
+def test_the_packaged_python_keeps_its_strict_certificate_checks(machine: SystemdMachine) -> None:
+    program = "import ssl; print(int(ssl.create_default_context().verify_flags))"
+    assert int(machine.run("/usr/lib/bgplb/bin/python3", "-c", program)) & ssl.VERIFY_X509_STRICT
 
 
 def test_the_sbom_names_the_parts_that_the_build_changes(machine: SystemdMachine) -> None:

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from dataplane import _nesting
+from dataplane.host._tls import without_strict_x509
 from orchestrator.store.etcd.cluster import ClusterMember
 
 TIMEOUT_S = 2.0
@@ -29,7 +30,7 @@ class _Versions(msgspec.Struct):
 
 def tls_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext:
     """Return a client context that verifies members against `ca` and presents `cert`. Raises OSError."""
-    context = ssl.create_default_context(cafile=ca)
+    context = without_strict_x509(ssl.create_default_context(cafile=ca))
     if cert is not None:
         context.load_cert_chain(cert, key, password="")
     return context

@@ -13,6 +13,7 @@ import aiohttp
 import msgspec
 
 from dataplane import _nesting
+from dataplane.host._tls import without_strict_x509
 from dataplane.host.trust import DEBIAN_BUNDLE, ca_bundle
 from fsm.ports import Clock
 from orchestrator.notify.servers._providers import CLOUDFLARE_MIN_TTL_S, DnsError
@@ -72,7 +73,7 @@ class _Refused(DnsError):
 
 @cache
 def _tls_context(bundle: str) -> ssl.SSLContext:
-    return ssl.create_default_context(cafile=bundle)
+    return without_strict_x509(ssl.create_default_context(cafile=bundle))
 
 
 class Cloudflare(HostedClient):
