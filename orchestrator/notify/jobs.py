@@ -45,10 +45,15 @@ class Result:
     """As in the job."""
     recipients: int = 0
     """How many the URL has; 0 if it could not be examined."""
+    reached: tuple[int, ...] = ()
+    """The indexes of those that got the message, if a job for all of them has failed."""
 
 
 Transport = Callable[[Sequence[Job], float], AsyncIterator[Result]]
-"""Runs jobs for different recipients in parallel, within a timeout in seconds, and yields results as they arrive."""
+"""Runs jobs for different recipients in parallel, within a timeout in seconds, and yields results as they arrive.
+
+The notifier asks for no check until a result has counted `recipients`, unless the attribute `takes_checks` is true.
+"""
 
 
 def describe_errors(errors: Sequence[str]) -> str:

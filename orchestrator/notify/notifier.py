@@ -85,8 +85,8 @@ class _Progress:
     recipients: list[_Schedule] = field(default_factory=list)
     defect: str = ""
     ping: Delivery = field(default_factory=Delivery)
-    counted: bool = False
-    """Whether the transport has counted the recipients. Otherwise they share one schedule and one job."""
+    shared: _Schedule = field(default_factory=_Schedule)
+    """For the one job that serves all recipients until the transport has counted them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +115,7 @@ class Notifier:
     ) -> None:
         self._name, self._site, self._state, self._transport = name, site, state, transport
         self._clock, self._wall_ms, self._new_id = clock, wall_ms, new_id
+        self._takes_checks: bool = getattr(transport, "takes_checks", False)
         self._log = structlog.get_logger()
         self._receivers: dict[Receiver, _Progress] = {}
         self._file = SecretFile(file, receivers.parse, "receivers refused")
@@ -193,11 +194,7 @@ class Notifier:
 
     def _reload(self) -> None:
         self._file.reload()
-        self._receivers = {each: self._receivers.get(each) or self._new_progress(each) for each in self._file.value}
-
-    def _new_progress(self, receiver: Receiver) -> _Progress:
-        skips_check = receiver.heartbeat_s is None and _ignores_recipients(self._transport)
-        return _Progress(recipients=[_Schedule()] if skips_check else [])
+        self._receivers = {each: self._receivers.get(each) or _Progress() for each in self._file.value}
 
     def message_receivers(self) -> list[Receiver]:
         """Return the receivers that are not heartbeats."""
@@ -237,11 +234,12 @@ class Notifier:
     def _due_attempts(self, is_reporter: bool) -> Iterator[_Attempt]:
         """Yield what is due. Followers only check URLs, so that they are ready to take over."""
         now_s = self._clock.now()
+        self._takes_checks |= any(each.done for each in self._state.value.queue)  # it has counted before a restart
         for receiver, progress in self._receivers.items():
             own, interval_s = progress.own, receiver.heartbeat_s
-            if progress.recipients:
+            if progress.recipients or (interval_s is None and not self._takes_checks):
                 yield from self._due_messages(receiver, progress) if is_reporter else ()
-            elif own.busy or now_s < own.due_s:
+            elif own.busy or progress.shared.busy or now_s < own.due_s:
                 continue
             elif interval_s is None:
                 yield _Attempt(Job("check", receiver.name, receiver.url), receiver, own)
@@ -250,14 +248,14 @@ class Notifier:
                 yield _Attempt(Job("ping", receiver.name, receiver.url), receiver, own)
 
     def _due_messages(self, receiver: Receiver, progress: _Progress) -> Iterator[_Attempt]:
-        for index, schedule in enumerate(progress.recipients):
-            waiting = self._state.value.pending_for(Recipient(receiver.name, index, len(progress.recipients)))
+        for index, schedule in enumerate(progress.recipients or [progress.shared]):
+            waiting = self._state.value.pending_for(Recipient(receiver.name, index, len(progress.recipients) or 1))
             if schedule.busy or not waiting:
                 continue
             if waiting[-1].id != schedule.event_id:
                 schedule.event_id, schedule.due_s, schedule.failures = waiting[-1].id, 0.0, 0
             if self._clock.now() >= schedule.due_s:
-                recipient = index if progress.counted else None
+                recipient = None if schedule is progress.shared else index
                 job = Job("send", receiver.name, receiver.url, combined_message(waiting), recipient)
                 yield _Attempt(job, receiver, schedule, tuple(event.id for event in waiting))
 
@@ -285,23 +283,25 @@ class Notifier:
             schedule.due_s = self._clock.now() + (RETRY_S if job.action == "check" else delay_s)
         schedule.failures = schedule.failures + 1 if retry else 0
         if job.action == "check":
-            progress.defect, progress.recipients = error, [_Schedule() for _ in range(result.recipients)]
-            progress.counted = bool(result.recipients)
-            if not progress.counted and (not retry or schedule.failures >= _MAX_FAILED_CHECKS):
-                progress.recipients = [_Schedule()]
+            progress.defect, progress.recipients = error, [replace(progress.shared) for _ in range(result.recipients)]
+            if not result.recipients and (not retry or schedule.failures >= _MAX_FAILED_CHECKS):
+                progress.recipients = [progress.shared]
         elif job.action == "ping":
             progress.ping = replace(progress.ping, error=error) if error else Delivery(self._wall_ms())
-        elif progress.recipients:
+        elif progress.recipients or schedule is progress.shared:
             self._may_be_cut_off &= bool(error)
             finished = () if retry else attempt.event_ids
             if result.rejected:  # the older events may be to blame, so the newest gets an attempt of its own
                 finished = finished[:-1] or finished
-            recipient = Recipient(job.receiver, job.recipient or 0, len(progress.recipients))
-            self._state.update(self._state.value.after_delivery(recipient, finished, error, self._wall_ms()))
-            if not (progress.counted or error):
-                progress.defect = ""
-                if result.recipients:  # the transport can count them after all, so check again
-                    progress.recipients = []
+            state, now_ms = self._state.value, self._wall_ms()
+            for served in (Recipient(job.receiver, index, result.recipients) for index in result.reached):
+                state = state.after_delivery(served, attempt.event_ids, "", now_ms)
+            recipient = Recipient(job.receiver, job.recipient or 0, len(progress.recipients) or 1)
+            self._state.update(state.after_delivery(recipient, finished, error, now_ms))
+            if schedule is progress.shared:
+                progress.defect = progress.defect if error else ""
+                if result.recipients:  # a transport that counts them also takes checks
+                    self._takes_checks, progress.recipients = True, []
 
     def _log_result(self, attempt: _Attempt, result: Result) -> None:
         job, failed_before = attempt.job, attempt.schedule.failures
@@ -377,21 +377,12 @@ class Notifier:
         return results
 
     def _forget_failures(self, name: str, progress: _Progress) -> None:
-        for schedule in (progress.own, *progress.recipients):
+        for schedule in (progress.own, progress.shared, *progress.recipients):
             if schedule.failures:
                 schedule.due_s = 0.0
         state = self._state.value
         if self._is_reporter() and state.deliveries.get(name, Delivery()).error:
             self._state.update(replace(state, deliveries={**state.deliveries, name: Delivery(self._wall_ms())}))
-
-
-def _ignores_recipients(transport: Transport) -> bool:
-    """Whether a transport builds its own results and never mentions recipients, like those written for 0.4.0.
-
-    The notifier of that release asked for no checks, so such a transport may send one out as an empty message.
-    """
-    code = getattr(transport, "__code__", None)
-    return code is not None and "Result" in code.co_names and "recipient" not in repr((code.co_names, code.co_consts))
 
 
 def build_test_jobs(chosen: Sequence[Receiver], event: events.Event) -> list[Job]:

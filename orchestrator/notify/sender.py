@@ -64,7 +64,8 @@ def _send(job: Job) -> Result:
     with ThreadPoolExecutor(len(service.recipients)) as threads:
         failures = list(threads.map(partial(_deliver, job, service.name), service.recipients))
     errors = service.defect or describe_errors([failure.error for failure in failures])
-    return replace(result, error=errors, rejected=all(failure.rejected for failure in failures))
+    reached = tuple(index for index, failure in enumerate(failures) if errors and not failure.error)
+    return replace(result, error=errors, rejected=all(failure.rejected for failure in failures), reached=reached)
 
 
 def _deliver(job: Job, service: str, plugin: "Plugin | None") -> Failure:

@@ -1,7 +1,6 @@
 """A notifier delivers through the transports that programs wrote for 0.4.0, which knew no recipients, and for 0.5.0."""
 
 from dataclasses import replace
-from functools import partialmethod
 
 import pytest
 
@@ -10,24 +9,28 @@ from tests.notify.test_notifier import Site
 
 
 async def sends_every_job(site, jobs, _timeout_s):
+    """Page each recipient."""
     for job in jobs:
         site.sent.append(job)
         yield Result(job.receiver, "", "pager")
 
 
-async def delegates(site, jobs, _timeout_s, *, check):
-    """Its own code does not show which release it was written for."""
-    for job in jobs:
-        site.attempts.append(job.action)
-        if job.action != "check":
-            site.sent.append(job)
-            yield success(job)
-        elif result := check(job):
-            yield result
-
-
 def success(job):
     return Result(job.receiver, "", "pager")
+
+
+def declared(check):
+    async def transport(site, jobs, _timeout_s):
+        for job in jobs:
+            site.attempts.append(job.action)
+            if job.action != "check":
+                site.sent.append(job)
+                yield success(job)
+            elif result := check(job):
+                yield result
+
+    transport.takes_checks = True
+    return transport
 
 
 async def outage(folder, transport):
@@ -42,10 +45,10 @@ async def outage(folder, transport):
     "transport",
     [
         pytest.param(sends_every_job, id="sends every job"),
-        pytest.param(partialmethod(delegates, check=success), id="passes checks"),
-        pytest.param(partialmethod(delegates, check=lambda job: None), id="ignores checks"),
-        pytest.param(partialmethod(delegates, check=lambda job: job.message["title"]), id="raises at checks"),
-        pytest.param(partialmethod(delegates, check=lambda job: Result(job.receiver, "no title")), id="fails checks"),
+        pytest.param(declared(success), id="passes checks"),
+        pytest.param(declared(lambda job: None), id="ignores checks"),
+        pytest.param(declared(lambda job: job.message["title"]), id="raises at checks"),
+        pytest.param(declared(lambda job: Result(job.receiver, "no title")), id="fails checks"),
     ],
 )
 async def test_a_transport_without_recipients_sends_each_alert_once(tmp_path, transport):
@@ -55,8 +58,11 @@ async def test_a_transport_without_recipients_sends_each_alert_once(tmp_path, tr
     assert site.attempts.count("check") <= 6
 
 
-@pytest.mark.parametrize(("failed_checks", "expected"), [(0, [0, 1, 0, 1]), (2, [0, 1, 0, 1]), (3, [None, 0, 1])])
-async def test_a_transport_that_counts_recipients_gets_a_job_for_each(tmp_path, failed_checks, expected):
+@pytest.mark.parametrize(
+    ("declares", "failed_checks", "expected"),
+    [(False, 0, [None, 0, 1]), (True, 0, [0, 1, 0, 1]), (True, 2, [0, 1, 0, 1]), (True, 3, [None, 0, 1])],
+)
+async def test_a_transport_that_counts_recipients_gets_a_job_for_each(tmp_path, declares, failed_checks, expected):
     async def transport(site, jobs, _timeout_s):
         for job in jobs:
             site.attempts.append(job.receiver)
@@ -67,6 +73,7 @@ async def test_a_transport_that_counts_recipients_gets_a_job_for_each(tmp_path, 
                 site.sent.append(job)
             yield result
 
+    transport.takes_checks = declares
     site = await outage(tmp_path, transport)
     site.show("OK")
     await site.run(120)
