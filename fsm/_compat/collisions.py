@@ -1,4 +1,7 @@
-"""Tells a subclass's own helper from an override, where the helper has the name of a member in another release."""
+"""Tells a subclass's own helper from an override, where the helper has the name of a member in another release.
+
+Closed to new entries: give a renamed member a name that a subclass is unlikely to have.
+"""
 
 import sys
 from collections.abc import Mapping

@@ -1,6 +1,7 @@
 """Lets a named tuple that has gained fields also be unpacked, compared and built at its earlier lengths.
 
 Releases disagree on the length, so no single one would do. Only the caller's bytecode says how many values it expects.
+Closed to new entries: never lengthen another released tuple.
 """
 
 import sys
