@@ -118,6 +118,7 @@ lint: setup ## ruff with its security rules, mypy --strict on the source, import
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python -m tests.style.private_names
 
 audit: image ## look for known vulnerabilities in the lock file and the image; fails without a database
 	$(BIN)/python deploy/setup/audit.py --image $(BUILD)/image.tar

@@ -25,7 +25,7 @@ from dataplane.nft import inventory, program
 from dataplane.nft._owned import OwnedTable
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink import _diversion
-from dataplane.rtnetlink.link_requests import _set_ipv4_forwarding
+from dataplane.rtnetlink._forwarding import set_ipv4_forwarding
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.transport import NetlinkSocket, kernel_error
 from fsm._numbers import NftTable, Priority, RouteTable, RulePriority
@@ -161,7 +161,7 @@ class Fragmenter:
         index = _index(self._responder.inside_device, self._responder.name)
         with closing(NetlinkSocket(socket.NETLINK_ROUTE, self._responder.name)) as sock:
             try:
-                sock.request(_set_ipv4_forwarding(index, enabled))
+                sock.request(set_ipv4_forwarding(index, enabled))
             except OSError as error:
                 raise kernel_error(error, f"set forwarding in {self._responder.name}") from error
 

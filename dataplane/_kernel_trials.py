@@ -22,7 +22,7 @@ from dataplane.nft._features import CT, Feature
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.transport import NETLINK_GENERIC, NETLINK_NETFILTER, NetlinkSocket
 from dataplane.rtnetlink.wire import DUMP
-from dataplane.wireguard.kernel import _family
+from dataplane.wireguard._family import family_id
 from fsm._numbers import RouteTable, RulePriority
 
 TUN_DEVICE = Path("/dev/net/tun")
@@ -67,7 +67,7 @@ def has_wireguard() -> bool:
     """Whether the kernel has WireGuard. Asking for it loads the module, and needs no privilege."""
     with closing(NetlinkSocket(NETLINK_GENERIC)) as sock:
         try:
-            _family(sock)
+            family_id(sock)
         except KernelRefused:
             return False
     return True

@@ -58,7 +58,7 @@ def advertisement(mac: bytes, address: IPv6Address) -> bytes:
     return _ALL_IPV6_NODES + mac + struct.pack("!H", _IPV6) + header + message
 
 
-def _send(sock: socket.socket, address: str) -> None:
+def send_announcement(sock: socket.socket, address: str) -> None:
     mac, parsed = sock.getsockname()[4], ip_address(address)
     sock.send(arp(mac, parsed) if isinstance(parsed, IPv4Address) else advertisement(mac, parsed))
 
@@ -110,7 +110,7 @@ class Announcer:
     def announce(self, address: str) -> None:
         """Send one gratuitous ARP or unsolicited NA for `address`. Raises KernelRefused."""
         try:
-            _send(self._arp_socket, address)
+            send_announcement(self._arp_socket, address)
         except OSError as error:
             raise KernelRefused(error.errno or 0, f"announce {address} on {self._interface}") from error
 
@@ -167,7 +167,7 @@ class Announcer:
             return
         with suppress(OSError):  # the neighbour asks again
             if source == "::":  # duplicate address detection
-                _send(self._arp_socket, str(IPv6Address(target)))
+                send_announcement(self._arp_socket, str(IPv6Address(target)))
             else:
                 head = struct.pack("!B3xI", _ADVERTISEMENT, _SOLICITED | _OVERRIDE)
                 option = b"\x02\x01" + self._arp_socket.getsockname()[4]

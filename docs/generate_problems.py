@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from fsm._problems import CONDITIONS, FAULTS, NOT_READY, PRECONDITIONS, REASONS, WARNINGS, Level, Problem, default_fix
-from orchestrator.status.shared_faults import _RETURNING, _SYMPTOMS
+from orchestrator.status._symptoms import RETURNING, SYMPTOMS
 
 FILE = Path(__file__).resolve().parent / "reference" / "problems.md"
 
@@ -80,7 +80,7 @@ def causes_of(key: str) -> list[str]:
 
 def generated() -> dict[Path, str]:
     """The generated file with the text that it must have."""
-    symptoms = ((each.text.format("EDGE"), each.fix.format("EDGE")) for each in (*_SYMPTOMS, _RETURNING))
+    symptoms = ((each.text.format("EDGE"), each.fix.format("EDGE")) for each in (*SYMPTOMS, RETURNING))
     text = PAGE.format(
         reasons=_problems(REASONS, "severity", "meaning", "fix", "causes"),
         shared=_table(("message", "fix"), symptoms),

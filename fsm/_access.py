@@ -9,7 +9,8 @@ from ipaddress import IPv4Address, IPv6Address
 from fsm.overlap import span
 from fsm.records import PoolSpec
 from fsm.records._address_lists import ADDRESS_BITS, ListRef, Lists, Ranges
-from fsm.records.forwarding import PortMapping, _to_each_target
+from fsm.records._forwards import to_each_target
+from fsm.records.forwarding import PortMapping
 
 
 @dataclass(frozen=True)
@@ -112,7 +113,7 @@ def related(pools: Iterable[PoolSpec], own: Collection[str]) -> list[tuple[_Port
         for mapping in pool.port_mappings:
             kind = pool.gateway_ref, mapping.protocol
             public.setdefault(kind, []).append(_Ports(pool.name, mapping, mapping.port, mapping.end_port))
-            for forward in filter(replace(mapping, address=mapping.to).overlaps, _to_each_target(pool.forwards)):
+            for forward in filter(replace(mapping, address=mapping.to).overlaps, to_each_target(pool.forwards)):
                 first = forward.translated(max(mapping.port, forward.port))
                 last = forward.translated(min(mapping.end_port, forward.end_port))
                 targets.setdefault((kind, forward.to), []).append(_Ports(pool.name, mapping, first, last))

@@ -8,7 +8,7 @@ from dataplane.diff import Op
 from dataplane.errors import KernelRefused
 from dataplane.host.capabilities import Capability, raised
 from dataplane.model import KernelState
-from dataplane.neighbours import _send
+from dataplane.neighbours import send_announcement
 
 RCVBUF_BYTES = 1 << 26
 
@@ -29,6 +29,6 @@ def tell(interface: str, address: str) -> None:
     try:
         with raised(Capability.NET_RAW), socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as link:
             link.bind((interface, 0))
-            _send(link, address)
+            send_announcement(link, address)
     except OSError as error:
         raise KernelRefused(error.errno or 0, f"announce {address} on {interface}") from error

@@ -9,6 +9,7 @@ from heapq import nlargest
 from ipaddress import IPv4Address, IPv6Network, ip_address
 
 from dataplane.conntrack import query, wire
+from dataplane.conntrack._status import CTA_STATUS, CTA_STATUS_MASK
 from dataplane.conntrack.wire import Connection
 from dataplane.host.sysctl import Sysctls
 from dataplane.nft.counters import element_of
@@ -25,7 +26,7 @@ _TIMEOUTS = {
 }
 """By `Connection.state`. An entry's remaining time gives its age."""
 _ABANDONED_S = 3
-_NOT_ASSURED = attribute(query._CTA_STATUS, bytes(4)) + attribute(query._CTA_STATUS_MASK, wire.ASSURED.to_bytes(4))
+_NOT_ASSURED = attribute(CTA_STATUS, bytes(4)) + attribute(CTA_STATUS_MASK, wire.ASSURED.to_bytes(4))
 _ESTABLISHED, _UNANSWERED, _CLOSED = range(3)
 _CLIENT_BYTES = 8
 """A whole IPv4 address, or the /64 of an IPv6 address."""
@@ -156,4 +157,4 @@ class PoolFlows:
 
 def _is_assured(body: bytes) -> bool:
     """For an entry that `wire` does not decode: one of a tenant's zone, or of ICMP."""
-    return bool(int.from_bytes(dict(attributes(body, 4)).get(query._CTA_STATUS, b"")) & wire.ASSURED)
+    return bool(int.from_bytes(dict(attributes(body, 4)).get(CTA_STATUS, b"")) & wire.ASSURED)

@@ -4,7 +4,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from dataplane.host.sysctl import _boot_settings
+from dataplane.host._boot_sysctls import boot_settings
 from dataplane.host.usage import NETFILTER
 from fsm._budgets import table_size
 
@@ -16,7 +16,7 @@ def raise_limit(folder: Path = NETFILTER, root: Path = Path("/")) -> int | None:
 
     A size in the host's sysctl.d replaces ours. It is applied here too, since at boot the module is often not loaded.
     """
-    configured = [value for name, value in _boot_settings(root) if name in _NAMES]
+    configured = [value for name, value in boot_settings(root) if name in _NAMES]
     own = table_size(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
     size = configured[-1] if configured else own
     limit, buckets = folder / "nf_conntrack_max", folder / "nf_conntrack_buckets"

@@ -6,6 +6,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from dataplane.conntrack import wire
+from dataplane.conntrack._status import CTA_STATUS, CTA_STATUS_MASK
 from dataplane.conntrack.wire import Connection
 from dataplane.host.namespace import in_namespace
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
@@ -13,12 +14,11 @@ from dataplane.rtnetlink.wire import attribute
 
 SOURCE_NAT, DESTINATION_NAT = 0x10, 0x20
 """IPS_SRC_NAT and IPS_DST_NAT"""
-_CTA_STATUS, _CTA_STATUS_MASK = 3, 26
 
 
 def entries(status: int, mask: int, namespace: str | None = None) -> Iterator[Connection]:
     """Yield the default zone's TCP and UDP conntrack entries whose status bits under `mask` (not 0) equal `status`."""
-    body = attribute(_CTA_STATUS, status.to_bytes(4)) + attribute(_CTA_STATUS_MASK, mask.to_bytes(4))
+    body = attribute(CTA_STATUS, status.to_bytes(4)) + attribute(CTA_STATUS_MASK, mask.to_bytes(4))
     with closing(NetlinkSocket(NETLINK_NETFILTER, namespace)) as sock:
         # Streamed, since the table may be huge. The kernel never marks a conntrack dump as interrupted.
         for content in map(wire.decode, sock.stream(wire.dumping(body))):

@@ -45,7 +45,7 @@ def delete_untranslated(rules: Sequence[PortRule], own: Collection[str]) -> None
         query.delete([flow for flow in unanswered if _target(rules, flow, own)])
 
 
-def _delete_unanswered(former: Sequence[Forward]) -> None:
+def delete_unanswered(former: Sequence[Forward]) -> None:
     """Delete the entries of flows that these rules have sent to a dead host, so that a retransmission gets further."""
     if former:
         unanswered = query.entries(query.DESTINATION_NAT, query.DESTINATION_NAT | wire.SEEN_REPLY)

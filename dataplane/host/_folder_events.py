@@ -27,7 +27,7 @@ class FolderEvents:
         """Watch whichever folder has the path now, and return whether that works. Blocks like `stat`."""
         return int(_libc.inotify_add_watch(self._descriptor, self._folder, ctypes.c_uint32(_CHANGES | _ONE_SHOT))) >= 0
 
-    def _on_readable(self) -> None:
+    def on_readable(self) -> None:
         with suppress(OSError):
             os.read(self._descriptor, 4096)
         self.changed.set()
@@ -41,7 +41,7 @@ def folder_events(folder: Path) -> Iterator[FolderEvents]:
         if descriptor >= 0:
             stack.callback(os.close, descriptor)
             try:
-                stack.enter_context(closing(Readable(descriptor, events._on_readable)))
+                stack.enter_context(closing(Readable(descriptor, events.on_readable)))
             except KernelRefused:
                 events = FolderEvents(folder)
         yield events

@@ -8,7 +8,7 @@ from ipaddress import ip_address
 
 from dataplane.errors import KernelRefused
 from dataplane.host import sockets
-from dataplane.host.accept_queue import _BY_FAMILY, _LISTENING, _REPLY, _REQUEST
+from dataplane.host._socket_diag import BY_FAMILY, LISTENING, REPLY, REQUEST
 from dataplane.host.sockets import Listener
 from dataplane.rtnetlink.transport import NETLINK_SOCK_DIAG, NetlinkSocket
 from dataplane.rtnetlink.wire import DUMP
@@ -29,8 +29,8 @@ def _tcp() -> list[Listener]:
 def _ask_kernel() -> Iterator[Listener]:
     with closing(NetlinkSocket(NETLINK_SOCK_DIAG)) as sock:
         for family, size in ((socket.AF_INET, 4), (socket.AF_INET6, 16)):
-            for reply in sock.ask(_BY_FAMILY, _REQUEST.pack(family, socket.IPPROTO_TCP, _LISTENING, b""), {}, DUMP):
-                port, packed, _, _ = _REPLY.unpack_from(reply)
+            for reply in sock.ask(BY_FAMILY, REQUEST.pack(family, socket.IPPROTO_TCP, LISTENING, b""), {}, DUMP):
+                port, packed, _, _ = REPLY.unpack_from(reply)
                 if address := _unless_loopback(packed[:size]):
                     yield Listener("tcp", address, int.from_bytes(port))
 

@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from dataplane.host.networks import _CONFIGURED
+from dataplane.host._route_origins import CONFIGURED
 from dataplane.model import TABLE_MAIN
 from dataplane.rtnetlink.reader import RtnetlinkReader
 
@@ -10,5 +10,5 @@ from dataplane.rtnetlink.reader import RtnetlinkReader
 def default_devices(namespace: str | None = None) -> tuple[str, ...]:
     """Return the interfaces of the configured default routes. Raises KernelError."""
     with closing(RtnetlinkReader(namespace)) as reader:
-        routes = [route for protocol in _CONFIGURED for route in reader.read(TABLE_MAIN, protocol)]
+        routes = [route for protocol in CONFIGURED for route in reader.read(TABLE_MAIN, protocol)]
     return tuple(sorted({route.device for route in routes if route.device and route.prefix.endswith("/0")}))

@@ -2,24 +2,18 @@
 
 import asyncio
 import socket
-import struct
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from ipaddress import ip_address
 from typing import NamedTuple
 
 from dataplane.errors import KernelRefused
+from dataplane.host._socket_diag import BY_FAMILY, CONNECTED, LISTENING, REPLY, REQUEST
 from dataplane.rtnetlink.transport import NETLINK_SOCK_DIAG, NetlinkSocket
 from dataplane.rtnetlink.wire import DUMP
 
 STALLED_AFTER = 3
 """Samples in a row in which a queue has not shrunk and its program holds no connection."""
-
-_BY_FAMILY = 20
-_LISTENING, _CONNECTED = 1 << 10, 1 << 1 | 1 << 4 | 1 << 5 | 1 << 8
-"""Bit masks of TCP states: LISTEN; ESTABLISHED, FIN_WAIT1, FIN_WAIT2 and CLOSE_WAIT."""
-_REQUEST, _REPLY = struct.Struct("=BBxxI2s46x"), struct.Struct("=4x2s2x16s28x4xI8xI")
-"""The fields that matter here of inet_diag_req_v2 and inet_diag_msg."""
 
 
 class _Socket(NamedTuple):
@@ -41,21 +35,21 @@ class AcceptQueue:
 
         A server that is merely busy holds connections, or its queue shrinks. False if the kernel does not tell.
         """
-        before, self._queued = self._queued, sum(sock.queued for sock in self._sockets(_LISTENING))
+        before, self._queued = self._queued, sum(sock.queued for sock in self._sockets(LISTENING))
         idle = self._queued >= max(before, 1) and not await asyncio.to_thread(self._is_serving)
         self._samples = self._samples + 1 if idle else 0
         return self._samples >= STALLED_AFTER
 
     def _is_serving(self) -> bool:
-        return any(sock.accepted for sock in self._sockets(_CONNECTED))
+        return any(sock.accepted for sock in self._sockets(CONNECTED))
 
     def _sockets(self, states: int) -> Iterator[_Socket]:
         own = self._address.packed
         with suppress(KernelRefused), closing(NetlinkSocket(NETLINK_SOCK_DIAG)) as sock:
             for family in (socket.AF_INET, socket.AF_INET6) if self._address.version == 4 else (socket.AF_INET6,):
-                request = _REQUEST.pack(family, socket.IPPROTO_TCP, states, self._port.to_bytes(2))
+                request = REQUEST.pack(family, socket.IPPROTO_TCP, states, self._port.to_bytes(2))
                 expected = own.ljust(16, b"\0") if family == socket.AF_INET else (bytes(10) + b"\xff\xff" + own)[-16:]
-                for reply in sock.ask(_BY_FAMILY, request, {}, DUMP):
-                    port, address, queued, inode = _REPLY.unpack_from(reply)
+                for reply in sock.ask(BY_FAMILY, request, {}, DUMP):
+                    port, address, queued, inode = REPLY.unpack_from(reply)
                     if int.from_bytes(port) == self._port and address in (expected, bytes(16)):
                         yield _Socket(queued, inode != 0)

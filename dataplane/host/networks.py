@@ -5,12 +5,11 @@ from contextlib import closing
 from ipaddress import ip_interface, ip_network
 from typing import NamedTuple
 
+from dataplane.host._route_origins import CONFIGURED
 from dataplane.model import TABLE_LOCAL, TABLE_MAIN, Address, Link, Route
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.overlap import intersects, span
 
-_CONFIGURED = 3, 4, 9, 16
-"""The route protocols boot, static, ra and dhcp."""
 _MIN_PREFIX_LENGTH = {4: 8, 6: 16}
 """Shorter routes lead to the internet: the default route, and the halves into which VPN clients split it."""
 
@@ -64,7 +63,7 @@ def host_networks(namespace: str | None = None, *, routes: bool = True, learned:
     with closing(RtnetlinkReader(namespace)) as reader:
         links = reader.read_links()
         tables = {TABLE_MAIN, *(rule.table for rule in reader.read_rules())} - {0, TABLE_LOCAL} if routes else ()
-        protocols = (0,) if learned else _CONFIGURED
+        protocols = (0,) if learned else CONFIGURED
         all_routes = [route for table in tables for protocol in protocols for route in reader.read(table, protocol)]
         return foreign_networks(links.values(), reader.read_addresses(links), all_routes)
 
@@ -72,7 +71,7 @@ def host_networks(namespace: str | None = None, *, routes: bool = True, learned:
 def routers(namespace: str | None = None) -> set[str]:
     """Return the next hops of the configured routes in the main table, also of default routes. Raises KernelError."""
     with closing(RtnetlinkReader(namespace)) as reader:
-        return {route.via for protocol in _CONFIGURED for route in reader.read(TABLE_MAIN, protocol) if route.via}
+        return {route.via for protocol in CONFIGURED for route in reader.read(TABLE_MAIN, protocol) if route.via}
 
 
 def overlapping(prefix: str, networks: Iterable[HostNetwork]) -> list[HostNetwork]:

@@ -4,14 +4,13 @@ Network sysctls belong to the calling thread's namespace.
 """
 
 import json
-import re
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from pathlib import Path
 
 from dataplane.errors import DataplaneError, KernelRefused
 from dataplane.host import atomic_file
+from dataplane.host._boot_sysctls import boot_settings
 from dataplane.host._proc import read_value
 from dataplane.host.namespace import in_namespace
 
@@ -25,8 +24,6 @@ _REDIRECTS = "net.ipv4.conf.all.accept_redirects"
 """The kernel sets it to the opposite of IPV4_FORWARDING whenever that changes."""
 _IRREVERSIBLE = "net.netfilter.nf_hooks_lwtunnel"
 """Once it is on, the kernel refuses to turn it off until the next boot (EBUSY)."""
-_BOOT_FOLDERS = ("lib", "usr/lib", "usr/local/lib", "run", "etc")
-"""Those that have a sysctl.d, by rising precedence."""
 
 
 class SysctlStoreError(DataplaneError):
@@ -50,19 +47,10 @@ def _path_below(root: Path, name: str) -> Path:
     return root.joinpath(*parts)
 
 
-def _boot_settings(root: Path) -> Iterator[tuple[str, int]]:
-    """Yield the numeric settings of the host's own configuration and of ufw's, by rising precedence."""
-    files = {path.name: path for folder in _BOOT_FOLDERS for path in (root / folder).glob("sysctl.d/*.conf")}
-    for path in (*(files[name] for name in sorted(files)), root / "etc/sysctl.conf", root / "etc/ufw/sysctl.conf"):
-        with suppress(OSError):
-            for name, value in re.findall(r"(?m)^\s*-?([\w./]+)\s*=\s*(\d+)", path.read_text(errors="replace")):
-                yield name.replace("/", "."), int(value)
-
-
 def forwarding_at_boot(root: Path = Path("/")) -> set[int]:
     """Return the IP versions for which the host's own configuration, or ufw's, turns forwarding on."""
     versions = {IPV4_FORWARDING: 4, "net.ipv4.conf.all.forwarding": 4, IPV6_FORWARDING: 6}
-    enabled = {versions.get(name): value for name, value in _boot_settings(root)}
+    enabled = {versions.get(name): value for name, value in boot_settings(root)}
     return {version for version in (4, 6) if enabled.get(version)}
 
 

@@ -9,7 +9,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from dataplane.nft.foreign import _CT_MARK, _META_MARK, ForeignRule, Json, _constant, _copied_bits
+from dataplane.nft._marks import CT_MARK, META_MARK, Json, constant_bits, copied_bits
+from dataplane.nft.foreign import ForeignRule
 from fsm._numbers import NFT_TABLES, Priority
 
 _FAMILIES = {4: ("inet", "ip"), 6: ("inet", "ip6")}
@@ -58,8 +59,8 @@ def find_mark_users(listing: str, mask: int, marks: Collection[int]) -> Iterator
     """Yield the rules that give connections one of our `marks`, on any hook and interface."""
     for rule in (item["rule"] for item in json.loads(listing)["nftables"] if "rule" in item):
         for change in (part["mangle"] for part in rule["expr"] if "mangle" in part):
-            value = _constant(change["value"])
-            if rule["table"] not in NFT_TABLES and change["key"] == _CT_MARK and value & mask in marks:
+            value = constant_bits(change["value"])
+            if rule["table"] not in NFT_TABLES and change["key"] == CT_MARK and value & mask in marks:
                 effect = f"sets the connection mark {value:#x}, which contains bgplb's {value & mask:#x}"
                 yield ForeignRule(rule["family"], rule["table"], rule["chain"], rule["handle"], effect)
 
@@ -71,12 +72,12 @@ def _effect(part: Json, base: Json, mask: int) -> str:
     if "mangle" not in part:
         return ""
     key, value = part["mangle"]["key"], part["mangle"]["value"]
-    kept = (_copied_bits(value, _CT_MARK) | _copied_bits(value, key)) & ~_constant(value)
-    if key == _CT_MARK and mask & ~kept:
+    kept = (copied_bits(value, CT_MARK) | copied_bits(value, key)) & ~constant_bits(value)
+    if key == CT_MARK and mask & ~kept:
         return "overwrites the connection mark"
     # A reply needs its packet mark only between our chain and the route lookup.
     before_routing = (base["type"], base["hook"]) in (("filter", "prerouting"), ("route", "output"))
-    if key == _META_MARK and mask & ~kept and before_routing and base["prio"] >= Priority.MARKS:
+    if key == META_MARK and mask & ~kept and before_routing and base["prio"] >= Priority.MARKS:
         return "overwrites the packet mark"
     return ""
 
@@ -84,7 +85,7 @@ def _effect(part: Json, base: Json, mask: int) -> str:
 def _is_sure(part: Json, base: Json, mask: int) -> bool:
     """Whether a statement erases the first edge's mark. Saving the packet mark does not, if that was restored first."""
     first = mask & -mask
-    if "mangle" not in part or _copied_bits(part["mangle"]["value"], _META_MARK) & first:
+    if "mangle" not in part or copied_bits(part["mangle"]["value"], META_MARK) & first:
         return False
     return bool(_effect(part, base, first))
 

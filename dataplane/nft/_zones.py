@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from dataplane.nft.firewall import Drop, Firewall, Outcome, Packets, _Evaluator
+from dataplane.nft.firewall import Drop, Evaluator, Firewall, Outcome, Packets
 from dataplane.nft.listing import Chain, FilterRule
 
 UNBOUND = "unbound-device"
@@ -63,7 +63,7 @@ def outcomes(base: Chain, packets: Packets, devices: Sequence[str] = ()) -> Iter
     for device in packets.iif or devices or (UNBOUND,):
         arriving = replace(packets, iif=(device,))
         for each in bindings(base):
-            matched = _Evaluator(arriving, untracked=False).applies(each.rule)
+            matched = Evaluator(arriving, untracked=False).applies(each.rule)
             if matched is False or (each.by_source and (each.zone in _DENY_LISTS or _admits_nothing(base, each))):
                 continue
             yield each, (outcome := _evaluate(base, each, arriving))

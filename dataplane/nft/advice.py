@@ -4,7 +4,8 @@ from collections.abc import Iterable
 from itertools import groupby
 from shlex import join, quote
 
-from dataplane.host._distribution import is_installed, shell_name
+from dataplane.host._distribution import shell_name
+from dataplane.nft._commands import typed_command
 from dataplane.nft.firewall import Drop
 from dataplane.nft.host_rules import (
     RELOAD,
@@ -23,7 +24,7 @@ from dataplane.nft.openings import TUNNEL_PREFIX, Flow, Opening, Transit, versio
 def allow_forwarding(drop: Drop, prefix: str) -> str:
     """Return a shell command that makes the firewall forward traffic to and from interfaces named `prefix`*."""
     if manager(drop.base) == "firewalld" and drop.rule and STRICT_RPF.search(drop.rule.text):
-        return f"sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=no/' /etc/firewalld/firewalld.conf; {_command(RELOAD)}"
+        return f"sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=no/' /etc/firewalld/firewalld.conf; {typed_command(RELOAD)}"
     return one_line(forwarding_rules(drop, prefix)) if drop.base.hook == "forward" else _remove(drop)
 
 
@@ -52,21 +53,14 @@ def one_line(rules: Iterable[Rule]) -> str:
     unique = list(dict.fromkeys(map(unmarked, rules)))
     unique = [rule for rule in unique if rule.add != RELOAD.add]
     if any(rule.add[0] != "--permanent" for rule in unique):
-        return "; ".join(map(_command, with_reload(unique)))
+        return "; ".join(map(typed_command, with_reload(unique)))
     commands = ['f() { firewall-cmd --permanent "$@"; }']
     for subject, group in groupby((rule.add[1:] for rule in unique), key=lambda words: words[0]):
         if len(options := [word for words in group for word in words[1:]]) > 2:
             commands.append(f"for o in {join(options)}; do f {quote(subject)} $o; done")
         else:
             commands += (f"f {join((subject, *each))}" for each in [[option] for option in options] or [[]])
-    return "; ".join([*commands, _command(RELOAD)])
-
-
-def _command(rule: Rule) -> str:
-    """Return the rule as an operator types it on this host."""
-    if rule.add == RELOAD.add and is_installed(RELOAD.program):  # a container has none, and its host has no bgplb
-        return "bgplb firewall reload"
-    return shell_name(rule.program) + str(rule).removeprefix(rule.program)
+    return "; ".join([*commands, typed_command(RELOAD)])
 
 
 def _remove(drop: Drop) -> str:

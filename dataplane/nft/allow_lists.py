@@ -9,11 +9,11 @@ Each distinct filter has a chain for either direction, which returns or drops. E
 
 from collections.abc import Collection, Iterator, Sequence
 
+from dataplane.nft._allow_sets import set_name
 from dataplane.nft.matches import address, arrives_at, ct_state, from_tunnel, not_hairpin, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, prefix_of, regular_chains, rules
 from fsm._numbers import Priority
 from fsm.records._address_lists import ListRef, Lists
-from fsm.records._two_way import PublicPorts
 from fsm.records.forwarding import PortMapping, merged
 from fsm.records.outbound import SourceNat
 
@@ -55,18 +55,6 @@ def allow_list_rules(
     return chains, listed
 
 
-def _set_name(digest: str, version: int) -> str:
-    return f"v{version}_{digest}"
-
-
-def _hairpin_sources(
-    source_nat: Sequence[SourceNat], egress: Collection[str], two_way: Sequence[PublicPorts] = ()
-) -> tuple[SourceNat, ...]:
-    """Return who may reach the mappings through a tunnel. Tenants have their public address already."""
-    services = dict.fromkeys(SourceNat(each.pool, each.public) for each in two_way)
-    return *source_nat, *services, *(SourceNat(prefix, prefix.partition("/")[0]) for prefix in sorted(egress))
-
-
 def _filter_of(mapping: PortMapping) -> object:
     return mapping.version, mapping.sources, mapping.deny, mapping.allow_lists, mapping.deny_lists
 
@@ -97,7 +85,7 @@ def _hairpin(
 def _drops(mapping: PortMapping, field: str, sets: Collection[str]) -> Iterator[list[Json]]:
     def operands(prefixes: tuple[str, ...], refs: tuple[ListRef, ...]) -> list[object]:
         inline = [one_of([prefix_of(each) for each in merged(prefixes)])] if prefixes else []
-        names = (_set_name(each.digest, mapping.version) for each in refs)
+        names = (set_name(each.digest, mapping.version) for each in refs)
         return [*inline, *(f"@{name}" for name in names if name in sets)]
 
     client = address(mapping.version, field)

@@ -112,7 +112,7 @@ class Firewall:
         for where, rule in self._redirects:
             starts = (value.split("-")[0] for m in rule.matches if m.key.endswith("dport") for value in m.values)
             for port in (max(int(start), ports[0]) for start in starts if start.isdigit() and int(start) <= ports[-1]):
-                if _Evaluator(replace(packets, dport=port), untracked=False).applies(rule) is not False:
+                if Evaluator(replace(packets, dport=port), untracked=False).applies(rule) is not False:
                     yield port, where, rule
 
     def redirected_port(self, addresses: Iterable[str], protocol: str, ports: range) -> tuple[int, str] | None:
@@ -128,7 +128,7 @@ class Firewall:
             [mapping.address] if mapping.address else same_family, mapping.protocol, mapping.ports
         )
 
-    def _redirected_ranges(self, address: str) -> Iterator[PortUse]:
+    def redirected_ranges(self, address: str) -> Iterator[PortUse]:
         """Yield all ports of a local address whose clients a foreign NAT rule may redirect."""
         destination = span(address)
         for where, rule in self._redirects:
@@ -139,7 +139,7 @@ class Firewall:
             bounds = sorted({1, 65536, *(int(ends[0]) for ends in ranges), *(int(ends[-1]) + 1 for ends in ranges)})
             for protocol, (first, after) in product(("tcp", "udp"), pairwise(bounds)):
                 packets = Packets(destination[0], protocol, daddr=destination, dport=first, not_via="bgplb-")
-                if _Evaluator(packets, untracked=False).applies(rule) is not False:
+                if Evaluator(packets, untracked=False).applies(rule) is not False:
                     yield PortUse(protocol, first, after - 1, address, where)
 
     def distinct_ports(self, first: int, last: int) -> list[int]:
@@ -156,7 +156,7 @@ class Firewall:
 
         A packet passes only if every base chain accepts it.
         """
-        evaluator = _Evaluator(packets, self._untracked, self._contains if packets.in_sets else None)
+        evaluator = Evaluator(packets, self._untracked, self._contains if packets.in_sets else None)
         families = ("inet", "ip" if packets.version == 4 else "ip6")
         for base in (c for hook in hooks for c in self.chains if c.hook == hook and c.family in families):
             if not evaluator.passes(base):
@@ -165,7 +165,7 @@ class Firewall:
         return evaluator.outcome
 
 
-class _Evaluator:
+class Evaluator:
     def __init__(self, packets: Packets, untracked: bool, contains: _SetLookup | None = None) -> None:
         self._contains = contains
         self._given, self._packets, self.outcome = packets, packets, Outcome()
@@ -295,7 +295,7 @@ def obstacles(chain: Chain, packets: Packets) -> list[FilterRule]:
     """Return the rules of `chain` that may drop ordinary `packets` or make them leave it, with jumps to such drops."""
     found, packets = [], replace(packets, ordinary=True)
     for rule in chain.rules:
-        evaluator = _Evaluator(packets, untracked=False)
+        evaluator = Evaluator(packets, untracked=False)
         if (matched := evaluator.applies(rule)) is False:
             continue
         if rule.verdict == "jump":

@@ -11,18 +11,12 @@ suspect; the probes show whether it does harm.
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import reduce
-from operator import and_, or_
-from typing import Any
 
 from dataplane.host._distribution import shell_name
+from dataplane.nft._marks import ALL_BITS, CT_MARK, META_MARK, Json, constant_bits, copied_bits
 from dataplane.nft.rules import FAMILY, TABLE
 
-_ALL_BITS = 0xFFFFFFFF
-_CT_MARK, _META_MARK = {"ct": {"key": "mark"}}, {"meta": {"key": "mark"}}
 _CONNMARK = "is an iptables -j CONNMARK rule that applies to requests as well as replies"
-
-Json = dict[str, Any]
 
 
 @dataclass(frozen=True, order=True)
@@ -97,10 +91,10 @@ def _conflict(expressions: list[Json], ours: MarkUsage) -> str:
     if _replies_only(matches):
         return ""
     for change in (e["mangle"] for e in expressions if "mangle" in e):
-        copies = change["key"] == _META_MARK and _copied_bits(change["value"]) & ours.mask
+        copies = change["key"] == META_MARK and copied_bits(change["value"]) & ours.mask
         if copies and any(_matches_mark(matches, mark, ours.mask) for mark in ours.marks):
             return "copies the connection mark to requests too"
-        if change["key"] == _CT_MARK and _constant(change["value"]) & ours.mask in ours.marks:
+        if change["key"] == CT_MARK and constant_bits(change["value"]) & ours.mask in ours.marks:
             return "sets a connection mark that bgplb uses"
     return ""
 
@@ -129,36 +123,13 @@ def _replies_only(matches: list[Json]) -> bool:
 def _matches_mark(matches: list[Json], mark: int, mask: int) -> bool:
     """Whether a connection with this mark can satisfy the rule's ct mark matches, ignoring bits outside `mask`."""
     for match in matches:
-        left, right, bits = match["left"], match["right"], _ALL_BITS
+        left, right, bits = match["left"], match["right"], ALL_BITS
         if isinstance(left, dict) and len(left.get("&", ())) == 2:
             left, bits = left["&"]
         elif isinstance(right, dict) and "prefix" in right:  # nft lists `and 0xff000000 ==` as a prefix match
             right, length = right["prefix"]["addr"], right["prefix"]["len"]
-            bits = _ALL_BITS & ~(_ALL_BITS >> length)
-        comparable = left == _CT_MARK and match["op"] == "==" and isinstance(right, int) and isinstance(bits, int)
+            bits = ALL_BITS & ~(ALL_BITS >> length)
+        comparable = left == CT_MARK and match["op"] == "==" and isinstance(right, int) and isinstance(bits, int)
         if comparable and (mark ^ right) & bits & mask:
             return False
     return True
-
-
-def _copied_bits(value: object, mark: Json = _CT_MARK) -> int:
-    """Return the mask of the bits of `mark` that propagate into an nft expression."""
-    if value == mark:
-        return _ALL_BITS
-    if isinstance(value, dict):
-        for operator in ("&", "|", "^"):
-            if operator in value:
-                operands = value[operator]  # nft 1.1 lists a chain of one operator as one list
-                masks = [each for each in operands if operator == "&" and isinstance(each, int)]
-                return reduce(and_, masks, reduce(or_, (_copied_bits(each, mark) for each in operands)))
-        return _ALL_BITS if json.dumps(mark) in json.dumps(value) else 0
-    return 0
-
-
-def _constant(value: object) -> int:
-    """Return the mark bits that an nft expression always sets: its integer constants, combined by bitwise OR."""
-    if isinstance(value, int):
-        return value
-    if isinstance(value, dict) and "|" in value:
-        return reduce(or_, map(_constant, value["|"]))
-    return 0

@@ -3,8 +3,9 @@
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from ipaddress import ip_network
 
+from dataplane.nft._allow_sets import hairpin_sources
 from dataplane.nft._two_way import edge_rules
-from dataplane.nft.allow_lists import _hairpin_sources, allow_list_rules
+from dataplane.nft.allow_lists import allow_list_rules
 from dataplane.nft.matches import address, arrives_at, family, not_hairpin, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
 from dataplane.nft.source_nat import source_nat_rules
@@ -42,7 +43,7 @@ def mapping_rules(
         if connected:
             dnat_rules.insert(0, [is_(port("tcp", "dport"), one_of(sorted(connected))), syn("!="), {"accept": None}])
         hooks = {"mappings": "prerouting", "mappings_output": "output"}
-        hairpin = _hairpin_sources(source_nat, egress, two_way)
+        hairpin = hairpin_sources(source_nat, egress, two_way)
         filters, filter_rules = allow_list_rules(mappings if with_filters else (), hairpin, interface_prefix)
         reverse_chains, reverse_rules = edge_rules(two_way, interface_prefix)
         chains += reverse_chains

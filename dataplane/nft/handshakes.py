@@ -45,12 +45,12 @@ def answered_addresses(namespace: str | None = None) -> dict[str, float]:
     Blocks, and raises KernelRefused if the table is missing.
     """
     ages: dict[str, float] = {}
-    for (address, _), age_s in _answered_ports(namespace).items():
+    for (address, _), age_s in answered_ports(namespace).items():
         ages[address] = min(ages.get(address, KNOWN_S), age_s)
     return ages
 
 
-def _answered_ports(namespace: str | None = None) -> dict[tuple[str, int], float]:
+def answered_ports(namespace: str | None = None) -> dict[tuple[str, int], float]:
     """Like `answered_addresses`, by (address, port)."""
     ages: dict[tuple[str, int], float] = {}
     with _netlink.connect(namespace) as sock:

@@ -179,24 +179,24 @@ def input_rules(drop: Drop, opening: Opening, *, has_ufw: bool = True) -> Iterat
 def _firewalld_input(drop: Drop, opening: Opening) -> Iterator[Rule]:
     binding = _zones.binding_of(drop)
     if not opening.interface.endswith("*"):
-        yield from _in_zone(binding.zone if binding else "", _port_setting(opening, opening.lan))
+        yield from zone_rules(binding.zone if binding else "", port_setting(opening, opening.lan))
     elif opening.in_tunnel and binding and binding.by_source:  # it takes precedence over the tunnels' zone
-        yield from _in_zone(binding.zone, _port_setting(opening, opening.tunnel_range or TUNNEL_RANGES["ipv4"]))
+        yield from zone_rules(binding.zone, port_setting(opening, opening.tunnel_range or TUNNEL_RANGES["ipv4"]))
     elif zone := _zones.zone_of_interface(drop.base, opening.interface):
-        yield from _in_zone(zone, _port_setting(opening))
+        yield from zone_rules(zone, port_setting(opening))
     else:
         yield from _zone(opening.interface[:-1])
-        yield _firewalld(f"--zone=bgplb --add-{_port_setting(opening)}")
+        yield _firewalld(f"--zone=bgplb --add-{port_setting(opening)}")
 
 
-def _port_setting(opening: Opening, source: str = "") -> str:
+def port_setting(opening: Opening, source: str = "") -> str:
     if not source:
         return f"port={opening.ports('-')}/{opening.protocol}"
     ports = f"port port={opening.ports('-')} protocol={opening.protocol}"
     return f"rich-rule=rule family=ipv{opening.version} source address={source} {ports} accept"
 
 
-def _in_zone(zone: str, setting: str) -> list[Rule]:
+def zone_rules(zone: str, setting: str) -> list[Rule]:
     """Return the permanent rule for a setting of a zone, then the runtime one. "" is the default zone, by a reload."""
     scopes = [["--permanent", f"--zone={zone}"], [f"--zone={zone}"]] if zone else [["--permanent"]]
     return [Rule("firewall-cmd", (*scope, f"--add-{setting}"), (*scope, f"--remove-{setting}")) for scope in scopes]
@@ -212,7 +212,7 @@ def _flow_rules(drop: Drop, flow: Flow, has_ufw: bool) -> Iterator[Rule]:
         case "firewalld", "srv6":
             rich = f"rich-rule=rule family=ipv6 destination address={flow.segments} accept"
             if flow.hook == "input":
-                yield from _in_zone(binding.zone if (binding := _zones.binding_of(drop)) else "", rich)
+                yield from zone_rules(binding.zone if (binding := _zones.binding_of(drop)) else "", rich)
                 return
             yield _firewalld("--new-policy=bgplb-srv6", "--delete-policy=bgplb-srv6")
             for option in ("add-ingress-zone=ANY", "add-egress-zone=ANY", f"add-{rich}"):

@@ -169,7 +169,7 @@ class Prober:
             return FULL_SIZE_RETRY_S
         # `_large_passed_s` is reset by a loss, and is older than `_large_sent_s` while a reply is outstanding.
         passed = self._large_passed_s >= self._large_sent_s
-        if passed and self.can_rest() and not any(x._large_lost for x in self.peers):
+        if passed and self.can_rest() and not any(x._large_lost for x in self.peers):  # noqa: SLF001
             return FULL_SIZE_IDLE_INTERVAL_S
         return FULL_SIZE_INTERVAL_S
 
@@ -243,7 +243,7 @@ class Prober:
             if self._large_lost == 1:
                 self._large_lost_s = self._large[number - 1]
                 for peer in self.peers:
-                    peer._large_sent_s = min(peer._large_sent_s, now + FULL_SIZE_RETRY_S - FULL_SIZE_INTERVAL_S)
+                    peer._large_sent_s = min(peer._large_sent_s, now + FULL_SIZE_RETRY_S - FULL_SIZE_INTERVAL_S)  # noqa: SLF001
             limit = FULL_SIZE_MISSES_CONGESTED if self._congestion.is_congested(now) else FULL_SIZE_MISSES
             if self._large_lost >= limit:
                 self._full_size = "failing"
@@ -273,7 +273,7 @@ class Prober:
 
         If they do, congestion cannot explain this prober's missing replies.
         """
-        return self.sibling is not None and not self.sibling._is_impaired(now)
+        return self.sibling is not None and not self.sibling._is_impaired(now)  # noqa: SLF001
 
     def _notify(self) -> None:
         state = self._state(self._clock.now())

@@ -15,7 +15,6 @@ _ADD, _REPLACE = wire.ACK | wire.CREATE | wire.EXCLUSIVE, wire.ACK | wire.CREATE
 _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINKINFO, _IFLA_IFALIAS, _IFLA_NET_NS_FD = 3, 4, 18, 20, 28
 _IFLA_INFO_KIND, _IFLA_INFO_DATA, _VETH_INFO_PEER = 1, 2, 1
 _IFLA_MASTER, _IFLA_GROUP, _IFLA_VRF_TABLE = 10, 27, 1
-_IFLA_AF_SPEC, _IFLA_INET_CONF, _DEVCONF_FORWARDING = 26, 1, 1
 _IFA_ADDRESS, _IFA_LOCAL, _IFA_CACHEINFO, _IFA_FLAGS = 1, 2, 6, 8
 _RTA_DST, _RTA_OIF, _RTA_PRIORITY, _RTA_TABLE, _RTA_EXPIRES = 1, 4, 6, 15, 23
 _IFF_UP, _IFA_F_NODAD, _IFA_F_NOPREFIXROUTE = 0x1, 0x02, 0x200
@@ -48,12 +47,6 @@ def set_link(link: Link, index: int) -> bytes:
     body += number(_IFLA_MTU, link.mtu) + _text(_IFLA_IFALIAS, link.alias)
     if link.wanted_group is not None:
         body += number(_IFLA_GROUP, link.wanted_group)
-    return wire.message(wire.RTM_NEWLINK, wire.ACK, body)
-
-
-def _set_ipv4_forwarding(index: int, enabled: bool) -> bytes:
-    setting = attribute(socket.AF_INET, attribute(_IFLA_INET_CONF, number(_DEVCONF_FORWARDING, enabled)))
-    body = IFINFOMSG.pack(socket.AF_UNSPEC, 0, index, 0, 0) + attribute(_IFLA_AF_SPEC, setting)
     return wire.message(wire.RTM_NEWLINK, wire.ACK, body)
 
 

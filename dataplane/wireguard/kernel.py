@@ -17,15 +17,14 @@ from dataplane.errors import Conflict, FeatureMissing, KernelRefused, KernelTime
 from dataplane.model import Link
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.transport import NETLINK_GENERIC, NetlinkSocket
-from dataplane.rtnetlink.wire import ACK, DUMP, attributes
+from dataplane.rtnetlink.wire import ACK, DUMP
 from dataplane.wireguard import genl
+from dataplane.wireguard._family import family_id
 from dataplane.wireguard.keys import read_private_key
 from dataplane.wireguard.port import DeviceState, PeerUpdate, port_taken, refuse_foreign
 from dataplane.wireguard.resolver import resolved
 
 _DEADLINE_S = 2.0
-_GENL_ID_CTRL = 16
-_GET_FAMILY, _FAMILY_ID, _FAMILY_NAME = b"\3\1\0\0", 1, 2
 
 
 async def kernel_has_wireguard(netlink: Netlink, probe_name: str) -> bool:
@@ -134,15 +133,9 @@ def _request(sock: NetlinkSocket, name: str, fields: Mapping[int, bytes], what: 
     """Set `fields` on the device `name`, or dump it if there are none. Raises KernelRefused."""
     header, flags = (genl.SET_DEVICE, ACK) if fields else (genl.GET_DEVICE, DUMP)
     try:
-        return sock.ask(_family(sock), header, {genl.IFNAME: name.encode() + b"\0", **fields}, flags)
+        return sock.ask(family_id(sock), header, {genl.IFNAME: name.encode() + b"\0", **fields}, flags)
     except KernelRefused as error:
         raise KernelRefused(error.errno, f"{what} on {name}") from error
-
-
-def _family(sock: NetlinkSocket) -> int:
-    """Return the id of WireGuard's generic netlink family, which changes when the module is reloaded."""
-    (family,) = sock.ask(_GENL_ID_CTRL, _GET_FAMILY, {_FAMILY_NAME: b"wireguard\0"})
-    return int(struct.unpack("=H", dict(attributes(family, len(_GET_FAMILY)))[_FAMILY_ID])[0])
 
 
 async def _create(netlink: Netlink, name: str) -> None:

@@ -77,12 +77,6 @@ async def addresses_of(host: str, version: int = 0) -> list[str]:
     return [host_of(each) for each in await asyncio.wrap_future(_start_lookup(f"{host}:0", family))]
 
 
-def _is_not_found(error: Exception) -> bool:
-    """Return whether a lookup failed because the name has no such address, and not because DNS did."""
-    absent = socket.EAI_NONAME, socket.EAI_NODATA, socket.EAI_ADDRFAMILY
-    return isinstance(error, socket.gaierror) and error.errno in absent
-
-
 async def resolved(update: PeerUpdate, deadline_s: float) -> PeerUpdate:
     """Return the peer update with its endpoint's host name, if any, replaced by the first address it resolves to.
 
@@ -142,7 +136,7 @@ class Resolver:
             entry.error = f"no answer within {OVERDUE_S:g} s"
         return entry.addresses
 
-    def _addresses(self) -> set[str]:
+    def known_addresses(self) -> set[str]:
         """Return the cached addresses of all names."""
         return {host_of(each) for entry in self._entries.values() for each in entry.addresses}
 

@@ -4,10 +4,11 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 
-from fsm.health._skipped import _ALL_ADDRESSES, NO_FAMILY
+from fsm.health._skipped import ALL_ADDRESSES, NO_FAMILY
 from fsm.health.availability import blocks
 from fsm.records import EdgePoolReport, EdgeReport, PathFault, PoolSpec
-from fsm.records.forwarding import _unfiltered_digest, digest
+from fsm.records._forwards import unfiltered_digest
+from fsm.records.forwarding import digest
 from fsm.types import Probe
 
 
@@ -53,7 +54,7 @@ def services_of(pools: Iterable[PoolSpec]) -> tuple[Service, ...]:
     found = []
     for pool in pools:
         applied = digest(pool.port_mappings, pool.proxy_neighbors, pool.source_nat)
-        unfiltered = _unfiltered_digest(pool.port_mappings, pool.proxy_neighbors, pool.source_nat)
+        unfiltered = unfiltered_digest(pool.port_mappings, pool.proxy_neighbors, pool.source_nat)
         for each in (mapping for mapping in pool.port_mappings if not mapping.address):
             restricted = each.is_filtered or each.is_limited
             found.append(Service(each.version, each.label, pool.name, each.to, applied, restricted, unfiltered))
@@ -75,7 +76,7 @@ def _stops(fault: PathFault, service: Service) -> bool:
         return False
     if service.ports:
         return blocks(fault, [service.pool_address])
-    return fault.certain and (not fault.prefixes or _ALL_ADDRESSES[service.version] in fault.prefixes)
+    return fault.certain and (not fault.prefixes or ALL_ADDRESSES[service.version] in fault.prefixes)
 
 
 def unproved(services: Iterable[Service], edge: EdgeReport, pools: Mapping[str, EdgePoolReport]) -> dict[str, str]:

@@ -52,10 +52,10 @@ class PathIndex:
                     self._of_sid[node, each.network_gateway][each.family] = each.result
                 else:
                     self._gateways[each.network_gateway].add(each.gateway)
-        self._at_fault: dict[tuple[str, str, str], set[str]] = {}
+        self.at_fault: dict[tuple[str, str, str], set[str]] = {}
         for path, nodes in ((key[:3], nodes) for key, nodes in self._nodes.items() if key[3] == Probe.FAILING):
-            earlier = before._at_fault.get(path, set()) if before is not None else set()
-            self._at_fault[path] = nodes if self._with(Probe.PASSING, *path) else nodes & earlier
+            earlier = before.at_fault.get(path, set()) if before is not None else set()
+            self.at_fault[path] = nodes if self._with(Probe.PASSING, *path) else nodes & earlier
 
     def _with(self, result: Probe, network_gateway: str, gateway: str, family: str) -> set[str]:
         return self._nodes.get((network_gateway, gateway, family, result), set())
@@ -79,7 +79,7 @@ class PathIndex:
         if any(self._with(result, network_gateway, each, family) for each in targets for result in answered):
             return frozenset()
         path, others = (network_gateway, gateway, family), self._gateways[network_gateway]
-        failing = self._with(Probe.FAILING, *path) - self._at_fault.get(path, set())
+        failing = self._with(Probe.FAILING, *path) - self.at_fault.get(path, set())
         return frozenset(x for x in others if failing & self._with(Probe.PASSING, network_gateway, x, family))
 
     def failure(self, node: str, network_gateway: str, owner: str) -> str:

@@ -5,13 +5,13 @@ No condition moves a pool. A gateway without an address fails the pool's health 
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from fsm._reasons import NAME_DISPUTED, NAME_OUTDATED, NAME_UNRESOLVED, NAME_UNSUPPORTED
 from fsm.health.gateway import GatewayView
 from fsm.records import Condition, EdgeGatewaySpec, NodePoolReport, PoolSpec
 from fsm.records._host_names import NameAnswer, NameKey, NameProblem, is_name, named_targets
 from fsm.text import name_list
-from fsm.types import _NAME_DISPUTED, _NAME_OUTDATED, _NAME_UNRESOLVED, _NAME_UNSUPPORTED
 
-NAME_CONDITIONS = (_NAME_UNSUPPORTED, _NAME_UNRESOLVED, _NAME_OUTDATED, _NAME_DISPUTED)
+NAME_CONDITIONS = (NAME_UNSUPPORTED, NAME_UNRESOLVED, NAME_OUTDATED, NAME_DISPUTED)
 Answers = Mapping[NameKey, Mapping[str, NameAnswer]]
 """For each name, by gateway."""
 
@@ -35,11 +35,11 @@ def name_conditions(owner: str, answers: Answers, group: EdgeGatewaySpec | None)
     every = [(gateway, each) for by_gateway in answers.values() for gateway, each in by_gateway.items()]
     lacking = [(gateway, each) for gateway, each in every if not each.address]
     outdated = [(x, each) for x, each in every if each.address and each.problem not in ("", NameProblem.NO_ANSWER)]
-    found = [Condition(_NAME_UNRESOLVED, lacking[0][1].problem, _describe(lacking))] if lacking else []
+    found = [Condition(NAME_UNRESOLVED, lacking[0][1].problem, _describe(lacking))] if lacking else []
     if outdated:
-        found.append(Condition(_NAME_OUTDATED, outdated[0][1].problem, _describe(outdated)))
+        found.append(Condition(NAME_OUTDATED, outdated[0][1].problem, _describe(outdated)))
     if disputes := list(_disputes(answers, owner, group)):
-        found.append(Condition(_NAME_DISPUTED, "DifferentAddresses", "; ".join(disputes)))
+        found.append(Condition(NAME_DISPUTED, "DifferentAddresses", "; ".join(disputes)))
     return found
 
 
@@ -72,7 +72,7 @@ def older_gateway_conditions(spec: PoolSpec, gateways: Mapping[str, GatewayView]
     if not (older := rejecting_gateways(spec, gateways)):
         return []
     names = name_list({each.to for each in spec.forwards if is_name(each.to)})
-    return [Condition(_NAME_UNSUPPORTED, "OlderGateway", f"the release on {name_list(older)} cannot resolve {names}")]
+    return [Condition(NAME_UNSUPPORTED, "OlderGateway", f"the release on {name_list(older)} cannot resolve {names}")]
 
 
 def _describe(pairs: Iterable[tuple[str, NameAnswer]]) -> str:

@@ -8,15 +8,17 @@ from dataclasses import replace
 from ipaddress import ip_network
 
 from fsm._problems import FaultKind
+from fsm._reasons import FILTERS_PENDING
 from fsm.health.gateway import GatewayView
 from fsm.health.local_traffic import endpoint_conditions
 from fsm.health.service import with_service
 from fsm.health.shared_ports import claim_faults, refusal_conditions
 from fsm.pool.split import with_partial_paths
 from fsm.records import Condition, EdgeGatewaySpec, EdgePoolReport, NodePoolReport, PathFault, PoolSpec
-from fsm.records.forwarding import _unfiltered_digest, digest
+from fsm.records._forwards import unfiltered_digest
+from fsm.records.forwarding import digest
 from fsm.records.service_probes import ServiceProbeResult
-from fsm.types import _FILTERS_PENDING, EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED, Health, NotReady
+from fsm.types import EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED, Health, NotReady
 
 
 def health_for_pool(
@@ -77,7 +79,7 @@ def path_conditions(
         conditions.append(Condition(PATH_BLOCKED, NOT_MAPPED, text))
     elif updating:
         text = f"the new lists and limits are not in force on {', '.join(updating)}"
-        conditions.append(Condition(_FILTERS_PENDING, "NotApplied", text))
+        conditions.append(Condition(FILTERS_PENDING, "NotApplied", text))
     if owner.lost_family:
         text = f"{owner.lost_family} is down on {owner.name} and on every standby; the other family works"
         conditions.append(Condition(FAMILY_DOWN, "NoGatewayServesIt", text))
@@ -89,7 +91,7 @@ def _edges_behind(spec: PoolSpec, reports: Mapping[str, EdgePoolReport]) -> tupl
     settings = spec.port_mappings, spec.proxy_neighbors, spec.source_nat
     expected = "" if spec.deleted else digest(*settings)
     behind = [edge for edge, report in reports.items() if report.mapped != expected] if expected else []
-    updating = [edge for edge in behind if reports[edge].unfiltered == _unfiltered_digest(*settings)]
+    updating = [edge for edge in behind if reports[edge].unfiltered == unfiltered_digest(*settings)]
     return [edge for edge in behind if edge not in updating], updating
 
 

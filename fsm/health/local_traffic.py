@@ -8,7 +8,8 @@ from collections.abc import Collection, Iterable, Mapping
 
 from fsm.health.gateway import GatewayView
 from fsm.records import Condition, PoolSpec
-from fsm.records.service_probes import ServiceProbeResult, _label
+from fsm.records._watched import service_label
+from fsm.records.service_probes import ServiceProbeResult
 from fsm.records.services import LocalService
 from fsm.text import name_list
 from fsm.types import NO_ENDPOINTS
@@ -35,11 +36,11 @@ def unserved_services(spec: PoolSpec | None, gateway: str | None) -> list[LocalS
     return [service for service in local_services(spec) if gateway not in service.gateways]
 
 
-def _unanswered(spec: PoolSpec, owner: str, probes: Collection[ServiceProbeResult]) -> list[LocalService]:
+def unanswered_services(spec: PoolSpec, owner: str, probes: Collection[ServiceProbeResult]) -> list[LocalService]:
     """Return `unserved_services` without those that the edges' probes show, or presume, to need no endpoint."""
 
     def is_served(service: LocalService) -> bool:
-        label = _label(service.name, service.address)
+        label = service_label(service.name, service.address)
         if any(label in each.answering for each in probes):
             return True
         return service.proxied and not any(label in each.silent for each in probes)
@@ -86,7 +87,7 @@ def service_names(services: Iterable[LocalService]) -> str:
 
 def endpoint_conditions(spec: PoolSpec, owner: str, probes: Collection[ServiceProbeResult] = ()) -> list[Condition]:
     """Return a condition that names the Local Services without an endpoint on the pool's owner, if there are any."""
-    missing = _unanswered(spec, owner, probes)
+    missing = unanswered_services(spec, owner, probes)
     if not missing or spec.deleted:
         return []
     parts = []

@@ -20,11 +20,6 @@ def probe_results(owner: str, live_edges: Collection[str], reports: Mapping[str,
     return {e: r.service_probe for e, r in reports.items() if r.service_probe and r.owner == owner and e in live_edges}
 
 
-def _latest_results(live_edges: Collection[str], reports: Mapping[str, EdgePoolReport]) -> list[ServiceProbeResult]:
-    """Return the results through any owner, so that a Service without endpoints does not count as down in a move."""
-    return [report.service_probe for edge, report in reports.items() if report.service_probe and edge in live_edges]
-
-
 def unreachable_conditions(owner: str, results: Results, plugin: str = "") -> list[Condition]:
     """Return ServiceUnreachable if an edge gets no answer. `plugin` is the owner's kube-proxy replacement."""
     failing = {edge: result.detail for edge, result in results.items() if result.outcome == Outcome.FAILING}

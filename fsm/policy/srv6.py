@@ -23,7 +23,7 @@ UNUSABLE = tuple(IPv6Network(text) for text in ("::/8", "fe80::/10", "ff00::/8",
 
 def locator(text: str) -> IPv6Network:
     """Parse an SRv6 locator. Raises ValueError with the reason if it is invalid."""
-    network = _network(text)
+    network = block_network(text)
     if not isinstance(network, IPv6Network):
         raise ValueError("an IPv6 prefix is needed")
     if not MIN_LOCATOR_BITS <= network.prefixlen <= MAX_LOCATOR_BITS:
@@ -43,7 +43,7 @@ def sid(locator_prefix: str, function: int) -> str:
 
 def capacity(block: str) -> int:
     """Return how many tenant source addresses a CIDR block provides: all but the first and last, and at most 2**20."""
-    return min(_network(block).num_addresses - 2, 1 << 20)
+    return min(block_network(block).num_addresses - 2, 1 << 20)
 
 
 @lru_cache(maxsize=65536)  # the leader recomputes every tenant's addresses on each change
@@ -51,7 +51,7 @@ def inner_address(block: str, index: int) -> str:
     """Return the inner address at `index` (from 0) of a CIDR block; ValueError if out of range."""
     if not 0 <= index < capacity(block):
         raise ValueError(f"{block} has no inner address number {index}")
-    return str(_network(block).network_address + index + 1)
+    return str(block_network(block).network_address + index + 1)
 
 
 def inner_addresses(blocks: Sequence[str], index: int) -> tuple[str, ...]:
@@ -63,7 +63,7 @@ def has_index(blocks: Sequence[str], index: int) -> bool:
     return all(0 <= index < capacity(block) for block in blocks)
 
 
-def _network(text: str) -> IPv4Network | IPv6Network:
+def block_network(text: str) -> IPv4Network | IPv6Network:
     if "%" in text:
         raise ValueError("a zone ID (%) is not allowed")
     return ip_network(text)

@@ -312,7 +312,7 @@ CAUSES = (
 )
 
 
-def _planned_move(record: PoolRecord, view: PoolView) -> Event | None:
+def planned_move(record: PoolRecord, view: PoolView) -> Event | None:
     """Return MoveWanted for the first cause whose condition holds without a veto, or None."""
     pool = Pool(record, view)
     for name, condition, vetoes in CAUSES:

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from fsm._backend.conditions import backend_conditions
 from fsm.health._names import current_answers, name_conditions, older_gateway_conditions
+from fsm.health._probe_results import latest_results
 from fsm.health.availability import kubernetes_conditions, path_conditions
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED, sync_conditions
 from fsm.health.gateway import GatewayView, Liveness
@@ -13,7 +14,7 @@ from fsm.health.redundancy import absent_on, lost_node, record_redundancy
 from fsm.health.replacement import limit_conditions
 from fsm.health.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, owner_is_down
 from fsm.health.service import service_conditions
-from fsm.health.service_probe import _latest_results, probe_results, unreachable_conditions
+from fsm.health.service_probe import probe_results, unreachable_conditions
 from fsm.pool._move_causes import is_damped
 from fsm.pool._placement import ANYWHERE
 from fsm.pool._placement_conditions import placement_conditions
@@ -129,7 +130,7 @@ def _traffic_conditions(
     conditions += name_conditions(owner.name, current_answers(spec, view.gateways, view.node_reports), view.group)
     conditions += backend_conditions(spec, owner.name, view.gateways, view.node_reports)
     conditions += older_gateway_conditions(spec, view.gateways)
-    conditions += kubernetes_conditions(spec, owner, _latest_results(owner.by_edge, view.edge_reports))
+    conditions += kubernetes_conditions(spec, owner, latest_results(owner.by_edge, view.edge_reports))
     probes = probe_results(owner.name, owner.by_edge, view.edge_reports)
     conditions += unreachable_conditions(owner.name, probes, owner.replacement)
     if owner.drained and (obstacle := handover_obstacle(record, view)):

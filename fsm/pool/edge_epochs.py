@@ -35,7 +35,7 @@ def _executed_plan(record: PoolRecord, view: PoolView) -> Event | None:
     """
     if record.state in (S.PENDING, S.DRAINING, S.TERMINATING):
         return None
-    epoch, owner = _reached_by_all(view)
+    epoch, owner = reached_by_all(view)
     if epoch <= record.epoch or view.group is None or owner not in view.group.gateways:
         return None
     reports = view.edge_reports
@@ -45,7 +45,7 @@ def _executed_plan(record: PoolRecord, view: PoolView) -> Event | None:
     return Event(E.PLAN_EXECUTED, cause, owner, epoch, evidence=evidence, phases_ms=phases)
 
 
-def _reached_by_all(view: PoolView) -> tuple[int, str | None]:
+def reached_by_all(view: PoolView) -> tuple[int, str | None]:
     """Return the epoch and gateway that all edges report, or (0, None).
 
     If the edges fail over independently, it is those of the live edge with the lowest epoch.

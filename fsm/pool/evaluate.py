@@ -14,7 +14,7 @@ from dataclasses import replace
 from fsm.fence import plan_chain
 from fsm.health.gateway import GatewayView
 from fsm.pool import balance, edge_epochs, split
-from fsm.pool._move_causes import _planned_move, is_damped
+from fsm.pool._move_causes import is_damped, planned_move
 from fsm.pool._states import AT_REST
 from fsm.pool.events import Event, PoolEvent
 from fsm.pool.selection import (
@@ -138,7 +138,7 @@ def _in_active(record: PoolRecord, view: PoolView) -> Event | None:
         return Event(E.HOLD_REQUESTED, _hold_cause(record))
     return (
         _owner_failure(record, view, failover_target(record, view))
-        or _planned_move(record, view)
+        or planned_move(record, view)
         or _usage_changed(record, view)
         or edge_epochs.outage_measured(record, view)
         or _plan_outdated(record, view)
@@ -224,7 +224,7 @@ def _in_draining(record: PoolRecord, view: PoolView) -> Event | None:
     lost = target is None or target.health in FAILED
     if record.switched and (phases := view.install_phases(record, record.target)) is not None:
         return Event(E.NEW_PATH_INSTALLED, "confirmed", record.target, phases_ms=phases)
-    epoch, chosen = edge_epochs._reached_by_all(view)
+    epoch, chosen = edge_epochs.reached_by_all(view)
     plans = plan_chain((*record.plan, *record.reserve), record.epoch)
     if record.switched and chosen in view.gateways and epoch in (plan.epoch for plan in plans):
         return Event(E.TARGET_LOST, "the edges have failed over from the target", chosen)

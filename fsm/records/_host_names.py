@@ -11,7 +11,8 @@ from enum import StrEnum
 from functools import lru_cache
 from ipaddress import ip_address
 
-from fsm.records.forwarding import Forward, _to_each_target
+from fsm.records._forwards import to_each_target
+from fsm.records.forwarding import Forward
 
 RESOLVES_NAMES = "backend-names"
 """The capability of a gateway's agent that accepts them."""
@@ -49,7 +50,7 @@ NameKey = tuple[str, int]
 def named_targets(forwards: Iterable[Forward]) -> dict[NameKey, list[Forward]]:
     """Return the forwards to each name. A backup counts as a forward of its own."""
     found: dict[NameKey, list[Forward]] = {}
-    for each in _to_each_target(forwards):
+    for each in to_each_target(forwards):
         if is_name(each.to):
             found.setdefault((each.to, each.version), []).append(each)
     return found

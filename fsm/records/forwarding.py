@@ -1,7 +1,6 @@
 """Records for the two halves of port forwarding: from an edge's address to a pool, and from a pool to a service."""
 
 from bisect import bisect_right
-from collections.abc import Iterable
 from dataclasses import astuple, dataclass, replace
 from functools import lru_cache
 from hashlib import sha256
@@ -150,11 +149,6 @@ class Forward(PortRule):
         return replace(self.to_primary(), to=self.backup, to_port=self.backup_port) if self.backup_port else self
 
 
-def _to_each_target(forwards: Iterable[Forward]) -> list[Forward]:
-    """Return a forward without a backup for each service that `forwards` may lead to."""
-    return [x for each in forwards for x in ((each.to_primary(), each.to_backup()) if each.backup_port else (each,))]
-
-
 @lru_cache(maxsize=1024)
 def merged(prefixes: tuple[str, ...]) -> tuple[str, ...]:
     """Return the fewest prefixes that cover the same addresses, in order. All must be of one IP version."""
@@ -184,14 +178,6 @@ def digest(rules: tuple[PortRule, ...], proxy_neighbors: bool = False, source_na
         return ""
     settings = [_hashed_fields(rule) for rule in rules], proxy_neighbors, *map(astuple, source_nat)
     return sha256(repr(settings).encode()).hexdigest()[:16]
-
-
-@lru_cache(maxsize=4096)
-def _unfiltered_digest(
-    mappings: tuple[PortMapping, ...], proxy_neighbors: bool, source_nat: tuple[SourceNat, ...]
-) -> str:
-    """Return the `digest` that these settings would have without their lists and limits."""
-    return digest(tuple(each.unrestricted() for each in mappings), proxy_neighbors, source_nat)
 
 
 def _hashed_fields(rule: PortRule) -> tuple[object, ...]:

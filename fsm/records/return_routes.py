@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 from zlib import crc32
 
-from fsm.records.forwarding import HOST, Forward, _to_each_target, digest
+from fsm.records._forwards import to_each_target
+from fsm.records.forwarding import HOST, Forward, digest
 from fsm.records.outbound import SourceNat
 
 RETURN_ROUTE, OUTBOUND_ROUTE = "return-route", "outbound-route"
@@ -47,7 +48,7 @@ def direct_forwards(forwards: Iterable[Forward], session_addresses: Sequence[str
     One with a backup gives two, which have none.
     """
     return tuple(
-        each for each in _to_each_target(forwards) if not each.masquerade and next_hop(session_addresses, each.address)
+        each for each in to_each_target(forwards) if not each.masquerade and next_hop(session_addresses, each.address)
     )
 
 

@@ -3,25 +3,11 @@
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from fsm.records._watched import Doubt, service_label
+
 MAX_TARGETS = 3
 """Per pool and address family. One that answers proves the path."""
 INTERVAL_S, MAX_INTERVAL_S = 5, 3600
-_MAX_WATCHED = 32
-"""The Service addresses of a pool that get a probe of their own."""
-
-
-class _Doubt(StrEnum):
-    """Why a Service is probed on its own, in order of precedence."""
-
-    CHECKED = "checked"
-    """It has the port of the pool's health check, which a policy may drop. The result only qualifies that check."""
-    PROXY = "proxy"
-    """A proxy on every node serves it without endpoints. It counts as served unless it is silent."""
-    BLOCKED = "blocked"
-    """A network policy may cut it off, or one of its pods does not answer a gateway."""
-    NO_ENDPOINTS = "no-endpoints"
-    TERMINATING = "terminating"
-    """With these two it need not answer, unless it has done so."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,15 +28,15 @@ class ServiceTarget:
     policy_gateways: tuple[str, ...] = ()
     """Through these gateways, NetworkPolicies with the hash `policy_filter` add to `source_filter`."""
     doubt: str = ""
-    """A `_Doubt`, in `PoolServices.watched`."""
+    """A `Doubt`, in `PoolServices.watched`."""
 
     @property
     def label(self) -> str:
-        return _label(self.service, self.address)
+        return service_label(self.service, self.address)
 
     @property
     def is_optional(self) -> bool:
-        return self.doubt in (_Doubt.NO_ENDPOINTS, _Doubt.TERMINATING)
+        return self.doubt in (Doubt.NO_ENDPOINTS, Doubt.TERMINATING)
 
     def through(self, gateway: str) -> "ServiceTarget":
         """Return the target with all the filters that apply on the path through `gateway`."""
@@ -63,10 +49,6 @@ class ServiceTarget:
 
     def is_served_by(self, gateway: str | None) -> bool:
         return not self.gateways or gateway in self.gateways
-
-
-def _label(service: str, address: str) -> str:
-    return f"{service} at {address}"
 
 
 class Outcome(StrEnum):

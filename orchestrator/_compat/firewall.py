@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from orchestrator.site.firewall import _load_rules
+from orchestrator.site.firewall import added_rules
 
 
 def boot_unit(etc: Path) -> str:
@@ -10,7 +10,7 @@ def boot_unit(etc: Path) -> str:
 
     It is for hosts without bgplb-firewall.service, and acts only at boot.
     """
-    commands = "".join(f"ExecStart=-{rule}\n" for rule in _load_rules(etc) if not rule.persistent)
+    commands = "".join(f"ExecStart=-{rule}\n" for rule in added_rules(etc) if not rule.persistent)
     if not commands:
         return ""
     return f"""[Unit]

@@ -5,7 +5,7 @@ from ipaddress import IPv6Address, ip_address
 
 from fsm.health.cluster import find_impairments
 from fsm.health.served import OWNER_UNFIT, UNSERVED
-from fsm.policy.srv6 import FUNCTIONS, MAX_LOCATOR_BITS, _network, capacity, locator, sid
+from fsm.policy.srv6 import FUNCTIONS, MAX_LOCATOR_BITS, block_network, capacity, locator, sid
 from fsm.policy.table import CONFIRMED, PolicyState
 from fsm.records import PoolRecord
 from fsm.records.cluster import ClusterReport, PodTarget
@@ -47,7 +47,7 @@ def function_of(within: str, segment: str) -> int:
 
 def number_of(block: str, address: str) -> int:
     """Return the index of a tenant source address in a CIDR block. Raises ValueError if it is not of this block."""
-    net, found = _network(block), ip_address(address)
+    net, found = block_network(block), ip_address(address)
     number = int(found) - int(net.network_address) - 1
     if found.version != net.version or not 0 <= number < capacity(block):
         raise ValueError(f"{address} is not an inner address of {block}")

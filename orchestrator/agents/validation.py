@@ -19,6 +19,7 @@ from fsm.pool.desired import MAX_EDGES, MAX_GATEWAYS
 from fsm.records import EdgePool, HealthCheck, NodePool, Tunnel, TunnelConfig
 from fsm.records._address_lists import DIGEST_PATTERN, MAX_LISTS
 from fsm.records._claims import MAX_CLOSED
+from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
 from fsm.records.cluster import MAX_HOST_BACKENDS, MAX_PODS, Backend, PodTarget, is_pod_address
 from fsm.records.forwarding import (
@@ -31,7 +32,6 @@ from fsm.records.forwarding import (
     Forward,
     PortMapping,
     PortRule,
-    _to_each_target,
 )
 from fsm.records.outbound import MAX_SOURCES, SourceNat
 from fsm.records.service_probes import INTERVAL_S, MAX_INTERVAL_S, MAX_TARGETS, ServiceTarget
@@ -197,7 +197,7 @@ def _check_values(pool: EdgePool | NodePool) -> None:
         srv6.locator(pool.locator)
     if isinstance(pool, NodePool) and pool.health_check is not None:
         _check_health_check(pool.health_check, pool.prefixes)
-    for rule in pool.port_mappings if isinstance(pool, EdgePool) else _to_each_target(pool.forwards):
+    for rule in pool.port_mappings if isinstance(pool, EdgePool) else to_each_target(pool.forwards):
         _check_port_rule(rule)
     for address in pool.direct if isinstance(pool, NodePool) else ():
         _check_plain_address(address)

@@ -1,10 +1,7 @@
 """Parses a duration on the command line."""
 
-import math
 import re
 from datetime import timedelta
-
-import typer
 
 from orchestrator.client.errors import BgplbError, ExitCode
 
@@ -18,10 +15,3 @@ def parse_duration(text: str, argument: str, longest: timedelta) -> timedelta:
         if duration <= longest:
             return duration
     raise BgplbError(ExitCode.BAD_INPUT, f"{argument} {text!r}: must be 1s to {longest.days}d, in whole s, m, h or d")
-
-
-def _not_nan(seconds: float) -> float:
-    """The callback of an option in seconds. The parser takes 'nan', which passes every check of a range."""
-    if math.isnan(seconds):
-        raise typer.BadParameter("nan is not a number of seconds.")
-    return seconds

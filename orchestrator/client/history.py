@@ -62,7 +62,7 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | 
     if history and pool is None:
         items |= await read_keys(store, keys.prefix_of(HistoryKey, OUTAGE_TYPE))
         items |= (edges := await read_keys(store, f"{keys.agents_prefix}edge/"))
-        items |= await read_keys(store, *map(keys._sources, edge_names(edges, keys.agents_prefix)))
+        items |= await read_keys(store, *map(keys.sources, edge_names(edges, keys.agents_prefix)))
     elif history and pool and "/" not in pool:
         names = deleted | {kv.key.rpartition("/")[2] for kv in snapshot.items}
         items |= await read_keys(store, *(keys.history_prefix(OUTAGE_TYPE, x) for x in names if selects(pool, x)))

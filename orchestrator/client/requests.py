@@ -60,7 +60,7 @@ async def _check_names(store: Store, keys: Keys, verb: str, subject: str, target
     """Raise BgplbError if an operator request names a pool or host that is not in etcd. Needs no leader."""
     if verb.startswith("server-"):
         stored = (await store.list(f"{keys.specs_prefix}{EDGE_GATEWAY_KIND}/")).items
-        _require_known(
+        require_known(
             subject, {x.name for kv in stored for x in decode(kv.value, EdgeGatewaySpec, kv.key).edges}, "server"
         )
     if verb not in (*POOL_VERBS, *GATEWAY_VERBS):
@@ -71,14 +71,14 @@ async def _check_names(store: Store, keys: Keys, verb: str, subject: str, target
     pools_prefix = f"{keys.specs_prefix}{POOL_KIND}/"
     pools = {kv.key.removeprefix(pools_prefix) for kv in (await store.list(pools_prefix)).items}
     if verb in GATEWAY_VERBS:
-        _require_known(subject, gateways, "gateway")
+        require_known(subject, gateways, "gateway")
     else:
-        _require_known(pool_name(subject), pools, "pool")
+        require_known(pool_name(subject), pools, "pool")
     if target is not None:
-        _require_known(target, gateways, "gateway")
+        require_known(target, gateways, "gateway")
 
 
-def _require_known(name: str, known: set[str], kind: str) -> None:
+def require_known(name: str, known: set[str], kind: str) -> None:
     if name not in known:
         raise BgplbError(ExitCode.NOT_FOUND, f"there is no {kind} '{name}'; known {kind}s: {name_list(known)}")
 

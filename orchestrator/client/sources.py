@@ -32,7 +32,7 @@ def fetch_document(
     """
     if socket is not None:
         return _require_data(_query_socket(socket, request), socket)
-    cached = _ask_local_orchestrator(env, config, request) if prefer_cache else None
+    cached = ask_local_orchestrator(env, config, request) if prefer_cache else None
     if cached is not None and _is_current(cached):
         return cached
     health: Json = {}  # of etcd's members; recorded even if the read fails
@@ -100,7 +100,7 @@ def query_local_orchestrator(env: Environment, config: Path | None, request: Jso
 
     This is the fastest source: it already tracks heartbeats, and the etcd client does not have to be imported.
     """
-    document = _ask_local_orchestrator(env, config, request)
+    document = ask_local_orchestrator(env, config, request)
     return document if document is not None and _is_current(document) else None
 
 
@@ -108,7 +108,7 @@ def _is_current(document: Json) -> bool:
     return 0 <= _age_ms(document) <= MAX_CACHE_AGE_MS and not document.get("unrenewed")
 
 
-def _ask_local_orchestrator(env: Environment, config: Path | None, request: Json) -> Json | None:
+def ask_local_orchestrator(env: Environment, config: Path | None, request: Json) -> Json | None:
     own = _etcd_settings(env.etc / "orchestrator.yaml")
     named = _etcd_settings(default_config_file(env) if config is None else config)
     if own is None or named is None or own[1:] != named[1:]:

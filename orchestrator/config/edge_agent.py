@@ -1,16 +1,10 @@
 """Configuration of an edge agent: /etc/bgplb/edge-agent.yaml."""
 
-from typing import Annotated, ClassVar
+from typing import ClassVar
 
-from pydantic import AfterValidator, Field
-
-from fsm.records._usage import PortUse
+from orchestrator.config._ports import PORTS_RULE, Ports
 from orchestrator.config.problems import setting
 from orchestrator.config.sections import AgentConfig
-
-_PORTS_RULE = "a list of ports or ranges, such as [443/tcp, 5000-5010/udp]"
-_Port = Annotated[str, AfterValidator(lambda text: PortUse.parse(text).label)]
-_Ports = Annotated[tuple[_Port, ...], Field(strict=False)]
 
 
 class EdgeAgentConfig(AgentConfig):
@@ -18,4 +12,4 @@ class EdgeAgentConfig(AgentConfig):
 
     LISTEN: ClassVar[str] = "127.0.0.1:9178"
 
-    kept_ports: _Ports = setting((), "Ports of this host's own addresses that are never forwarded", allowed=_PORTS_RULE)
+    kept_ports: Ports = setting((), "Ports of this host's own addresses that are never forwarded", allowed=PORTS_RULE)

@@ -60,7 +60,7 @@ def _servers_in(document: object, file: str) -> tuple[ListedServer, ...]:
     return tuple(ListedServer(**each.model_dump()) for each in listed)
 
 
-def _next_content(etc: Path, servers: Sequence[ListedServer]) -> Any:
+def next_content(etc: Path, servers: Sequence[ListedServer]) -> Any:
     """Return the file's content for `servers`, with its unknown fields. Raises ConfigError for a later schema.
 
     Schema 1 is left unstated, because 0.5.0 refuses a file with any other field.

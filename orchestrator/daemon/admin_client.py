@@ -73,7 +73,7 @@ def pending_standby_reason(listen: str) -> str:
     return text if status == HTTPStatus.SERVICE_UNAVAILABLE else ""
 
 
-def _standby_note(listen: str) -> str:
+def standby_note(listen: str) -> str:
     """Return the note on its LAN with which the leader counted that agent as a standby, if any."""
     status, text = _standby_page(listen)
     return text.partition("\n")[2].strip() if status == HTTPStatus.OK else ""

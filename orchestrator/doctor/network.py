@@ -30,7 +30,7 @@ from orchestrator.config.sections import AgentConfig, Etcd
 from orchestrator.daemon.state_file import StateFileError, load
 from orchestrator.doctor.finding import Finding, fail, skipped, warn
 from orchestrator.status.document import RawStatus
-from orchestrator.status.host_reasons import _left_to_others, unused_ports
+from orchestrator.status.host_reasons import left_to_others, unused_ports
 
 ETCD_PEER_PORT = 2380
 HANDSHAKE_VALID_S = 180
@@ -40,7 +40,7 @@ NETWORKD_SETTINGS = ("ManageForeignRoutes", "ManageForeignRoutingPolicyRules")
 
 def path_faults(status: RawStatus) -> Iterator[Finding]:
     """Yield a finding, with its fix, for each packet forwarding fault of an edge or gateway in the status JSON."""
-    unused = [*unused_ports(status), *_left_to_others(status)]
+    unused = [*unused_ports(status), *left_to_others(status)]
     for role, hosts in (("edge", status.get("edges", [])), ("gateway", status.get("gateways", []))):
         for host in hosts:
             for fault in (each for each in host.get("faults", ()) if (host["name"], each) not in unused):

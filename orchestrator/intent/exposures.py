@@ -14,11 +14,12 @@ from typing import Any
 from fsm.overlap import intersects, span
 from fsm.ranges import POOL_RANGES as POOL_RANGES
 from fsm.records import PoolSpec
+from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
-from fsm.records.forwarding import FIRST_PORT, HOST, NO_CHECK, PortMapping, _to_each_target, format_ports
+from fsm.records.forwarding import FIRST_PORT, HOST, NO_CHECK, PortMapping, format_ports
 from orchestrator.config.problems import quoted
 from orchestrator.intent._spelling import has_padded_group, tidy
-from orchestrator.intent.forwarding import _host, client_prefix, unicast
+from orchestrator.intent.forwarding import client_prefix, parse_host, unicast
 from orchestrator.intent.loader import Intent
 from orchestrator.intent.manifests import API_VERSION
 from orchestrator.intent.pools import valid_label
@@ -124,7 +125,7 @@ def parse_target(text: str, first: int, last: int) -> tuple[str, int]:
     if not 1 <= port <= 65535 - (last - first) or (end and int(end) - port != last - first):
         raise ValueError(f"{context} must have as many ports as {format_ports('', first, last)}, within 1 to 65535")
     try:
-        return "" if host == GATEWAY else unicast(host) if text.startswith("[") else _host(host), port
+        return "" if host == GATEWAY else unicast(host) if text.startswith("[") else parse_host(host), port
     except ValueError:
         examples = f"192.168.1.20:443, [fd00::20]:443, nas.lan:443 or {GATEWAY}:8080"
         rule = f"a unicast IP address or '{GATEWAY}', or a host name, such as {examples}"
@@ -161,7 +162,7 @@ def free_address(intent: Intent, version: int, reserved: Iterable[str]) -> str:
     """Pick a private address for a new pool: the first that neither the manifests nor the prefixes `reserved` use."""
     used = [*reserved, *(x for pool in intent.pools for x in (*pool.addresses, *pool.session_addresses))]
     used += [
-        forward.to for pool in intent.pools for forward in _to_each_target(pool.forwards) if not is_name(forward.to)
+        forward.to for pool in intent.pools for forward in to_each_target(pool.forwards) if not is_name(forward.to)
     ]
     used += [x for g in intent.edge_gateways for x in (g.tunnel_ipv4, g.tunnel_ipv6, g.probe_ipv4, g.probe_ipv6)]
     spans = sorted(span(each) for each in used if each)

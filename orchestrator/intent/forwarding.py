@@ -53,7 +53,7 @@ def unicast(text: str) -> str:
     return str(ip_address(text))
 
 
-def _host(text: str) -> str:
+def parse_host(text: str) -> str:
     """Return `text` as a normalised host name or unicast address. Raises ValueError."""
     try:
         return text.lower() if is_name(text) else unicast(text)
@@ -89,7 +89,7 @@ def _within_denied_total(mappings: "tuple[PortMappingSpec, ...]") -> "tuple[Port
 _CEL_CLIENT = "isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())"
 _CEL_TOTAL = f"self.map(m, has(m.sources) ? size(m.sources) : 0).sum() <= {MAX_ALLOWED_PER_POOL}"
 ALLOWED_TOTAL = Check(_within_total, _CEL_TOTAL, ALLOWED_TOTAL_RULE)
-_DENIED_TOTAL = Check(_within_denied_total, _CEL_TOTAL.replace("sources", "deny"), _DENIED_TOTAL_RULE)
+DENIED_TOTAL = Check(_within_denied_total, _CEL_TOTAL.replace("sources", "deny"), _DENIED_TOTAL_RULE)
 _Rate = Annotated[str, matching("^[1-9][0-9]{0,5}/[smh]$", _RATE_RULE, 16)]
 _ListNames = Annotated[tuple[Name, ...], Field(strict=False, min_length=1, max_length=MAX_LISTS)]
 _Client = Annotated[str, Check(client_prefix, _CEL_CLIENT, CLIENT_RULE, max_length=MAX_PREFIX_LENGTH)]
@@ -99,7 +99,8 @@ Unicast = Annotated[
 ]
 _CEL_NAME = f"self.matches({cel_text(NAME_PATTERN)}) && !self.matches({cel_text(EXCLUDED_PATTERN)})"
 _Host = Annotated[
-    str, Check(_host, f"isIP(self) ? ip(self).isGlobalUnicast() : {_CEL_NAME}", _HOST_RULE, max_length=MAX_NAME_LENGTH)
+    str,
+    Check(parse_host, f"isIP(self) ? ip(self).isGlobalUnicast() : {_CEL_NAME}", _HOST_RULE, max_length=MAX_NAME_LENGTH),
 ]
 Request = Annotated[str, matching(r"^([0-9A-Fa-f]{2})+$", REQUEST_RULE, 1024)]
 

@@ -32,8 +32,8 @@ from orchestrator.intent.fields import (
     prefix,
 )
 from orchestrator.intent.forwarding import (
-    _DENIED_TOTAL,
     ALLOWED_TOTAL,
+    DENIED_TOTAL,
     ForwardSpec,
     PortMappingSpec,
     SharedPortsSpec,
@@ -392,7 +392,7 @@ class EIPPoolSpec(Manifest):
         "A service check. The pool moves if it fails on the owner and passes on a standby",
         allowed="a mapping with address and port",
     )
-    port_mappings: Annotated[tuple[PortMappingSpec, ...], Field(strict=False), ALLOWED_TOTAL, _DENIED_TOTAL] = setting(
+    port_mappings: Annotated[tuple[PortMappingSpec, ...], Field(strict=False), ALLOWED_TOTAL, DENIED_TOTAL] = setting(
         (),
         "Ports of a shared public address that the edges send to this pool",
         allowed="a list of up to 64 mappings with protocol, port and to",

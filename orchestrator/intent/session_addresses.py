@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from fsm.overlap import Span, intersects, span
 from fsm.pool._homes import allowed_gateways, home_of
 from fsm.records import EdgeGatewaySpec, Identity, PoolRecord, PoolSpec
+from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
-from fsm.records.forwarding import _to_each_target
 from orchestrator.config.problems import Problem, quoted
 
 _Scope = frozenset[str] | None
@@ -99,7 +99,7 @@ def _in_use(
     for pool in pools:
         for prefix in pool.addresses:
             yield pool.gateway_ref, prefix, None, f"within {prefix} of EIPPool/{pool.name}"
-        for target in (each.to for each in _to_each_target(pool.forwards) if each.to and not is_name(each.to)):
+        for target in (each.to for each in to_each_target(pool.forwards) if each.to and not is_name(each.to)):
             yield pool.gateway_ref, target, near[pool.name], f"the target of a forward of EIPPool/{pool.name}"
 
 

@@ -17,7 +17,6 @@ from orchestrator.config.problems import quoted
 ENABLED_FILE = "sync.enabled"
 """Exists in the configuration directory while the server shares its files."""
 WARNINGS_FILE = Path("/run/bgplb-sync/warnings.json")
-_SECRET_WARNINGS_FILE = Path("/run/bgplb-server/warnings.json")
 MANIFESTS, RECORDS = "manifests", "join"
 """The shared folders, within the configuration directory."""
 SIGNATURE_BYTES = 32

@@ -217,7 +217,7 @@ class Term:
 
     async def _until_leadership_lost(self) -> None:
         while self._controller.leader.leads():
-            self._controller._progress += 1
+            self._controller._progress += 1  # noqa: SLF001
             await self._clock.sleep(POLL_INTERVAL_S)
 
     async def _publish_problems(self) -> NoReturn:

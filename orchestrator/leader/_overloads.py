@@ -21,10 +21,10 @@ async def record_overloads(site: GapRecorder) -> None:
 
 
 async def save_overloads(site: GapRecorder) -> None:
-    reports = ((name, site.read(site.keys._clients(role, name), ClientsReport)) for role, name in site.cache.agents)
+    reports = ((name, site.read(site.keys.clients(role, name), ClientsReport)) for role, name in site.cache.agents)
     reported = [replace(each, host=name) for name, report in reports if report for each in report.overloads]
     if not reported:
         return
-    stored = site.read(site.keys._overloads, Overloads) or Overloads()
+    stored = site.read(site.keys.overloads, Overloads) or Overloads()
     if (periods := latest((*stored.periods, *reported), MAX_STORED)) != stored.periods:
-        await site.store.txn([site.guard()], [Put(site.keys._overloads, encode(Overloads(periods)))])
+        await site.store.txn([site.guard()], [Put(site.keys.overloads, encode(Overloads(periods)))])

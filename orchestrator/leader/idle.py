@@ -16,9 +16,10 @@ from fsm.ports import Clock
 from fsm.records import EdgeGatewaySpec, EdgeReport, NodeReport, PoolRecord
 from fsm.types import SETTLED, Heartbeat, Session
 from orchestrator.leader._roll_call import ANSWER_S, RollCall
+from orchestrator.store._idle_capabilities import SEVERAL_EDGES_CAPABILITY, STABLE_CAPABILITY
 from orchestrator.store._periodic import IDLE_TICK_S, Periodic
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.idle import _SEVERAL_EDGES_CAPABILITY, _STABLE_CAPABILITY, IDLE_AFTER_S, IDLE_CAPABILITY, Pace
+from orchestrator.store.idle import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
 from orchestrator.store.port import MAX_TXN_OPS, Change, Delete, Guard, Op, Put, Store, StoreError
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE
@@ -112,7 +113,7 @@ class IdleCoordinator:
             return set()
         permits = {self.keys.idle_permit(role, name) for role, name in self.cache.agents if role != ROLE}
         is_alone = len(self.cache.agents) - len(permits) == 1 and not self._independent_groups()
-        if is_alone or self._all_have(_STABLE_CAPABILITY):
+        if is_alone or self._all_have(STABLE_CAPABILITY):
             self.pace.slow_down()
         return permits
 
@@ -138,7 +139,7 @@ class IdleCoordinator:
             and all(cache.liveness(role, name, now).heartbeat is Heartbeat.FRESH for role, name in cache.agents)
             and not any(_is_moving(record, now) for record in cache.timed.values())
             and self.session.late_in_s() > 0
-            and (self._is_unchanged() if self._all_have(_STABLE_CAPABILITY) else self._is_healthy())
+            and (self._is_unchanged() if self._all_have(STABLE_CAPABILITY) else self._is_healthy())
         )
 
     def _is_unchanged(self) -> bool:
@@ -160,7 +161,7 @@ class IdleCoordinator:
         """
         cache = self.cache
         return (
-            self._all_have(_SEVERAL_EDGES_CAPABILITY)
+            self._all_have(SEVERAL_EDGES_CAPABILITY)
             and all(_has_all_sessions(cache.reports.get(("edge", edge.name))) for edge in group.edges)
             and all(_hears_all_edges(cache.reports.get(("node", gateway))) for gateway in group.gateways)
         )

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from orchestrator.notify.jobs import _LOCAL
+from orchestrator.notify._sender_protocol import LOCAL_CAUSE
 
 REJECTION_STATUSES = (400, 413, 422)
 """HTTP statuses that blame the request's content."""
@@ -61,7 +61,7 @@ def describe_error(error: BaseException) -> str:
         if isinstance(error, TimeoutError):
             return "timed out"
         if isinstance(error, OSError) and error.errno in _LOCAL_ERRORS:
-            return f"{os.strerror(error.errno)}; {_LOCAL}"
+            return f"{os.strerror(error.errno)}; {LOCAL_CAUSE}"
         if isinstance(error, OSError) and isinstance(error.errno, int):
             return os.strerror(error.errno) if error.errno > 0 else "the host name does not resolve"
         if (cause := error.__cause__ or error.__context__) is None:

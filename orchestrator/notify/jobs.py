@@ -8,11 +8,6 @@ from urllib.parse import urlsplit
 TIMEOUT_S = 30.0
 HTTP_TIMEOUT_S = (10, 20)
 """For connecting and for reading."""
-_SAY_READY = "BGPLB_SAY_READY"
-"""With this variable set, the sender prints an empty line when it has loaded, and is about to contact the receivers."""
-_STAY = "BGPLB_STAY"
-"""With this one, it takes one list of jobs per line, until its input ends."""
-_LOCAL = "the cause is on this host, not at the receiver"
 
 
 @dataclass(frozen=True, slots=True)

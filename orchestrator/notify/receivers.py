@@ -137,10 +137,10 @@ def _is_safe(part: str | int) -> bool:
 
 
 def as_text(receivers: Sequence[Receiver]) -> str:
-    return _text_of(_content_after(b"", receivers, Path(FILE)))
+    return text_of(content_after(b"", receivers, Path(FILE)))
 
 
-def _content_after(before: bytes, receivers: Sequence[Receiver], file: Path) -> object:
+def content_after(before: bytes, receivers: Sequence[Receiver], file: Path) -> object:
     """Return the file's next content, with the schema and unknown fields of `before`. Raises ConfigError."""
     content: dict[str, object] = {"receivers": [receiver.model_dump(exclude_defaults=True) for receiver in receivers]}
     if any(receiver.alive for receiver in receivers):  # with the schema, 0.6.0 skips that field
@@ -154,5 +154,5 @@ def _content_after(before: bytes, receivers: Sequence[Receiver], file: Path) -> 
     return _schema.with_unknown(content, stored, understood)
 
 
-def _text_of(content: object) -> str:
+def text_of(content: object) -> str:
     return _HEADER + yaml.safe_dump(content, sort_keys=False, width=2 * MAX_URL_LENGTH)

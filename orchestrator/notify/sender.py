@@ -20,8 +20,9 @@ import urllib3.connection
 
 from dataplane.host._tls import without_strict_x509
 from dataplane.host.trust import DEBIAN_BUNDLE, ca_bundle
+from orchestrator.notify._sender_protocol import SAY_READY, STAY
 from orchestrator.notify.failures import Failure, apprise_log, describe_error, http_failure
-from orchestrator.notify.jobs import _SAY_READY, _STAY, HTTP_TIMEOUT_S, Job, Result, describe_errors
+from orchestrator.notify.jobs import HTTP_TIMEOUT_S, Job, Result, describe_errors
 
 if TYPE_CHECKING:
     from orchestrator.notify.services import Plugin
@@ -148,12 +149,12 @@ def _new_context(create: Callable[..., ssl.SSLContext], *arguments: Any, **optio
 
 def main() -> None:
     _choose_certificates()
-    for batch in sys.stdin.buffer if _STAY in os.environ else [sys.stdin.buffer.read()]:
+    for batch in sys.stdin.buffer if STAY in os.environ else [sys.stdin.buffer.read()]:
         _run_all(msgspec.json.decode(batch, type=list[Job]))
 
 
 def _run_all(jobs: list[Job]) -> None:
-    if _SAY_READY in os.environ:
+    if SAY_READY in os.environ:
         for job in (each for each in jobs if each.action != "ping"):
             run(replace(job, action="check"))  # loads Apprise and its plugins
         sys.stdout.buffer.write(b"\n")

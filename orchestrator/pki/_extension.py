@@ -13,9 +13,9 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from dataplane.host import atomic_file
+from orchestrator.pki._lifetimes import is_due
 from orchestrator.pki.authority import CA, CA_DAYS, LIFETIME, Authority
 from orchestrator.pki.folder import Folder, read_certificate
-from orchestrator.pki.keys import _is_due
 from orchestrator.store._certificate_dates import EARLIEST, TIMELESS_DAYS
 
 _PEM_END = "-----END CERTIFICATE-----"
@@ -24,7 +24,7 @@ _PEM_END = "-----END CERTIFICATE-----"
 def extend_ca(pki: Path, now: datetime) -> bool:
     """Extend the CA in `pki` if that is due and no other CA has signed it. Raises OSError and ValueError."""
     old = read_certificate(path := pki / f"{CA}.pem")
-    if old.subject != old.issuer or not _is_due(old, now, timedelta(days=CA_DAYS)):
+    if old.subject != old.issuer or not is_due(old, now, timedelta(days=CA_DAYS)):
         return False
     authority = Folder(pki, backdate=True).authority(now, CA_DAYS)
     atomic_file.write(path, longer_ca(authority.pem, authority.renew(old)).encode(), mode=0o644)
@@ -54,7 +54,7 @@ def current_login(authority: Authority, certificate: bytes, now: datetime) -> by
     with suppress(ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
         old = x509.load_pem_x509_certificate(certificate)
         old.verify_directly_issued_by(x509.load_pem_x509_certificate(ca))
-        if _is_due(old, now):
+        if is_due(old, now):
             return Authority(CA, now, LIFETIME.days, (ca, authority.key.encode()), backdate=True).renew(old).encode()
     return certificate
 

@@ -12,8 +12,9 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
+from orchestrator.pki._lifetimes import is_due
 from orchestrator.pki.authority import CA, Authority
-from orchestrator.pki.keys import MEMBER, USER, _is_due, is_member
+from orchestrator.pki.keys import MEMBER, USER, is_member
 from orchestrator.store.auth import NAME_PREFIX
 
 
@@ -133,7 +134,7 @@ def renew_folder(pki: Path, now: datetime, days: int, *, force: bool = False, ba
     certificates = {path: read_certificate(path) for path in sorted(pki.glob("*.pem"))}
     authorities = {each.subject: path for path, each in certificates.items() if each.subject == each.issuer}
     for path, old in certificates.items():
-        due = force or _is_due(old, now, timedelta(days=days))
+        due = force or is_due(old, now, timedelta(days=days))
         if due and old.subject not in authorities and (ca := authorities.get(old.issuer)):
             pair = atomic_file.read(ca), atomic_file.read(ca.with_suffix(".key"))
             authority = Authority(CA, now, days, pair, backdate=backdate)

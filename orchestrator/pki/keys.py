@@ -1,6 +1,6 @@
 """What a certificate's holder does: create a key, request a certificate, check it, and decide when to renew it."""
 
-from datetime import datetime, timedelta
+from datetime import datetime
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -8,9 +8,10 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
-from cryptography.x509.oid import AttributeOID, NameOID
+from cryptography.x509.oid import NameOID
 
-from orchestrator.store._certificate_dates import REQUESTED_LIFETIME, due_time
+from orchestrator.pki._lifetimes import BACKDATE, is_due
+from orchestrator.store._certificate_dates import due_time
 
 MEMBER = "bgplb-etcd-member"
 """The common name of every etcd member's certificate, and of no user's. The peer port requires it, and etcd 3.4 can
@@ -18,9 +19,6 @@ require only one name. The member's own name is the organizational unit."""
 USER = "bgplb-node-"
 """The prefix of a node agent's etcd user name."""
 MAX_COMMON_NAME = 64
-_BACKDATE = AttributeOID.UNSTRUCTURED_NAME, b"backdate"
-"""A Kubernetes node must ask for that, because up to 0.6.0 it would renew such a certificate in a loop. This is an
-attribute of the CSR, since enrollers deny extensions."""
 
 
 class InvalidRequest(Exception):
@@ -37,7 +35,7 @@ def key_pem(key: PrivateKeyTypes) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
-def _load_key(key: bytes) -> ec.EllipticCurvePrivateKey:
+def load_key(key: bytes) -> ec.EllipticCurvePrivateKey:
     try:
         parsed = load_pem_private_key(key, None)
     except (ValueError, TypeError, UnsupportedAlgorithm):
@@ -55,8 +53,8 @@ def build_csr(common_name: str, key: bytes, *, backdate: bool = False) -> bytes:
     """Build a CSR in PEM format. Raises InvalidRequest if `key` is not an EC private key."""
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject_of(common_name))
     if backdate:
-        builder = builder.add_attribute(*_BACKDATE)
-    return builder.sign(_load_key(key), hashes.SHA256()).public_bytes(Encoding.PEM)
+        builder = builder.add_attribute(*BACKDATE)
+    return builder.sign(load_key(key), hashes.SHA256()).public_bytes(Encoding.PEM)
 
 
 def node_csr(node: str, key: bytes, *, backdate: bool = False) -> bytes:
@@ -66,28 +64,16 @@ def node_csr(node: str, key: bytes, *, backdate: bool = False) -> bytes:
     return build_csr(USER + node, key, backdate=backdate)
 
 
-def _asks_for_backdating(csr: x509.CertificateSigningRequest) -> bool:
-    try:
-        return any((each.oid, each.value) == _BACKDATE for each in csr.attributes)
-    except ValueError:
-        return False
-
-
 def renewal_time(certificate: x509.Certificate) -> datetime:
     """Return when a certificate is due for renewal: at half its lifetime."""
     return due_time(certificate.not_valid_before_utc, certificate.not_valid_after_utc)
-
-
-def _is_due(certificate: x509.Certificate, now: datetime, lifetime: timedelta = REQUESTED_LIFETIME) -> bool:
-    begin = certificate.not_valid_before_utc
-    return not begin <= now < due_time(begin, certificate.not_valid_after_utc, lifetime)
 
 
 def needs_renewal(certificate: bytes, key: bytes, now: datetime) -> bool:
     """Whether the certificate is unreadable, does not match the key, is not valid yet, or is past `renewal_time`."""
     try:
         parsed = x509.load_pem_x509_certificate(certificate)
-        return parsed.public_key() != _load_key(key).public_key() or _is_due(parsed, now)
+        return parsed.public_key() != load_key(key).public_key() or is_due(parsed, now)
     except (ValueError, InvalidRequest):
         return True
 

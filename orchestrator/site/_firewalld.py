@@ -13,7 +13,7 @@ from itertools import groupby, product
 from dataplane.errors import DataplaneError, KernelRefused, ProgramMissing
 from dataplane.host.programs import Program, run
 from dataplane.nft import _zones
-from dataplane.nft.host_rules import Rule, _in_zone, _port_setting
+from dataplane.nft.host_rules import Rule, port_setting, zone_rules
 from dataplane.nft.listing import base_chains
 from dataplane.nft.openings import Flow, Opening
 
@@ -70,7 +70,7 @@ async def lasting(rules: Sequence[Rule], ruleset: str, openings: Sequence[Openin
                     continue  # the operator admits only certain sources
                 zones[device] = zones.get(device) or await _permanent_zone(device)
                 if zones[device] != "trusted":
-                    wanted.append(_in_zone(zones[device], _port_setting(opening, opening.lan))[0])
+                    wanted.append(zone_rules(zones[device], port_setting(opening, opening.lan))[0])
     return [rule for rule in dict.fromkeys([*wanted, *rules]) if not await _is_saved(rule)]
 
 

@@ -5,7 +5,7 @@ from typing import Annotated, Self
 
 from pydantic import Field, model_validator
 
-from orchestrator.config.edge_agent import _PORTS_RULE, _Ports
+from orchestrator.config._ports import PORTS_RULE, Ports
 from orchestrator.config.node_agent import Lan
 from orchestrator.config.problems import raise_if_invalid, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, NODE_NAME, NODE_NAME_RULE, IpAddress, Section
@@ -79,7 +79,7 @@ class Join(Section):
         "A cluster joins instead of gateways and runs the orchestrators; the hosts in `orchestrators` run only etcd",
         allowed="true or false",
     )
-    kept_ports: _Ports = setting((), "Exposed ports that this server keeps for its own programs", allowed=_PORTS_RULE)
+    kept_ports: Ports = setting((), "Exposed ports that this server keeps for its own programs", allowed=PORTS_RULE)
 
 
 class Site(Section):

@@ -6,17 +6,17 @@ from pathlib import Path
 
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
-from orchestrator.notify.servers.settings import FILE, DnsFile, DnsName, _parse_file, as_text, parse
+from orchestrator.notify.servers.settings import FILE, DnsFile, DnsName, as_text, parse, parse_file
 from orchestrator.site.receivers import write_secret
 
 
 def read(folder: Path) -> tuple[DnsName, ...]:
-    return _read_file(folder).names
+    return read_file(folder).names
 
 
-def _read_file(folder: Path) -> DnsFile:
+def read_file(folder: Path) -> DnsFile:
     try:
-        return _parse_file((folder / FILE).read_bytes(), folder / FILE)
+        return parse_file((folder / FILE).read_bytes(), folder / FILE)
     except FileNotFoundError:
         return DnsFile()
 
@@ -24,7 +24,7 @@ def _read_file(folder: Path) -> DnsFile:
 def write(folder: Path, names: Sequence[DnsName], config: OrchestratorConfig) -> None:
     """Replace the names, and keep the rest of the file. Remove it if nothing is left."""
     try:
-        previous = _read_file(folder)
+        previous = read_file(folder)
     except ConfigError:
         previous = DnsFile()
     text = as_text(names, previous) if names or previous.model_extra else ""
@@ -36,5 +36,5 @@ def after_move(folder: Path, old_endpoint: str) -> dict[Path, str]:
     """Return the file's new text for a server that has left an address, whose record a restored one would not know."""
     with suppress(ConfigError):  # the endpoint is a host name, or the orchestrator already reports the file
         if names := [each.model_copy(update={"retired": (*each.retired, old_endpoint)}) for each in read(folder)]:
-            return {folder / FILE: as_text(parse(as_text(names).encode(), folder / FILE), _read_file(folder))}
+            return {folder / FILE: as_text(parse(as_text(names).encode(), folder / FILE), read_file(folder))}
     return {}

@@ -47,7 +47,7 @@ def legacy_commands(openings: Sequence[Opening | Flow], *, forwarding: bool = Tr
     return [command for version in versions for command in allow_in_legacy(version, openings, forwarding=forwarding)]
 
 
-def _load_rules(etc: Path, name: str = ADDED_FILE) -> list[Rule]:
+def added_rules(etc: Path, name: str = ADDED_FILE) -> list[Rule]:
     with suppress(FileNotFoundError, msgspec.DecodeError):
         return msgspec.json.decode(atomic_file.read(etc / name), type=list[Rule])
     return []
@@ -59,12 +59,12 @@ def _save_rules(etc: Path, rules: Iterable[Rule], name: str = ADDED_FILE) -> Non
 
 def has_volatile_rules(etc: Path) -> bool:
     """Return whether a reboot or a reload of the firewall clears any of the added rules."""
-    return not all(rule.persistent for rule in _load_rules(etc))
+    return not all(rule.persistent for rule in added_rules(etc))
 
 
 async def add(etc: Path, rules: Sequence[Rule], namespace: str | None = None) -> None:
     """Add firewall rules, first saving them in `etc` for later removal. Raises DataplaneError and OSError."""
-    _save_rules(etc, (*_load_rules(etc), *rules))
+    _save_rules(etc, (*added_rules(etc), *rules))
     for rule in rules:
         await _add(rule, namespace)
 
@@ -152,7 +152,7 @@ async def _is_missing(rule: Rule, chains: Mapping[tuple[str, ...], Chain], names
 
 async def restore(etc: Path, namespace: str | None = None) -> list[Rule]:
     """Add those of the saved rules that the firewall has lost, and return them. Raises DataplaneError and OSError."""
-    restored, rules = [], [rule for rule in _load_rules(etc) if not rule.persistent]
+    restored, rules = [], [rule for rule in added_rules(etc) if not rule.persistent]
     chains = await _read_chains(namespace) if rules else {}
     for rule in rules:
         if await _is_missing(rule, chains, namespace):
@@ -166,7 +166,7 @@ async def move_behind_ufw_rules(etc: Path, ufw_folder: Path = UFW, namespace: st
 
     The new rules are in place before the old ones go, so no packet is dropped.
     """
-    routes = (rule for rule in _load_rules(etc) if rule.program == "ufw" and rule.add[0] == "route")
+    routes = (rule for rule in added_rules(etc) if rule.program == "ufw" and rule.add[0] == "route")
     old = [rule for rule in routes if f"{TUNNEL_PREFIX}+" in rule.undo]
     ruleset = await list_ruleset(namespace) if old else ""
     without = re.sub(rf'(?m)^\s*[io]ifname "{TUNNEL_PREFIX}\*" counter accept.*\n', "", ruleset)
@@ -176,7 +176,7 @@ async def move_behind_ufw_rules(etc: Path, ufw_folder: Path = UFW, namespace: st
     await add(etc, new, namespace)
     for rule in old:
         await run(rule.program, *rule.undo, namespace=namespace, deadline_s=_TIMEOUT_S)
-    _save_rules(etc, (rule for rule in _load_rules(etc) if rule not in old))
+    _save_rules(etc, (rule for rule in added_rules(etc) if rule not in old))
     return new
 
 
@@ -189,9 +189,9 @@ async def remove_added(etc: Path, namespace: str | None = None) -> list[str]:
 
 async def close(etc: Path, namespace: str | None = None) -> list[str]:
     """Like `remove_added`, but keep a list of the rules for `reopen`."""
-    errors, rules = [], _load_rules(etc)
+    errors, rules = [], added_rules(etc)
     if rules:
-        _save_rules(etc, (*_load_rules(etc, CLOSED_FILE), *rules), CLOSED_FILE)
+        _save_rules(etc, (*added_rules(etc, CLOSED_FILE), *rules), CLOSED_FILE)
     for rule in with_reload(reversed(rules)):
         try:
             await _remove(rule, namespace)
@@ -224,7 +224,7 @@ async def _remove(rule: Rule, namespace: str | None) -> None:
 
 async def reopen(etc: Path, namespace: str | None = None) -> list[Rule]:
     """Add the rules that `close` has removed, and return them. Raises as `add` does."""
-    if rules := with_reload(_load_rules(etc, CLOSED_FILE)):
+    if rules := with_reload(added_rules(etc, CLOSED_FILE)):
         await add(etc, rules, namespace)
     (etc / CLOSED_FILE).unlink(missing_ok=True)
     return rules

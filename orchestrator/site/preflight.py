@@ -71,10 +71,10 @@ async def etcd_in_use(clock: Clock) -> str:
         return f"{file} configures it"
     if await systemd.show(HOST.unit, "ActiveState") in ("inactive", "failed"):
         return ""  # its data directory is left alone
-    return await _running_etcd_in_use(clock)
+    return await running_etcd_in_use(clock)
 
 
-async def _running_etcd_in_use(clock: Clock) -> str:
+async def running_etcd_in_use(clock: Clock) -> str:
     with suppress(StoreError):
         async with aclosing(EtcdStore([STOCK_ETCD], clock)) as store:
             return "clients have stored data in it" if (await store.status()).revision > 1 else ""
@@ -122,7 +122,7 @@ async def check_server(env: SetupEnv, new_port: int | None, kubernetes: bool) ->
     return await systemd.missing_units((*control, *UNITS["edge-agent"], *own))
 
 
-async def _check_kernel_before_reset() -> None:
+async def check_kernel_before_reset() -> None:
     """Raise BgplbError if `check_server` would refuse this kernel once the host is reset."""
     await check_kernel(lambda _: None, new=[EDGE])
 

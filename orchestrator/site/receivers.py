@@ -10,7 +10,7 @@ from pathlib import Path
 from dataplane.host import atomic_file
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.sections import UNIT_USER
-from orchestrator.notify.receivers import Receiver, _content_after, _text_of, parse, scheme_of, validate
+from orchestrator.notify.receivers import Receiver, content_after, parse, scheme_of, text_of, validate
 
 
 def read(file: Path) -> tuple[Receiver, ...]:
@@ -24,8 +24,8 @@ def read(file: Path) -> tuple[Receiver, ...]:
 def write(file: Path, receivers: Sequence[Receiver], config: OrchestratorConfig) -> None:
     """Replace the file, or remove it if nothing remains in it."""
     validate({"receivers": [receiver.model_dump() for receiver in receivers]}, file)
-    content = _content_after(file.read_bytes() if file.exists() else b"", receivers, file)
-    write_secret(file, "" if content == {"receivers": []} else _text_of(content), config)
+    content = content_after(file.read_bytes() if file.exists() else b"", receivers, file)
+    write_secret(file, "" if content == {"receivers": []} else text_of(content), config)
 
 
 def write_secret(file: Path, text: str, config: OrchestratorConfig) -> None:

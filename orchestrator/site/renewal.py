@@ -80,7 +80,7 @@ def _from_server(env: SetupEnv, force: bool) -> None:
     if (member := Membership.read(env.etc)) is None:
         return
     reply = asyncio.run(_ask(env, member))  # without the lock, for which a join to a new address would wait
-    now, server_now = utc_now(env), reply._server_time()
+    now, server_now = utc_now(env), reply.server_time()
     files = {}
     if (ca := longer_ca(member.ca, reply.ca)) != member.ca:
         files[_CA_FILE] = File(ca)

@@ -57,7 +57,7 @@ def dump_overloads(reader: Reader, pool: str | None = None) -> list[Json]:
             "clients": list(each.clients),
             "refused": each.refused,
         }
-        for each in (reader.unparsed(reader.keys._overloads, Overloads) or Overloads()).periods
+        for each in (reader.unparsed(reader.keys.overloads, Overloads) or Overloads()).periods
         if pool in (None, each.pool)
     ]
 

@@ -3,21 +3,24 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from orchestrator.status.document import PoolStatus, _NameStatus
+from fsm.records import PoolRecord
+from orchestrator.daemon.clock import iso
+from orchestrator.status._name_status import NameStatus
+from orchestrator.status.document import PoolStatus
 
 if TYPE_CHECKING:  # `bgplb status` starts without loading the records
     from fsm.health._names import Answers
 
 
-def names_status(owner: str, answers: "Answers") -> list[_NameStatus]:
+def names_status(owner: str, answers: "Answers") -> list[NameStatus]:
     result = []
     for (name, version), by_gateway in answers.items():
         gateways = {gateway: each.address or None for gateway, each in by_gateway.items()}
-        result.append(_NameStatus(name=name, ip_version=version, address=gateways.get(owner), gateways=gateways))
+        result.append(NameStatus(name=name, ip_version=version, address=gateways.get(owner), gateways=gateways))
     return result
 
 
-def address_of(names: Iterable[_NameStatus], host: str, version: int) -> str | None:
+def address_of(names: Iterable[NameStatus], host: str, version: int) -> str | None:
     """Return the address that a pool's owner uses for `host`, if that is one of its `names` and has one."""
     return next((each["address"] for each in names if (each["name"], each["ip_version"]) == (host, version)), None)
 
@@ -47,3 +50,18 @@ def name_summaries(machine: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
             "state": machine.get("state", ""),
             "phases_ms": {},
         }
+
+
+def name_changes(record: PoolRecord, limit: int) -> dict[str, Any]:
+    """Return the last `limit` addresses of a pool's host names as `name_changes`, if there are any."""
+    changes = [
+        {
+            "at": iso(each.at_ms),
+            "name": each.name,
+            "address": each.address,
+            "before": each.before or None,
+            "gateway": each.gateway,
+        }
+        for each in record.name_changes
+    ]
+    return {"name_changes": changes[-limit:]} if changes and limit else {}

@@ -1,9 +1,10 @@
 """Leaves the optional pools whose service is off out of a verdict. No I/O."""
 
 from fsm._problems import FaultKind
+from fsm._reasons import NAME_OUTDATED, NAME_UNRESOLVED
 from fsm.health.served import availability
 from fsm.shards import pool_name
-from fsm.types import _NAME_OUTDATED, _NAME_UNRESOLVED, NO_ENDPOINTS, SERVICE_DOWN, Probe
+from fsm.types import NO_ENDPOINTS, SERVICE_DOWN, Probe
 from orchestrator.status.document import FaultStatus, GatewayStatus, PoolStatus, RawStatus
 from orchestrator.status.host_reasons import affected_pools
 from orchestrator.status.shards import by_shard
@@ -11,7 +12,7 @@ from orchestrator.status.shards import by_shard
 SERVICE_OFF = {(SERVICE_DOWN, "PassingNowhere"), (NO_ENDPOINTS, "NoEndpointOnAnyGateway")}
 """Types and reasons of conditions. A service that works through another gateway is not off."""
 _SYMPTOMS = {SERVICE_DOWN, NO_ENDPOINTS, "ServiceDegraded", "Impaired", "NoStandby", "FewStandbys", "DrainPending"}
-_SYMPTOMS |= {_NAME_OUTDATED, _NAME_UNRESOLVED}
+_SYMPTOMS |= {NAME_OUTDATED, NAME_UNRESOLVED}
 """The conditions that a failing check can give, and those of a host whose DHCP lease has ended."""
 
 

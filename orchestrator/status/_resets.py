@@ -10,7 +10,8 @@ from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.pool.affinity import backend_of
 from fsm.records import EdgeGatewaySpec, PathFault, PoolSpec
-from fsm.records.forwarding import Forward, PortMapping, _to_each_target
+from fsm.records._forwards import to_each_target
+from fsm.records.forwarding import Forward, PortMapping
 from fsm.shards import pool_name, shard_index
 from fsm.text import name_list
 from fsm.types import STABLE, SyncState
@@ -109,7 +110,7 @@ class Site:
         found: list[tuple[str, Cause | None]] = [("all ports", passed_on(None, _UNTRANSLATED))]
         if spec is not None:
             found = []
-            for forward in _to_each_target(spec.forwards):
+            for forward in to_each_target(spec.forwards):
                 unaided = (_EXPOSED if _is_exposed(spec) else _IN_MANIFEST) if forward.masquerade else _UNTRANSLATED
                 cause = passed_on(forward.version, unaided) if forward.to else _ON_GATEWAY
                 found += [(what, cause) for what in _paths(spec, forward)]
@@ -192,7 +193,7 @@ class Site:
         groups = {each["group"] for each in self.gateways if each["name"] == gateway}
         specs = (each for each in self.specs.values() if address and each.gateway_ref in groups and not each.deleted)
         specs = (each for each in specs if self._may_be_beside(each, gateway))
-        forwards = ((spec, each) for spec in specs for each in _to_each_target(spec.forwards))
+        forwards = ((spec, each) for spec in specs for each in to_each_target(spec.forwards))
         return [what for spec, each in forwards if self._address(spec, each) == address for what in _paths(spec, each)]
 
     def _address(self, spec: PoolSpec, forward: Forward) -> str:

@@ -20,7 +20,7 @@ def dump_source_changes(reader: Reader) -> list[Json]:
     changes = (
         (each, edge)
         for edge in edge_names(reader.items, reader.keys.agents_prefix)
-        for each in (reader.unparsed(reader.keys._sources(edge), SourcesReport) or SourcesReport()).changes
+        for each in (reader.unparsed(reader.keys.sources(edge), SourcesReport) or SourcesReport()).changes
         if each.at_ms
     )
     return [

@@ -92,12 +92,12 @@ def read_unfinished(ticket: KeyValue | None, host: str) -> Unfinished | None:
 
 def _predecessors(role: str, name: str, version: bytes, waiting: Iterable[str], status: Status) -> set[str]:
     """Those of earlier roles with an older release. A waiting standby precedes an owner too, which saves a move."""
-    release, earlier = _release(version[:40].decode(errors="replace")), ORDER[: ORDER.index(role)]
-    older = {x["name"] for x in status.get("agents", ()) if x["role"] in earlier and _release(x["version"]) < release}
+    release, earlier = release_of(version[:40].decode(errors="replace")), ORDER[: ORDER.index(role)]
+    older = {x["name"] for x in status.get("agents", ()) if x["role"] in earlier and release_of(x["version"]) < release}
     owners = {each["name"] for each in status["gateways"] if each["carries"]}
     standbys = {each["name"] for each in status["gateways"]}.intersection(waiting) - owners
     return older or (standbys if role == "node" and name in owners else set())
 
 
-def _release(version: str) -> list[int]:
+def release_of(version: str) -> list[int]:
     return [int(each) for each in re.findall(r"\d{1,6}", version)[:2]]

@@ -5,21 +5,17 @@ from collections.abc import Mapping
 from msgspec import to_builtins
 
 from fsm._backend import conditions as backends
+from fsm._reasons import FILTERS_PENDING
 from fsm.health._filtered_checks import with_edge_evidence
 from fsm.health._names import NAME_CONDITIONS, current_answers, name_conditions, older_gateway_conditions
+from fsm.health._probe_results import latest_results
 from fsm.health.availability import blocks, health_for_pool, is_observed, kubernetes_conditions, path_conditions
 from fsm.health.features import Requirements, filter_snapshot, gateways_for, requirements_of
 from fsm.health.gateway import GatewayView, HealthSnapshot, assess_gateway
 from fsm.health.local_traffic import ENDPOINTS_MISSING
 from fsm.health.redundancy import absent_on, expected_on, lost_on
 from fsm.health.service import SERVICE_DEGRADED, basis_conditions, service_conditions
-from fsm.health.service_probe import (
-    _latest_results,
-    pool_outcome,
-    probe_results,
-    unchecked_conditions,
-    unreachable_conditions,
-)
+from fsm.health.service_probe import pool_outcome, probe_results, unchecked_conditions, unreachable_conditions
 from fsm.health.shared_ports import SERVICE_REFUSED
 from fsm.pool._placement import carriers_of, placement_of
 from fsm.pool.desired import NODE
@@ -27,7 +23,6 @@ from fsm.pool.split import EDGES_SPLIT, split_conditions
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from fsm.records.checks import PLAIN
 from fsm.types import (
-    _FILTERS_PENDING,
     BACKEND_CONDITIONS,
     SERVICE_ABSENT,
     SERVICE_UNREACHABLE,
@@ -42,7 +37,7 @@ from orchestrator.status.verdict import UNCHECKED, UNPROVEN
 from orchestrator.store.cache import StoreCache
 
 _DERIVED = UNSERVED_CONDITIONS | {SERVICE_DEGRADED, SERVICE_ABSENT, ENDPOINTS_MISSING, SERVICE_REFUSED, EDGES_SPLIT}
-_DERIVED |= {SERVICE_UNREACHABLE, _FILTERS_PENDING, *NAME_CONDITIONS, *BACKEND_CONDITIONS}
+_DERIVED |= {SERVICE_UNREACHABLE, FILTERS_PENDING, *NAME_CONDITIONS, *BACKEND_CONDITIONS}
 _DERIVED -= {WRONG_LAN}  # the leader's own doing
 
 
@@ -87,7 +82,7 @@ class Availability:
             *backends.older_gateway_conditions(spec, (self._cache.agents.get((NODE, name)) for name in gateways)),
             *name_conditions(owner.name, answers, group),
             *older_gateway_conditions(spec, gateways),
-            *kubernetes_conditions(spec, owner, _latest_results(owner.by_edge, edge_reports)),
+            *kubernetes_conditions(spec, owner, latest_results(owner.by_edge, edge_reports)),
             *unreachable_conditions(owner.name, probes, owner.replacement),
             *unchecked_conditions(spec, owner.name, probes),
             *split_conditions(record, spec, edge_reports, group),

@@ -7,6 +7,8 @@ people: programs decide on the codes beside them. A type that mirrors a record i
 from enum import StrEnum
 from typing import NotRequired, Required, TypedDict
 
+from orchestrator.status._name_status import NameStatus
+
 SCHEMA = 1
 
 
@@ -156,16 +158,6 @@ class OutboundStatus(TypedDict):
     public_address: str | None
 
 
-class _NameStatus(TypedDict):
-    """A host name in a pool's forwards. `address` is the one that its owner uses, if it has one."""
-
-    name: str
-    ip_version: int
-    address: str | None
-    gateways: dict[str, str | None]
-    """The same for each live gateway that has looked it up."""
-
-
 class PoolHealth(TypedDict, total=False):
     """The part of a pool's status that `Availability.of_pool` derives from reports, and other optional keys."""
 
@@ -189,7 +181,7 @@ class PoolHealth(TypedDict, total=False):
     allowed_gateways: NotRequired[list[str]]
     """The gateways that may hold the pool, unless all of its group may."""
     client_address_needs: str
-    names: list[_NameStatus]
+    names: list[NameStatus]
     backend: str
     """The owner's `BackendState`, if a forward has a backup."""
     label: str

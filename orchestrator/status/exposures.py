@@ -5,15 +5,9 @@ from collections.abc import Iterator, Sequence
 from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
 from fsm.records.forwarding import format_ports
+from orchestrator.status._name_status import NameStatus
 from orchestrator.status._names import address_of, with_address
-from orchestrator.status.document import (
-    ForwardStatus,
-    OutboundStatus,
-    PoolStatus,
-    PortRuleStatus,
-    RawStatus,
-    _NameStatus,
-)
+from orchestrator.status.document import ForwardStatus, OutboundStatus, PoolStatus, PortRuleStatus, RawStatus
 
 
 def exposures(status: RawStatus) -> list[dict[str, str]]:
@@ -53,7 +47,7 @@ def public_addresses(address: str, endpoints: Sequence[str], *, ipv6: bool) -> l
 
 
 def _paths(
-    mappings: Sequence[PortRuleStatus], forwards: Sequence[ForwardStatus], names: Sequence[_NameStatus] = ()
+    mappings: Sequence[PortRuleStatus], forwards: Sequence[ForwardStatus], names: Sequence[NameStatus] = ()
 ) -> Iterator[tuple[str, str]]:
     """Yield (public, target) for each port mapping, and for each forward that clients reach without one."""
     for mapping in mappings:
@@ -79,7 +73,7 @@ def _public(rule: PortRuleStatus, first: int, last: int) -> str:
     return f"{format_ports(rule['address'] or 'edge', first, last)}/{rule['protocol']}"
 
 
-def _target(forward: ForwardStatus, first: int, last: int, names: Sequence[_NameStatus] = ()) -> str:
+def _target(forward: ForwardStatus, first: int, last: int, names: Sequence[NameStatus] = ()) -> str:
     shift = forward["to_port"] - forward["port"]
     address = address_of(names, forward["to"], 6 if ":" in forward["address"] else 4)
     return with_address(format_ports(forward["to"] or "gateway", first + shift, last + shift), address)

@@ -147,7 +147,7 @@ def unused_ports(status: RawStatus) -> list[tuple[str, FaultStatus]]:
     ]
 
 
-def _left_to_others(status: RawStatus) -> list[tuple[str, FaultStatus]]:
+def left_to_others(status: RawStatus) -> list[tuple[str, FaultStatus]]:
     """Return (server, fault) for each address family and kept port that a server skips, and that others serve."""
     return [
         (edge["name"], fault)
@@ -182,7 +182,7 @@ def _is_absent(pool: PoolStatus, gateway: str) -> bool:
 
 def _path_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield a reason for each forwarding fault of an edge or gateway, and each gateway probe that has not passed."""
-    unused = [*unused_ports(status), *_left_to_others(status), *noted_faults(status)]
+    unused = [*unused_ports(status), *left_to_others(status), *noted_faults(status)]
     unserved = {pool["name"] for pool in lost}
     generic = REASONS[ReasonCode.PATH_FAULT]
     for role, hosts in (("edge", status["edges"]), ("gateway", status["gateways"])):

@@ -7,7 +7,7 @@ from fsm.records.host import HostWarning
 from fsm.text import limit_problems, name_list
 from orchestrator.status._clients import limit_notes
 from orchestrator.status.document import RawStatus, ReasonCode, WarningStatus
-from orchestrator.status.host_reasons import _left_to_others
+from orchestrator.status.host_reasons import left_to_others
 
 
 def add_host_warnings(status: RawStatus, reported: Iterable[tuple[str, Iterable[HostWarning]]]) -> RawStatus:
@@ -23,7 +23,7 @@ def add_host_warnings(status: RawStatus, reported: Iterable[tuple[str, Iterable[
     problems |= dict.fromkeys(limit_problems(urgent), str(ReasonCode.HOST_WARNING))
     if problems:
         status["problems"], status["problem_codes"] = list(problems), list(problems.values())
-    skipped = [f"{server}: {fault['detail']}; another server serves it" for server, fault in _left_to_others(status)]
+    skipped = [f"{server}: {fault['detail']}; another server serves it" for server, fault in left_to_others(status)]
     if notes := [*_notes(unique), *skipped, *limit_notes(status)]:
         status["notes"] = [*status.get("notes", ()), *notes]
     if unique:

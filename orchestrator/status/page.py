@@ -25,6 +25,7 @@ from orchestrator.daemon.clock import iso
 from orchestrator.daemon.http import TEXT, Reply
 from orchestrator.daemon.response_cache import ResponseCache
 from orchestrator.status._clients import dump_overloads, overload_stories
+from orchestrator.status._names import name_changes
 from orchestrator.status._servers import dump_servers, server_stories
 from orchestrator.status._sources import dump_source_changes, source_stories
 from orchestrator.status.document import RawStatus
@@ -33,7 +34,7 @@ from orchestrator.status.history import summaries, with_outages, with_shard_labe
 from orchestrator.status.host_reasons import gateway_problems
 from orchestrator.status.outages import OutageReport
 from orchestrator.status.records import Reader
-from orchestrator.status.service_history import _name_changes, service_changes
+from orchestrator.status.service_history import service_changes
 from orchestrator.status.shards import by_shard
 from orchestrator.status.verdict import displayed_states, unconfirmed_pools, unserved_pools, verdict
 from orchestrator.status.view import episodes
@@ -94,7 +95,7 @@ class HistoryCache:
             newest_first = merge(*(_dump_entries(reader, record) for record in last), key=_order, reverse=True)
             services = (
                 {"name": record.name, "state": record.state, "history": (), **service_changes(record, MAX_EPISODES)}
-                | _name_changes(record, MAX_EPISODES)
+                | name_changes(record, MAX_EPISODES)
                 for record in last
             )
             self._episodes = summaries([*islice(newest_first, MAX_EPISODES), *services])[-MAX_EPISODES:]

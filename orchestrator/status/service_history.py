@@ -26,18 +26,3 @@ def service_changes(record: PoolRecord, limit: int) -> dict[str, Any]:
     ]
     found: dict[str, list[Any]] = {"service_changes": changes, "backend_changes": switches}
     return {key: entries[-limit:] for key, entries in found.items() if entries and limit}
-
-
-def _name_changes(record: PoolRecord, limit: int) -> dict[str, Any]:
-    """Return the last `limit` addresses of a pool's host names as `name_changes`, if there are any."""
-    changes = [
-        {
-            "at": iso(each.at_ms),
-            "name": each.name,
-            "address": each.address,
-            "before": each.before or None,
-            "gateway": each.gateway,
-        }
-        for each in record.name_changes
-    ]
-    return {"name_changes": changes[-limit:]} if changes and limit else {}

@@ -36,7 +36,7 @@ def add_telemetry(status: RawStatus, reader: Reader) -> None:
         traffic = report(edge, keys.traffic("edge", edge["name"]), TrafficReport)
         edges.setdefault(edge["group"], []).append(traffic)
         edge["traffic"] = to_builtins(traffic and traffic.total)
-        add_clients(edge, report(edge, keys._clients("edge", edge["name"]), ClientsReport))
+        add_clients(edge, report(edge, keys.clients("edge", edge["name"]), ClientsReport))
         measured = (report(edge, keys.tunnels(edge["name"]), TunnelsReport) or TunnelsReport()).tunnels
         names = (gateway["name"] for gateway in status["gateways"] if gateway["group"] == edge["group"])
         edge["tunnels"] = {name: _tunnel(measured.get(name, TunnelTelemetry())) for name in names}

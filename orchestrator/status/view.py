@@ -37,6 +37,7 @@ from orchestrator.status._certificates import add_remembered_dates, current_warn
 from orchestrator.status._clients import dump_overloads
 from orchestrator.status._lans import add_lans, lan_warnings, unknown_gateway_notes
 from orchestrator.status._mappings import mapping_status
+from orchestrator.status._names import name_changes
 from orchestrator.status._servers import dump_servers, server_status
 from orchestrator.status._sources import dump_source_changes
 from orchestrator.status.availability import Availability
@@ -64,7 +65,7 @@ from orchestrator.status.mtu import too_big_notes
 from orchestrator.status.mute import acknowledgements, mute_notes
 from orchestrator.status.outages import OutageReport
 from orchestrator.status.records import Reader
-from orchestrator.status.service_history import _name_changes, service_changes
+from orchestrator.status.service_history import service_changes
 from orchestrator.status.shards import nest_shards, shard_keys, spread_pools
 from orchestrator.status.telemetry import add_telemetry
 from orchestrator.store._certificate_dates import RENEWS
@@ -114,7 +115,7 @@ def dump(
     spread = spread_pools(record.name for record in found)
     machines = [
         {**machine_json(record), "history": _history(reader, record, history), **service_changes(record, history)}
-        | _name_changes(record, history)
+        | name_changes(record, history)
         for record in records
     ]
     specs = reader.all(f"{keys.specs_prefix}{POOL_KIND}/", PoolSpec)

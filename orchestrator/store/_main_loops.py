@@ -22,7 +22,8 @@ class _Call:
 
     def has_moved(self) -> bool:
         # asyncio has no public name for the future that a task waits for. It is None for a task that is about to run.
-        before, self.position = self.position, self.counter() if self.counter else cast(Any, self.task)._fut_waiter
+        before = self.position
+        self.position = self.counter() if self.counter else cast(Any, self.task)._fut_waiter  # noqa: SLF001
         if self.position is None or self.position != before:
             return True
         return any(frame.f_code is Periodic.wait.__code__ for frame in self.frames())

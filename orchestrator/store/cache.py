@@ -433,9 +433,9 @@ class StoreCache:
         clone = copy(self)
         vars(clone).update({name: copy(field) for name, field in vars(self).items() if isinstance(field, dict | set)})
         clone.records = defaultdict(dict, {type_: dict(records) for type_, records in self.records.items()})
-        clone._desired = {machine: dict(desired) for machine, desired in self._desired.items()}
-        clone._prefix_index, clone._rate_limit = None, RateLimiter()
-        clone._paths = PathIndex(self.attachments, self._paths)
+        clone._desired = {machine: dict(desired) for machine, desired in self._desired.items()}  # noqa: SLF001
+        clone._prefix_index, clone._rate_limit = None, RateLimiter()  # noqa: SLF001
+        clone._paths = PathIndex(self.attachments, self._paths)  # noqa: SLF001
         return clone
 
     @property

@@ -118,9 +118,3 @@ def slow_watch(store: Store, prefix: str, pace: Pace) -> None:
     """Let the watch of `prefix` ask etcd for progress less often while `pace` is idle."""
     if isinstance(store, EtcdStore):
         store.watch_paces[prefix] = pace
-
-
-async def _refresh_connections(store: Store) -> None:
-    """Move to new TCP connections, without a failed call. A router keeps the old ones on the line where they began."""
-    if isinstance(store, EtcdStore):
-        await store._members._refresh()

@@ -6,10 +6,6 @@ from orchestrator.store.tasks import wait_for_event
 
 IDLE_CAPABILITY = "idle"
 """In a registration: the daemon understands idle heartbeats, and has the default timers."""
-_SEVERAL_EDGES_CAPABILITY = "idle-edges"
-"""It can also be idle on a site with several edges."""
-_STABLE_CAPABILITY = "idle-stable"
-"""It can also be idle during a lasting fault, and beside other orchestrators that are."""
 IDLE_AFTER_S = 30.0
 """How long nothing must have changed."""
 IDLE_HEARTBEAT_S = 30.0
@@ -24,7 +20,7 @@ class Pace:
         """It also wakes whenever `parent` does."""
         self._children: list[Pace] = []
         if parent is not None:
-            parent._children.append(self)
+            parent._children.append(self)  # noqa: SLF001
         self._awake = asyncio.Event()
         self._awake.set()
 

@@ -12,7 +12,7 @@ from orchestrator.status._edge_snapshot import INTERVAL_S, EdgeSnapshot, snapsho
 from orchestrator.status.telemetry import add_local_telemetry
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.schema.records import decode, encode
-from orchestrator.wiring.agent_socket import _edge, _etcd_problem, _pools
+from orchestrator.wiring._agent_status import edge_status, etcd_problem, pool_statuses
 from orchestrator.wiring.metrics import tunnel_telemetry
 
 _IDLE_INTERVAL_S = 10.0
@@ -27,7 +27,7 @@ class EdgeSnapshots(Controller):
     async def run(self) -> None:
         runtime = self._pools.runtime
         async for _ in Periodic(runtime.clock, INTERVAL_S, runtime.pace, _IDLE_INTERVAL_S, background=True):
-            if self._pools.state.base.independent_edges and _etcd_problem(runtime):
+            if self._pools.state.base.independent_edges and etcd_problem(runtime):
                 with suppress(OSError):  # the orchestrator then says that it knows nothing
                     await self._write()
 
@@ -41,9 +41,11 @@ class EdgeSnapshots(Controller):
         now_s = runtime.clock.now()
 
         def write() -> None:
-            status = add_local_telemetry(_edge(runtime.name, reports, commands, problems, True), {}, None, tunnels)
+            status = add_local_telemetry(
+                edge_status(runtime.name, reports, commands, problems, True), {}, None, tunnels
+            )
             edge = decode(reports["base"], EdgeReport)
-            snapshot = EdgeSnapshot(now_s, edge, _pools(reports, EdgePoolReport), dict(status))
+            snapshot = EdgeSnapshot(now_s, edge, pool_statuses(reports, EdgePoolReport), dict(status))
             atomic_file.write(self._file, encode(snapshot), mode=0o644, durable=False)
 
         if "base" in reports:

@@ -6,14 +6,13 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from fsm.records import TUNNEL_KNOWN, EdgePoolReport, EdgeReport, EgressReport, NodePoolReport, NodeReport
+from fsm.records import TUNNEL_KNOWN, EgressReport, NodePoolReport, NodeReport
 from fsm.records.host import HostWarning
 from fsm.records.telemetry import TrafficReport
 from fsm.types import Probe
 from orchestrator._build import package_field
 from orchestrator.agents import local_status
 from orchestrator.agents._clients.controller import ClientGuard
-from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.traffic import TrafficCounters
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig, Etcd
@@ -27,14 +26,13 @@ from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.telemetry import add_local_telemetry
 from orchestrator.store.connect import certificate_expiry_ms
 from orchestrator.store.schema.records import decode
+from orchestrator.wiring._agent_status import edge_status, etcd_problem, pool_statuses
 from orchestrator.wiring.metrics import tunnel_telemetry
 
 if TYPE_CHECKING:  # an agent does not load the other role's controller
     from orchestrator.agents.edge.controller import EdgePoolController
     from orchestrator.agents.node.controller import GatewayPoolController
 
-UNRESPONSIVE_AFTER_S = 2.0
-"""Report etcd as unresponsive after this long, which is several missed heartbeats."""
 _GATEWAY_CHECKS = frozenset(
     {TUNNEL_KNOWN, "bird", "foreign-marks", "ipvs-answers", "lan-address", "lan-reverse-path", "store-loss"}
 )
@@ -60,11 +58,11 @@ def agent_socket(
         reports = runtime.store_session.reports.with_prefix(prefix) if runtime.store_session is not None else {}
         reasons = unready_reasons()
         reasons = reasons.split("; ") if isinstance(reasons, str) else reasons
-        problems = [text for text in (*reasons, _with_cause(_etcd_problem(runtime), config.etcd)) if text]
+        problems = [text for text in (*reasons, _with_cause(etcd_problem(runtime), config.etcd)) if text]
         if runtime.role == "edge":
             edge = cast("EdgePoolController", pools)
             independent = bool(edge.state.base.independent_edges)
-            return partial(_edge, config.name, reports, edge.readings().fence.pools, problems, independent)
+            return partial(edge_status, config.name, reports, edge.readings().fence.pools, problems, independent)
         has_tunnels = bool(pools.state.base.tunnels)
         if isinstance(config, NodeAgentConfig) and config.is_compute_node(has_tunnels=has_tunnels):
             return partial(_compute_node, config.name, reports, problems)
@@ -91,32 +89,17 @@ def agent_socket(
     return AdminServer(config.agent_socket, {"status": status, "dump": dump, "version": version})
 
 
-def _etcd_problem(runtime: AgentRuntime) -> str:
-    age_s = runtime.store_session.heartbeat_age_s() if runtime.store_session is not None else None
-    if age_s is None:
-        return "etcd has not answered since this agent was started"
-    return f"etcd has not answered for {age_s:.0f} s" if age_s > UNRESPONSIVE_AFTER_S else ""
-
-
-def _with_cause(etcd_problem: str, etcd: Etcd) -> str:
-    if etcd_problem and (end_ms := certificate_expiry_ms(etcd)):
+def _with_cause(problem: str, etcd: Etcd) -> str:
+    if problem and (end_ms := certificate_expiry_ms(etcd)):
         now = server_time(etcd, datetime.fromtimestamp(wall_ms() / 1000, UTC))
         if end_ms <= now.timestamp() * 1000:
-            return f"a certificate of this host has expired, and {etcd_problem}"
-    return etcd_problem
-
-
-def _edge(name: str, reports: Mapping[str, bytes], commands: Any, problems: list[str], independent: bool) -> RawStatus:
-    report = decode(reports["base"], EdgeReport) if "base" in reports else None
-    status = local_status.edge_status(name, report, _pools(reports, EdgePoolReport), commands, problems)
-    if independent:
-        local_status.mark_independent(status, report, commands)
-    return status
+            return f"a certificate of this host has expired, and {problem}"
+    return problem
 
 
 def _gateway(name: str, reports: Mapping[str, bytes], problems: list[str]) -> RawStatus:
     report = decode(reports["base"], NodeReport) if "base" in reports else None
-    return local_status.gateway_status(name, report, _pools(reports, NodePoolReport), problems)
+    return local_status.gateway_status(name, report, pool_statuses(reports, NodePoolReport), problems)
 
 
 def _compute_node(name: str, reports: Mapping[str, bytes], problems: list[str]) -> RawStatus:
@@ -130,7 +113,3 @@ def _compute_node(name: str, reports: Mapping[str, bytes], problems: list[str]) 
     status = local_status.gateway_status(name, None, {}, list(messages))
     status["machine"]["kind"], status["gateways"] = "compute", []
     return status
-
-
-def _pools(reports: Mapping[str, bytes], type_: type[Any]) -> dict[str, Any]:
-    return {key.removeprefix("pool/"): decode(data, type_) for key, data in reports.items() if key.startswith("pool/")}

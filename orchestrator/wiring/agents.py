@@ -58,6 +58,7 @@ from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.heartbeat import HeartbeatWriter
 from orchestrator.store.session.lease import LeaseSession
 from orchestrator.store.session.registration import Registration
+from orchestrator.wiring._state_names import BACKEND_DEVICES
 from orchestrator.wiring.agent_socket import agent_socket
 from orchestrator.wiring.duplicates import run_unless_duplicate
 
@@ -67,7 +68,6 @@ if TYPE_CHECKING:  # an agent does not load the other role's controller
 
 T = TypeVar("T")
 EDGE_STATE, EGRESS_STATE = "edge.json", "egress.json"
-_BACKEND_DEVICES = "backend-devices.json"
 BIRD_TIMEOUT_S = 1.0
 STATE_LOST = "the state on disk was damaged: leaving the kernel and BIRD unchanged until desired state arrives"
 """Logged after losing the state file. Nothing is pruned, and an edge waits for the leader to issue a higher epoch."""
@@ -292,4 +292,4 @@ async def _drain(pools: "GatewayPoolController", linger_ms: int) -> None:
 
 def state_files(config: AgentConfig) -> tuple[Path, ...]:
     edge, *others = (config.state_dir / name for name in (EDGE_STATE, NODE_STATE, EGRESS_STATE, STORE_STATE))
-    return edge, journal_path(edge), config.state_dir / _BACKEND_DEVICES, *others
+    return edge, journal_path(edge), config.state_dir / BACKEND_DEVICES, *others

@@ -20,16 +20,17 @@ from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge._address_lists import AddressLists
 from orchestrator.agents.edge._closed import ClosedPrefixes
 from orchestrator.agents.edge._lines import TunnelLines
+from orchestrator.agents.edge._state_views import probe_sources
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.journal import EdgeJournal, journal_path
 from orchestrator.agents.edge.owner_notices import OwnerNotices
 from orchestrator.agents.edge.port_mappings import PortMappings
 from orchestrator.agents.edge.service_probes import ServiceProbes
 from orchestrator.agents.edge.spread import ClientSpreader
-from orchestrator.agents.edge.state import EdgeState, _probe_sources
+from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.tunnel_filter import EdgeTunnelFilter
 from orchestrator.agents.metrics import CountingLog
-from orchestrator.agents.path import layout
+from orchestrator.agents.path._served import served_layout
 from orchestrator.agents.path.controller import PathController
 from orchestrator.agents.path.inspector import Inspector
 from orchestrator.agents.telemetry.meter import Meter
@@ -88,7 +89,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         runtime,
         inspector,
         lambda: (pools.state, (*pools.faults(), *mappings.faults(), *runtime.rules.faults)),
-        partial(layout._served_layout, config),
+        partial(served_layout, config),
     )
     guard, lines = _client_guard(pools), TunnelLines(pools, wall_ms)
     mappings.enforces_limits = lambda pool, stated: guard.enforces(pool, stated)
@@ -132,7 +133,7 @@ def _client_guard(controller: EdgePoolController) -> ClientGuard:
         partial(_prefixes, controller),
         wall_ms,
         mappings=mappings,
-        exempt=lambda: _probe_sources(controller.state.base.tunnels),
+        exempt=lambda: probe_sources(controller.state.base.tunnels),
     )
 
 

@@ -17,6 +17,7 @@ from orchestrator.config._schema import UnknownSchema
 from orchestrator.config.problems import Problem
 from orchestrator.daemon.process import wait_first
 from orchestrator.intent import shared
+from orchestrator.intent._secret_warnings import SECRET_WARNINGS_FILE
 from orchestrator.intent.folder import POLL_MS, IntentFolder
 from orchestrator.intent.loader import Intent, ParseCache, read_intent
 from orchestrator.leader.intent import IntentReconciler
@@ -103,7 +104,7 @@ def _unusable(reason: str) -> Intent:
 def sync_warnings() -> list[HostWarning]:
     """Return what bgplb-sync.service, bgplb-server.service and a cluster's enroller ask the operator to correct."""
     warnings = []
-    for file in (shared.WARNINGS_FILE, shared._SECRET_WARNINGS_FILE, _ENROLLER_WARNINGS_FILE):
+    for file in (shared.WARNINGS_FILE, SECRET_WARNINGS_FILE, _ENROLLER_WARNINGS_FILE):
         with suppress(OSError, msgspec.DecodeError):
             warnings += _nesting.decode(atomic_file.read(file), list[HostWarning])
     return warnings

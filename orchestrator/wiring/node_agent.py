@@ -32,14 +32,16 @@ from fsm._numbers import DeviceGroup
 from fsm.records import AgentRecord, GatewayEgress
 from fsm.records._backends import CHOOSES_BACKEND
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
+from fsm.records._forwards import to_each_target
 from fsm.records._host_names import RESOLVES_NAMES
 from fsm.records._lans import TELLS_LAN
-from fsm.records.forwarding import Forward, _to_each_target
+from fsm.records.forwarding import Forward
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator._build import read_build
 from orchestrator.agents._clients.controller import ClientGuard
 from orchestrator.agents.controller import Controller
-from orchestrator.agents.edge.state import _probe_sources, probe_source
+from orchestrator.agents.edge._state_views import probe_sources
+from orchestrator.agents.edge.state import probe_source
 from orchestrator.agents.metrics import CountingLog
 from orchestrator.agents.node._backend_devices import BackendDevices
 from orchestrator.agents.node._backend_names import BackendNames
@@ -88,9 +90,11 @@ from orchestrator.daemon.process import DONE, VERSION, new_id, shutdown_event
 from orchestrator.daemon.registry import registry_of
 from orchestrator.daemon.sharing import SyncSupervisor
 from orchestrator.daemon.state_file import load, save
-from orchestrator.store.connect import _refresh_connections, certificate_expiry_ms, open_store
+from orchestrator.store.connect import certificate_expiry_ms, open_store
+from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.port import Store
+from orchestrator.wiring._state_names import BACKEND_DEVICES
 from orchestrator.wiring.agents import (
-    _BACKEND_DEVICES,
     EGRESS_STATE,
     acquire_host,
     attach_store_session,
@@ -178,8 +182,13 @@ def _client_guard(config: NodeAgentConfig, pools: GatewayPoolController) -> Clie
         ClientLimits(f"{config.wireguard.interface_prefix}e*"),
         lambda: [(name, pool.prefixes) for name, pool in pools.pools().items()],
         wall_ms,
-        exempt=lambda: _probe_sources(pools.state.base.tunnels),
+        exempt=lambda: probe_sources(pools.state.base.tunnels),
     )
+
+
+async def _refresh_connections(store: Store) -> None:
+    if isinstance(store, EtcdStore):
+        await store.refresh_connections()
 
 
 def _backend_devices(config: NodeAgentConfig, pools: GatewayPoolController) -> BackendDevices:
@@ -187,10 +196,10 @@ def _backend_devices(config: NodeAgentConfig, pools: GatewayPoolController) -> B
 
     def forwards() -> Iterable[Forward]:
         """Also those to a backend that is not in use: a primary's address may change hands while it is down."""
-        stated = _to_each_target(each for pool in pools.state.pools.values() for each in pool.forwards)
+        stated = to_each_target(each for pool in pools.state.pools.values() for each in pool.forwards)
         return map(backend_names.resolved, stated) if backend_names else stated
 
-    return BackendDevices(forwards, LinkAddresses(), config.state_dir / _BACKEND_DEVICES, wall_ms, pools.runtime.log)
+    return BackendDevices(forwards, LinkAddresses(), config.state_dir / BACKEND_DEVICES, wall_ms, pools.runtime.log)
 
 
 async def _wait_for_certificate(etcd: Etcd, stop: asyncio.Event, clock: BootClock) -> bool:

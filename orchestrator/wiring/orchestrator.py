@@ -49,7 +49,7 @@ from orchestrator.store.session.election import ROLE
 from orchestrator.wiring.manifest_source import sync_warnings
 from orchestrator.wiring.page_switch import PageSwitch
 from orchestrator.wiring.replica import Replica
-from orchestrator.wiring.sender_process import _reuse_ping_sender, run_jobs
+from orchestrator.wiring.sender_process import reuse_ping_sender, run_jobs
 from orchestrator.wiring.server_watch import server_watch
 
 REFUSED_RETRY_S = 2.0
@@ -303,7 +303,7 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
             asyncio.create_task(_until_stopped(stop, notifier), name="signal"),
             asyncio.create_task(supervisor.run(), name="replica"),
             asyncio.create_task(host.run(clock, lambda: supervisor.serving.pace.is_idle), name="host warnings"),
-            asyncio.create_task(_reuse_ping_sender(), name="ping sender"),
+            asyncio.create_task(reuse_ping_sender(), name="ping sender"),
             *([asyncio.create_task(site.run(), name="page")] if folder is not None else []),
             *([asyncio.create_task(notifier.run(), name="notifier")] if notifier is not None else []),
             *([asyncio.create_task(servers.run(), name="servers")] if servers is not None else []),

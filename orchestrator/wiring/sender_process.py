@@ -10,7 +10,8 @@ import msgspec
 
 from dataplane.host.loop_thread import in_side_thread
 from dataplane.host.programs import start_module
-from orchestrator.notify.jobs import _LOCAL, _SAY_READY, _STAY, TIMEOUT_S, Job, Result
+from orchestrator.notify._sender_protocol import LOCAL_CAUSE, SAY_READY, STAY
+from orchestrator.notify.jobs import TIMEOUT_S, Job, Result
 
 NICE = 0
 """The orchestrator's raised priority is not inherited, so a delivery cannot take CPU time from a failover."""
@@ -39,7 +40,7 @@ class _Spare:
 _spare = _Spare()
 
 
-async def _reuse_ping_sender() -> None:
+async def reuse_ping_sender() -> None:
     """Let `run_jobs` keep a sender between pings, until cancelled. One that has loaded Apprise is never kept."""
     while True:
         _spare.is_wanted = True
@@ -57,10 +58,10 @@ async def run_jobs(jobs: Sequence[Job], timeout_s: float) -> AsyncIterator[Resul
     `timeout_s` begins when the sender has started, which can take long on an overloaded host.
     """
     pending = [(job.receiver, job.recipient) for job in jobs]
-    error = f"the sender process ended unexpectedly; {_LOCAL}"
+    error = f"the sender process ended unexpectedly; {LOCAL_CAUSE}"
     now = asyncio.get_running_loop().time
     deadline = now() + (_TOTAL_S if timeout_s >= TIMEOUT_S else max(timeout_s, _INTERACTIVE_TOTAL_S))
-    timeout_error = f"the sender process was too slow to start, as under overload; {_LOCAL}"
+    timeout_error = f"the sender process was too slow to start, as under overload; {LOCAL_CAUSE}"
     process: asyncio.subprocess.Process | None = None
     may_stay = _spare.suits(jobs)
     if not jobs:
@@ -85,7 +86,7 @@ async def run_jobs(jobs: Sequence[Job], timeout_s: float) -> AsyncIterator[Resul
     except TimeoutError:
         error = timeout_error
     except OSError as failure:
-        error = f"cannot start the sender process: {failure.strerror}; {_LOCAL}"
+        error = f"cannot start the sender process: {failure.strerror}; {LOCAL_CAUSE}"
     except (ValueError, msgspec.MsgspecError):
         pass  # it ended without an answer
     finally:
@@ -103,7 +104,7 @@ run_jobs.takes_checks = True  # type: ignore[attr-defined]
 async def _start(jobs: Sequence[Job]) -> asyncio.subprocess.Process:
     """Start the sender. Its standard error is discarded, because a library's warning or traceback may show a URL."""
     environment = {name: value for name, value in os.environ.items() if name.lower() in _INHERITED}
-    process = await start_module("orchestrator.notify.sender", environment | {_SAY_READY: "1", _STAY: "1"})
+    process = await start_module("orchestrator.notify.sender", environment | {SAY_READY: "1", STAY: "1"})
     with suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, process.pid, NICE)
     await _submit(process, jobs)

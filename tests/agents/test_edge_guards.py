@@ -22,7 +22,7 @@ from orchestrator.agents.edge import _ipv6, _precedence, _usage, port_mappings
 from orchestrator.agents.edge._usage import _merged
 from orchestrator.agents.edge.reporting import _within_limit
 from orchestrator.agents.edge.state import EdgeState
-from orchestrator.agents.path.layout import _served_layout
+from orchestrator.agents.path._served import served_layout
 from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.records import decode, encode
 from tests.agents.edge_world import EdgeWorld, command, serving
@@ -81,7 +81,7 @@ async def test_an_older_nat_rule_has_its_port_whenever_it_exists(edge):
     for _ in range(2):
         assert await edge.mapped(RULE) == [442, 444]
         assert edge.faults() == [("in-use", "442-444/tcp", "10.79.0.1/32")]
-        assert _served_layout(edge.config, (edge.state, edge.agent.faults())).declined == {WEB}
+        assert served_layout(edge.config, (edge.state, edge.agent.faults())).declined == {WEB}
         assert (await edge.mapped(), edge.faults()) == ([442, 443, 444], [])
     edge.receive(replace(WEB, end_port=442))
     await edge.mapped()
@@ -148,7 +148,7 @@ async def test_a_server_without_an_ipv6_address_serves_only_a_routed_one(edge):
     edge.host = replace(edge.host, uplinks={6: Hop(2, 254, "fe80::1")})
     edge.receive(replace(WEB, to="fd79::1"))
     assert (await edge.mapped(), edge.faults()) == ([], [("no-family", "", "::/0")])
-    assert not _served_layout(edge.config, (edge.state, edge.agent.faults())).families
+    assert not served_layout(edge.config, (edge.state, edge.agent.faults())).families
     edge.receive(replace(WEB, address="2001:db8::9", to="fd79::1"))
     assert (await edge.mapped(), edge.faults()) == ([442, 443, 444], [])
 
@@ -215,7 +215,7 @@ def test_a_full_report_still_names_every_unserved_pool(count):
 def test_the_ports_of_a_nat_rule(match, found):
     firewall = Firewall(f"table ip nat {{\n\tchain DOCKER {{\n\t\t{match} dnat to 172.17.0.2 # handle 3\n\t}}\n}}\n")
     addresses = [OWN, "172.17.0.1", "2001:db8::2"]
-    uses = _merged([use for each in addresses for use in firewall._redirected_ranges(each)], addresses)
+    uses = _merged([use for each in addresses for use in firewall.redirected_ranges(each)], addresses)
     assert [f"{use.address} {use.label}" for use in uses] == found
 
 

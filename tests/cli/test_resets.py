@@ -158,14 +158,14 @@ def test_only_the_shards_on_the_gateway_are_named(bgplb, cli_site):
 def test_the_edges_count_is_given(bgplb, cli_site, clients, count):
     add_pool(cli_site)
     busiest = Client("198.51.100.2", 3, 7), Client("198.51.100.3", 0, 2)
-    cli_site.put(KEYS._clients("edge", "edge-1"), ClientsReport({"web": PoolClients(clients, 12, busiest)}))
+    cli_site.put(KEYS.clients("edge", "edge-1"), ClientsReport({"web": PoolClients(clients, 12, busiest)}))
     assert f"(web; the pool has {count}" in bgplb(*MOVE).stderr
 
 
 def test_a_pool_of_bare_addresses_is_named_once_it_has_clients(bgplb, cli_site):
     assert bgplb(*DRAIN).stderr == ""
     report = ClientsReport({POOL: PoolClients(1, 1, (Client("198.51.100.2", 1, 0),))})
-    cli_site.put(KEYS._clients("edge", "edge-1"), report)
+    cli_site.put(KEYS.clients("edge", "edge-1"), report)
     assert f"all ports ({POOL}" in bgplb(*DRAIN).stderr
 
 

@@ -18,7 +18,7 @@ from orchestrator.config.problems import ConfigError
 from orchestrator.intent.folder import read_folder
 from orchestrator.intent.manifests import API_VERSION
 from orchestrator.site.expose import adding
-from orchestrator.site.join.protocol import _Exposures
+from orchestrator.site.join._exposures import SiteExposures
 from orchestrator.site.servers._exposures import ports_to_keep, site_exposures
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
@@ -39,7 +39,7 @@ TWO = UsageReport((PortUse("tcp", 443, 443), PortUse("udp", 50, 60, "10.0.0.4", 
 """Behind 1:1 NAT, and without IPv6."""
 WEB = PortMapping("", "tcp", 443, 443, "10.79.0.1")
 POOL = PoolSpec("web", "", ("10.79.0.1/32",), "default", port_mappings=(WEB,))
-EXPOSED = _Exposures([WEB], {WEB.to: "web"})
+EXPOSED = SiteExposures([WEB], {WEB.to: "web"})
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def expose(tmp_path):
 
     def run(words, code=0, two=TWO, key=None):
         etcd = FakeEtcd(InstantClock())
-        etcd.commit([Put(KEYS._usage("one"), encode(ONE)), Put(key or KEYS._usage("two"), encode(two))])
+        etcd.commit([Put(KEYS.usage("one"), encode(ONE)), Put(key or KEYS.usage("two"), encode(two))])
         env = Environment(open_store=lambda *_: etcd.client(), etc=tmp_path, run=tmp_path)
         result = CliRunner().invoke(app, ["expose", *words.split(), "--to=gateway", "--wait=0"], obj=env)
         assert result.exit_code == code, result.output
@@ -82,7 +82,7 @@ def test_a_port_that_another_server_uses_is_refused(expose, words, text):
         ("80/tcp --address 203.0.113.2", {}, "behind 1:1 NAT"),
         ("443/tcp --ipv6", {}, "two has no IPv6 address, and skips 443/tcp"),
         ("443/tcp", {"two": replace(TWO, kept=TWO.ports)}, "two keeps 443/tcp"),
-        ("443/tcp", {"key": KEYS._usage("other")}, "two was not checked, because it is down"),
+        ("443/tcp", {"key": KEYS.usage("other")}, "two was not checked, because it is down"),
         ("443/tcp", {"key": KEYS.agent("edge", "two")}, "two was not checked, because it runs an older version"),
         ("80/tcp", {"two": replace(TWO, ports=TWO.ports * MAX_USES).truncated()}, "is incomplete"),
         ("80/tcp", {"two": replace(TWO, networks=("nonsense",))}, "is incomplete"),
@@ -119,7 +119,7 @@ async def test_a_joining_server_learns_the_ports_of_a_cluster():
 
 def test_a_join_is_refused_unless_the_host_may_keep_its_ports():
     said = []
-    exposed = _Exposures([WEB, PortMapping("", "udp", 1, 55, WEB.to), replace(WEB, to="fd79::1")])
+    exposed = SiteExposures([WEB, PortMapping("", "udp", 1, 55, WEB.to), replace(WEB, to="fd79::1")])
     with pytest.raises(BgplbError, match=r"(?s)443/tcp is in use.*of Docker.*--keep-used-ports"):
         ports_to_keep(exposed, TWO, said.append, keep=False)
     with pytest.raises(BgplbError, match="of the pool web lies in"):

@@ -41,7 +41,7 @@ def test_history_has_one_row_for_all_tunnels_behind_a_router(cli_site: FakeSite)
     cli_site.put(KEYS.agent("edge", "edge-2"), AgentRecord("edge-2", "edge", "i", "1"))
     for edge in ("edge-1", "edge-2"):
         changes = (*outage("gw-a", START_MS), *outage("gw-b", START_MS + 9000))
-        cli_site.put(KEYS._sources(edge), SourcesReport(changes))
+        cli_site.put(KEYS.sources(edge), SourcesReport(changes))
     whys = [f"gw-a, gw-b: {MAIN} -> {BACKUP}", f"gw-a, gw-b: {BACKUP} -> {MAIN}, the line that the router prefers"]
     lines = [line for line in history(cli_site).splitlines() if BACKUP in line]
     assert all(line.rstrip().endswith(why) for line, why in zip(lines, whys, strict=True))
@@ -54,6 +54,6 @@ def test_history_has_one_row_for_all_tunnels_behind_a_router(cli_site: FakeSite)
 def test_a_flapping_line_does_not_crowd_out_the_moves(cli_site: FakeSite) -> None:
     before = history(cli_site)
     changes = tuple(each for n in range(10) for each in outage("gw-a", START_MS + n * 60_000))
-    cli_site.put(KEYS._sources("edge-1"), SourcesReport(changes))
+    cli_site.put(KEYS.sources("edge-1"), SourcesReport(changes))
     assert history(cli_site).count(BACKUP) == 5
     assert len(history(cli_site).splitlines()) == len(before.splitlines()) + 5

@@ -4,6 +4,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from functools import reduce
 from itertools import product
 from pathlib import Path
 from xml.etree import ElementTree
@@ -30,8 +31,12 @@ OFFLINE = ("unshare", "--net", "sh", "-ec", 'ip link set lo up; exec "$@"', "-")
 """A patch that has lost its effect must not let a test reach the network."""
 
 
+def exceptions(release):
+    return tomllib.loads((EXPECTED / f"{release}.toml").read_text())
+
+
 def listed(release, kind, folder):
-    groups = tomllib.loads((EXPECTED / f"{release}.toml").read_text()).get(kind, ())
+    groups = exceptions(release).get(kind, ())
     return {f"tests/{name}" for each in groups for name in each["tests"] if name.startswith(f"{folder}/")}
 
 
@@ -40,6 +45,9 @@ def unexpected_results(source, release, folder):
     unpack(release, source)
     for package in PACKAGES:
         shutil.rmtree(source / package)
+    for name, replacements in exceptions(release).get("private", {}).items():
+        test = source / "tests" / name
+        test.write_text(reduce(lambda text, pair: text.replace(*pair), replacements.items(), test.read_text()))
     with (source / "tests/conftest.py").open("a") as conftest:
         conftest.write(CONFTEST_ADDITION)
     options = ["-q", "--tb=short", "-m", QUICK, "-k", "not benchmark", "--junitxml=results.xml", f"--rootdir={source}"]

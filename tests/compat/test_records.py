@@ -48,10 +48,10 @@ def test_etcd_records_keep_their_keys_and_fields(store):
         assert _turns.holder(KEYS, key) == (role, "server")
     answer = store.pop(_turns.answer_key(KEYS, "edge", "server"))
     assert_whole(decode(answer, _turns.Answer), answer)
-    reports = {KEYS._clients("edge", "server"): ClientsReport, KEYS._usage("server"): UsageReport}
-    if KEYS._sources("server") in store:  # not in 0.6.0
-        reports[KEYS._sources("server")] = SourcesReport
-    for key, type_ in (reports | {KEYS._overloads: Overloads}).items():
+    reports = {KEYS.clients("edge", "server"): ClientsReport, KEYS.usage("server"): UsageReport}
+    if KEYS.sources("server") in store:  # not in 0.6.0
+        reports[KEYS.sources("server")] = SourcesReport
+    for key, type_ in (reports | {KEYS.overloads: Overloads}).items():
         assert_whole(admit_as(type_, key, store[key]), store.pop(key))
     assert len(store) >= 6
     for key, value in store.items():

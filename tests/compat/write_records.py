@@ -79,7 +79,7 @@ def source_records():
         from fsm.records._sources import SourceChange, SourcesReport
     except ImportError:  # 0.6.0
         return {}
-    return {KEYS._sources("server"): SourcesReport((SourceChange("gw-a", 5, "192.0.2.1", "192.0.2.2", True),))}
+    return {KEYS.sources("server"): SourcesReport((SourceChange("gw-a", 5, "192.0.2.1", "192.0.2.2", True),))}
 
 
 def write_files(folder):

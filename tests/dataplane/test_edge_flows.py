@@ -6,7 +6,7 @@ import pytest
 
 from dataplane.conntrack.edge_flows import FlowPolicy
 from dataplane.conntrack.wire import UDP
-from dataplane.nft.allow_lists import _hairpin_sources
+from dataplane.nft._allow_sets import hairpin_sources
 from fsm.records._address_lists import ListRef
 from fsm.records._two_way import PublicPorts
 from fsm.records.forwarding import PortMapping
@@ -91,5 +91,5 @@ def test_unchanged_rules_examine_only_untranslated_flows(monkeypatch):
 def test_lists_know_hosts_services_and_tenants_by_their_public_addresses():
     host = SourceNat(f"{OTHER_POOL}/32", SECOND)
     ports = [PublicPorts(POOL, range(port, port + 1), EDGE) for port in (53, 123)]
-    sources = _hairpin_sources([host], [f"{FRIEND}/32"], ports)
+    sources = hairpin_sources([host], [f"{FRIEND}/32"], ports)
     assert sources == (host, SourceNat(POOL, EDGE), SourceNat(f"{FRIEND}/32", FRIEND))

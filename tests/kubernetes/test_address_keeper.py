@@ -8,7 +8,7 @@ import pytest
 
 from fsm.records import PoolSpec, Reservation
 from orchestrator.kube.api.resources import BasicMetadata
-from orchestrator.kube.metallb.address_ranges import _listed_last
+from orchestrator.kube.metallb._offers import listed_last
 from orchestrator.kube.services._address_keeper import MAX_STATUS_WRITES, AddressKeeper
 from orchestrator.kube.services._rewrites import MAX_PAUSE_S, Rewrites
 from orchestrator.kube.services.allocation import ANNOTATE, PoolLookup, ServiceController
@@ -137,9 +137,9 @@ def test_a_service_that_prefers_two_families_needs_only_one():
 
 def test_released_addresses_are_listed_last_except_in_large_clusters():
     ranges, released = ["192.0.2.0-192.0.2.6"], (OLD, NEW, "192.0.2.7")
-    assert _listed_last(ranges, released, using(other=NEW)) == ["192.0.2.1-192.0.2.6", "192.0.2.0/32"]
+    assert listed_last(ranges, released, using(other=NEW)) == ["192.0.2.1-192.0.2.6", "192.0.2.0/32"]
     crowd = using(other=" ".join(f"2001:db8::{number}" for number in range(257)))
-    assert _listed_last(ranges, released, crowd) == ranges
+    assert listed_last(ranges, released, crowd) == ranges
 
 
 @pytest.mark.parametrize(("witnessed", "written"), [(NEW, True), ("10.0.0.1", False)])

@@ -11,8 +11,9 @@ from fsm.types import Health, Heartbeat, NotReady, PoolState
 from orchestrator.config.sections import Lease
 from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.shared_faults import SharedFaults
+from orchestrator.store._idle_capabilities import SEVERAL_EDGES_CAPABILITY, STABLE_CAPABILITY
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.idle import _SEVERAL_EDGES_CAPABILITY, _STABLE_CAPABILITY, IDLE_AFTER_S, IDLE_CAPABILITY, Pace
+from orchestrator.store.idle import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
 from orchestrator.store.port import CreatedAt, Delete, Put
 from orchestrator.store.schema.records import encode
 from tests.cli.fakes import KEYS, InstantClock
@@ -120,7 +121,7 @@ async def test_agents_of_independent_edges_are_idle_until_there_is(obstacle):
     site = Site()
     site.set_group(edges=(EDGE, EdgeSpec("other", "203.0.113.2", 64512)), decided_by="edges")
     for agent in (*site.cache.agents, ("edge", "other")):
-        site.register(*agent, IDLE_CAPABILITY, _SEVERAL_EDGES_CAPABILITY)
+        site.register(*agent, IDLE_CAPABILITY, SEVERAL_EDGES_CAPABILITY)
     for edge in ("vps", "other"):
         report_session(site, edge, "up")
     report_silence(site)
@@ -135,8 +136,8 @@ async def test_agents_of_independent_edges_are_idle_until_there_is(obstacle):
         (lambda site: setattr(site.coordinator, "health", lambda: "both are dead"), True),
         (lambda site: report_silence(site, "vps"), True),
         (lambda site: setattr(site.coordinator, "health", lambda: None), False),
-        (lambda site: site.register("orchestrator", "second", IDLE_CAPABILITY, _SEVERAL_EDGES_CAPABILITY), False),
-        (lambda site: site.register("node", "gw-a", IDLE_CAPABILITY, _SEVERAL_EDGES_CAPABILITY), False),
+        (lambda site: site.register("orchestrator", "second", IDLE_CAPABILITY, SEVERAL_EDGES_CAPABILITY), False),
+        (lambda site: site.register("node", "gw-a", IDLE_CAPABILITY, SEVERAL_EDGES_CAPABILITY), False),
     ],
 )
 async def test_unhealthy_site_rests_while_it_is_stable_and_has_no_older_daemon(change, rests_again):
@@ -144,7 +145,7 @@ async def test_unhealthy_site_rests_while_it_is_stable_and_has_no_older_daemon(c
     site.well, site.coordinator.health = False, lambda: "the standby is dead"
     report_silence(site)
     for agent in (*site.cache.agents, ("orchestrator", "second")):
-        site.register(*agent, IDLE_CAPABILITY, _SEVERAL_EDGES_CAPABILITY, _STABLE_CAPABILITY)
+        site.register(*agent, IDLE_CAPABILITY, SEVERAL_EDGES_CAPABILITY, STABLE_CAPABILITY)
     assert (await site.permits_after(IDLE_AFTER_S + 2), site.pace.is_idle) == ([LEASE, LEASE], True)
     change(site)
     assert (await site.permits_after(1), site.pace.is_idle) == ([], False)

@@ -17,7 +17,7 @@ from orchestrator.status._clients import overload_stories
 from tests.leader.model import KEYS
 from tests.leader.test_outages import Site
 
-BUSY, SCANNER, KEY = "198.51.100.1", "2001:db8:7::/64", KEYS._clients("edge", "edge-1")
+BUSY, SCANNER, KEY = "198.51.100.1", "2001:db8:7::/64", KEYS.clients("edge", "edge-1")
 
 
 def status(site):
@@ -37,9 +37,9 @@ async def test_a_flood_stays_in_the_history_after_its_report_and_many_limit_peri
         site.put(KEY, ClientsReport(overloads=(replace(reports.overloads[-1], host="another"),)))
         await save_overloads(site.recorder)
         site.step_ms += 3_600_000
-    before = site.server.items[KEYS._overloads]
+    before = site.server.items[KEYS.overloads]
     await save_overloads(site.recorder)
-    assert site.server.items[KEYS._overloads] == before
+    assert site.server.items[KEYS.overloads] == before
     rows = overload_stories(view.dump(site.server.items, KEYS, revision=1, age_ms=0, history=5)["overloads"])
     assert rows[0]["why"] == f"{BUSY} nearly filled the conntrack table of edge-1; attempts refused: 42"
     assert len(rows) == 1 + MAX_STORED

@@ -39,7 +39,11 @@ GROUPS = {
         ("tests/contract/site/test_quorum.py",),
     ),
     "allow-lists": Group(
-        {"dataplane/nft/allow_lists.py": (), "dataplane/conntrack/edge_flows.py": ()},
+        {
+            "dataplane/nft/allow_lists.py": (),
+            "dataplane/nft/_allow_sets.py": (),
+            "dataplane/conntrack/edge_flows.py": (),
+        },
         (
             "tests/contract/kernel/test_allow_list_packets.py",
             "tests/contract/kernel/test_long_lists.py",

@@ -17,7 +17,7 @@ async def test_pings_share_a_sender_until_it_hangs_or_dies_or_the_daemon_ends(we
         (result,) = [each async for each in run_jobs([Job(action, "monitor", web.url + path)], timeout_s)]
         return result.error, set(psutil.Process().children()) - others
 
-    daemon = asyncio.create_task(sender_process._reuse_ping_sender())
+    daemon = asyncio.create_task(sender_process.reuse_ping_sender())
     try:
         await asyncio.sleep(0)
         _, (first,) = await run()

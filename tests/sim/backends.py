@@ -263,7 +263,7 @@ class BackendTrial(ShardTrial):
         return size | needed, [Step(random.choice(KINDS)) for _ in range(CHANGES)]
 
     def _install(self, folder, size):
-        service_checks.ForwardProbe, forwards._delete_unanswered = BackendProbe, lambda _: None
+        service_checks.ForwardProbe, forwards.delete_unanswered = BackendProbe, lambda _: None
         site = Site(self.seed, folder, preempt_delay_s=5, **{k: v for k, v in size.items() if k != "spread"})
         forward = Forward(address(site.pools["p1"]), "tcp", 80, 80, A, 80, backup=B, backup_port=80)
         site.pools["p1"] = replace(site.pools["p1"], forwards=(forward,), spread=size["spread"])

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.style import banned, programs, shape
+from tests.style import banned, private_names, programs, shape
 from tests.style.sources import REPOSITORY, Finding, Source
 
 CORE, LEADER, ADAPTER, WIRING = (
@@ -183,3 +183,16 @@ def test_lint_flags_a_broken_import_contract(import_lint_output: str, importer: 
     assert f"{importer}.wrong_{imported.replace('.', '_')} -> {imported} (l.1)" in " ".join(
         import_lint_output.split()
     ), import_lint_output
+
+
+@pytest.mark.parametrize(
+    ("text", "found"),
+    [
+        ("from fsm.types import _helper", 1),
+        ("def f():\n    from fsm._numbers import _LIMIT as LIMIT", 1),
+        ("from fsm import _numbers, _server", 0),
+        ("from fsm._numbers import LIMIT", 0),
+    ],
+)
+def test_only_a_private_module_may_be_imported(text: str, found: int) -> None:
+    assert len(private_names.private_imports(Source(LEADER, text))) == found

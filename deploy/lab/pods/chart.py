@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import yaml
 from bgplb_lab import addresses, cluster, configs, control, credentials, kubectl
 from bgplb_lab.errors import LabError, TimedOut
-from bgplb_lab.pods.nodes import _number, _subnets
+from bgplb_lab.pods._addressing import host_number, pod_subnets
 from bgplb_lab.programs import DEPLOY
 from bgplb_lab.topology import Role
 
@@ -52,7 +52,7 @@ def start_workloads(lab: "Lab") -> None:
 
     control.wait_for("the nodes to register", registered, TIMEOUT_S, 0.5)
     for name in lab.topology.kubelets:
-        subnets = _subnets(_number(lab.host(name)))
+        subnets = pod_subnets(host_number(lab.host(name)))
         spec = {"podCIDR": subnets[0], "podCIDRs": subnets}
         kubectl.kubectl(lab, "patch", "node", name, "--type=merge", f"--patch={json.dumps({'spec': spec})}")
     kubectl.kubectl(lab, "label", "nodes", *lab.topology.gateways, f"{LABEL}=true")

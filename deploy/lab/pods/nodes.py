@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from bgplb_lab import addresses, cluster, configs
+from bgplb_lab.pods._addressing import host_number, pod_subnets
 from bgplb_lab.topology import LAN, Host, Port, Programs, Role, Service, Topology
 
 RUNTIME = "container-runtime"
@@ -55,7 +56,7 @@ SCHEDULER = Service(
 
 def with_kubelets(topology: Topology, programs: Programs) -> Topology:
     """Return the topology with real nodes. The orchestrators' hosts remain, for the operator's commands."""
-    numbers = {name: _number(topology.machines[name]) for name in topology.with_role(*cluster.NODES)}
+    numbers = {name: host_number(topology.machines[name]) for name in topology.with_role(*cluster.NODES)}
     hosts = {}
     for name, host in topology.machines.items():
         if name in numbers:
@@ -69,12 +70,6 @@ def with_kubelets(topology: Topology, programs: Programs) -> Topology:
     return replace(
         topology, machines=hosts, kubelets=tuple(numbers), pinned=(*topology.pinned, *PINNED), unmanaged=baseline
     )
-
-
-def _number(host: Host) -> int:
-    """The last byte of a host's LAN address."""
-    lan = next(port for port in host.ports if port.bridge == LAN)
-    return int(lan.addresses[0].partition("/")[0].rpartition(".")[2])
 
 
 def _control_plane(host: Host) -> Host:
@@ -118,18 +113,14 @@ def _node(host: Host, numbers: dict[str, int], programs: Programs) -> Host:
     )
 
 
-def _subnets(number: int) -> tuple[str, str]:
-    return f"10.244.{number}.0/24", f"fd10:244:0:{number}::/64"
-
-
 def _overlay(host_id: int, others: list[int]) -> list[list[str]]:
     """Return the commands that connect a node to the other nodes' pods, and masquerade its pods' other traffic."""
     tunnel = f"type vxlan id 1 local 10.10.0.{host_id} dev lan0 dstport {VXLAN_PORT} nolearning"
     lines = [f"ip link add {OVERLAY} up address 02:00:00:00:00:{host_id} mtu {POD_MTU} {tunnel}"]
-    lines += [f"ip address add {subnet.partition('/')[0]} dev {OVERLAY}" for subnet in _subnets(host_id)]
+    lines += [f"ip address add {subnet.partition('/')[0]} dev {OVERLAY}" for subnet in pod_subnets(host_id)]
     for other in others:
         lines.append(f"bridge fdb add 02:00:00:00:00:{other} dev {OVERLAY} dst 10.10.0.{other}")
-        for subnet in _subnets(other):
+        for subnet in pod_subnets(other):
             hop = subnet.partition("/")[0]
             lines.append(f"ip neighbour add {hop} lladdr 02:00:00:00:00:{other} dev {OVERLAY}")
             lines.append(f"ip route add {subnet} via {hop} dev {OVERLAY} onlink")
@@ -141,6 +132,6 @@ def _overlay(host_id: int, others: list[int]) -> list[list[str]]:
 
 
 def _cni(host_id: int) -> dict[str, Any]:
-    ipam = {"type": "host-local", "ranges": [[{"subnet": subnet}] for subnet in _subnets(host_id)]}
+    ipam = {"type": "host-local", "ranges": [[{"subnet": subnet}] for subnet in pod_subnets(host_id)]}
     bridge = {"type": "bridge", "bridge": "cni0", "mtu": POD_MTU, "isDefaultGateway": True, "ipam": ipam}
     return {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge]}

@@ -319,6 +319,7 @@ SPLIT: dict[str, tuple[str, ...]] = {
     "orchestrator.wiring.orchestrator": ("orchestrator.wiring.replica",),
     "orchestrator.wiring.pod": ("orchestrator.wiring.supervisor",),
     "orchestrator.wiring.agents": ("orchestrator.wiring.edge_agent", "orchestrator.wiring.node_agent"),
+    "orchestrator.wiring.agent_socket": ("orchestrator.wiring._agent_status",),
 }
 """Current path to the modules that took over some of its released names."""
 

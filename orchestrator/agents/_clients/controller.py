@@ -113,7 +113,7 @@ class ClientGuard(Controller):
         now = self._runtime.clock.now()
         if now >= self._reported_s + REPORT_S - IDLE_TICK_S / 2 and (session := self._runtime.store_session):
             self._reported_s = now
-            key = self._runtime.keys._clients(self._runtime.role, self._runtime.name)
+            key = self._runtime.keys.clients(self._runtime.role, self._runtime.name)
             if self._on_edge or self.reports.overloads:
                 session.reports.set(key, self.reports.report())
 

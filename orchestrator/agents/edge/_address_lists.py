@@ -13,9 +13,10 @@ from pathlib import Path
 
 from dataplane.errors import DataplaneError
 from dataplane.host import atomic_file
+from dataplane.nft._allow_sets import set_name
 from dataplane.nft._list_table import ListTable
 from dataplane.nft._owned import RulesRefused
-from dataplane.nft.allow_lists import _set_name, allow_list_rules
+from dataplane.nft.allow_lists import allow_list_rules
 from dataplane.nft.rules import Json
 from fsm.keys import DesiredKey
 from fsm.records import PathFault
@@ -109,7 +110,7 @@ class AddressLists(Controller):
         for (digest, version), name in used.items():
             try:
                 loaded[digest] = loaded.get(digest) or self.loaded.get(digest) or await self._unpack(digest)
-                await self._table.ensure_set(_set_name(digest, version), loaded[digest], version)
+                await self._table.ensure_set(set_name(digest, version), loaded[digest], version)
             except RulesRefused as error:
                 refused[digest] = error.reason
             except (ValueError, DataplaneError) as error:
@@ -137,7 +138,7 @@ class AddressLists(Controller):
     async def commit(self) -> None:
         """Drop the filters and sets that the installed DNAT rules no longer need."""
         self._filtered = () if self._is_refused else self._staged
-        if sets := {_set_name(ref.digest, each.version) for each in self._filtered for ref in each.lists}:
+        if sets := {set_name(ref.digest, each.version) for each in self._filtered for ref in each.lists}:
             await self._write_rules()
             await self._table.retain_sets(sets)
 
@@ -151,7 +152,7 @@ class AddressLists(Controller):
             lost = set()
             for digest, version in {(ref.digest, each.version) for each in self._filtered for ref in each.deny_lists}:
                 ranges = self.loaded.get(digest)
-                if ranges is not None and not await self._table.is_loaded(_set_name(digest, version), ranges, version):
+                if ranges is not None and not await self._table.is_loaded(set_name(digest, version), ranges, version):
                     lost.add((digest, version))
             await self._table.ensure_rules(partial(self._rules, lost))
 

@@ -65,7 +65,7 @@ class TunnelLines(Controller):
         changes = tuple(sorted(found, key=lambda each: (each.at_ms, each.gateway))[-MAX_REPORTED_CHANGES:])
         if (session := self._runtime.store_session) is not None and changes != self._reported:
             self._reported = changes
-            key = self._runtime.keys._sources(self._runtime.name)
+            key = self._runtime.keys.sources(self._runtime.name)
             session.reports.set(key, SourcesReport(changes) if changes else None)
 
     def warnings(self) -> Iterator[HostWarning]:

@@ -41,7 +41,7 @@ class NatRules:
                 except DataplaneError:  # the path checks run the same command, and report its error
                     self.is_current = False
             for address in set(addresses) - self._found.keys():
-                self._found[address] = await asyncio.to_thread(list, self._firewall._redirected_ranges(address))
+                self._found[address] = await asyncio.to_thread(list, self._firewall.redirected_ranges(address))
             return [use for address in sorted(addresses) for use in self._found[address]]
 
     async def _refresh(self) -> None:

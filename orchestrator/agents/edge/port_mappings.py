@@ -29,7 +29,7 @@ from dataplane.host.sockets import (
     ports_in_use,
 )
 from dataplane.model import LAST_RULES, KernelState, Route, Rule
-from dataplane.nft.allow_lists import _hairpin_sources
+from dataplane.nft._allow_sets import hairpin_sources
 from dataplane.nft.rules import joined
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
 from dataplane.rtnetlink.proxies import Proxy, ensure_proxies
@@ -41,9 +41,10 @@ from fsm.health._skipped import no_family
 from fsm.health.causes import tunnel_conflict
 from fsm.overlap import intersects, span
 from fsm.records import EdgePool, PathFault
+from fsm.records._forwards import unfiltered_digest
 from fsm.records._two_way import PublicPorts, public_ports
 from fsm.records._usage import PortUse, UsageReport, shared_ports
-from fsm.records.forwarding import PortMapping, _unfiltered_digest
+from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 from fsm.text import name_list
 from orchestrator.agents._rules.requests import Request, RuleSource
@@ -52,6 +53,7 @@ from orchestrator.agents.edge import _precedence
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge._address_lists import AddressLists
 from orchestrator.agents.edge._mapping_rules import MappingRules, deny_request
+from orchestrator.agents.edge._state_views import guard_mark
 from orchestrator.agents.edge._usage import NatRules, Networks, read_usage
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.leak_guard import is_diverting, leak_guard
@@ -201,7 +203,7 @@ class PortMappings(Controller):
         if self._controller.state.base.independent_edges:
             usage = replace(await read_usage(self._nat_rules, self._networks), kept=self._kept).truncated()
         if usage != self._usage and (session := self._runtime.store_session) is not None:
-            session.reports.set(self._runtime.keys._usage(self._config.name), usage)
+            session.reports.set(self._runtime.keys.usage(self._config.name), usage)
             self._usage = usage
 
     async def _read_redirects(self, *, at_once: bool = False) -> list[PortUse]:
@@ -285,7 +287,7 @@ class PortMappings(Controller):
         self._egress = self._egress_prefixes()
         self._two_way = public_ports(self._active, source_nat, host.sources)
         if self._lists is not None:
-            await self._lists.stage(self._active, _hairpin_sources(source_nat, self._egress, self._two_way))
+            await self._lists.stage(self._active, hairpin_sources(source_nat, self._egress, self._two_way))
         with_filters = self._lists is None or not self._lists.has_filters
         table = MappingRules(
             self._active, prefix, source_nat, host.addresses, connected, self._egress, host.sources, with_filters
@@ -315,7 +317,7 @@ class PortMappings(Controller):
             if targets.isdisjoint(closed):
                 is_whole = targets.isdisjoint(unfiltered) and self.enforces_limits(name, pool.port_mappings)
                 settings = pool.port_mappings, pool.proxy_neighbors, pool.source_nat
-                confirmed[name] = self._digests[name] if is_whole else _unfiltered_digest(*settings)
+                confirmed[name] = self._digests[name] if is_whole else unfiltered_digest(*settings)
         self._controller.reporter.mapped = confirmed
 
     async def _install(self, kernel: KernelState, guard: KernelState, table: MappingRules = _NO_MAPPINGS) -> None:
@@ -350,7 +352,7 @@ class PortMappings(Controller):
         self._guards_ipv4 = any(":" not in prefix for prefix in guarded) and self._can_guard_ipv4()
         has_ipv6 = any(":" in address for address in self._host.tunnel_addresses)
         prefixes = [prefix for prefix in guarded if (has_ipv6 if ":" in prefix else self._guards_ipv4)]
-        bit = edge_state._guard_mark(self._config, self._controller.state)
+        bit = guard_mark(self._config, self._controller.state)
         return leak_guard(prefixes, tunnels, self._config.tables.first, bit)
 
     def _can_guard_ipv4(self) -> bool:

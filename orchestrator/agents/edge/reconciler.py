@@ -118,7 +118,7 @@ class EdgeReconciler:
         self._swept |= self._sweeping and not self.runtime.problems.has_retryable
         tunnel_config = self.persisted.state.base
         self.sessions.set_tunnels(tunnel_config.tunnels, self.route_events.routes)
-        usable = self._desired._usable(tunnel_config)
+        usable = self._desired.usable(tunnel_config)
         self.health.configure(usable)
         if not edge_state.is_polled(tunnel_config):
             self.poller.set_gateways(())

@@ -13,7 +13,7 @@ from dataplane.rtnetlink.events import RouteEvents
 from fsm.fence import AcceptedCommand, FenceState
 from fsm.health._skipped import KEPT_PORT
 from fsm.records import EdgePool, EdgeReport, GatewayObservation, PathFault
-from fsm.records.forwarding import _unfiltered_digest
+from fsm.records._forwards import unfiltered_digest
 from fsm.records.service_probes import ServiceProbeResult
 from fsm.shards import pool_name
 from orchestrator.agents.edge.announcements import AnnouncementBatcher, announcers
@@ -139,7 +139,7 @@ class Reporter:
             self._unfiltered.pop(pool, None)
         else:
             command = accepted.command
-            unfiltered = _unfiltered_digest(command.port_mappings, command.proxy_neighbors, command.source_nat)
+            unfiltered = unfiltered_digest(command.port_mappings, command.proxy_neighbors, command.source_nat)
             if mapped in (command.mapped, unfiltered):
                 self._unfiltered[pool] = unfiltered
         return mapped, self._unfiltered.get(pool, "")

@@ -5,7 +5,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from fsm.records.service_probes import Outcome, ServiceProbeResult, ServiceTarget, _Doubt
+from fsm.records._watched import Doubt
+from fsm.records.service_probes import Outcome, ServiceProbeResult, ServiceTarget
 
 TIMEOUT_S = 1.5
 """Long enough for the kernel to send the SYN twice."""
@@ -117,7 +118,7 @@ class ServicePath:
             self.due_s = sent_s + target.interval_s
         else:
             self.result = PASSING if has_clients else UNCHECKED
-            keeps_pace = target.is_optional or target.doubt == _Doubt.CHECKED
+            keeps_pace = target.is_optional or target.doubt == Doubt.CHECKED
             self.due_s = sent_s + max(target.interval_s, 0 if keeps_pace else REFUSED_INTERVAL_S)
 
     def _clear_misses(self) -> None:
@@ -134,16 +135,16 @@ def _key(target: ServiceTarget) -> tuple[str, int, str]:
     return target.address, target.port, target.source_filter
 
 
-def _combined(paths: Collection[ServicePath]) -> ServiceProbeResult | None:
+def combined_path(paths: Collection[ServicePath]) -> ServiceProbeResult | None:
     """Return a pool's result: that of its worse address family, with those of its watched Services."""
-    checked = next((path.result.outcome for path in paths if path.target.doubt == _Doubt.CHECKED), None)
-    paths = [path for path in paths if path.target.doubt != _Doubt.CHECKED]
+    checked = next((path.result.outcome for path in paths if path.target.doubt == Doubt.CHECKED), None)
+    paths = [path for path in paths if path.target.doubt != Doubt.CHECKED]
     families = (_of_family([path for path in paths if path.target.version == version]) for version in (4, 6))
     worst = max(filter(None, families), key=lambda result: result.rank, default=UNCHECKED if checked else None)
     watched = [path for path in paths if path.target.doubt]
     if worst is None or not (watched or checked):
         return worst
-    without_pods = (path for path in watched if path.target.doubt in (_Doubt.PROXY, _Doubt.NO_ENDPOINTS))
+    without_pods = (path for path in watched if path.target.doubt in (Doubt.PROXY, Doubt.NO_ENDPOINTS))
     answering = tuple(path.target.label for path in without_pods if path.result == PASSING)
     silent = tuple(path.target.label for path in watched if path.result.outcome == Outcome.FAILING)
     return replace(worst, answering=answering, silent=silent, checked_port=checked)

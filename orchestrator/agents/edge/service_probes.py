@@ -13,16 +13,17 @@ from math import inf
 from operator import attrgetter
 
 from dataplane.errors import DataplaneError
-from dataplane.nft.handshakes import _answered_ports, answered_addresses
+from dataplane.nft.handshakes import answered_addresses, answered_ports
 from dataplane.probe.connect import Rejected, handshake
 from fsm.overlap import PrefixIndex
 from fsm.records import EdgePool
-from fsm.records.service_probes import _MAX_WATCHED, ServiceProbeResult, ServiceTarget
+from fsm.records._watched import MAX_WATCHED
+from fsm.records.service_probes import ServiceProbeResult, ServiceTarget
 from fsm.shards import MAX_SPREAD, pool_name, shard_name
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge.controller import EdgePoolController
-from orchestrator.agents.edge.service_path import TIMEOUT_S, ServicePath, _combined
+from orchestrator.agents.edge.service_path import TIMEOUT_S, ServicePath, combined_path
 from orchestrator.agents.validation import valid_service_targets
 from orchestrator.store.tasks import wait_for_event
 
@@ -73,10 +74,10 @@ class ServiceProbes(Controller):
         before, self._commands[pool] = self._commands.get(pool), command
         if before is None or _probed(before) != _probed(command):
             self._configure(pool, command.owner, command)
-        return _combined(self._paths[pool].values())
+        return combined_path(self._paths[pool].values())
 
     def _configure(self, pool: str, owner: str, command: EdgePool) -> None:
-        watched = (tuple(ports) for _, ports in islice(groupby(command.watched, _path_key), _MAX_WATCHED))
+        watched = (tuple(ports) for _, ports in islice(groupby(command.watched, _path_key), MAX_WATCHED))
         usable: dict[_PathKey, list[ServiceTarget]] = {}
         for group in (command.service_targets, *watched):
             for each in valid_service_targets(group, command.prefixes):
@@ -124,7 +125,7 @@ class ServiceProbes(Controller):
                 ages = await asyncio.to_thread(answered_addresses)
                 self._clients = PrefixIndex({address: {now_s - age_s} for address, age_s in ages.items()})
                 if any(command.watched for command in self._commands.values()):
-                    by_port = await asyncio.to_thread(_answered_ports)
+                    by_port = await asyncio.to_thread(answered_ports)
                     self._port_clients = {port: now_s - age_s for port, age_s in by_port.items()}
 
     def _due(self) -> Iterator[ServicePath]:

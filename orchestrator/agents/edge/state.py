@@ -1,6 +1,6 @@
 """The edge agent's persisted state, and the kernel and BIRD configuration derived from it. No I/O."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
@@ -10,8 +10,8 @@ from birdctl.render import Bfd, BgpSession, EdgeConfig, edge_text
 from dataplane.host.sysctl import IPV6_FORWARDING
 from dataplane.model import Address, KernelState, Link, Route
 from dataplane.nft.rules import EdgeRules
-from fsm._numbers import RulePriority, edge_marks
-from fsm.fence import AcceptedCommand, FenceState, spread_pools
+from fsm._numbers import RulePriority
+from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import EdgePool, Tunnel, TunnelConfig
 from fsm.records._sources import SourceHistory
 from fsm.records.forwarding import PortRule
@@ -126,11 +126,6 @@ def by_prefix(pools: Mapping[str, AcceptedCommand]) -> dict[str, list[str]]:
     return index
 
 
-def _guard_mark(config: EdgeAgentConfig, state: EdgeState) -> int:
-    """Return the leak guard's mark bit. An edge without shards makes no use of its mask."""
-    return edge_marks(config.marks.mask if spread_pools(state.fence) else 0).guard
-
-
 def steering_route(config: EdgeAgentConfig, prefix: str, tunnel: Tunnel, mtu: int, shard: int = 0) -> Route:
     """The route that sends a pool prefix into its owner's tunnel."""
     return _route(prefix, config.tables.of_shard(shard), device_name(config, tunnel), mtu)
@@ -155,7 +150,7 @@ class DesiredStateCache:
         cached = self._kernel
         if cached is None or cached[0] is not state.base or cached[1] is not state.fence or cached[2] != gateways:
             existing = replace(state.base, tunnels=tuple(t for t in state.base.tunnels if t.name in gateways))
-            desired = kernel_state(self._config, replace(state, base=self._usable(existing)), commands(state))
+            desired = kernel_state(self._config, replace(state, base=self.usable(existing)), commands(state))
             if not self._ipv6:
                 desired = replace(desired, routes=frozenset(x for x in desired.routes if x.family == "ipv4"))
             desired = replace(desired, nft=nft_rules(self._config, state.base))
@@ -167,12 +162,12 @@ class DesiredStateCache:
         if self._bird is None or self._bird[0] is not tunnel_config:
             # Without IPv6, only the import filter changes. The gateways expect the channel, and BIRD asks for their
             # routes again when the filter changes back.
-            config = bird_config(self._config, replace(tunnel_config, accept=self._usable(tunnel_config).accept))
+            config = bird_config(self._config, replace(tunnel_config, accept=self.usable(tunnel_config).accept))
             peers = tuple(session.name for session in config.sessions) if config else ()
             self._bird = tunnel_config, (BirdFragment("pools", edge_text(config), peers),) if config else ()
         return self._bird[1]
 
-    def _usable(self, tunnel_config: TunnelConfig) -> TunnelConfig:
+    def usable(self, tunnel_config: TunnelConfig) -> TunnelConfig:
         return tunnel_config if self._ipv6 else without_ipv6(tunnel_config)
 
 
@@ -257,8 +252,3 @@ def permanent_allowed_ips(tunnel: Tunnel) -> frozenset[str]:
     """Return the permanent AllowedIPs of a gateway's peer: its tunnel and probe addresses in each address family."""
     ends = {f"{tunnel.gateway_ipv4}/32"} | ({f"{tunnel.gateway_ipv6}/128"} if tunnel.gateway_ipv6 else set())
     return frozenset(ends | {str(prefix) for prefix in probe_prefixes(tunnel)})
-
-
-def _probe_sources(tunnels: Iterable[Tunnel]) -> set[str]:
-    """Return the addresses from which edges probe through these tunnels."""
-    return {source for tunnel in tunnels for source, _ in probe_pairs(tunnel)}

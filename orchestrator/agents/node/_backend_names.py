@@ -5,11 +5,12 @@ TTL, and none is needed: the caches that it asks obey it.
 """
 
 import asyncio
+import socket
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from dataplane.wireguard.resolver import _is_not_found, addresses_of
+from dataplane.wireguard.resolver import addresses_of
 from fsm._problems import WarningKind
 from fsm.records import NodePool
 from fsm.records._host_names import MAX_REPORTED_NAMES, NameAnswer, NameKey, NameProblem, named_targets
@@ -108,7 +109,7 @@ class BackendNames(Controller):
         self._state = self._pools.state
 
     def _address_guard(self) -> AddressGuard:
-        state, servers = self._pools.state, self._pools.tunnels._resolved_addresses()
+        state, servers = self._pools.state, self._pools.tunnels.resolved_addresses()
         if self._guard is None or self._guard[0] != (state.base, state.pools, servers):
             self._guard = (state.base, state.pools, servers), AddressGuard(state, servers)
         return self._guard[1]
@@ -147,7 +148,7 @@ class BackendNames(Controller):
         try:
             addresses = lookup.result()
         except (OSError, ValueError, RuntimeError) as error:  # the last one means that no thread could be started
-            if not _is_not_found(error):
+            if not is_not_found(error):
                 detail = _TIMED_OUT if self._clock.now() - began_s >= TIMED_OUT_S else _FAILED
                 self._update(tracker, partial(tracker.on_failure, NameProblem.NO_ANSWER, detail))
                 return
@@ -180,3 +181,9 @@ class BackendNames(Controller):
 
 def _saved_key(key: NameKey) -> str:
     return f"{key[0]}/{key[1]}"
+
+
+def is_not_found(error: Exception) -> bool:
+    """Return whether a lookup failed because the name has no such address, and not because DNS did."""
+    absent = socket.EAI_NONAME, socket.EAI_NODATA, socket.EAI_ADDRFAMILY
+    return isinstance(error, socket.gaierror) and error.errno in absent

@@ -11,9 +11,9 @@ from fsm.records._backends import BackendReport, BackendState
 from fsm.records.forwarding import Forward
 from fsm.types import Probe
 from orchestrator.agents.node._backend_checks import Aliases, Backend, BackendChecks
+from orchestrator.agents.node._backend_choice import choice_key
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.service_checks import ForwardCheck
-from orchestrator.agents.node.state import _choice_key
 
 TICK_S = 0.5
 """How often the timers are read in the states that time can end."""
@@ -31,7 +31,7 @@ class Backends:
         self._checks = BackendChecks(clock, namespace, pools.check_context, self._has_clients, self._update)
         self._timer = Timer(clock, self.update_all)
         self._choices: dict[str, tuple[str, Choice]] = {}
-        """By pool, each with its `_choice_key`."""
+        """By pool, each with its `choice_key`."""
         self._planned: dict[str, Backend] = {}
         self._keys: dict[str, str] = {}
         self._aliases = Aliases()
@@ -49,7 +49,7 @@ class Backends:
         self._planned, self._keys, self._aliases, self._planned_on_backup = {}, {}, Aliases(), on_backup
         for name, pool in pools.items():
             if forwards := [each for each in pool.forwards if each.backup_port]:
-                self._keys[name] = _choice_key(name, pool)
+                self._keys[name] = choice_key(name, pool)
                 for is_backup, lead in ((False, Forward.to_primary), (True, Forward.to_backup)):
                     key = _key(name, on_backup=is_backup)
                     self._planned[key] = self._aliases.backend(

@@ -24,6 +24,7 @@ from fsm.records.desired import HANDOVER
 from orchestrator.agents.controller import BirdFragment, Controller, DesiredState
 from orchestrator.agents.node import autodetection, marks
 from orchestrator.agents.node import state as node_state
+from orchestrator.agents.node._backend_choice import with_backend_in_use
 from orchestrator.agents.node._closed_ports import ClientErrors
 from orchestrator.agents.node.announcer import Announcer
 from orchestrator.agents.node.check_backoff import RateLimits
@@ -89,7 +90,7 @@ class GatewayPoolController(Controller):
         """The pools that may differ from the persisted state."""
         self._synced = False
         self._is_cluster_node = False
-        self._mtu_headroom = 0
+        self.mtu_headroom = 0
         """The bytes by which the tunnel interfaces exceed the LAN's MTU; see `RedirectedReplies`."""
         self._orphans = OrphanDetector(runtime.observed_clock)
         self._desired = DesiredState(is_complete=False)
@@ -135,7 +136,7 @@ class GatewayPoolController(Controller):
 
     def _pool_in_use(self, name: str) -> NodePool | None:
         pool = self._pools.get(name) or self.state.pools.get(name)
-        return pool and node_state._in_use(name, pool, self.state)
+        return pool and with_backend_in_use(name, pool, self.state)
 
     def _validated(self, received: TunnelConfig, before: TunnelConfig) -> TunnelConfig:
         """Return the `received` tunnel config minus invalid entries and tunnels for which no fwmark is left."""
@@ -305,7 +306,7 @@ class GatewayPoolController(Controller):
             raise
         self._problems.clear(NODE_ADDRESS)
         lan_mtu = autodetection.min_device_mtu(links, self.lan_device())
-        mtu = lan_mtu + self._mtu_headroom if lan_mtu else self.state.min_device_mtu
+        mtu = lan_mtu + self.mtu_headroom if lan_mtu else self.state.min_device_mtu
         if not self.state.unnumbered or mtu != self.state.min_device_mtu:
             self.persisted.save_async(replace(self.state, unnumbered=True, min_device_mtu=mtu))
             self._log("tunnels hidden from autodetection", holder=ADDRESS_HOLDER.name, mtu=self.state.device_mtu)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 from ipaddress import ip_network
 
-from dataplane.conntrack.stale import _delete_unanswered, delete_outdated
+from dataplane.conntrack.stale import delete_outdated, delete_unanswered
 from dataplane.diff import DeleteRule
 from dataplane.errors import DataplaneError
 from dataplane.host._distribution import shell_name
@@ -17,20 +17,21 @@ from dataplane.nft.forwarding import forward_rules
 from dataplane.probe.responder import ProbeNamespace
 from fsm._problems import FaultKind
 from fsm.records import NodePool, PathFault, TunnelConfig
+from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
-from fsm.records.forwarding import Forward, _to_each_target
+from fsm.records.forwarding import Forward
 from fsm.records.return_routes import gateway_digest
 from fsm.targets import Target, permits
 from fsm.types import Probe
 from orchestrator.agents._rules.requests import Request, RuleSource
 from orchestrator.agents.controller import Controller, DesiredState
+from orchestrator.agents.node._backend_choice import idle_forwards, with_backend_in_use
 from orchestrator.agents.node._backends import Backends
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.published_ports import PublishedRanges
 from orchestrator.agents.node.reset_guard import can_guard, guard_rules, nat_ports
 from orchestrator.agents.node.return_routes import MAX_PREFIXES
 from orchestrator.agents.node.service_checks import ForwardCheck, ServiceChecks
-from orchestrator.agents.node.state import _in_use, _not_in_use
 from orchestrator.config.node_agent import NodeAgentConfig
 
 _RESPONDER = ProbeNamespace().with_ipv6()
@@ -102,7 +103,7 @@ class PortForwards(Controller):
         left = tuple(each for each in before if _path(each) not in kept)
         delete_outdated(left, self.active)
         failed = {_path(each) for unused in self._unused.values() for each in unused}
-        _delete_unanswered([each for each in left if _path(each) in failed])
+        delete_unanswered([each for each in left if _path(each) in failed])
 
     def desired_state(self) -> DesiredState:
         return self._desired
@@ -112,7 +113,7 @@ class PortForwards(Controller):
         self._has_table = True
         self._services.configure(self._checks)
         self._backends.start_checks()
-        stated = _to_each_target(each for pool in self._pools.state.pools.values() for each in pool.forwards)
+        stated = to_each_target(each for pool in self._pools.state.pools.values() for each in pool.forwards)
         self._pools.check_context.limits.retain((*stated, *self._backends.stated()))
 
     def faults(self) -> Sequence[PathFault]:
@@ -155,15 +156,15 @@ class PortForwards(Controller):
         stated = state.pools.items() if state.base.tunnels else ()
         served = ((name, pool) for name, pool in sorted(stated) if pool.forwards or pool.next_hops)
         pools = {name: replace(pool, forwards=self._forwards_of(name, pool)) for name, pool in served}
-        targets = _to_each_target(each for pool in pools.values() for each in pool.forwards)
+        targets = to_each_target(each for pool in pools.values() for each in pool.forwards)
         local_udp = any(each.protocol == "udp" and not each.to for each in targets)
         bound = await asyncio.to_thread(listeners, ["udp"]) if local_udp else []
         resolve = partial(self._resolve, bound, {"", self._pools.lan_address, *self._pools.own_addresses()})
         checks, others = {}, {}
         for name, pool in pools.items():
             digest = gateway_digest(pool.forwards, pool.floating_addresses, outbound=bool(pool.next_hops))
-            checks[name] = replace(resolve(_in_use(name, pool, state).forwards), digest=digest)
-            if unused := _not_in_use(name, pool, state):
+            checks[name] = replace(resolve(with_backend_in_use(name, pool, state).forwards), digest=digest)
+            if unused := idle_forwards(name, pool, state):
                 others[name] = resolve(unused)
         self._backends.plan(pools, state.on_backup, resolve)
         local = frozenset(x for check in (*checks.values(), *self._backends.aliased) for x in check.local)

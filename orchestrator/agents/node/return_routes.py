@@ -20,10 +20,10 @@ from fsm.records.return_routes import ReturnRoute, direct_forwards, return_route
 from fsm.targets import Target, permits
 from orchestrator.agents._rules.requests import all_or_nothing
 from orchestrator.agents.controller import Controller, DesiredState
+from orchestrator.agents.node._backend_choice import idle_forwards
 from orchestrator.agents.node.check_backoff import WINDOW_S
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.session_addresses import SessionAddresses
-from orchestrator.agents.node.state import _not_in_use
 from orchestrator.config.node_agent import NodeAgentConfig
 
 MAX_DETAILED, MAX_PREFIXES = 3, 64
@@ -56,7 +56,7 @@ class ReturnRoutes(Controller):
         """Update the desired state, and return whether it has changed."""
         pools = [pool for pool in self._gateway.state.pools.values() if pool.floating_addresses]
         state = self._gateway.state
-        self._unused = {each for name, pool in state.pools.items() for each in _not_in_use(name, pool, state)}
+        self._unused = {each for name, pool in state.pools.items() for each in idle_forwards(name, pool, state)}
         own = {self._gateway.lan_address, *self._gateway.own_addresses()}
         direct = [each for pool in pools for each in direct_forwards(pool.forwards, pool.floating_addresses)]
         self._routes = {

@@ -67,7 +67,7 @@ class NodeState:
     name_addresses: Mapping[str, str] = field(default_factory=dict)
     """The last good address of each host name in a forward, by NAME/IP_VERSION."""
     on_backup: tuple[str, ...] = ()
-    """The `_choice_key` of each pool whose new connections go to its backup backend."""
+    """The `choice_key` of each pool whose new connections go to its backup backend."""
 
     @property
     def device_mtu(self) -> int:
@@ -126,26 +126,6 @@ def health_checks(pools: Mapping[str, NodePool]) -> dict[str, HealthCheck]:
 
 def forwards(pools: Mapping[str, NodePool]) -> dict[str, tuple[Forward, ...]]:
     return {name: pool.forwards for name, pool in pools.items() if pool.forwards}
-
-
-def _choice_key(name: str, pool: NodePool) -> str:
-    """Identify a pool's choice of backend. A pool with a new primary starts afresh."""
-    return " ".join([name, *sorted({each.to for each in pool.forwards if each.backup_port})])
-
-
-def _in_use(name: str, pool: NodePool, state: NodeState) -> NodePool:
-    """Return the pool with only the backend that gets its new connections."""
-    if not any(each.backup_port for each in pool.forwards):
-        return pool
-    lead = Forward.to_backup if _choice_key(name, pool) in state.on_backup else Forward.to_primary
-    return replace(pool, forwards=tuple(map(lead, pool.forwards)))
-
-
-def _not_in_use(name: str, pool: NodePool, state: NodeState) -> tuple[Forward, ...]:
-    """Return the forwards to the pool's other backend, if it has one."""
-    backed = [each for each in pool.forwards if each.backup_port]
-    on_backup = bool(backed) and _choice_key(name, pool) in state.on_backup
-    return tuple(map(Forward.to_primary if on_backup else Forward.to_backup, backed))
 
 
 def without_ipv6(state: KernelState) -> KernelState:

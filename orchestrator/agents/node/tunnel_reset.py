@@ -82,8 +82,8 @@ class TunnelResetter:
         """A message for each endpoint name that does not resolve at present."""
         return self._resolver.problems()
 
-    def _resolved_addresses(self) -> set[str]:
-        return self._resolver._addresses()
+    def resolved_addresses(self) -> set[str]:
+        return self._resolver.known_addresses()
 
     async def poll(self, peers: Mapping[str, Sequence[PeerUpdate]]) -> None:
         """Check each tunnel once and reset those that have stopped receiving, without waiting for DNS.

@@ -39,9 +39,9 @@ class Tunnels:
     def by_device(self) -> dict[str, Tunnel]:
         return {node_state.device_name(self._config, tunnel): tunnel for tunnel in self._persisted.state.base.tunnels}
 
-    def _resolved_addresses(self) -> set[str]:
+    def resolved_addresses(self) -> set[str]:
         """Return the addresses of the edges whose endpoint is a name."""
-        return self._resetter._resolved_addresses()
+        return self._resetter.resolved_addresses()
 
     def readings(self) -> NodeReadings:
         tunnels, times = self.by_device(), self._resetter.handshakes

@@ -27,6 +27,7 @@ from fsm.records.host import MAX_WARNINGS, HostWarning
 from fsm.text import name_list, printable
 from orchestrator.agents.path import filters, routes
 from orchestrator.agents.path._attention import Attention
+from orchestrator.agents.path._foreign_marks import foreign_mark_faults
 from orchestrator.agents.path.layout import MAX_PREFIXES, RESPONDER, Layout
 from orchestrator.agents.path.routes import EdgeRoutes, Routes
 from orchestrator.agents.path.traffic import Traffic
@@ -259,7 +260,7 @@ class Inspector:
         if traffic.unmarked.is_total:
             detail = "connections lose their mark, so replies to clients miss their tunnel"
         elif devices := await self._nft.devices():
-            if not is_erased and (diverted := next(routes._foreign_mark_faults(here, devices), None)):
+            if not is_erased and (diverted := next(foreign_mark_faults(here, devices), None)):
                 return diverted
             detail = f"replies to clients leave by {name_list(devices)} instead of a tunnel"
         elif is_erased:

@@ -9,12 +9,12 @@ from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.probe.responder import ProbeNamespace
 from fsm._numbers import Mark
 from fsm._problems import report_fault
-from fsm.health._skipped import lacking_versions
 from fsm.health.conntrack_sync import sync_peers
 from fsm.overlap import PrefixIndex, span
 from fsm.records import PathFault
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.edge import state as edge_state
+from orchestrator.agents.edge._state_views import guard_mark
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.marks import with_mask
 from orchestrator.agents.tunnel_ends import BFD_PORT as BFD_PORT
@@ -118,20 +118,7 @@ def edge_layout(config: EdgeAgentConfig, state: edge_state.EdgeState) -> Layout:
     prefix, shards = config.wireguard.interface_prefix, _shards(config, state, devices)
     egress, mtu = tuple(each for pool in pools if pool.egress for each in pool.prefixes), state.base.route_mtu
     layout = Layout(prefix, tunnels, prefixes, tuple(ports), mappings=mappings, mtu=mtu, shards=shards, egress=egress)
-    return replace(layout, guard_mark=edge_state._guard_mark(config, state))
-
-
-def _served_layout(config: EdgeAgentConfig, edge: tuple[edge_state.EdgeState, tuple[PathFault, ...]]) -> Layout:
-    """Return the `edge_layout` of a state, without what the edge skips according to its other controllers' faults."""
-    state, faults = edge
-    layout = edge_layout(config, state)
-    lacking = lacking_versions(faults)
-    declined = {(fault.mapping, span(prefix)) for fault in faults for prefix in fault.prefixes}
-    return replace(
-        layout,
-        prefixes={prefix: tunnel for prefix, tunnel in layout.prefixes.items() if span(prefix)[0] not in lacking},
-        declined=frozenset(each for each in layout.mappings if (each.label, span(each.to)) in declined),
-    )
+    return replace(layout, guard_mark=guard_mark(config, state))
 
 
 def _shards(

@@ -1,6 +1,6 @@
 """Faults in a host's routing, found by asking the kernel where a client's packets would go."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
 from itertools import islice
@@ -47,7 +47,7 @@ class Routes:
     def _guarded(self) -> set[tuple[int, int, int]]:
         return {span(rule.source) for rule in self.lookup.read_rules() if is_diverting(rule) and rule.source}
 
-    def _mark(self, address: str) -> int:
+    def mark_of(self, address: str) -> int:
         """Return the mark that an edge gives to the packets of a pool address, apart from their shard's."""
         return self.layout.guard_mark if any(intersects(span(address), each) for each in self._guarded) else 0
 
@@ -91,19 +91,6 @@ def gateway_faults(routes: Routes, foreign_mark: int = 0) -> Iterator[PathFault]
         detail = f"replies to clients {routes.describe(misrouted[0])} instead of entering {tunnel}"
         certain = len(misrouted) == len(hops) and bool(earlier) and not foreign_mark
         yield routes.fault(FaultKind.MISROUTED, detail, fix, certain=certain, subject=tunnel)
-
-
-def _foreign_mark_faults(routes: Routes, devices: Collection[str]) -> Iterator[PathFault]:
-    """Yield faults for earlier rules that lead a gateway's replies to `devices` by their own mark, as mwan3's do."""
-    source = RESPONDER.inside_address(routes.version)
-    inside = routes.indexes.get(RESPONDER.host_device)
-    for rule in routes.rules():
-        # A rule that also compares our bits cannot match a reply that still has them.
-        if inside and rule.priority <= MARK_RULE and rule.fwmark and not (rule.fwmask or ~0) & routes.layout.mask:
-            hop = routes.lookup.route(source, CLIENTS[routes.version][0], inside, rule.fwmark)
-            # Tailscale's rule leads its own packets to the main table, which is also where unmarked replies go.
-            if hop and hop.table == rule.table != TABLE_MAIN and routes.device(hop) in devices:
-                yield from gateway_faults(routes, rule.fwmark)
 
 
 def lan_faults(lookup: RouteLookup, layout: Layout, links: Mapping[int, Link]) -> Iterator[PathFault]:
@@ -161,7 +148,7 @@ class EdgeRoutes:
         if layout.prefixes[prefix] not in owners:
             return
         source, tunnel = _sample(prefix), routes.indexes[layout.prefixes[prefix]]
-        mark = routes._mark(source)
+        mark = routes.mark_of(source)
         found = {routes.lookup.route(source, client, tunnel, mark): client for client in CLIENTS[routes.version]}
         hops = {h: c for h, c in found.items() if h and not h.local and routes.device(h) not in layout.tunnels}
         self.uplinks = tuple(sorted({routes.device(hop) for hop in hops}))
@@ -217,7 +204,7 @@ class EdgeRoutes:
         self._cursor = start + PREFIXES_PER_ROUND
         candidates = (*list(self._misrouted)[:MAX_PREFIXES], *family[start : self._cursor])
         due = [prefix for prefix in candidates if layout.prefixes.get(prefix)]
-        hops = {p: routes.lookup.route(client, _sample(p), uplink, routes._mark(_sample(p))) for p in due}
+        hops = {p: routes.lookup.route(client, _sample(p), uplink, routes.mark_of(_sample(p))) for p in due}
         self._misrouted = {p: h for p, h in hops.items() if not (h and (h.local or routes.device(h) in layout.tunnels))}
         for prefix, hop in list(self._misrouted.items())[:1]:
             detail = f"requests to {prefix} {routes.describe(hop)} instead of entering a tunnel"
@@ -260,7 +247,7 @@ def _discarded(routes: Routes, prefix: str) -> list[str]:
     """
 
     def is_routed(address: str) -> bool:
-        return routes.lookup.route(str(IPv4Address(0)), address, 0, routes._mark(address)) is not None
+        return routes.lookup.route(str(IPv4Address(0)), address, 0, routes.mark_of(address)) is not None
 
     if routes.version != 4 or is_routed(_sample(prefix)) or not any(map(is_routed, CLIENTS[4])):
         return []
@@ -277,7 +264,7 @@ def _hidden_shards(routes: Routes, client: str, uplink: int) -> Iterator[PathFau
     spread = (prefix for prefix in layout.families[routes.version] if prefix in layout.shards)
     for prefix in islice(spread, PREFIXES_PER_ROUND if earlier else 0):
         for mark, tunnel in layout.shards[prefix].items():
-            hop = routes.lookup.route(client, _sample(prefix), uplink, mark | routes._mark(_sample(prefix)))
+            hop = routes.lookup.route(client, _sample(prefix), uplink, mark | routes.mark_of(_sample(prefix)))
             rule = next((each for each in earlier if hop and each.table == hop.table), None)
             if hop and rule and not hop.local and (device := routes.device(hop)) != tunnel:
                 detail = f"a shard's requests to {prefix} {routes.describe(hop)} instead of entering {tunnel}"

@@ -24,7 +24,7 @@ class Access:
     @classmethod
     def after(cls, planned: Planned) -> "Access":
         own = {*planned.own, *(edge.endpoint for edge in planned.group.edges)}
-        return cls(planned.pools, own, planned.folder._lists)
+        return cls(planned.pools, own, planned.folder.lists)
 
     def warnings(self, mappings: Collection[PortMapping]) -> list[str]:
         """Return the ways around these mappings' lists, and those that they open around others'."""

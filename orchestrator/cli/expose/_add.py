@@ -76,7 +76,7 @@ class AddCommand:
 
     def _print_plan(self, planned: Planned, access: Access, *, dry_run: bool) -> None:
         """Print the notes and warnings, and in a dry run the manifests."""
-        for note in self.servers.notes([mapping for change in planned.changes for mapping in change._new_mappings]):
+        for note in self.servers.notes([mapping for change in planned.changes for mapping in change.new_mappings]):
             _note(note)
         group = planned.group
         if (

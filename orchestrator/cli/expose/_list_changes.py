@@ -18,7 +18,7 @@ def list_changes(planned: Planned, clients: ClientOptions) -> tuple[list[str], l
     """Return the effect on the ports that were exposed already, and warnings of lists that are mostly dropped."""
     if not clients.changes_lists:
         return [], []
-    admitted = Admitted(planned.folder._lists)
+    admitted = Admitted(planned.folder.lists)
     effects: dict[tuple[int, str], list[str]] = {}
     losses: list[str] = []
     for change in planned.changes:

@@ -14,7 +14,7 @@ from orchestrator.client.errors import BgplbError
 from orchestrator.config.cli import CliConfig
 from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.host_script import script
-from orchestrator.status._turns import _release
+from orchestrator.status._turns import release_of
 from orchestrator.store.port import Store
 from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.keys import Keys
@@ -43,4 +43,4 @@ async def _older_agents(group: EdgeGatewaySpec, store: Store, cli: CliConfig) ->
     wanted |= {keys.agent("node", name) for name in group.gateways}
     stored = await store.list(keys.agents_prefix)
     agents = (admit_as(AgentRecord, each.key, each.value) for each in stored.items if each.key in wanted)
-    return [each.name for each in agents if (release := _release(each.version)) and release < _TWO_WAY_SINCE]
+    return [each.name for each in agents if (release := release_of(each.version)) and release < _TWO_WAY_SINCE]

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from fsm.records.forwarding import _to_each_target
+from fsm.records._forwards import to_each_target
 from fsm.records.return_routes import return_routes
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
@@ -187,7 +187,7 @@ def list_(
     endpoints = {edge.endpoint for each in folder.intent.edge_gateways for edge in each.edges}
     with suppress(PermissionError):  # with --manifests, listing needs no access to the host's configuration
         endpoints |= server.edge_addresses(env)
-    access = Access(pools, endpoints, folder._lists)
+    access = Access(pools, endpoints, folder.lists)
     entries = [row for result in results for row in rows(*result, access)]
     sources = [row for result in results for row in outbound_rows(*result)]
     if not print_structured({"schema": 1, "exposures": entries, "outbound": sources}, output):
@@ -237,7 +237,7 @@ def remove(
     closed = [Ports(x.protocol, x.port, x.end_port) for pool in done.deleted for x in pool.port_mappings]
     if others := selection.open_on_same_ports([*ranges, *closed], done.remaining):
         print(f"note: still exposed: {name_list(map(str, others))}", file=sys.stderr)
-    for forward in (each for pool in done.deleted for each in _to_each_target(pool.forwards) if not each.to):
+    for forward in (each for pool in done.deleted for each in to_each_target(pool.forwards) if not each.to):
         print(f"If you opened {forward.target}/{forward.protocol} in the gateways' firewalls, you can close it again.")
     routed = (x for pool in done.deleted for x in return_routes(pool.forwards, (), pool.session_addresses))
     for host in dict.fromkeys(route.host for route in routed):

@@ -20,6 +20,7 @@ from orchestrator.intent._spelling import typed_range
 from orchestrator.intent.outbound import host_prefix
 from orchestrator.site.expose import adding, networks, outbound, removal, session_range, workflow
 from orchestrator.site.expose._homes import Homes
+from orchestrator.site.expose._outbound_ports import port_warnings
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import locate, locked, render
 from orchestrator.site.expose.host_routes import host_routes
@@ -157,7 +158,7 @@ def outbound_(
         return
     other = 4 if ":" in prefix else 6
     print(f"warning: the host's IPv{other} and other addresses keep the home line unless listed too", file=sys.stderr)
-    for warning in outbound._port_warnings(planned.pools, [prefix]):
+    for warning in port_warnings(planned.pools, [prefix]):
         print(f"warning: {warning}", file=sys.stderr)
     print_route_hints(planned, partial(script_for, env, target.config), homes)
     if wait:

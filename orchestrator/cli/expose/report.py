@@ -8,8 +8,9 @@ from itertools import product
 
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.records import EdgeGatewaySpec, PoolSpec
+from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
-from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping, _to_each_target
+from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping
 from fsm.records.return_routes import CHECK_SOURCES, OUTBOUND_ROUTE, RETURN_ROUTE, return_routes
 from fsm.text import name_list
 from orchestrator.cli.expose import _access
@@ -19,8 +20,8 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Json
 from orchestrator.site.expose import host_script
 from orchestrator.site.expose._homes import Homes
+from orchestrator.site.expose._outbound_ports import port_warnings
 from orchestrator.site.expose.host_routes import host_routes
-from orchestrator.site.expose.outbound import _port_warnings
 from orchestrator.site.expose.progress import Outcome, State, check_text
 from orchestrator.site.expose.workflow import Planned
 from orchestrator.status._names import address_of, with_address
@@ -155,7 +156,7 @@ def print_route_hints(
     homes, mtu = homes or Homes(), planned.group.device_mtu
     before = homes.pools_by_lan(planned.folder.intent.pools_of(planned.group))
     specs = [*planned.specs, *(each.before for each in planned.changes if each.before)]
-    hosts = {each.to for spec in specs for each in _to_each_target(spec.forwards) if each.to and not is_name(each.to)}
+    hosts = {each.to for spec in specs for each in to_each_target(spec.forwards) if each.to and not is_name(each.to)}
     for network in {ip_network(each.source) for spec in specs for each in spec.outbound_sources}:
         if network.num_addresses == 1:
             hosts.add(str(network.network_address))
@@ -181,7 +182,7 @@ def print_warnings(planned: Planned, *, dry_run: bool) -> None:
 def warnings(planned: Planned) -> Iterator[str]:
     """Yield what the changed exposures may do that their user does not expect."""
     yield from filter(None, map(shared_source_warning, planned.specs))
-    yield from _port_warnings(planned.specs, [x.source for pool in planned.pools for x in pool.outbound_sources])
+    yield from port_warnings(planned.specs, [x.source for pool in planned.pools for x in pool.outbound_sources])
     yield from filter(None, map(http_check_warning, planned.specs))
     for each in (forward for spec in planned.specs for forward in spec.forwards if forward.backup_port):
         if each.protocol == "udp" and not each.udp_request and each.check != HOST:
@@ -227,7 +228,7 @@ def http_check_warning(spec: PoolSpec) -> str:
 
 def shared_source_warning(spec: PoolSpec) -> str:
     """Return a warning if a service sees all clients at one address, and its port suggests that this does harm."""
-    for forward in (each for each in _to_each_target(spec.forwards) if each.to and each.masquerade):
+    for forward in (each for each in to_each_target(spec.forwards) if each.to and each.masquerade):
         if risk := _SHARED_SOURCE_RISKS.get(forward.to_port) or _SHARED_SOURCE_RISKS.get(forward.port):
             source = ", ".join(spec.session_addresses) or "a gateway's address"
             return f"{forward.target} sees every client at {source}, {risk}; --keep-client-address prevents that"

@@ -4,6 +4,9 @@ import asyncio
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Annotated
+
+import typer
 
 from fsm.shards import machine_name, pool_name
 from fsm.text import name_list
@@ -12,11 +15,14 @@ from orchestrator.cli._terminal import is_typed
 from orchestrator.client._resets import read_site
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.requests import _require_known
+from orchestrator.client.requests import require_known
 from orchestrator.status._resets import MAX_PORTS, Reset, Site, describe
 
 PAUSE_S = 10
 """On a terminal. A question would stop the scripts that have one."""
+
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Name the connections that this resets, and change nothing.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not pause before resetting connections.")]
 
 
 def before_drain(env: Environment, config: Path | None, gateway: str, *, dry_run: bool, yes: bool) -> list[str]:
@@ -24,7 +30,7 @@ def before_drain(env: Environment, config: Path | None, gateway: str, *, dry_run
     if (site := _read(env, config, dry_run=dry_run)) is None:
         return []
     if dry_run:
-        _require_known(gateway, {each["name"] for each in site.gateways}, "gateway")
+        require_known(gateway, {each["name"] for each in site.gateways}, "gateway")
     owned = [each for each in site.pools if each["owner"] == gateway]
     pools = [each for each in owned if site.alternatives(each)]
     if dry_run and not pools:
@@ -45,9 +51,9 @@ def before_move(
     if (site := _read(env, config, dry_run=dry_run)) is None:
         return
     if dry_run:
-        _require_known(pool_name(name), {pool_name(each["name"]) for each in site.pools}, "pool")
+        require_known(pool_name(name), {pool_name(each["name"]) for each in site.pools}, "pool")
         if target is not None:
-            _require_known(target, {each["name"] for each in site.gateways}, "gateway")
+            require_known(target, {each["name"] for each in site.gateways}, "gateway")
     shards = [each for each in site.pools if pool_name(each["name"]) == pool_name(name)]
     named = (each for each in shards if name == each["name"] or (len(shards) == 1 and _is_first(name, each["name"])))
     pool = next(named, None)

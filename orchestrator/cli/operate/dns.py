@@ -18,14 +18,14 @@ from orchestrator.cli.output import Format, OutputOption, print_structured, tabl
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import ConfigError, problems_of
 from orchestrator.config.yaml_text import decode
+from orchestrator.notify.servers._domain_names import canonical_name
 from orchestrator.notify.servers.settings import (
     DEFAULT_PORT,
     DEFAULT_TTL_S,
     DnsName,
     Key,
-    _canonical,
-    _unknown_fields,
     parse_key,
+    unknown_fields_warning,
 )
 from orchestrator.site import dns_names
 
@@ -199,7 +199,7 @@ def show(ctx: typer.Context, output: OutputOption = Format.TABLE, config: Orches
 
 def _show(local: LocalOrchestrator, output: Format) -> bool:
     """Print the names, and return whether all can be updated."""
-    file = dns_names._read_file(local.folder)
+    file = dns_names.read_file(local.folder)
     report = local.query({"cmd": "dns", "wait": True}) or {}
     found = {each["name"]: each for each in report.get("names", ())}
     missing = {"records": [], "error": "the orchestrator has not loaded it" if report else NOT_RUNNING}
@@ -207,7 +207,7 @@ def _show(local: LocalOrchestrator, output: Format) -> bool:
     names = [each.model_dump(mode="json", include=public) | found.get(each.name, missing) for each in file.names]
     warnings = [f"{each['detail']}; {each['fix']}" for each in report.get("warnings", ())]
     sections = (file,) if report else (file, *file.names)  # a running orchestrator reports those of the names
-    unknown = list(filter(None, map(_unknown_fields, sections)))
+    unknown = list(filter(None, map(unknown_fields_warning, sections)))
     if not print_structured({"schema": 1, "names": names, "warnings": warnings + unknown}, output):
         rows = [_row(each["name"], record) for each in names for record in each["records"] or [{}]]
         table(
@@ -239,7 +239,7 @@ def remove(ctx: typer.Context, name: NameArgument, config: OrchestratorOption = 
     Example:
       bgplb dns remove www.example.net
     """
-    name = _canonical(name)
+    name = canonical_name(name)
     with local_orchestrator(environment(ctx), config, KUBERNETES_HINT) as local:
         with local.locked():
             present = dns_names.read(local.folder)

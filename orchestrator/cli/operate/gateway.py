@@ -7,11 +7,12 @@ from typing import Annotated
 import typer
 
 from fsm.text import name_list
-from orchestrator.cli.durations import _not_nan
+from orchestrator.cli._seconds import not_nan
 from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.operate._gateway_backup import backup
+from orchestrator.cli.operate._resets import DryRun, Yes
 from orchestrator.cli.operate.drain_progress import DEFAULT_TIMEOUT_S, await_drained
-from orchestrator.cli.operate.pool import ReasonOption, _DryRun, _Yes
+from orchestrator.cli.operate.pool import ReasonOption
 from orchestrator.cli.setup.common import as_root
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import send_request
@@ -30,11 +31,11 @@ def drain(
         bool, typer.Option("--wait/--no-wait", help="Wait until the gateway carries nothing, or return at once.")
     ] = True,
     timeout_s: Annotated[
-        float, typer.Option("--timeout", metavar="SECONDS", min=0, callback=_not_nan, help="Maximum time to wait.")
+        float, typer.Option("--timeout", metavar="SECONDS", min=0, callback=not_nan, help="Maximum time to wait.")
     ] = DEFAULT_TIMEOUT_S,
     config: ConfigOption = None,
-    dry_run: _DryRun = False,
-    yes: _Yes = False,
+    dry_run: DryRun = False,
+    yes: Yes = False,
 ) -> None:
     """Move every pool off a gateway, and wait until it carries nothing.
 
@@ -92,7 +93,7 @@ def remove(
     timeout_s: Annotated[
         float,
         typer.Option(
-            "--timeout", metavar="SECONDS", min=0, callback=_not_nan, help="Maximum time to wait for its pools to move."
+            "--timeout", metavar="SECONDS", min=0, callback=not_nan, help="Maximum time to wait for its pools to move."
         ),
     ] = 60.0,
     site_file: Annotated[

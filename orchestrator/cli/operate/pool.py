@@ -6,6 +6,7 @@ from typing import Annotated, Any
 import typer
 
 from orchestrator.cli.environment import ConfigOption, SocketOption, command_group, environment
+from orchestrator.cli.operate._resets import DryRun, Yes
 from orchestrator.cli.output import Format, print_structured, table
 from orchestrator.client.environment import Environment, query_daemon
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -20,8 +21,6 @@ Pool = Annotated[str, typer.Argument(metavar="POOL", help="Name of the EIPPool."
 Movable = Annotated[str, typer.Argument(metavar="POOL", help="Name of the EIPPool, or POOL.N for a shard.")]
 ReasonOption = Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason; kept in the history.")]
 AloneOption = Annotated[bool, typer.Option("--alone", help="Leave the other pools of the same backend where they are.")]
-_DryRun = Annotated[bool, typer.Option("--dry-run", help="Name the connections that this resets, and change nothing.")]
-_Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not pause before resetting connections.")]
 
 
 @app.command()
@@ -34,8 +33,8 @@ def drain(
     ] = None,
     config: ConfigOption = None,
     alone: AloneOption = False,
-    dry_run: _DryRun = False,
-    yes: _Yes = False,
+    dry_run: DryRun = False,
+    yes: Yes = False,
 ) -> None:
     """Move a pool off its gateway.
 
@@ -59,8 +58,8 @@ def move(
     reason: ReasonOption,
     config: ConfigOption = None,
     alone: AloneOption = False,
-    dry_run: _DryRun = False,
-    yes: _Yes = False,
+    dry_run: DryRun = False,
+    yes: Yes = False,
 ) -> None:
     """Move a pool to the gateway that you name.
 

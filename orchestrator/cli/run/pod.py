@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
-from orchestrator.cli.durations import _not_nan
+from orchestrator.cli._seconds import not_nan
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.run.enrolment import DEFAULT_GROUP, GroupOption, KubeconfigOption
 from orchestrator.cli.run.imports import import_structlog_without_rich
@@ -21,7 +21,7 @@ app = command_group("Commands that the Helm chart runs in gateway pods.\n\n\b\nE
 HostOption = Annotated[Path, typer.Option("--host", metavar="DIR", help="Folder under which the node's files are.")]
 NamespaceOption = Annotated[str, typer.Option("--namespace", metavar="NAME", help="Namespace of the gateway pods.")]
 WaitOption = Annotated[
-    float, typer.Option("--wait", metavar="SECONDS", min=0, callback=_not_nan, help="Longest wait for the nodes.")
+    float, typer.Option("--wait", metavar="SECONDS", min=0, callback=not_nan, help="Longest wait for the nodes.")
 ]
 _HOST = Path("/host")
 

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.durations import _not_nan
+from orchestrator.cli._seconds import not_nan
 from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.operate.pool import ReasonOption
 from orchestrator.cli.output import Format, FormatOption, print_structured, table
@@ -15,7 +15,7 @@ from orchestrator.cli.setup.common import as_root
 from orchestrator.client._server_drain import await_drained
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import send_request
-from orchestrator.client.sources import _ask_local_orchestrator
+from orchestrator.client.sources import ask_local_orchestrator
 from orchestrator.site.join.protocol import NAME_RULE, is_name
 from orchestrator.site.setup.host import require_server
 
@@ -38,7 +38,7 @@ def list_servers(ctx: typer.Context, output: FormatOption = Format.TABLE) -> Non
         {"name": each.name, "address": each.public, "etcd": "voter" if each in server.etcd_hosts else "learner"}
         for each in sorted(server.all_hosts, key=lambda each: each.name)
     ]
-    status = _ask_local_orchestrator(env, None, {"cmd": "status"}) or {}
+    status = ask_local_orchestrator(env, None, {"cmd": "status"}) or {}
     states = {each["name"]: each for each in status.get("servers", ())}
     for row in rows:
         row |= {key: states.get(row["name"], {}).get(key, "") for key in ("state", "cause")}
@@ -58,7 +58,7 @@ def _drain(
             "--timeout",
             metavar="SECONDS",
             min=0,
-            callback=_not_nan,
+            callback=not_nan,
             help="Maximum time to wait for the records' removal.",
         ),
     ] = 60.0,

@@ -16,7 +16,7 @@ from fsm.ports import Clock
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import BasicMetadata, Resource
-from orchestrator.pki.keys import InvalidRequest, _load_key
+from orchestrator.pki.keys import InvalidRequest, load_key
 
 SECRETS = Resource("v1", "Secret", "secrets")
 MANAGER = "bgplb-enroller"
@@ -46,7 +46,7 @@ class Layout(NamedTuple):
             for entry in self.required:
                 data[entry].decode("ascii")
                 if entry.endswith(".key"):
-                    _load_key(data[entry])
+                    load_key(data[entry])
                 elif entry.endswith(".pem"):
                     x509.load_pem_x509_certificate(data[entry])
         except (KeyError, ValueError, InvalidRequest):

@@ -16,8 +16,8 @@ from fsm.records.services import LocalService, PoolServices
 from orchestrator.intent.loader import Intent
 from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.api.resources import POOLS
+from orchestrator.kube.inputs._proxied import is_proxied
 from orchestrator.kube.inputs.endpoints import Endpoint
-from orchestrator.kube.inputs.service_targets import _is_proxied
 from orchestrator.kube.services._kept_ports import KeptPorts
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import PodView, assign_sources
@@ -164,7 +164,7 @@ class ServiceTracker:
                 elif member.service.local and cluster.endpoints is not None:
                     head, nodes = member.service.metadata, gateways.get(pool.gateway_ref, ())
                     endpoints = list(cluster.endpoints((head.namespace, head.name)))
-                    proxied = _is_proxied(member.service, endpoints)
+                    proxied = is_proxied(member.service, endpoints)
                     endpoints = [each for each in endpoints if each.node in nodes]
                     for address in member.addresses:
                         last = previous.get((key, address)) or LocalService(key, address)

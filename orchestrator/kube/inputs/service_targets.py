@@ -8,9 +8,11 @@ from math import inf
 from fsm.derived import changed_keys
 from fsm.overlap import span
 from fsm.records import HealthCheck, PoolSpec
-from fsm.records.service_probes import _MAX_WATCHED, INTERVAL_S, MAX_TARGETS, ServiceTarget, _Doubt
+from fsm.records._watched import MAX_WATCHED, Doubt
+from fsm.records.service_probes import INTERVAL_S, MAX_TARGETS, ServiceTarget
 from fsm.records.services import PoolServices
 from orchestrator.kube.api.informer import ObjectKey
+from orchestrator.kube.inputs._proxied import is_proxied
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.service import Service
@@ -21,8 +23,6 @@ EXTERNAL_INTERVAL_S = 60
 """For endpoints that are not pods. Such a host may limit the new connections from a gateway's address."""
 UPDATE_INTERVAL_S = 1.0
 """A new choice is written to etcd, so tenants must not cause one more often."""
-_CILIUM_PLACEHOLDER = "192.192.192.192"
-"""The endpoint that most versions of Cilium give a Gateway or an Ingress. Nothing is ever sent to it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,14 +95,14 @@ def _choose(pool: PoolSpec, gateways: Collection[str], cluster: Candidates) -> P
         best = _best(ports)
         targets += best
         # The pool's own probe says all there is to say about its only Service.
-        needless = ("", _Doubt.BLOCKED) if len(found) == 1 else ("",)
+        needless = ("", Doubt.BLOCKED) if len(found) == 1 else ("",)
         doubted += ((local, each) for local, each in ports if each and each[0].doubt not in needless)
         if found and not best:
             missing.append((version, all(service.probe_interval_s == 0 for _, service in found)))
-    doubted.sort(key=lambda pair: (not pair[0], list[str](_Doubt).index(pair[1][0].doubt)))
+    doubted.sort(key=lambda pair: (not pair[0], list[str](Doubt).index(pair[1][0].doubt)))
     if pool.health_check is not None and (checked := _checked_target(pool.health_check, gateways, cluster)):
         doubted.insert(0, (False, [checked]))
-    chosen = PoolServices(targets=tuple(targets), watched=tuple(x for _, each in doubted[:_MAX_WATCHED] for x in each))
+    chosen = PoolServices(targets=tuple(targets), watched=tuple(x for _, each in doubted[:MAX_WATCHED] for x in each))
     if not missing:
         return chosen
     version, disabled = missing[0]
@@ -125,7 +125,7 @@ def _checked_target(check: HealthCheck, gateways: Collection[str], cluster: Cand
             target = next(_targets(service, address, gateways, cluster), None)
             # A slower probe would delay the move after a real failure.
             if target is not None and not target.is_optional and target.interval_s == INTERVAL_S:
-                return replace(target, port=check.port, doubt=str(_Doubt.CHECKED))
+                return replace(target, port=check.port, doubt=str(Doubt.CHECKED))
     return None
 
 
@@ -138,14 +138,9 @@ def _best(services: Iterable[tuple[bool, Sequence[ServiceTarget]]]) -> list[Serv
         if not x.is_optional
     ]
     # A proxy answers on the gateway itself, which would hide a broken path to the pods.
-    ranked = [pair for pair in ranked if pair[1].doubt != _Doubt.PROXY] or ranked
+    ranked = [pair for pair in ranked if pair[1].doubt != Doubt.PROXY] or ranked
     best = [replace(target, doubt="") for _, target in sorted(ranked, key=lambda pair: pair[0])[:MAX_TARGETS]]
     return [each for each in best if each.interval_s == best[0].interval_s]  # an edge may stay with any of them
-
-
-def _is_proxied(service: Service, endpoints: Sequence[Endpoint]) -> bool:
-    """Return whether the Service is one that Cilium's proxy serves on every node."""
-    return all(each.address == _CILIUM_PLACEHOLDER for each in endpoints) if endpoints else service.cilium_proxy
 
 
 def _targets(service: Service, address: str, gateways: Collection[str], cluster: Candidates) -> Iterator[ServiceTarget]:
@@ -153,16 +148,16 @@ def _targets(service: Service, address: str, gateways: Collection[str], cluster:
         return
     head, version = service.metadata, span(address)[0]
     endpoints = list(cluster.endpoints((head.namespace, head.name)))
-    proxied = _is_proxied(service, endpoints)
+    proxied = is_proxied(service, endpoints)
     endpoints = [each for each in endpoints if each.version == version and not proxied]
     usable = [each for each in endpoints if not service.local or each.node in gateways]
     ready = [each for each in usable if each.ready]
     if ready:
         doubt = (
-            _Doubt.BLOCKED if head.namespace in cluster.guarded or (head.namespace, head.name) in cluster.missed else ""
+            Doubt.BLOCKED if head.namespace in cluster.guarded or (head.namespace, head.name) in cluster.missed else ""
         )
     else:
-        doubt = _Doubt.PROXY if proxied else _Doubt.TERMINATING if usable else _Doubt.NO_ENDPOINTS
+        doubt = Doubt.PROXY if proxied else Doubt.TERMINATING if usable else Doubt.NO_ENDPOINTS
     hosts = tuple(sorted({each.node for each in ready or usable}.intersection(gateways)))
     interval_s = service.probe_interval_s or (INTERVAL_S if all(x.node for x in endpoints) else EXTERNAL_INTERVAL_S)
     # A policy sees the client's address only on the gateway that runs the pod. Towards other nodes, clients and the

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from fsm.overlap import Span, intersects, span
 from orchestrator.intent.addresses import prefixes_of
 from orchestrator.kube.metallb.address_ranges import merge, range_text, subtract
+from orchestrator.kube.services.in_use import AddressesInUse
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,3 +42,18 @@ def offered(ranges: Iterable[str], addresses: Iterable[str]) -> set[str]:
 
 def _spans(ranges: Iterable[str]) -> list[Span]:
     return [span(prefix) for each in ranges for prefix in prefixes_of(each)]
+
+
+_MAX_IN_USE_TO_REORDER = 256
+"""After any change of a pool, MetalLB updates all Services at 20 per second, and new Services wait for that."""
+
+
+def listed_last(ranges: list[str], addresses: Iterable[str], used: AddressesInUse) -> list[str]:
+    """Return `ranges` with the free ones of `addresses` at the end, so that MetalLB hands those out last."""
+    free = [span(each) for each in addresses if not used.holder(each)]
+    if not free or used.total > _MAX_IN_USE_TO_REORDER:
+        return ranges
+    spans = [span(prefix) for each in ranges for prefix in prefixes_of(each)]
+    first = subtract(spans, free)
+    last = subtract(spans, first)
+    return [*map(range_text, (*first, *last))] if first and last else ranges

@@ -16,8 +16,6 @@ from orchestrator.kube.services.in_use import AddressesInUse, format_address
 
 MAX_LISTED_ADDRESSES = 256
 """The most in-use addresses of an excluded range to list individually. With more, the whole range stays allocatable."""
-_MAX_IN_USE_TO_REORDER = 256
-"""After any change of a pool, MetalLB updates all Services at 20 per second, and new Services wait for that."""
 
 
 def allocatable_ranges(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
@@ -36,17 +34,6 @@ def allocatable_ranges(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:
     retained += map(span, occupied)
     retained = subtract(retained, [span(address) for address in reserved])
     return tuple(range_text(each) for each in merge((*_assignable(pool.addresses, _withheld(pool)), *retained)))
-
-
-def _listed_last(ranges: list[str], addresses: Iterable[str], used: AddressesInUse) -> list[str]:
-    """Return `ranges` with the free ones of `addresses` at the end, so that MetalLB hands those out last."""
-    free = [span(each) for each in addresses if not used.holder(each)]
-    if not free or used.total > _MAX_IN_USE_TO_REORDER:
-        return ranges
-    spans = [span(prefix) for each in ranges for prefix in prefixes_of(each)]
-    first = subtract(spans, free)
-    last = subtract(spans, first)
-    return [*map(range_text, (*first, *last))] if first and last else ranges
 
 
 def reserved_addresses(pool: PoolSpec, used: AddressesInUse) -> tuple[str, ...]:

@@ -13,7 +13,7 @@ from orchestrator.kube.services import _retention, service_annotations
 from orchestrator.kube.services._claims import ServiceClaims
 from orchestrator.kube.services._handover import Handover
 from orchestrator.kube.services.in_use import AddressesInUse
-from orchestrator.kube.services.released_addresses import MAX_RELEASED, ReleasedAddresses, _read_entries
+from orchestrator.kube.services.released_addresses import MAX_RELEASED, ReleasedAddresses, read_entries
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, ANNOTATION_MANAGER, Service
 from orchestrator.kube.status import _service_patches, patches
 from orchestrator.store._claims import ClaimBook
@@ -54,7 +54,7 @@ class AddressKeeper:
     def load(self, pool: str, status: Json) -> None:
         """Load an earlier leader's records. `assigned` reveals the Services that were deleted while there was none."""
         self.released.load_status(pool, status.get("released", ()))
-        for key, addresses in _read_entries(status.get("assigned", ())).items():
+        for key, addresses in read_entries(status.get("assigned", ())).items():
             service = self.service(key)
             if service is None or service.pool != pool or set(addresses) - service.addresses:
                 self._remember(pool, key, addresses)

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from orchestrator.kube.api.resources import Json
-from orchestrator.kube.services.service import _addresses
+from orchestrator.kube.services._assigned import valid_addresses
 
 MAX_RELEASED = 128
 """The maximum number of deleted Services remembered per pool, which is all that the CRD allows."""
@@ -48,13 +48,13 @@ class ReleasedAddresses:
 
     def load_status(self, pool: str, entries: Sequence[Json]) -> None:
         """Load an earlier leader's `status.released` of the EIPPool. Entries already in memory take precedence."""
-        self._by_pool[pool] = _read_entries(entries) | self._by_pool.get(pool, {})
+        self._by_pool[pool] = read_entries(entries) | self._by_pool.get(pool, {})
         self._evict(self._by_pool[pool])
 
 
-def _read_entries(entries: Sequence[Json]) -> dict[str, tuple[str, ...]]:
+def read_entries(entries: Sequence[Json]) -> dict[str, tuple[str, ...]]:
     """Return the valid addresses in `status.released` or `status.assigned`, by Service."""
     return {
-        str(entry.get("service")): tuple(_addresses(map(str, entry.get("addresses", ()))))
+        str(entry.get("service")): tuple(valid_addresses(map(str, entry.get("addresses", ()))))
         for entry in entries[:MAX_RELEASED]
     }

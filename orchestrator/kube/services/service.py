@@ -16,6 +16,7 @@ import msgspec
 from fsm.records.service_probes import INTERVAL_S, MAX_INTERVAL_S
 from orchestrator.intent.manifests import GROUP
 from orchestrator.kube.api.resources import BasicMetadata
+from orchestrator.kube.services._assigned import ADDRESS_CHANGED, valid_addresses
 
 POOL_ANNOTATION, METALLB_ANNOTATION = f"{GROUP}/eip-pool", "metallb.io/address-pool"
 ADDRESSES_ANNOTATION = "metallb.io/loadBalancerIPs"
@@ -28,8 +29,6 @@ WAITING = f"{GROUP}/Waiting"
 """The type of the condition that explains why a Service has no address. It is removed when no reason applies."""
 SERVED = f"{GROUP}/Served"
 """The type of the condition that says whether clients reach a Local or port-sharing Service."""
-_ADDRESS_CHANGED = f"{GROUP}/AddressChanged"
-"""The type of the condition that says why a Service does not have its previous address."""
 PUBLIC_ANNOTATION = f"{GROUP}/public-address"
 """Where clients reach a port-sharing Service. `status.loadBalancer` belongs to MetalLB."""
 OUTBOUND_ANNOTATION = f"{GROUP}/outbound"
@@ -257,11 +256,11 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
         metadata=BasicMetadata(head.name, _shared(head.namespace), head.uid, head.resource_version),
         pool=_shared(annotations.pool[:MAX_NAME_LENGTH]),
         metallb_pool=annotations.metallb_pool[:MAX_NAME_LENGTH] if annotations.metallb_pool is not None else None,
-        asked=tuple(_addresses(requested)),
+        asked=tuple(valid_addresses(requested)),
         ours=_shared(ours),
         versions=_shared(tuple(VERSIONS[each] for each in spec.ip_families[:2] if each in VERSIONS) or (4,)),
         balancer=_shared(spec.load_balancer_class[:MAX_CLASS_LENGTH]),
-        addresses=frozenset(_addresses(each.ip for each in assigned)),
+        addresses=frozenset(valid_addresses(each.ip for each in assigned)),
         waits=_reason(raw.status, WAITING.replace(GROUP, group)),
         overrides_pin=overrides_pin,
         allocated=bool(annotations.allocated_from and assigned),
@@ -282,7 +281,7 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
         restricted=tuple((each.port, each.node_port) for each in closed if each.protocol == "TCP"),
         prefers_dual=spec.ip_family_policy == "PreferDualStack",
         sharing=_sharing(annotations, spec),
-        address_changed=_reason(raw.status, _ADDRESS_CHANGED.replace(GROUP, group)),
+        address_changed=_reason(raw.status, ADDRESS_CHANGED.replace(GROUP, group)),
         allocated_from=_shared(annotations.allocated_from[:MAX_NAME_LENGTH]),
         marked=bool(annotations.pinned),
         restored=is_our_pin and (marker not in fields or managed.count(marker) > 1),
@@ -320,12 +319,3 @@ def _versions_admitting(ranges: Iterable[str], *sources: IPv4Address | IPv6Addre
         with suppress(ValueError):
             network = ip_network(text, strict=False)
             yield from (source.version for source in sources if source in network)
-
-
-def _addresses(texts: Iterable[str]) -> Iterator[str]:
-    """Yield the valid IP addresses among `texts`, in canonical form."""
-    for text in filter(None, texts):  # most Services request no address
-        try:
-            yield str(ip_address(text.strip()))
-        except ValueError:
-            continue

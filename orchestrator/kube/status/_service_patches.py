@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from orchestrator.kube.api.resources import SERVICES, Json
+from orchestrator.kube.services._assigned import ADDRESS_CHANGED
 from orchestrator.kube.services.service import (
-    _ADDRESS_CHANGED,
     ADDRESSES_ANNOTATION,
     ANNOTATION_MANAGER,
     METALLB_ANNOTATION,
@@ -29,7 +29,7 @@ SERVED_MANAGER = "bgplb-served"
 """The field manager of a Service's Served condition and public address."""
 CHANGE_MANAGER = "bgplb-address-change"
 ASSIGNMENT_MANAGER = "bgplb-address"
-CONDITION_BY_MANAGER = {WAITING_MANAGER: WAITING, SERVED_MANAGER: SERVED, CHANGE_MANAGER: _ADDRESS_CHANGED}
+CONDITION_BY_MANAGER = {WAITING_MANAGER: WAITING, SERVED_MANAGER: SERVED, CHANGE_MANAGER: ADDRESS_CHANGED}
 
 
 def for_service(service: Service, desired: Mapping[str, str]) -> Iterator[Write]:
@@ -87,7 +87,7 @@ def for_address_change(
     if cause is None and service.address_changed is not None:
         yield _service_write(service, {}, CHANGE_MANAGER)
     elif cause is not None and cause != service.address_changed:
-        body = _true_condition(in_group(_ADDRESS_CHANGED), cause, now)
+        body = _true_condition(in_group(ADDRESS_CHANGED), cause, now)
         warning = event(service, "Warning", "AddressChanged", cause[1], SERVICES)
         yield _service_write(service, body, CHANGE_MANAGER, (warning,))
 

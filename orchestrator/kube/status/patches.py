@@ -10,8 +10,8 @@ from fsm.text import name_list
 from orchestrator.kube.api.client import MANAGER
 from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, Json, Object, Resource
 from orchestrator.kube.inputs.source import FINALIZER
-from orchestrator.kube.metallb._offers import Offer
-from orchestrator.kube.metallb.address_ranges import _listed_last, free_count, free_text
+from orchestrator.kube.metallb._offers import Offer, listed_last
+from orchestrator.kube.metallb.address_ranges import free_count, free_text
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import worker_status
 from orchestrator.kube.status.events import move_events, pool_events
@@ -181,7 +181,7 @@ def _metallb_pools(spec: PoolSpec, cluster: ClusterObjects, context: StatusConte
     # Narrower ranges could make an advertisement's aggregation length invalid, and with it all of MetalLB's pools.
     if main in specs and used is not None and spec.keep_addresses and not context.announced:
         released = (each for entry in context.released for each in entry["addresses"])
-        specs[main]["addresses"] = _listed_last(specs[main]["addresses"], released, used)
+        specs[main]["addresses"] = listed_last(specs[main]["addresses"], released, used)
     if main in specs and offer.message:
         specs[main]["addresses"] = offer.apply(specs[main]["addresses"])
         if not specs[main]["addresses"]:

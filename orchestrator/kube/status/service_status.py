@@ -2,13 +2,14 @@
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from fsm.health.local_traffic import NOT_ON_OWNER, ON_NO_GATEWAY, _unanswered, local_services
+from fsm.health._probe_results import latest_results
+from fsm.health.local_traffic import NOT_ON_OWNER, ON_NO_GATEWAY, local_services, unanswered_services
 from fsm.health.replacement import limits_of_service, plugin_of
 from fsm.health.served import availability_of, doubt_about, placed_shards
-from fsm.health.service_probe import _latest_results
 from fsm.health.shared_ports import claim_faults
 from fsm.records import EdgeGatewaySpec, NodeReport, PoolRecord, PoolSpec
-from fsm.records.service_probes import ServiceProbeResult, _label
+from fsm.records._watched import service_label
+from fsm.records.service_probes import ServiceProbeResult
 from fsm.records.services import OUTBOUND_PODS
 from fsm.shards import shard_label
 from fsm.text import name_list
@@ -45,7 +46,7 @@ def served_condition(
     ports = {claim.mapping.label for claim in claims - {claim for claim, _, _ in declined}}
     address = public_address(spec, group) if ports else ""
     edges = [edge.name for edge in group.edges]
-    probes = {shard.name: _latest_results(edges, cache.edge_pool_reports(shard.id, edges)) for shard in shards}
+    probes = {shard.name: latest_results(edges, cache.edge_pool_reports(shard.id, edges)) for shard in shards}
     reasons = [
         *refused,
         *((_DECLINED.get(fault.kind, "PortInUse"), f"on {edge}, {fault.detail}") for _, edge, fault in declined),
@@ -70,7 +71,7 @@ def served_condition(
     texts += ["its pods reach the internet from its address"] if service.outbound is not None else []
     doubts = [doubt_about(shard, shard.owner not in unconfirmed) for shard in shards]
     silent = {label for results in probes.values() for result in results for label in result.silent}
-    doubts += (f"an edge gets no answer from {x}" for x in sorted(service.addresses) if _label(key, x) in silent)
+    doubts += (f"an edge gets no answer from {x}" for x in sorted(service.addresses) if service_label(key, x) in silent)
     if texts and (doubt := next(filter(None, doubts), "")):
         return Served(UNCONFIRMED, doubt, address)
     return Served(SERVED_REASON, "; ".join(texts)[:MAX_MESSAGE_LENGTH], address) if texts else None
@@ -87,7 +88,7 @@ def _outbound_faults(group: EdgeGatewaySpec, cache: StoreCache) -> Iterator[Reas
 def _without_endpoint(
     key: str, spec: PoolSpec, record: PoolRecord, probes: Collection[ServiceProbeResult]
 ) -> Iterator[Reason]:
-    for each in _unanswered(spec, record.owner, probes) if record.owner else ():
+    for each in unanswered_services(spec, record.owner, probes) if record.owner else ():
         if each.name != key:
             continue
         start = f"externalTrafficPolicy is Local, and {each.address} has"

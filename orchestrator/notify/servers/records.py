@@ -17,7 +17,7 @@ from orchestrator.notify.servers._providers import CLOUDFLARE_MIN_TTL_S, Client,
 from orchestrator.notify.servers._providers.factory import new_client
 from orchestrator.notify.servers._providers.hosted import HostedClient
 from orchestrator.notify.servers.evidence import Server
-from orchestrator.notify.servers.settings import DnsName, _unknown_fields
+from orchestrator.notify.servers.settings import DnsName, unknown_fields_warning
 
 REPAIR_INTERVAL_S, CHECK_INTERVAL_S = 30.0, 3600.0
 """How often the records are read, and how often the permission to change them is tested."""
@@ -175,7 +175,7 @@ class RecordKeeper:
         """Return the warning about a lasting failure. It is urgent unless the records were right when last read."""
         limit = WARN_AFTER if self.settings.server else WARN_AFTER - 1  # a provider's third attempt may be minutes away
         if not self._mismatch and self._failures < limit:
-            unknown = _unknown_fields(self.settings)
+            unknown = unknown_fields_warning(self.settings)
             return WarningKind.DNS_FIELDS.report(self.settings.name, error=unknown) if unknown else None
         urgent = bool(self._mismatch) or not self._is_right()
         return WarningKind.DNS_FAILING.report(self.settings.name, urgent=urgent, error=self._mismatch or self._error)

@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from difflib import get_close_matches
 from hashlib import sha256
@@ -18,6 +17,7 @@ from orchestrator.config.yaml_text import decode
 from orchestrator.intent.exposures import parse_port_list
 from orchestrator.intent.fields import Endpoint
 from orchestrator.notify.receivers import secret_document
+from orchestrator.notify.servers._domain_names import canonical_name
 from orchestrator.notify.servers._key_files import find_keys
 
 FILE = "dns.yaml"
@@ -35,19 +35,6 @@ _SCHEMA = 1
 """Raise it for a field that earlier versions must not ignore. It is written only if given, because 0.5.0 refuses it."""
 _UNQUOTED_WILDCARD = re.compile(r"[^#]*\bname:\s+\*\.")
 _HEADER = "# Changed by 'bgplb dns'. Edits apply at once. The keys are secrets.\n"
-
-
-def _canonical(name: Any) -> Any:
-    """Return a domain name in lower-case ASCII, without the final dot. What is no name is left to validation."""
-    if not isinstance(name, str):
-        return name
-    labels = name.strip().lower().removesuffix(".").split(".")
-    if not name.isascii():
-        import idna
-
-        with suppress(UnicodeError):
-            labels = [each if each.isascii() else idna.encode(each, uts46=True).decode() for each in labels]
-    return ".".join(labels)
 
 
 class _Shared(Section):
@@ -88,7 +75,7 @@ class Key(_Shared):
     algorithm: Algorithm = setting("hmac-sha256", "Its algorithm", allowed=f"one of {', '.join(get_args(Algorithm))}")
     secret: str = setting(..., "Its secret", allowed="base64 text", pattern=_BASE64, max_length=512, repr=False)
 
-    _normalise = field_validator("name", "algorithm", mode="before")(_canonical)
+    _normalise = field_validator("name", "algorithm", mode="before")(canonical_name)
 
 
 class DnsName(_Shared):
@@ -126,13 +113,13 @@ class DnsName(_Shared):
         None, "The provider's or hook's credentials", allowed="at most 8192 characters", max_length=8192, repr=False
     )
 
-    _normalise = field_validator("name", "provider", mode="before")(_canonical)
+    _normalise = field_validator("name", "provider", mode="before")(canonical_name)
 
     @field_validator("server", mode="wrap")
     @classmethod
     def _normalise_server(cls, value: object, validate: ValidatorFunctionWrapHandler) -> Any:
         try:
-            return validate(_canonical(value))
+            return validate(canonical_name(value))
         except ValidationError:
             raise ValueError(_SERVER_RULE) from None
 
@@ -191,10 +178,10 @@ class DnsFile(_Shared):
 
 def parse(data: bytes, file: Path) -> tuple[DnsName, ...]:
     """Parse dns.yaml. Raises ConfigError, which shows no key, not even one in the wrong field."""
-    return _parse_file(data, file).names
+    return parse_file(data, file).names
 
 
-def _parse_file(data: bytes, file: Path) -> DnsFile:
+def parse_file(data: bytes, file: Path) -> DnsFile:
     document = _document(data, file)
     if isinstance(document, dict) and isinstance(schema := document.get("schema"), int) and schema > _SCHEMA:
         allowed = f"at most {_SCHEMA}; a later version of bgplb wrote the file, so upgrade this host"
@@ -223,7 +210,7 @@ def _redacted(problem: Problem) -> Problem:
     return replace(problem, field=_MAYBE_SECRET.sub("***", problem.field), value=value)
 
 
-def _unknown_fields(section: _Shared) -> str:
+def unknown_fields_warning(section: _Shared) -> str:
     """Return a warning about the fields that are kept without effect, or an empty string."""
     fields = list(section.model_extra or ())
     if isinstance(section, DnsName) and section.key:

@@ -44,7 +44,7 @@ async def obstacle(env: SetupEnv) -> str:
     if read_settings(HOST.defaults).keys() - read_settings(BUNDLED.defaults).keys():
         return f"{HOST.defaults} has settings that {BUNDLED.defaults} lacks"
     if await systemd.show(HOST.unit, "ActiveState") not in ("inactive", "failed"):
-        return await preflight._running_etcd_in_use(env.clock)
+        return await preflight.running_etcd_in_use(env.clock)
     for database in HOST.data_dir.parent.glob(f"*/{DATABASE}"):
         try:
             status = await run("bgplb-etcdutl", "snapshot", "status", "--write-out=json", str(database), deadline_s=30)

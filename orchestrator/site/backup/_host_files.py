@@ -12,10 +12,11 @@ from dataplane.host import atomic_file
 from fsm.text import printable
 from orchestrator.config._etcd_service import BUNDLED, HOST, etcd_service
 from orchestrator.site import systemd
+from orchestrator.site.backup._host_entries import HOST_FOLDER
 from orchestrator.site.backup._inventory import INVENTORY, OF_HOST_ETCD, Handling, handling_of
-from orchestrator.site.backup.archive import _HOST_FOLDER, FILES, Backup, Entry
+from orchestrator.site.backup._owners import owner_ids
+from orchestrator.site.backup.archive import FILES, Backup, Entry
 from orchestrator.site.backup.outside import outside_paths
-from orchestrator.site.backup.restore import _ids
 from orchestrator.site.etcd._env_file import read_settings
 
 MAX_FILE_BYTES = 4 << 20
@@ -75,10 +76,10 @@ def restore(backup: Backup, etc: Path) -> list[str]:
         with suppress(OSError):  # /usr may be read-only, and the site serves without the file
             if handling_of(path) is Handling.INSTALLED and not os.path.lexists(file):
                 file.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-                atomic_file.write(file, entry.data or b"", mode=entry.mode & 0o755, owner=(0, _ids(entry)[1]))
+                atomic_file.write(file, entry.data or b"", mode=entry.mode & 0o755, owner=(0, owner_ids(entry)[1]))
             if file.is_file() and file.read_bytes() == entry.data:
                 continue
-        member = f"{FILES}/{_HOST_FOLDER}{printable(path)}"
+        member = f"{FILES}/{HOST_FOLDER}{printable(path)}"
         fix = f"if this host needs it, take it from: tar -xOf BACKUP {shlex.quote(member)}"
         warnings.append(f"{printable(path)} was not restored; {fix}")
     return warnings + [

@@ -12,7 +12,7 @@ from orchestrator.daemon import _renewal_state
 from orchestrator.intent import shared
 from orchestrator.notify.servers._providers.hook import FOLDER as HOOKS
 from orchestrator.site import firewall
-from orchestrator.site.backup.archive import _HOST_FOLDER
+from orchestrator.site.backup._host_entries import HOST_FOLDER
 from orchestrator.site.backup.restore import PROGRESS
 from orchestrator.site.shared.folders import BASE_FILE
 from orchestrator.site.shared.replicator import SNAPSHOT_FILE
@@ -43,7 +43,7 @@ LOCAL_FILES = (
     firewall.CLOSED_FILE,
     "suspended",
     PROGRESS,
-    _HOST_FOLDER,  # left by an earlier release's restore
+    HOST_FOLDER,  # left by an earlier release's restore
     _renewal_state.FILE,
 )
 """Within the configuration directory."""

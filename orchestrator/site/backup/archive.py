@@ -24,6 +24,7 @@ from orchestrator.config.problems import ConfigError
 from orchestrator.intent.folder import SUFFIXES
 from orchestrator.intent.loader import read_intent
 from orchestrator.pki.authority import CA, Authority
+from orchestrator.site.backup._host_entries import HOST_FOLDER
 from orchestrator.site.description import Site
 from orchestrator.site.host_bundle import MANIFESTS
 from orchestrator.site.install import RECORD_FILE, InstallRecord
@@ -43,8 +44,6 @@ HEADER, ETCD, FILES = "bgplb-backup.json", "etcd.json", "etc"
 """The archive's top-level members."""
 _HOST = "host"
 """Where development builds of 0.7.0 put the files from outside the configuration directory."""
-_HOST_FOLDER = ".host"
-"""Where they are now, within FILES: earlier releases reject any other top-level member."""
 MAX_BYTES = 2 << 30
 """The largest archive, uncompressed. A pool with a full history takes about 65 KiB, and a site has up to 15,000."""
 _SMALL_BYTES, _MAX_RATIO = 256 << 20, 200
@@ -136,7 +135,7 @@ def manifest_problem(files: Mapping[str, Entry]) -> str:
 
 
 def pack(backup: Backup) -> bytes:
-    attached = {_HOST_FOLDER + path: entry for path, entry in backup.host_files.items()}
+    attached = {HOST_FOLDER + path: entry for path, entry in backup.host_files.items()}
     folders = {str(folder): Entry(None, 0o700) for path in attached for folder in PurePosixPath(path).parents[:-1]}
     members = {
         HEADER: Entry(msgspec.json.encode(backup.header), 0o600),
@@ -166,9 +165,9 @@ def unpack(data: bytes) -> Backup:
     etcd = _decode(ETCD, members[ETCD].data if ETCD in members else None, EtcdContent)
     files = {name.removeprefix(f"{FILES}/"): member for name, member in members.items() if name.startswith(f"{FILES}/")}
     host_files = {name.removeprefix(_HOST): member for name, member in members.items() if name.startswith(f"{_HOST}/")}
-    for name in [each for each in files if PurePosixPath(each).is_relative_to(_HOST_FOLDER)]:
+    for name in [each for each in files if PurePosixPath(each).is_relative_to(HOST_FOLDER)]:
         if (entry := files.pop(name)).data is not None:
-            host_files[name.removeprefix(_HOST_FOLDER)] = entry
+            host_files[name.removeprefix(HOST_FOLDER)] = entry
     backup = Backup(header, etcd, files, host_files)
     _check_etcd(etcd)
     _check_files(backup)

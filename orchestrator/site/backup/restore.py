@@ -4,9 +4,7 @@ The daemons' state directories are not restored. The edge starts with a new Wire
 through etcd and shuts the old server out of the tunnels.
 """
 
-import grp
 import os
-import pwd
 from collections.abc import Iterator, Mapping
 from contextlib import aclosing, suppress
 from datetime import datetime
@@ -18,7 +16,8 @@ import msgspec
 from dataplane.host import atomic_file
 from fsm.keys import DesiredKey, SpecKey
 from fsm.records.outages import OVERDUE_MS, Checkpoint
-from orchestrator.site.backup.archive import MAX_VALUE_BYTES, Backup, Entry
+from orchestrator.site.backup._owners import owner_ids
+from orchestrator.site.backup.archive import MAX_VALUE_BYTES, Backup
 from orchestrator.site.install import InstallConflict
 from orchestrator.site.join.access import KEYS, EtcdAccess
 from orchestrator.site.join.registry import Registry
@@ -78,25 +77,15 @@ def write_files(etc: Path, backup: Backup) -> None:
         path = etc / name
         if entry.data is None:
             path.mkdir(mode=0o700, exist_ok=True)
-            os.chown(path, *_ids(entry))
+            os.chown(path, *owner_ids(entry))
             path.chmod(entry.mode)
         elif name != PROGRESS:
-            atomic_file.write(path, entry.data, mode=entry.mode, owner=_ids(entry))
+            atomic_file.write(path, entry.data, mode=entry.mode, owner=owner_ids(entry))
     (etc / REGISTRY_DIR).mkdir(mode=0o700, exist_ok=True)
     with (registry := Registry(etc / REGISTRY_DIR)).locked(offline=True) as records:
         for token in records.tokens.values():
             token.revoked = True
         registry.save(records)
-
-
-def _ids(entry: Entry) -> tuple[int, int]:
-    """Return the owner's UID and GID on this host. What belongs to an unknown user or group becomes root's."""
-    uid = gid = 0
-    with suppress(KeyError, ValueError):
-        uid = pwd.getpwnam(entry.user).pw_uid
-    with suppress(KeyError, ValueError):
-        gid = grp.getgrnam(entry.group).gr_gid
-    return uid, gid
 
 
 async def load_etcd(backup: Backup, access: EtcdAccess, generation: str, now: datetime) -> None:

@@ -8,7 +8,7 @@ from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Ports
 from orchestrator.site.expose._servers import Servers
-from orchestrator.site.expose.adding import Addresses, Change, Exposure, Options, _Planner
+from orchestrator.site.expose.adding import Addresses, Change, Exposure, Options, Planner
 from orchestrator.site.expose.folder import Folder
 from orchestrator.site.expose.networks import Network
 
@@ -38,7 +38,7 @@ class Request:
         pools = folder.intent.pools_of(group)
         found = [(ports, *place) for ports in self.ranges for place in self._find(ports, address, pools)]
         addresses = Addresses(min(self.versions), self.public, "")
-        planner = _Planner(folder, group, addresses, self.options, own, [*own], site_networks, self.servers)
+        planner = Planner(folder, group, addresses, self.options, own, [*own], site_networks, self.servers)
         planner.manifests = {pool.name: folder.document(pool) for _, pool, _ in found}
         forwards = [pool.forwards[index] for _, pool, index in found]
         items = self.build([ports for ports, _, _ in found], [(each.to, each.to_port) for each in forwards])

@@ -15,7 +15,8 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.cli import CliConfig
 from orchestrator.site.address_plan import PORT_BLOCK
 from orchestrator.site.expose import server
-from orchestrator.site.expose.networks import Network, _is_summary
+from orchestrator.site.expose._summaries import is_summary
+from orchestrator.site.expose.networks import Network
 from orchestrator.store.port import Store
 from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.keys import Keys
@@ -38,7 +39,7 @@ class Servers:
     async def _read(self, store: Store, cli: CliConfig) -> None:
         keys = Keys(cli.etcd.prefix)
         for name in list(self._unchecked):
-            stored = await store.get(keys._usage(name))
+            stored = await store.get(keys.usage(name))
             if stored is None:
                 is_up = await store.get(keys.agent("edge", name)) is not None
                 self._unchecked[name] = "it runs an older version, or has only just started" if is_up else "it is down"
@@ -52,7 +53,7 @@ class Servers:
     def networks(self) -> Iterator[Network]:
         for name, report in self._reports.items():
             yield from (Network(each, f"{each}, a network of {name}") for each in report.networks)
-            yield from (Network(each, f"{each}, a route of {name}", not _is_summary(each)) for each in report.routes)
+            yield from (Network(each, f"{each}, a route of {name}", not is_summary(each)) for each in report.routes)
 
     def mapping_address(self, address: str, group: EdgeGatewaySpec, own: set[str]) -> str:
         """Like `server.mapping_address`, with the same result on every server."""

@@ -8,8 +8,9 @@ from pathlib import Path
 
 from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec, PoolSpec
+from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
-from fsm.records.forwarding import PortMapping, _to_each_target
+from fsm.records.forwarding import PortMapping
 from fsm.records.return_routes import return_routes
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
@@ -77,7 +78,7 @@ class Change:
         return self.before is None or len(self.spec.port_mappings) > len(self.before.port_mappings)
 
     @property
-    def _new_mappings(self) -> list[PortMapping]:
+    def new_mappings(self) -> list[PortMapping]:
         known = {each.label for each in self.before.port_mappings} if self.before else set()
         return [each for each in self.spec.port_mappings if each.label not in known]
 
@@ -165,7 +166,7 @@ def plan_exposures(
     if addresses.pool and addresses.pool in reserved:
         raise ValueError(f"--pool-address: {addresses.pool} is in use; it must be a private address that no host has")
     in_use = cache(lambda: [*site_networks(), *(x for each in hosts.items() for x in networks.likely_networks(*each))])
-    planner = _Planner(folder, group, addresses, options, own, reserved, in_use, servers or Servers())
+    planner = Planner(folder, group, addresses, options, own, reserved, in_use, servers or Servers())
     for item in requests:
         planner.add(item)
     return planner.finish()
@@ -201,7 +202,7 @@ def _refuse_second_return_route(changed: Iterable[PoolSpec], pools: Sequence[Poo
 
 
 @dataclass
-class _Planner:
+class Planner:
     """Collects the manifests of one command. `reserved` are the addresses that it must not allocate."""
 
     folder: Folder
@@ -261,7 +262,7 @@ class _Planner:
     def finish(self) -> list[Change]:
         """Settle what depends on all ports of a pool, and validate the result."""
         self.options.clients.require_effect({_version(each) for each in self.manifests.values()})
-        self.folder._offer_lists(self.options.clients.files)
+        self.folder.offer_lists(self.options.clients.files)
         return changes(self.folder, map(self._with_session_address, self.manifests.values()), self.options.homes)
 
     def _check_change(self, pool: PoolSpec, mapping: PortMapping, host: str) -> None:
@@ -379,7 +380,7 @@ def pool_address(
     configured = [
         network
         for pool in intent.pools
-        for host in filter(None, (*pool.session_addresses, *(each.to for each in _to_each_target(pool.forwards))))
+        for host in filter(None, (*pool.session_addresses, *(each.to for each in to_each_target(pool.forwards))))
         for network in networks.likely_networks(host, f"{host} in {pool.name}")
     ]
     in_use = [*in_use, *configured]
@@ -431,11 +432,11 @@ def undo_if_in_use(
         (host, fault)
         for change, found in zip(changes, faults, strict=True)
         for host, fault in found
-        if change.adds_ports and fault.get("mapping", "") in ("", *(each.label for each in change._new_mappings))
+        if change.adds_ports and fault.get("mapping", "") in ("", *(each.label for each in change.new_mappings))
     )
     if conflicts := [f"{host}: {x['detail']}; {x['fix']}" for host, x in of_new if x["kind"] == "in-use"]:
         with locked(path) as folder:
-            folder._offer_lists(lists or {})
+            folder.offer_lists(lists or {})
             written = [each for each in changes if each.spec != each.before and each.spec in folder.intent.pools]
             folder.replace_all({each.spec.name: each.content_before for each in written})
         undone = (

@@ -96,7 +96,7 @@ class Folder:
         self.path, self._files = path, read_files(path)
         self._skipped, self._cache = list(skipped.search(path, self._files)), ParseCache()
         self._offered: dict[str, bytes] = {}
-        self._lists: dict[str, Ranges] = {}
+        self.lists: dict[str, Ranges] = {}
         """By digest, the long lists of the folder and of its previews."""
         self.intent = self._validated(self._files)
 
@@ -104,14 +104,14 @@ class Folder:
         intent = read_intent(files, str(self.path), skipped=self._skipped, cache=self._cache)
         if not intent.ok:
             raise BgplbError(ExitCode.BAD_INPUT, "\n".join(map(str, intent.problems)))
-        self._lists |= {each.digest: each for each in intent.address_lists.values()}
+        self.lists |= {each.digest: each for each in intent.address_lists.values()}
         return intent
 
-    def _offer_lists(self, files: Mapping[str, bytes]) -> None:
+    def offer_lists(self, files: Mapping[str, bytes]) -> None:
         """Let changed manifests name the lists in these files. Each is saved with the first pool that does."""
         self._offered.update(files)
 
-    def _list_files(self) -> dict[str, bytes]:
+    def list_files(self) -> dict[str, bytes]:
         """Return the lists that `bgplb expose` had written when the folder was read."""
         return {name: self._files[name] for name in unused_files(self._files, self.intent.origins, ())}
 

@@ -19,14 +19,13 @@ from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.cli import CliConfig
 from orchestrator.intent.addresses import prefixes_of
+from orchestrator.site.expose._summaries import SITE_LENGTH, is_summary
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import IDENTITY_KIND, Keys
 from orchestrator.store.schema.records import decode
 
 _LAN_LENGTH = {4: 24, 6: 64}
 """Only an address of a LAN is known here, so its prefix is assumed to have this length."""
-_SITE_LENGTH = {4: 16, 6: 48}
-"""The largest likely LAN. A shorter route is a summary, such as a cloud's 10.0.0.0/8."""
 
 
 class Network(NamedTuple):
@@ -42,7 +41,7 @@ def likely_networks(address: str, description: str) -> Iterator[Network]:
     if is_name(address):
         return
     version = ip_network(address).version
-    for lengths, certain in ((_LAN_LENGTH, True), (_SITE_LENGTH, False)):
+    for lengths, certain in ((_LAN_LENGTH, True), (SITE_LENGTH, False)):
         prefix = str(ip_network((address, lengths[version]), strict=False))
         yield Network(prefix, f"{prefix}, the network of {description}", certain)
 
@@ -51,7 +50,7 @@ def site_networks(env: Environment, config: Path | None, gateways: Collection[st
     """Return the networks of this host if it is an edge, and the gateways' LANs if etcd answers."""
     try:
         networks = [
-            Network(each.prefix, f"{each} of this server", bool(each.address) or not _is_summary(each.prefix))
+            Network(each.prefix, f"{each} of this server", bool(each.address) or not is_summary(each.prefix))
             for each in (host_networks(learned=False) if on_edge else ())
         ]
     except DataplaneError as error:
@@ -76,11 +75,6 @@ def outside_lan(entries: Iterable[str], hosts: Collection[str]) -> Iterator[str]
         first = span(prefixes_of(entry)[0])
         if any(lan[0] == first[0] for lan in lans) and not any(intersects(lan, first) for lan in lans):
             yield entry
-
-
-def _is_summary(prefix: str) -> bool:
-    network = ip_network(prefix)
-    return network.prefixlen < _SITE_LENGTH[network.version]
 
 
 async def _identities(gateways: Collection[str], store: Store, cli: CliConfig) -> list[Identity]:

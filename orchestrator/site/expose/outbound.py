@@ -1,13 +1,10 @@
 """Plans the manifest of `bgplb expose outbound`. All hosts that leave from one public address share a pool."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from ipaddress import ip_network
 
 from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec, PoolSpec
-from fsm.records._host_names import is_name
-from fsm.records._two_way import covers
-from fsm.records.forwarding import _to_each_target
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
 from orchestrator.site.expose import adding, networks, session_range
@@ -71,17 +68,6 @@ def plan(
 def _leaves_from(pool: PoolSpec, version: int, public: str) -> bool:
     edge = pool.outbound.edge if pool.outbound and not pool.forwards else ()
     return any((ip_network(each.source).version, each.to) == (version, public) for each in edge)
-
-
-def _port_warnings(pools: Iterable[PoolSpec], sources: Sequence[str]) -> Iterator[str]:
-    """Yield a warning for each masqueraded UDP port of the outbound `sources`, which cannot map both ways.
-
-    The service would know one peer under two addresses, and conntrack can give only one of those flows the port.
-    """
-    for each in (forward for pool in pools if not pool.outbound for forward in _to_each_target(pool.forwards)):
-        if each.protocol == "udp" and each.masquerade and each.to and not is_name(each.to) and covers(sources, each.to):
-            text = f"what {each.target}/udp sends first does not leave from its public port"
-            yield f"{text}; to change that, expose it with --keep-client-address"
 
 
 def plan_removal(folder: Folder, pool: PoolSpec, source: str) -> Change | None:

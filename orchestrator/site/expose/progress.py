@@ -9,26 +9,20 @@ from pathlib import Path
 from msgspec import convert, json
 
 from fsm._problems import FaultKind
+from fsm._reasons import FILTERS_PENDING
 from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.records import HealthCheck, PathFault, PoolSpec
 from fsm.records._backends import ON_BACKUP
 from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortMapping, PortRule
-from fsm.types import _FILTERS_PENDING, CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, PoolState, Probe
+from fsm.types import CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, PoolState, Probe
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
+from orchestrator.status._name_status import NameStatus
 from orchestrator.status._optional import is_off
 from orchestrator.status._resets import SESSION_FAULTS
-from orchestrator.status.document import (
-    EdgeStatus,
-    FaultStatus,
-    HostStatus,
-    PoolStatus,
-    PortRuleStatus,
-    Status,
-    _NameStatus,
-)
+from orchestrator.status.document import EdgeStatus, FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
 from orchestrator.status.shards import by_shard, spread_notes
 from orchestrator.status.survival import reaches_a_gateway
 from orchestrator.status.verdict import UNCHECKED, UNPROVEN, Level, gateway_problem, verdict
@@ -75,7 +69,7 @@ class Outcome:
     """It is optional, and only its service is missing."""
     is_refused: bool = False
     """A host on its path lacks the rules of one of its options."""
-    names: tuple[_NameStatus, ...] = ()
+    names: tuple[NameStatus, ...] = ()
     """The host names among its targets, with their addresses."""
     on_backup: bool = False
     """New connections go to the backup backend."""
@@ -129,7 +123,7 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
     else:
         confirmed = check in (Probe.PASSING, UNCHECKED, UNPROVEN) and all(edge["agent"] == "fresh" for edge in edges)
         confirmed &= allowed is None or pool["owner"] in allowed
-        confirmed &= not is_refused and not any(each["type"] == _FILTERS_PENDING for each in pool["conditions"])
+        confirmed &= not is_refused and not any(each["type"] == FILTERS_PENDING for each in pool["conditions"])
         state = State.SERVED if confirmed and overall["word"] in (Level.OK, Level.DEGRADED) else State.PENDING
     reasons = tuple(overall["reasons"]) or (() if state is State.SERVED else (overall["text"],))
     absent = next((condition["message"] for condition in pool["conditions"] if condition["type"] == SERVICE_ABSENT), "")

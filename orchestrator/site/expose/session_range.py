@@ -6,8 +6,8 @@ from ipaddress import ip_network
 
 from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec
+from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
-from fsm.records.forwarding import _to_each_target
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import ConfigError, quoted
 from orchestrator.intent._spelling import typed_range
@@ -38,7 +38,7 @@ def parse(text: str) -> str:
 
 def save(folder: Folder, group: EdgeGatewaySpec, entries: Sequence[str], hosts: Collection[tuple[str, str]]) -> None:
     """Replace the group's ranges. Raises BgplbError if one includes a host of `hosts`, (address, description) pairs."""
-    forwards = ((pool.name, x) for pool in folder.intent.pools for x in _to_each_target(pool.forwards))
+    forwards = ((pool.name, x) for pool in folder.intent.pools for x in to_each_target(pool.forwards))
     targets = {(x.to, f"the target of {pool}") for pool, x in forwards if x.to}
     for address, what in sorted({*hosts, *(each for each in targets if not is_name(each[0]))}):
         for entry in entries:
@@ -65,7 +65,7 @@ def free_addresses(intent: Intent, group: EdgeGatewaySpec, reserved: Collection[
     """Yield the addresses of the group's ranges that no manifest names, and that are not `reserved`."""
     used = set(reserved)
     for pool in intent.pools_of(group):
-        used.update(pool.session_addresses, (each.to for each in _to_each_target(pool.forwards)))
+        used.update(pool.session_addresses, (each.to for each in to_each_target(pool.forwards)))
         used.update(each.source.partition("/")[0] for each in pool.outbound_sources)
     for network in (ip_network(prefix) for entry in group.session_ranges for prefix in prefixes_of(entry)):
         for address in map(str, (network[index] for index in range(min(network.num_addresses, _MAX_ADDRESSES)))):

@@ -95,5 +95,5 @@ def await_results(env: SetupEnv, target: Target, planned: Planned, wait_s: int) 
     env.progress("waiting for the edge and the health check")
     results = await_outcomes(env, target.config, planned.specs, wait_s)
     faults = [each.faults for each in results]
-    adding.undo_if_in_use(planned.folder.path, planned.changes, faults, planned.folder._list_files())
+    adding.undo_if_in_use(planned.folder.path, planned.changes, faults, planned.folder.list_files())
     return list(zip(planned.specs, results, strict=True))

@@ -27,7 +27,8 @@ from orchestrator.kube.api.resources import GROUPS, Json
 from orchestrator.kube.enrolment import _report, _secrets
 from orchestrator.kube.enrolment.enroller import TemporaryFailure
 from orchestrator.pki._extension import longer_ca
-from orchestrator.pki.keys import InvalidRequest, _asks_for_backdating, build_csr, needs_renewal, new_key
+from orchestrator.pki._lifetimes import asks_for_backdating
+from orchestrator.pki.keys import InvalidRequest, build_csr, needs_renewal, new_key
 from orchestrator.site.join.client import JoinClient, ask_any
 from orchestrator.site.join.protocol import (
     CLUSTER,
@@ -158,7 +159,7 @@ class ClusterMember:
         if not identities:
             raise TemporaryFailure(NO_TOKEN)
         identity = identities[0]
-        previous = "" if _asks_for_backdating(csr) else None
+        previous = "" if asks_for_backdating(csr) else None
         login = LoginRequest("node", node, csr.public_bytes(Encoding.PEM).decode(), previous)
         try:
             reply = await self._request(identity, [login])
@@ -203,7 +204,7 @@ class ClusterMember:
         installation = await self._finish_installation(saved[0] if saved else {}, reply.group)
         fresh = {"ca.pem": identity["ca.pem"], "token-id": identity["token-id"]}
         due = reusable.get("ca.pem") != fresh["ca.pem"]
-        times = [reply._server_time()]
+        times = [reply.server_time()]
         if self._clock.now() - self._renewed_s >= CHECK_INTERVAL_S:  # by a fast clock, each new one is due at once
             times.append(self._utc_now())
         for (name, key), certificate in zip(keys.items(), map(str.encode, reply.certificates), strict=True):

@@ -15,10 +15,10 @@ from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 from cryptography.x509.oid import NameOID
 
-from fsm.records.forwarding import PortMapping
 from orchestrator.config.sections import NODE_NAME
 from orchestrator.pki.authority import LIFETIME
 from orchestrator.pki.keys import USER, expiry_of, node_csr
+from orchestrator.site.join._exposures import SiteExposures
 
 SERVER_NAME = "join.bgplb.invalid"
 """The DNS name in the endpoint's certificate. No other certificate has it, so no member can pose as the endpoint."""
@@ -100,13 +100,6 @@ class JoinRequest(msgspec.Struct, frozen=True):
     """The host's Unix time, at which the CA in the reply must be valid. It has no effect on the host's certificate."""
 
 
-class _Exposures(msgspec.Struct, frozen=True):
-    """The ports that every server forwards, and the private addresses that it routes, each with its pool's name."""
-
-    mappings: list[PortMapping] = []
-    pool_addresses: dict[str, str] = {}
-
-
 class JoinReply(msgspec.Struct, frozen=True):
     """The site's etcd hosts as in site.yaml, and the certificate unless the request was a dry run."""
 
@@ -126,13 +119,13 @@ class JoinReply(msgspec.Struct, frozen=True):
     """For a server, unless the request was a dry run."""
     compute: bool = False
     """Whether the host is a compute node. A server that does not know that role never sets it."""
-    exposures: _Exposures | None = None
+    exposures: SiteExposures | None = None
     """For a server's dry run that asks for them. None from a release before 0.6.0."""
     ca: str = ""
     time_s: int | None = None
     """The CA's certificate, which may have been extended, and the server's Unix time. Both are absent up to 0.6.0."""
 
-    def _server_time(self) -> datetime:
+    def server_time(self) -> datetime:
         """Return the time by which etcd judges the certificates in this reply."""
         if self.time_s is None:
             return expiry_of(self.certificate or self.certificates[0]) - LIFETIME

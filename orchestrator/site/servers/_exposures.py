@@ -10,15 +10,15 @@ from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.folder import read_folder
 from orchestrator.site.expose._servers import in_use
-from orchestrator.site.expose.networks import _is_summary
+from orchestrator.site.expose._summaries import is_summary
+from orchestrator.site.join._exposures import SiteExposures
 from orchestrator.site.join.access import KEYS, EtcdAccess
-from orchestrator.site.join.protocol import _Exposures
 from orchestrator.site.server import Server
 from orchestrator.store.schema.keys import POOL_KIND
 from orchestrator.store.schema.records import RecordError, decode
 
 
-async def site_exposures(server: Server, access: EtcdAccess) -> _Exposures:
+async def site_exposures(server: Server, access: EtcdAccess) -> SiteExposures:
     """Return what a new server would serve. Only etcd has the pools of a cluster. Raises StoreError."""
     async with aclosing(access.store()) as store:
         stored = await store.list(f"{KEYS.specs_prefix}{POOL_KIND}/")
@@ -33,11 +33,11 @@ async def site_exposures(server: Server, access: EtcdAccess) -> _Exposures:
     private = [pool for pool in pools if not pool.proxy_neighbors]
     addresses = {each.to: pool.name for pool in private for each in pool.port_mappings}
     addresses |= {each.source: pool.name for pool in private for each in pool.source_nat}
-    return _Exposures(list(mappings), addresses)
+    return SiteExposures(list(mappings), addresses)
 
 
 def ports_to_keep(
-    exposures: _Exposures | None, usage: UsageReport, report: Callable[[str], None], *, keep: bool
+    exposures: SiteExposures | None, usage: UsageReport, report: Callable[[str], None], *, keep: bool
 ) -> tuple[str, ...]:
     """Return the exposed ports that this host uses. Raises BgplbError if there are any, unless it may `keep` them."""
     if exposures is None:
@@ -58,8 +58,8 @@ def ports_to_keep(
     return tuple(used)
 
 
-def _check_networks(exposures: _Exposures, usage: UsageReport) -> None:
-    networks = [*usage.networks, *(each for each in usage.routes if not _is_summary(each))]
+def _check_networks(exposures: SiteExposures, usage: UsageReport) -> None:
+    networks = [*usage.networks, *(each for each in usage.routes if not is_summary(each))]
     for address, pool in exposures.pool_addresses.items():
         for network in networks:
             if intersects(span(address), span(network)):

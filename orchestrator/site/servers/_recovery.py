@@ -14,7 +14,7 @@ from orchestrator.site.errors import expected_errors
 from orchestrator.site.server import Server
 from orchestrator.site.servers import local, takeover
 from orchestrator.site.servers._emptied import may_have_data
-from orchestrator.site.servers.removal import _await_leader
+from orchestrator.site.servers.removal import await_leader
 from orchestrator.site.servers.survey import Surveyor
 from orchestrator.site.setup.host import require_server, setup_lock
 
@@ -30,10 +30,10 @@ def recover(env: SetupEnv, generation: str) -> None:
 
 async def _recover(env: SetupEnv, server: Server, generation: str) -> None:
     async with aclosing(Surveyor(env, server.name)) as surveyor:
-        if not (survey := await _await_leader(env, surveyor, *server.servers)).leaders:
+        if not (survey := await await_leader(env, surveyor, *server.servers)).leaders:
             await _require_only_copy(server)
             await takeover.rebuild_member(server, generation)
-            survey = await _await_leader(env, surveyor, *(each for each in server.servers if each.name == server.name))
+            survey = await await_leader(env, surveyor, *(each for each in server.servers if each.name == server.name))
         if not survey.leaders:
             raise BgplbError(ExitCode.TIMED_OUT, f"etcd does not serve: see '{etcd_journal()}', and run this again")
         leader = survey.leaders[0]

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from dataplane.host import atomic_file
 from orchestrator.config._etcd_service import etcd_service
-from orchestrator.config.servers import FILE, ListedServer, _next_content
+from orchestrator.config.servers import FILE, ListedServer, next_content
 from orchestrator.pki.crl import update_crl
 from orchestrator.pki.folder import Folder
 from orchestrator.site import install, systemd
@@ -24,7 +24,7 @@ _CLIENTS = ("bgplb-orchestrator", systemd.SYNC_SERVICE)
 
 def write_servers(env: SetupEnv, servers: Sequence[ListedServer]) -> None:
     if servers:
-        text = as_yaml(_next_content(env.etc, servers))
+        text = as_yaml(next_content(env.etc, servers))
         atomic_file.write(env.etc / FILE, f"# bgplb replaces this file.\n{text}".encode(), mode=0o644)
     else:
         (env.etc / FILE).unlink(missing_ok=True)

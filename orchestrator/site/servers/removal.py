@@ -64,7 +64,7 @@ async def _require_known(env: SetupEnv, server: Server, names: Collection[str]) 
             raise BgplbError(ExitCode.NOT_FOUND, f"{name} is not a server of this site, which has {name_list(listed)}")
 
 
-async def _await_leader(env: SetupEnv, surveyor: Surveyor, *servers: ListedServer) -> Survey:
+async def await_leader(env: SetupEnv, surveyor: Surveyor, *servers: ListedServer) -> Survey:
     read = partial(surveyor.survey, servers)
     return await wait_until(env.clock, read, lambda found: found.leaders, ELECTION_TIMEOUT_S, POLL_S)
 
@@ -72,11 +72,11 @@ async def _await_leader(env: SetupEnv, surveyor: Surveyor, *servers: ListedServe
 async def _secure_quorum(env: SetupEnv, server: Server, names: Collection[str], generation: str) -> None:
     """Check that etcd keeps its quorum without `names`, or rebuild it here if they took the quorum with them."""
     async with aclosing(Surveyor(env, server.name)) as surveyor:
-        if not (survey := await _await_leader(env, surveyor, *server.servers)).leaders:
+        if not (survey := await await_leader(env, surveyor, *server.servers)).leaders:
             await _require_last_survivor(server, names)
             env.progress(f"etcd was lost with {name_list(names)}; continuing from this server's copy")
             await takeover.rebuild_member(server, generation)
-            survey = await _await_leader(env, surveyor, *(each for each in server.servers if each.name == server.name))
+            survey = await await_leader(env, surveyor, *(each for each in server.servers if each.name == server.name))
         if not survey.leaders:
             raise BgplbError(ExitCode.TIMED_OUT, f"etcd does not serve: see '{etcd_journal()}', and run this again")
         if not all(each.roster.find(server.name) for each in survey.leaders):

@@ -17,7 +17,7 @@ KEY = "/bgplb/servers"
 _ATTEMPTS, _MAC_BYTES = 10, 32
 
 
-class _LaterRoster(Refused):
+class LaterRoster(Refused):
     """The roster has the format of a later release."""
 
 
@@ -97,7 +97,7 @@ class StoredRoster:
         try:
             roster = _schema.decode(data, Roster)
         except _schema.UnknownSchema as error:
-            raise _LaterRoster(f"etcd's key {KEY}: {error}") from error
+            raise LaterRoster(f"etcd's key {KEY}: {error}") from error
         except msgspec.DecodeError as error:
             raise Refused(f"etcd's key {KEY}: {error}; install the other servers' version of bgplb") from error
         self._last_read = data

@@ -15,7 +15,7 @@ from orchestrator.site.etcd._versions import Version, parse
 from orchestrator.site.etcd.settings import endpoints_from
 from orchestrator.site.etcd.users import root_access
 from orchestrator.site.server import PKI
-from orchestrator.site.servers.roster import Entry, Roster, StoredRoster, _LaterRoster
+from orchestrator.site.servers.roster import Entry, LaterRoster, Roster, StoredRoster
 from orchestrator.site.shared.transaction import read_ca_key
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.cluster import ClusterMember
@@ -108,7 +108,7 @@ class Surveyor:
                         name, store, stored, status.cluster_id, roster, await store.cluster.members(), found.versions
                     )
                 )
-        except _LaterRoster:
+        except LaterRoster:
             raise  # the caller would otherwise conclude that etcd has no quorum
         except StoreError:
             return

@@ -18,7 +18,7 @@ from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.join.client import first_reachable
 from orchestrator.site.join.membership import known_servers
-from orchestrator.site.setup.firewall_rules import _with_devices, check_firewall, report_legacy_firewall, sync_openings
+from orchestrator.site.setup.firewall_rules import check_firewall, report_legacy_firewall, sync_openings, with_devices
 from orchestrator.site.setup.gateway import GatewayOptions, enrol_only
 from orchestrator.site.setup.host import setup_lock
 
@@ -91,7 +91,7 @@ async def _prepare_firewall(env: SetupEnv, tunnel_range: str, *, add: bool) -> N
             return
         openings += sync_openings(load(env.etc / "node-agent.yaml", NodeAgentConfig).lan.address)
         report_legacy_firewall(env, openings)
-        added, manual = await firewall.open_in_kernel(env.etc, _with_devices(env.etc, openings))
+        added, manual = await firewall.open_in_kernel(env.etc, with_devices(env.etc, openings))
     except (DataplaneError, OSError) as error:
         env.report(f"warning: the firewall may block bgplb: {error}")
         return

@@ -10,7 +10,7 @@ from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.errors import DataplaneError
 from dataplane.host._uplinks import default_devices
 from dataplane.host.networks import host_networks
-from dataplane.nft.advice import _command
+from dataplane.nft._commands import typed_command
 from dataplane.nft.firewall import Firewall
 from dataplane.nft.host_rules import unmarked
 from dataplane.nft.openings import Flow
@@ -41,19 +41,19 @@ async def check_firewall(
     A host with `tunnels` must also forward to and from them.
     """
     report_legacy_firewall(env, openings, tunnels=tunnels)
-    openings = _with_devices(env.etc, openings)
+    openings = with_devices(env.etc, openings)
     if add:
         await _add_rules(env, openings, tunnels)
     elif rules := firewall.missing_rules(await firewall.list_ruleset(), openings, forwarding=tunnels):
         head = "\nThis host's firewall blocks bgplb. Run these commands, or repeat this one with --open-firewall:"
-        env.report("\n    ".join([head, *(_command(unmarked(rule)) for rule in rules)]))
+        env.report("\n    ".join([head, *(typed_command(unmarked(rule)) for rule in rules)]))
         if not all(rule.persistent for rule in rules):
             env.report(_NOT_PERSISTENT)
         return False
     return True
 
 
-def _with_devices(etc: Path, openings: Sequence[_Traffic]) -> list[_Traffic]:
+def with_devices(etc: Path, openings: Sequence[_Traffic]) -> list[_Traffic]:
     """Add the interfaces on which each opening's packets arrive: its LAN's, or the uplinks and the server's own."""
     networks, server = host_networks(routes=False), read_server(etc)
     uplinks = {*default_devices(), *(each.device for each in networks if server and each.address == server.address)}
@@ -94,7 +94,7 @@ async def _add_rules(env: SetupEnv, openings: Sequence[firewall.Opening | Flow],
         return added + rules
 
     if rules := await firewall_service.while_paused(env.etc, add):
-        lines = (f"{rule}  # also in {rule.file}" if rule.file else _command(rule) for rule in rules)
+        lines = (f"{rule}  # also in {rule.file}" if rule.file else typed_command(rule) for rule in rules)
         env.report("\n    ".join(["firewall rules added:", *lines]))
     if firewall.has_volatile_rules(env.etc):
         restored = f"{systemd.FIREWALL_SERVICE} restores the added rules after a boot or a reload of the firewall"

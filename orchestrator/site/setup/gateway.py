@@ -21,7 +21,7 @@ from orchestrator.config.node_agent import Lan, NodeAgentConfig
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.servers import ListedServer
 from orchestrator.daemon._renewal_state import RenewalState
-from orchestrator.daemon.admin_client import _standby_note, pending_standby_reason
+from orchestrator.daemon.admin_client import pending_standby_reason, standby_note
 from orchestrator.daemon.container import RESET, in_container
 from orchestrator.pki._extension import longer_ca
 from orchestrator.pki.keys import new_key
@@ -289,5 +289,5 @@ async def await_standby(env: SetupEnv, listen: str) -> None:
     read = partial(asyncio.to_thread, pending_standby_reason, listen)
     if reason := await wait_until(env.clock, read, not_, STANDBY_TIMEOUT_S, STANDBY_POLL_S):
         env.report(f"note: this gateway is not a standby yet: {printable(reason.strip())}")
-    elif note := await asyncio.to_thread(_standby_note, listen):
+    elif note := await asyncio.to_thread(standby_note, listen):
         env.report(f"note: {printable(note)}; if that is wrong, see docs/homes.md")

@@ -72,7 +72,7 @@ def restore_server(
     location = new_location(current, options.address, options.local_address)
     if reset:
         asyncio.run(preflight.check_server(env, None, saved.kubernetes))
-        asyncio.run(preflight._check_kernel_before_reset())
+        asyncio.run(preflight.check_kernel_before_reset())
         open_firewall |= (env.etc / firewall.ADDED_FILE).exists()  # the reset removes those rules
         had_alias = _alias.exists()
         reset()

@@ -19,7 +19,7 @@ from orchestrator.intent.objects import is_foreign
 from orchestrator.intent.shared import MANIFESTS, PATH, RECORDS
 from orchestrator.site.join.records import FILE, Records
 from orchestrator.site.shared import _conflicts
-from orchestrator.site.shared.history import _after_conflict
+from orchestrator.site.shared.history import after_conflict
 
 BASE_FILE = "..shared"
 """The digests of the shared files that the folder last had. A file that differs from its digest was edited here.
@@ -72,7 +72,7 @@ class SharedFolder(ABC):
         """Apply the other servers' changes, and leave local edits of other files in place. It can be repeated."""
         files = self.read()
         relevant = [name for name, data in files.items() if self._has_site_data(name, data)]
-        base = self._read_base()
+        base = self.read_base()
         if base is None or (agreed and not relevant):
             # The folder is of unknown age, so a file that the others lack may be one that they have deleted.
             base = dict.fromkeys(relevant, "unknown")
@@ -81,7 +81,7 @@ class SharedFolder(ABC):
             winner, loser = _conflicts.settle(_side(agreed.get(name), base.get(name, "")), here)
             data = winner.value
             if loser is not None:
-                data, kept = _after_conflict(f"{self.name}/{name}", loser.value, winner.value)
+                data, kept = after_conflict(f"{self.name}/{name}", loser.value, winner.value)
                 if kept is not None:
                     self.set_aside(name, kept)
             if data != here.value:
@@ -92,7 +92,7 @@ class SharedFolder(ABC):
         """Keep the losing version of a file under a name that is neither applied nor shared."""
         _conflicts.keep(self.path / name, data)
 
-    def _read_base(self) -> dict[str, Any] | None:
+    def read_base(self) -> dict[str, Any] | None:
         """Return the digests by file name, beside which the file has its other fields. Raises UnknownSchema."""
         try:
             return _schema.decode(atomic_file.read(self.path / BASE_FILE), dict[str, Any])
@@ -106,7 +106,7 @@ class SharedFolder(ABC):
 
     def set_base(self, agreed: Files) -> None:
         """Record that the folder has received, or supplied, these files."""
-        before = self._read_base() or {}
+        before = self.read_base() or {}
         base = {field: value for field, value in before.items() if not self._is_file_name(field)}
         base[_schema.FIELD] = str(_schema.SCHEMA)  # as text: 0.5.0 takes it for the digest of a deleted file
         base |= {name: _digest(data) for name, data in agreed.items()}

@@ -59,7 +59,7 @@ def merged(ours: Snapshot, theirs: Snapshot) -> tuple[Snapshot, dict[str, bytes]
         if winner.value is not None:
             files[path] = (theirs if winner is there else ours).files[path]
         if loser is not None:
-            data, kept = _after_conflict(path, loser.value, winner.value)
+            data, kept = after_conflict(path, loser.value, winner.value)
             if data is not None and data != winner.value:
                 files[path] = SharedFile(data, change, _creation(theirs, path))
             if kept is not None:
@@ -74,7 +74,7 @@ def _side(source: Snapshot, reader: Snapshot, path: str) -> Side[bytes]:
     return Side(None, created is not None and _includes(source, created))
 
 
-def _after_conflict(path: str, loser: bytes | None, winner: bytes | None) -> tuple[bytes | None, bytes | None]:
+def after_conflict(path: str, loser: bytes | None, winner: bytes | None) -> tuple[bytes | None, bytes | None]:
     """Return a file's content, and what to keep of the loser. Raises UnknownSchema.
 
     The registry holds many things, which conflict only if two hosts have joined under one name.

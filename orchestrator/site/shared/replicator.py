@@ -137,7 +137,7 @@ class Replicator:
         for folder in self.folders:
             shared = self.agreed.folder(folder.name)
             if contents.get(folder.name, shared) != shared:
-                folder._read_base()  # with a later release's, the folder was not updated and would undo changes
+                folder.read_base()  # with a later release's, the folder was not updated and would undo changes
                 shared = dict(folder.shareable(contents[folder.name], shared))
             files |= {f"{folder.name}/{name}": data for name, data in shared.items()}
         if (snapshot := history.changed(self.agreed, files)) is not self.agreed:

@@ -26,7 +26,7 @@ from orchestrator.config.files import load
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError, Problem
 from orchestrator.config.servers import read_servers
-from orchestrator.intent.shared import _SECRET_WARNINGS_FILE
+from orchestrator.intent._secret_warnings import SECRET_WARNINGS_FILE
 from orchestrator.notify import receivers
 from orchestrator.notify.servers import settings
 from orchestrator.site.environment import SetupEnv
@@ -281,5 +281,5 @@ async def share(env: SetupEnv) -> None:
     async def send(host: str, sealed: bytes) -> None:
         await JoinClient(host, server.port).send_sealed((env.etc / "ca.pem").read_text(), sealed)
 
-    sharing = SecretSharing(env.etc, server.name, inbox, send, env.clock, env.report, _SECRET_WARNINGS_FILE)
+    sharing = SecretSharing(env.etc, server.name, inbox, send, env.clock, env.report, SECRET_WARNINGS_FILE)
     await sharing.run(env.wall_ms)

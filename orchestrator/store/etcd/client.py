@@ -87,6 +87,10 @@ class EtcdStore:
         """Stop using this member, unless it is the only one."""
         self._members.drop(endpoint)
 
+    async def refresh_connections(self) -> None:
+        """Move to new TCP connections, without a failed call. A router keeps old ones on the line where they began."""
+        await self._members.refresh()
+
     async def get(self, key: str) -> KeyValue | None:
         response = await self._range(f"read of {key}", pb.RangeRequest(key=key.encode()))
         return _key_value(response.kvs[0]) if response.kvs else None

@@ -7,7 +7,7 @@ import grpc
 import grpc.aio
 
 from orchestrator.store.etcd.login import NotConnected
-from orchestrator.store.etcd.members import Member, MemberPool, Metadata, _LeaseStream, needs_new_token
+from orchestrator.store.etcd.members import LeaseStream, Member, MemberPool, Metadata, needs_new_token
 from orchestrator.store.port import LeaseLost, Refused, StoreError, Unavailable
 from orchestrator.store.stubs import etcd_pb2 as pb
 
@@ -24,7 +24,7 @@ class EtcdKeepalive:
         self._waiting: dict[int, deque[asyncio.Future[int]]] = {}
         self._open_lock = asyncio.Lock()
         self._write_lock = asyncio.Lock()
-        self._refreshes = 0
+        self.refreshes = 0
         self.revision = 0
         """etcd's revision at the last renewal."""
         self.opened = 0
@@ -70,7 +70,7 @@ class EtcdKeepalive:
 
     async def _open(self) -> Call:
         async with self._open_lock:
-            if (stream := self._members.lease_stream) and stream.member._refreshes != self._refreshes:
+            if (stream := self._members.lease_stream) and stream.member.refreshes != self.refreshes:
                 await self._reopen(stream.member)
             if self._call is None:
                 member = self._members.current
@@ -81,12 +81,12 @@ class EtcdKeepalive:
                     self._members.rotate(member)
                     raise
                 self.opened += 1
-                self._members.lease_stream = _LeaseStream(member)
+                self._members.lease_stream = LeaseStream(member)
                 return self._start(member, metadata)
             return self._call
 
     def _start(self, member: Member, metadata: Metadata) -> Call:
-        self._call, self._refreshes = member.lease.LeaseKeepAlive(metadata=metadata), member._refreshes
+        self._call, self.refreshes = member.lease.LeaseKeepAlive(metadata=metadata), member.refreshes
         self._reader = asyncio.create_task(self._read(self._call), name="keepalive answers")
         return self._call
 

@@ -75,7 +75,7 @@ class Member:
             raise ValueError(f"etcd endpoint {endpoint!r}: https needs a CA, and a CA needs https")
         self.endpoint = rest.rstrip("/")
         self._closing: set[asyncio.Task[None]] = set()
-        self._refreshes = 0
+        self.refreshes = 0
         """A stream that was opened before the last `_refresh` moves to the new connection between two messages."""
         self._connect(tls)
 
@@ -106,7 +106,7 @@ class Member:
         """
         self._replace_channel(tls)
 
-    async def _refresh(self) -> None:
+    async def refresh(self) -> None:
         """Replace a working connection with a new one, but only once that works too."""
         if (old := self.channel).get_state() is not grpc.ChannelConnectivity.READY:
             return
@@ -117,7 +117,7 @@ class Member:
                     await channel.channel_ready()
                 if self.channel is old and old.get_state() is not grpc.ChannelConnectivity.SHUTDOWN:
                     self._replace_channel(self.tls, channel)
-                    self._refreshes += 1
+                    self.refreshes += 1
                     for closing in self._closing:  # a failed call in a reference cycle keeps the connection open
                         closing.add_done_callback(lambda _: gc.collect())
         finally:
@@ -155,7 +155,7 @@ class Member:
 
 
 @dataclass(frozen=True)
-class _LeaseStream:
+class LeaseStream:
     """A stream of lease renewals. It ends as soon as `member` fails to answer one."""
 
     member: Member
@@ -233,7 +233,7 @@ class MemberPool:
         self._dropped: dict[str, Member] = {}
         """They are kept, without a connection, because tasks may still refer to them."""
         self._current = 0
-        self.lease_stream: _LeaseStream | None = None
+        self.lease_stream: LeaseStream | None = None
         self._authenticator = Authenticator(credentials, clock, attempt_timeout_s, reload)
 
     @property
@@ -258,7 +258,7 @@ class MemberPool:
             self._members.remove(member)
             self._timed_out.discard(member)
             self._dropped[member.endpoint] = member
-            member._replace_channel(member.tls)
+            member._replace_channel(member.tls)  # noqa: SLF001
             self._current = 0 if current is member else self._members.index(current)
 
     def _scale(self, scale: float) -> None:
@@ -389,8 +389,8 @@ class MemberPool:
 
         return await self.call(what, invoke, write=write, lease_id=lease_id)
 
-    async def _refresh(self) -> None:
-        await asyncio.gather(*(member._refresh() for member in self._members))
+    async def refresh(self) -> None:
+        await asyncio.gather(*(member.refresh() for member in self._members))
 
     async def unreachable(self) -> tuple[str, ...]:
         """Return the endpoints that do not connect within one attempt's timeout. All are tried concurrently."""

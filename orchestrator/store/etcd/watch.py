@@ -8,7 +8,7 @@ import grpc
 import grpc.aio
 
 from orchestrator.store.etcd.login import NotConnected
-from orchestrator.store.etcd.members import Member, MemberPool, _LeaseStream, needs_new_token
+from orchestrator.store.etcd.members import LeaseStream, Member, MemberPool, needs_new_token
 from orchestrator.store.idle import IDLE_REREAD_S, Pace
 from orchestrator.store.port import Change, Compacted, Refused, StoreChanged, Unavailable
 from orchestrator.store.schema.key_text import capped_value, key_text
@@ -63,7 +63,7 @@ class EtcdWatch:
         self._call: Call | None = None
         self._fragments: list[Change] = []
         """Changes from the fragments of a response that is still incomplete."""
-        self._followed: _LeaseStream | None = None
+        self._followed: LeaseStream | None = None
         """The stream to whose member the watch has tried to move, without having rested there since."""
 
     async def changes(self) -> AsyncGenerator[tuple[Change, ...], None]:
@@ -72,13 +72,13 @@ class EtcdWatch:
         member = self._members.current
         while True:
             try:
-                refreshes, response = member._refreshes, await self._open(member)
+                refreshes, response = member.refreshes, await self._open(member)
                 while True:
                     self._fragments += map(_change, response.events)
                     if not response.created and not response.fragment:
                         pause_s = _MIN_BACKOFF_S
                         yield self._new_changes()
-                        if member._refreshes != refreshes:
+                        if member.refreshes != refreshes:
                             raise _Move(member)
                     response = await self._next_response(member)
             except _Move as move:

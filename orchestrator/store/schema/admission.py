@@ -59,13 +59,14 @@ from fsm.records._lans import LanEvidence, SurveyResult
 from fsm.records._servers import ServerRecord, ServerTransition
 from fsm.records._sources import MAX_REPORTED_CHANGES, SourceChange, SourcesReport
 from fsm.records._usage import MAX_NETWORKS, MAX_USES, PortUse, UsageReport
+from fsm.records._watched import MAX_WATCHED
 from fsm.records.checks import CheckBasis
 from fsm.records.cluster import MAX_PODS, ClusterReport
 from fsm.records.host import MAX_WARNINGS, HostWarning
 from fsm.records.outages import Checkpoint, Gaps, Outage
 from fsm.records.replacement import ReplacementReport
 from fsm.records.reports import DuplicateReport, EdgeView
-from fsm.records.service_probes import _MAX_WATCHED, Outcome, ServiceProbeResult
+from fsm.records.service_probes import Outcome, ServiceProbeResult
 from fsm.records.sync import MAX_IPVS_POOLS
 from fsm.records.telemetry import (
     MAX_POOLS,
@@ -379,8 +380,8 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
     ServiceProbeResult: {
         "outcome": one_of(Outcome),
         "detail": text,
-        "answering": tuple_of(text, _MAX_WATCHED),
-        "silent": tuple_of(text, _MAX_WATCHED),
+        "answering": tuple_of(text, MAX_WATCHED),
+        "silent": tuple_of(text, MAX_WATCHED),
         "checked_port": one_of(Outcome),
     },
     Plan: {"target": name, "epoch": number, "base": number},

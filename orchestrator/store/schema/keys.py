@@ -262,15 +262,15 @@ class Keys:
         """Key of an edge's `TunnelsReport`, which `parse` rejects too."""
         return f"{self.observed_prefix('edge', edge)}tunnels"
 
-    def _sources(self, edge: str) -> str:
+    def sources(self, edge: str) -> str:
         """Key of an edge's `SourcesReport`, which `parse` rejects too."""
         return f"{self.observed_prefix('edge', edge)}sources"
 
-    def _usage(self, edge: str) -> str:
+    def usage(self, edge: str) -> str:
         """Key of an edge's `UsageReport`, which `parse` rejects too."""
         return f"{self.observed_prefix('edge', edge)}usage"
 
-    def _clients(self, role: str, agent: str) -> str:
+    def clients(self, role: str, agent: str) -> str:
         """Key of an agent's `ClientsReport`, which `parse` rejects too."""
         return f"{self.observed_prefix(role, agent)}clients"
 
@@ -290,7 +290,7 @@ class Keys:
         return f"{self.specs_prefix}gaps"
 
     @property
-    def _overloads(self) -> str:
+    def overloads(self) -> str:
         """Key of the site's `Overloads`, placed like `notifications`."""
         return f"{self.specs_prefix}overloads"
 

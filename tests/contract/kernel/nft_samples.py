@@ -16,9 +16,10 @@ from dataplane.nft import (
     silence,
     tunnel_filter,
 )
+from dataplane.nft._allow_sets import set_name
 from dataplane.nft._client_limits import ClientLimits, budget_rules, limit_rules
 from dataplane.nft._list_table import ListTable
-from dataplane.nft.allow_lists import _set_name, allow_list_rules
+from dataplane.nft.allow_lists import allow_list_rules
 from dataplane.nft.outbound import OutboundPool, outbound_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.return_routes import return_route_rules
@@ -101,7 +102,7 @@ async def _write_lists(table: ListTable) -> None:
     await table.ensure_set("unused", ranges, 4)
     await table.retain_sets(())
     for each in mappings:
-        await table.ensure_set(_set_name(ranges.digest, each.version), ranges, each.version)
+        await table.ensure_set(set_name(ranges.digest, each.version), ranges, each.version)
         await table.ensure_rules(
             lambda sets: [x for part in allow_list_rules(mappings, (), PREFIX, {}, sets) for x in part]
         )

@@ -12,7 +12,8 @@ import dns.rcode
 import dns.rrset
 import pytest
 
-from dataplane.wireguard.resolver import _is_not_found, addresses_of
+from dataplane.wireguard.resolver import addresses_of
+from orchestrator.agents.node._backend_names import is_not_found
 
 pytestmark = pytest.mark.root
 
@@ -59,7 +60,7 @@ def result(name, version):
     try:
         return asyncio.run(addresses_of(name, int(version)))
     except OSError as error:
-        return "not found" if _is_not_found(error) else "no answer"
+        return "not found" if is_not_found(error) else "no answer"
 
 
 if __name__ == "__main__":

@@ -15,11 +15,12 @@ from dataplane._fragmenter import TunnelLimit, host_table
 from dataplane.errors import KernelError
 from dataplane.host.programs import path_of
 from dataplane.nft import program, silence
+from dataplane.nft._allow_sets import set_name
 from dataplane.nft._client_limits import ClientLimits, limit_rules
 from dataplane.nft._limits import ConnectionLimits, Limit
 from dataplane.nft._list_table import ListTable
 from dataplane.nft._owned import OwnedTable, RulesRefused
-from dataplane.nft.allow_lists import _set_name, allow_list_rules
+from dataplane.nft.allow_lists import allow_list_rules
 from dataplane.nft.counters import CountersDamaged, PrefixCounters, edge_counts
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
@@ -60,7 +61,7 @@ def lists(namespace):
         if not n:
             return await table.remove()
         ranges = parse_ranges(f"192.0.2.{n}, 198.51.100.0/24")
-        name, mapping = _set_name(ranges.digest, 4), replace(PORT, allow_lists=(ListRef("list", ranges.digest),))
+        name, mapping = set_name(ranges.digest, 4), replace(PORT, allow_lists=(ListRef("list", ranges.digest),))
         await table.ensure_set(name, ranges, 4)
         await table.ensure_rules(lambda sets: [x for y in allow_list_rules([mapping], (), "t", {}, sets) for x in y])
         return await table.retain_sets({name})

@@ -8,7 +8,8 @@ from contextlib import closing
 import pytest
 
 from dataplane.errors import KernelRefused, KernelTimeout
-from dataplane.host.accept_queue import _LISTENING, AcceptQueue
+from dataplane.host._socket_diag import LISTENING
+from dataplane.host.accept_queue import AcceptQueue
 from dataplane.host.namespace import in_namespace
 from dataplane.model import ROUTE_PROTOCOL, Address, KernelState
 from dataplane.nft import counters, handshakes
@@ -183,7 +184,7 @@ async def nexthops(namespace):
 
 async def listening_sockets(namespace):
     with in_namespace(namespace), socket.create_server(("127.0.0.1", 8080)):
-        return list(AcceptQueue("127.0.0.1", 8080)._sockets(_LISTENING))
+        return list(AcceptQueue("127.0.0.1", 8080)._sockets(LISTENING))
 
 
 async def nft_counters(namespace):

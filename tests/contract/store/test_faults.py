@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.daemon.clock import BootClock
-from orchestrator.store.connect import _refresh_connections, has_changed_since
+from orchestrator.store.connect import has_changed_since
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.etcd.keepalive import EtcdKeepalive
 from orchestrator.store.etcd.login import Credentials
@@ -389,7 +389,7 @@ async def test_refreshing_replaces_the_connection_and_loses_no_call_or_event(
             del cycle
             old = client_ports(endpoint) - others
             assert len(old) == 1
-            refreshing, count = asyncio.create_task(_refresh_connections(store)), 0
+            refreshing, count = asyncio.create_task(store.refresh_connections()), 0
             while not refreshing.done() or old & client_ports(endpoint):
                 await store.put(prefix + "a", value := str(count := count + 1).encode())
                 assert await use() == [value]

@@ -16,9 +16,10 @@ from dataplane import _nesting
 from dataplane.host._tls import without_strict_x509
 from dataplane.host.trust import DEBIAN_BUNDLE, ca_bundle
 from fsm.ports import Clock
+from orchestrator.notify.servers._domain_names import canonical_name
 from orchestrator.notify.servers._providers import CLOUDFLARE_MIN_TTL_S, DnsError
 from orchestrator.notify.servers._providers.hosted import HostedClient, Record, type_of
-from orchestrator.notify.servers.settings import DnsName, _canonical
+from orchestrator.notify.servers.settings import DnsName
 
 API = "https://api.cloudflare.com/client/v4"
 TIMEOUT_S = 10.0
@@ -112,7 +113,7 @@ class Cloudflare(HostedClient):
         """Prove that resolvers will see the records. Cloudflare also stores those that a delegation hides."""
         zone = await self._find_zone()
         for name in _suffixes(self.settings.name):
-            if name == _canonical(zone.name):
+            if name == canonical_name(zone.name):
                 return
             if any(each.type == "NS" for each in await self._records_of(name)):
                 raise DnsError(f"the zone {name} is delegated to another name server")
@@ -151,7 +152,7 @@ class Cloudflare(HostedClient):
         except _Refused:
             self._zone = None  # a zone gets a new id when it is added again
             raise
-        return [each for each in found if _canonical(each.name) == name]
+        return [each for each in found if canonical_name(each.name) == name]
 
     async def _records_path(self) -> str:
         return f"/zones/{(await self._find_zone()).id}/dns_records"
@@ -164,7 +165,7 @@ class Cloudflare(HostedClient):
         for name in _suffixes(self.settings.name):
             # The reference does not say how the filter spells an international name.
             for zone in await self._list("/zones", {} if "xn--" in name else {"name": name}, _Zone):
-                if _canonical(zone.name) != name:
+                if canonical_name(zone.name) != name:
                     continue
                 if zone.status == "active":
                     self._zone = zone

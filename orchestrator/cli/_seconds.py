@@ -1,0 +1,12 @@
+"""Checks options that take seconds."""
+
+import math
+
+import typer
+
+
+def not_nan(seconds: float) -> float:
+    """The callback of an option in seconds. The parser takes 'nan', which passes every check of a range."""
+    if math.isnan(seconds):
+        raise typer.BadParameter("nan is not a number of seconds.")
+    return seconds

@@ -1,0 +1,3 @@
+"""The names of state files that only one agent writes, but whose paths both need."""
+
+BACKEND_DEVICES = "backend-devices.json"

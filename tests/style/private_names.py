@@ -1,0 +1,31 @@
+"""Finds imports of another module's private names: `python -m tests.style.private_names`, a step of `make lint`.
+
+Ruff's SLF001 covers attributes. Its rule for imports also rejects private modules, which may be used.
+"""
+
+import ast
+import sys
+
+from tests.style.sources import LAB, PRODUCT, REPOSITORY, Finding, Source, report, sources
+
+
+def _is_module(name: str) -> bool:
+    path = REPOSITORY / name.replace("bgplb_lab", LAB).replace(".", "/")
+    return path.is_dir() or path.with_suffix(".py").exists()
+
+
+def private_imports(source: Source) -> list[Finding]:
+    return [
+        Finding(
+            source.path, node.lineno, f"imports {name} from {node.module}: give it a plain name in a private module"
+        )
+        for node in source.nodes
+        if isinstance(node, ast.ImportFrom)
+        for name in (each.name for each in node.names)
+        if name.startswith("_") and not name.endswith("__") and not _is_module(f"{node.module}.{name}")
+    ]
+
+
+if __name__ == "__main__":
+    findings = [finding for source in sources(*PRODUCT, "deploy", "docs") for finding in private_imports(source)]
+    sys.exit(report(findings) if findings else 0)
