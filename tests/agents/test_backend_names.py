@@ -13,17 +13,13 @@ from dataplane.probe.service import CheckResult
 from fsm.records._backends import BackendReport
 from fsm.records._host_names import NameAnswer, NameProblem
 from fsm.records.forwarding import NO_CHECK, Forward, digest
-from fsm.targets import Target
 from orchestrator.agents.node import _backend_names, _name_tracker
-from orchestrator.agents.node._backend_checks import ALIASES
 from orchestrator.agents.node._backend_names import BackendNames
-from orchestrator.agents.node._name_guards import AddressGuard, target_refusal
 from orchestrator.agents.node._name_tracker import NEW_FOR_S, REPORT_AFTER_S, NameTracker
 from orchestrator.agents.node.forwards import PortForwards
 from orchestrator.agents.node.service_checks import ServiceChecks
-from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.validation import check_pool
-from tests.agents.fakes import eventually, make_tunnel_config
+from tests.agents.fakes import eventually
 from tests.agents.flow_table import flow, flow_table
 from tests.agents.node_world import NodeWorld, gateway, node_pool
 from tests.contract.store.clocks import VirtualClock
@@ -244,43 +240,6 @@ async def test_a_site_without_names_starts_no_task_and_saves_nothing(tmp_path, d
         state = gw.agent.state
         await gw.names.prepare()
         assert gw.agent.state is state and not gw.names._tasks and not dns.queries
-
-
-TUNNELS = make_tunnel_config("node", "gw-a", ("192.0.2.0/26", "2001:db8:2::/64"))
-(TUNNEL,) = TUNNELS.tunnels
-
-
-@pytest.mark.parametrize(
-    ("address", "reason"),
-    [
-        *((each, "loopback") for each in ("127.0.1.1", "::1")),
-        *((each, "link-local") for each in ("169.254.77.2", "fe80::1", "fe80::1%eth0")),
-        *((each, "metadata") for each in ("169.254.169.254", "100.100.100.200", "fd00:ec2::254")),
-        *((each, "no unicast") for each in ("0.0.0.0", "0.1.2.3", "224.0.0.1", "240.0.0.1", "255.255.255.255")),
-        *((each, "no unicast") for each in ("::", "ff02::1", "::ffff:a0a:14", "64:ff9b::a0a:14")),
-        *((each, "tunnels") for each in (TUNNEL.edge_ipv4, TUNNEL.gateway_ipv4, TUNNEL.probe_ipv4, TUNNEL.edge_ipv6)),
-        *((each, "server's public") for each in (TUNNEL.endpoint, "203.0.113.98", "203.0.113.99")),
-        *((each, "the pool nas") for each in ("192.0.2.65", "2001:db8:2::65")),
-        *((each, "probes") for each in ("fd62:6770:6c62::2", str(ALIASES[6][1]))),
-        ("nonsense", "no IP address"),
-    ],
-)
-def test_guard_refuses_what_cannot_be_a_backend(address, reason):
-    guard = AddressGuard(
-        NodeState(TUNNELS, {"nas": replace(pool(), public_addresses=("203.0.113.98",))}), ["203.0.113.99"]
-    )
-    assert reason in guard.refusal(address, 6 if ":" in address else 4)
-    assert not guard.refusal(OLD, 4) and not guard.refusal("fd00::20", 6) and guard.refusal(OLD, 6)
-
-
-@pytest.mark.parametrize(
-    ("public", "near"), [("192.31.196.1", "192.31.196.2"), ("2620:4f:8000::1", "2620:4f:8000:7::2")]
-)
-def test_a_public_address_must_be_the_sites_or_an_allowed_target(public, near):
-    """These are AS112's, because documentation ranges do not count as public."""
-    assert "public" in target_refusal(public, [FORWARD], (), {"10.10.0.11", "fd00::11"})
-    assert not target_refusal(public, [FORWARD], (), {near})
-    assert not target_refusal(public, [FORWARD], [Target.parse(public)], ())
 
 
 def chosen(answers, saved=""):

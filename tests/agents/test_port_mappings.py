@@ -13,9 +13,11 @@ from dataplane.nft.forwarding import mapping_rules
 from dataplane.rtnetlink.lookup import Hop
 from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import EdgePool, EdgeSpec, NodePool
+from fsm.records._address_lists import ListRef
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 from orchestrator.agents.controller import DesiredState
+from orchestrator.agents.edge._mapping_rules import deny_request
 from orchestrator.agents.edge.leak_guard import is_diverting
 from orchestrator.agents.edge.port_mappings import PortMappings, _HostNetwork
 from orchestrator.agents.edge.state import EdgeState
@@ -100,6 +102,39 @@ async def test_port_in_use_on_one_address_is_mapped_on_another(prepared, address
     edge = await prepared(pool(mapping(address, 22)), sshd)
     assert (edge.desired_state().kernel.nft, edge.faults()) == (rules(mapping(address, 22)), [])
     assert edge._proxied == {address} - {SECOND}
+
+
+@pytest.mark.parametrize("failing", ["", "stage", "ensure_rules"])
+async def test_a_port_opens_after_its_filter_is_staged_and_the_old_filters_go_last(prepared, failing):
+    edge = await prepared(pool())
+    steps = edge._lists = edge._runtime.reconciler = AsyncMock(has_filters=True, loaded={})
+    if failing:
+        getattr(steps, failing).side_effect = KernelError("nft")
+    with pytest.raises(KernelError) if failing else nullcontext():
+        await prepared(pool(restricted := replace(mapping("", 443), sources=("203.0.113.0/24",))))
+    order = ["stage", "ensure_rules", "commit"]
+    assert [each[0] for each in steps.method_calls] == order[: order.index(failing or "commit") + 1]
+    assert (edge.desired_state().kernel.nft is None) == (failing == "stage")
+    steps.stage.assert_called_once_with([restricted], ())
+
+
+@pytest.mark.parametrize("lists", [None, AsyncMock(has_filters=False, loaded={})], ids=["no table", "refused table"])
+async def test_the_main_table_has_the_filters_that_the_lists_table_lacks(prepared, lists):
+    (await prepared(pool()))._lists = lists
+    edge = await prepared(pool(replace(mapping("", 443), sources=("203.0.113.0/24",))))
+    assert "203.0.113.0" in edge.desired_state().kernel.nft
+
+
+@pytest.mark.parametrize("lacking", ["", "allow", "deny", "limit", "refused deny"])
+async def test_a_pool_is_confirmed_only_with_all_its_filters_in_force(prepared, lacking):
+    filtered = replace(mapping("", 443), allow_lists=(ListRef("a", "allow"),), deny_lists=(ListRef("d", "deny"),))
+    edge, command = await prepared(pool()), pool(filtered)
+    edge._lists = AsyncMock(loaded={"allow", "deny"} - {lacking})
+    edge._runtime.rules.refused = {deny_request(filtered if lacking == "refused deny" else mapping("", 80)): "reason"}
+    edge.enforces_limits = lambda *asked: asked == ("web", (filtered,)) and lacking != "limit"
+    await prepared(command)
+    confirmed = edge._controller.reporter.mapped
+    assert (confirmed.get("web") == command.mapped, "web" in confirmed) == (not lacking, lacking != "allow")
 
 
 @pytest.mark.parametrize("address", [ROUTER, EDGES[0].endpoint])

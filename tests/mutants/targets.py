@@ -62,6 +62,167 @@ GROUPS = {
         },
         ("tests/contract/kernel/test_outbound_packets.py", "tests/agents/test_outbound_sources.py"),
     ),
+    "list-filters": Group(
+        {
+            "orchestrator/agents/edge/_address_lists.py": tuple(
+                f"AddressLists.{name}" for name in ("stage", "commit", "_write_rules", "_rules", "_remove_unused")
+            ),
+            "orchestrator/agents/reconciler.py": ("Reconciler.ensure_rules",),
+        },
+        ("tests/agents/test_list_filters.py",),
+    ),
+    "boot-isolation": Group({"orchestrator/wiring/_isolation.py": ()}, ("tests/agents/test_boot_isolation.py",)),
+    "privileges": Group(
+        {
+            "dataplane/host/_hooks.py": ("run_hook", "_require_roots_own", "_identity", "_run"),
+            "dataplane/host/programs.py": ("start_as",),
+            "dataplane/host/capabilities.py": ("read", "write", "drop_all_but", "raised", "_mask", "_check"),
+            "orchestrator/daemon/hardening.py": ("harden", "_prctl"),
+        },
+        ("tests/dataplane/test_privilege_drop.py",),
+    ),
+    "enrolment": Group(
+        {
+            "orchestrator/kube/enrolment/identity.py": ("validate_request", "Request.has_condition"),
+            "orchestrator/kube/enrolment/enroller.py": (
+                *(f"Approver.{name}" for name in ("_pending", "_process", "_is_superseded", "_set_condition")),
+                "Enroller",
+            ),
+            "orchestrator/kube/enrolment/_secrets.py": (
+                "Layout",
+                *(f"KeptSecret.{name}" for name in ("read", "versions", "restore", "update", "_write")),
+            ),
+        },
+        ("tests/cli/test_enroller_rules.py",),
+    ),
+    "etcd-rights": Group(
+        {
+            "orchestrator/store/auth.py": (
+                *("prefix_range", "orchestrator", "agent", "operator", "principal_of"),
+                *("plan_steps", "_role_steps", "_user_steps"),
+            ),
+            "orchestrator/store/etcd/auth.py": ("_send",),
+            "orchestrator/site/etcd/users.py": ("_reject_lockout",),
+            "orchestrator/site/join/access.py": (
+                *(f"EtcdAccess.{name}" for name in ("_connected", "users", "grant", "add_users", "set_cluster_users")),
+                *("EtcdAccess.revoke", "principal_for", "revocation"),
+            ),
+        },
+        ("tests/cli/test_etcd_rights.py",),
+    ),
+    "joining": Group(
+        {
+            "orchestrator/site/join/admission.py": (
+                *("Admission._answer", "Admission._process", "Admission._authority"),
+                *("_deny_stranger", "_names_in_use"),
+            ),
+            "orchestrator/site/join/cluster_admission.py": (),
+            "orchestrator/site/join/protocol.py": ("read_key", "read_csr"),
+            "orchestrator/site/join/client.py": ("JoinClient.fetch_ca",),
+            "orchestrator/site/join/endpoint.py": ("Endpoint._within_limits", "source_of"),
+        },
+        ("tests/cli/test_join_steps.py",),
+    ),
+    "signing": Group(
+        {
+            "orchestrator/pki/authority.py": tuple(
+                f"Authority.{name}" for name in ("certify", "_end_of", "sign", "renew", "_sign")
+            ),
+            "orchestrator/pki/_extension.py": ("current_login", "longer_ca"),
+            "orchestrator/pki/keys.py": ("check_pair",),
+            "orchestrator/pki/folder.py": ("Folder.issue", "Folder._write", "_names_a_member"),
+            "orchestrator/pki/crl.py": ("update_crl", "newest"),
+            "orchestrator/site/renewal.py": ("outdated_copies",),
+        },
+        ("tests/cli/test_signing.py",),
+    ),
+    "refused-rules": Group(
+        {
+            "orchestrator/agents/_rules/isolation.py": (
+                *(
+                    f"RuleIsolation.{name}"
+                    for name in ("_load", "_leave_out", "_write", "_trial", "_in_force", "_fail")
+                ),
+                "_without",
+            ),
+            "orchestrator/agents/edge/_mapping_rules.py": ("MappingRules.requests", "MappingRules.render"),
+        },
+        ("tests/agents/test_refused_rules.py",),
+    ),
+    "limits": Group(
+        {
+            "orchestrator/agents/_clients/controller.py": tuple(
+                f"ClientGuard.{name}" for name in ("prepare", "enforces", "_load", "_ensure", "_rules", "close")
+            ),
+            "orchestrator/agents/node/_egress_limits.py": ("TenantLimits._limits",),
+        },
+        ("tests/agents/test_limit_steps.py",),
+    ),
+    "tenant-removal": Group(
+        {
+            "orchestrator/agents/node/_egress_removal.py": (),
+            "orchestrator/agents/node/_egress_requests.py": (),
+            "orchestrator/agents/node/_egress_flows.py": ("Ledger.__init__", "Ledger.admitted", "_same", "_without"),
+            "orchestrator/agents/node/egress_reload.py": ("AttachmentReloader._attachments",),
+        },
+        ("tests/agents/test_filter_removal.py", "tests/agents/test_egress_flows.py"),
+    ),
+    "filter-inputs": Group(
+        {
+            "orchestrator/agents/edge/tunnel_filter.py": ("EdgeTunnelFilter.desired_state", "EdgeTunnelFilter._rules"),
+            "orchestrator/agents/edge/_closed.py": ("ClosedPrefixes.desired_state",),
+            "orchestrator/agents/node/tunnel_filter.py": (
+                "GatewayTunnelFilter.desired_state",
+                "GatewayTunnelFilter._rulesets",
+            ),
+            "orchestrator/agents/node/_name_guards.py": ("AddressGuard", "_reserved", "target_refusal"),
+            "fsm/targets.py": ("permits",),
+        },
+        ("tests/agents/test_filter_inputs.py", "tests/fsm/test_targets.py"),
+    ),
+    "host-firewall": Group(
+        {
+            "orchestrator/site/firewall.py": (
+                *("add", "_add", "_insert", "_edit_file", "restore"),
+                *("remove_added", "close", "_remove", "reopen"),
+            ),
+            "orchestrator/site/setup/firewall_rules.py": ("check_firewall",),
+        },
+        ("tests/cli/test_firewall_steps.py",),
+    ),
+    "key-files": Group(
+        {
+            "orchestrator/store/secret_files.py": ("read_secret", "_is_group_secret"),
+            "dataplane/wireguard/keys.py": ("_check_permissions",),
+            "orchestrator/site/install.py": ("_has_wrong_owner", "_user"),
+            "orchestrator/site/receivers.py": ("write_secret", "_owner"),
+        },
+        ("tests/cli/test_key_files.py", "tests/trust/test_secret_files.py"),
+    ),
+    "revocation": Group(
+        {
+            "orchestrator/site/setup/revocation.py": (
+                *("_GatewayRemoval.revoke", "_GatewayRemoval.revoke_node", "remove_cluster"),
+            ),
+            "orchestrator/site/setup/tokens.py": ("create_token", "revoke_token"),
+        },
+        ("tests/cli/test_revocation_steps.py",),
+    ),
+    "page": Group(
+        {
+            "orchestrator/wiring/page_switch.py": ("PageSwitch._read", "PageSwitch._apply", "PageSwitch.close"),
+            "orchestrator/status/page.py": ("LivePage._is_allowed_host",),
+        },
+        ("tests/cli/test_page_switch.py",),
+    ),
+    "records": Group(
+        {"orchestrator/store/schema/admission.py": ("admit", "admit_as", "_fields_from_key", "_validate")},
+        ("tests/cli/test_admission.py",),
+    ),
+    "client-options": Group(
+        {"orchestrator/intent/_client_options.py": ("_AllowList.sources", "ClientOptions.applied", "_allow_list")},
+        ("tests/cli/test_client_options.py",),
+    ),
     "ports": Group(
         {
             "orchestrator/kube/services/port_claims.py": (),

@@ -1,0 +1,149 @@
+"""When setup opens the host's firewall, and that it can close all that it has opened. The firewall is a fake."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from dataplane.errors import KernelRefused, KernelTimeout, ProgramMissing
+from dataplane.nft.host_rules import NFT_COMMENT, RELOAD, Rule
+from dataplane.nft.openings import Opening
+from orchestrator.site import firewall
+from orchestrator.site.setup import firewall_rules
+
+SSH, TUNNELS = (Rule("ufw", ("allow", port), ("delete", "allow", port)) for port in ("22", "51820"))
+POLICY = Rule("firewall-cmd", ("--permanent", "--new-policy=p"), ("--permanent", "--delete-policy=p"))
+FORWARD = Rule("iptables", ("-A", "FORWARD", "-j", "ACCEPT"), ("-D", "FORWARD", "-j", "ACCEPT"))
+JOIN_PORT = Opening("tcp", 9443)
+BAN = "ip saddr 203.0.113.9 drop # handle 4"
+
+
+class Host:
+    """`commands` has each change of the firewall. `rules` are those of its nftables chain, which drops the rest."""
+
+    def __init__(self, etc):
+        self.etc, self.commands, self.errors, self.rules = etc, [], {}, []
+
+    def listing(self, *_, **__):
+        lines = "\n\t\t".join(["type filter hook input priority filter; policy drop;", *self.rules])
+        return f"table inet filter {{ # handle 1\n\tchain input {{ # handle 1\n\t\t{lines}\n\t}}\n}}\n"
+
+    async def run(self, *words, namespace, deadline_s=1):
+        assert namespace == "ns" and deadline_s
+        assert (self.etc / firewall.ADDED_FILE).exists(), "a rule that is not recorded could never be removed"
+        self.commands.append(command := " ".join(words).strip())
+        if command in self.errors:
+            raise self.errors[command]
+
+    async def load(self, table, script, namespace, deadline_s=1):
+        assert table == "inet filter"
+        await self.run(script, namespace=namespace, deadline_s=deadline_s)
+
+    async def change(self, arguments, namespace):
+        await self.run(*arguments, namespace=namespace)
+
+    async def do(self, step, *arguments):
+        self.commands.clear()
+        return await step(self.etc, *arguments, "ns")
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    def listing(namespace):
+        assert namespace == "ns"
+        return host.listing()
+
+    def chain(names, option, namespace):
+        assert (names, option) == (("inet", "filter", "input"), "--handle")
+        return listing(namespace)
+
+    host = Host(tmp_path)
+    monkeypatch.setattr("os.fsync", lambda _: None)
+    fakes = {"run": host.run, "nft": host, "_firewalld": host}
+    fakes |= {"list_ruleset": AsyncMock(side_effect=listing), "_list_chain": AsyncMock(side_effect=chain)}
+    for name, fake in fakes.items():
+        monkeypatch.setattr(firewall, name, fake)
+    return host
+
+
+async def test_rules_are_recorded_first_and_removed_in_reverse_even_after_a_failure(host):
+    await host.do(firewall.add, [SSH])
+    host.errors["--permanent --new-policy=p"] = KernelRefused(0, "firewall-cmd", "NAME_CONFLICT")
+    host.errors["ufw allow 51820"] = KernelRefused(0, "ufw")
+    with pytest.raises(KernelRefused):
+        await host.do(firewall.add, [POLICY, TUNNELS])
+    assert await host.do(firewall.remove_added) == []
+    assert host.commands == [
+        "ufw delete allow 51820",
+        "--permanent --delete-policy=p",
+        "ufw delete allow 22",
+        "--reload",
+    ]
+    assert (list(host.etc.iterdir()), await host.do(firewall.reopen), host.commands) == ([], [], [])
+    assert await host.do(firewall.remove_added) == []
+
+
+async def test_closed_rules_return_only_on_request_and_only_once(host):
+    for rule in (SSH, POLICY):
+        await host.do(firewall.add, [rule])
+        await host.do(firewall.close)
+    assert (await host.do(firewall.restore), await host.do(firewall.close), host.commands) == ([], [], [])
+    assert await host.do(firewall.reopen) == [SSH, POLICY, RELOAD]
+    assert host.commands == ["ufw allow 22", "--permanent --new-policy=p", "--reload"]
+    assert await host.do(firewall.reopen) == await host.do(firewall.restore) == []
+
+
+@pytest.mark.parametrize(
+    ("rule", "error", "is_reported"),
+    [
+        (SSH, KernelRefused(0, "ufw"), True),
+        (POLICY, KernelRefused(0, "firewall-cmd"), True),
+        (FORWARD, KernelTimeout("iptables", 5), True),
+        (FORWARD, KernelRefused(0, "iptables"), False),
+        (SSH, ProgramMissing("ufw", "ufw", ()), False),
+    ],
+    ids=range(5),
+)
+async def test_a_rule_that_may_be_left_is_reported_and_does_not_keep_the_others(host, rule, error, is_reported):
+    await host.do(firewall.add, [TUNNELS, rule])
+    host.errors[" ".join([rule.program] * (rule != POLICY) + list(rule.undo))] = error
+    assert await host.do(firewall.remove_added) == [str(error)] * is_reported
+    assert "ufw delete allow 51820" in host.commands
+
+
+async def test_an_opening_stays_behind_the_operators_bans_and_only_it_is_removed(host):
+    (rule,) = firewall.missing_rules(host.listing(), [JOIN_PORT], forwarding=False)
+    text = f"tcp dport 9443 accept {NFT_COMMENT}"
+    host.rules = [BAN]
+    for step in ((firewall.add, [rule]), (firewall.restore,)):
+        await host.do(*step)
+        assert host.commands == [f"add rule inet filter input handle 4 {text}"]
+    host.rules = [BAN, f"{text} # handle 17", "tcp dport 22 accept # handle 5"]
+    for step in ((firewall.add, [rule]), (firewall.restore,)):
+        assert (await host.do(*step) or [], host.commands) == ([], [])
+    await host.do(firewall.close)
+    assert host.commands == ["delete rule inet filter input handle 17"]
+
+
+async def test_a_rule_in_ufws_file_comes_last_and_leaves_the_file_as_it_was(host):
+    before = b"*nat\nCOMMIT\n*filter\n-A FORWARD -j DROP\nCOMMIT\n*raw\nCOMMIT\n"
+    (file := host.etc / "after.rules").write_bytes(before)
+    file.chmod(0o640)
+    for _ in range(2):
+        await host.do(firewall.add, [replace(FORWARD, file=str(file))])
+    assert file.read_bytes() == before.replace(b"DROP\n", b"DROP\n-A FORWARD -j ACCEPT\n")
+    await host.do(firewall.close)
+    assert (file.read_bytes(), file.stat().st_mode & 0o777) == (before, 0o640)
+
+
+@pytest.mark.parametrize("add", [False, True])
+async def test_the_firewall_is_opened_only_on_request(host, monkeypatch, add):
+    monkeypatch.setattr(firewall, "list_ruleset", AsyncMock(side_effect=host.listing))
+    monkeypatch.setattr(firewall, "legacy_commands", Mock(return_value=[]))
+    monkeypatch.setattr(firewall_rules, "_with_devices", lambda _, openings: openings)
+    monkeypatch.setattr(firewall_rules, "_add_rules", adding := AsyncMock())
+    env = SimpleNamespace(etc=host.etc, report=Mock())
+    assert await firewall_rules.check_firewall(env, [JOIN_PORT], add=add, tunnels=False) is add
+    assert [each.args for each in adding.call_args_list] == [(env, [JOIN_PORT], False)] * add
+    assert ("tcp dport 9443 accept" in str(env.report.mock_calls), host.commands) == (not add, [])

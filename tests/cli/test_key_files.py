@@ -1,0 +1,178 @@
+"""Who can read the files with keys and secrets, from the moment of their creation."""
+
+import os
+import stat
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from dataplane.host import atomic_file
+from dataplane.wireguard.keys import KeyFileError, ensure_private_key
+from orchestrator.daemon.admin import AdminServer
+from orchestrator.site import install, receivers
+from orchestrator.site.description import Site
+from orchestrator.site.generate import SitePlan
+from orchestrator.site.host_bundle import File, bundle_files
+from orchestrator.site.setup import apply, server
+from orchestrator.store.known_members import member_name
+from orchestrator.store.secret_files import SecretFileError, read_secret
+
+pytestmark = pytest.mark.root
+USERS = {"root": (0, 0), "bgplb": (901, 902), server.systemd.JOIN_USER: (903, 904)}
+
+
+class Entry(tuple):
+    pw_uid, pw_gid = property(lambda self: self[2]), property(lambda self: self[3])
+
+
+@pytest.fixture(autouse=True)
+def host(monkeypatch, tmp_path):
+    """Has these users, and a umask that hides nothing."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("pwd.getpwnam", lambda name: Entry((name, "", *USERS[name])))
+    monkeypatch.setattr("grp.getgrnam", lambda name: (name, "", USERS[name][1]))
+    monkeypatch.setattr("shutil.getgrnam", lambda name: (name, "", USERS[name][1]), raising=False)
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+    before = os.umask(0)
+    yield
+    os.umask(before)
+
+
+def access(file):
+    status = os.stat(file)
+    return stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid
+
+
+def test_a_file_has_its_mode_and_owner_before_its_content(tmp_path, monkeypatch):
+    seen = []
+    (tmp_path / "key").touch(0o666)
+    (tmp_path / ".key.new").touch(0o666)
+    monkeypatch.setattr(atomic_file, "append", lambda descriptor, *_, **__: seen.append(access(descriptor)))
+    monkeypatch.setattr(os, "fchmod", None)  # whoever had opened it by then could read it later
+    atomic_file.write(tmp_path / "key", b"secret", owner=(901, 902))
+    assert seen == [access(tmp_path / "key")] == [(0o600, 901, 902)]
+
+
+def test_an_installed_key_is_only_its_daemons(tmp_path):
+    files = {"sub/a.key": File("key", "bgplb", secret=True), "a.pem": File("certificate")}
+    for _ in range(2):
+        install.apply_change(tmp_path, install.plan_change(tmp_path, "host", files))
+        modes = [access(tmp_path / name) for name in (*files, "sub", install.RECORD_FILE)]
+        assert modes == [(0o600, 901, 902), (0o644, 0, 0), (0o755, 0, 0), (0o600, 0, 0)]
+        assert not install.plan_change(tmp_path, "host", files).write
+        os.chown(tmp_path / "sub/a.key", 77, 77)  # as after a copy from another host
+
+
+def test_no_key_is_installed_for_another_host_or_site_or_a_missing_user(tmp_path):
+    with pytest.raises(FileNotFoundError, match="no such user"):
+        install.apply_change(tmp_path, install.plan_change(tmp_path, "host", {"a.key": File("key", "absent", True)}))
+    assert list(tmp_path.iterdir()) == []
+    install.apply_change(tmp_path, install.plan_change(tmp_path, "host", {}))
+    (tmp_path / "ca.pem").write_text("ours")
+    for name, reason in (("other", "already joined"), ("host", "another site")):
+        with pytest.raises(install.InstallConflict, match=reason):
+            install.plan_change(tmp_path, name, {"ca.pem": File("theirs")})
+
+
+@pytest.mark.parametrize(("present", "owner"), [((), (901, 902)), (("key",), (6, 7)), (("socket", "key"), (5, 6))])
+def test_the_receivers_secrets_are_only_the_orchestrators(tmp_path, present, owner):
+    for name in present:
+        (tmp_path / name).touch()
+        os.chown(tmp_path / name, *{"socket": (5, 6), "key": (6, 7)}[name])
+    config = SimpleNamespace(admin_socket=tmp_path / "socket", etcd=SimpleNamespace(key=tmp_path / "key"))
+    receivers.write_secret(file := tmp_path / "notifications.yaml", "secret", config)
+    assert access(file) == (0o600, *owner)
+    for _ in range(2):
+        receivers.write_secret(file, "", config)
+    assert not file.exists()
+
+
+def test_the_join_endpoint_gets_its_records_but_no_target_of_a_link(tmp_path):
+    arguments = SimpleNamespace(etc=tmp_path), SimpleNamespace(manifests=tmp_path / "manifests", kubernetes=True)
+    server.prepare_folders(*arguments)
+    (key := tmp_path / "ca.key").touch(0o600)
+    (tmp_path / "join/link").symlink_to(key)
+    (tmp_path / "join/registry.json").touch(0o600)
+    server.prepare_folders(*arguments)
+    modes = [access(tmp_path / name) for name in ("manifests", "join", "join/registry.json", "ca.key")]
+    assert modes == [(0o775, 0, 904), (0o700, 903, 904), (0o600, 903, 904), (0o600, 0, 0)]
+
+
+@pytest.mark.parametrize(("owner", "mode"), [(77, 0o600), *((0, 0o600 | 1 << bit) for bit in range(6))])
+def test_a_key_that_another_user_can_access_is_refused(tmp_path, owner, mode):
+    key = ensure_private_key(file := tmp_path / "keys/wireguard.key")
+    assert (access(file), access(file.parent)) == ((0o600, 0, 0), (0o700, 0, 0))
+    assert ensure_private_key(file).secret_base64() == key.secret_base64() == read_secret(file).decode().strip()
+    os.chown(file, owner, 0)
+    file.chmod(mode)
+    with pytest.raises(KeyFileError):
+        ensure_private_key(file)
+    with pytest.raises(SecretFileError):
+        read_secret(file)
+
+
+def test_a_secret_is_read_only_from_a_plain_file(tmp_path):
+    atomic_file.write(tmp_path / "secret", b"secret")
+    (tmp_path / "link").symlink_to(tmp_path / "secret")
+    os.mkfifo(tmp_path / "fifo", 0o600)
+    assert read_secret(tmp_path / "link", max_bytes=3) == b"sec"
+    for name in ("link", "fifo"):
+        with pytest.raises(OSError, match=r"symbolic links|not a plain file"):
+            read_secret(tmp_path / name, follow=False)
+
+
+def test_a_daemon_that_is_not_root_accepts_its_own_key_and_roots(tmp_path, monkeypatch):
+    ensure_private_key(file := tmp_path / "key")
+    monkeypatch.setattr(os, "geteuid", lambda: 901)
+    for owner in (0, 901):
+        os.chown(file, owner, 0)
+        assert ensure_private_key(file).secret_base64() == read_secret(file).decode().strip()
+
+
+@pytest.fixture
+def plan(tmp_path):
+    """A site whose certificates and keys consist of their file names."""
+    hosts = {"orchestrators": [{"name": "orch", "address": "192.0.2.1"}], "edges": ["edge"], "manifests": "manifests"}
+    gateways, operators = [{"name": "gw", "address": "10.10.0.11"}], [{"name": "admin", "machine": "orch"}]
+    plan = SitePlan(Site.model_validate(hosts | {"gateways": gateways, "operators": operators}), {}, ())
+    for name in (f"{stem}.{kind}" for stem in ("ca", *plan.certificates()) for kind in ("pem", "key")):
+        (tmp_path / name).write_text(name)
+    return plan
+
+
+@pytest.mark.parametrize(
+    ("name", "role", "owners"),
+    [
+        ("gw", "node-agent", {"bgplb-node-gw": "root"}),
+        ("edge", "edge-agent", {"bgplb-edge-edge": "root"}),
+        (
+            "orch",
+            "orchestrator",
+            {"bgplb-orchestrator-orch": "bgplb", member_name("orch"): "etcd", "bgplb-operator-admin": "root"},
+        ),
+    ],
+)
+def test_a_host_gets_only_its_own_keys_each_for_the_user_that_needs_it(plan, tmp_path, name, role, owners):
+    files = bundle_files(plan.bundle(name, role, tmp_path), tmp_path).items()
+    keys = {path: (file.text, file.owner, file.secret) for path, file in files if file.text.endswith(".key")}
+    assert keys == {f"{stem}.key": (f"{stem}.key", owner, True) for stem, owner in owners.items()}
+
+
+def test_bundles_are_only_roots(plan, tmp_path, monkeypatch):
+    (tmp_path / "pki").symlink_to(tmp_path)
+    monkeypatch.setattr(apply, "_issue_certificates", Mock())
+    monkeypatch.setattr(apply.local_network, "addresses", tuple)
+    apply.generate(Mock(), plan, tmp_path / "site.yaml")
+    assert {access(path) for path in (tmp_path / "machines").iterdir()} == {(0o600, 0, 0)}
+    assert access(tmp_path / "machines") == (0o700, 0, 0)
+
+
+async def test_the_admin_socket_is_closed_to_other_users(tmp_path):
+    admin = AdminServer(Path("admin.sock"), {})
+    await admin.start()
+    try:
+        assert access(tmp_path / "admin.sock") == (0o660, 0, 0)
+    finally:
+        await admin.close()
