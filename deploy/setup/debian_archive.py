@@ -14,15 +14,18 @@ from contextlib import contextmanager
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 
-from steps import SetupError, run_logged, say
+from steps import SetupError, failure_reason, run_logged, say, written_since
 
 CODENAMES = {"11": "bullseye", "12": "bookworm", "13": "trixie"}
 MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
 """The supported architectures: Debian's and Go's names, and those of `uname -m` and rpm."""
 HOST_ARCH = next((arch for arch, machine in MACHINES.items() if machine == platform.machine()), platform.machine())
 MIRROR_OPTIONS = {"Debian": "DEBIAN_MIRROR", "Debian-Security": "DEBIAN_SECURITY_MIRROR"}
-KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
+KEYS = Path(__file__).resolve().parent / "debian-keys"
+"""The archive keys of the releases in CODENAMES, which an older host lacks. docs/building.md lists them."""
+HOST_KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 LISTS_MAX_AGE_S = 3600
+_UNVERIFIED = re.compile(r"^(?:E|Error):.*(?:signature|GPG error|is not signed|no longer signed)")
 _INSTALLED = "Package: {}\nStatus: install ok installed\nVersion: 99:0\nArchitecture: all\nMulti-Arch: foreign\n\n"
 
 
@@ -43,12 +46,18 @@ def debian_mirror() -> list[str]:
     return [url for url in _mirrors("Debian") if url.startswith(("http://", "https://"))][:1]
 
 
+def copy_trusted_keys(folder: Path) -> Path:
+    """Return a subfolder with our archive keys, and with the host's, which may be newer."""
+    (target := folder / "trusted-keys").mkdir(exist_ok=True)
+    for key in filter(Path.exists, [*KEYS.glob("*.asc"), HOST_KEYRING]):
+        shutil.copyfile(key, target / key.name)
+    return target
+
+
 def check_build_host() -> None:
     """Raise SetupError unless this host can fetch and unpack Debian's packages. Installs nothing."""
     if not all(map(shutil.which, ("apt-get", "dpkg-deb"))) or HOST_ARCH not in MACHINES:
         raise SetupError("build on Debian or Ubuntu, on amd64 or arm64; the results install on other systems too")
-    if not KEYRING.exists():
-        raise SetupError(f"no {KEYRING}: install debian-archive-keyring")
     if not _mirrors("Debian"):  # a new host has no lists yet
         subprocess.run(["apt-get", "update"], capture_output=True, check=False)
     if not _mirrors("Debian"):
@@ -73,12 +82,14 @@ class DebianArchive:
         for each in (self._state / "lists/partial", folder / "archives/partial", folder / "empty"):
             each.mkdir(parents=True, exist_ok=True)
         (folder / "status").write_text("".join(map(_INSTALLED.format, assumed)))
-        # The host's proxies and credentials apply, but not its pins and hooks.
+        # The host's proxies and credentials apply, but not its pins, hooks and other keys.
         settings = {
             "Dir::Etc::sourcelist": self._state / "sources.list",
             "Dir::Etc::sourceparts": folder / "empty",
             "Dir::Etc::preferences": folder / "empty/none",
             "Dir::Etc::preferencesparts": folder / "empty",
+            "Dir::Etc::trusted": folder / "empty/none",
+            "Dir::Etc::trustedparts": copy_trusted_keys(folder),
             "Dir::State::lists": self._state / "lists",
             "Dir::State::status": folder / "status",
             "Dir::Cache::archives": folder / "archives",
@@ -131,15 +142,25 @@ class DebianArchive:
         """Lock the package lists, and refresh them if they are old. Without a network, the old ones stay in use."""
         with (self._state / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            stamp, failure = self._state / "updated", f"cannot read Debian {self._release}'s package lists"
+            stamp = self._state / "updated"
             if not stamp.exists() or time.time() - stamp.stat().st_mtime > LISTS_MAX_AGE_S:
-                (self._state / "sources.list").write_text("".join(self._sources()))
-                update = [*self._apt, "update", "--error-on=any"]
-                if run_logged(update, self._log, failure, tolerate_failure=stamp.exists()):
-                    stamp.touch()
-                else:
-                    say(f"{failure}; the old ones may lack security updates (log: {self._log})")
+                self._update(stamp)
             yield
+
+    def _update(self, stamp: Path) -> None:
+        """A signature that cannot be verified is fatal even with old lists: unlike an outage, it does not pass."""
+        (self._state / "sources.list").write_text("".join(self._sources()))
+        failure = f"cannot read Debian {self._release}'s package lists"
+        start = self._log.stat().st_size if self._log.exists() else 0
+        if run_logged([*self._apt, "update", "--error-on=any"], self._log, failure, tolerate_failure=True):
+            stamp.touch()
+        elif any(map(_UNVERIFIED.match, written_since(self._log, start))):
+            fix = "check the mirror, or update the keys as docs/building.md explains"
+            raise SetupError(f"{failure}: their signature cannot be verified; {fix} (full log: {self._log})")
+        elif stamp.exists():
+            say(f"{failure}; the old ones may lack security updates (log: {self._log})")
+        else:
+            raise SetupError(f"{failure}: {failure_reason(self._log, start)} (full log: {self._log})")
 
     def _sources(self) -> Iterator[str]:
         check_build_host()
@@ -147,7 +168,7 @@ class DebianArchive:
         security = next(iter(_mirrors("Debian-Security")), f"{main}-security").rstrip("/")
         kind, target = ("deb-src", "Sources") if self._arch == "source" else ("deb", "Packages")
         for mirror, suffix in ((main, ""), (security, "-security")):
-            yield f"{kind} [signed-by={KEYRING} target={target}] {mirror} {CODENAMES[self._release]}{suffix} main\n"
+            yield f"{kind} [target={target}] {mirror} {CODENAMES[self._release]}{suffix} main\n"
 
 
 def unpacked_command(root: Path, program: str) -> list[str]:

@@ -30,7 +30,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
-from debian_archive import CODENAMES, HOST_ARCH, DebianArchive, debian_mirror, unpacked_command
+from debian_archive import CODENAMES, HOST_ARCH, DebianArchive, copy_trusted_keys, debian_mirror, unpacked_command
 from environment import VENV
 from packages import NEEDED_FOR_KERNEL, NEEDED_FOR_OLD_KERNEL, install_packages, missing_packages
 from steps import SetupError, run_logged, say
@@ -298,6 +298,8 @@ def bootstrap_debian(program: Program, _go: str, folder: Path) -> Path:
     # Download Recommends too: apt-get will want them, and mmdebstrap disables them by default.
     fetch = 'APT_CONFIG="$MMDEBSTRAP_APT_CONFIG" apt-get -o APT::Install-Recommends=1 install -y --download-only'
     options = ["--variant=minbase", f"--include={included}", "--skip=cleanup/apt"]
+    # Without the skip, the new system's sources could name a keyring of this host.
+    options += [f"--keyring={copy_trusted_keys(folder)}", "--skip=check/signed-by"]
     hooks = [f"--customize-hook={fetch} {names.replace(',', ' ')}" for names in fetched]
     made = folder / program.name
     command = ["mmdebstrap", *options, *hooks, CODENAMES[program.version], str(made), *debian_mirror()]

@@ -234,7 +234,6 @@ def test_a_host_with_an_old_python_is_refused_before_anything_is_installed(tmp_p
 def test_a_build_host_needs_apt_and_takes_its_mirror_as_an_option(tmp_path, monkeypatch) -> None:
     archive = script("debian_archive")
     monkeypatch.setenv("PATH", str(tmp_path))
-    monkeypatch.setattr(archive, "KEYRING", tmp_path)
     for option in archive.MIRROR_OPTIONS.values():
         monkeypatch.delenv(option, raising=False)
     with pytest.raises(archive.SetupError, match="build on Debian or Ubuntu"):
