@@ -1,8 +1,10 @@
-"""Tells a command that a person typed from one that a script runs."""
+"""Tells a command that a person typed from one that a script runs, and asks for input."""
 
 import os
 import select
 import sys
+
+import typer
 
 
 def is_typed() -> bool:
@@ -23,3 +25,12 @@ def ask(question: str, timeout_s: float) -> str | None:
     print(question, end=" ", flush=True)
     line = sys.stdin.readline() if select.select([sys.stdin], [], [], timeout_s)[0] else ""
     return line.strip() if line else None
+
+
+def read_secret(prompt: str, max_bytes: int) -> str:
+    """Read standard input, or on a terminal ask without echo. Unlike an argument, no other user can see that."""
+    if sys.stdin is None:  # closed
+        return ""
+    if sys.stdin.isatty():
+        return str(typer.prompt(prompt, hide_input=True, err=True)).strip()
+    return sys.stdin.buffer.read(max_bytes).decode(errors="replace").strip()

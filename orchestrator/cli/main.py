@@ -128,9 +128,9 @@ HELP = """Keep every public address pool on exactly one live gateway, and move i
 
 \b
 First steps:
-  server# bgplb init --open-firewall       # prints the join command
-  gw-a#   bgplb join SERVER --token TOKEN --open-firewall
-  gw-b#   bgplb join SERVER --token TOKEN --open-firewall
+  server# bgplb init --open-firewall       # prints the token, which join asks for
+  gw-a#   bgplb join SERVER --token - --open-firewall
+  gw-b#   bgplb join SERVER --token - --open-firewall
   server# bgplb expose 443/tcp --to 192.168.1.20:443
   server# bgplb verify failover
 

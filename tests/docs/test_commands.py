@@ -109,3 +109,15 @@ def test_documented_pytest_selections_match_tests(page: Page) -> None:
 def test_docs_check_detects_an_empty_pytest_selection() -> None:
     assert empty_selections("pytest tests/fsm/test_fence.py -k first_command") == []
     assert empty_selections('pytest tests/fsm -k "first_command or no_such_thing"') == ["no_such_thing"]
+
+
+SECRET_ARGUMENT = re.compile(
+    r"--token[ =](?!- |-$)|--set[ =]\S*token=|--(env |from-literal).*=\S|Authorization:|notify add (--\S+ )*\S+://"
+)
+
+
+@pytest.mark.parametrize("page", [page for page in ALL if page.name != "CHANGELOG.md"], ids=lambda page: page.name)
+def test_no_documented_command_has_a_secret_as_an_argument(page: Page) -> None:
+    examples = "".join(page.blocks("text")).splitlines()
+    lines = (line.split(" #")[0].strip() for line in (*page.commands(), *examples))
+    assert [line for line in lines if not line.startswith("--token TOKEN  ") and SECRET_ARGUMENT.search(line)] == []

@@ -18,7 +18,7 @@ from bgplb_lab.control import wait_for
 from bgplb_lab.errors import TimedOut
 
 from tests.docs.pages import read_page
-from tests.packages.quick_start import PRINTED_JOIN, join_command
+from tests.packages.quick_start import ASKING_JOIN, PRINTED_JOIN, join_command
 from tests.trust.small_internet import NetworkNamespace, wire
 from tests.trust.systemd_machine import SystemdMachine
 
@@ -71,7 +71,7 @@ for line in sys.stdin:
 def commands(section: str, block: int = 0) -> list[tuple[str, str]]:
     """The pairs of host and command in a console block of the page."""
     text = PAGE.section(section).blocks("console")[block].replace("\\\n", "")
-    return re.findall(r"(?m)^([\w-]+)# +(.*?)(?: +# .*)?$", text)
+    return re.findall(r"(?m)^([\w-]+)# +(.*?)(?: +# .*)?$", text.replace(ASKING_JOIN, PRINTED_JOIN))
 
 
 def ip(host: NetworkNamespace | SystemdMachine, *lines: str) -> None:

@@ -120,9 +120,10 @@ async def three_steps(cluster: ControlPlane, person: GuideRunner, site: Site, po
     """The server is real but has no edge agent, and the gateways get certificates but run no agent."""
     _, install, label = re.findall(r"^ {7}(\S.*)$", PAGE.section("Install").text, re.MULTILINE)
     printed = await site.run("token create")
-    assert re.sub(r"(server|token)=\S+", lambda found: f"{found[1]}={found[1].upper()}", printed.strip()) == install
+    hidden = re.sub(r"--set token=\S+", "--set-file token=/dev/stdin", printed.strip())
+    assert re.sub(r"server=\S+", "server=SERVER", hidden) == install
     token, endpoint = helm_values(printed)["token"], site.etcd.endpoints[0]
-    install = f"{printed.strip().replace(PUBLIC, str(site.client))} --set gateways.etcdEndpoints[0]={endpoint}"
+    install = f"echo {token} | {hidden.replace(PUBLIC, str(site.client))} --set gateways.etcdEndpoints[0]={endpoint}"
     await asyncio.to_thread(person.type, f"{install}\n{label}")
     pods.start("deployment/enroller", SYSTEM, "enroller")
     for node in ("gw-a", "gw-b"):

@@ -94,9 +94,7 @@ class Site(QuickStart):
         self.token = self.enter(SERVER, "bgplb token create --uses 2").partition("--token ")[2].split()[0]
 
     def fill_placeholders(self, command):
-        for before in " =":
-            command = command.replace(f"{before}SERVER", before + PUBLIC).replace(f"{before}TOKEN", before + self.token)
-        return command
+        return f"export BGPLB_TOKEN={self.token}\n" + command.replace(" SERVER", f" {PUBLIC}")
 
     def refusal(self, code, *changes, host="gw-a"):
         """Run the page's command in the foreground, with (old, new) `changes`, and return its output."""

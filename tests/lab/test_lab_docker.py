@@ -42,9 +42,9 @@ class DockerSite(QuickStart):
 
     def docker(self, commands):
         """Run commands of the page, with Docker in place of Podman."""
-        for old, new in {"podman": "docker", "SERVER": PUBLIC, "TOKEN": self.join.split()[-1]}.items():
+        for old, new in {"podman": "docker", "SERVER": PUBLIC}.items():
             commands = re.sub(rf"\b{old}\b", new, commands)
-        return self.enter(GATEWAY, commands)
+        return self.enter(GATEWAY, f"export BGPLB_TOKEN={self.join.split()[-1]}\n{commands}")
 
     def diagnosis(self):
         return super().diagnosis() + self[GATEWAY].ask("sh", "-c", "docker logs --tail 40 bgplb-gateway 2>&1").stdout

@@ -7,7 +7,7 @@ import pytest
 
 from orchestrator.client.errors import ExitCode
 from tests.packages.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER
-from tests.packages.quick_start import COMMANDS, QuickStart, join_command
+from tests.packages.quick_start import AS_WRITTEN, COMMANDS, QuickStart, join_command
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 
@@ -37,7 +37,7 @@ def site(server_only: tuple[QuickStart, float]) -> QuickStart:
     site, init_s = server_only
     assert not site.served()
     began = time.monotonic()
-    report = site.play(COMMANDS[1:])
+    report = site.play(AS_WRITTEN[1:])
     print(f"the five commands took {init_s + time.monotonic() - began:.0f} s")
     assert "PASSED" in report
     assert f"{PUBLIC} port 443, arriving on eth0" in report

@@ -12,12 +12,15 @@ from tests.packages.built import packages
 from tests.packages.home_site import GATEWAYS, SERVER, HomeSite
 from tests.trust.systemd_machine import COMMAND_S, SystemdMachine
 
-INSTALL, COMMANDS = (
+INSTALL, AS_WRITTEN = (
     re.findall(r"^([\w-]+)# +(.*?)(?: +# .*)?$", block, re.MULTILINE)
     for block in read_page("README.md").section("Install").blocks("console")
 )
 """Pairs of host and command."""
 PRINTED_JOIN = "bgplb join SERVER --token TOKEN"
+ASKING_JOIN = "bgplb join SERVER --token -"
+COMMANDS = [(host, command.replace(ASKING_JOIN, PRINTED_JOIN)) for host, command in AS_WRITTEN]
+"""The README's commands with the join that `bgplb init` prints, which earlier releases take too."""
 
 
 def join_command(output: str) -> str:
@@ -46,11 +49,11 @@ class QuickStart(HomeSite):
         self.in_parallel(install, names)
 
     def enter(self, host: str, command: str, exit_code: int = 0) -> str:
-        """Run a command and return all its output. PRINTED_JOIN in it stands for what `bgplb init` printed."""
+        """Run a command and return all its output. Either form of the join gets the token that `bgplb init` printed."""
         began = time.monotonic()
-        done = self[host].ask(
-            "sh", "-ec", f"exec 2>&1; cd; {command.replace(PRINTED_JOIN, self.join)}", timeout_s=self.command_s
-        )
+        start, _, token = self.join.rpartition(" ")
+        script = command.replace(PRINTED_JOIN, self.join).replace(ASKING_JOIN, f"echo {token} | {start} -")
+        done = self[host].ask("sh", "-ec", f"exec 2>&1; cd; {script}", timeout_s=self.command_s)
         print(f"{host}# {command}\n{done.stdout}[{time.monotonic() - began:.1f} s]", flush=True)
         assert done.returncode == exit_code, f"{command}\n{done.stdout}\n{self.diagnosis()}"
         if command.startswith("bgplb init") and exit_code == 0:

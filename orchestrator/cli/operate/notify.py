@@ -11,6 +11,7 @@ from uuid import uuid4
 
 import typer
 
+from orchestrator.cli._terminal import read_secret
 from orchestrator.cli.durations import parse_duration
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.operate.local_orchestrator import LocalOrchestrator, OrchestratorOption, local_orchestrator
@@ -31,7 +32,7 @@ app = command_group(
 
     \b
     Examples:
-      bgplb notify add ntfys://ntfy.example.net/bgplb
+      bgplb notify add -
       bgplb notify test
       bgplb notify mute 30m
     """
@@ -45,7 +46,7 @@ DEFAULT_INTERVAL_S = 60
 def add(
     ctx: typer.Context,
     url: Annotated[
-        str, typer.Argument(metavar="URL", help="An Apprise URL or an HTTP URL; '-' reads it from standard input.")
+        str, typer.Argument(metavar="URL", help="An Apprise URL or an HTTP URL; '-' asks, or reads standard input.")
     ],
     name: Annotated[
         str | None, typer.Option("--name", metavar="NAME", help="Name of the receiver. Default: its kind.")
@@ -69,12 +70,16 @@ def add(
     A URL usually contains a secret. With '-' it stays out of the shell's history and the process list.
 
     \b
+    Some URLs:
+      ntfys://ntfy.example.net/bgplb
+      mailtos://USER:PASSWORD@example.net?smtp=mail.example.net&to=me@example.net
+      https://hooks.example.net/bgplb
+
+    \b
     Examples:
-      bgplb notify add ntfys://ntfy.example.net/bgplb
-      bgplb notify add 'mailtos://USER:PASSWORD@example.net?smtp=mail.example.net&to=me@example.net'
-      bgplb notify add --name dns https://hooks.example.net/bgplb
-      bgplb notify add --heartbeat --alive https://monitor.example.net/ping/TOKEN
-      bgplb notify add - < url.txt
+      bgplb notify add -
+      bgplb notify add --heartbeat --alive -
+      bgplb notify add --name dns - < url.txt
     """
     if (interval is not None or alive) and not heartbeat:
         raise typer.BadParameter(f"{'--alive' if alive else '--interval'} needs --heartbeat")
@@ -82,7 +87,7 @@ def add(
         raise BgplbError(ExitCode.BAD_INPUT, f"--name must be {NAME_RULE}")
     interval_s = (interval or DEFAULT_INTERVAL_S) if heartbeat else None
     with local_orchestrator(environment(ctx), config, KUBERNETES_HINT) as local:
-        url = _read_url() if url == "-" else url
+        url = read_secret("URL", 2 * MAX_URL_LENGTH) if url == "-" else url
         service = _service(url, interval_s, alive=alive)
         with local.locked():
             existing = receivers.read(local.folder / FILE)
@@ -107,12 +112,6 @@ def add(
         print(f"added receiver {name}: {service}")
         _check_applied(local)
         print(f"next: bgplb notify test {name}")
-
-
-def _read_url() -> str:
-    if sys.stdin.isatty():
-        return str(typer.prompt("URL", hide_input=True, err=True)).strip()
-    return sys.stdin.buffer.read(2 * MAX_URL_LENGTH).decode(errors="replace").strip()
 
 
 def _service(url: str, interval_s: int | None, *, alive: bool) -> str:
@@ -175,7 +174,7 @@ def list_receivers(ctx: typer.Context, output: OutputOption = Format.TABLE, conf
     until = (report or {}).get("muted_until")
     if not print_structured({"schema": 1, "receivers": rows, "problem": problem, "muted_until": until}, output):
         columns = ["NAME", "URL", "GETS", "LAST DELIVERY (UTC)", "QUEUED", "DROPPED", "ERROR"]
-        table(columns, list(map(_row, rows)), "no receivers; add one with 'bgplb notify add URL'")
+        table(columns, list(map(_row, rows)), "no receivers; add one with 'bgplb notify add -'")
         if until:
             print(describe_mute(until))
         if problem and rows:
@@ -286,7 +285,7 @@ def _set_mute(local: LocalOrchestrator, seconds: int) -> None:
 def _select(receivers: Sequence[Receiver], name: str | None) -> list[Receiver]:
     """Return the receiver `name`, or all. Raises BgplbError, without repeating `name`, which may be a mistyped URL."""
     if not receivers:
-        raise BgplbError(ExitCode.NOT_FOUND, "there are no receivers; add one with 'bgplb notify add URL'")
+        raise BgplbError(ExitCode.NOT_FOUND, "there are no receivers; add one with 'bgplb notify add -'")
     if chosen := [each for each in receivers if name in (None, each.name)]:
         return chosen
     names = ", ".join(receiver.name for receiver in receivers)

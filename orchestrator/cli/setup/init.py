@@ -9,6 +9,7 @@ import typer
 from pydantic import TypeAdapter
 
 from orchestrator.cli.environment import environment
+from orchestrator.cli.setup._token_note import note_hidden_token
 from orchestrator.cli.setup.common import OpenFirewallOption, as_root
 from orchestrator.cli.setup.token import DEFAULT_TTL, HAS_CLUSTER, join_command, parse_ttl
 from orchestrator.client.environment import Environment
@@ -65,7 +66,10 @@ def init(
         public = address and parse_endpoint(address)
         done = init_server(env, ServerOptions(public, local_address, open_firewall, name, port, kubernetes))
         print(running_message(done.server, done.openings))
-        print(move_instructions(done.before, done.server) or _next_steps(env, done.server, open_firewall))
+        moved = move_instructions(done.before, done.server)
+        print(moved or _next_steps(env, done.server, open_firewall))
+        if not moved and not has_cluster(env):
+            note_hidden_token(done.server.kubernetes)
 
 
 def _next_steps(env: Environment, server: Server, open_firewall: bool) -> str:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fsm.targets import Target
-from orchestrator.cli._terminal import ask, is_typed
+from orchestrator.cli._terminal import ask, is_typed, read_secret
 from orchestrator.cli.environment import environment
 from orchestrator.cli.setup.common import OpenFirewallOption, Role, as_root
 from orchestrator.cli.setup.init import LocalAddressOption, parse_endpoint, running_message
@@ -28,7 +28,13 @@ ServerArgument = Annotated[
 ]
 TokenOption = Annotated[
     str | None,
-    typer.Option("--token", envvar=TOKEN_VARIABLE, metavar="TOKEN", help="From 'bgplb init' or 'bgplb token create'."),
+    typer.Option(
+        "--token",
+        envvar=TOKEN_VARIABLE,
+        metavar="TOKEN",
+        help="From 'bgplb init' or 'bgplb token create'. '-' asks for it, or reads standard input, "
+        "and so keeps it out of the process list.",
+    ),
 ]
 NameOption = Annotated[
     str | None, typer.Option("--name", metavar="NAME", help="Name of this host. Default: the host name.")
@@ -58,6 +64,7 @@ AllowedTargetsOption = Annotated[
 ]
 
 _ANSWER_S = 60.0
+_MAX_TOKEN_BYTES = 1024
 
 
 def join(
@@ -119,9 +126,9 @@ def join(
 
     \b
     Examples:
-      bgplb join 203.0.113.10 --token TOKEN --open-firewall
-      bgplb join 203.0.113.10 --token TOKEN --role server --open-firewall
-      bgplb join 203.0.113.10 --token TOKEN --role compute --fabric-router 2001:db8:f1::1 \\
+      bgplb join 203.0.113.10 --token - --open-firewall
+      bgplb join 203.0.113.10 --token - --role server --open-firewall
+      bgplb join 203.0.113.10 --token - --role compute --fabric-router 2001:db8:f1::1 \\
         --segments 2001:db8:5000::/36 --locator 2001:db8:50c1::/48
     """
     fabric = {"interface": fabric_interface, "router": fabric_router, "segments": segments, "locator": locator}
@@ -237,6 +244,6 @@ def _check_target(text: str) -> str:
 
 def _parse_token(token: str) -> Token:
     try:
-        return Token.parse(token)
+        return Token.parse(read_secret("Token", _MAX_TOKEN_BYTES) if token == "-" else token)  # noqa: S105
     except ValueError as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"--token: {error}") from None

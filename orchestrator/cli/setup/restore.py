@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.environment import environment
+from orchestrator.cli.setup._token_note import note_hidden_token
 from orchestrator.cli.setup.backup import STANDARD_STREAM
 from orchestrator.cli.setup.common import OpenFirewallOption, as_root
 from orchestrator.cli.setup.init import LocalAddressOption, move_instructions, parse_endpoint, running_message
@@ -62,6 +63,7 @@ def restore(
         print(running_message(done.server, done.openings), *notes_after_restore(env, done.server, new_keys), sep="\n")
         if new_keys:
             print(_rejoin_message(env, done.server, open_firewall))
+            note_hidden_token(done.server.kubernetes)
     if done.server.kubernetes and len(saved_servers(backup)) > 1:
         print(_as_only_server(done.server))
     elif not new_keys:

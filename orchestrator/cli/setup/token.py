@@ -10,6 +10,7 @@ import typer
 from orchestrator.cli.durations import parse_duration
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.output import Format, FormatOption, print_structured, table
+from orchestrator.cli.setup._token_note import note_hidden_token
 from orchestrator.cli.setup.common import Role, as_root
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -56,12 +57,14 @@ def create(
             only = "" if name is None else host_name(name)
             token = invite_server(replace(env, report=env.progress), parse_ttl(ttl), uses or 1, only)
             print(_command_line(require_server(env), token, only), "--role server")
+            note_hidden_token()
             env.progress(f"warning: {_SERVER_WARNING} If it leaks before it is used: bgplb token revoke {token.id}")
             return
         if role is Role.COMPUTE:
             only = "" if name is None else host_name(name)
             token = create_token(env, parse_ttl(ttl), uses or 0, only, compute=True)
             print(_command_line(require_server(env), token, only), "--role compute")
+            note_hidden_token()
             return
         if require_server(env).kubernetes and (uses or name):
             text = "--uses and --name are for gateways; this server's tokens admit one cluster"
@@ -69,6 +72,7 @@ def create(
         if has_cluster(env):
             raise BgplbError(ExitCode.REFUSED, HAS_CLUSTER)
         print(join_command(env, parse_ttl(ttl), uses or 0, "" if name is None else host_name(name)))
+        note_hidden_token(require_server(env).kubernetes)
 
 
 @app.command("list")
