@@ -13,7 +13,7 @@ from fsm._server.services import Service
 from fsm._server.states import Phase
 from fsm._server.table import SERVER, Draft, ServerEvent
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
-from fsm.health.servers import LOST_AFTER_S, REACHED, RETURN_AFTER_S, ServerState
+from fsm.health.servers import LOST_AFTER_S, RETURN_AFTER_S
 from fsm.records import PathFault
 from fsm.records._servers import ServerRecord
 from fsm.text import printable
@@ -50,8 +50,8 @@ class Report:
 class Observation:
     """The current evidence on a server."""
 
-    tunnels: ServerState
-    """Whether the gateways hear it."""
+    heard: bool | None
+    """Whether the gateways hear it, or None if they do not say."""
     report: Report | None = None
     """None without its agent and, for another host's edge, without etcd."""
     answered: Mapping[str, bool] = field(default_factory=dict)
@@ -64,7 +64,7 @@ class Machine:
 
     def __init__(self, record: ServerRecord) -> None:
         self.record = record
-        self.seen = Observation(ServerState.UNKNOWN)
+        self.seen = Observation(None)
         self.doubts: dict[str, str] = {}
         """The services that pass on another server but not on this one, with the reasons."""
         self.faults = dict.fromkeys(record.faults, record.cause)
@@ -77,34 +77,36 @@ class Machine:
         self._doubted = HoldDown[str]()
         self._gap = HoldDown[ServerEvent]()
         self._proved_at_s: dict[str, float] = {}
-        self._report_trusted_s = -inf
+        self._trusted_from_s = -inf
         self._now_s = -inf
 
     @property
     def is_reached(self) -> bool:
-        return self.seen.tunnels in REACHED
+        return bool(self.seen.heard)
 
     def has_proved(self, services: Collection[str]) -> bool:
         """Return whether it serves one of these services, and has done as well as the others for RETURN_AFTER_S."""
         report = self.seen.report
-        if report is None or self.seen.tunnels != ServerState.UP or self._now_s < self._report_trusted_s:
+        if report is None or not self.is_reached or self._now_s < self._trusted_from_s:
             return False
         return any(map(report.passes, services)) and self._proved_at_s.keys().isdisjoint(services)
 
     def observe(self, seen: Observation, now_s: float) -> None:
-        if now_s - self._now_s >= LOST_AFTER_S:  # the observer has stalled, and only observed time counts
+        if has_stalled := now_s - self._now_s >= LOST_AFTER_S:  # only observed time counts
             self._doubted.clear()
             self._gap.clear()
+        if has_stalled or not self.is_reached:
+            self._trusted_from_s = now_s + RETURN_AFTER_S
         self.seen = seen
         self._now_s = now_s
-        if seen.report is not None or seen.tunnels == ServerState.DOWN:
+        if seen.report is not None or seen.heard is False:
             self._last_report = seen.report
 
     def compare(self, others: Sequence["Machine"]) -> None:
         """Find out what this server does worse than the `others`, which are reached."""
         report = self.seen.report
         if report is None or not self.is_reached:
-            self._report_trusted_s = self._now_s + RETURN_AFTER_S
+            self._trusted_from_s = self._now_s + RETURN_AFTER_S
             self._doubted.clear()
             return
         reasons = report.reasons()
@@ -158,7 +160,7 @@ class Machine:
 
     def _event(self, services: Collection[str]) -> tuple[ServerEvent, str]:
         seen = self.seen
-        if seen.tunnels == ServerState.DOWN:
+        if seen.heard is False:
             return ServerEvent.LOST, "no gateway hears it"
         if seen.drain:
             return ServerEvent.DRAIN_WANTED, seen.drain

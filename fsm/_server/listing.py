@@ -54,7 +54,7 @@ def _handicap(machine: Machine, services: Collection[str]) -> _Handicap:
 def _is_confirmed(machine: Machine, services: Collection[str]) -> bool:
     """Whether what speaks against a server is certain and current. Another orchestrator may know of its repair."""
     seen = machine.seen
-    if seen.tunnels == ServerState.DOWN or seen.drain:
+    if seen.heard is False or seen.drain:
         return True
     return machine.is_reached and seen.report is not None and not machine.faults.keys().isdisjoint(services)
 

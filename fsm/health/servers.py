@@ -7,7 +7,6 @@ from collections.abc import Collection, Mapping, Set
 from enum import StrEnum
 from math import inf
 
-from fsm._hold_down import HoldDown
 from fsm.records.reports import EdgeReport, EdgeView
 from fsm.types import Probe
 
@@ -20,9 +19,11 @@ RETURN_AFTER_S = 30.0
 
 
 class ServerState(StrEnum):
+    """What the server machine tells DNS and webhooks (`fsm._server.listing`)."""
+
     UP = "up"
     SETTLING = "settling"
-    """It is reached, but not yet for RETURN_AFTER_S."""
+    """It is reached, but has not served for RETURN_AFTER_S."""
     DOWN = "down"
     UNKNOWN = "unknown"
 
@@ -59,24 +60,6 @@ def is_reached(server: str, views: Mapping[str, EdgeView], own_report: EdgeRepor
     if any(server in view.reached for view in views.values()):
         return True
     return False if any(server in view.lost for view in views.values()) else None
-
-
-class Damper:
-    """Delays a server's return. A gap in the evidence restarts the wait: the observer may itself have been away."""
-
-    def __init__(self) -> None:
-        self._reached = HoldDown[str]()
-        self._updated_s = -inf
-
-    def update(self, reached: Mapping[str, bool | None], now_s: float) -> dict[str, ServerState]:
-        """Return each server's state, given the results of `is_reached`."""
-        if now_s - self._updated_s >= LOST_AFTER_S:
-            self._reached.clear()
-        self._updated_s = now_s
-        self._reached.track(filter(reached.get, reached), now_s)
-        states = {server: ServerState.UNKNOWN if reached[server] is None else ServerState.DOWN for server in reached}
-        states |= dict.fromkeys(self._reached, ServerState.SETTLING)
-        return states | dict.fromkeys(self._reached.lasted(RETURN_AFTER_S, now_s), ServerState.UP)
 
 
 def next_listed(listed: Set[str], states: Mapping[str, ServerState]) -> set[str]:

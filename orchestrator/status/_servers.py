@@ -69,6 +69,13 @@ def is_down(status: RawStatus, edge: EdgeStatus) -> bool:
     return edge["name"] in in_state(status, Phase.DOWN) if "servers" in status else edge.get("dead", False)
 
 
+def is_gone(status: RawStatus, edge: EdgeStatus) -> bool:
+    """Return whether a command need not wait for a server: it is down, and not just cut off from the gateways."""
+    if edge["name"] in in_state(status, Phase.UNKNOWN):  # no gateway hears any server, so follow the leader
+        return edge.get("dead", False)
+    return is_down(status, edge) and edge["agent"] != "fresh"
+
+
 def out_of_service(status: RawStatus) -> set[str]:
     """Return the servers that could not take over another's clients."""
     closed = (each["name"] for each in status.get("servers", ()) if each["closed"])

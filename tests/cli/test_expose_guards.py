@@ -15,11 +15,12 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Ports
 from orchestrator.intent.loader import Intent
 from orchestrator.intent.skipped import Skipped
-from orchestrator.site.expose import removal
+from orchestrator.site.expose import progress, removal
 from orchestrator.site.expose.selection import RemovalRequest, by_name
 
 OWN, EXTRA, FOLDER = "203.0.113.1", "203.0.113.11", Path("manifests")
 HTTPS = Ports("tcp", 443, 443)
+UP = {"session": "established", "probe": "passing"}
 
 
 def exposure(name="shop", address="", protocol="tcp", first=443, last=443, to="10.79.0.1"):
@@ -175,6 +176,27 @@ UNCONFIRMED = ["the edge edge-1 has not confirmed it", "no leader"]
 )
 def test_expose_remove_is_confirmed_only_by_a_fresh_status_without_the_pool_and_its_ports(site, statuses, expected):
     assert (timeout_reason(*statuses, asked=request()), site.asked) == (expected, [])
+
+
+@pytest.mark.parametrize(
+    ("state", "agent", "dead", "is_skipped"),
+    [
+        pytest.param("Down", "expired", False, True, id="down"),
+        pytest.param("Down", "fresh", False, False, id="its agent can still close the port"),
+        pytest.param("Serving", "expired", True, False, id="a gateway hears it"),
+        pytest.param("Unknown", "expired", False, False, id="only its agent is silent"),
+        pytest.param("Unknown", "expired", True, True, id="no gateway hears any server"),
+        pytest.param(None, "expired", True, True, id="older leader"),
+        pytest.param(None, "expired", False, False, id="single server"),
+    ],
+)
+def test_expose_skips_only_a_server_that_is_gone(state, agent, dead, is_skipped):
+    live = {"name": "edge-2", "agent": "fresh", "independent": True, "faults": [], "gateways": {"gw-a": UP}}
+    edges = [live | {"name": "edge-1", "agent": agent, "dead": dead}, live]
+    servers = {"servers": [{"name": "edge-1", "state": state}]} if state else {}
+    shown = status(agent={"agent": agent, "refuses": "emptied"}, edges=edges, **servers)
+    assert timeout_reason(shown) == (None if is_skipped else UNCONFIRMED)
+    assert progress._left_out(shown, edges, SHOP) == ({"edge-1"} if is_skipped else set())
 
 
 @pytest.mark.parametrize(

@@ -23,18 +23,14 @@ SERVICES = (
     Service(6, "443/tcp", "web6", "fd79::1", "d"),
 )
 ALL = WEB, GAME, WEB6 = "443/tcp", "5000-5010/udp", "443/tcp over IPv6"
-WELL = Observation(UP, Report(), {WEB: True})
-DEAD, UNHEARD, NO_AGENT = Observation(DOWN), Observation(UNKNOWN, Report()), Observation(UP)
-DRAINED, CLOSED, BACK = (
-    replace(WELL, drain="why"),
-    replace(WELL, answered={WEB: False}),
-    replace(WELL, tunnels=SETTLING),
-)
-NO_PROBE = Observation(UP, Report(unproved={WEB: "no answer"}))
+WELL = Observation(True, Report(), {WEB: True})
+DEAD, UNHEARD, NO_AGENT = Observation(False), Observation(None, Report()), Observation(True)
+DRAINED, CLOSED = replace(WELL, drain="why"), replace(WELL, answered={WEB: False})
+NO_PROBE = Observation(True, Report(unproved={WEB: "no answer"}))
 
 
 def broken(*services, kind="dropped"):
-    return Observation(UP, Report({name: PathFault(kind, f"{name} fails") for name in services}))
+    return Observation(True, Report({name: PathFault(kind, f"{name} fails") for name in services}))
 
 
 class Site:
@@ -43,7 +39,7 @@ class Site:
     def __init__(self, names="ab"):
         self.machines = [Machine(ServerRecord(name, "g")) for name in names]
         self.now_s, self.listed, self.changes = 100, set(names), 0
-        self.run(1)
+        self.run(31)
 
     @property
     def a(self):
@@ -82,7 +78,7 @@ def test_a_server_leaves_for_its_own_fault_and_returns_after_thirty_seconds(site
     assert site.run(1, a=seen) == (state, "b")
     assert (site.a.event, site.a.cause, site.a.since_ms, site.a.was_serving) == (event, cause, site.now_s * 1000, False)
     assert site.listing(WEB) == (DOWN, cause)
-    assert site.run(29) == ("Proving", "b") and not site.a.faults
+    assert site.run(29 if seen.heard else 30) == ("Proving", "b") and not site.a.faults
     assert site.run(1) == ("Serving", "ab") and site.listing(WEB) == (UP, "")
     assert site.a.cause == "it has proved its ports"
 
@@ -91,7 +87,21 @@ def test_a_return_waits_for_the_tunnels_and_for_a_report(site):
     site.run(1, a=DEAD)
     assert site.run(40, a=UNHEARD) == ("Down", "b")
     assert site.run(40, a=NO_AGENT) == ("Unknown", "b")
-    assert site.run(40, a=BACK) == ("Proving", "b")
+    assert site.run(29) == ("Proving", "b")
+    assert site.run(1) == ("Serving", "ab")
+
+
+@pytest.mark.parametrize("interruption", [DEAD, UNHEARD, "stall", "restart"])
+def test_a_return_must_last_thirty_observed_seconds(site, interruption):
+    site.run(1, a=DEAD)
+    site.run(25)
+    if interruption == "stall":
+        site.now_s += 3
+    elif interruption == "restart":
+        site.machines[0] = Machine(site.a)
+    else:
+        site.run(1, a=interruption)
+    assert site.run(30) == ("Proving", "b")
     assert site.run(1) == ("Serving", "ab")
 
 
@@ -145,7 +155,7 @@ def test_a_fault_that_spreads_brings_nobody_back(site):
 
 def test_a_port_that_no_server_can_serve_keeps_nobody_out(site):
     site.run(1, a=DEAD)
-    assert site.run(30, a=broken(GAME), b=broken(GAME)) == ("Serving", "ab")
+    assert site.run(31, a=broken(GAME), b=broken(GAME)) == ("Serving", "ab")
     assert site.listing(GAME).state == SETTLING
     assert site.run(60, a=broken(GAME), b=NO_AGENT) == ("Serving", "ab")
 
@@ -153,7 +163,7 @@ def test_a_port_that_no_server_can_serve_keeps_nobody_out(site):
 @pytest.mark.parametrize(("kind", "state"), [("dropped", "Faulty"), ("no-family", "Serving"), ("kept-port", "Serving")])
 def test_a_server_leaves_only_the_names_and_families_that_it_fails(site, kind, state):
     site.run(1, a=DEAD)
-    assert site.run(30, a=broken(WEB6, kind=kind)) == (state, "ab")
+    assert site.run(31, a=broken(WEB6, kind=kind)) == (state, "ab")
     assert site.listing(WEB6).state == DOWN
     assert site.machines[0].lacking == ({WEB6} if kind == "no-family" else set())
 
@@ -206,7 +216,7 @@ def test_what_is_stored_keeps_its_names_and_stays_small(site):
 
 def test_a_drained_stand_in_stays_until_the_returning_server_is_proved(site):
     site.run(1, a=DRAINED, b=DEAD)
-    assert site.run(29, a=DRAINED) == ("Drained", "a")
+    assert site.run(30, a=DRAINED) == ("Drained", "a")
     assert site.run(1, a=DRAINED) == ("Drained", "b")
 
 
@@ -241,8 +251,8 @@ def test_old_news_removes_no_record_that_another_orchestrator_has_added(site, be
 def test_a_drain_outlasts_a_reboot_and_its_end_needs_the_proof(site):
     assert site.run(1, a=DRAINED) == ("Drained", "b") and site.a.drain == site.a.cause == "why"
     assert not site.a.was_serving
-    for tunnels, state in ((DOWN, "Down"), (UNKNOWN, "Down"), (SETTLING, "Drained")):
-        assert site.run(20, a=Observation(tunnels, drain="why")) == (state, "b") and site.listing(WEB).state == DOWN
+    for heard, state in ((False, "Down"), (None, "Down"), (True, "Drained")):
+        assert site.run(20, a=Observation(heard, drain="why")) == (state, "b") and site.listing(WEB).state == DOWN
     assert site.run(29) == ("Proving", "b") and not site.a.drain
     assert site.run(1) == ("Serving", "ab")
 
@@ -274,17 +284,17 @@ def test_the_cause_says_what_is_wrong_now(site):
 
 def test_any_evidence_leaves_a_record_and_uses_only_the_tables_transitions():
     random, site, used = Random(1), Site("abc"), set()
-    choices = (WELL, BACK, DEAD, UNHEARD, NO_AGENT, DRAINED, CLOSED, NO_PROBE, broken(WEB), broken(*ALL), broken(*ALL))
+    choices = (WELL, WELL, DEAD, UNHEARD, NO_AGENT, DRAINED, CLOSED, NO_PROBE, broken(WEB), broken(*ALL), broken(*ALL))
     for _ in range(150):
         seen = {name: random.choice(choices) for name in "abc"}
         for _ in range(random.choice((1, 6, 12, 31))):
             before, listed = site.a.state, site.listed
             site.run(1, **seen)
             used.add((site.a.event, before, site.a.state))
-            assert site.listed and all(seen[name].tunnels in (UP, SETTLING) for name in site.listed - listed)
-            assert all(seen[name] not in (WELL, BACK, CLOSED, NO_AGENT, UNHEARD) for name in listed - site.listed)
+            assert site.listed and all(seen[name].heard for name in site.listed - listed)
+            assert all(seen[name] not in (WELL, CLOSED, NO_AGENT, UNHEARD) for name in listed - site.listed)
     assert {each for each in used if each[1] != each[2]} <= SERVER.transitions
-    assert site.run(30) == ("Serving", "abc")
+    assert site.run(31) == ("Serving", "abc")
 
 
 def spec(name, address, *mappings, **fields):

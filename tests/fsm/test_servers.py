@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from fsm.health.servers import REACHED, Damper, ServerState, Witness, is_reached, next_records
+from fsm.health.servers import REACHED, ServerState, Witness, is_reached, next_records
 from fsm.records.reports import EdgeReport, EdgeView, GatewayObservation
 
 UP, SETTLING, DOWN, UNKNOWN = ServerState
@@ -51,15 +51,6 @@ def test_a_gateway_accuses_an_edge_only_while_it_hears_another(phases, expected_
 def test_a_server_is_down_only_if_others_say_so_and_nobody_reaches_it(views, probes, expected):
     report = EdgeReport("i", {name: GatewayObservation(probe=probe) for name, probe in probes.items()})
     assert is_reached("a", views, report) is expected
-
-
-@pytest.mark.parametrize("interruption", [False, None, "stall"])
-def test_a_return_must_last_thirty_seconds(interruption):
-    damper = Damper()
-    for start_s in (0, 40):
-        assert [damper.update({"a": True}, start_s + s)["a"] for s in range(31)] == [SETTLING] * 30 + [UP]
-        for s in range(31, 40) if interruption != "stall" else ():
-            assert damper.update({"a": interruption}, start_s + s)["a"] == (UNKNOWN if interruption is None else DOWN)
 
 
 @pytest.mark.parametrize(

@@ -81,6 +81,9 @@ NAMES: dict[str, dict[str, str]] = {
         "shortfall": "endpoint_deficit",
         "unserved": "unserved_services",
     },
+    "fsm.health.servers": {
+        "Damper": "orchestrator._compat.notify:Damper",
+    },
     "fsm.health.service": {
         "worst": "worst_result",
     },

@@ -289,6 +289,7 @@ IMPORTS: dict[str, str] = {
     "orchestrator.notify.events": "orchestrator.status.verdict:REFUSED",
     "orchestrator.notify.notifier": "orchestrator.config.problems:ConfigError orchestrator.config.yaml_text:MAX_BYTES orchestrator.notify.changes:Debouncer,FLAP_WINDOW_MS,hold_down_s orchestrator.notify.state:QueuedEvent,State orchestrator.store.secret_files:read_secret",
     "orchestrator.notify.sender": "orchestrator.notify.jobs:is_http",
+    "orchestrator.notify.servers.evidence": "fsm.health.servers:Damper,ServerState",
     "orchestrator.notify.servers.settings": "orchestrator.intent.fields:ENDPOINT_RULE",
     "orchestrator.notify.servers.watch": "fsm.health.servers:REACHED",
     "orchestrator.pki.folder": "orchestrator.pki.keys:renewal_time",

@@ -977,6 +977,9 @@ NAMES: dict[str, dict[str, str]] = {
         "WEBHOOK": "orchestrator.notify.services:WEBHOOK",
         "explain": "describe_error",
     },
+    "orchestrator.notify.servers.evidence": {
+        "Evidence.states": "orchestrator._compat.notify:states",
+    },
     "orchestrator.notify.state": {
         "State.after_attempt": "orchestrator._compat.notify:after_attempt",
         "State.waiting_for": "orchestrator._compat.notify:waiting_for",

@@ -10,7 +10,6 @@ from fsm._server.history import merged, up_to_date
 from fsm._server.listing import Listing, listings
 from fsm._server.states import Phase
 from fsm._server.table import SERVER
-from fsm.health.servers import ServerState
 from fsm.ports import Clock
 from fsm.records._servers import History, ServerRecord
 from orchestrator.notify.servers._observer import Expectations, Observer
@@ -71,16 +70,14 @@ class Machines:
         has_several = any(group.independent_edges for group in cache.groups().values())
         return has_several or bool(self.records() or cache.server_records())
 
-    def step(
-        self, servers: Sequence[Server], tunnels: Mapping[str, ServerState], cache: StoreCache | None
-    ) -> list[Work]:
+    def step(self, servers: Sequence[Server], heard: Mapping[str, bool | None], cache: StoreCache | None) -> list[Work]:
         """Judge the servers, and return the probes that are due. `cache` is None unless it is current."""
         cache = cache if self._host.publisher else None
         if cache is not None:
             self.observer.read(cache)
         self._follow(servers, cache.server_records() if cache else {})
         before = {name: machine.record.state for name, machine in self.by_name.items()}
-        seen = {server.name: self.observer.observe(server, tunnels[server.name], cache) for server in servers}
+        seen = {server.name: self.observer.observe(server, heard[server.name], cache) for server in servers}
         for group in {server.group for server in servers}:
             step(self._of(group), seen, self.observer.services(group), self._clock.now(), self._host.wall_ms())
         for record in self.records():

@@ -5,7 +5,6 @@ from dataclasses import dataclass, field
 
 from fsm._server.core import Observation, Report
 from fsm._server.services import Service, failing, services_of, unproved
-from fsm.health.servers import REACHED, ServerState
 from fsm.keys import MachineId
 from fsm.ports import Clock
 from fsm.records import EdgePoolReport, EdgeReport, PoolSpec
@@ -53,12 +52,12 @@ class Observer:
     def services(self, group: str) -> tuple[Service, ...]:
         return self.expected.services.get(group) or services_of(())
 
-    def observe(self, server: Server, tunnels: ServerState, cache: StoreCache | None) -> Observation:
+    def observe(self, server: Server, heard: bool | None, cache: StoreCache | None) -> Observation:
         """Return the evidence on a server. `cache` is None unless it is current."""
         answered = answers_of(server.name, self._probes)
         if server.name in self.expected.accepted:
             answered = {service: True for service in answered if answered[service]}
-        return Observation(tunnels, self._report(server, cache), answered, self.expected.drains.get(server.name, ""))
+        return Observation(heard, self._report(server, cache), answered, self.expected.drains.get(server.name, ""))
 
     def _report(self, server: Server, cache: StoreCache | None) -> Report | None:
         services = self.services(server.group)
@@ -103,7 +102,7 @@ class Observer:
         in_doubt = set[str]()
         for server in servers:
             observation = seen[server.name]
-            if server.group not in self.expected.independent or observation.tunnels not in REACHED:
+            if server.group not in self.expected.independent or not observation.heard:
                 continue
             in_doubt.update(service for service, answered in observation.answered.items() if not answered)
             if (report := observation.report) and not self._is_local(server):

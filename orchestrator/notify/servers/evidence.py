@@ -9,7 +9,7 @@ from typing import Protocol
 
 from dataplane.edge_views import INTERVAL_S, ViewChannel
 from dataplane.wireguard.resolver import Resolver, host_name, host_of
-from fsm.health.servers import Damper, ServerState, is_reached
+from fsm.health.servers import is_reached
 from fsm.ports import Clock
 from fsm.records import EdgeReport, EdgeSpec, NodeReport
 from fsm.records.reports import EdgeView
@@ -58,19 +58,19 @@ class _Witness(Protocol):
 
 
 class Evidence:
-    """Judges the tunnels in `layout`, which follows etcd. `local_edge` is needed only with several edges."""
+    """Observes the tunnels in `layout`, which follows etcd. `local_edge` is needed only with several edges."""
 
     def __init__(
         self, layout: Layout, local_edge: Callable[[], LocalEdge], clock: Clock, direct: _Witness | None = None
     ) -> None:
         self._direct = direct
         self.layout, self._local_edge, self._clock = layout, local_edge, clock
-        self._resolver, self._damper = Resolver(clock), Damper()
+        self._resolver = Resolver(clock)
         self._channels: dict[tuple[str, Ends], ViewChannel] = {}
         self._received: dict[str, tuple[float, EdgeView]] = {}
 
-    def states(self, cache: StoreCache | None) -> dict[str, ServerState]:
-        """Return whether the gateways hear each server. `cache` is None unless it is current."""
+    def heard(self, cache: StoreCache | None) -> dict[str, bool | None]:
+        """Return the result of `is_reached` for each server. `cache` is None unless it is current."""
         now_s, reports = self._clock.now(), {}
         if cache is not None:
             self.layout = self.read_layout(cache)
@@ -84,7 +84,7 @@ class Evidence:
         for server in self.layout.servers:
             witnesses = {name: views[name] for name in self.layout.gateways[server.group] if name in views}
             reached[server.name] = is_reached(server.name, {"": direct} if direct else witnesses, own.get(server.name))
-        return self._damper.update(reached, now_s)
+        return reached
 
     def read_layout(self, cache: StoreCache) -> Layout:
         groups = [group for _, group in sorted(cache.groups().items())]

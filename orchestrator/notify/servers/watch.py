@@ -132,9 +132,9 @@ class ServerWatch:
             if not (self._is_used() or self._machines.are_needed(cache)):
                 self._evidence.close()
                 return
-            tunnels = self._evidence.states(cache)
+            heard = self._evidence.heard(cache)
             servers = self._evidence.layout.servers
-            probes = self._machines.step(list(map(self._as_published, servers)), tunnels, cache)
+            probes = self._machines.step(list(map(self._as_published, servers)), heard, cache)
             for each in (*probes, *self._due_updates(servers), *self._machines.due_writes(cache)):
                 task = asyncio.create_task(self._guarded(each), name="servers")
                 self._tasks.add(task)

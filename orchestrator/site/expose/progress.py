@@ -22,6 +22,7 @@ from orchestrator.client.status import fetch_status
 from orchestrator.status._name_status import NameStatus
 from orchestrator.status._optional import is_off
 from orchestrator.status._resets import SESSION_FAULTS
+from orchestrator.status._servers import is_gone
 from orchestrator.status.document import EdgeStatus, FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
 from orchestrator.status.shards import by_shard, spread_notes
 from orchestrator.status.survival import reaches_a_gateway
@@ -112,7 +113,7 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
     hosts: list[HostStatus] = [*edges, *gateways]
     faults = tuple((host["name"], fault) for host in hosts for fault in host["faults"])
     check = pool.get("health_check", Probe.UNKNOWN if spec.has_service_check else Probe.PASSING)
-    left_out = _left_out(edges, spec)
+    left_out = _left_out(status, edges, spec)
     edges = [edge for edge in edges if edge["name"] not in left_out]
     on_path = {pool["owner"], *(edge["name"] for edge in edges)}
     refusals = (host for host, x in faults if x["kind"] == FaultKind.RULES_REFUSED and x["prefixes"])
@@ -158,11 +159,11 @@ def _is_fatal(fault: FaultStatus) -> bool:
     return fault["certain"] or fault["kind"] == "dropped"
 
 
-def _left_out(edges: Sequence[EdgeStatus], spec: PoolSpec) -> frozenset[str]:
+def _left_out(status: Status, edges: Sequence[EdgeStatus], spec: PoolSpec) -> frozenset[str]:
     """Return the servers that cannot serve the pool, if it works without them. `edges` have only the pool's faults."""
     addresses = {*(each.address for each in spec.port_mappings), *(each.to for each in spec.source_nat)} - {""}
     optional = [edge for edge in edges if edge.get("independent") and edge.get("endpoint") not in addresses]
-    names = {x["name"] for x in optional if x.get("dead") or (x["agent"] == "fresh" and not reaches_a_gateway(x))}
+    names = {x["name"] for x in optional if (not reaches_a_gateway(x) if x["agent"] == "fresh" else is_gone(status, x))}
     if not (addresses or spec.outbound_sources):  # those depend on one server, which may be the faulty one
         names |= {edge["name"] for edge in optional if any(map(_is_fatal, edge["faults"]))}
     return frozenset(names if len(names) < len(edges) else ())

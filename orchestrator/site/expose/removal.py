@@ -24,6 +24,7 @@ from orchestrator.site.environment import SetupEnv
 from orchestrator.site.expose import adding, outbound, server
 from orchestrator.site.expose.folder import Folder, locked
 from orchestrator.site.expose.selection import RemovalRequest, by_name, open_ports
+from orchestrator.status._servers import is_gone
 from orchestrator.status.document import PoolStatus, Status
 from orchestrator.status.verdict import STALE_CACHE_MS
 from orchestrator.store.port import Store
@@ -206,7 +207,7 @@ def await_removal(
 
 
 def _dead_edges(status: Status) -> set[str]:
-    return {edge["name"] for edge in status.get("edges", ()) if edge.get("dead")}
+    return {edge["name"] for edge in status.get("edges", ()) if is_gone(status, edge)}
 
 
 def _unconfirmed_reasons(status: Status, names: Collection[str], edges: Collection[str]) -> Iterator[str]:
