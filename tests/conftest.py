@@ -40,6 +40,7 @@ TIERS = {
     "dataplane": "the kernel state model, and the real kernel in a namespace",
     "config": "validation and error messages of configuration and manifests",
     "cli": "commands, views, admin socket",
+    "destructive": "steps that delete data or can cost etcd's quorum, on a fake host",
     "leader": "the leader loop with a fake store and fake agents",
     "agents": "edge and node agents with in-memory dependencies",
     "wiring": "the daemons as real processes",

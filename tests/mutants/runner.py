@@ -27,6 +27,7 @@ from typing import Any, NoReturn
 import pytest
 from hypothesis import Phase, settings
 
+from tests.mutants import sandbox
 from tests.mutants.generate import Mutant, mutants
 from tests.mutants.report import Result, load, save
 from tests.mutants.targets import GROUPS, Group
@@ -264,5 +265,7 @@ if __name__ == "__main__":
     if Path(".git").exists():
         sys.exit("this rewrites source files, so it runs only in a copy: use 'make mutants'")
     group = GROUPS[sys.argv[1]]
+    if group.sandbox:
+        sandbox.enter(Path.cwd().parent)
     runner = Runner(group, Path(sys.argv[2]), "--survivors" in sys.argv)
     sys.exit(pytest.main([*PYTEST, *WITHOUT, "-qq", *group.tests], [Session(runner.run)]))

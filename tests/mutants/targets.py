@@ -11,6 +11,8 @@ class Group(NamedTuple):
     sources: Mapping[str, tuple[str, ...]]
     """Each file with the functions, classes or methods to mutate; none means the whole file."""
     tests: tuple[str, ...]
+    sandbox: bool = False
+    """For code that deletes files or stops services. Its mutants can write only below build/mutants."""
 
 
 GROUPS = {
@@ -250,6 +252,65 @@ GROUPS = {
             "orchestrator/site/backup/restore.py": ("next_step", "require_finished"),
         },
         ("tests/cli/test_restore_steps.py",),
+    ),
+    "etcd-move": Group(
+        {
+            "orchestrator/site/_upgrade/etcd_move.py": (),
+            "orchestrator/site/etcd/_restore.py": ("restore", "hand_over", "flush"),
+        },
+        ("tests/destructive/test_etcd_move.py",),
+        sandbox=True,
+    ),
+    "etcd-plan": Group(
+        {"orchestrator/site/_upgrade/etcd_plan.py": ()}, ("tests/destructive/test_etcd_plan.py",), sandbox=True
+    ),
+    "upgrade": Group(
+        {
+            "orchestrator/site/_upgrade/workflow.py": ("upgrade_host", "run_steps", "_resume", "_plan"),
+            "orchestrator/site/_upgrade/builds.py": ("installed", "is_unpacked", "build_of", "activate", "prune"),
+        },
+        ("tests/destructive/test_upgrade_steps.py",),
+        sandbox=True,
+    ),
+    "takeover": Group(
+        {
+            "orchestrator/site/servers/_recovery.py": (),
+            "orchestrator/site/servers/_emptied.py": (),
+            "orchestrator/site/servers/takeover.py": ("rebuild_member", "adopt_cluster"),
+            "orchestrator/site/servers/local.py": ("has_member_data", "set_data_aside", "restart_as_new_member"),
+            "orchestrator/site/etcd/data_dir.py": (),
+        },
+        ("tests/destructive/test_takeover.py", "tests/destructive/test_server_removal.py"),
+        sandbox=True,
+    ),
+    "server-removal": Group(
+        {
+            "orchestrator/site/servers/removal.py": (
+                *("remove_servers", "_require_known", "_secure_quorum", "_require_last_survivor", "_remove_members"),
+                "forget_daemons",
+            )
+        },
+        ("tests/destructive/test_server_removal.py",),
+        sandbox=True,
+    ),
+    "follower": Group(
+        {
+            "orchestrator/site/servers/follower.py": tuple(
+                f"Follower.{name}" for name in ("_run_pass", "_is_listed", "_end_revoked_connections", "_become_single")
+            ),
+            "orchestrator/site/servers/members.py": (),
+        },
+        ("tests/destructive/test_follower.py",),
+        sandbox=True,
+    ),
+    "reset": Group(
+        {
+            "orchestrator/site/setup/reset.py": ("reset_host", "_stop", "_delete"),
+            "orchestrator/site/install.py": ("uninstall",),
+            "orchestrator/site/systemd.py": ("_is_managed", "remove_units"),
+        },
+        ("tests/destructive/test_reset.py",),
+        sandbox=True,
     ),
     "clones": Group(
         {

@@ -1,0 +1,216 @@
+"""`bgplb upgrade` waits for the site around each step, and deletes only the builds that nothing runs from."""
+
+import json
+import sys
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from orchestrator._build import FILE
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.site._upgrade import builds, etcd_move, etcd_plan, services, workflow
+from orchestrator.site._upgrade.services import Step
+from tests.destructive.host import refused, write
+
+OPTIONS = workflow.Options(timeout_s=7, dry_run=False, force=False, keep_etcd=False, revert_etcd=False)
+
+
+class FakeTurn:
+    is_ok = True
+
+    def __init__(self, host):
+        self._host = host
+
+    async def wait(self, timeout_s, *, interrupts=False, hands_over=False):
+        assert timeout_s == 7
+        self._host.record("wait" + " for redundancy" * interrupts + " for the standby" * hands_over)
+
+    def begin_step(self):
+        self._host.record("begin")
+
+    async def aclose(self):
+        self._host.record("leave the queue")
+
+
+def step(host, name, **options):
+    return Step(name, host.async_step(name), **options)
+
+
+def raising(error):
+    def action():
+        raise error
+
+    return action
+
+
+@pytest.mark.parametrize("careful", [False, True])
+async def test_the_site_must_be_no_worse_before_each_step_and_after_the_last(host, careful):
+    steps = [step(host, "a"), step(host, "b", interrupts=True), step(host, "c", hands_over=True)]
+    await workflow.run_steps(host.env, replace(OPTIONS, allow_interruption=not careful), steps, FakeTurn(host))
+    second, third = ("wait for redundancy", "wait for the standby") if careful else ("wait", "wait")
+    assert host.events == ["wait", "begin", "a", second, "begin", "b", third, "begin", "c", "wait"]
+    assert host.reports == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("failing", ["wait", "a"])
+async def test_no_step_follows_a_failure(host, failing):
+    host.before(failing, raising(BgplbError(ExitCode.TIMED_OUT, "worse")))
+    with refused(ExitCode.TIMED_OUT, "^worse$"):
+        await workflow.run_steps(host.env, OPTIONS, [step(host, "a"), step(host, "b")], FakeTurn(host))
+    assert host.events == ([] if failing == "wait" else ["wait", "begin"])
+
+
+async def test_a_skipped_restart_of_etcd_fails_the_upgrade_after_the_other_steps(host):
+    host.before("a", raising(etcd_plan.QuorumAtRisk(ExitCode.REFUSED, "b is down")))
+    with refused(ExitCode.REFUSED, "etcd was not changed: b is down"):
+        await workflow.run_steps(host.env, OPTIONS, [step(host, "a"), step(host, "b")], FakeTurn(host))
+    assert host.events == ["wait", "begin", "wait", "begin", "b", "wait"]
+
+
+def add_build(folder, package):
+    write(folder / FILE, json.dumps({"parts_date": "2026-01-01", "parts": {}, "package": package}))
+    return folder
+
+
+def add_process(pid, program, command):
+    write(builds.PROC / f"{pid}/cmdline", f"{command}\0run\0")
+    (builds.PROC / f"{pid}/exe").symlink_to(program)
+
+
+@pytest.fixture
+def installed(host):
+    """A server with a new build. Each kind of step is due until it has run."""
+
+    def plan(name):
+        async def steps(*arguments, **options):
+            assert arguments in ((), (host.env,))
+            text = name + " kept" * options.get("keep_service", False)
+            return [] if text in host.events else [step(host, text)]
+
+        return steps
+
+    def new_turn(env, opened, keys, role, name, socket):
+        assert (env, opened, keys.prefix, role, name, socket) == (host.env, store, "/p/", "orchestrator", "a", "admin")
+        return FakeTurn(host)
+
+    add_build(builds.HOME / "package", "2")
+    builds.activate(build := add_build(builds.HOME / "builds/2", "2"))
+    add_build(builds.HOME / "builds/1", "1")
+    host.patch(sys, "prefix", str(build))
+    write(host.etc / "orchestrator.yaml")
+    store = SimpleNamespace(close=host.async_step("close etcd"))
+    config = SimpleNamespace(name="a", admin_socket="admin", etcd=SimpleNamespace(discover=False, prefix="/p/"))
+    host.env = replace(host.env, open_store=host.step("open etcd", config.etcd, host.clock, result=store))
+    model = workflow.DAEMON_MODELS["orchestrator"]
+    host.patch(workflow, "load", host.step("check", host.etc / "orchestrator.yaml", model, result=config))
+    host.patch(workflow, "Turn", new_turn)
+    host.patch(etcd_move, "finish", host.async_step("finish", host.env))
+    for module, name in ((services, "control"), (services, "agent"), (etcd_plan, "upgrade"), (etcd_plan, "revert")):
+        host.patch(module, f"{name}_steps", plan(name))
+    host.events.clear()
+    return host
+
+
+async def upgrade(host, **options):
+    await workflow.upgrade_host(host.env, replace(OPTIONS, **options))
+    return host.events
+
+
+async def test_etcd_moves_between_the_control_plane_and_the_agent_and_old_builds_go_last(installed):
+    assert await upgrade(installed) == [
+        *("lock /usr/lib/bgplb", "check", "open etcd"),
+        *("wait", "begin", "control", "wait", "begin", "upgrade", "wait", "begin", "agent", "wait"),
+        *("leave the queue", "close etcd"),
+        "rename /usr/lib/bgplb/bin/.python3 /usr/lib/bgplb/bin/python3",
+        *("delete /usr/lib/bgplb/builds/1", "unlock /usr/lib/bgplb"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("options", "done"),
+    [
+        ({"force": True}, ["control", "upgrade", "agent"]),
+        ({"force": True, "keep_etcd": True}, ["control", "upgrade kept", "agent"]),
+        ({"revert_etcd": True}, ["wait", "revert", "wait"]),
+        ({"dry_run": True}, []),
+    ],
+)
+async def test_only_force_skips_the_waits(installed, options, done):
+    await upgrade(installed, **options)
+    assert installed.only("wait", "control", "upgrade", "agent", "revert") == done
+
+
+async def test_the_old_build_stays_after_a_failure(installed):
+    installed.before("agent", raising(BgplbError(ExitCode.TIMED_OUT, "worse")))
+    with refused(ExitCode.TIMED_OUT, "worse"):
+        await upgrade(installed)
+    assert not installed.only("delete") and installed.only("leave", "close") == ["leave the queue", "close etcd"]
+
+
+REFUSALS = {
+    "pip": (ExitCode.PREREQUISITE, lambda host: (builds.installed() / FILE).unlink()),
+    "image": (ExitCode.PREREQUISITE, lambda host: add_build(builds.installed(), "")),
+    "no systemd": (ExitCode.PREREQUISITE, lambda host: (host.root / "run/systemd/system").rmdir()),
+    "old command": (ExitCode.REFUSED, lambda host: host.patch(sys, "prefix", str(builds.HOME / "builds/1"))),
+    "unpacking": (ExitCode.REFUSED, lambda host: add_build(builds.HOME / "package", "3")),
+}
+
+
+@pytest.mark.parametrize("case", REFUSALS)
+async def test_only_the_completely_installed_package_upgrades(installed, case):
+    code, cause = REFUSALS[case]
+    cause(installed)
+    with refused(code, "packages|being installed"):
+        await upgrade(installed)
+    assert not installed.only("check", "control")
+
+
+@pytest.mark.parametrize(
+    ("service", "options", "finishes"),
+    [
+        ("new", {}, True),
+        ("old", {}, True),
+        ("old", {"revert_etcd": True}, True),
+        ("new", {"revert_etcd": True}, False),
+        ("new", {"dry_run": True}, False),
+    ],
+)
+async def test_an_interrupted_move_is_finished_first_unless_it_is_to_be_undone(installed, service, options, finishes):
+    installed.run_member(getattr(installed, service))
+    write(installed.root / "etc/systemd/system/bgplb-etcd.service.d/bgplb-move.conf")
+    events = await upgrade(installed, **options)
+    assert events[2:5] == ["lock /etc/bgplb", "finish", "unlock /etc/bgplb"] if finishes else "finish" not in events
+
+
+def test_only_builds_that_are_neither_installed_nor_unpacked_nor_running_are_deleted(host):
+    folders = {name: add_build(builds.HOME / "builds" / name, name) for name in "12345"}
+    add_build(builds.HOME / "package", "5")
+    add_process(10, folders["1"] / "bin/bird", "bird")
+    add_process(11, "/usr/bin/sleep", "sleep")
+    (builds.HOME / "bin").mkdir()
+    (builds.HOME / "bin/bgplb").symlink_to(folders["3"] / "bin/bgplb")
+    builds.activate(folders["4"])
+    assert host.only("delete") == ["delete /usr/lib/bgplb/builds/2"]
+    assert host.events[-3].endswith("/bin/bgplb")  # no link leads into a build when it is deleted
+    assert (builds.HOME / "libexec/wireguard-go").readlink() == folders["4"] / "bin/wireguard-go"
+    assert builds.prune() == [folders["1"]]
+    assert host.only("delete")[1:] == ["delete /usr/lib/bgplb/builds/3"]
+
+
+@pytest.mark.parametrize("has_lib", [False, True])
+def test_the_virtual_environment_of_an_old_release_stays_while_a_daemon_runs_from_it(host, has_lib):
+    names = "lib/module.py", "bin/python3", "pyvenv.cfg"
+    for name in names:
+        write(builds.HOME / "saved" / name, "old")
+    (builds.HOME / "saved/bin/python3").rename(builds.HOME / "python")
+    (builds.HOME / "saved/bin/python3").symlink_to("/missing/python3")
+    if has_lib:
+        write(builds.HOME / "lib/leftover")
+    add_process(10, "/usr/bin/python3.11", builds.HOME / "bin/python3")
+    builds.activate(build := add_build(builds.HOME / "builds/2", "2"))
+    assert set(names) <= host.files("usr/lib/bgplb") and not (builds.HOME / "saved").exists()
+    (builds.PROC / "10/cmdline").unlink()
+    builds.prune()
+    assert not (builds.HOME / "lib").exists() and not (builds.HOME / "pyvenv.cfg").exists()
+    assert (builds.HOME / "bin/python3").readlink() == build / "bin/python3"
