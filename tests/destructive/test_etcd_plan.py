@@ -132,6 +132,7 @@ REASONS = {
     "has 3.6.0": lambda host: host.versions.update(etcd="3.6.0"),
     "has 3.6,": lambda host: host.members.update({"https://192.0.2.2:2379": "3.6.1"}),
     "does not name": lambda host: edit_settings(host, b"/etcd/bgplb\n", b"/etcd/bgplb-\xff\n"),
+    "name /": lambda host: edit_settings(host, b"/etcd/bgplb\n", b"/etcd/bgplb # and more\n"),
     "not joined": lambda host: (host.old.data_dir / "member/wal/0.wal").unlink(),
     "disk of its own": put_on_own_disk,
     "own.conf configures": lambda host: host.units["etcd"].update(DropInPaths="/etc/etcd.service.d/own.conf"),
@@ -181,12 +182,13 @@ async def test_a_member_that_moved_earlier_restarts_for_the_alias_once(host, obs
     if obstacle != "never moved":
         write(etcd_move.snapshot_path(host.new))
     if obstacle == "foreign":
-        host.old.data_dir.mkdir()
+        host.patch(etcd_name, "obstacle", host.async_step("asked", host.env, result="clients use it"))
     if obstacle == "exists":
         await _alias.add()
     steps = await etcd_plan.upgrade_steps(host.env, keep_service=True)
     assert (len(steps), len(host.reports)) == (obstacle is None, obstacle in ("down", "foreign"))
-    assert await upgrade(host, keep=True) == ["alias"] * (obstacle is None)
+    await upgrade(host, keep=True)
+    assert host.only("alias", "restart", "move") == ["alias"] * (obstacle is None)
 
 
 async def test_an_etcd_that_the_operator_started_during_the_wait_keeps_its_name_and_data(host):
@@ -233,6 +235,15 @@ async def test_a_revert_needs_a_free_etcd_the_data_and_a_tool(host, text):
     cause(host)
     with refused(code, text):
         await etcd_plan.revert_steps(host.env)
+
+
+async def test_a_link_that_systemd_has_not_loaded_hides_no_etcd_in_use(host):
+    run_cluster(host, host.new, NEW)
+    await _alias.add()
+    host.units["etcd"].update(Id="etcd.service", MainPID="7")
+    host.patch(preflight, "etcd_in_use", host.async_step("asked", host.clock, result="clients"))
+    with refused(ExitCode.REFUSED, "in use"):
+        await revert(host)
 
 
 @pytest.mark.parametrize("is_installed", [False, True])

@@ -312,6 +312,44 @@ GROUPS = {
         ("tests/destructive/test_reset.py",),
         sandbox=True,
     ),
+    "etcd-restarts": Group(
+        {
+            "orchestrator/site/etcd/members.py": ("check_restart",),
+            "orchestrator/site/etcd/lockout.py": ("_update_member",),
+            "orchestrator/site/etcd/_ca_reload.py": ("reload_ca", "take_turn"),
+            "orchestrator/site/etcd/growth.py": ("non_voters", "_step"),
+            "orchestrator/site/servers/invitation.py": ("_prepare", "_check_etcd"),
+        },
+        ("tests/destructive/test_etcd_restarts.py",),
+        sandbox=True,
+    ),
+    "first-start": Group(
+        {
+            "orchestrator/wiring/etcd_first_start.py": ("FirstStart._cluster_settings", "FirstStart._has_lost_data"),
+            "orchestrator/site/etcd/_damage.py": (),
+        },
+        ("tests/destructive/test_first_start.py", "tests/contract/site/test_damage.py"),
+        sandbox=True,
+    ),
+    "uninstall": Group(
+        {
+            "orchestrator/kube/uninstall.py": tuple(
+                f"Uninstall.{name}" for name in ("stop", "_cleaned", "_remove", "_until_gone", "_delete", "_until")
+            ),
+            "orchestrator/wiring/pod_cleanup.py": ("purge", "remove_all"),
+        },
+        ("tests/destructive/test_uninstall.py",),
+        sandbox=True,
+    ),
+    "overwrites": Group(
+        {
+            "orchestrator/site/backup/restore.py": ("load_etcd", "load_keys"),
+            "orchestrator/site/install.py": ("plan_change",),
+            "orchestrator/leader/transactions.py": ("operations", "_ends_history"),
+        },
+        ("tests/destructive/test_overwrites.py",),
+        sandbox=True,
+    ),
     "clones": Group(
         {
             "orchestrator/store/session/duplicates.py": ("is_renewed", "wait_until_free"),

@@ -1,0 +1,165 @@
+"""What may replace a backup, etcd's content and an installed file, and what the leader deletes with a write."""
+
+from contextlib import nullcontext
+from datetime import UTC, datetime
+from types import SimpleNamespace
+
+import pytest
+
+from fsm.keys import HistoryKey, MachineKey
+from fsm.records._servers import ACCEPTED_KIND, DRAIN_KIND, STATE_KIND, PortProbes
+from orchestrator.cli.setup import backup as command
+from orchestrator.client.errors import ExitCode
+from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES, Write, operations
+from orchestrator.notify.servers._stored import Publisher
+from orchestrator.site import install
+from orchestrator.site.backup import archive, create, restore
+from orchestrator.site.host_bundle import File
+from orchestrator.site.join.access import KEYS
+from orchestrator.site.setup import bundle
+from orchestrator.store.identity.generation import Meta, read_meta
+from orchestrator.store.port import Delete, DeletePrefix, ModifiedAt, Put
+from orchestrator.store.schema.records import encode
+from tests.compat.backup_samples import CURRENT
+from tests.destructive.host import fail, refused, write
+from tests.destructive.servers import Client
+
+BACKUP, NOW = archive.unpack(CURRENT.read_bytes()), datetime(2030, 1, 1, tzinfo=UTC)
+
+
+@pytest.mark.parametrize("fault", [None, "unreadable", "restoring"])
+def test_a_backup_is_offered_for_saving_only_if_it_could_be_restored(host, site, fault):
+    async def collect(*_):
+        return BACKUP
+
+    host.patch(create, "collect", collect)
+    host.patch(archive, "pack", lambda _: CURRENT.read_bytes()[: -100 if fault == "unreadable" else None])
+    restore.Progress("digest", "services" if fault == "restoring" else "done").save(host.etc)
+    codes = {"unreadable": ExitCode.CHECK_FAILED, "restoring": ExitCode.REFUSED}
+    with refused(codes[fault], "not written|interrupted") if fault else nullcontext(), create.backup_of(host.env, "f"):
+        host.record("save")
+    assert host.events[1:] == ["lock /etc/bgplb", *["save"] * (not fault), "unlock /etc/bgplb"]
+
+
+@pytest.mark.parametrize("name", ["link", "var", "etc/bgplb/ca.key", "folder/ca.key", "missing/file", "new/", "new/."])
+def test_a_backup_replaces_only_a_plain_file_outside_the_configuration(host, name):
+    (host.root / "link").symlink_to(write(host.root / "file"))
+    (host.root / "folder").symlink_to(host.etc)
+    command._check_destination(host.env, f"{host.root}/file")
+    command._check_destination(host.env, f"{host.root}/new")
+    with refused(ExitCode.BAD_INPUT, "^FILE .*: [a-z]"):
+        command._check_destination(host.env, f"{host.root}/{name}")
+
+
+@pytest.fixture
+def load(host, site):
+    host.patch(restore, "EtcdStore", lambda *login: {("endpoints", "clock", "tls"): Client(site)}[login])
+    users = host.async_step("users", BACKUP.etcd.users)
+    access = SimpleNamespace(endpoints="endpoints", clock="clock", tls="tls", add_users=users)
+    return lambda: restore.load_etcd(BACKUP, access, "next", NOW)
+
+
+async def test_a_restore_writes_the_identity_last_and_a_repeat_overwrites_nothing(host, site, load):
+    await load()
+    *keys, identity, users = host.events
+    assert (identity.rpartition(", ")[2], users) == ("Put meta", "users") and "Put meta" not in "".join(keys)
+    meta = read_meta(site.etcd.items[KEYS.meta].value, "")
+    assert site.etcd.items.keys() >= BACKUP.etcd.keys.keys() and meta.generation == "next"
+    assert meta.revision_offsets == ((site.etcd.revision - 1, int(NOW.timestamp()) * 10**6),)
+    assert site.etcd.items[KEYS.epoch_counter].value == encode(restore.next_counter(BACKUP, NOW))
+    host.events.clear()
+    await load()
+    assert host.events == ["users"]
+
+
+@pytest.mark.parametrize("meanwhile", [False, True])
+async def test_a_restore_overwrites_no_etcd_that_an_orchestrator_uses(host, site, load, meanwhile):
+    def initialise():
+        site.etcd.commit([Put(KEYS.meta, encode(Meta("theirs")))])
+
+    host.before("etcd:", initialise) if meanwhile else initialise()
+    with pytest.raises(install.InstallConflict, match="--force"):
+        await load()
+    assert len(host.events) == meanwhile and read_meta(site.etcd.items[KEYS.meta].value, "").generation == "theirs"
+
+
+async def test_a_restore_fills_etcd_before_any_orchestrator_starts(host):
+    files = SimpleNamespace(etcd=None, role="edge", units={"etcd": "", "bgplb-orchestrator": ""})
+    host.patch(bundle, "bundle_files", lambda *_: {})
+    host.patch(bundle, "install_files", host.async_step("install", host.env, files, {}, result=["etcd"]))
+    host.patch(bundle, "await_member", host.async_step("etcd serves", host.env, files))
+    await bundle.install_and_start(host.env, files, host.async_step("fill"))
+    assert [each for each in host.events if "enable" not in each] == [
+        *("install", "systemctl restart --no-block bgplb-etcd", "etcd serves", "fill"),
+        *("systemctl start --no-block bgplb-etcd", "systemctl start --no-block bgplb-orchestrator"),
+    ]
+
+
+def install_files(host, machine="a", **texts):
+    files = {name.replace("_", "."): File(text) for name, text in texts.items()}
+    install.apply_change(host.etc, change := install.plan_change(host.etc, machine, files))
+    return sorted(change.changed)
+
+
+def contents(host):
+    return {path.name: path.read_text() for path in host.etc.iterdir() if path.name != install.RECORD_FILE}
+
+
+def test_setup_neither_replaces_nor_removes_what_the_operator_has_written(host):
+    install_files(host, kept="1", edited="1", dropped="1", both="1", linked="1")
+    (host.etc / "linked").unlink()
+    (host.etc / "linked").symlink_to(write(host.root / "elsewhere", "1"))
+    for name in ("edited", "both", "foreign"):
+        write(host.etc / name, "mine")
+    assert install_files(host, kept="2", edited="2", foreign="2", linked="2") == ["both", "edited", "foreign", "linked"]
+    assert contents(host) == {"kept": "2", "edited": "mine", "both": "mine", "foreign": "mine", "linked": "1"}
+    install.uninstall(host.etc)
+    assert contents(host) == {"both": "mine", "foreign": "mine"} and (host.root / "elsewhere").exists()
+
+
+def test_files_of_an_interrupted_setup_still_count_as_ours(host):
+    install_files(host, first="1", second="1")
+    host.before("write second", fail)
+    with pytest.raises(OSError, match="No space"):
+        install_files(host, first="2", extra="2", second="2")
+    assert install_files(host, first="3", second="3") == [] and contents(host) == {"first": "3", "second": "3"}
+
+
+@pytest.mark.parametrize(("machine", "text"), [("b", "already joined as a"), ("a", "different CA")])
+def test_setup_replaces_no_files_of_another_host_or_site(host, machine, text):
+    install_files(host, key="1")
+    write(host.etc / "ca.pem", "theirs")
+    with pytest.raises(install.InstallConflict, match=text):
+        install_files(host, machine, key="2", ca_pem="ours")
+    assert contents(host) == {"key": "1", "ca.pem": "theirs"}
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "also"),
+    [
+        (HistoryKey("pool", "web", MAX_HISTORY_ENTRIES), 1, []),
+        (HistoryKey("pool", "web", MAX_HISTORY_ENTRIES + 1), 1, [Delete(KEYS.history("pool", "web", 1))]),
+        (HistoryKey("pool", "web", MAX_HISTORY_ENTRIES + 1), None, []),
+        (MachineKey("pool", "web"), None, []),
+        (MachineKey("policy", "web"), 1, []),
+        (MachineKey("policy", "web"), None, [DeletePrefix(KEYS.history_prefix("policy", "web"))]),
+    ],
+)
+def test_history_loses_only_its_oldest_entry_and_outlives_a_pool(key, value, also):
+    own = Put(KEYS.path(key), b"1") if value else Delete(KEYS.path(key))
+    assert operations(KEYS, Write(key, value)) == [own, *also]
+    assert KEYS.history_prefix("policy", "web").endswith("/web/")
+
+
+@pytest.mark.parametrize("leads", [False, True])
+def test_only_the_leader_deletes_the_state_and_drain_of_a_server_that_has_left(leads):
+    stays = SimpleNamespace(name="a")
+    cache = SimpleNamespace(
+        server_records=lambda: {"a": stays, "b": None},
+        server_marks={DRAIN_KIND: {"a": 1, "c": 1}, ACCEPTED_KIND: {"a": 1, "d": 1}}.get,
+        port_probes=dict,
+        mod_revision=len,
+    )
+    keys = [KEYS.spec(*each) for each in ((STATE_KIND, "b"), (DRAIN_KIND, "c"), (ACCEPTED_KIND, "d"))]
+    due = Publisher("a", None, KEYS, lambda: leads, int).due(cache, [stays], {}, PortProbes())
+    assert due == [(ModifiedAt(key, len(key)), Delete(key)) for key in keys] * leads
