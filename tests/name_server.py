@@ -4,10 +4,9 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from bgplb_lab.control import wait_for
-
 from tests.contract.store.cluster import free_ports
 from tests.pinned import unavailable
+from tests.waiting import until
 
 ZONE, NAME = "example.net", "www.example.net"
 SECRET = "b25seS1mb3ItdGVzdHMtb25seS1mb3ItdGVzdHMtMDE="
@@ -68,7 +67,7 @@ class Knot:
             command = [*self._enter, "knotd", "-c", "knot.conf", "-s", "knot.sock"]
             self._process = subprocess.Popen(command, cwd=self.folder, stdout=log, stderr=log)
         try:
-            wait_for("the name server", lambda: "SOA" in self._control("zone-read", ZONE, check=False) or None, 30)
+            until(lambda: "SOA" in self._control("zone-read", ZONE, check=False), "the name server", 30)
         except BaseException:
             self.stop()
             raise

@@ -28,11 +28,11 @@ from tests.agents.fakes import (
     FakeMonitor,
     change,
     command_change,
-    eventually,
     key_of,
     make_tunnel_config,
 )
 from tests.agents.world import AgentWorld
+from tests.waiting import eventually
 
 TUNNEL_CONFIG_KEY = KEYS.desired("edge", "edge-1", "group", "group")
 

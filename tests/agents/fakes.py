@@ -25,6 +25,7 @@ from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import encode
 from tests.contract.kernel.fakes import FakeKernel, FakeWireGuard
+from tests.waiting import eventually as eventually  # where compat/rolled_back.py finds it in 0.4.0 too
 
 KEYS = Keys()
 WEB, MAIL = ("192.0.2.0/26",), ("192.0.2.64/26",)
@@ -70,16 +71,6 @@ class RealClock:
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
-
-
-async def eventually(condition: Callable[[], object], what: str, within_s: float = 20.0) -> None:
-    """Wait for a condition, and raise on timeout."""
-    try:
-        async with asyncio.timeout(within_s):
-            while not condition():
-                await asyncio.sleep(0.005)
-    except TimeoutError as error:
-        raise AssertionError(f"not within {within_s:g} s: {what}") from error
 
 
 class FakeNexthops:

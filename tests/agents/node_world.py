@@ -13,15 +13,9 @@ from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon.state_file import load, save
-from tests.agents.fakes import (
-    KEYS,
-    Event,
-    Netlink,
-    change,
-    eventually,
-    make_tunnel_config,
-)
+from tests.agents.fakes import KEYS, Event, Netlink, change, make_tunnel_config
 from tests.agents.world import AgentWorld
+from tests.waiting import eventually
 
 TUNNEL_CONFIG_KEY = KEYS.desired("node", "gw-a", "group", "group")
 

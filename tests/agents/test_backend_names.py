@@ -19,11 +19,11 @@ from orchestrator.agents.node._name_tracker import NEW_FOR_S, REPORT_AFTER_S, Na
 from orchestrator.agents.node.forwards import PortForwards
 from orchestrator.agents.node.service_checks import ServiceChecks
 from orchestrator.agents.validation import check_pool
-from tests.agents.fakes import eventually
 from tests.agents.flow_table import flow, flow_table
 from tests.agents.node_world import NodeWorld, gateway, node_pool
 from tests.contract.store.clocks import VirtualClock
 from tests.dns import private_dns
+from tests.waiting import eventually
 
 NAS, OLD, NEW = "nas.lan", "10.10.0.20", "10.10.0.21"
 FORWARD = Forward("192.0.2.65", "tcp", 443, 443, NAS, 443)

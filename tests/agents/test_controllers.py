@@ -14,8 +14,9 @@ from orchestrator.agents import runtime
 from orchestrator.agents.controller import BirdFragment, Controller, DesiredState, merge_desired
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.store.port import Change
-from tests.agents.fakes import KEYS, change, eventually
+from tests.agents.fakes import KEYS, change
 from tests.agents.node_world import NodeWorld, gateway, node_pool
+from tests.waiting import eventually
 
 TABLE = 10200
 DESIRED_KEY = KEYS.desired("node", "gw-a", "stub", "one")

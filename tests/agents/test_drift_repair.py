@@ -16,9 +16,10 @@ from orchestrator.agents.drift_repair import DriftRepair
 from orchestrator.agents.node import tunnels
 from orchestrator.agents.problems import Problems
 from tests.agents.edge_world import EdgeWorld, serving
-from tests.agents.fakes import FakeRemovals, eventually
+from tests.agents.fakes import FakeRemovals
 from tests.agents.node_world import NodeWorld, gateway
 from tests.contract.store.clocks import VirtualClock
+from tests.waiting import eventually
 
 BY_HAND = Removal("a route", "ip (process 7)")
 

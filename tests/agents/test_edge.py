@@ -20,7 +20,8 @@ from orchestrator.daemon.state_file import StateFileError
 from orchestrator.wiring.agents import unready_reasons
 from orchestrator.wiring.metrics import _store_session_stats
 from tests.agents.edge_world import EdgeWorld, command, serving
-from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, command_change, eventually, key_of, make_tunnel_config
+from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, command_change, key_of, make_tunnel_config
+from tests.waiting import eventually
 
 PREFIX = WEB[0]
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 from dataplane.nft.rules import parts_of
 from orchestrator.agents.edge._closed import ClosedPrefixes
 from tests.agents.edge_world import EdgeWorld, command, serving
-from tests.agents.fakes import eventually
+from tests.waiting import eventually
 
 
 async def test_only_valid_parts_of_the_pool_are_closed_and_each_change_starts_a_pass(tmp_path, monkeypatch):

@@ -26,7 +26,8 @@ from orchestrator.agents.path._served import served_layout
 from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.records import decode, encode
 from tests.agents.edge_world import EdgeWorld, command, serving
-from tests.agents.fakes import eventually, make_tunnel_config
+from tests.agents.fakes import make_tunnel_config
+from tests.waiting import eventually
 
 OWN = "198.51.100.2"
 SERVERS = EdgeSpec("edge-1", OWN, 1), EdgeSpec("edge-2", "203.0.113.2", 1)

@@ -23,7 +23,8 @@ from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.pool import PoolEntry
 from orchestrator.agents.edge.steering import REVOKE_TIMEOUT_S
 from tests.agents.edge_world import EdgeWorld, command
-from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, eventually, key_of, make_tunnel_config
+from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, key_of, make_tunnel_config
+from tests.waiting import eventually
 
 MANY = 200
 POOLS: dict[str, tuple[str, ...]] = {f"pool-{n:04d}": (f"198.18.{n // 256}.{n % 256}/32",) for n in range(MANY)}

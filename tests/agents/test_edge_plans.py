@@ -24,7 +24,8 @@ from orchestrator.agents.edge.plans import choose_plan, due_plans, executed_plan
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import StateFileError
 from tests.agents.edge_world import EdgeWorld, FakeProber, command
-from tests.agents.fakes import KEYS, MAIL, WEB, eventually, key_of, make_tunnel_config
+from tests.agents.fakes import KEYS, MAIL, WEB, key_of, make_tunnel_config
+from tests.waiting import eventually
 
 PREFIX = WEB[0]
 ARMED = command("gw-a", 3, plan=(Plan("gw-b", 4, 3),))

@@ -8,9 +8,10 @@ import pytest
 from fsm.records import Plan
 from orchestrator.agents.edge.steering import Steering
 from tests.agents.edge_world import EdgeWorld, command, serving
-from tests.agents.fakes import MAIL, PARKING, WEB, eventually, key_of
+from tests.agents.fakes import MAIL, PARKING, WEB, key_of
 from tests.agents.test_edge_plans import armed, die
 from tests.agents.test_edge_shards import apply, spread
+from tests.waiting import eventually
 
 SERVICE, DEVICES = "192.0.2.10", {"gw-a": "bgplb-g0", "gw-b": "bgplb-g1"}
 WIDE, WIDER, NARROW, HALVES = ("192.0.2.0/25",), ("192.0.2.0/24",), ("192.0.2.0/28",), ("192.0.2.0/27", "192.0.2.32/27")

@@ -12,8 +12,9 @@ from orchestrator.agents.edge.journal import EdgeJournal
 from orchestrator.agents.edge.owner_notices import OwnerNotices
 from orchestrator.agents.edge.spread import ClientSpreader
 from tests.agents.edge_world import EdgeWorld, command, serving
-from tests.agents.fakes import MAIL, WEB, eventually
+from tests.agents.fakes import MAIL, WEB
 from tests.agents.test_edge_plans import armed, die
+from tests.waiting import eventually
 
 PREFIX, BOTH = WEB[0], {"gw-a", "gw-b"}
 POOL = command("gw-a", 1, spread=3, notify=True)

@@ -10,9 +10,9 @@ from fsm.records.checks import PLAIN
 from fsm.records.forwarding import NO_CHECK, Forward
 from orchestrator.agents.node._backend_checks import BackendChecks
 from orchestrator.agents.node.forwards import PortForwards
-from tests.agents.fakes import eventually
 from tests.agents.flow_table import flow, flow_table
 from tests.agents.node_world import NodeWorld, gateway, node_pool
+from tests.waiting import eventually
 
 FORWARD = Forward("192.0.2.1", "udp", 53, 53, "10.10.0.20", 53, check=NO_CHECK)
 EARLY = flow("198.51.100.9:5000", "192.0.2.1:53", protocol=wire.UDP, answered=False)

@@ -8,8 +8,9 @@ import pytest
 from fsm.records import TunnelConfig
 from orchestrator.agents.groups import GroupConfigs
 from orchestrator.store.schema.records import RecordError
-from tests.agents.fakes import EDGES, KEYS, WEB, change, eventually, key_of, make_tunnel_config
+from tests.agents.fakes import EDGES, KEYS, WEB, change, key_of, make_tunnel_config
 from tests.agents.node_world import NodeWorld, gateway
+from tests.waiting import eventually
 
 NORTH = replace(make_tunnel_config("node", "gw-a", WEB), mtu=1380)
 TUNNEL = make_tunnel_config("node", "gw-a", WEB, edges=EDGES).tunnels[1]

@@ -18,8 +18,9 @@ from orchestrator.agents.edge.state import permanent_allowed_ips, probe_source_i
 from orchestrator.agents.node import preconditions
 from orchestrator.agents.node import state as node_state
 from tests.agents.edge_world import EdgeWorld, FakeProber, command
-from tests.agents.fakes import eventually, key_of, make_tunnel_config
+from tests.agents.fakes import key_of, make_tunnel_config
 from tests.agents.node_world import NodeWorld, node_pool
+from tests.waiting import eventually
 
 IPV4, IPV6 = "192.0.2.0/26", "2001:db8:2::/64"
 BOTH = (IPV4, IPV6)

@@ -21,8 +21,9 @@ from orchestrator.agents.node import controller as node_module
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.state import NodeState
 from orchestrator.daemon.state_file import StateFileError
-from tests.agents.fakes import change, eventually, key_of, make_tunnel_config
+from tests.agents.fakes import change, key_of, make_tunnel_config
 from tests.agents.node_world import TUNNEL_CONFIG_KEY, NodeWorld, gateway, node_pool
+from tests.waiting import eventually
 
 SILENT = BirdUnreachable(Path("/run/bgplb/bird.ctl"), "no such file")
 

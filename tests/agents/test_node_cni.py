@@ -14,8 +14,9 @@ from orchestrator.agents.node import marks
 from orchestrator.agents.node.autodetection import mtu_faults
 from orchestrator.agents.node.cluster import ClusterChecks
 from orchestrator.agents.path import layout
-from tests.agents.fakes import eventually, make_tunnel_config
+from tests.agents.fakes import make_tunnel_config
 from tests.agents.node_world import NodeWorld, gateway
+from tests.waiting import eventually
 
 DEFAULT, BESIDE_CNI = {(0x0100_0000, 0xFF00_0000)}, {(0x10, 0x70)}
 CILIUM = Link("cilium_host", "veth", 1500)

@@ -16,8 +16,9 @@ from orchestrator.agents.node import tunnel_reset
 from orchestrator.agents.node import tunnels as node_tunnels
 from orchestrator.agents.node.state import limit_to_marks
 from orchestrator.config.edge_agent import EdgeAgentConfig
-from tests.agents.fakes import EDGES, eventually, key_of, make_tunnel_config
+from tests.agents.fakes import EDGES, key_of, make_tunnel_config
 from tests.agents.node_world import NodeWorld, node_pool
+from tests.waiting import eventually
 
 WEB = ("192.0.2.0/26",)
 BOTH = make_tunnel_config("node", "gw-a", WEB, edges=EDGES)

@@ -8,9 +8,10 @@ import pytest
 from dataplane.wireguard import resolver
 from orchestrator.agents import runtime
 from orchestrator.agents.node import tunnel_reset, tunnels
-from tests.agents.fakes import eventually, make_tunnel_config
+from tests.agents.fakes import make_tunnel_config
 from tests.agents.node_world import NodeWorld, gateway
 from tests.dns import private_dns
+from tests.waiting import eventually
 
 NAME = "edge.example"
 

@@ -10,8 +10,9 @@ from dataplane.model import Rule
 from dataplane.nft.foreign import ForeignRule, MarkUsage
 from orchestrator.agents.node import foreign_rules
 from orchestrator.agents.node.foreign_rules import SCAN_INTERVAL_S, ForeignRules
-from tests.agents.fakes import FakeNft, eventually, linux
+from tests.agents.fakes import FakeNft, linux
 from tests.agents.node_world import NodeWorld, gateway
+from tests.waiting import eventually
 
 OLD = ForeignRule("inet", "old", "pre", 4, "copies the connection mark to requests too")
 OURS = MarkUsage(frozenset({0x0100_0000}), 0xFF00_0000, frozenset({"bgplb-e0"}))

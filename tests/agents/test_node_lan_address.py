@@ -7,8 +7,8 @@ import pytest
 from dataplane.model import Address, KernelState, Link
 from orchestrator.agents.node.lan_address import LanAddress, find
 from orchestrator.config.node_agent import Lan
-from tests.agents.fakes import eventually
 from tests.agents.node_world import NodeWorld, gateway, node_pool
+from tests.waiting import eventually
 
 CONFIGURED = "192.168.1.11"
 

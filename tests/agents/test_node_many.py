@@ -14,8 +14,8 @@ from fsm.records import NodePool
 from orchestrator.agents import bursts, runtime
 from orchestrator.agents.node import announcer
 from orchestrator.agents.node import state as node_state
-from tests.agents.fakes import eventually
 from tests.agents.node_world import NodeWorld, gateway, node_pool
+from tests.waiting import eventually
 
 POOLS = {f"p{n}": node_pool(False, 1, (f"198.18.0.{n}/32",)) for n in range(node_state.MAX_DEDICATED_PROTOCOLS + 1)}
 

@@ -8,8 +8,9 @@ import pytest
 from fsm.records import TunnelConfig
 from orchestrator.agents import runtime
 from tests.agents.edge_world import EdgeWorld, command, serving
-from tests.agents.fakes import KEYS, MAIL, WEB, change, eventually, make_tunnel_config
+from tests.agents.fakes import KEYS, MAIL, WEB, change, make_tunnel_config
 from tests.agents.node_world import NodeWorld, gateway, node_pool
+from tests.waiting import eventually
 
 
 def shorten_grace(monkeypatch, seconds):

@@ -8,8 +8,8 @@ from dataplane._fragmenter import TunnelLimit
 from dataplane.errors import KernelRefused
 from dataplane.model import Link
 from orchestrator.agents.node._redirected_replies import RedirectedReplies
-from tests.agents.fakes import eventually
 from tests.agents.node_world import NodeWorld, gateway
+from tests.waiting import eventually
 
 
 @pytest.mark.parametrize(

@@ -16,8 +16,9 @@ from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.persistence import PersistedState
 from orchestrator.agents.problems import Problems
 from tests.agents.edge_world import EdgeWorld, command, serving
-from tests.agents.fakes import MAIL, WEB, eventually, make_tunnel_config
+from tests.agents.fakes import MAIL, WEB, make_tunnel_config
 from tests.agents.test_edge import save_to_full_disk
+from tests.waiting import eventually
 
 ARMED = command("gw-a", 3, plan=(Plan("gw-b", 4, 3),))
 (PREFIX,) = WEB

@@ -4,8 +4,9 @@ from pathlib import Path
 
 from fsm.records import StandbyAnswer
 from orchestrator.agents.node.standby import StandbyQuery
-from tests.agents.fakes import KEYS, change, eventually, make_tunnel_config
+from tests.agents.fakes import KEYS, change, make_tunnel_config
 from tests.agents.node_world import NodeWorld
+from tests.waiting import eventually
 
 KEY = KEYS.desired("node", "gw-a", "standby", "answer")
 

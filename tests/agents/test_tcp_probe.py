@@ -9,7 +9,7 @@ import pytest
 
 from orchestrator.agents.edge.tcp_probe import GRACE_MISSES, TcpProbes
 from tests.agents.edge_world import EdgeWorld, FakeConnectProbe, serving
-from tests.agents.fakes import eventually
+from tests.waiting import eventually
 
 GW_A, GW_B = "10.78.0.1", "10.78.0.2"
 

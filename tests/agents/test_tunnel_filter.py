@@ -13,9 +13,9 @@ from orchestrator.agents.node.return_routes import ReturnRoutes
 from orchestrator.agents.node.service_checks import ServiceChecks
 from orchestrator.agents.node.tunnel_filter import GatewayTunnelFilter
 from orchestrator.agents.validation import validate_tunnel_config
-from tests.agents.fakes import eventually
 from tests.agents.node_world import NodeWorld, gateway, node_pool
 from tests.contract.store.clocks import VirtualClock
+from tests.waiting import eventually
 
 
 async def test_a_new_pool_is_announced_only_once_the_filter_admits_it(tmp_path, monkeypatch):

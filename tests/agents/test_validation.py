@@ -16,8 +16,9 @@ from orchestrator.agents.problems import MAX_CHARS, Problems
 from orchestrator.agents.validation import check_pool, validate_tunnel_config
 from orchestrator.daemon.state_file import save
 from tests.agents.edge_world import EdgeWorld, command, serving
-from tests.agents.fakes import MAIL, PARKING, WEB, eventually, make_tunnel_config
+from tests.agents.fakes import MAIL, PARKING, WEB, make_tunnel_config
 from tests.agents.node_world import NodeWorld, gateway, node_pool
+from tests.waiting import eventually
 
 GOOD = make_tunnel_config("edge", "edge-1", WEB, MAIL)
 DEVICE = attrgetter("slot")

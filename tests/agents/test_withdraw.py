@@ -23,8 +23,9 @@ from orchestrator.agents.node.self_fencing import EXPIRY_LAG_S, MARGIN_S, MIN_TT
 from orchestrator.agents.node.state import permanent_address
 from orchestrator.agents.problems import Problems
 from orchestrator.config.sections import Lease
-from tests.agents.fakes import eventually, group, make_tunnel_config
+from tests.agents.fakes import group, make_tunnel_config
 from tests.agents.node_world import NodeWorld, node_pool
+from tests.waiting import eventually
 
 WEB = ("192.0.2.0/26",)
 TUNNEL = Address("bgplb-e0", "10.77.0.1/31")

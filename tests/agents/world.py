@@ -18,10 +18,10 @@ from tests.agents.fakes import (
     FakeStoreSession,
     RealClock,
     RecordingWireGuard,
-    eventually,
     key_file,
     linux,
 )
+from tests.waiting import eventually
 
 Controller = TypeVar("Controller", EdgePoolController, GatewayPoolController)
 

@@ -17,7 +17,7 @@ from orchestrator.daemon.exposition import SAMPLE_BATCH_SIZE, Exposition
 from orchestrator.daemon.http import HttpServer
 from orchestrator.daemon.registry import registry_of
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
-from tests.agents.fakes import eventually
+from tests.waiting import eventually
 
 MANY = 1000
 REPORT = EdgePoolReport(1, "gw-a", True, True, phases_ms={"detect": 150.0, "peer_move": 2.0})

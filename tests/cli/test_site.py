@@ -15,7 +15,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 import yaml
-from bgplb_lab.control import wait_for
 from typer.testing import CliRunner
 
 from dataplane.host import atomic_file
@@ -31,6 +30,7 @@ from orchestrator.site.host_bundle import File, HostBundle, bundle_files
 from orchestrator.site.install import RECORD_FILE, Change, InstallConflict, apply_change, plan_change
 from orchestrator.site.setup.bundle import read_bundle
 from tests.docs.pages import read_page
+from tests.waiting import until
 
 ETC = Path("/etc/bgplb")
 MACHINES = ("edge-1", "gw-a", "gw-b", "orch-1", "orch-2", "orch-3")
@@ -107,7 +107,7 @@ def test_concurrent_site_applies_create_one_ca(site: Path) -> None:
     command = (str(Path(sys.executable).parent / "bgplb"), "site", "apply", str(site))
     with place.lock():
         other = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-        wait_for("the other to wait", lambda: waits_for_a_lock(other.pid) or None, 30.0)
+        until(lambda: waits_for_a_lock(other.pid), "the other to wait", 30.0)
         place.create_ca(datetime.now(UTC), 1)
     said, _ = other.communicate(timeout=60)
     assert "CA created;" not in said

@@ -4,7 +4,7 @@ import asyncio
 
 from dataplane.probe.timer import Timer
 from orchestrator.daemon.clock import BootClock
-from tests.agents.fakes import eventually
+from tests.waiting import eventually
 
 STEP_S = 0.02
 

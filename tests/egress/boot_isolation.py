@@ -16,6 +16,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.topology import FABRIC
 
 from tests.egress.upgrading import print_line
+from tests.waiting import until
 
 NODE, TENANT, TABLE = "node-2", tenants.ISOLATED_TENANT.name, "1002"
 TARGETS = (addresses.ETCD["etcd-1"], "2001:db8:f1::1")
@@ -52,9 +53,7 @@ def main(record: Path) -> None:
     with ExitStack() as stack:
         stack.callback(lab.down)
         lab.run_on(NODE, "sysctl", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")  # as for Kubernetes
-        control.wait_for(
-            "the VRFs", lambda: "fd00::1" in lab.run_on(NODE, "ip", "address", "show", "tenant2") or None, 9
-        )
+        until(lambda: "fd00::1" in lab.run_on(NODE, "ip", "address", "show", "tenant2"), "the VRFs", 9)
         result = {"at boot": leaked(lab)}
         lab.command(NODE, {"cmd": "start", "name": "node-agent"})
         control.wait_for("the agent's routes", has_agents_routes, 30)

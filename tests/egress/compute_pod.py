@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import yaml
-from bgplb_lab import control, minimal, standard
+from bgplb_lab import minimal, standard
 from bgplb_lab.demo import running_lab
 from bgplb_lab.egress import tenants
 from bgplb_lab.egress.demo import SETTLE_TIMEOUT_S, DemoRunner
@@ -22,6 +22,7 @@ from bgplb_lab.topology import LOCAL_PROGRAMS, Host, Profile, Service
 
 from dataplane.probe._tenant import NAMESPACE
 from tests.egress.upgrading import print_line
+from tests.waiting import until
 
 NODE, TENANT, POD = "node-2", "tenant-3", "node-agent"
 PROBES = NAMESPACE.host_device
@@ -59,8 +60,8 @@ def main() -> None:
     lab = Lab("pod", print_line, minimal.single_replica(topology))
     own = json.loads(lab.host(NODE).files["bgplb/per-node.yaml"])[NODE]["egress"]
 
-    def until(what: str, condition: Callable[[], bool]) -> None:
-        control.wait_for(what, lambda: condition() or None, SETTLE_TIMEOUT_S, 0.5)
+    def reach(what: str, condition: Callable[[], bool]) -> None:
+        until(condition, what, SETTLE_TIMEOUT_S, 0.5)
         print_line(what)
 
     def write(**changes: object) -> None:
@@ -85,28 +86,28 @@ def main() -> None:
 
     with running_lab(lab):
         DemoRunner(lab, print_line).wait_settled()
-        until("the pod is ready and its tenant online", lambda: " 200 " in ready() and online())
-        until("the probes' interface", lambda: "probe-bgplb" in lab.run_on(NODE, "ip", "link"))
+        reach("the pod is ready and its tenant online", lambda: " 200 " in ready() and online())
+        reach("the probes' interface", lambda: "probe-bgplb" in lab.run_on(NODE, "ip", "link"))
         write(tenants=own["tenants"] * 2)
-        until("an invalid list is reported", lambda: "egress.tenants[2].table" in ready())
+        reach("an invalid list is reported", lambda: "egress.tenants[2].table" in ready())
         assert online()
         write(tenants=[])
-        until(
+        reach(
             "the tenants are removed",
             lambda: "proto 77" not in lab.run_on(NODE, "ip", "route", "show", "table", "1001"),
         )
-        until("the probes have stopped", lambda: "probe-bgplb" not in lab.run_on(NODE, "ip", "link"))
+        reach("the probes have stopped", lambda: "probe-bgplb" not in lab.run_on(NODE, "ip", "link"))
         assert "4278198272" in lab.run_on(NODE, "ip", "route", "show", "table", "1001") and not online()
         write()
-        until("the tenants are back", lambda: " 200 " in ready() and online())
-        until("the probes are back", lambda: "probe-bgplb" in lab.run_on(NODE, "ip", "link"))
+        reach("the tenants are back", lambda: " 200 " in ready() and online())
+        reach("the probes are back", lambda: "probe-bgplb" in lab.run_on(NODE, "ip", "link"))
         (pid,) = (each["pid"] for each in lab.command(NODE, {"cmd": "status"})["services"] if each["name"] == POD)
         assert " nsfs " not in lab.run_on(NODE, "cat", f"/proc/{pid}/mountinfo"), "AppArmor forbids mounts"
         assert starts() == 1
         write(mtu=tenants.FABRIC_MTU - 8)
-        until("another change restarts the agent", lambda: starts() == 2 and " 200 " in ready() and online())
+        reach("another change restarts the agent", lambda: starts() == 2 and " 200 " in ready() and online())
         lab.command(NODE, {"cmd": "stop", "name": POD})
-        until("the pod has ended", lambda: bool(is_stopped(lab, NODE, POD)))
+        reach("the pod has ended", lambda: bool(is_stopped(lab, NODE, POD)))
         assert online() and "unreachable default proto 77" in lab.run_on(NODE, "ip", "route", "show", "table", "1002")
 
 

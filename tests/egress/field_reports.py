@@ -7,7 +7,8 @@ import time
 from bgplb_lab import observe
 
 from tests.egress.path_faults import TARGET_S, drop
-from tests.egress.tenant_site import GATEWAYS, ONE, SERVERS, THREE, TWO, exchange, play, wait
+from tests.egress.tenant_site import GATEWAYS, ONE, SERVERS, THREE, TWO, exchange, play
+from tests.waiting import seconds_until
 
 TCP, LIMIT, SILENT_PORT = socket.SOCK_STREAM, 10, 7200
 RESET_ON_CLOSE = socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
@@ -32,7 +33,7 @@ def all_answer(socks):
 
 
 def wait_limited(site):
-    wait(lambda: f"_{LIMIT}_" in site.lab.run_on("node-1", "nft", "list", "ruleset"), TARGET_S, 0.5)
+    seconds_until(lambda: f"_{LIMIT}_" in site.lab.run_on("node-1", "nft", "list", "ruleset"), TARGET_S, 0.5)
 
 
 def set_limit(site):
@@ -82,11 +83,11 @@ def abandoned_connection_attempts_free_their_slots(site):
     for sock in attempts:
         sock.setblocking(False)
         sock.connect_ex((SERVERS[0], SILENT_PORT))
-    wait(lambda: len(site.entries("node-1", f"dport={SILENT_PORT} ")) == LIMIT, 2)
+    seconds_until(lambda: len(site.entries("node-1", f"dport={SILENT_PORT} ")) == LIMIT, 2)
     for sock in attempts:
         sock.close()
     assert site.online(TWO) and not connect(site)
-    site.figures["locked out"] = round(wait(lambda: connect(site), TARGET_S, 1.0), 1)
+    site.figures["locked out"] = round(seconds_until(lambda: connect(site), TARGET_S, 1.0), 1)
 
 
 def the_limit_survives_a_firewall_reload(site):
@@ -101,7 +102,7 @@ def the_limit_survives_a_firewall_reload(site):
     began = time.monotonic()
     wait_limited(site)
     site.figures["unlimited"] = round(time.monotonic() - began, 1)
-    wait(lambda: all_answer(opened), 5)
+    seconds_until(lambda: all_answer(opened), 5)
     site.figures["beyond the limit"] = extra = len(connect_until_refused(site))
     assert extra <= LIMIT, "the limit has not returned"
     assert extra == 0, "the reload has reset the count"

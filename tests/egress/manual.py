@@ -14,13 +14,13 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from bgplb_lab.control import wait_for
 from bgplb_lab.errors import TimedOut
 
 from tests.docs.pages import read_page
 from tests.packages.quick_start import ASKING_JOIN, PRINTED_JOIN, join_command
 from tests.trust.small_internet import NetworkNamespace, wire
 from tests.trust.systemd_machine import SystemdMachine
+from tests.waiting import until
 
 PAGE = read_page("docs/egress.md").section("Set it up")
 ABUSE = read_page("docs/egress.md").section("Answer an abuse report")
@@ -180,7 +180,7 @@ class Site(ExitStack):
         return pool["owner"]
 
     def wait(self, condition: Callable[[], object], what: str, within_s: float = 40) -> None:
-        wait_for(what, lambda: condition() or None, within_s, interval_s=1)
+        until(condition, what, within_s, 1)
 
     def diagnose(self) -> None:
         script = "exec 2>&1; bgplb status -o wide; systemctl --failed -q; journalctl -n 40 -o cat | cut -c -300"

@@ -10,7 +10,8 @@ from bgplb_lab import observe
 from bgplb_lab.egress import demo, tenants
 from bgplb_lab.errors import LabError
 
-from tests.egress.tenant_site import GATEWAYS, ONE, PUBLIC, SERVERS, THREE, TWO, exchange, play, wait
+from tests.egress.tenant_site import GATEWAYS, ONE, PUBLIC, SERVERS, THREE, TWO, exchange, play
+from tests.waiting import seconds_until
 
 TARGET_S = 15
 
@@ -25,7 +26,7 @@ def ban(match, kind, element):
 
 def wait_named(site, *words):
     """Return the seconds until status is not OK, and one reason has all `words`."""
-    return wait(lambda: any(all(w in reason for w in words) for reason in site.verdict()["reasons"]), TARGET_S)
+    return seconds_until(lambda: any(all(w in reason for w in words) for reason in site.verdict()["reasons"]), TARGET_S)
 
 
 def stays_put(site, epoch):
@@ -40,7 +41,7 @@ def a_broken_owner_loses_the_pool(site):
         owner = site.owner()
         repair = site.nft(owner, drop(match))
         assert not site.online(ONE)
-        site.figures[name] = round(wait(lambda: site.online(ONE), TARGET_S), 1)
+        site.figures[name] = round(seconds_until(lambda: site.online(ONE), TARGET_S), 1)
         assert site.owner() != owner
         wait_named(site, owner, "does not forward tenants' IPv4")
         repair()
@@ -59,7 +60,7 @@ def a_gateway_that_forwards_only_pings_is_broken(site):
 
     site.nft(owner, rule)
     assert not site.online(ONE)
-    site.figures["flows again"] = round(wait(lambda: site.online(ONE), TARGET_S), 1)
+    site.figures["flows again"] = round(seconds_until(lambda: site.online(ONE), TARGET_S), 1)
     assert site.owner() != owner
 
 
@@ -150,7 +151,7 @@ def an_egress_sid_without_a_route_is_named(site):
 
 def reverse_path_filters_are_lifted_or_named(site):
     site.sysctl("node-1", "net.ipv4.conf.vrf1.rp_filter", 1)
-    wait(lambda: site.online(ONE), 5)
+    seconds_until(lambda: site.online(ONE), 5)
     site.sysctl("node-1", "net.ipv4.conf.all.rp_filter", 2)
     wait_named(site, "node-1", "net.ipv4.conf.all.rp_filter")
     assert not site.online(ONE)
@@ -170,11 +171,11 @@ def a_gateway_without_egress_never_gets_the_pool(site):
         site.agent(standby, "stop")
         site.agent(standby, "start")
 
-    assert site.online(ONE) and wait(lambda: site.entries(standby, "src=100.64."), 3) is not None
+    assert site.online(ONE) and seconds_until(lambda: site.entries(standby, "src=100.64."), 3) is not None
     site.cleanup.callback(restart, before)
     restart(yaml.safe_dump({key: value for key, value in config.items() if key != "egress"}))
     wait_named(site, standby, "has no section egress")
-    wait(lambda: not site.entries(standby, "src=100.64."), 10)
+    seconds_until(lambda: not site.entries(standby, "src=100.64."), 10)
     with suppress(LabError):
         demo.move(site.lab, standby)
     time.sleep(2)
@@ -201,13 +202,13 @@ def metric(site, host, name):
 def a_flood_of_flows_leaves_ports_for_the_others(site):
     flood(site, ONE, 65_000)
     served = sum(bool(exchange(site.connect(tenant, SERVERS[0]))) for tenant in (TWO, THREE) for _ in range(10))
-    wait(lambda: site.policies()[ONE]["limit"], 10)
+    seconds_until(lambda: site.policies()[ONE]["limit"], 10)
     site.figures = {"served of 20": served, "drops": metric(site, "node-1", "bgplb_tenant_limit_drops_total")}
     assert served == 20 and site.figures["drops"] > 50_000
     found = site.verdict()
     assert found["word"] == "OK" and any(ONE in note and "8,192" in note for note in found["notes"])
     assert site.policies()[TWO]["limit"] is None
-    wait(lambda: site.online(ONE), 45, 1.0)
+    seconds_until(lambda: site.online(ONE), 45, 1.0)
 
 
 def the_limit_counts_open_connections_through_other_changes(site):

@@ -11,19 +11,8 @@ from bgplb_lab.egress import tenants
 from bgplb_lab.faults import catalog as faults
 
 from dataplane.probe.icmp import EchoSocket
-from tests.egress.tenant_site import (
-    FOUR,
-    GATEWAYS,
-    ONE,
-    PUBLIC,
-    SERVERS,
-    THREE,
-    TWO,
-    exchange,
-    play,
-    resource,
-    wait,
-)
+from tests.egress.tenant_site import FOUR, GATEWAYS, ONE, PUBLIC, SERVERS, THREE, TWO, exchange, play, resource
+from tests.waiting import seconds_until
 
 OTHER = ["192.0.2.201", "2001:db8:2:ff::2"]
 OTHER_POOL = {"addresses": [f"{OTHER[0]}/32", f"{OTHER[1]}/128"]}
@@ -66,7 +55,7 @@ def inner_of(site, tenant):
 def the_next_holder_of_an_inner_address_gets_no_old_flow(site):
     servers, inner = open_streams(site, THREE, 7001), inner_of(site, THREE)
     listeners = [site.socket(FOUR, address, port=7001) for address in SERVERS]
-    wait(lambda: all(site.entries(host, "port=7001") for host in (*GATEWAYS, "node-2")), 5)
+    seconds_until(lambda: all(site.entries(host, "port=7001") for host in (*GATEWAYS, "node-2")), 5)
     site.write((ONE, TWO))
     site.wait_state(THREE, None)
     time.sleep(1)
@@ -74,7 +63,7 @@ def the_next_holder_of_an_inner_address_gets_no_old_flow(site):
     site.write((ONE, TWO, FOUR))
     site.wait_state(FOUR, "ActiveHealthy")
     assert inner_of(site, FOUR) == inner, "the address must be reused for this to prove anything"
-    wait(lambda: site.online(FOUR), 3)
+    seconds_until(lambda: site.online(FOUR), 3)
     send_on(servers)
     time.sleep(0.3)
     assert received(listeners) == 0
@@ -92,14 +81,14 @@ def an_address_waits_for_a_gateway_whose_agent_is_down(site):
         assert inner_of(site, FOUR) != inner
     finally:
         faults.heal(site.lab, "agent-freeze", standby)
-    wait(lambda: not site.entries(standby, "port=7002"), 10)
+    seconds_until(lambda: not site.entries(standby, "port=7002"), 10)
 
 
 def a_busy_socket_follows_a_new_public_address(site):
     flows = [site.connect(ONE, address) for address in SERVERS]
     assert list(map(exchange, flows)) == PUBLIC
     site.write(pool=OTHER_POOL)
-    wait(lambda: list(map(exchange, flows)) == OTHER, 20)
+    seconds_until(lambda: list(map(exchange, flows)) == OTHER, 20)
 
 
 def a_busy_socket_follows_a_reassignment(site):
@@ -112,7 +101,7 @@ def a_busy_socket_follows_a_reassignment(site):
         assert all(map(exchange, flows))
         command = "egress", "reassign", f"{ONE}/internet", "--to", target, "--reason", "test"
         site.lab.run_on("orch-1", site.lab.programs.bgplb, *command)
-        wait(lambda public=public: list(map(exchange, flows)) == public, 20)
+        seconds_until(lambda public=public: list(map(exchange, flows)) == public, 20)
 
 
 def flows_that_began_without_the_rules_recover(site):
@@ -124,7 +113,7 @@ def flows_that_began_without_the_rules_recover(site):
             flow.send(b"who")
         time.sleep(0.05)
         faults.heal(site.lab, "agent-freeze", host)
-        wait(lambda flows=flows: list(map(exchange, flows)) == PUBLIC, 10)
+        seconds_until(lambda flows=flows: list(map(exchange, flows)) == PUBLIC, 10)
 
 
 def tenants_reach_the_sites_services_through_the_edge(site):
@@ -154,8 +143,8 @@ def tenants_reach_a_mapped_port_of_the_edge(site):
     objects = list(yaml.safe_load_all(before))
     next(each for each in objects if each["kind"] == "EIPPool")["spec"]["portMappings"] = [mapping]
     path.write_text(yaml.safe_dump_all(objects))
-    wait(lambda: exchange(site.connect("client", edge, addresses.UDP_PORT)), 15)
-    wait(lambda: exchange(site.connect(ONE, edge, addresses.UDP_PORT)), 3)
+    seconds_until(lambda: exchange(site.connect("client", edge, addresses.UDP_PORT)), 15)
+    seconds_until(lambda: exchange(site.connect(ONE, edge, addresses.UDP_PORT)), 3)
 
 
 def a_gateways_own_public_address_is_not_delivered_locally(site):
@@ -208,7 +197,7 @@ def churn(site, rounds=50):
     for number in range(rounds):
         successor = FOUR if holder == THREE else THREE
         last_holders[inner_of(site, holder)] = holder
-        wait(lambda holder=holder: site.online(holder), 30)
+        seconds_until(lambda holder=holder: site.online(holder), 30)
         servers.extend(open_streams(site, holder, 7100 + number))
         others = (successor, ONE, TWO)
         listeners += [site.socket(tenant, address, port=7100 + number) for tenant in others for address in SERVERS]
@@ -221,10 +210,12 @@ def churn(site, rounds=50):
         if down:
             time.sleep(6)
             faults.heal(site.lab, fault, down)
-        wait(lambda holder=holder: send_on(servers) or holder not in site.policies(), 60)
+        seconds_until(lambda holder=holder: send_on(servers) or holder not in site.policies(), 60)
         time.sleep(1)
         site.write((ONE, TWO, successor))
-        wait(lambda x=successor: send_on(servers) or site.policies().get(x, {}).get("state") == "ActiveHealthy", 60)
+        seconds_until(
+            lambda x=successor: send_on(servers) or site.policies().get(x, {}).get("state") == "ActiveHealthy", 60
+        )
         if down:
             observe.wait_ready(site.lab, 90)
             observe.wait_armed(site.lab, 60, site.owner())

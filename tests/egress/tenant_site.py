@@ -6,7 +6,6 @@ A scenario is a function of a `Site` that asserts. `play` runs some on one lab, 
 import json
 import socket
 import sys
-import time
 import traceback
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -21,20 +20,12 @@ from bgplb_lab.topology import Profile
 
 from dataplane.host.namespace import in_namespace
 from orchestrator.status.verdict import verdict
+from tests.waiting import seconds_until
 
 SERVERS = tenants.SERVER, tenants.SERVER_IPV6
 PUBLIC = [prefix.partition("/")[0] for prefix in tenants.PREFIXES]
 GATEWAYS, UDP = ("gw-a", "gw-b"), socket.SOCK_DGRAM
 ONE, TWO, THREE, FOUR = (each.name for each in tenants.ALL_TENANTS)
-
-
-def wait(condition, timeout_s, step_s=0.25):
-    """Return the seconds until `condition` held."""
-    began = time.monotonic()
-    while not condition():
-        assert time.monotonic() - began < timeout_s, f"not within {timeout_s} s"
-        time.sleep(step_s)
-    return time.monotonic() - began
 
 
 def exchange(sock, data=b"who"):
@@ -96,7 +87,7 @@ class Site:
         return {each["vpc"]: each for each in dump["policies"]}
 
     def wait_state(self, tenant, state, timeout_s=30):
-        return wait(lambda: self.policies().get(tenant, {}).get("state") == state, timeout_s)
+        return seconds_until(lambda: self.policies().get(tenant, {}).get("state") == state, timeout_s)
 
     def owner(self):
         return observe.pool(self.lab)["owner"]
@@ -163,7 +154,7 @@ class Site:
                 )
             return False
 
-        wait(healthy, timeout_s, 1.0)
+        seconds_until(healthy, timeout_s, 1.0)
 
     def describe(self):
         found = self.verdict()

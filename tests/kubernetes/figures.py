@@ -33,6 +33,7 @@ from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import running
 from tests.kubernetes.cluster import ControlPlane
 from tests.style.sources import REPOSITORY
+from tests.waiting import eventually
 from tests.wiring.box import BGPLB
 from tests.wiring.fake_agents import KEYS, FakeAgents
 
@@ -105,14 +106,6 @@ class Deployment:
                 found[f"{verb} {kind}"] = found.get(f"{verb} {kind}", 0) + float(count)
         return found
 
-    async def until(self, holds: Callable[[], Awaitable[bool]], what: str, pause_s: float = 0.2) -> None:
-        """Wait for a condition, and raise on timeout."""
-        end = time.monotonic() + LIMIT_S
-        while not await holds():
-            if time.monotonic() > end:
-                raise TimeoutError(f"not within {LIMIT_S:g} s: {what}")
-            await asyncio.sleep(pause_s)
-
 
 async def run_concurrently(count: int, make: Callable[[int], Awaitable[None]]) -> None:
     """Run all calls with limited concurrency."""
@@ -167,10 +160,10 @@ async def settled(deployment: Deployment, pools: int) -> None:
     async def done() -> bool:
         return await quiet() and await served()  # listing thousands of pools would slow down the writes
 
-    await deployment.until(done, "all pools are served and nothing is written any more", 3.0)
+    await eventually(done, "all pools are served and nothing is written any more", LIMIT_S, 3.0)
     # A long list keeps the API server busy and delays the fake agents' heartbeats, which causes more status writes.
     before = {}
-    await deployment.until(quiet, "nothing is written after the list", pools / 1000)
+    await eventually(quiet, "nothing is written after the list", LIMIT_S, pools / 1000)
 
 
 async def changes(deployment: Deployment, tries: int, priority: int = 100) -> list[float]:
@@ -255,7 +248,7 @@ async def tenants(deployment: Deployment, count: int, rounds: int) -> AsyncItera
 
         begin = time.monotonic()
         await action
-        await deployment.until(done, f"all policies name {gateway}", 0.05)
+        await eventually(done, f"all policies name {gateway}", LIMIT_S, 0.05)
         return time.monotonic() - begin
 
     crd = definition(next(kind for kind in KINDS if kind.name == POLICIES.kind), BASELINE_GROUP)

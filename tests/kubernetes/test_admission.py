@@ -1,8 +1,7 @@
 """The API server enforces constraints between objects through admission policies, without a webhook."""
 
 import json
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from copy import deepcopy
 from typing import Any
 
@@ -13,9 +12,9 @@ from orchestrator.intent.pools import MAX_PREFIXES
 from tests.config.texts import POOL
 from tests.kubernetes.chart import objects
 from tests.kubernetes.cluster import ControlPlane, Refused
+from tests.waiting import until
 
 OURS, THEIRS = "networking.example.net/eip-pool", "metallb.io/address-pool"
-LIMIT_S = 60.0
 
 
 @pytest.fixture(scope="module")
@@ -31,21 +30,17 @@ def guarded(api: ControlPlane) -> Iterator[ControlPlane]:
     # Before the policies: one may be in force some moments before the server knows the pools that it compares with.
     api.apply(pool("adm-pool", "192.0.2.0/26", serviceAllocation={"namespaces": ["adm-web"]}))
     api.apply(*policies)
-    eventually(lambda: "overlap" in refusal(api, pool("adm-other", "192.0.2.0/27")))
-    eventually(lambda: "separated by commas" in refusal(api, service("adm-web", "adm-pool", address="x")))
-    eventually(lambda: "every pool" in refusal(api, advertisement({})))
+    until(lambda: "overlap" in refusal(api, pool("adm-other", "192.0.2.0/27")), within_s=60, interval_s=0.2)
+    until(
+        lambda: "separated by commas" in refusal(api, service("adm-web", "adm-pool", address="x")),
+        within_s=60,
+        interval_s=0.2,
+    )
+    until(lambda: "every pool" in refusal(api, advertisement({})), within_s=60, interval_s=0.2)
     yield api
     api.kubectl("delete", "--ignore-not-found", "-f", "-", given=yaml.safe_dump_all(policies))
     api.kubectl("delete", "eip", "adm-pool")
     api.kubectl("delete", "--wait=false", "namespace", "adm-web", "adm-db")
-
-
-def eventually(holds: Callable[[], bool]) -> None:
-    """Wait until a policy is in force, which takes some moments after it was made."""
-    end = time.monotonic() + LIMIT_S
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.2)
 
 
 def pool(name: str, *addresses: str, **spec: Any) -> Any:
@@ -104,7 +99,9 @@ def test_admission_compares_single_addresses_and_ranges_like_prefixes(guarded: C
     free = ["192.0.2.71", "192.0.2.71-192.0.2.89", "192.0.2.111", "192.0.2.112/28", "2001:db8::fe", "2001:db8::1:1"]
     guarded.apply(any_pool("adm-forms", single, span, single6, span6))
     try:
-        eventually(lambda: "EIPPool/adm-forms" in refusal(guarded, any_pool("adm-other", single)))
+        until(
+            lambda: "EIPPool/adm-forms" in refusal(guarded, any_pool("adm-other", single)), within_s=60, interval_s=0.2
+        )
         for entry, taken in overlaps.items():
             assert f"does not overlap {taken} of" in refusal(guarded, any_pool("adm-other", entry)), entry
         for entry in free:
@@ -124,7 +121,7 @@ def test_admission_compares_two_pools_of_the_largest_size_within_the_cost_limit(
 
     guarded.apply(largest("adm-large", 1))
     try:
-        eventually(lambda: "EIPPool/adm-large" in refusal(guarded, largest("adm-other", 1)))
+        until(lambda: "EIPPool/adm-large" in refusal(guarded, largest("adm-other", 1)), within_s=60, interval_s=0.2)
         assert refusal(guarded, largest("adm-other", 2)) == ""
     finally:
         guarded.kubectl("delete", "eip", "adm-large")
@@ -163,7 +160,7 @@ def test_admission_enforces_pool_namespace_and_service_selectors(guarded: Contro
     guarded.apply(pool("adm-labels", "192.0.2.192/27", serviceAllocation=allocation))
     try:
         wanted = service("adm-db", "adm-labels")
-        eventually(lambda: "serviceSelectors of EIPPool/adm-labels" in refusal(guarded, wanted))
+        until(lambda: "serviceSelectors of EIPPool/adm-labels" in refusal(guarded, wanted), within_s=60, interval_s=0.2)
         wanted["metadata"]["labels"] = {"tier": "front"}
         assert refusal(guarded, wanted) == ""
         wanted["metadata"]["namespace"] = "adm-web"
@@ -177,7 +174,9 @@ def test_admission_allows_a_reserved_address_only_for_the_service_it_is_reserved
     guarded.apply(pool("adm-kept", "192.0.2.224/27", reservations=kept))
     try:
         wanted = service("adm-web", "adm-kept", "192.0.2.230")
-        eventually(lambda: "is reserved for the Service adm-web/own" in refusal(guarded, wanted))
+        until(
+            lambda: "is reserved for the Service adm-web/own" in refusal(guarded, wanted), within_s=60, interval_s=0.2
+        )
         assert "is reserved for the Service adm-web/own" in refusal(guarded, service("adm-web", "", "192.0.2.230"))
         wanted["metadata"]["name"] = "own"
         assert refusal(guarded, wanted) == ""
@@ -247,6 +246,10 @@ def test_a_namespace_owns_a_vpc_only_in_the_case_of_its_label(guarded: ControlPl
         return kind | {"metadata": metadata, "spec": {"vpcRef": vpc, "vpcAttachmentRef": "4Gf"}}
 
     guarded.kubectl("label", "namespace", "adm-web", "vpc.networking.example.net/0jU3kLm9Zx=")
-    eventually(lambda: "no label vpc.networking.example.net/0ju3klm9zx" in refusal(guarded, policy("0ju3klm9zx")))
-    eventually(lambda: refusal(guarded, policy("0jU3kLm9Zx")) == "")
+    until(
+        lambda: "no label vpc.networking.example.net/0ju3klm9zx" in refusal(guarded, policy("0ju3klm9zx")),
+        within_s=60,
+        interval_s=0.2,
+    )
+    until(lambda: refusal(guarded, policy("0jU3kLm9Zx")) == "", within_s=60, interval_s=0.2)
     assert "a case-sensitive id" in refusal(guarded, policy("0jU3_kLm9Zx"))

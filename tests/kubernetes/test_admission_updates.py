@@ -12,7 +12,8 @@ import yaml
 from tests.kubernetes.chart import CHART, objects
 from tests.kubernetes.cluster import ControlPlane, Refused
 from tests.kubernetes.conftest import running
-from tests.kubernetes.test_admission import LABELLED, OURS, THEIRS, advertisement, eventually, pool, refusal, service
+from tests.kubernetes.test_admission import LABELLED, OURS, THEIRS, advertisement, pool, refusal, service
+from tests.waiting import until
 
 ADDRESSES = "metallb.io/loadBalancerIPs"
 RESERVATION = {"address": "192.0.2.9", "namespace": "default", "name": "mail"}
@@ -91,7 +92,7 @@ def cluster() -> Iterator[ControlPlane]:
             validation.pop("messageExpression", None)
             validation["message"] = name
         made.apply(*policies)
-        eventually(lambda made=made: len(broken_rules(made)) == len(VIOLATORS))
+        until(lambda made=made: len(broken_rules(made)) == len(VIOLATORS), within_s=60, interval_s=0.2)
         yield made
 
 
@@ -178,5 +179,7 @@ def test_a_policy_without_its_parameters_rejects_nothing(own_kubernetes: Control
         if "paramKind" in each["spec"]:
             each["spec"]["paramKind"]["kind"] = "NotYetKnown"
     own_kubernetes.apply(*sorted(policies, key=lambda each: each["metadata"]["name"] == "bgplb-vpc-owner"))
-    eventually(lambda: "bgplb-vpc-owner" in refusal(own_kubernetes, named("copy", VIOLATORS[-1])))
+    until(
+        lambda: "bgplb-vpc-owner" in refusal(own_kubernetes, named("copy", VIOLATORS[-1])), within_s=60, interval_s=0.2
+    )
     own_kubernetes.kubectl("replace", "-f", "-", given=EXISTING)

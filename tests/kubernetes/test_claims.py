@@ -17,6 +17,7 @@ from tests.kubernetes import test_controller
 from tests.kubernetes.fake_api import refusal
 from tests.kubernetes.kubectl import GROUP, METALLB, WEB, ready
 from tests.leader.model import KEYS
+from tests.waiting import eventually
 
 fake_server, operator_on_fake_api = test_controller.fake_server, test_controller.operator_on_fake_api
 TEAM, KEY = POLICIES.in_namespace("team"), KEYS.spec(POLICIES.kind, "team.web")
@@ -26,13 +27,13 @@ HASHED, OTHER = rank("team.web", ("out-1", "out-2"))
 async def request(operator, *words):
     world = operator.orchestrators.world
     name = world.submit(*words, "a test")
-    await operator.orchestrators.until(lambda: world.answer(name).answer, "an answer")
+    await eventually(lambda: world.answer(name).answer, "an answer")
     return world.answer(name)
 
 
 async def release(operator, owner):
     kind, _, name = owner.partition("/")
-    await operator.orchestrators.until(lambda: owner in vanished(operator), "the claim is stored")
+    await eventually(lambda: owner in vanished(operator), "the claim is stored")
     return await request(operator, RELEASE_VERB, name.replace("/", "."), kind)
 
 
@@ -84,7 +85,7 @@ async def site(operator_on_fake_api):
 async def test_a_vanished_policy_loses_its_routes_and_waits_for_its_own_gateway(site):
     operator, server = site
     await server.forget()
-    await operator.orchestrators.until(lambda: stored(operator) is None, "it may no longer send")
+    await eventually(lambda: stored(operator) is None, "it may no longer send")
     assert "NetworkEgressPolicy/team/web" in vanished(operator)
     await operator.orchestrators.kill("orch-1")
     await operator.start("orch-2")
@@ -94,7 +95,7 @@ async def test_a_vanished_policy_loses_its_routes_and_waits_for_its_own_gateway(
     await operator.until(POOLS, OTHER, lambda found: f"release NetworkGateway/{OTHER}" in str(found), "it is claimed")
     assert await operator.get(METALLB, OTHER) is None
     await add_gateway(operator, OTHER)
-    await operator.orchestrators.until(lambda: not vanished(operator), "all claims have ended")
+    await eventually(lambda: not vanished(operator), "all claims have ended")
     assert stored(operator).gateway == OTHER
 
 
@@ -105,7 +106,7 @@ async def test_a_rebuild_does_not_start_to_enforce_the_connection_limit_of_an_ol
     world.put(keys[0], replace(world.read(keys[0], NetworkGatewaySpec), default_enforced=False))
     await server.forget()
     await operator.start("orch-2")
-    await operator.orchestrators.until(lambda: not world.read(keys[0], NetworkGatewaySpec), "it has vanished")
+    await eventually(lambda: not world.read(keys[0], NetworkGatewaySpec), "it has vanished")
     for name in (OTHER, HASHED):
         await add_gateway(operator, name)
     assert [world.read(key, NetworkGatewaySpec).limit_enforced for key in keys] == [False, True]
@@ -114,7 +115,7 @@ async def test_a_rebuild_does_not_start_to_enforce_the_connection_limit_of_an_ol
 async def test_a_deleted_policy_claims_nothing(site):
     operator, _ = site
     await operator.delete(TEAM, "web")
-    await operator.orchestrators.until(lambda: stored(operator) is None, "it is deleted")
+    await eventually(lambda: stored(operator) is None, "it is deleted")
     assert (vanished(operator), await add_policy(operator)) == (set(), HASHED)
 
 
@@ -124,7 +125,7 @@ async def test_the_cluster_remembers_what_an_older_backup_lacks(site):
     await orchestrators.kill("orch-1")
     orchestrators.world.server.commit([Delete(KEY)])
     await operator.start("orch-2")
-    await orchestrators.until(lambda: stored(operator), "it is stored again")
+    await eventually(lambda: stored(operator), "it is stored again")
     backup = stored(operator)
     assert backup.gateway == OTHER
     assert (await request(operator, "egress-reassign", "team.web", HASHED)).accepted
@@ -132,7 +133,7 @@ async def test_the_cluster_remembers_what_an_older_backup_lacks(site):
     await orchestrators.kill("orch-2")
     orchestrators.world.put(KEY, backup)
     await operator.start("orch-3")
-    await orchestrators.until(lambda: stored(operator).gateway == HASHED, "the later assignment counts")
+    await eventually(lambda: stored(operator).gateway == HASHED, "the later assignment counts")
 
 
 async def test_a_reassignment_outlasts_a_restore_although_the_crd_lacks_its_time(site, monkeypatch):
@@ -146,7 +147,7 @@ async def test_a_reassignment_outlasts_a_restore_although_the_crd_lacks_its_time
     world.put(KEY, backup)
     world.put(KEYS.meta, replace(world.read(KEYS.meta, Meta), restored_ms=wall_ms()))
     await operator.start("orch-2")
-    await orchestrators.until(lambda: stored(operator).gateway == HASHED, "the cluster's assignment counts")
+    await eventually(lambda: stored(operator).gateway == HASHED, "the cluster's assignment counts")
     assert (await request(operator, "egress-reassign", "team.web", OTHER)).accepted
     await operator.until(TEAM, "web", lambda found: assigned(found) == OTHER, "a later one counts again")
 

@@ -40,6 +40,7 @@ from tests.contract.store.cluster import EtcdCluster
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.test_enrolment import NODES, ask, conditions
 from tests.kubernetes.test_enrolment import token as pod_login
+from tests.waiting import eventually
 
 NAMESPACE = "joining"
 
@@ -244,9 +245,7 @@ async def test_a_cluster_that_was_off_until_after_the_cas_end_reaches_etcd_again
     for pod in (Approver(site.api, BootClock(), member.issue, NODES, [node]), enrolment):
         site.push_async_callback(asyncio.wait, [task := asyncio.create_task(pod.run())])
         site.callback(task.cancel)
-    async with asyncio.timeout(60):
-        while not await connects():
-            await asyncio.sleep(0.2)
+    await eventually(connects, within_s=60, interval_s=0.2)
     assert renews_itself(section)
 
 

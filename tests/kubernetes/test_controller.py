@@ -31,7 +31,6 @@ from orchestrator.kube.api.resources import (
 from orchestrator.kube.api.workqueue import WorkQueue
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION
 from orchestrator.store._main_loops import stuck_loops
-from tests.agents.fakes import eventually
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.fake_api import FakeApiServer, refusal, serving
 from tests.kubernetes.kubectl import EVERY, GROUP, METALLB, OURS, WEB, Operator, ready
@@ -39,6 +38,7 @@ from tests.kubernetes.proxy import proxied
 from tests.leader.model import KEYS, other
 from tests.leader.test_notes import KEY as STATUS_KEY
 from tests.leader.test_shard_status import register_edge
+from tests.waiting import eventually
 from tests.wiring.test_replicas import Orchestrators
 
 
@@ -399,9 +399,7 @@ async def test_failover_during_an_api_outage_is_published_afterwards(
     owner = operator.orchestrators.state()[1] or ""
     server.refuse = lambda request: refusal(503, "down")
     operator.orchestrators.world.power_cut(owner)
-    await operator.orchestrators.until(
-        lambda: operator.orchestrators.state() == ("ActiveHealthy", other(owner)), "moved"
-    )
+    await eventually(lambda: operator.orchestrators.state() == ("ActiveHealthy", other(owner)), "moved")
     await asyncio.sleep(2)
     server.refuse = lambda request: None
     async with asyncio.timeout(10):
@@ -535,7 +533,7 @@ async def test_status_is_published_within_seconds_of_api_server_recovery(
         async def moves() -> str:
             owner = state()[1] or ""
             world.power_cut(owner)
-            await operator.orchestrators.until(lambda: state() == ("ActiveHealthy", other(owner)), "it has moved")
+            await eventually(lambda: state() == ("ActiveHealthy", other(owner)), "it has moved")
             world.power_on(owner)
             return other(owner)
 
@@ -569,7 +567,7 @@ async def test_frozen_or_restored_api_server_blocks_no_failover_and_deletes_no_p
             owner = orchestrators.state()[1] or ""
             await asyncio.to_thread(stop)
             world.power_cut(owner)
-            await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "it has moved")
+            await eventually(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "it has moved")
             world.power_on(owner)
             await asyncio.to_thread(go_on)
             async with asyncio.timeout(5):

@@ -16,9 +16,9 @@ from tests.kubernetes import test_kept_addresses
 from tests.kubernetes.chart import helm, objects
 from tests.kubernetes.generated_services import POOL_SPECS, SHARING, addresses_of, manifest
 from tests.kubernetes.kubectl import METALLB, OURS
-from tests.kubernetes.test_admission import eventually
 from tests.kubernetes.test_kept_addresses import CHANGED, apply, created, delete, listed, settled
 from tests.kubernetes.test_metallb import address, annotations, reason, wait_for_address
+from tests.waiting import until
 
 cluster, operator, pools = test_kept_addresses.cluster, test_kept_addresses.operator, test_kept_addresses.pools
 FIRST, SECOND, RESERVED = "192.0.2.128", "192.0.2.129", "192.0.2.140"
@@ -35,10 +35,10 @@ def mutating(cluster):
 
     policies = [each for each in objects() if each["kind"].startswith("MutatingAdmissionPolicy")]
     cluster.apply(*policies)
-    eventually(in_force)
+    until(in_force, within_s=60, interval_s=0.2)
     yield
     cluster.kubectl("delete", "-f-", given=yaml.safe_dump_all(policies))
-    eventually(lambda: not in_force())
+    until(lambda: not in_force(), within_s=60, interval_s=0.2)
 
 
 @asynccontextmanager

@@ -20,6 +20,7 @@ from tests.kubernetes.test_disturbed_addresses import annotate
 from tests.kubernetes.test_kept_addresses import CHANGED, apply, created, either_first, settled
 from tests.kubernetes.test_metallb import INGRESS, address, annotations, reason
 from tests.leader.model import KEYS
+from tests.waiting import eventually
 
 cluster, operator = test_metallb.cluster, test_metallb.operator
 
@@ -125,16 +126,16 @@ async def test_a_full_pool_returns_although_a_controller_removes_unknown_annotat
     await with_pool(operator)
     before = await created(operator, *(manifest(name, "web") for name in "abcd"))
     await rebuild(operator, cluster)
-    await operator.orchestrators.until(lambda: len(closed(operator)) == 4, "the edge is told")
+    await eventually(lambda: len(closed(operator)) == 4, "the edge is told")
     async with stripping(operator, stripped) as reachable:
         await apply(operator, *(manifest(name, "web") for name in ("new", "c", "b", "a")), eager=True)
         for name in "cab":
             await has(operator, name, *before[name])
-        await operator.orchestrators.until(lambda: closed(operator) == {*before["d"]}, "the others are open")
+        await eventually(lambda: closed(operator) == {*before["d"]}, "the others are open")
         assert [[address(await operator.get(OURS, name))] for name in "abc"] == [before[name] for name in "abc"]
     assert reachable <= {(name, *before[name]) for name in "abc"}
     assert (await release(operator, "Service/default/d")).accepted
-    await operator.orchestrators.until(lambda: not closed(operator), "all are open")
+    await eventually(lambda: not closed(operator), "all are open")
 
 
 async def test_withholding_does_not_back_off_while_metallbs_webhook_is_down(operator, cluster, monkeypatch):
@@ -159,10 +160,10 @@ async def test_addresses_close_and_open_in_a_pool_that_is_not_applied_yet(operat
     before = await created(operator, shop := manifest("shop", "web"))
     await lose_cluster(operator, cluster)
     await operator.start("orch-2")
-    await operator.orchestrators.until(lambda: closed(operator) == {*before["shop"]}, "it is closed")
+    await eventually(lambda: closed(operator) == {*before["shop"]}, "it is closed")
     await apply(operator, shop)
     await has(operator, "shop", *before["shop"])
-    await operator.orchestrators.until(lambda: not closed(operator), "it is open")
+    await eventually(lambda: not closed(operator), "it is open")
 
 
 async def test_services_that_name_no_pool_follow_their_addresses_into_a_renamed_one(operator, cluster):

@@ -1,6 +1,5 @@
 """The chart's gateways with egress, and its compute nodes, from the values in docs/egress.md."""
 
-import asyncio
 import json
 from copy import deepcopy
 from pathlib import Path
@@ -16,6 +15,7 @@ from orchestrator.kube.uninstall import Uninstall
 from tests.docs.pages import read_page
 from tests.kubernetes.chart import CHART, helm, objects
 from tests.kubernetes.cluster import ControlPlane
+from tests.waiting import eventually
 
 (EXAMPLE,) = read_page("docs/egress.md").section("Gateways and compute nodes in pods").blocks("yaml")
 VALUES = yaml.safe_load(EXAMPLE) | {"server": "203.0.113.10", "uninstallHooks": True}
@@ -156,9 +156,7 @@ async def test_compute_pods_avoid_gateways_and_the_uninstaller_may_end_them(cont
 
     api = Api(controllers.account_kubeconfig(namespace, "uninstall"))
     try:
-        async with asyncio.timeout(60):
-            while len(placed()) < 4:
-                await asyncio.sleep(0.2)
+        await eventually(lambda: len(placed()) >= 4, within_s=60, interval_s=0.2)
         assert placed() == {
             *(("compute", "eg-compute"), ("compute-enrolment", "eg-compute")),
             *(("gateway", "eg-both"), ("enrolment", "eg-both")),

@@ -26,6 +26,7 @@ from orchestrator.store.schema.keys import Keys
 from tests.contract.auth.guarded import BGPLB, REPOSITORY, SecuredEtcd
 from tests.contract.store.cluster import need_etcd
 from tests.kubernetes.cluster import ControlPlane
+from tests.waiting import until
 
 NODES = "bgplb-nodes"
 LIMIT_S = 60.0
@@ -104,7 +105,7 @@ async def test_enroller_issues_a_node_an_etcd_certificate_only_for_its_own_name(
     certificate, key = folder / "etcd.pem", folder / "etcd.key"
     try:
         asking = run(*command)
-        wait_for("a certificate", lambda: certificate.exists() or None, LIMIT_S)
+        until(certificate.exists, "a certificate", LIMIT_S)
         asking.terminate()
         asking.wait(20)
         made = key.read_bytes()
@@ -112,7 +113,7 @@ async def test_enroller_issues_a_node_an_etcd_certificate_only_for_its_own_name(
         old = signed(ca, authority.read_bytes(), made, datetime.now(UTC) - LIFETIME * 0.6)
         certificate.write_bytes(old)
         run(*command)
-        wait_for("a new certificate", lambda: certificate.read_bytes() != old or None, LIMIT_S)
+        until(lambda: certificate.read_bytes() != old, "a new certificate", LIMIT_S)
     finally:
         accounts.kubectl("delete", "tp", "gw-a")
     assert key.read_bytes() == made

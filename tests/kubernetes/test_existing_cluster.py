@@ -24,6 +24,7 @@ from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, Operator, ready
 from tests.kubernetes.proxy import proxied
 from tests.kubernetes.test_controller import condition_of, delete_all_objects, query_orchestrator, running_operator
 from tests.leader.model import KEYS, other
+from tests.waiting import eventually
 
 WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
 
@@ -172,12 +173,12 @@ async def test_node_cordon_is_remembered_during_an_api_outage_and_blocks_no_fail
         proxy.refuse = lambda _: refusal(503, "down")
         await orchestrators.start("orch-2", kubernetes={"kubeconfig": str(config)})
         orchestrators.asked["orch-1"].set()
-        await orchestrators.until(lambda: proxy.refused > 24, "the new leader has retried its lists")
+        await eventually(lambda: proxy.refused > 24, "the new leader has retried its lists")
         stored = orchestrators.world.server.items[KEYS.spec("EdgeGateway", "group")]
         assert list(json.loads(stored.value)["cordoned"]) == ["gw-a"]
         assert orchestrators.state() == ("ActiveHealthy", "gw-b")
         orchestrators.world.power_cut("gw-b")
-        await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", "gw-a"), "it has failed over")
+        await eventually(lambda: orchestrators.state() == ("ActiveHealthy", "gw-a"), "it has failed over")
 
 
 async def test_a_service_with_an_address_outside_its_pool_is_explained_until_it_has_one_inside(

@@ -33,7 +33,8 @@ from tests.kubernetes.conftest import running
 from tests.kubernetes.kubectl import GROUP, WEB, ready
 from tests.kubernetes.test_controller import delete_all_objects, running_operator
 from tests.kubernetes.test_egress_pods import option
-from tests.kubernetes.test_install import NODES, SYSTEM, GuideRunner, until
+from tests.kubernetes.test_install import NODES, SYSTEM, GuideRunner
+from tests.waiting import until
 
 pytestmark = pytest.mark.system
 
@@ -295,12 +296,12 @@ async def test_a_running_enroller_restores_all_secrets_from_memory(site: Deploye
     keys = await site.install()
     site.requests.clear()
     async with site.enroller_running():
-        await until("the enroller's start", lambda: site.requests)
+        await asyncio.to_thread(until, lambda: site.requests, "the enroller's start", 90)
         for garbled in (False, True):
             for layout in (IDENTITY, LOGINS):
                 site.overwrite(layout.spare, dict.fromkeys(layout.required, "eA==") if garbled else {})
             site.delete(*OWN)
-            await until("the keys' return", lambda: site.keys() == site.keys(SPARES) == keys)
+            await asyncio.to_thread(until, lambda: site.keys() == site.keys(SPARES) == keys, "the keys' return", 90)
 
 
 async def test_spares_need_no_server_and_lost_logins_are_reported_until_it_is_back(site: Deployed) -> None:
@@ -310,14 +311,14 @@ async def test_spares_need_no_server_and_lost_logins_are_reported_until_it_is_ba
     down = JoinClient(*closed.getsockname())
     site.delete(*OWN)
     async with site.enroller_running(down):
-        await until("the keys' return", lambda: site.keys() == keys)
+        await asyncio.to_thread(until, lambda: site.keys() == keys, "the keys' return", 90)
     site.delete(LOGINS.name, LOGINS.spare)
     assert (await site.doctor()).word is Severity.FAIL
     async with site.enroller_running(down):
-        await until("a warning", site.warns)
+        await asyncio.to_thread(until, site.warns, "a warning", 90)
     assert "no orchestrator can start (no bgplb server answers" in (await site.doctor()).text
     async with site.enroller_running():
-        await until("the warning's end", lambda: not site.warns())
+        await asyncio.to_thread(until, lambda: not site.warns(), "the warning's end", 90)
     assert (await site.doctor()).word is Severity.OK
 
 
@@ -329,11 +330,11 @@ async def test_a_lost_key_is_reported_and_both_fixes_work(site: Deployed, tmp_pa
     site.delete(IDENTITY.name, IDENTITY.spare)
     assert "bgplb cluster remove" in (await site.doctor()).cure
     async with site.enroller_running():
-        await until("a warning", site.warns)
+        await asyncio.to_thread(until, site.warns, "a warning", 90)
         finding = await site.doctor()
         assert (finding.word, "bgplb cluster remove" in finding.cure) == (Severity.FAIL, True)
         person.type(restore)
-        await until("the warning's end", lambda: not site.warns())
+        await asyncio.to_thread(until, lambda: not site.warns(), "the warning's end", 90)
     assert site.keys() == keys
 
     site.delete(IDENTITY.name)
@@ -365,7 +366,9 @@ async def test_the_enroller_may_create_only_its_own_opaque_secrets(site: Deploye
         return site.cluster.run("apply", "--server-side", "--dry-run=server", "-f-", given=given, config=login).stderr
 
     token = "kubernetes.io/service-account-token"
-    await until("the policy", lambda: all("must be Opaque" in refusal(name, token) for name in OWN))
+    await asyncio.to_thread(
+        until, lambda: all("must be Opaque" in refusal(name, token) for name in OWN), "the policy", 90
+    )
     assert refusal(IDENTITY.name, "Opaque") == ""
     assert "forbidden" in refusal("other", "Opaque")
     for call in ("get secrets", "create secret generic other", "create configmap other", "delete secret cluster-key"):

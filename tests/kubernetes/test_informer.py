@@ -17,8 +17,9 @@ from orchestrator.kube.api._watch_schedule import WatchSchedule
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import POOLS, Object
-from tests.agents.fakes import RealClock, eventually
+from tests.agents.fakes import RealClock
 from tests.kubernetes.fake_api import refusal, serving
+from tests.waiting import eventually
 
 Answer = Callable[[web.Request], Any]
 

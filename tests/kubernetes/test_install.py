@@ -7,11 +7,10 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from bgplb_lab.control import wait_for
 
 from orchestrator.client.errors import ExitCode
 from orchestrator.site.join.access import KEYS
@@ -26,6 +25,7 @@ from tests.kubernetes.pods import Pods
 from tests.leader.model import other
 from tests.pinned import pinned
 from tests.style.sources import REPOSITORY
+from tests.waiting import eventually, until
 from tests.wiring.test_replicas import Orchestrators
 
 PAGE, MANUAL = read_page("docs/kubernetes.md"), read_page("docs/kubernetes-manual.md")
@@ -75,7 +75,7 @@ async def fails_over(cluster: ControlPlane, orchestrators: Orchestrators) -> Non
     """Check that the pool moves and that an event reports it."""
     owner = orchestrators.state()[1] or ""
     orchestrators.world.power_cut(owner)
-    await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "it has moved")
+    await eventually(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "it has moved")
     orchestrators.world.power_on(owner)
     words = ("events", "--namespace=default", "--field-selector=reason=Moved")
     async with asyncio.timeout(20):
@@ -112,10 +112,6 @@ def etcd(tmp_path: Path) -> Iterator[EtcdCluster]:
         yield made
 
 
-async def until(what: str, condition: Callable[[], object]) -> None:
-    await asyncio.to_thread(wait_for, what, lambda: condition() or None, 90)
-
-
 async def three_steps(cluster: ControlPlane, person: GuideRunner, site: Site, pods: Pods) -> None:
     """The server is real but has no edge agent, and the gateways get certificates but run no agent."""
     _, install, label = re.findall(r"^ {7}(\S.*)$", PAGE.section("Install").text, re.MULTILINE)
@@ -128,11 +124,11 @@ async def three_steps(cluster: ControlPlane, person: GuideRunner, site: Site, po
     pods.start("deployment/enroller", SYSTEM, "enroller")
     for node in ("gw-a", "gw-b"):
         pods.start("daemonset/enrolment", NODES, node, node)
-    await until("the orchestrators' logins", lambda: pods.secret("orchestrator-logins"))
+    await asyncio.to_thread(until, lambda: pods.secret("orchestrator-logins"), "the orchestrators' logins", 90)
     pods.start("statefulset/orch", SYSTEM, "orch-1")
     for node, other_node in (("gw-a", "gw-b"), ("gw-b", "gw-a")):
         etc = pods.folder / node / "etc/bgplb"
-        await until(f"{node}'s certificate", (etc / "etcd.pem").exists)
+        await asyncio.to_thread(until, (etc / "etcd.pem").exists, f"{node}'s certificate", 90)
         assert (etc / "ca.pem").read_bytes() == site.ca
         store = site.store((etc / "etcd.pem").read_text(), (etc / "etcd.key").read_text())
         assert [await is_refused(store, KEYS.heartbeat("node", name)) for name in (node, other_node)] == [False, True]

@@ -28,11 +28,12 @@ from tests.kubernetes import test_metallb
 from tests.kubernetes.chart import objects
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import OURS
-from tests.kubernetes.test_admission import advertisement, eventually
+from tests.kubernetes.test_admission import advertisement
 from tests.kubernetes.test_controller import running_operator
 from tests.kubernetes.test_metallb import address, annotations
 from tests.kubernetes.test_platform_settings import cilium_config, daemon_set, k3s
 from tests.pinned import pinned
+from tests.waiting import until
 
 PAGE = read_page("docs/load-balancers.md")
 
@@ -160,7 +161,7 @@ def test_doctor_predicts_the_addresses_that_metallb_erases(own_kubernetes: Contr
         "FAIL MetalLB erases addresses outside its pools from default/lan",
         "warn MetalLB gives no address to default/cloud, and erases any other",
     ]
-    eventually(lambda: doctor().splitlines() == erased)
+    until(lambda: doctor().splitlines() == erased, within_s=60, interval_s=0.2)
 
 
 CILIUM_CRD = """

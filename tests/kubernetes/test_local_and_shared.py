@@ -18,6 +18,7 @@ from tests.kubernetes.kubectl import GROUP, WEB, ready
 from tests.kubernetes.proxy import proxied
 from tests.kubernetes.test_controller import condition_of, query_orchestrator, real, running_operator  # noqa: F401 - `real` is a fixture
 from tests.leader.model import KEYS, other
+from tests.waiting import eventually
 
 OURS, PODS = SERVICES.in_namespace("kube-public"), SLICES.in_namespace("kube-public")
 TERMINATING = {"ready": False, "serving": True, "terminating": True}
@@ -88,7 +89,7 @@ async def test_a_pool_follows_the_endpoints_of_a_local_service(site):
     assert orchestrators.state()[1] == first
 
     await run_pods(operator, {first: TERMINATING, other(first): {"ready": True}})
-    await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", other(first)), "it has moved")
+    await eventually(lambda: orchestrators.state() == ("ActiveHealthy", other(first)), "it has moved")
     assert orchestrators.world.machine().last_move["cause"] == "following the endpoints of kube-public/shop"
 
     stored = orchestrators.world.server.items[KEYS.spec("EIPPool", "web")]
@@ -97,7 +98,7 @@ async def test_a_pool_follows_the_endpoints_of_a_local_service(site):
     await orchestrators.tasks["orch-1"]
     refused = proxy.refused
     await operator.start("orch-2")
-    await orchestrators.until(lambda: proxy.refused > refused + 20, "the new leader keeps trying")
+    await eventually(lambda: proxy.refused > refused + 20, "the new leader keeps trying")
     assert orchestrators.world.server.items[KEYS.spec("EIPPool", "web")] == stored
 
 
@@ -137,7 +138,7 @@ async def test_services_share_the_address_of_the_edge(site):
     await operator.apply(POOLS, "web", WEB)
     found = await operator.until(OURS, "late", lambda found: not condition_of(found, SERVED), "it shares nothing")
     assert PUBLIC_ANNOTATION not in str(found["metadata"])
-    await operator.orchestrators.until(lambda: not mapped(), "no port is mapped")
+    await eventually(lambda: not mapped(), "no port is mapped")
 
 
 async def test_the_edges_probe_targets_follow_endpoints_policies_ranges_and_the_annotation(site):
@@ -149,7 +150,7 @@ async def test_the_edges_probe_targets_follow_endpoints_policies_ranges_and_the_
             command = orchestrators.world.read(KEYS.desired("edge", "edge-1", "pool", "web"), EdgePool)
             return tuple((each.port, bool(each.source_filter)) for each in command.service_targets)
 
-        await orchestrators.until(lambda: targets() == expected, f"the targets are {expected}")
+        await eventually(lambda: targets() == expected, f"the targets are {expected}")
 
     await serve(operator, "shop", "192.0.2.10", 80, externalTrafficPolicy="Local")
     await run_pods(operator, {"gw-a": {}, "gw-b": {}})

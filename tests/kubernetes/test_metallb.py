@@ -13,12 +13,12 @@ import pytest
 from orchestrator.kube.api.resources import EVENTS, GROUPS, PEERS, POOLS, ROUTES, SERVICES
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION, WAITING
 from orchestrator.kube.status import status_writer
-from tests.agents.fakes import eventually
 from tests.config.texts import EDGE_GATEWAY, POOL
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, Operator, ready
 from tests.kubernetes.test_api import SERVICE
 from tests.kubernetes.test_controller import delete_all_objects, running_operator
+from tests.waiting import eventually
 
 INGRESS = replace(SERVICES, namespace="ingress-system")
 KINDS = (POOLS, GROUPS, PEERS, ROUTES, METALLB, SERVICES)

@@ -16,6 +16,7 @@ from tests.kubernetes.kubectl import OURS, Operator
 from tests.kubernetes.test_controller import query_orchestrator
 from tests.kubernetes.test_existing_cluster import nodes, operator, owned_by  # noqa: F401 - fixtures
 from tests.leader.model import KEYS, other
+from tests.waiting import eventually
 
 POD = "10.244.3.5"
 
@@ -55,7 +56,7 @@ async def test_pool_leaves_a_gateway_that_cannot_reach_pods_and_returns_only_as_
     monkeypatch.setattr(node_lifecycle, "SAMPLE_INTERVAL_S", 0.0)
     await operator.serving()
     await operator.serve("192.0.2.10")
-    await orchestrators.until(lambda: probed() == (PodTarget(POD, "worker", 8080),), "the gateways know the pod")
+    await eventually(lambda: probed() == (PodTarget(POD, "worker", 8080),), "the gateways know the pod")
     first = orchestrators.state()[1] or ""
     second = other(first)
     for name, found in ((first, ClusterReport(True, missed=(POD,))), (second, ClusterReport(True, reached=(POD,)))):
@@ -64,10 +65,10 @@ async def test_pool_leaves_a_gateway_that_cannot_reach_pods_and_returns_only_as_
     await operator.until(PEERS, first, lambda found: "cannot reach the pods on worker" in str(found), "the cause")
     assert "FailureDetected" not in json.dumps(await query_orchestrator(operator, {"cmd": "dump", "history": 100}))
     world.power_cut(second)
-    await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", first), "it has failed over")
+    await eventually(lambda: orchestrators.state() == ("ActiveHealthy", first), "it has failed over")
     local = json.dumps({"spec": {"externalTrafficPolicy": "Local"}})
     await asyncio.to_thread(cluster.kubectl, "patch", "service", "shop", "-n", OURS.namespace, "-p", local)
-    await orchestrators.until(lambda: probed() == (), "a Local Service's pods are not probed")
+    await eventually(lambda: probed() == (), "a Local Service's pods are not probed")
 
 
 async def test_a_gateway_learns_the_ports_of_its_host_network_pod_before_that_is_ready(cluster, operator):  # noqa: F811
@@ -80,10 +81,10 @@ async def test_a_gateway_learns_the_ports_of_its_host_network_pod_before_that_is
     await asyncio.to_thread(cluster.kubectl, "patch", "node/gw-a", "--subresource=status", "-p", status)
     await operator.serving()
     await operator.serve("192.0.2.10")
-    await orchestrators.until(lambda: backends("gw-a") == (Backend(own, "tcp", 8080), Backend(own, "udp", 53)), "ports")
+    await eventually(lambda: backends("gw-a") == (Backend(own, "tcp", 8080), Backend(own, "udp", 53)), "ports")
     assert backends("gw-b") == ()
     await asyncio.to_thread(cluster.kubectl, "delete", "endpointslice/probed", "-n", OURS.namespace)
-    await orchestrators.until(lambda: backends("gw-a") == (), "they are closed again")
+    await eventually(lambda: backends("gw-a") == (), "they are closed again")
 
 
 async def test_gateways_learn_a_ciliumnodes_address_and_which_silent_pod_no_policy_explains(
@@ -119,17 +120,17 @@ async def test_gateways_learn_a_ciliumnodes_address_and_which_silent_pod_no_poli
             found = ClusterReport(True, (sibling.address,), missed)
             orchestrators.world.lan["gw-a"] = NodeReport("i-gw-a", True, cluster=found)
             wanted = {PodTarget(POD, "worker", 8080, uneven=bool(missed)), sibling, own}
-            await orchestrators.until(lambda wanted=wanted: probed() == wanted, f"the targets are {wanted}")
+            await eventually(lambda wanted=wanted: probed() == wanted, f"the targets are {wanted}")
     finally:
         await asyncio.to_thread(cluster.kubectl, "delete", "crd/ciliumnodes.cilium.io", "--ignore-not-found")
 
 
 async def test_a_pod_is_excused_where_a_policy_can_tell_the_probe_from_clients(cluster, operator, monkeypatch):  # noqa: F811
-    orchestrators, world = operator.orchestrators, operator.orchestrators.world
+    world = operator.orchestrators.world
 
     async def expect(pod):
         key = KEYS.desired("node", "gw-a", "group", "group")
-        await orchestrators.until(lambda: world.read(key, TunnelConfig).pods == (pod,), f"the target is {pod}")
+        await eventually(lambda: world.read(key, TunnelConfig).pods == (pod,), f"the target is {pod}")
 
     monkeypatch.setattr(node_lifecycle, "SAMPLE_INTERVAL_S", 0.0)
     await operator.serving()

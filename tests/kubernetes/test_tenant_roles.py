@@ -8,7 +8,7 @@ import pytest
 
 from tests.kubernetes.chart import CHART, objects
 from tests.kubernetes.cluster import ControlPlane, Refused
-from tests.kubernetes.test_admission import eventually
+from tests.waiting import until
 
 GROUP = "networking.example.net"
 WRITERS, READERS = ("admin", "edit", "bgplb-tenant-edit"), ("view", "bgplb-tenant-view")
@@ -28,9 +28,13 @@ def cluster() -> Iterator[ControlPlane]:
         made.kubectl("label", "namespace", "team-a", f"vpc.{GROUP}/vpc-1=")
         for role in (*WRITERS, *READERS):
             made.kubectl("create", "rolebinding", role, "-n", "team-a", f"--clusterrole={role}", f"--user={role}-user")
-            eventually(lambda role=role: bool(rights(made, role, "team-a")))
+            until(lambda role=role: bool(rights(made, role, "team-a")), within_s=60, interval_s=0.2)
         foreign = policy("foreign", "vpc-2")
-        eventually(lambda: "no label" in made.run("create", "--dry-run=server", "-f", "-", given=foreign).stderr)
+        until(
+            lambda: "no label" in made.run("create", "--dry-run=server", "-f", "-", given=foreign).stderr,
+            within_s=60,
+            interval_s=0.2,
+        )
         yield made
 
 

@@ -20,8 +20,9 @@ from tests.kubernetes.chart import CHART, helm
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import GROUP, OURS, WEB, Operator, ready
 from tests.kubernetes.test_controller import condition_of, running_operator
-from tests.kubernetes.test_install import NODES, SYSTEM, GuideRunner, until
+from tests.kubernetes.test_install import NODES, SYSTEM, GuideRunner
 from tests.kubernetes.test_metallb import address, annotations, serve
+from tests.waiting import until
 
 PAGE = read_page("docs/kubernetes.md")
 POLICY = POLICIES.in_namespace("default")
@@ -58,7 +59,7 @@ class Release:
         """Run Helm, and its hook in place of a kubelet."""
         path = f"/api/v1/namespaces/{NODES}/pods"
         uninstalling = asyncio.create_task(self.helm("uninstall"))
-        await until("the hook's pod", lambda: self.cluster.call("GET", path)[1]["items"])
+        await asyncio.to_thread(until, lambda: self.cluster.call("GET", path)[1]["items"], "the hook's pod", 90)
         (pod,) = self.cluster.call("GET", path)[1]["items"]
         (container,) = pod["spec"]["containers"]
         config = self.cluster.account_kubeconfig(NODES, pod["spec"]["serviceAccountName"])
@@ -137,7 +138,12 @@ async def test_the_hook_detaches_all_kinds_and_a_new_installation_continues_with
     await release.kubectl("wait", "--for=delete", "--timeout=55s", f"namespace/{NODES}")
     await release.install("orch-2")
     await release.served()
-    await until("all statuses to be renewed", lambda: "ninstalled" not in str(release.cluster.get(f"{KINDS},services")))
+    await asyncio.to_thread(
+        until,
+        lambda: "ninstalled" not in str(release.cluster.get(f"{KINDS},services")),
+        "all statuses to be renewed",
+        90,
+    )
     assert (await operator.get(POOLS, "web"))["metadata"]["finalizers"] == [FINALIZER]
     assert (await operator.get(POLICY, "tenant"))["status"]["assignedGatewayNode"] == "out"
     for name, expected in (("new", "192.0.2.2"), ("mail", "192.0.2.0")):
@@ -196,7 +202,9 @@ async def test_an_object_that_cannot_be_detached_is_named_and_stops_neither_the_
         head | {"kind": "ValidatingAdmissionPolicy", "spec": policy},
         head | {"kind": "ValidatingAdmissionPolicyBinding", "spec": binding},
     )
-    await until("the policy", lambda: cluster.run("label", "eip/web", "a=b", "--dry-run=server").returncode)
+    await asyncio.to_thread(
+        until, lambda: cluster.run("label", "eip/web", "a=b", "--dry-run=server").returncode, "the policy", 90
+    )
     for command, code in (("cluster detach", ExitCode.REFUSED), ("node-agent pod stop-all --detach", 0)):
         done = await bgplb(admin, *command.split())
         assert done.returncode == code

@@ -5,23 +5,19 @@ import sys
 
 import pytest
 import yaml
-from bgplb_lab import control
 from bgplb_lab.demo import EDGE
 from bgplb_lab.home import PUBLIC
 
 from fsm.records.forwarding import MAX_ALLOWED
 from tests.lab.home import ASK, ECHO, home_lab
 from tests.lab.versions import other_version, replace_daemon
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos]
 
 POOL = "expose-tcp-443"
 OTHERS = [f"10.{n // 200}.{n % 200}.0/25" for n in range(MAX_ALLOWED - 1)]
 SOURCE = f"import socket; s = socket.socket(type=2); s.connect(('{PUBLIC}', 9)); print(s.getsockname()[0])"
-
-
-def until(what, condition):
-    control.wait_for(what, lambda: condition() or None, 30)
 
 
 def set_sources(lab, sources):
@@ -38,20 +34,20 @@ def test_allow_list_filters_and_stays_closed_on_an_edge_that_is_rolled_back(tmp_
         assert lab.expose("443/tcp", "--to", ECHO).returncode == 0
         assert lab.ask()
         set_sources(lab, OTHERS)
-        until("the client to be refused", lambda: not lab.ask())
+        until(lambda: not lab.ask(), "the client to be refused")
         lab.wait_until_ok()
         assert lab.run_on(EDGE, sys.executable, "-I", "-S", "-c", ASK, PUBLIC, "443").strip()
         done = lab.bgplb("verify", "failover", "--yes", on=EDGE)
         assert done.returncode == 0 and "because the port has an allow-list" in done.stdout, done.stdout + done.stderr
 
         set_sources(lab, [*OTHERS, lab.run_on("client", sys.executable, "-c", SOURCE).strip()])
-        until("the client to be served", lab.ask)
+        until(lab.ask, "the client to be served")
 
         replace_daemon(lab, EDGE, old)
-        until("the old edge to close the port", lambda: not lab.ask())
-        until("the status to name the edge", lambda: "too old to filter" in json.dumps(lab.status()))
+        until(lambda: not lab.ask(), "the old edge to close the port")
+        until(lambda: "too old to filter" in json.dumps(lab.status()), "the status to name the edge")
         assert lab.bgplb("status").returncode != 0
 
         replace_daemon(lab, EDGE, lab.programs.bgplb)
-        until("the client to be served again", lab.ask)
+        until(lab.ask, "the client to be served again")
         lab.wait_until_ok()

@@ -12,6 +12,7 @@ from bgplb_lab.topology import Cni
 
 from fsm.health.platform_settings import CALICO_NODE_ADDRESS, CILIUM_MTU
 from tests.lab.lifecycle import lab_options, need_machine, or_skip, running_lab
+from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 
@@ -59,7 +60,7 @@ def test_session_addresses_keep_connections_and_are_not_detected(lab: Lab) -> No
 def test_a_deleted_address_holder_is_restored(lab: Lab) -> None:
     _, standby = events.wait_settled(lab)
     lab.run_on(standby, "ip", "link", "delete", "lo-bgplb")
-    control.wait_for("its address", lambda: "inet6 fd77:" in lab.run_on(standby, "ip", "address") or None, 30, 0.2)
+    until(lambda: "inet6 fd77:" in lab.run_on(standby, "ip", "address"), "its address", 30, 0.2)
     events.wait_settled(lab)
     assert_undisturbed(lab)
 

@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from bgplb_lab import control
 from bgplb_lab.errors import LabError, MissingPrerequisite
 from bgplb_lab.lab import Lab, check_prerequisites, existing_labs
 
 from tests.lab.lifecycle import need_prerequisites
+from tests.waiting import until
 
 LAB_ID = f"c{os.getpid()}"
 COMMAND = str(Path(sys.executable).parent / "bgplb")
@@ -111,7 +111,7 @@ def test_lab_demo_stopped_by_sigterm_removes_its_own_lab_only(lab_without_daemon
         [COMMAND, "lab", "demo", "--id", interrupted.lab_id], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
     )
     try:
-        control.wait_for("the demo's machines", lambda: len(interrupted.pids()) >= 15 or None, 30.0)
+        until(lambda: len(interrupted.pids()) >= 15, "the demo's machines", 30.0)
         demo.send_signal(signal.SIGTERM)
         assert demo.wait(30.0) == 1
         assert not interrupted.exists()

@@ -18,11 +18,11 @@ from bgplb_lab.probes import RouteWatch
 
 from dataplane.conntrack.fence import HUNG_AFTER_S
 from orchestrator.agents.node.session_addresses import LIFETIME_S
-from orchestrator.status.verdict import verdict
 from tests.lab import flows, placements
 from tests.lab.lifecycle import need_machine, running_lab
 from tests.lab.placements import OVERLAY, PLACEMENTS, ROUTED
-from tests.lab.test_lab_pool_health import wait_status
+from tests.lab.status import wait_status, wait_verdict
+from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 SESSION_ADDRESSES = ["10.10.0.200", "fd10::200"]
@@ -68,12 +68,7 @@ def held_by(lab: Lab, gateway: str | None) -> None:
 def wait_protected(lab: Lab) -> None:
     """Wait until status has no complaint but flap damping, which these tests' many moves trigger."""
     observe.wait_settled(lab, 60.0)
-    end = time.monotonic() + 40
-    while reasons := [
-        r for r in verdict(observe.query_orchestrator(lab, {"cmd": "status"}))["reasons"] if ": Damped: " not in r
-    ]:
-        assert time.monotonic() < end, reasons
-        time.sleep(0.2)
+    wait_status(lab, "no other reason", lambda x: all(": Damped: " in r for r in x["verdict"]["reasons"]), 40)
 
 
 @pytest.fixture
@@ -117,7 +112,7 @@ def run_workload(lab: Lab, happen: Callable[[], object]) -> dict[str, Any]:
     try:
         assert process.stdout is not None
         assert process.stdout.readline() == "ready\n"
-        control.wait_for("every gateway to track the connections", lambda: replicated(lab) or None, 30.0)
+        until(lambda: replicated(lab), "every gateway to track the connections", 30.0)
         happen()
         time.sleep(AFTER_MS / 1000)
         found: dict[str, Any] = json.loads(process.communicate("", timeout=30)[0])
@@ -212,7 +207,9 @@ def test_overlay_backend_with_strict_rp_filter_is_reachable_but_degrades_the_sta
     session_lab.run_on(pair[0], "ip", "neighbour", "flush", "dev", "vx0")  # as after a boot
     try:
         with flows.opened(session_lab.pid("client"), 5, (OVERLAY, ROUTED), SERVICES):
-            found = wait_status(session_lab, "DEGRADED", f"backend {PLACEMENTS[OVERLAY].addresses[0]} will not survive")
+            found = wait_verdict(
+                session_lab, "DEGRADED", f"backend {PLACEMENTS[OVERLAY].addresses[0]} will not survive", within_s=40
+            )
             assert "rp_filter=2" in json.dumps(found)
     finally:
         session_lab.run_on("worker-1", "sysctl", "-w", "net.ipv4.conf.all.rp_filter=2")

@@ -18,9 +18,10 @@ from bgplb_lab.topology import LOCAL_PROGRAMS, Auth, Profile
 from orchestrator.status.verdict import verdict
 from tests.compat import releases
 from tests.lab.lifecycle import need_machine, running_lab
+from tests.lab.status import wait_verdict
 from tests.lab.test_lab_connections import SESSION_ADDRESSES, held_by, run_workload, stop_control_plane
-from tests.lab.test_lab_pool_health import wait_status
 from tests.lab.versions import in_order, replace_daemon
+from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 WALL = "table inet wall { chain input { type filter hook input priority 0; tcp dport 3780 drop; }; }"
@@ -48,7 +49,7 @@ def replicas(lab: Lab, gateway: str) -> int:
 
 def uses_transport(lab, mixed, legacy):
     """True once status warns only of mixed versions, and UDP is open only for the legacy transport; otherwise None."""
-    warns = "unencrypted" in verdict(wait_status(lab, "OK"))["text"]
+    warns = "unencrypted" in verdict(wait_verdict(lab, "OK", within_s=40))["text"]
     udp = {":3780" in lab.run_on(name, "ss", "-Huln") for name in lab.topology.gateways}
     return (warns, udp) == (mixed, {legacy}) or None
 
@@ -56,12 +57,12 @@ def uses_transport(lab, mixed, legacy):
 @pytest.mark.chaos
 def test_blocked_conntrack_sync_port_is_diagnosed_and_sync_resumes_after_restarts_without_etcd() -> None:
     with site(LOCAL_PROGRAMS.bgplb) as lab:
-        wait_status(lab, "OK")
+        wait_verdict(lab, "OK", within_s=40)
         lab.run_on("gw-b", "nft", WALL)
-        wait_status(lab, "DEGRADED", "TCP port 3780 (conntrack sync) is closed")
-        wait_status(lab, "DEGRADED", "would break connections")
+        wait_verdict(lab, "DEGRADED", "TCP port 3780 (conntrack sync) is closed", within_s=40)
+        wait_verdict(lab, "DEGRADED", "would break connections", within_s=40)
         lab.run_on("gw-b", "nft", "delete table inet wall")
-        found = wait_status(lab, "OK")
+        found = wait_verdict(lab, "OK", within_s=40)
         assert found["gateways"][0]["conntrack_sync"] == {"peers": {"gw-b": "ok"}, "unencrypted": []}
         owner, standby = (found["pools"][0][role] for role in ("owner", "standby"))
 
@@ -69,7 +70,7 @@ def test_blocked_conntrack_sync_port_is_diagnosed_and_sync_resumes_after_restart
             for fault, gateway in (("agent-kill", owner), ("power-cut", standby)):
                 faults.inject(lab, fault, gateway)
                 faults.heal(lab, fault, gateway)
-            control.wait_for("replicas after the reboot", lambda: replicas(lab, standby) == 100 or None, 60.0)
+            until(lambda: replicas(lab, standby) == 100, "replicas after the reboot", 60.0)
 
         stop_control_plane(lab)
         run_workload(lab, restart_both)
@@ -86,7 +87,7 @@ def test_connections_survive_upgrading_conntrack_sync_to_tls_and_rolling_back(tm
                 standby = observe.pool(lab)["standby"]
                 lab.run_on(standby, "conntrack", "--delete", "--reply-dst", SESSION_ADDRESSES[0])
                 replace_daemon(lab, standby, bgplb)
-                control.wait_for("replicas", lambda name=standby: replicas(lab, name) == 100 or None, 60.0)
+                until(lambda name=standby: replicas(lab, name) == 100, "replicas", 60.0)
                 settled = partial(uses_transport, lab, mixed, legacy=mixed or bgplb == released)
                 control.wait_for("the gateways to agree on a transport", settled, 20.0)
                 demo.move_pool(lab, standby, "upgrade")

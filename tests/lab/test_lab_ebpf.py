@@ -3,10 +3,10 @@
 import json
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
-from bgplb_lab import addresses, cluster, control, demo, kubectl, observe, standard, verify
+from bgplb_lab import addresses, cluster, demo, kubectl, observe, standard, verify
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.faults import links
 from bgplb_lab.lab import Lab
@@ -14,9 +14,9 @@ from bgplb_lab.pods import chart, ebpf, events
 from bgplb_lab.topology import Cni
 
 from fsm.health.platform_settings import CALICO_TUNNELS, CILIUM_DSR, CILIUM_TUNNELS
-from orchestrator.status.verdict import with_verdict
 from tests import speed
 from tests.lab.lifecycle import lab_options, need_machine, or_skip, running_lab
+from tests.lab.status import wait_status
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 
@@ -27,19 +27,6 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     topology = standard.topology(lab_options(pods=True, cni=request.param, health_check=True))
     with or_skip(), running_lab(Lab(f"ebpf{os.getpid()}", print, topology)) as lab:
         yield lab
-
-
-def wait_status(lab: Lab, what: str, holds: Callable[[dict], object]) -> dict:
-    seen = set()
-
-    def matching() -> dict | None:
-        status = with_verdict(observe.query_orchestrator(lab, {"cmd": "status"}))
-        if (text := f"{status['verdict']['word']} {status['verdict']['reasons']}") not in seen:
-            seen.add(text)
-            print(text)
-        return status if holds(status) else None
-
-    return control.wait_for(what, matching, events.SETTLE_TIMEOUT_S, 0.3)
 
 
 def wait_ok(lab: Lab) -> dict:

@@ -6,7 +6,6 @@ import time
 
 import pytest
 import yaml
-from bgplb_lab import control
 from bgplb_lab.addresses import CLIENT
 from bgplb_lab.demo import EDGE
 from bgplb_lab.home import PUBLIC, SERVICE_HOST
@@ -14,6 +13,7 @@ from bgplb_lab.topology import Service
 
 from tests.lab.home import ECHO, SERVICE, home_lab
 from tests.lab.versions import other_version, replace_daemon
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(240)]
 
@@ -31,10 +31,6 @@ COUNT = f"""table ip seen {{ chain first {{ type filter hook prerouting priority
     udp dport 9 ip saddr {PUBLIC} counter; udp dport 9 ip saddr != {PUBLIC} counter; }}; }}"""
 
 
-def until(what, condition):
-    control.wait_for(what, lambda: condition() or None, 30)
-
-
 @pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
 def test_a_flushed_edge_leaks_nothing_and_its_guard_yields_to_strict_rp_filter_and_a_rollback(tmp_path, release):
     old = other_version(tmp_path, release)
@@ -48,8 +44,8 @@ def test_a_flushed_edge_leaks_nothing_and_its_guard_yields_to_strict_rp_filter_a
 
         def assert_served():
             before = counts()[0]
-            until("outbound traffic", lambda: counts()[0] > before + 100)
-            until("a reply to the client", lab.ask)
+            until(lambda: counts()[0] > before + 100, "outbound traffic")
+            until(lab.ask, "a reply to the client")
 
         lab.run_on(EDGE, "sysctl", "net.ipv4.conf.all.rp_filter=2")
         assert lab.expose("443/tcp", "--to", ECHO).returncode == 0
@@ -58,7 +54,7 @@ def test_a_flushed_edge_leaks_nothing_and_its_guard_yields_to_strict_rp_filter_a
         manifest["spec"] |= {"sessionAddresses": [NEXT_HOP], "outbound": {"sources": [SERVICE]}}
         path.write_text(yaml.safe_dump(manifest))
         lab.run_on(SERVICE_HOST, "ip", "route", "replace", "default", "via", NEXT_HOP)
-        until("the guard", guarded)
+        until(guarded, "the guard")
         lab.wait_until_ok()
         lab.run_on("transit", "nft", COUNT)
         lab.start(SERVICE_HOST, Service("send", (sys.executable, "-I", "-S", "-c", SEND)))
@@ -74,9 +70,9 @@ def test_a_flushed_edge_leaks_nothing_and_its_guard_yields_to_strict_rp_filter_a
         for mode, expected in ((1, False), (0, True)):
             settings = f"for x in /proc/sys/net/ipv4/conf/*; do echo {mode} > $x/rp_filter; done"
             lab.run_on(EDGE, "sh", "-c", settings)
-            until(f"the guard to follow rp_filter={mode}", lambda expected=expected: guarded() == expected)
+            until(lambda expected=expected: guarded() == expected, f"the guard to follow rp_filter={mode}")
             assert_served()
 
         replace_daemon(lab, EDGE, old)
-        until("the old agent to remove the guard", lambda: not guarded())
-        until("a reply to the client", lab.ask)
+        until(lambda: not guarded(), "the old agent to remove the guard")
+        until(lab.ask, "a reply to the client")

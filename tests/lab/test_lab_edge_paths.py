@@ -28,6 +28,7 @@ from tests.lab.under_fault import (
     states_entered,
     wait_for_baseline,
 )
+from tests.waiting import until
 
 pytestmark = pytest.mark.chaos
 
@@ -106,9 +107,7 @@ def test_gateways_own_replies_leave_by_the_requests_edge(whole_lab: Lab, healthy
     whole_lab.run_on(OWNER, "ip", "addr", "add", f"{OWN_ADDRESS}/32", "dev", "lo")
     whole_lab.command(OWNER, {"cmd": "add", "service": {"name": "own", "argv": own, "restart_after_s": 1.0}})
     try:
-        control.wait_for(
-            "the gateway's own service to answer", lambda: ask(whole_lab, OWN_ADDRESS, OWN_PORT) or None, 10.0
-        )
+        until(lambda: ask(whole_lab, OWN_ADDRESS, OWN_PORT), "the gateway's own service to answer", 10.0)
         assert_replies_only_via(SECOND, answers_by(whole_lab, OWN_ADDRESS, OWN_PORT))
     finally:
         whole_lab.command(OWNER, {"cmd": "kill", "name": "own", "hold": True})
@@ -146,11 +145,11 @@ def routes(lab):
 @pytest.fixture
 def per_edge(whole_lab, healthy):
     set_failover_mode(whole_lab, "PerEdge")
-    control.wait_for("the pool to have a plan", lambda: observe.pool(whole_lab)["plan"] or None, LONG_S)
+    until(lambda: observe.pool(whole_lab)["plan"], "the pool to have a plan", LONG_S)
     yield
     faults.heal_all(whole_lab, print)
     set_failover_mode(whole_lab, "Automatic")
-    control.wait_for("the pool to have no plan", lambda: not observe.pool(whole_lab)["plan"] or None, LONG_S)
+    until(lambda: not observe.pool(whole_lab)["plan"], "the pool to have no plan", LONG_S)
 
 
 def test_edges_that_reach_different_gateways_both_serve_the_pool_and_reconverge_after_repair(whole_lab, per_edge):
@@ -160,7 +159,7 @@ def test_edges_that_reach_different_gateways_both_serve_the_pool_and_reconverge_
     faults.inject(whole_lab, "orchestrators-stop", "all")
     faults.inject(whole_lab, "edge-link-cut", OTHER, FIRST)
     faults.inject(whole_lab, "edge-link-cut", OWNER, SECOND)
-    control.wait_for("edge-2 to fail over", lambda: routes(whole_lab) == ((OWNER,), (OTHER,)) or None, LONG_S, 0.1)
+    until(lambda: routes(whole_lab) == ((OWNER,), (OTHER,)), "edge-2 to fail over", LONG_S, 0.1)
     split_ns = time.monotonic_ns()
     faults.heal(whole_lab, "orchestrators-stop", "all")
     observe.wait_settled(whole_lab, LONG_S, OWNER, with_standby=False)
@@ -168,7 +167,7 @@ def test_edges_that_reach_different_gateways_both_serve_the_pool_and_reconverge_
     prober.wait_until(prober.current_seq() + 3 * QUIET_PROBES)
     assert routes(whole_lab) == ((OWNER,), (OTHER,))
     faults.heal(whole_lab, "edge-link-cut", OWNER, SECOND)
-    control.wait_for("edge-2 to rejoin", lambda: routes(whole_lab) == ((OWNER,), (OWNER,)) or None, LONG_S, 0.1)
+    until(lambda: routes(whole_lab) == ((OWNER,), (OWNER,)), "edge-2 to rejoin", LONG_S, 0.1)
     faults.heal(whole_lab, "edge-link-cut", OTHER, FIRST)
     observe.wait_settled(whole_lab, LONG_S, OWNER)
     run = prober.stop()
@@ -197,7 +196,7 @@ def test_dead_edge_loses_only_its_own_traffic_and_blocks_no_failover(whole_lab: 
     prober.wait_until(QUIET_PROBES)
     faults.inject(whole_lab, "power-cut", SECOND)
     control.wait_for("EdgeUnreachable", lambda: condition(whole_lab, "EdgeUnreachable"), LONG_S, 0.1)
-    control.wait_for("the transit provider to notice", lambda: not transit_routes(whole_lab) or None, LONG_S, 0.1)
+    until(lambda: not transit_routes(whole_lab), "the transit provider to notice", LONG_S, 0.1)
     rerouted_ns = time.monotonic_ns()
     watch = RouteWatch(whole_lab, FIRST)
     prober.wait_until(prober.current_seq() + QUIET_PROBES)

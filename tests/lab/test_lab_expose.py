@@ -3,7 +3,6 @@
 import json
 import subprocess
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import pairwise
@@ -15,8 +14,9 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Service
 
-from orchestrator.status.verdict import verdict
 from tests.lab.lifecycle import need_machine, running_lab
+from tests.lab.status import read_status, wait_verdict
+from tests.waiting import until_equal
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(300)]
 
@@ -97,25 +97,8 @@ def ask(lab, address, port, protocol="tcp", on="client"):
     return lab.run_on(on, sys.executable, "-I", "-S", "-c", CLIENT_PROGRAM, address, str(port), protocol).strip()
 
 
-def eventually(read, expected):
-    end = time.monotonic() + 90
-    while (found := read()) != expected and time.monotonic() < end:
-        time.sleep(0.2)
-    assert found == expected
-
-
-def wait_status(lab, word, *texts):
-    def mismatch():
-        found = verdict(observe.query_orchestrator(lab, {"cmd": "status"}))
-        return None if found["word"] == word and all(text in json.dumps(found) for text in texts) else found
-
-    eventually(mismatch, None)
-
-
 def owner(lab, pool):
-    return next(
-        each["owner"] for each in observe.query_orchestrator(lab, {"cmd": "status"})["pools"] if each["name"] == pool
-    )
+    return next(each["owner"] for each in read_status(lab)["pools"] if each["name"] == pool)
 
 
 def service(lab, host, verb, name):
@@ -137,8 +120,8 @@ def leaves_no_trace(lab):
     yield
     for file in (lab.disk_folder / "manifests").glob("expose-*"):
         file.unlink()
-    eventually(lambda: traces(lab), {"net.ipv6.conf.all.proxy_ndp = 0"})
-    wait_status(lab, "OK", "0 of 0")
+    until_equal(lambda: traces(lab), {"net.ipv6.conf.all.proxy_ndp = 0"})
+    wait_verdict(lab, "OK", "0 of 0")
 
 
 def test_expose_serves_shared_on_link_and_routed_addresses(lab):
@@ -156,7 +139,7 @@ def test_expose_serves_shared_on_link_and_routed_addresses(lab):
     for protocol, verb in (("tcp", "served"), ("udp", "forwarded")):
         assert f"{SHARED}:443/{protocol} -> {WORKER}:443 is {verb} by gw-" in printed
     assert "port 22/tcp is in use" in expose(lab, f"20-30/tcp --to {WORKER}", code=6)
-    wait_status(lab, "OK", "8 of 8")
+    wait_verdict(lab, "OK", "8 of 8")
 
     assert ask(lab, SHARED, 22) == f"{EDGE} 22 {CLIENT}"
     assert ask(lab, SHARED, 444) == ask(lab, "127.0.0.1", 443, on=EDGE) == REFUSED
@@ -170,7 +153,7 @@ def test_expose_serves_shared_on_link_and_routed_addresses(lab):
         assert ask(lab, *where).startswith("worker-1 443"), where
 
     service(lab, "worker-1", "stop", "last")
-    wait_status(lab, "OUTAGE", "7 of 8", f"{WORKER}:6002/udp: port unreachable")
+    wait_verdict(lab, "OUTAGE", "7 of 8", f"{WORKER}:6002/udp: port unreachable")
     listed = json.loads(expose(lab, "list -o json"))["exposures"]
     assert {row["ports"]: row["state"] for row in listed if row["state"] != "served"} == {"5000-5002/udp": "down"}
     assert ask(lab, SHARED, 5000, "udp").startswith("worker-1 6000")
@@ -178,7 +161,7 @@ def test_expose_serves_shared_on_link_and_routed_addresses(lab):
 
     assert "5000-5002/udp" in expose(lab, "remove 5001", code=4)
     expose(lab, "remove 53,5000-5002/udp")
-    eventually(lambda: [ask(lab, SHARED, port, "udp") for port in (53, 5000)], [REFUSED] * 2)
+    until_equal(lambda: [ask(lab, SHARED, port, "udp") for port in (53, 5000)], [REFUSED] * 2)
     assert ask(lab, SHARED, 443).startswith("worker-1 443")
 
 
@@ -195,16 +178,16 @@ def test_checks_neither_lock_clients_out_nor_overrule_them(lab):
         expose(lab, f"6000/udp,6001/tcp --to {WORKER} --label game --wait 0")
         assert "as a rate limit does" in expose(lab, f"443/tcp --to {WORKER} --wait 90")
         assert [ask(lab, SHARED, 443)[:12] for _ in range(3)] == ["worker-1 443"] * 3
-        wait_status(lab, "OUTAGE", "2 of 3", "6001/tcp: no reply", "6000/udp is not proven")
+        wait_verdict(lab, "OUTAGE", "2 of 3", "6001/tcp: no reply", "6000/udp is not proven")
 
         before = owner(lab, "expose-tcp-6001")
         assert ask(lab, SHARED, 6001)[:8] == ask(lab, SHARED, 6000, "udp")[:8] == "worker-1"
-        wait_status(lab, "DEGRADED", "3 of 3", "game", "is answering clients", "table ip picky")
-        eventually(lambda: "not proven" in expose(lab, "list"), False)
+        wait_verdict(lab, "DEGRADED", "3 of 3", "game", "is answering clients", "table ip picky")
+        until_equal(lambda: "not proven" in expose(lab, "list"), False)
 
         service(lab, "worker-1", "stop", "game")
         assert ask(lab, SHARED, 6001) == REFUSED
-        wait_status(lab, "OUTAGE", "1 of 3")
+        wait_verdict(lab, "OUTAGE", "1 of 3")
         service(lab, "worker-1", "start", "game")
         assert owner(lab, "expose-tcp-6001") == before
     finally:
@@ -233,7 +216,7 @@ def test_expose_reports_blocking_firewall_rules_and_its_printed_fixes_work(lab):
         lab.run_on(host, "nft", f"table inet wall {{ {chain}; }}")
     for words, port in (("53/udp --to gateway:8081", 53), (f"6000-6002/udp --to {WORKER}", 6001)):
         lines = expose(lab, words, code=1).splitlines()
-        wait_status(lab, "OUTAGE", "table inet wall")
+        wait_verdict(lab, "OUTAGE", "table inet wall")
         for heading, fix in pairwise(lines):
             if heading.startswith("On "):
                 lab.run_on(heading.split()[1].rstrip(","), "sh", "-c", fix)
@@ -252,8 +235,8 @@ def test_edge_does_not_forward_ports_it_listens_on_and_serves_an_on_link_pool_ad
     assert "nothing is exposed" in expose(lab, "list")
     text = expose(lab, f"21-22/tcp --to {WORKER}:6000 --pool-address {ON_LINK} --dry-run", on="orch-1")
     (lab.disk_folder / "manifests/expose-edited.yaml").write_text(text + "  proxyNeighbors: true\n")
-    wait_status(lab, "OUTAGE", "21-22/tcp is not forwarded")
-    eventually(lambda: ask(lab, SHARED, 21)[:13], "worker-1 6000")
+    wait_verdict(lab, "OUTAGE", "21-22/tcp is not forwarded")
+    until_equal(lambda: ask(lab, SHARED, 21)[:13], "worker-1 6000")
     assert ask(lab, SHARED, 22).startswith(EDGE)
     assert ask(lab, ON_LINK, 22).startswith("worker-1 6001")
 
@@ -264,37 +247,37 @@ def test_status_warns_of_a_nat_rule_that_is_added_for_an_exposed_port(lab):
     rule = "type nat hook prerouting priority dstnat; tcp dport 443 dnat to 172.17.0.2"
     lab.run_on(EDGE, "nft", f"table ip containers {{ chain published {{ {rule}; }}; }}")
     try:
-        wait_status(lab, "OK", "443/tcp takes the clients of the NAT rule", "chain published")
+        wait_verdict(lab, "OK", "443/tcp takes the clients of the NAT rule", "chain published")
         assert ask(lab, SHARED, 443).startswith("worker-1 443")
     finally:
         lab.run_on(EDGE, "nft", "delete table ip containers")
-    eventually(lambda: "NAT rule" in str(observe.query_orchestrator(lab, {"cmd": "status"})), False)
+    until_equal(lambda: "NAT rule" in str(observe.query_orchestrator(lab, {"cmd": "status"})), False)
 
 
 @pytest.mark.chaos
 def test_backend_sees_the_session_address_as_source_instead_of_the_gateways_address(lab):
     text = expose(lab, f"443/tcp --to {WORKER} --dry-run")
     (lab.disk_folder / "manifests/expose-edited.yaml").write_text(text + "  sessionAddresses: [10.10.0.200]\n")
-    wait_status(lab, "OK", "1 of 1")
+    wait_verdict(lab, "OK", "1 of 1")
     assert ask(lab, SHARED, 443) == "worker-1 443 10.10.0.200"
 
 
 @pytest.mark.chaos
 def test_exposed_port_survives_failover_and_an_edge_reboot_without_a_leader(lab):
     expose(lab, f"80/tcp --to gateway:8081 --address {ON_LINK}")
-    wait_status(lab, "OK")
+    wait_verdict(lab, "OK")
     first = ask(lab, ON_LINK, 80).split()[0]
     (second,) = set(GATEWAYS) - {first}
     service(lab, first, "stop", "local")
-    eventually(lambda: ask(lab, ON_LINK, 80), f"{second} 8081 {CLIENT}")
+    until_equal(lambda: ask(lab, ON_LINK, 80), f"{second} 8081 {CLIENT}")
     service(lab, first, "start", "local")
-    wait_status(lab, "OK")
+    wait_verdict(lab, "OK")
 
     service(lab, "orch-1", "stop", "orchestrator")
     control.kill_host(EDGE, lab.pid(EDGE))
     lab.power_on(EDGE)
     lab.run_on("transit", "ip", "neigh", "flush", "all")  # the lab's hosts get new MAC addresses
-    eventually(lambda: ask(lab, ON_LINK, 80)[5:], f"8081 {CLIENT}")
+    until_equal(lambda: ask(lab, ON_LINK, 80)[5:], f"8081 {CLIENT}")
     expose(lab, f"remove 80/tcp --address {ON_LINK} --wait 0")
     service(lab, "orch-1", "start", "orchestrator")
     expose(lab, f"remove 80/tcp --address {ON_LINK}")

@@ -34,8 +34,10 @@ from tests import speed
 from tests.lab.leak_scanner import COMMAND
 from tests.lab.lifecycle import lab_options
 from tests.lab.prometheus import Prometheus
+from tests.lab.status import read_status
 from tests.lab.test_lab_login import assert_access_is_enforced
 from tests.lab.under_fault import outage_target
+from tests.waiting import until
 
 OPTIONS = lab_options(auth=Auth.CERTIFICATE)
 OTHER = "gw-b"
@@ -204,7 +206,7 @@ def test_a_dead_edge_agent_costs_no_packet_and_no_move(lab: Lab, before: dict[st
 
 def leader(lab: Lab) -> str | None:
     """Name of the leading orchestrator, as a replica sees it."""
-    found = observe.query_orchestrator(lab, {"cmd": "status"})["leader"]
+    found = read_status(lab)["leader"]
     return None if found is None else str(found["name"])
 
 
@@ -286,7 +288,7 @@ def test_unserved_packet_crosses_the_lab_tunnel_only_once(lab: Lab, before: dict
         for address, port in UNSERVED.items():
             family = socket.AF_INET6 if ":" in address else socket.AF_INET
             lab.run_on("client", "python3", "-c", ASK, str(int(family)), address, str(port))
-        control.wait_for("the packets to arrive", lambda: min(counted()) >= 2 or None, MOVE_TIMEOUT_S)
+        until(lambda: min(counted()) >= 2, "the packets to arrive", MOVE_TIMEOUT_S)
         time.sleep(1.0)  # a looping packet would return meanwhile
         assert counted() == [2, 2]
     finally:

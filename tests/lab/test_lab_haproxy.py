@@ -10,7 +10,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from bgplb_lab import control
 from bgplb_lab.addresses import CLIENT, SITES
 from bgplb_lab.demo import EDGE
 from bgplb_lab.home import ADDRESSES, PUBLIC, ROUTER, ROUTER_ADDRESS, SERVICE_HOST
@@ -19,8 +18,10 @@ from bgplb_lab.topology import Service
 from tests import speed
 from tests.docs.pages import read_page
 from tests.lab.home import SERVICE, HomeLab, home_lab
-from tests.lab.test_lab_real_services import GATEWAYS, expose, wait_for_verdict
+from tests.lab.status import seconds_to_verdict, wait_verdict
+from tests.lab.test_lab_real_services import GATEWAYS, expose
 from tests.unpacked import Unpacked
+from tests.waiting import until
 from tests.wiring.box import need
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
@@ -120,15 +121,11 @@ class Recipe:
         """Request a page, and return the client's address in nginx's access log."""
         path, log = f"/?{time.monotonic_ns()}", self.folder / name / "access.log"
         assert self.get(name, path, **request).endswith(f"welcome to {name}")
-        return until("the log", lambda: [x.split()[0] for x in log.read_text().splitlines() if path in x])[0]
+        return until(lambda: [x.split()[0] for x in log.read_text().splitlines() if path in x], "the log", 60)[0]
 
     def assert_clients_are_logged(self):
         for name in PORTS:
             assert {public: self.logged_address(name, address=public) for public in CLIENTS} == CLIENTS
-
-
-def until(what, condition):
-    return control.wait_for(what, lambda: condition() or None, 60)
 
 
 def owners(lab):
@@ -158,11 +155,11 @@ def each_dead_site_is_an_outage(recipe):
     }
     for fault, (survivor, inject, heal) in faults.items():
         inject()
-        took_s = wait_for_verdict(lab, "OUTAGE", "HTTP status 503", "0 of 2")
+        took_s = seconds_to_verdict(lab, "OUTAGE", "HTTP status 503", "0 of 2")
         speed.target(f"a site {fault}: seconds until OUTAGE", took_s, 20)
         assert recipe.served() == [survivor]
         heal()
-        wait_for_verdict(lab, "OK")
+        wait_verdict(lab, "OK")
 
 
 @pytest.mark.timed
@@ -175,7 +172,7 @@ def test_haproxy_recipe_serves_two_sites_with_client_addresses_and_reports_their
             recipe.start_gateway(host)
         only_gateways_are_trusted(recipe)
         recipe.expose()
-        wait_for_verdict(lab, "OK", "2 of 2")
+        wait_verdict(lab, "OK", "2 of 2")
         recipe.assert_clients_are_logged()
         assert f"Location: https://{WWW}/folder/" in recipe.get(WWW, "/folder")
         done = lab.bgplb("verify", "failover", "expose-tcp-443", "--yes", on=EDGE)
@@ -184,22 +181,22 @@ def test_haproxy_recipe_serves_two_sites_with_client_addresses_and_reports_their
 
         owner = lab.owner()
         lab.command(owner, {"cmd": "stop", "name": "haproxy"})
-        until("the pools to leave", lambda: owner not in owners(lab))
-        wait_for_verdict(lab, "DEGRADED", "2 of 2")
+        until(lambda: owner not in owners(lab), "the pools to leave", 60)
+        wait_verdict(lab, "DEGRADED", "2 of 2")
         recipe.assert_clients_are_logged()
         lab.command(owner, {"cmd": "start", "name": "haproxy"})
-        wait_for_verdict(lab, "OK")
+        wait_verdict(lab, "OK")
 
         lab.power_off(lab.owner())
         started_s = time.monotonic()
-        until("both sites", lambda: recipe.served() == [WWW, CLOUD])
+        until(lambda: recipe.served() == [WWW, CLOUD], "both sites", 60)
         print(f"power cut: served after {time.monotonic() - started_s:.1f} s")
         recipe.assert_clients_are_logged()
-        wait_for_verdict(lab, "DEGRADED", "2 of 2")
+        wait_verdict(lab, "DEGRADED", "2 of 2")
 
         for name in PORTS:
             lab.command(SERVICE_HOST, {"cmd": "stop", "name": name})
-        wait_for_verdict(lab, "OUTAGE", "HTTP status 503", "0 of 2")
+        wait_verdict(lab, "OUTAGE", "HTTP status 503", "0 of 2")
         for check in ("every-port", "connect"):  # as the page warns, these pass without any backend
             expose(lab, f"444/tcp --to gateway:8443 --check {check}")
         assert recipe.served() == []

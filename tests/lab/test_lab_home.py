@@ -8,13 +8,13 @@ from ipaddress import ip_address
 
 import pytest
 import yaml
-from bgplb_lab import control
 from bgplb_lab.demo import EDGE
 from bgplb_lab.home import ADDRESSES, ISP, NETWORK, PUBLIC, ROUTER, ROUTER_ADDRESS, SERVICE_HOST
 from bgplb_lab.topology import Service
 
 from tests.lab.busy_connections import DOWNLOAD_SERVER, BusyConnections
 from tests.lab.home import ECHO, home_lab
+from tests.waiting import until
 
 pytestmark = pytest.mark.lab
 
@@ -49,10 +49,6 @@ def with_name_service(topology):
 def exposed(lab, *words):
     done = lab.expose(*words)
     assert done.returncode == 0, done.stdout + done.stderr
-
-
-def until(what, condition, seconds=30):
-    return control.wait_for(what, lambda: condition() or None, seconds)
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +90,7 @@ def test_reloading_the_servers_firewall_resets_no_connection(lab, rule):
     connections = BusyConnections(lab, PUBLIC, 443)
     for _ in range(2):
         lab.run_on(EDGE, "nft", "-f", "-", stdin=FIREWALL % rule)
-        until("a new connection", lambda: lab.ask() == "hello")
+        until(lambda: lab.ask() == "hello", "a new connection")
     assert connections.survived()
 
 
@@ -105,7 +101,7 @@ def test_reloading_the_owners_firewall_resets_no_download(lab):
     owner = lab.owner("expose-tcp-8443")
     download = BusyConnections(lab, PUBLIC, 8443)
     lab.run_on(owner, "nft", "-f", "-", stdin=FIREWALL % "")
-    until("a new connection", lambda: lab.ask(8443))
+    until(lambda: lab.ask(8443), "a new connection")
     assert download.survived()
     exposed(lab, "remove", "8443/tcp")
 
@@ -120,7 +116,7 @@ def test_tunnels_recover_from_a_dead_nat_entry(lab, old, new, directions):
         chain = f"chain {direction}_{old} {{ type filter hook {hook}; ip {direction} {ISP}.{old} drop; }}"
         lab.run_on(EDGE, "nft", "-f", "-", stdin=f"table ip isp {{ {chain}; }}")
     assert lab.ask() == ""
-    until("service", lambda: lab.ask() == "hello")
+    until(lambda: lab.ask() == "hello", "service")
 
 
 def test_a_pool_address_in_the_servers_own_network_is_refused(lab):
@@ -131,7 +127,7 @@ def test_a_pool_address_in_the_servers_own_network_is_refused(lab):
     pool["spec"] = {"gatewayRef": pool["spec"]["gatewayRef"], "addresses": [neighbour], "portMappings": [mapping]}
     manifest = lab.disk_folder / "manifests/overlap.yaml"
     manifest.write_text(yaml.safe_dump(pool))
-    until("the refusal", lambda: f"{neighbour} lies in 10.99.0.0/24" in lab.bgplb("status").stdout)
+    until(lambda: f"{neighbour} lies in 10.99.0.0/24" in lab.bgplb("status").stdout, "the refusal")
     assert " dev mgmt0 " in lab.run_on(EDGE, "ip", "route", "get", neighbour)
     pool["spec"]["addresses"], mapping["to"] = ["10.79.9.9"], "10.79.9.9"
     manifest.write_text(yaml.safe_dump(pool))
@@ -146,7 +142,7 @@ def test_cloned_gateway_is_locked_out_and_reported(lab):
     for service in lab.host(owner).services:
         lab.start(COPY, service)
     named = f"gateway {owner} has a duplicate, as after cloning a disk: the host {COPY} at {ADDRESSES[COPY]}"
-    until("the duplicate in status", lambda: any(named in each for each in lab.status()["verdict"]["reasons"]))
+    until(lambda: any(named in each for each in lab.status()["verdict"]["reasons"]), "the duplicate in status")
     assert "bgplb-e0" not in lab.run_on(COPY, "ip", "link")
     assert connections.survived()
     assert lab.owner() == owner
@@ -167,16 +163,16 @@ def test_gateways_follow_dhcp_and_never_publish_the_device_that_gets_their_old_a
 
     answers = set()
     move((11, 12), (31, 32))
-    until("a gateway's answer", lambda: answers.add(lab.ask(80)) or answers & set(GATEWAYS))
+    until(lambda: answers.add(lab.ask(80)) or answers & set(GATEWAYS), "a gateway's answer")
     assert SERVICE_HOST not in answers
-    until("the preconditions", lambda: all(set(g["not_ready"]) <= {UNSETTLED} for g in lab.status()["gateways"]))
+    until(lambda: all(set(g["not_ready"]) <= {UNSETTLED} for g in lab.status()["gateways"]), "the preconditions")
     assert f"now has {NETWORK}.31" in lab.bgplb("doctor", on="gw-a").stdout
 
     for host in GATEWAYS:  # the kernel alone must keep that promise too
         lab.command(host, {"cmd": "kill", "name": "node-agent", "hold": True})
     move((31, 32), (41, 42))
-    until("the tunnels", lambda: lab.ask() == "hello")
+    until(lambda: lab.ask() == "hello", "the tunnels")
     assert lab.ask(80) == ""
     for host in GATEWAYS:
         lab.command(host, {"cmd": "start", "name": "node-agent"})
-    until("a gateway's answer", lambda: lab.ask(80) in GATEWAYS)
+    until(lambda: lab.ask(80) in GATEWAYS, "a gateway's answer")

@@ -7,12 +7,12 @@ import socket
 import time
 
 import pytest
-from bgplb_lab import control
 from bgplb_lab.demo import EDGE
 from bgplb_lab.home import PUBLIC
 
 from tests.lab.home import ECHO, home_lab
 from tests.notify.receivers import inside
+from tests.waiting import until
 from tests.wireguard_handshake import is_answered
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(300)]
@@ -43,6 +43,6 @@ def test_gateways_serve_again_after_a_reboot_that_sets_their_clocks_back(lab, lo
     began_s = time.monotonic()
     for host in PORTS:
         lab.power_on(host)
-    control.wait_for("service", lambda: lab.ask() == "hello" or None, 70)
+    until(lambda: lab.ask() == "hello", "service", 70)
     print(f"clocks {lost_s} s back: served {time.monotonic() - began_s:.1f} s after the boot")
     lab.wait_until_ok()

@@ -3,11 +3,13 @@
 from typing import Any
 
 import pytest
-from bgplb_lab import control, observe
+from bgplb_lab import observe
 from bgplb_lab.demo import MOVE_TIMEOUT_S, OWNER, move_pool
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober
+
+from tests.waiting import until
 
 OTHER = "gw-b"
 KEY = "/var/lib/bgplb/wireguard.key"
@@ -22,7 +24,7 @@ def test_standby_wireguard_key_rotation_loses_no_packet(whole_lab: Lab, healthy:
     whole_lab.run_on(OTHER, "rm", KEY)
     faults.heal(whole_lab, "agent-kill", OTHER)
     path = whole_lab.path_in(OTHER, KEY)
-    control.wait_for("a new key", lambda: (path.exists() and path.read_text() != before) or None, MOVE_TIMEOUT_S)
+    until(lambda: path.exists() and path.read_text() != before, "a new key", MOVE_TIMEOUT_S)
     prober.wait_until(prober.current_seq() + 500)  # until the edge has heard of it
     observe.wait_settled(whole_lab, MOVE_TIMEOUT_S, OWNER)
     move_pool(whole_lab, OTHER, "a test")

@@ -20,12 +20,13 @@ from bgplb_lab.probes import RouteWatch
 
 from dataplane.host.namespace import in_namespace
 from fsm.health.cluster import NO_KUBE_PROXY
-from orchestrator.status.verdict import verdict
 from tests import speed
 from tests.lab.leak_scanner import COMMAND
 from tests.lab.lifecycle import lab_options
+from tests.lab.status import read_status, wait_status
 from tests.lab.under_fault import outage_target
 from tests.pinned import pinned
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(300, func_only=True)  # the servers may have to be made first
 OPTIONS = lab_options(kubernetes=True)
@@ -81,9 +82,7 @@ def test_power_cut_failover_is_as_fast_with_the_api_server_down(whole_lab: Lab, 
 
     def restore_api_server() -> None:
         """Until then the booted gateway's kube-proxy cannot sync, so it is no standby."""
-        control.wait_for(
-            NO_KUBE_PROXY, lambda: NO_KUBE_PROXY in observe.check_settled(whole_lab, None, True)[1] or None, 60
-        )
+        until(lambda: NO_KUBE_PROXY in observe.check_settled(whole_lab, None, True)[1], NO_KUBE_PROXY, 60)
         faults.heal(whole_lab, "api-kill", PLANE)
         control.wait_for("the API server", lambda: kubectl.is_ready(whole_lab), 60.0, 0.1)
         kubectl.wait_for_proxy(whole_lab, OWNER)
@@ -140,7 +139,7 @@ def test_health_check_passes_behind_source_ranges_and_still_notices_a_dead_backe
 
     def wait_for_check(result: str) -> None:
         def reached() -> bool | None:
-            (status,) = observe.query_orchestrator(lab, {"cmd": "status"})["pools"]
+            (status,) = read_status(lab)["pools"]
             return (status.get("health_check") == result and status["health_check_spec"]["node_port"] > 0) or None
 
         control.wait_for(f"a {result} health check", reached, 30, 0.2)
@@ -170,12 +169,10 @@ def test_status_is_not_ok_while_only_the_services_packets_are_lost(whole_lab: La
     lab, service = whole_lab, f"service/{cluster.SERVICE}"
 
     def wait_for_status(outcome: str, word: str) -> dict[str, Any]:
-        def reached() -> dict[str, Any] | None:
-            status = observe.query_orchestrator(lab, {"cmd": "status"})
-            found = verdict(status)
-            return found if (status["pools"][0].get("service_probe"), found["word"]) == (outcome, word) else None
+        def reached(status: dict[str, Any]) -> bool:
+            return (status["pools"][0].get("service_probe"), status["verdict"]["word"]) == (outcome, word)
 
-        return control.wait_for(f"a Service probe that is {outcome}, and {word}", reached, 90, 0.2)
+        return wait_status(lab, f"a Service probe that is {outcome}, and {word}", reached)["verdict"]
 
     wait_for_status("passing", "OK")
     hook = "type filter hook ingress device bgplb-e0 priority 0"
@@ -251,7 +248,7 @@ def test_spread_pool_divides_the_clients_of_cluster_and_local_services(whole_lab
     def wait_for_gateways(service: str, *names: str) -> list[str | None]:
         def reached() -> list[str | None] | None:
             used = [gateways.get(gateway_address(lab, client, service, endpoints)) for client in CLIENTS]
-            word = verdict(observe.query_orchestrator(lab, {"cmd": "status"}))["word"]
+            word = read_status(lab)["verdict"]["word"]
             print(service, word, used)
             return used if set(used) == set(names) and (word == "OK" or len(names) == 1) else None
 

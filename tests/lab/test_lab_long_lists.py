@@ -11,7 +11,6 @@ from contextlib import closing
 from ipaddress import IPv4Address
 
 import pytest
-from bgplb_lab import control
 from bgplb_lab.addresses import CLIENT
 from bgplb_lab.demo import EDGE
 from bgplb_lab.etcdctl import etcdctl
@@ -24,9 +23,9 @@ from tests import speed
 from tests.docs.pages import read_page
 from tests.lab.home import ECHO, SERVICE, home_lab
 from tests.lab.routed_hosts import PORT, Connections, expose, install_routes, seen_as, with_ipv6
-from tests.lab.test_lab_allow_lists import until
 from tests.lab.versions import other_version, replace_daemon
 from tests.unpacked import Unpacked
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
@@ -139,7 +138,7 @@ def test_updating_a_list_costs_permitted_clients_nothing_and_is_no_outage(lab, t
 def test_a_failover_rewrites_no_list(lab):
     stored = copies(lab)
     catalog.inject(lab, "link-cut", owner := lab.owner())
-    until("the failover", lambda: lab.owner() != owner and lab.ask())
+    until(lambda: lab.owner() != owner and lab.ask(), "the failover")
     catalog.heal(lab, "link-cut", owner)
     lab.wait_until_ok()
     assert (copies(lab), served(lab)) == (stored, [])
@@ -148,10 +147,10 @@ def test_a_failover_rewrites_no_list(lab):
 def test_the_list_returns_without_etcd_after_a_flush_and_a_reboot(lab):
     catalog.inject(lab, "etcd-stop", "all")
     lab.run_on(EDGE, "nft", "flush ruleset")
-    until("the allowed port after the flush", lab.ask)
+    until(lab.ask, "the allowed port after the flush")
     assert served(lab) == []
     catalog.inject(lab, "edge-reboot", EDGE)
-    control.wait_for("the allowed port after the reboot", lambda: lab.ask() or None, 90)
+    until(lab.ask, "the allowed port after the reboot", 90)
     assert served(lab) == []
     catalog.heal(lab, "etcd-stop", "all")
     lab.wait_until_ok()
@@ -161,13 +160,13 @@ def test_release_0_5_0_opens_no_allow_list_and_claims_no_block(lab, tmp_path):
     old = other_version(tmp_path, "0.5.0")
     replace_daemon(lab, EDGE, old)
     lab.run_on(EDGE, "nft", "delete table inet bgplb_lists")
-    until("the status to name the edge", lambda: "still serves those clients" in json.dumps(lab.status()))
+    until(lambda: "still serves those clients" in json.dumps(lab.status()), "the status to name the edge")
     assert (lab.ask(), served(lab)) == ("", ["tcp", "udp"])
     replace_daemon(lab, EDGE, lab.programs.bgplb)
     lab.wait_until_ok()
     assert served(lab) == []
     replace_daemon(lab, "orch-1", old)
-    until("the old leader to refuse the manifests", lambda: "AddressList" in json.dumps(lab.status()))
+    until(lambda: "AddressList" in json.dumps(lab.status()), "the old leader to refuse the manifests")
     assert lab.bgplb("status").returncode != 0
     replace_daemon(lab, "orch-1", lab.programs.bgplb)
     lab.wait_until_ok()
@@ -179,7 +178,7 @@ def test_the_list_goes_with_its_last_user(lab):
     assert all(copies(lab))
     assert served(lab) == ["tcp", "udp"]
     expose(lab, "remove 443/tcp")
-    until("all copies to go", lambda: not any(copies(lab)))
+    until(lambda: not any(copies(lab)), "all copies to go")
 
 
 def start_nginx(lab, debian, folder):
@@ -216,7 +215,7 @@ class Fail2ban:
             SERVICE_HOST, Service("fail2ban", (*self.shell, "exec fail2ban-server -xf start"), restart_after_s=None)
         )
         until(
-            "the jail", lambda: not self.lab.run(SERVICE_HOST, *self.shell, f"fail2ban-client status {JAIL}").returncode
+            lambda: not self.lab.run(SERVICE_HOST, *self.shell, f"fail2ban-client status {JAIL}").returncode, "the jail"
         )
 
     def client(self, words):
@@ -259,7 +258,7 @@ def fail2ban(lab, tmp_path_factory):
     expose(lab, f"80/tcp --to {SERVICE}:8081 --keep-client-address --wait 0")
     install_routes(lab, SERVICE)
     fail2ban = Fail2ban(lab, shell, tmp_path / "received")
-    until("the web server", fail2ban.is_answered)
+    until(fail2ban.is_answered, "the web server")
     action, jail = recipe.blocks("ini")
     (etc / "action.d/bgplb.conf").write_text(action)
     (etc / "jail.d/bgplb.conf").write_text(jail.replace("vps.example.net", PUBLIC))
@@ -274,10 +273,10 @@ def fail2ban(lab, tmp_path_factory):
 def test_fail2ban_on_the_lan_host_blocks_and_unblocks_a_client_at_the_server(lab, fail2ban):
     for _ in range(4):  # the fifth failure causes a ban
         assert fail2ban.is_answered()
-    until("the ban", lambda: not lab.ask(80))
+    until(lambda: not lab.ask(80), "the ban")
     assert fail2ban.lists()[-1] == {CLIENT}
     fail2ban.client(f"set {JAIL} unbanip {CLIENT}")
-    until("the end of the ban", fail2ban.is_answered)
+    until(fail2ban.is_answered, "the end of the ban")
     lab.wait_until_ok()
 
 
@@ -286,7 +285,7 @@ def test_five_hundred_bans_share_a_few_commands(lab, fail2ban):
     earlier = len(fail2ban.lists())
     began_s = time.monotonic()
     fail2ban.client(f"set {JAIL} banip {' '.join(BANNED)}")
-    until("the last ban", lambda: not lab.ask(80))
+    until(lambda: not lab.ask(80), "the last ban")
     speed.target("seconds until 500 bans are in force", time.monotonic() - began_s, 30)
     assert fail2ban.lists()[-1] == set(BANNED)
     assert len(fail2ban.lists()) - earlier < 10
@@ -295,11 +294,11 @@ def test_five_hundred_bans_share_a_few_commands(lab, fail2ban):
 def test_a_restart_of_fail2ban_lifts_no_ban_and_leaves_one_sender(lab, fail2ban):
     earlier = len(fail2ban.lists())
     fail2ban.client("stop")
-    until("the server and its sender to end", lambda: "fail2ban-server" not in command_lines(lab) and not senders(lab))
+    until(lambda: "fail2ban-server" not in command_lines(lab) and not senders(lab), "the server and its sender to end")
     fail2ban.start()
-    until("the new sender's list", lambda: fail2ban.lists()[earlier:])
+    until(lambda: fail2ban.lists()[earlier:], "the new sender's list")
     fail2ban.client(f"restart {JAIL}")
-    until("the next sender's list", lambda: fail2ban.lists()[earlier + 1 :])
+    until(lambda: fail2ban.lists()[earlier + 1 :], "the next sender's list")
     assert all(each == set(BANNED) for each in fail2ban.lists()[earlier:])
     assert (senders(lab), lab.ask(80)) == (1, "")
 
@@ -308,13 +307,13 @@ def test_an_unban_outlasts_a_lost_connection_and_a_ban_expires(lab, fail2ban):
     authorized = fail2ban.received.with_name("authorized")
     away = authorized.rename(authorized.with_name("away"))
     fail2ban.client("unban --all")
-    until("the sender to pause", lambda: "sleep\x0010" in command_lines(lab))
+    until(lambda: "sleep\x0010" in command_lines(lab), "the sender to pause")
     away.rename(authorized)
-    until("the end of the bans", fail2ban.is_answered)
+    until(fail2ban.is_answered, "the end of the bans")
     fail2ban.client(f"set {JAIL} bantime 15")
     fail2ban.client(f"set {JAIL} banip {CLIENT}")
-    until("the short ban", lambda: fail2ban.lists()[-1] == {CLIENT})
-    until("its end", lambda: not fail2ban.lists()[-1] and fail2ban.is_answered())
+    until(lambda: fail2ban.lists()[-1] == {CLIENT}, "the short ban")
+    until(lambda: not fail2ban.lists()[-1] and fail2ban.is_answered(), "its end")
 
 
 def command_lines(lab):

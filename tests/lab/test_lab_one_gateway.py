@@ -4,7 +4,7 @@ import pytest
 from bgplb_lab.demo import EDGE
 
 from tests.lab.home import ECHO, home_lab
-from tests.lab.test_lab_real_services import wait_for_verdict
+from tests.lab.status import wait_verdict
 from tests.lab.test_lab_verdict import stop_agent
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(200)]
@@ -25,7 +25,7 @@ def test_single_gateway_site_has_verdict_ok():
         assert drain.returncode == 6 and "gw-a is the only gateway" in drain.stderr, drain.stderr
         stop_agent(lab, "gw-a")
         lab.power_off("gw-a")
-        wait_for_verdict(lab, "OUTAGE", "gateway gw-a is shut down")
+        wait_verdict(lab, "OUTAGE", "gateway gw-a is shut down")
         printed = lab.bgplb("status", "-o", "wide").stdout + lab.bgplb("doctor", "--all").stdout
         print(printed, lab.bgplb("history").stdout)
         assert "is dead" not in printed

@@ -5,12 +5,13 @@ import random
 from contextlib import closing
 
 import pytest
-from bgplb_lab import addresses, cluster, control, kubectl
+from bgplb_lab import addresses, cluster, kubectl
 from bgplb_lab.topology import ProxyMode
 
 from tests.kubernetes.generated_services import POOL_SPECS, addresses_of, generate
 from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import RentedServerLab
+from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 
@@ -35,7 +36,7 @@ def apply(lab, services):
         return assigned == len(services) and not any(each.get("released") for each in statuses)
 
     kubectl.kubectl(lab, "apply", "--server-side", "-f", "-", given=cluster.serialise(services), timeout_s=TIMEOUT_S)
-    control.wait_for("the addresses", lambda: settled() or None, TIMEOUT_S, 2.0)
+    until(settled, "the addresses", TIMEOUT_S, 2.0)
     return addresses_of(kubectl.get(lab, "services", "--namespace=default", f"--field-selector={SELECTOR}")["items"])
 
 

@@ -15,9 +15,10 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.pods import chart, events
 from bgplb_lab.topology import Cni
 
-from orchestrator.status.verdict import with_verdict
 from tests.lab.lifecycle import lab_options, need_machine, or_skip, running_lab
-from tests.lab.test_lab_ebpf import wait_not_ok, wait_status
+from tests.lab.status import read_status, wait_status
+from tests.lab.test_lab_ebpf import wait_not_ok
+from tests.waiting import throughout
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 
@@ -60,11 +61,9 @@ def settle(lab: Lab, owner: str = OWNER) -> int:
 
 
 def stays(lab: Lab, word: str, epoch: int, seconds: float = QUIET_S) -> None:
-    end_s = time.monotonic() + seconds
-    while time.monotonic() < end_s:
-        status = with_verdict(observe.query_orchestrator(lab, {"cmd": "status"}))
+    for _ in throughout(seconds, 1):
+        status = read_status(lab)
         assert (status["verdict"]["word"], status["pools"][0]["epoch"]) == (word, epoch), status["verdict"]
-        time.sleep(1)
 
 
 def wait_moved(lab: Lab) -> None:

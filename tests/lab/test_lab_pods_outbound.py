@@ -21,6 +21,7 @@ from bgplb_lab.topology import Port
 
 from dataplane.host.namespace import in_namespace
 from tests.lab.lifecycle import lab_options, need_machine, or_skip, running_lab
+from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400, func_only=True)]
 
@@ -99,10 +100,7 @@ class FarEnd:
         """Wait until each node's pod sends again from each of these addresses."""
         expected = {(f"mail-{node}", source) for source in sources for node in nodes}
         self.senders.clear()
-        try:
-            control.wait_for("datagrams", lambda: expected <= self.senders or None, timeout_s, 0.1)
-        except TimedOut:
-            pytest.fail(f"nothing from {expected - self.senders}, only from {self.senders}")
+        until(lambda: expected <= self.senders, f"datagrams of {expected}", timeout_s, 0.1, explain=self.senders.copy)
 
     def broken(self) -> list[str]:
         """Send on every connection, and describe those that do not answer."""
@@ -165,10 +163,7 @@ def wait_for_reason(lab: Lab, reason: str) -> None:
     def conditions() -> list[dict[str, str]]:
         return kubectl.get(lab, NAMESPACE, f"service/{cluster.SERVICE}-2")["status"].get("conditions", [])
 
-    try:
-        control.wait_for(reason, lambda: [each["reason"] for each in conditions()] == [reason] or None, 30, 0.5)
-    except TimedOut:
-        pytest.fail(f"not {reason}: {conditions()}")
+    until(lambda: [each["reason"] for each in conditions()] == [reason], reason, 30, 0.5, explain=conditions)
 
 
 def steering(lab: Lab, node: str) -> str:

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
 import pytest
-from bgplb_lab import addresses, cluster, control, kubectl
+from bgplb_lab import addresses, cluster, kubectl
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.pods import chart
 from bgplb_lab.topology import ProxyMode
@@ -20,6 +20,7 @@ from tests.kubernetes.generated_services import manifest
 from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import RentedServerLab
 from tests.lab.test_lab_pods_upgrade import wait_ok
+from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(1200)]
 
@@ -56,8 +57,8 @@ def apply(lab, name, **spec):
 def served(lab, name):
     """Apply a Service, and return its address once a client reaches it."""
     apply(lab, name)
-    address = control.wait_for("an address", lambda: kubectl.addresses(lab)[name] or None, chart.TIMEOUT_S, 1)
-    control.wait_for(name, lambda: (address, PORTS[name]) in reachable(lab, [address]) or None, chart.TIMEOUT_S, 1)
+    address = until(lambda: kubectl.addresses(lab)[name], "an address", chart.TIMEOUT_S, 1)
+    until(lambda: (address, PORTS[name]) in reachable(lab, [address]), name, chart.TIMEOUT_S, 1)
     return address
 
 
@@ -115,4 +116,4 @@ def test_services_of_a_rebuilt_cluster_have_the_same_addresses(lab):
     assert claim.split()[:2] == [f"Service/{cluster.NAMESPACE}/mail", before["mail"]]
     lab.server.run("bgplb", "claim", "release", claim.split()[0], "--reason=closed")
     assert "No object" in lab.server.type(list_claims)
-    control.wait_for("the released address", lambda: reachable(lab, [before["mail"]]) or None, chart.TIMEOUT_S, 1)
+    until(lambda: reachable(lab, [before["mail"]]), "the released address", chart.TIMEOUT_S, 1)

@@ -10,7 +10,6 @@ import pytest
 import yaml
 from bgplb_lab import addresses, cluster, kubectl
 from bgplb_lab.conditions import Conditions
-from bgplb_lab.control import wait_for
 from bgplb_lab.pods import chart
 from bgplb_lab.programs import DEPLOY
 from bgplb_lab.topology import ProxyMode
@@ -21,6 +20,7 @@ from tests.lab.rented_server import RentedServerLab
 from tests.lab.test_lab_long_path import connect_ms
 from tests.name_server import NAME, SECRET, Knot
 from tests.packages.quick_start import join_command
+from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
 
@@ -62,7 +62,7 @@ def share_port_443(lab):
 def assert_listed_and_served(lab, *servers):
     wanted, began_s = {each.address for each in servers}, time.monotonic()
     try:
-        wait_for(f"the records {wanted}", lambda: lab.knot.addresses() == wanted or None, 150, 0.5)
+        until(lambda: lab.knot.addresses() == wanted, f"the records {wanted}", 150, 0.5)
     finally:
         print(f"{lab.knot.addresses()} after {time.monotonic() - began_s:.1f} s")
         print(kubectl.kubectl(lab, *IN_POD, "bgplb", "dns", "show"))

@@ -1,31 +1,18 @@
 """Health checks and a gateway without IPv6, on real daemons: faults move only the pools that they concern."""
 
-import json
 import time
 
 from bgplb_lab import configs, control, observe
 from bgplb_lab.addresses import SERVICE, SERVICE_IPV6, TCP_PORT
 from bgplb_lab.demo import EDGE, OWNER
 
-from orchestrator.status.verdict import verdict
+from tests.lab.status import wait_verdict
 from tests.lab.test_lab_ipv6 import without_ipv6, write_pool_manifest
 from tests.lab.under_fault import OTHER, states_entered
+from tests.waiting import until
 
 LOCAL = "192.0.2.20"
 WITHIN_S = 40
-
-
-def wait_status(lab, word, *texts, owner=None):
-    """Wait for this verdict, with the lab's pool stable on `owner`."""
-    end = time.monotonic() + WITHIN_S
-    while True:
-        found = observe.query_orchestrator(lab, {"cmd": "status"})
-        said, pool = verdict(found), found["pools"][0]
-        there = owner is None or (pool["owner"], pool["state"]) == (owner, "ActiveHealthy")
-        if there and said["word"] == word and all(text in json.dumps(said) for text in texts):
-            return found
-        assert time.monotonic() < end, f"{said}; {pool['state']} at {pool['owner']}"
-        time.sleep(0.2)
 
 
 def set_check(lab, address, port=TCP_PORT, **spec):
@@ -38,30 +25,30 @@ def set_check(lab, address, port=TCP_PORT, **spec):
 def test_pool_follows_the_health_of_a_service_on_the_gateway(whole_lab, healthy):
     rules = observe.bgplb_rules(whole_lab, OWNER)
     set_check(whole_lab, LOCAL, 9000)
-    wait_status(whole_lab, "OUTAGE", "ServiceDown", "gw-a, gw-b", owner=OWNER)
+    wait_verdict(whole_lab, "OUTAGE", "ServiceDown", "gw-a, gw-b", owner=OWNER, within_s=40)
     assert states_entered(whole_lab, healthy) == ()
 
     whole_lab.run_on(OTHER, "ip", "address", "add", f"{LOCAL}/32", "dev", "lo")
     server = " ".join(whole_lab.programs.script("echo", "tcp", "9000", LOCAL))
     whole_lab.run_on(OTHER, "sh", "-c", f"timeout 120 {server} >/dev/null 2>&1 &")
-    wait_status(whole_lab, "OK", "the health check fails on gw-a", owner=OTHER)
+    wait_verdict(whole_lab, "OK", "the health check fails on gw-a", owner=OTHER, within_s=40)
     time.sleep(4)  # long enough to pass, if the old owner's check reached the new owner by way of the edge
-    wait_status(whole_lab, "OK", "the health check fails on gw-a", owner=OTHER)
+    wait_verdict(whole_lab, "OK", "the health check fails on gw-a", owner=OTHER, within_s=40)
 
     write_pool_manifest(whole_lab, configs.to_yaml(configs.POOL))
-    wait_status(whole_lab, "OK")
-    control.wait_for("the check's rules to go", lambda: observe.bgplb_rules(whole_lab, OWNER) == rules or None, 10, 0.2)
+    wait_verdict(whole_lab, "OK", within_s=40)
+    until(lambda: observe.bgplb_rules(whole_lab, OWNER) == rules, "the check's rules to go", 10, 0.2)
 
 
 def test_health_checks_pass_on_standbys_if_the_pool_has_session_addresses_and_no_output_nat(whole_lab, healthy):
     for gateway in (OWNER, OTHER):
         whole_lab.run_on(gateway, "nft", "flush chain ip service out; flush chain ip6 service out")
     set_check(whole_lab, SERVICE)
-    wait_status(whole_lab, "OUTAGE", "connect timed out")  # the pod has no route back to clients either
+    wait_verdict(whole_lab, "OUTAGE", "connect timed out", within_s=40)  # the pod has no route back to clients either
     for address in (SERVICE_IPV6, SERVICE):
         set_check(whole_lab, address, sessionAddresses=["10.10.0.200", "fd10::200"])
-        wait_status(whole_lab, "DEGRADED", "has no result")
-        wait_status(whole_lab, "OK", owner=OWNER)
+        wait_verdict(whole_lab, "DEGRADED", "has no result", within_s=40)
+        wait_verdict(whole_lab, "OK", owner=OWNER, within_s=40)
     assert states_entered(whole_lab, healthy) == ()
     write_pool_manifest(whole_lab, configs.to_yaml(configs.POOL))
 
@@ -84,10 +71,10 @@ def test_a_gateway_without_ipv6_keeps_its_ipv4_pool(whole_lab, healthy):
     manifest.write_text(configs.to_yaml({**configs.POOL, "metadata": {"name": "six"}, "spec": spec}))
 
     texts = "2 of 2 pools served", "IPv6 probes fail", "IPv6 is disabled: net.ipv6.conf.bgplb-e0.disable_ipv6"
-    four, six = wait_status(whole_lab, "DEGRADED", *texts, owner=OWNER)["pools"]
+    four, six = wait_verdict(whole_lab, "DEGRADED", *texts, owner=OWNER, within_s=40)["pools"]
     assert (four["owner_judgement"], four["standby"], six["owner"]) == ("healthy", OTHER, OTHER)
 
     manifest.unlink()
-    wait_status(whole_lab, "OK", "1 of 1", owner=OWNER)
+    wait_verdict(whole_lab, "OK", "1 of 1", owner=OWNER, within_s=40)
     control.wait_for("IPv6 to leave the tunnels", no_ipv6, WITHIN_S, 0.2)
     assert states_entered(whole_lab, healthy) == ()

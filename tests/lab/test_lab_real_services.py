@@ -11,15 +11,16 @@ import time
 from pathlib import Path
 
 import pytest
-from bgplb_lab import observe
 from bgplb_lab.home import ADDRESSES, PUBLIC, SERVICE_HOST
 from bgplb_lab.topology import Service
 
 from orchestrator.status.verdict import verdict
 from tests import speed
 from tests.lab.home import SERVICE, home_lab
-from tests.lab.test_lab_expose import CLIENT, SERVER, ask, eventually
+from tests.lab.status import read_status, seconds_to_verdict, wait_verdict
+from tests.lab.test_lab_expose import CLIENT, SERVER, ask
 from tests.unpacked import Podman, Unpacked
+from tests.waiting import until_equal
 
 IDLE_S = int(os.environ.get("BGPLB_IDLE_S", "30"))
 GATEWAYS = ("gw-a", "gw-b")
@@ -40,11 +41,7 @@ def lab(standing_lab):
     yield standing_lab
     for file in (standing_lab.disk_folder / "manifests").glob("expose-*"):
         file.unlink()
-    eventually(lambda: status(standing_lab)["pools"], [])
-
-
-def status(lab):
-    return observe.query_orchestrator(lab, {"cmd": "status"})
+    until_equal(lambda: read_status(standing_lab)["pools"], [])
 
 
 def expose(lab, words, code=0):
@@ -52,18 +49,6 @@ def expose(lab, words, code=0):
     print(f"$ bgplb expose {words}\n{done.stdout}{done.stderr}")
     assert done.returncode == code
     return done.stdout + done.stderr
-
-
-def wait_for_verdict(lab, word, *texts):
-    """Return the seconds until the verdict is `word`, and contains `texts`."""
-
-    def mismatch():
-        found = verdict(status(lab))
-        return None if found["word"] == word and all(text in json.dumps(found) for text in texts) else found
-
-    started_s = time.monotonic()
-    eventually(mismatch, None)
-    return time.monotonic() - started_s
 
 
 def own_etc_file(lab, name, text):
@@ -115,7 +100,7 @@ def test_health_checks_leave_real_services_unharmed_and_detect_a_stopped_one(lab
     packages = "openssh-server", "openssh-client", "mariadb-server-core", "mariadb-client-core", "nginx"
     debian = Unpacked(tmp_path / "debian", *packages)
     clients = [start(lab, debian, tmp_path) for start in (start_mariadb, start_sshd, start_nginx)]
-    eventually(lambda: "ready for connections" in "".join(x.read_text() for x in tmp_path.glob("mariadb.log")), True)
+    until_equal(lambda: "ready for connections" in "".join(x.read_text() for x in tmp_path.glob("mariadb.log")), True)
 
     def use_all():
         for client in clients:
@@ -129,17 +114,17 @@ def test_health_checks_leave_real_services_unharmed_and_detect_a_stopped_one(lab
     assert "--keep-client-address prevents" in expose(lab, f"22,80,3306/tcp --to {SERVICE}")
     time.sleep(IDLE_S)
     assert logs() == before
-    wait_for_verdict(lab, "OK", "3 of 3")
+    wait_verdict(lab, "OK", "3 of 3")
     use_all()
     assert all(logs()[name] != before[name] for name in ("sshd", "access")), "these are the logs in use"
 
     for name, served in (("sshd", "2 of 3"), ("nginx", "1 of 3"), ("mariadb", "0 of 3")):
         lab.command(SERVICE_HOST, {"cmd": "stop", "name": name})
-        took_s = wait_for_verdict(lab, "OUTAGE", served)
+        took_s = seconds_to_verdict(lab, "OUTAGE", served)
         speed.target(f"{name} stopped: seconds until OUTAGE", took_s, 15)
 
     assert "The service is not checked" in expose(lab, f"22,80,3306/tcp --to {SERVICE} --check none")
-    wait_for_verdict(lab, "OK", "3 of 3", "the service is not checked")
+    wait_verdict(lab, "OK", "3 of 3", "the service is not checked")
 
 
 def test_expose_serves_ports_published_by_podman(lab, tmp_path):
@@ -153,7 +138,7 @@ def test_expose_serves_ports_published_by_podman(lab, tmp_path):
 
     def served_by(name):
         for port, protocol in ((8443, "tcp"), (53, "udp")):
-            eventually(lambda: ask(lab, PUBLIC, port, protocol), f"{name} 80 {CLIENT}")  # noqa: B023
+            until_equal(lambda: ask(lab, PUBLIC, port, protocol), f"{name} 80 {CLIENT}")  # noqa: B023
 
     start("first")
     expose(lab, "53/udp --to gateway:5353 --wait 0")
@@ -171,13 +156,13 @@ def test_expose_serves_ports_published_by_podman(lab, tmp_path):
     for host in GATEWAYS:  # as after a firewall reload: only the socket that reserves the port is left
         lab.run_on(host, "iptables", "-t", "nat", "-F", "PREROUTING")
     assert ask(lab, PUBLIC, 8443) == "TimeoutError"
-    eventually(lambda: "accepts no connection" in json.dumps(verdict(status(lab))), True)
+    until_equal(lambda: "accepts no connection" in json.dumps(verdict(read_status(lab))), True)
     for host in GATEWAYS:
         lab.run_on(host, *podman.command("network", "reload", "--all"))
 
     def results():
         served_by("second")  # the UDP service ignores the check, so only a recent client proves it
-        return {pool.get("health_check") for pool in status(lab)["pools"]}
+        return {pool.get("health_check") for pool in read_status(lab)["pools"]}
 
-    eventually(results, {"passing"})
-    assert "accepts no connection" not in json.dumps(verdict(status(lab)))
+    until_equal(results, {"passing"})
+    assert "accepts no connection" not in json.dumps(verdict(read_status(lab)))

@@ -17,9 +17,9 @@ from orchestrator.store.schema.keys import Keys
 from tests.docs.pages import read_page
 from tests.lab.home import SERVICE
 from tests.lab.routed_hosts import enable_gateway_ufw, expose, install_routes, ufw_lab
-from tests.lab.test_lab_expose import eventually, wait_status
-from tests.lab.test_lab_real_services import status
+from tests.lab.status import read_status, wait_verdict
 from tests.unpacked import Unpacked
+from tests.waiting import until_equal
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
@@ -53,7 +53,7 @@ def lab(site):
     for file in (site.disk_folder / "manifests").iterdir():
         if file.name != "edge-gateway.yaml":
             file.unlink()
-    eventually(lambda: status(site)["pools"], [])
+    until_equal(lambda: read_status(site)["pools"], [])
 
 
 def follow(lab, title, without=""):
@@ -64,10 +64,10 @@ def follow(lab, title, without=""):
 @contextmanager
 def after_failover(lab, folder):
     lab.wait_until_ok()
-    catalog.inject(lab, "power-cut", owner := status(lab)["pools"][0]["owner"])
+    catalog.inject(lab, "power-cut", owner := read_status(lab)["pools"][0]["owner"])
     try:
-        eventually(
-            lambda: {(x["owner"] == owner, x["state"]) for x in status(lab)["pools"]}, {(False, "ActiveHealthy")}
+        until_equal(
+            lambda: {(x["owner"] == owner, x["state"]) for x in read_status(lab)["pools"]}, {(False, "ActiveHealthy")}
         )
         yield
     finally:
@@ -100,7 +100,7 @@ def test_passive_ftp_in_separate_pools_works_unless_status_notes_a_split(lab, li
         assert lab.bgplb("pool", "drain", "expose-tcp-21", "--reason", "test", *option).returncode == 0
         lab.wait_until_ok()
         assert list_files() == files
-    wait_status(lab, "OK", "use different gateways")
+    wait_verdict(lab, "OK", "use different gateways")
 
 
 @pytest.fixture(scope="module")
@@ -128,12 +128,12 @@ def download(site, debian):
 def wait_for_mtu(lab, mtu):
     def read():
         etcdctl(lab, "put", f"{Keys().specs_prefix}awake", "{}")  # an idle site would take two minutes
-        return status(lab)["edges"][0]["path_mtu"]
+        return read_status(lab)["edges"][0]["path_mtu"]
 
-    eventually(read, mtu)
+    until_equal(read, mtu)
     for host in (EDGE, *lab.topology.gateways):
         routes = ("root", "10.79.0.0/16") if host == EDGE else ("default", "table", "all")
-        eventually(lambda h=host, r=routes: f"mtu lock {mtu}" in lab.run_on(h, "ip", "-4", "route", "show", *r), True)
+        until_equal(lambda h=host, r=routes: f"mtu lock {mtu}" in lab.run_on(h, "ip", "-4", "route", "show", *r), True)
 
 
 def test_http3(lab, download, tmp_path):
@@ -147,7 +147,7 @@ def test_mtu_follows_a_line_that_narrows_and_moves_no_pool(lab, download):
     follow(lab, "HTTP/3")
     expose(lab, f"443/tcp --to {SERVICE}:8080")
     expose(lab, f"5000/udp --to {SERVICE}:{UDP_PORT}")
-    before = [pool["last_move"]["epoch"] for pool in status(lab)["pools"]]
+    before = [pool["last_move"]["epoch"] for pool in read_status(lab)["pools"]]
     lab.run_on(ROUTER, "nft", "add table ip line; add chain ip line c { type filter hook forward priority 0; }")
     try:
         for direction, limit, mtu in (("iifname", 1400, 1328), ("oifname", 1350, 1280)):
@@ -155,12 +155,12 @@ def test_mtu_follows_a_line_that_narrows_and_moves_no_pool(lab, download):
             wait_for_mtu(lab, mtu)
             assert lab.ask() and lab.run_on("client", sys.executable, "-I", "-c", ECHO).strip() == "4000"
             assert [download() for _ in range(5)] == [mtu > 1280] * 5
-        wait_status(lab, "OK", "expose-udp-443: UDP datagrams are repeatedly too big", "line of gw-a, gw-b")
+        wait_verdict(lab, "OK", "expose-udp-443: UDP datagrams are repeatedly too big", "line of gw-a, gw-b")
     finally:
         lab.run_on(ROUTER, "nft", "delete table ip line")
     wait_for_mtu(lab, 1380)
-    assert download() and [pool["last_move"]["epoch"] for pool in status(lab)["pools"]] == before
-    eventually(lambda: [note for note in status(lab).get("notes", ()) if "too big" in note], [])
+    assert download() and [pool["last_move"]["epoch"] for pool in read_status(lab)["pools"]] == before
+    until_equal(lambda: [note for note in read_status(lab).get("notes", ()) if "too big" in note], [])
 
 
 def test_socket_in_a_wide_range_is_an_outage_only_if_it_stays(lab):
@@ -168,9 +168,9 @@ def test_socket_in_a_wide_range_is_an_outage_only_if_it_stays(lab):
     bind = "import socket, time; s = socket.socket(type=socket.SOCK_DGRAM); s.bind(('', 54000)); time.sleep(300)"
     lab.start(EDGE, Service("lookup", (sys.executable, "-I", "-c", bind)))
     try:
-        eventually(lambda: "54001-65535" in lab.run_on(EDGE, "nft", "list", "table", "inet", "bgplb"), True)
+        until_equal(lambda: "54001-65535" in lab.run_on(EDGE, "nft", "list", "table", "inet", "bgplb"), True)
         lab.wait_until_ok(5)
-        wait_status(lab, "OUTAGE", "listens on port 54000")
+        wait_verdict(lab, "OUTAGE", "listens on port 54000")
     finally:
         lab.command(EDGE, {"cmd": "stop", "name": "lookup"})
 
@@ -185,7 +185,7 @@ def test_turn(lab, debian, tmp_path):
     lab.start("client", Service("peer", (debian.program("usr/bin/turnutils_peer"), "-L", CLIENT)))
     follow(lab, "TURN")
     install_routes(lab, SERVICE)
-    wait_status(lab, "OK", "2 of 2")
+    wait_verdict(lab, "OK", "2 of 2")
 
     ports = "set ports { typeof udp sport; size 99; flags dynamic; }"
     record = f"type filter hook input priority 0; ip saddr {PUBLIC} udp dport 3480 add @ports {{ udp sport }}"

@@ -1,13 +1,13 @@
 """Refusals that the exposure model does not play: on gateways, of long lists, and of a host's own rules."""
 
 import pytest
-from bgplb_lab import control
 from bgplb_lab.addresses import CLIENT
 from bgplb_lab.demo import EDGE
 
 from tests.lab.home import ECHO, home_lab
 from tests.lab.missing_modules import refuse, set_missing
 from tests.lab.routed_hosts import GATEWAYS, expose
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
@@ -28,10 +28,6 @@ def lab(home):
     for pool in {each["name"] for each in home.status()["pools"]} - {"expose-tcp-443"}:
         expose(home, f"remove {pool}")
     home.wait_until_ok()
-
-
-def until(what, condition):
-    control.wait_for(what, lambda: condition() or None, 60)
 
 
 def test_gateways_without_a_module_lose_only_the_options_that_need_it(lab):
@@ -56,8 +52,8 @@ def test_a_pool_leaves_the_only_gateway_that_refuses_its_forward(lab):
     owner, bystander = lab.owner("expose-tcp-446"), lab.owner()
     refuse(lab, owner, '"right": 446')
     lab.run_on(owner, "nft", "flush ruleset")
-    until("the move", lambda: lab.owner("expose-tcp-446") != owner)
-    until("the port", lambda: lab.ask(446))
+    until(lambda: lab.owner("expose-tcp-446") != owner, "the move", 60)
+    until(lambda: lab.ask(446), "the port", 60)
     assert f"{owner}: the forward for {ECHO}/tcp is not in force" in str(lab.status()["verdict"]["reasons"])
     assert (lab.owner(), lab.ask()) == (bystander, "hello")
 
@@ -70,13 +66,15 @@ def test_refused_long_lists_close_their_port_and_leave_the_short_ones_in_force(l
     assert [lab.ask(port) for port in (443, 447, 448)] == ["hello", "hello", ""]
     refuse(lab, EDGE, '"rule".*bgplb_lists')
     lab.run_on(EDGE, "nft", "flush ruleset")
-    until("the other port", lab.ask)
+    until(lab.ask, "the other port", 60)
     assert (lab.ask(447), lab.ask(448)) == ("", "")
-    until("the fault", lambda: "--allow-file for 447/tcp is not in force" in str(lab.status()["verdict"]["reasons"]))
+    until(
+        lambda: "--allow-file for 447/tcp is not in force" in str(lab.status()["verdict"]["reasons"]), "the fault", 60
+    )
     expose(lab, f"448/tcp --allow {CLIENT}")
     assert lab.ask(448) == "hello"
     refuse(lab, EDGE)
-    until("the list", lambda: lab.ask(447))
+    until(lambda: lab.ask(447), "the list", 60)
 
 
 def test_no_port_counts_as_served_while_the_edge_can_load_nothing(lab):
@@ -86,10 +84,11 @@ def test_no_port_counts_as_served_while_the_edge_can_load_nothing(lab):
     assert "443/tcp" not in str(lab.status()["verdict"]["reasons"])
     lab.run_on(EDGE, "nft", "flush ruleset")
     until(
-        "the outage",
         lambda: "443/tcp is not in force, so the port is closed" in str(lab.status()["verdict"]["reasons"]),
+        "the outage",
+        60,
     )
     assert lab.status()["verdict"]["word"] == "OUTAGE"
     assert not lab.ask()
     refuse(lab, EDGE)
-    until("both ports", lambda: lab.ask() and lab.ask(449))
+    until(lambda: lab.ask() and lab.ask(449), "both ports", 60)

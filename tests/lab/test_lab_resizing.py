@@ -7,6 +7,7 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.probes import Prober
 
 from tests.lab.crowd import ROUTED, Crowd, set_spread, spread_lab, wait_ok
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
 SIZES = {
@@ -66,6 +67,6 @@ def test_a_failover_takes_a_widened_pools_old_prefix_too(lab):
     resize(lab, 1, SIZES["widened"])
     (owner,), (tunnel,) = {gateway for _, gateway in clients(lab)}, senders()
     faults.inject(lab, "power-cut", owner)
-    control.wait_for("the failover", lambda: senders() - {tunnel} or None, 30)
+    until(lambda: senders() - {tunnel}, "the failover", 30)
     assert tunnel not in senders()
     assert all(gateway for _, gateway in clients(lab))

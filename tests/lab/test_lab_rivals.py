@@ -14,6 +14,7 @@ from bgplb_lab.lab import Lab
 
 from tests.lab.lifecycle import need_prerequisites, running_lab
 from tests.pinned import unavailable
+from tests.waiting import until
 
 LAB_ID = f"r{os.getpid()}"
 pytestmark = pytest.mark.chaos
@@ -47,4 +48,4 @@ def test_hung_keepalived_owner_keeps_its_address_beside_the_new_owner() -> None:
         for pid in processes_in(lab.pid(OWNER), "keepalived"):
             os.kill(pid, signal.SIGSTOP)
         both = set(rivals.GATEWAYS)
-        control.wait_for("two owners", lambda: rivals.vip_holders(lab) == both or None, READY_TIMEOUT_S)
+        until(lambda: rivals.vip_holders(lab) == both, "two owners", READY_TIMEOUT_S)

@@ -7,7 +7,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from bgplb_lab import control
 from bgplb_lab.addresses import CLIENT
 from bgplb_lab.demo import EDGE
 from bgplb_lab.faults import catalog
@@ -31,6 +30,7 @@ from tests.lab.routed_hosts import (
 )
 from tests.lab.test_lab_real_services import start_nginx, start_sshd
 from tests.unpacked import Podman, Unpacked
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
 
@@ -42,10 +42,6 @@ FAMILIES = [(SERVICE, PUBLIC, CLIENT), (SERVICE_IPV6, PUBLIC_IPV6, CLIENT_IPV6)]
 def lab(tmp_path_factory):
     with routed_lab("routed", tmp_path_factory.mktemp("ufw")) as running:
         yield running
-
-
-def until(what, condition, seconds=40):
-    return control.wait_for(what, lambda: condition() or None, seconds)
 
 
 def verdict(lab):
@@ -118,7 +114,7 @@ def test_a_lan_host_sees_its_clients_and_a_lost_route_is_an_outage(lab, inbound)
         lab.run_on(SERVICE_HOST, "sh", "-ec", f"ip rule del pref 20072; ip rule del pref 20072; {loss}")
         for protocol in ("tcp", "udp"):
             lost = f"{SERVICE}:{PORT}/{protocol} do not reach"
-            until("the outage", lambda: lost in (text := verdict(lab)) and "OUTAGE" in text)  # noqa: B023
+            until(lambda: lost in (text := verdict(lab)) and "OUTAGE" in text, "the outage", 40)  # noqa: B023
         for service, _, _ in FAMILIES:
             install_routes(lab, service)
         lab.wait_until_ok()
@@ -137,11 +133,11 @@ def test_expose_prints_the_rule_for_a_closed_sync_port_and_promises_no_connectio
 
     closed = "table inet closed { chain input { type filter hook input priority 0; tcp dport 3780 drop; }; }"
     lab.run_on("gw-b", "nft", closed)
-    until("the loss of sync", lambda: kept() == {False})
+    until(lambda: kept() == {False}, "the loss of sync", 40)
     printed = expose(lab, f"{PORT}/tcp --to {SERVICE}")
     assert "On gw-b, run:" in printed and "3780" in printed and "Connections survive" not in printed
     lab.run_on("gw-b", "nft", "delete table inet closed")
-    until("sync", lambda: kept() == {True})
+    until(lambda: kept() == {True}, "sync", 40)
 
 
 JAIL = """[sshd]
@@ -164,7 +160,7 @@ def start_fail2ban(lab, debian, folder):
     server = "env", f"PYTHONPATH={debian.root}/usr/lib/python3/dist-packages", f"{debian.root}/usr/bin/fail2ban-server"
     options = "-f", "-c", str(settings), "-s", "/run/fail2ban.sock", "-p", "/run/fail2ban.pid", "start"
     lab.start(SERVICE_HOST, Service("fail2ban", (*server, *options)))
-    until("fail2ban", lambda: "Jail 'sshd' started" in "".join(x.read_text() for x in folder.glob("fail2ban.log")))
+    until(lambda: "Jail 'sshd' started" in "".join(x.read_text() for x in folder.glob("fail2ban.log")), "fail2ban", 40)
 
 
 def test_nginx_and_sshd_see_their_clients_and_failed_logins_lock_out_only_one(lab, inbound, tmp_path):
@@ -189,7 +185,7 @@ def test_nginx_and_sshd_see_their_clients_and_failed_logins_lock_out_only_one(la
         assert login("root", public, guesser).stdout.split()[0] == guesser
         for _ in range(4):
             assert login("nobody-here", public, guesser).returncode
-        until("the ban", lambda: login("root", public, guesser).returncode)  # noqa: B023
+        until(lambda: login("root", public, guesser).returncode, "the ban", 40)  # noqa: B023
         assert login("root", public, client).stdout.split()[0] == client
         lab.run_on("client", "ip", "address", "del", guesser, "dev", "eth0")
     lab.wait_until_ok()
@@ -244,7 +240,7 @@ def test_a_service_that_sends_first_keeps_its_public_port_whichever_gateways_own
     expose(lab, f"27015/udp --to {SERVICE}:5000 --keep-client-address --check host --wait 0")
     note = f"note: the script on {SERVICE} is outdated"
     pools = "expose-udp-27015", "outbound"
-    until("the pool", lambda: any(x["name"] == pools[0] and x["owner"] for x in lab.status()["pools"]))
+    until(lambda: any(x["name"] == pools[0] and x["owner"] for x in lab.status()["pools"]), "the pool", 40)
 
     def move(pool):
         assert lab.bgplb("pool", "move", pool, "--to", other(lab.owner(pool)), "--reason", "test").returncode == 0
@@ -257,14 +253,14 @@ def test_a_service_that_sends_first_keeps_its_public_port_whichever_gateways_own
 
     if lab.owner(pools[0]) != lab.owner("outbound"):
         move("outbound")
-    until("the note", lambda: note in (text := lab.bgplb("status").stdout) and text.startswith("OK"))
+    until(lambda: note in (text := lab.bgplb("status").stdout) and text.startswith("OK"), "the note", 40)
     install_routes(lab, SERVICE)
-    until("the note to end", lambda: note not in lab.bgplb("status").stdout)
-    until("the public port", is_steady)
+    until(lambda: note not in lab.bgplb("status").stdout, "the note to end", 40)
+    until(is_steady, "the public port", 40)
     for pool in pools:
         lab.wait_until_ok()
         move(pool)
-        until(f"the public port after {pool} has moved", is_steady)
+        until(is_steady, f"the public port after {pool} has moved", 40)
     expose(lab, "remove 27015/udp")
     assert not is_steady() and at_router()["heartbeats"] == 0
     install_routes(lab, SERVICE)
@@ -344,6 +340,6 @@ def test_no_packet_of_a_listed_host_leaves_with_another_address_through_faults(l
         if catalog.FAULTS[name].is_persistent:
             catalog.heal(lab, name, host, value)
         before = outside()["good"]
-        until(f"traffic after {name}", lambda: outside()["good"] > before + 100, 90)  # noqa: B023
+        until(lambda: outside()["good"] > before + 100, f"traffic after {name}", 90)  # noqa: B023
         print(name, host, at_router(), outside(), flush=True)
         assert (at_router()["leaked"], outside()["other"]) == (0, 0), name

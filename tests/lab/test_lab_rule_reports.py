@@ -10,8 +10,8 @@ from bgplb_lab.demo import EDGE
 
 from tests.lab.home import ECHO, home_lab
 from tests.lab.missing_modules import EXPRESSIONS, refuse
-from tests.lab.test_lab_expose import eventually
 from tests.lab.test_lab_verdict import agent_of
+from tests.waiting import until_equal
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 GATEWAYS = ("gw-a", "gw-b")
@@ -65,8 +65,8 @@ def test_rules_and_bans_return_after_the_firewall_restarts(lab):
     for host in HOSTS:
         lab.run_on(host, "nft", "flush", "ruleset")
         load(lab, host, "flush ruleset\ntable inet filter {\n}\n")
-    eventually(lambda: served(lab), [OPEN])
-    eventually(lambda: "ct count over 50" in listing(lab, EDGE), True)
+    until_equal(lambda: served(lab), [OPEN])
+    until_equal(lambda: "ct count over 50" in listing(lab, EDGE), True)
     lab.wait_until_ok()
     assert served(lab) == [OPEN]
 
@@ -76,13 +76,13 @@ def test_a_saved_rule_set_that_is_loaded_on_top_leaves_no_duplicates(lab):
     before = {host: most_copies(lab, host) for host in HOSTS}
     for host in HOSTS:
         load(lab, host, listing(lab, host))
-    eventually(lambda: {host: most_copies(lab, host) for host in HOSTS}, before)
+    until_equal(lambda: {host: most_copies(lab, host) for host in HOSTS}, before)
 
     lab.command(EDGE, {"cmd": "kill", "name": agent_of(lab, EDGE), "hold": True})
     load(lab, EDGE, listing(lab, EDGE))
     assert most_copies(lab, EDGE) == 2 * before[EDGE]
     lab.command(EDGE, {"cmd": "start", "name": agent_of(lab, EDGE)})
-    eventually(lambda: most_copies(lab, EDGE), before[EDGE])
+    until_equal(lambda: most_copies(lab, EDGE), before[EDGE])
     lab.wait_until_ok()
     assert served(lab) == [OPEN]
 
@@ -91,13 +91,13 @@ def test_a_set_follows_its_list_after_it_is_emptied_or_restored(lab):
     """NethServer/dev#7635: lifted bans stayed in the set, and new ones did not reach it."""
     (name,) = re.findall(r"(?m)^\tset (\w+) \{", lab.run_on(EDGE, "nft", "--terse", "list table inet bgplb_lists"))
     lab.run_on(EDGE, "nft", f"flush set inet bgplb_lists {name}")
-    eventually(lambda: served(lab), [OPEN])
-    eventually(lambda: "203.0.113.200" in listing(lab, EDGE), True)
+    until_equal(lambda: served(lab), [OPEN])
+    until_equal(lambda: "203.0.113.200" in listing(lab, EDGE), True)
     with_ban = listing(lab, EDGE)
     ban(lab)
     assert served(lab) == [OPEN, BANNED]
     load(lab, EDGE, f"flush ruleset\n{with_ban}")
-    eventually(lambda: served(lab), [OPEN, BANNED])
+    until_equal(lambda: served(lab), [OPEN, BANNED])
     ban(lab, CLIENT)
     assert served(lab) == [OPEN]
 
@@ -108,10 +108,10 @@ def test_refused_statistics_stop_no_port(lab):
     for host in HOSTS:
         refuse(lab, host, "counter name", "limit rate")
         lab.run_on(host, "nft", "flush", "ruleset")
-    eventually(lambda: served(lab), [OPEN])
+    until_equal(lambda: served(lab), [OPEN])
     expose(lab, f"445/tcp --to {ECHO}")
     assert lab.ask(445)
-    eventually(lambda: "nft_objref" in lab.bgplb("status").stdout, True)
+    until_equal(lambda: "nft_objref" in lab.bgplb("status").stdout, True)
     assert re.search("kernel: .*nft_objref", lab.bgplb("doctor", on=EDGE).stdout)
     for host in HOSTS:
         refuse(lab, host)
@@ -127,6 +127,6 @@ def test_gateways_without_fib_serve_all_that_does_not_need_it(lab):
     assert done.returncode != 0 and "nft_fib_inet" in done.stderr, done.stdout + done.stderr
     for host in GATEWAYS:
         lab.run_on(host, "nft", "flush", "ruleset")
-    eventually(lambda: served(lab), [OPEN])
-    eventually(lambda: "nft_fib_inet" in lab.bgplb("status").stdout, True)
+    until_equal(lambda: served(lab), [OPEN])
+    until_equal(lambda: "nft_fib_inet" in lab.bgplb("status").stdout, True)
     assert lab.owner() == owner

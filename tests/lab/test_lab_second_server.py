@@ -11,7 +11,6 @@ import pytest
 import yaml
 from bgplb_lab import control, standard
 from bgplb_lab.addresses import CLIENT, SITES
-from bgplb_lab.control import wait_for
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.home import ROUTER, SERVICE_HOST
 from bgplb_lab.topology import Port
@@ -28,7 +27,8 @@ from tests.lab.routed_hosts import (
     seen_as,
     with_ipv6,
 )
-from tests.lab.test_lab_routed_hosts import POOL, other, until
+from tests.lab.test_lab_routed_hosts import POOL, other
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
@@ -85,8 +85,8 @@ def set_servers(lab, *sites):
     group["spec"]["failover"]["decidedBy"] = "edges"
     path.with_suffix(".new").write_text(yaml.safe_dump(group))
     path.with_suffix(".new").replace(path)
-    until("the edges to change", lambda: len(lab.status()["edges"]) == len(sites))
-    until("the tunnels to change", lambda: lab.run_on("gw-a", "ip", "-br", "link").count("bgplb-e") == len(sites))
+    until(lambda: len(lab.status()["edges"]) == len(sites), "the edges to change", 40)
+    until(lambda: lab.run_on("gw-a", "ip", "-br", "link").count("bgplb-e") == len(sites), "the tunnels to change", 40)
     lab.wait_until_ok()
 
 
@@ -132,7 +132,7 @@ def test_commands_work_while_the_second_server_is_dead_and_it_catches_up(lab):
         faults.inject(lab, "power-cut", SECOND.name)
         assert f"not served on {SECOND.name}" in expose(lab, f"446/tcp --to {ECHO}")
         assert f"{SECOND.name} is down" in expose(lab, "remove 443/tcp")
-        wait_for("the state Down", lambda: lab.status()["servers"][1]["state"] == "Down" or None, 30)
+        until(lambda: lab.status()["servers"][1]["state"] == "Down", "the state Down", 30)
         print(shown := lab.bgplb("status").stdout)
         assert shown.startswith(f"DEGRADED: server {SECOND.name} is down") and "1 of 2 servers up" in shown
         (owner,) = holders(lab)
@@ -149,7 +149,7 @@ def test_a_session_address_keeps_one_holder_when_each_server_reaches_another_gat
     faults.inject(lab, "orchestrators-stop", "all")
     faults.inject(lab, "edge-link-cut", other(owner), FIRST.name)
     faults.inject(lab, "edge-link-cut", owner, SECOND.name)
-    until("the split", lambda: local_pool(lab, SECOND)["owner"] == other(owner))
+    until(lambda: local_pool(lab, SECOND)["owner"] == other(owner), "the split", 40)
     end = time.monotonic() + 5
     while time.monotonic() < end:
         assert holders(lab) == [owner]
@@ -159,21 +159,21 @@ def test_a_session_address_keeps_one_holder_when_each_server_reaches_another_gat
 
 
 def test_the_second_server_fails_over_repeatedly_without_the_first_and_keeps_connections(lab):
-    until("outbound traffic to return", lambda: seen_as(lab, SERVICE_HOST, CLIENT) == FIRST.address, 60)
+    until(lambda: seen_as(lab, SERVICE_HOST, CLIENT) == FIRST.address, "outbound traffic to return", 60)
     with closing(Connections(lab, "client", SECOND.address)) as held:
         with no_loss(lab, SECOND):
             for host in FIRST_SERVER:
                 lab.power_off(host)
-            until("outbound traffic to move", lambda: seen_as(lab, SERVICE_HOST, CLIENT) == SECOND.address)
+            until(lambda: seen_as(lab, SERVICE_HOST, CLIENT) == SECOND.address, "outbound traffic to move", 40)
         for _ in range(3):
             (owner,) = holders(lab)
             cut_ns = faults.inject(lab, "power-cut", owner)
-            until("the session address to move", lambda: holders(lab))
+            until(lambda: holders(lab), "the session address to move", 40)
             print(f"the session address moved after {(time.monotonic_ns() - cut_ns) / 1e9:.1f} s")
             assert (held.alive(), seen_as(lab, "client", SECOND.address)) == (200, CLIENT)
             faults.heal(lab, "power-cut", owner)
-            until("a standby", lambda: local_pool(lab, SECOND)["standby"])
-            until("conntrack sync", lambda x=owner: lab.run_on(x, "conntrack", "-L").count(f"dport={PORT}") >= 200)
+            until(lambda: local_pool(lab, SECOND)["standby"], "a standby", 40)
+            until(lambda x=owner: lab.run_on(x, "conntrack", "-L").count(f"dport={PORT}") >= 200, "conntrack sync", 40)
         print(shown := lab.bgplb("status", on=SECOND.name).stdout)
         assert shown.startswith("DEGRADED") and "plans left: 28" in shown
         with no_loss(lab, SECOND):

@@ -15,6 +15,7 @@ from bgplb_lab.home import PUBLIC
 from tests import speed
 from tests.lab.busy_connections import BusyConnections
 from tests.lab.home import ECHO, home_lab
+from tests.waiting import until
 
 pytestmark = pytest.mark.lab
 
@@ -96,7 +97,7 @@ def test_pauses_of_the_server_move_nothing(lab, pauses_s):
         with nothing_moves(lab):
             with paused(lab):
                 time.sleep(seconds)
-            control.wait_for("both pools to answer", lambda: all(map(lab.ask, OWNERS)) or None, 30)
+            until(lambda: all(map(lab.ask, OWNERS)), "both pools to answer", 30)
 
 
 @pytest.mark.parametrize(
@@ -126,7 +127,7 @@ def test_an_owner_that_dies_during_a_pause_is_replaced(lab, seconds):
         time.sleep(seconds)
     resumed_s = time.monotonic()
     try:
-        control.wait_for("the standby to answer", lambda: lab.ask() or None, 30)
+        until(lab.ask, "the standby to answer", 30)
         speed.target(f"seconds until served after a pause of {seconds} s", time.monotonic() - resumed_s, 8)
     finally:
         lab.power_on(OWNERS[443])

@@ -29,6 +29,7 @@ from tests.lab.crowd import (
     wait_ok,
 )
 from tests.lab.versions import other_version, replace_daemon
+from tests.waiting import until
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(300)]
 GATEWAYS = set(addresses.GATEWAYS)
@@ -200,7 +201,7 @@ def test_a_power_cut_touches_only_that_gateways_shard_which_later_returns(lab, c
     cut_ns = faults.inject(lab, "power-cut", "gw-a")
     time.sleep(lab.topology.profile.detection_ms / 1000 + 1)
     baseline_ms = (control.wait_for("BFD", lambda: watch.baseline_after(cut_ns), 10) - cut_ns) / 1e6
-    control.wait_for("the fence", lambda: accepted_from(lab) == {"gw-b", "gw-c"} or None, 10)
+    until(lambda: accepted_from(lab) == {"gw-b", "gw-c"}, "the fence", 10)
     survivors = [None if gateway == "gw-a" else gateway for gateway in before]
     assert ask() == survivors
     recovered = probers["gw-a"].current_seq()
@@ -234,7 +235,7 @@ def test_an_edge_of_a_release_without_shards_sends_all_clients_to_one_gateway(la
         for target in (*ROUTED, *MAPPED):
             with Crowd(lab, target) as crowd:
                 owner = {observe.pool(lab)["owner"]}
-                control.wait_for("one gateway", lambda c=crowd, o=owner: set(c.ask()) == o or None, 30)
+                until(lambda c=crowd, o=owner: set(c.ask()) == o, "one gateway", 30)
         assert accepted_from(lab) == owner
     finally:
         replace_daemon(lab, EDGE, lab.programs.bgplb)

@@ -1,11 +1,10 @@
 """Telemetry of a whole site: N packets sent are N counted, and a path's delay and loss appear as its RTT and loss."""
 
 import re
-from collections.abc import Callable
 from typing import Any
 
 import pytest
-from bgplb_lab import addresses, control, observe
+from bgplb_lab import addresses, control
 from bgplb_lab.conditions import Conditions
 from bgplb_lab.demo import EDGE, OWNER, move_pool
 from bgplb_lab.faults import catalog as faults
@@ -13,6 +12,8 @@ from bgplb_lab.lab import Lab
 
 from tests.lab.leak_scanner import METRICS, PORTS
 from tests.lab.lifecycle import lab_options
+from tests.lab.status import wait_status
+from tests.waiting import until
 
 RTT_MS, LOSS_EACH_WAY, STANDBY = 60, 15, "gw-b"
 OPTIONS = lab_options(network=Conditions(rtt_ms=RTT_MS))
@@ -51,21 +52,13 @@ def traffic(lab: Lab) -> dict[str, int]:
     return found
 
 
-def until(lab: Lab, what: str, holds: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
-    def look() -> dict[str, Any] | None:
-        status = observe.query_orchestrator(lab, {"cmd": "status"})
-        return status if holds(status) else None
-
-    return control.wait_for(what, look, WITHIN_S, 0.5)
-
-
 def tunnel(status: dict[str, Any], gateway: str) -> Any:
     return status["edges"][0]["tunnels"][gateway]
 
 
 def test_traffic_metrics_count_packets_exactly_across_a_pool_move(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     lab = whole_lab
-    until(lab, "the first reports", lambda s: all(host["traffic"] for host in (*s["edges"], *s["gateways"])))
+    wait_status(lab, "the first reports", lambda s: all(host["traffic"] for host in (*s["edges"], *s["gateways"])))
     before = control.wait_for("all series", lambda: found if len(found := traffic(lab)) == 22 else None, WITHIN_S, 0.5)
     send(lab, addresses.SERVICE, 300)
     send(lab, addresses.SERVICE_IPV6, 200)
@@ -73,8 +66,8 @@ def test_traffic_metrics_count_packets_exactly_across_a_pool_move(whole_lab: Lab
     send(lab, addresses.SERVICE, 100)
     send(lab, "192.0.2.11", 7)  # no service has this address
     inbound = before["edge packets in ipv4"] + before["edge packets in ipv6"] + 607
-    until(lab, "the new report", lambda status: status["pools"][0]["traffic"]["inbound"]["packets"] == inbound)
-    until(lab, "the drops", lambda status: status["pools"][0]["traffic"]["owner"]["inbound"]["drops"] == 7)
+    wait_status(lab, "the new report", lambda status: status["pools"][0]["traffic"]["inbound"]["packets"] == inbound)
+    wait_status(lab, "the drops", lambda status: status["pools"][0]["traffic"]["owner"]["inbound"]["drops"] == 7)
     increase = {key: value - before[key] for key, value in traffic(lab).items() if value != before[key]}
     replies = {
         "packets out ipv4": 400,
@@ -101,21 +94,22 @@ def test_tunnel_telemetry_shows_delay_packet_loss_and_a_gateway_power_cut(
     lab = whole_lab
     up = {"bgp": "Established", "bfd": "Up"}.items()
     clean = tunnel(
-        until(lab, "sessions", lambda s: tunnel(s, STANDBY)["rtt_ms"] and up <= tunnel(s, STANDBY).items()), STANDBY
+        wait_status(lab, "sessions", lambda s: tunnel(s, STANDBY)["rtt_ms"] and up <= tunnel(s, STANDBY).items()),
+        STANDBY,
     )
     assert RTT_MS <= clean["rtt_ms"] < 2 * RTT_MS and clean["loss_percent"] < 5 and clean["handshake_age_s"] < 180
 
     faults.inject(lab, "loss", STANDBY, str(LOSS_EACH_WAY))  # 28 % of round trips
-    lossy = until(lab, "the loss", lambda status: 20 < (tunnel(status, STANDBY)["loss_percent"] or 0) < 45)
+    lossy = wait_status(lab, "the loss", lambda status: 20 < (tunnel(status, STANDBY)["loss_percent"] or 0) < 45)
     assert tunnel(lossy, OWNER)["loss_percent"] < 5
     print(clean, tunnel(lossy, STANDBY))
     faults.heal(lab, "loss", STANDBY, str(LOSS_EACH_WAY))
 
     faults.inject(lab, "power-cut", STANDBY)
     down = {"bfd": "Down", "rtt_ms": None, "loss_percent": None}.items()
-    until(lab, "silence", lambda s: down <= tunnel(s, STANDBY).items() and not s["gateways"][1]["traffic"])
+    wait_status(lab, "silence", lambda s: down <= tunnel(s, STANDBY).items() and not s["gateways"][1]["traffic"])
     established = f'bgplb_tunnel_bgp_state{{gateway="{OWNER}",state="Established"}}'
-    control.wait_for("the owner's session", lambda: metrics(lab, EDGE)[established] or None, WITHIN_S, 0.5)
+    until(lambda: metrics(lab, EDGE)[established], "the owner's session", WITHIN_S, 0.5)
     found = metrics(lab, EDGE)
     assert found[f'bgplb_tunnel_bgp_state{{gateway="{STANDBY}",state="Established"}}'] == 0
     assert f'bgplb_probe_loss_ratio{{gateway="{STANDBY}"}}' not in found

@@ -11,9 +11,11 @@ from bgplb_lab.topology import Service
 
 from orchestrator.client.errors import ExitCode
 from tests.lab.home import ECHO, SERVICE, home_lab
-from tests.lab.test_lab_expose import SERVER, eventually
-from tests.lab.test_lab_real_services import expose, start_mariadb, start_nginx, start_sshd, wait_for_verdict
+from tests.lab.status import wait_verdict
+from tests.lab.test_lab_expose import SERVER
+from tests.lab.test_lab_real_services import expose, start_mariadb, start_nginx, start_sshd
 from tests.unpacked import Unpacked
+from tests.waiting import until_equal
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
@@ -32,7 +34,7 @@ def lab(standing_lab):
     yield standing_lab
     for file in (standing_lab.disk_folder / "manifests").glob("expose-*"):
         file.unlink()
-    eventually(lambda: standing_lab.status()["pools"], [])
+    until_equal(lambda: standing_lab.status()["pools"], [])
 
 
 @pytest.fixture
@@ -70,20 +72,20 @@ def test_verdict_is_ok_for_a_service_set_up_on_one_gateway_but_not_after_an_inst
     assert "waiting" not in bgplb("verify failover", ExitCode.REFUSED)
 
     start("gw-a")
-    wait_for_verdict(lab, "OK", "gw-a takes over")
+    wait_verdict(lab, "OK", "gw-a takes over")
     lab.command("gw-a", {"cmd": "stop", "name": "web"})
-    wait_for_verdict(lab, "DEGRADED", "fails on gw-a")
+    wait_verdict(lab, "DEGRADED", "fails on gw-a")
     for host in ("gw-a", "orch-1"):
         for verb in ("stop", "start"):
             lab.command(host, {"cmd": verb, "name": agent_of(lab, host)})
-    eventually(lambda: lab.status()["verdict"]["cause"].startswith("the health check of"), True)
-    eventually(lambda: lab.status()["pools"][0]["service_lost_on"], ["gw-a"])
+    until_equal(lambda: lab.status()["verdict"]["cause"].startswith("the health check of"), True)
+    until_equal(lambda: lab.status()["pools"][0]["service_lost_on"], ["gw-a"])
     assert "bgplb pool accept expose-tcp-443" in bgplb("status", ExitCode.CHECK_FAILED)
     bgplb("pool accept expose-tcp-443 --reason test")
     bgplb("status --wait 20")
 
     lab.command("gw-b", {"cmd": "stop", "name": "web"})
-    eventually(lambda: lab.status()["verdict"]["word"], "OUTAGE")
+    until_equal(lambda: lab.status()["verdict"]["word"], "OUTAGE")
     assert "ActiveHealthy" not in bgplb("status", ExitCode.CHECK_FAILED)
     assert "is not served" in bgplb("verify failover", ExitCode.REFUSED)
 
@@ -94,12 +96,12 @@ def agent_of(lab, host):
 
 def stop_agent(lab, host):
     lab.command(host, {"cmd": "stop", "name": agent_of(lab, host)})
-    eventually(lambda: next(x["agent"] for x in lab.status()["gateways"] if x["name"] == host), "expired")
+    until_equal(lambda: next(x["agent"] for x in lab.status()["gateways"] if x["name"] == host), "expired")
 
 
 def wait_for_incident(lab, text):
     """Wait until the status has a single incident, whose cause contains `text`."""
-    eventually(lambda: [text in x["text"] or x for x in lab.status()["verdict"]["incidents"]], [True])
+    until_equal(lambda: [text in x["text"] or x for x in lab.status()["verdict"]["incidents"]], [True])
     print(lab.bgplb("status").stdout)
 
 
@@ -172,7 +174,7 @@ def test_verify_gets_answers_from_real_services_and_harms_none(lab, bgplb, tmp_p
     packages = "openssh-server", "openssh-client", "mariadb-server-core", "mariadb-client-core", "nginx"
     debian = Unpacked(tmp_path / "debian", *packages)
     clients = [start(lab, debian, tmp_path) for start in (start_mariadb, start_sshd, start_nginx)]
-    eventually(lambda: "ready for connections" in "".join(x.read_text() for x in tmp_path.glob("mariadb.log")), True)
+    until_equal(lambda: "ready for connections" in "".join(x.read_text() for x in tmp_path.glob("mariadb.log")), True)
     expose(lab, f"22,80,3306/tcp --to {SERVICE}")
 
     def log_lines():

@@ -13,6 +13,7 @@ from bgplb_lab.topology import Role
 
 from tests.compat.releases import PREVIOUS, install
 from tests.pinned import outside_time_limit
+from tests.waiting import until
 
 END_S = 20.0
 
@@ -37,7 +38,7 @@ def replace_daemon(lab: Lab, machine: str, bgplb: str) -> None:
     before = registrations(lab, machine)
     argv = [bgplb if Path(word).name == "bgplb" else word for word in service.command]
     lab.command(machine, {"cmd": "add", "service": {"name": service.name, "argv": argv, "restart_after_s": 1.0}})
-    control.wait_for(f"{machine} to register", lambda: registrations(lab, machine) > before or None, 2 * END_S)
+    until(lambda: registrations(lab, machine) > before, f"{machine} to register", 2 * END_S)
     observe.wait_settled(lab, 2 * MOVE_TIMEOUT_S)
 
 

@@ -7,7 +7,7 @@ import psutil
 from orchestrator.notify.jobs import Job
 from orchestrator.wiring import sender_process
 from orchestrator.wiring.sender_process import run_jobs
-from tests.agents.fakes import eventually
+from tests.waiting import eventually
 
 
 async def test_pings_share_a_sender_until_it_hangs_or_dies_or_the_daemon_ends(web):

@@ -14,6 +14,7 @@ from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import Denied
 from orchestrator.site.shared import secret_files
 from orchestrator.site.shared.secret_files import Inbox, SecretSharing, Version
+from tests.waiting import eventually
 
 FIRST, SECOND = (f"receivers: [{{name: hook, url: 'http://127.0.0.1/hunter{number}'}}]" for number in (1, 2))
 
@@ -59,11 +60,6 @@ class Servers(AsyncExitStack):
         return all((file.read_text() if file.exists() else None) == text for file in map(self.file, names))
 
 
-async def until(condition):
-    while not condition():
-        await asyncio.sleep(0.02)
-
-
 @pytest.fixture
 async def servers(tmp_path, monkeypatch):
     monkeypatch.setattr(secret_files, "INTERVAL_S", 0.1)
@@ -75,21 +71,21 @@ async def test_valid_changes_reach_every_server_whatever_its_clock(servers):
     servers.file("a").write_text(FIRST)
     servers.start("a", 9000)
     servers.start("b", 1000)
-    await until(lambda: servers.have(FIRST, "ab") and list(servers.folder.glob("c/join/*.sealed")))
+    await eventually(lambda: servers.have(FIRST, "ab") and list(servers.folder.glob("c/join/*.sealed")), within_s=120)
     for waiting in servers.folder.glob("c/join/*.sealed"):
         assert b"hunter" not in waiting.read_bytes()
         waiting.unlink()  # as by a reset
     servers.start("c", 99_000)
-    await until(lambda: servers.have(FIRST))
+    await eventually(lambda: servers.have(FIRST), within_s=120)
     assert servers.file("c").stat().st_mode & 0o777 == 0o600
 
     for text, done in ((f"{FIRST}]", lambda: servers.reports), (SECOND, lambda: servers.have(SECOND))):
         assert servers.have(FIRST, "ac")
         (servers.folder / "draft").write_text(text)
         (servers.folder / "draft").replace(servers.file("b"))
-        await until(done)
+        await eventually(done, within_s=120)
     servers.file("c").unlink()
-    await until(lambda: not any(servers.file(name).exists() for name in "abc"))
+    await eventually(lambda: not any(servers.file(name).exists() for name in "abc"), within_s=120)
     assert "hunter" not in str(servers.reports)
 
 

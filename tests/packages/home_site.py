@@ -15,14 +15,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from bgplb_lab.control import wait_for
-from bgplb_lab.errors import TimedOut
 from bgplb_lab.guest import link_emulator
 
 from tests.packages.built import debian
 from tests.pinned import BUILD_TIMEOUT_S, outside_time_limit
 from tests.trust.small_internet import MASQUERADE, NetworkNamespace, wire
 from tests.trust.systemd_machine import SystemdMachine
+from tests.waiting import until
 from tests.wiring.box import need
 
 SERVER, GATEWAYS = "server", ("gw-a", "gw-b")
@@ -125,7 +124,7 @@ class HomeSite(ExitStack):
     def _add_long_link(self, name: str, router: NetworkNamespace, rtt_ms: int) -> None:
         """Connect the internet's new interface `name` to `out` on `router`."""
         self._start(self.internet, link_emulator.__file__, str(rtt_ms), "0", "0", "0", name, "far")
-        wait_for("the link emulator", lambda: "far:" in self.internet.run("ip", "link") or None, 20)
+        until(lambda: "far:" in self.internet.run("ip", "link"), "the link emulator", 20)
         ip(self.internet, f"link set far netns {router.pid} name out")
         for host, device in ((self.internet, name), (router, "out")):
             ip(host, f"link set {device} addrgenmode none", f"link set {device} up")
@@ -188,19 +187,16 @@ class HomeSite(ExitStack):
     def listen(self, host: NetworkNamespace | SystemdMachine, port: int) -> None:
         """Start a TCP service that answers with its host's name and the client's address."""
         self._start(host, "-c", GREET, host.name, str(port))
-        wait_for(f"port {port}", lambda: host.run("ss", "-Hltn", f"sport = {port}") or None, 20)
+        until(lambda: host.run("ss", "-Hltn", f"sport = {port}"), f"port {port}", 20)
 
     def fetch(self, port: int = 443) -> list[str]:
         """Connect from the client to the public address. Returns [answering host, source that it saw], or []."""
         return self.client.run(sys.executable, "-I", "-S", "-c", FETCH, PUBLIC, str(port)).split()
 
-    def wait(self, condition: Callable[[], object], what: str, within_s: float = 60) -> float:
+    def wait(self, condition: Callable[[], object], what: str, within_s: float = 60, interval_s: float = 0.2) -> float:
         """Poll until `condition` holds, and return the seconds that took. A timeout reports each host's state."""
         began = time.monotonic()
-        try:
-            wait_for(what, lambda: condition() or None, within_s, interval_s=0.2)
-        except TimedOut as error:
-            raise AssertionError(f"{error}\n{self.diagnosis()}") from error
+        until(condition, what, within_s, interval_s, explain=self.diagnosis)
         return time.monotonic() - began
 
     def diagnosis(self) -> str:

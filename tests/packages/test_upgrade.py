@@ -1,7 +1,6 @@
 """A site that a release installed from its packages is upgraded to these. The tests run in order."""
 
 import json
-import time
 
 import pytest
 import yaml
@@ -12,6 +11,7 @@ from tests.compat.releases import PREVIOUS
 from tests.packages.home_site import GATEWAYS, SERVER, SERVICE
 from tests.packages.quick_start import COMMANDS, QuickStart
 from tests.packages.upgrading import WITH_HOST_ETCD, released_packages
+from tests.waiting import throughout
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
 
@@ -65,10 +65,8 @@ def test_upgrading_the_server_moves_no_pool_and_notes_the_split(site, release):
         for unit in ("etcd", "bgplb-orchestrator", "bgplb-edge-agent"):
             site.enter(SERVER, f"systemctl restart {unit}")
             site.wait_healthy()
-    deadline = time.monotonic() + REJOIN_AFTER_S + 10
-    while time.monotonic() < deadline:
+    for _ in throughout(REJOIN_AFTER_S + 10, 0.5):
         assert len(sources(site)) == (2 if release == WITHOUT_AFFINITY else 1)
-        time.sleep(0.5)
     assert last_moves(site) == before
     assert ("use different gateways" in site.enter(SERVER, "bgplb status")) == (release == WITHOUT_AFFINITY)
 

@@ -7,7 +7,6 @@ from contextlib import closing
 from urllib.request import urlopen
 
 import pytest
-from bgplb_lab.control import wait_for
 
 from dataplane._watchdog import host, probes
 from tests.contract.store.cluster import free_ports
@@ -16,6 +15,7 @@ from tests.packages.home_site import download
 from tests.pinned import bundled_etcd
 from tests.style.sources import REPOSITORY
 from tests.trust.systemd_machine import SystemdMachine
+from tests.waiting import until
 from tests.wiring.box import need
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(300)]
@@ -42,7 +42,7 @@ def test_etcd_answers_the_watchdog_beside_a_users_metrics_url(way, tmp_path, mon
                 assert b"etcd_server_has_leader" in reply.read()
             if way != "unusable socket":
                 with closing(probes.subject_of(etcd.pid, command).probe) as probe:
-                    wait_for("a reply", lambda: probe.has_progressed() or None, 20)
+                    until(probe.has_progressed, "a reply", 20)
         finally:
             etcd.kill()
 

@@ -12,13 +12,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from bgplb_lab.control import wait_for
-from bgplb_lab.errors import TimedOut
-
 from tests.docs.pages import REPOSITORY, read_page
 from tests.packages.built import debian, packages
 from tests.trust.small_internet import SmallInternet
 from tests.trust.systemd_machine import SystemdMachine
+from tests.waiting import until
 
 ORCHESTRATORS, GATEWAYS, EDGE = ("orch-1", "orch-2", "orch-3"), ("gw-a", "gw-b"), "edge-1"
 ARRIVED = "/root/arrived"
@@ -159,10 +157,7 @@ class Installation:
 
     def wait(self, condition: Callable[[], object], what: str, within_s: float = 40.0) -> None:
         """Poll until the condition holds. Raises AssertionError with the current state on timeout."""
-        try:
-            wait_for(what, lambda: condition() or None, within_s, interval_s=0.2)
-        except TimedOut as error:
-            raise AssertionError(f"{error}: {json.dumps(self.status())}") from error
+        until(condition, what, within_s, 0.2, explain=lambda: json.dumps(self.status()))
 
 
 class Probes:
@@ -173,10 +168,7 @@ class Probes:
         words = (PORT, "5000", "0", str(self.out), SERVICE)
         enter = ["nsenter", f"--target={installation.net.provider.pid}", "--net", "--"]
         self.process = subprocess.Popen([*enter, sys.executable, "-I", "-S", str(LAB / "guest/prober.py"), *words])
-        end = time.monotonic() + 10
-        while not Path(f"{self.out}.start").exists():
-            assert time.monotonic() < end, "waited 10 s for the prober"
-            time.sleep(0.01)
+        until(Path(f"{self.out}.start").exists, "the prober starts", 10, 0.01)
 
     def lost(self) -> tuple[int, int]:
         """Stop probing, and return the numbers of lost and sent probes."""

@@ -12,12 +12,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import ClassVar
 
-from bgplb_lab.control import wait_for
-from bgplb_lab.errors import TimedOut
 from bgplb_lab.lab import LOGS_VARIABLE
 from bgplb_lab.standard import DISTRIBUTION_SYSCTLS
 
 from tests.pinned import unavailable
+from tests.waiting import until
 from tests.wiring.box import REPOSITORY, need
 
 SYSTEMD = Path("/lib/systemd/systemd")
@@ -176,11 +175,8 @@ class SystemdMachine:
 
     def wait(self, condition: Callable[[], object], what: str, within_s: float = 20.0) -> None:
         """Poll until the condition holds. Raises AssertionError with the end of the journal on timeout."""
-        try:
-            wait_for(what, lambda: condition() or None, within_s, interval_s=0.1)
-        except TimedOut as error:
-            tail = self.ask("journalctl", "-n", "40", "--no-pager", "-o", "short-monotonic").stdout
-            raise AssertionError(f"{self.name}: {error}\n{tail}") from error
+        journal = "journalctl", "-n", "40", "--no-pager", "-o", "short-monotonic"
+        until(condition, f"{self.name}: {what}", within_s, 0.1, explain=lambda: self.ask(*journal).stdout)
 
     def start(self, *command: str) -> subprocess.Popen[bytes]:
         """Leave a program running inside; it ends with the machine."""

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 import yaml
-from bgplb_lab import cluster, control, kubectl, observe, verify
+from bgplb_lab import cluster, kubectl, observe, verify
 from bgplb_lab.demo import OWNER
 from bgplb_lab.egress import tenants
 from bgplb_lab.egress.workload import run_workload
@@ -16,6 +16,7 @@ from bgplb_lab.faults import catalog as faults
 from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.vm.egress_site import MANUAL, TENANTS, EgressLab
 from tests.vm.node_machine import START_TIMEOUT_S
+from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.vm, pytest.mark.timeout(2 * START_TIMEOUT_S)]
 
@@ -50,10 +51,6 @@ def lab(tmp_path_factory):
         yield lab
 
 
-def until(what, condition):
-    control.wait_for(what, lambda: condition() or None, TIMEOUT_S, 1.0)
-
-
 def as_tenant(lab, *words, team="team-a", given=""):
     return kubectl.kubectl(lab, f"--as={team}-user", f"--namespace={team}", *words, given=given)
 
@@ -74,7 +71,7 @@ def wait_served(lab, node, team="team-a"):
     def status():
         return json.loads(as_tenant(lab, "get", "nep/internet", "--output=json", team=team)).get("status", {})
 
-    until(f"{team}'s policy to have {wanted}", lambda: wanted.items() <= status().items())
+    until(lambda: wanted.items() <= status().items(), f"{team}'s policy to have {wanted}", TIMEOUT_S, 1)
 
 
 def seen_as(lab, tenant):
@@ -109,6 +106,9 @@ def test_a_tenants_policy_carries_its_packets_through_a_power_cut_until_it_is_de
 
     as_tenant(lab, "delete", "nep/internet")
     until(
-        "the policy's end", lambda: len(observe.query_orchestrator(lab, {"cmd": "dump", "history": 0})["policies"]) == 1
+        lambda: len(observe.query_orchestrator(lab, {"cmd": "dump", "history": 0})["policies"]) == 1,
+        "the policy's end",
+        TIMEOUT_S,
+        1,
     )
     assert (seen_as(lab, own), seen_as(lab, neighbour)) == (offline, online)

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from bgplb_lab.control import wait_for
 
 from tests.pinned import unavailable
+from tests.waiting import until
 
 PYTHON = sys.executable
 BGPLB = (PYTHON, "-c", "from orchestrator.cli.main import main; main()")
@@ -156,7 +156,7 @@ class Box:
 
     def wait(self, condition: Callable[[], object], what: str, within_s: float = 45.0) -> None:
         """Wait for a condition, and raise on timeout."""
-        wait_for(what, lambda: condition() or None, within_s)
+        until(condition, what, within_s)
 
     def close(self) -> None:
         """End the started processes, and remove the interfaces so that the programs serving them exit."""

@@ -18,6 +18,7 @@ from tests.agents.fakes import RealClock
 from tests.cli.test_document import assert_conforms
 from tests.contract.store.cluster import EtcdCluster, running
 from tests.docs.pages import read_page
+from tests.waiting import eventually
 from tests.wiring.test_orchestrator_with_agents import DEVICES, Network
 from tests.wiring.test_replicas import MANIFESTS
 
@@ -53,9 +54,7 @@ async def config(cluster: EtcdCluster, tmp_path: Path, monkeypatch: pytest.Monke
         stack.callback(asyncio.create_task(network.play()).cancel)
         path = tmp_path / "cli.yaml"
         path.write_text(yaml.safe_dump({"etcd": etcd}))
-        async with asyncio.timeout(60):
-            while not await asyncio.to_thread(is_healthy, api.Client(path)):
-                await asyncio.sleep(0.2)
+        await eventually(lambda: asyncio.to_thread(is_healthy, api.Client(path)), within_s=60, interval_s=0.2)
         yield path
 
 

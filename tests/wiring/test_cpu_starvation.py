@@ -16,6 +16,7 @@ from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Store
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import EtcdCluster, running
+from tests.waiting import eventually
 from tests.wiring.box import BGPLB, REPOSITORY, Daemon
 from tests.wiring.fake_agents import KEYS, FakeAgents
 from tests.wiring.quota import quota, throttled
@@ -104,16 +105,6 @@ async def owners(store: Store) -> dict[str, int]:
     return found
 
 
-async def until(condition: Any, what: str, within_s: float) -> None:
-    """Wait for a condition, and raise on timeout."""
-    try:
-        async with asyncio.timeout(within_s):
-            while not await condition():
-                await asyncio.sleep(0.2)
-    except TimeoutError as error:
-        raise AssertionError(f"not within {within_s:g} s: {what}") from error
-
-
 async def query_forever(path: Path) -> None:
     """Query the full state in a loop."""
     while True:
@@ -155,10 +146,10 @@ class Deployment:
         async def is_there(key: str) -> bool:
             return await self.store.get(key) is not None
 
-        await until(settled, "all pools are placed", 120.0)
+        await eventually(settled, "all pools are placed", 120.0, 0.2)
         assert (await owners(self.store)).get("gw-a", 0) > POOLS / 4
         self.replicas.start("orch-2")
-        await until(lambda: is_there(KEYS.agent("orchestrator", "orch-2")), "a rival", 20.0)
+        await eventually(lambda: is_there(KEYS.agent("orchestrator", "orch-2")), "a rival", 20.0, 0.2)
 
     async def move_all_pools(self) -> None:
         """First every report changes once a second for some time, and then half of the pools have to move."""
@@ -169,7 +160,7 @@ class Deployment:
         self.crowd.churn = POOLS // 4
         await asyncio.sleep(CHURN_S)
         await self.crowd.cut("gw-a")
-        await until(moved, "all pools are at gw-b", MOVED_WITHIN_S)
+        await eventually(moved, "all pools are at gw-b", MOVED_WITHIN_S, 0.2)
 
     @asynccontextmanager
     async def leader_unchanged(self) -> AsyncIterator[None]:

@@ -8,7 +8,8 @@ import yaml
 
 from tests.contract.store.cluster import running
 from tests.name_server import NAME, SECRET, Knot
-from tests.wiring.test_notify import Server, wait
+from tests.waiting import until
+from tests.wiring.test_notify import Server
 
 EDGES = {"a": "203.0.113.1", "b": "203.0.113.2"}
 
@@ -39,15 +40,15 @@ def test_a_leader_without_a_state_file_knows_the_record_of_a_server_that_it_remo
             server.start()
             options = "--server", knot.address, "--port", str(knot.port), "--key-file", "-"
             server.bgplb("dns", "set", NAME, *options, stdin=f"hmac-sha256:bgplb:{SECRET}")
-            wait(lambda: set(records().values()) == {"a", "b"}, "both servers")
+            until(lambda: set(records().values()) == {"a", "b"}, "both servers", 90, 0.2)
             assert server.daemon.terminate()[0] == 0
             shutil.rmtree(tmp_path / "state")
             write_edges(manifests, "b")
             server.start()
             # Ask etcd, since `dns show` would make the orchestrator look at the servers.
             stored = ["etcdctl", "--endpoints", etcd.endpoints[0], "get", "/bgplb/v1/spec/EdgeGateway/default"]
-            wait(lambda: EDGES["a"] not in subprocess.check_output(stored, text=True), "the removal")
-            wait(lambda: EDGES["a"] in records(), "a reading of the records")
+            until(lambda: EDGES["a"] not in subprocess.check_output(stored, text=True), "the removal", 90, 0.2)
+            until(lambda: EDGES["a"] in records(), "a reading of the records", 90, 0.2)
             assert records() == {EDGES["a"]: "removed", EDGES["b"]: "b"}
         finally:
             server.daemon.process.kill()

@@ -19,6 +19,7 @@ from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import encode
 from tests.agents.fakes import WEB
 from tests.freezing import freeze
+from tests.waiting import throughout
 from tests.wiring.box import Box, Daemon, need
 from tests.wiring.test_daemons import write_saved_state
 
@@ -66,14 +67,9 @@ class Edge:
         report = self.stored(OBSERVED)
         return bool(report and report["epoch"] == epoch and report["installed"] and not report.get("error"))
 
-    def until(self, condition: Any, what: str, within_s: float = 45.0) -> None:
-        self.box.wait(condition, what, within_s)
-
     def stays(self, device: str, for_s: float) -> None:
-        end = time.monotonic() + for_s
-        while time.monotonic() < end:
+        for _ in throughout(for_s, 0.05):
             assert self.steers_to(device), self.box.run("ip", "route", "show", WEB[0]).stdout
-            time.sleep(0.05)
 
 
 @pytest.fixture
@@ -91,14 +87,14 @@ def test_edge_frozen_past_its_lease_rereads_before_applying_commands(edge: Edge)
     edge.registered()
     freeze(edge.agent.process.pid)
     edge.order(5, "gw-b")
-    edge.until(lambda: edge.stored(AGENT) is None, "its lease to end", 3 * TTL_S)
+    edge.box.wait(lambda: edge.stored(AGENT) is None, "its lease to end", 3 * TTL_S)
     freeze(etcd.process.pid)
     edge.agent.process.send_signal(signal.SIGCONT)
-    edge.until(lambda: edge.agent.events("process stalled; rereading desired state"), "it to notice")
+    edge.box.wait(lambda: edge.agent.events("process stalled; rereading desired state"), "it to notice")
     edge.stays("bgplb-g0", 1.0)
     etcd.process.send_signal(signal.SIGCONT)
-    edge.until(lambda: edge.steers_to("bgplb-g1"), "the order that is still the order", 30)
-    edge.until(lambda: edge.confirmed(5), "its word", 30)
+    edge.box.wait(lambda: edge.steers_to("bgplb-g1"), "the order that is still the order", 30)
+    edge.box.wait(lambda: edge.confirmed(5), "its word", 30)
     edge.order(4, "gw-a")
     edge.stays("bgplb-g1", 1.0)
     assert edge.confirmed(5), "what is older is refused, however late it was written"
@@ -112,7 +108,7 @@ def test_edge_with_a_full_disk_acknowledges_no_unsaved_command(edge: Edge) -> No
     edge.start(state_dir="/run/small")
     edge.registered()
     edge.box.run("dd", "if=/dev/zero", "of=/run/small/full", "bs=1k", check=False)
-    edge.until(lambda: "is the disk full?" in problems(edge), "it says so before anybody asks for anything", 20.0)
+    edge.box.wait(lambda: "is the disk full?" in problems(edge), "it says so before anybody asks for anything", 20.0)
     epoch, owner, error = HELD, "gw-a", ""
     while not error:
         epoch, owner = epoch + 1, "gw-b" if owner == "gw-a" else "gw-a"
@@ -123,16 +119,16 @@ def test_edge_with_a_full_disk_acknowledges_no_unsaved_command(edge: Edge) -> No
             report = edge.stored(OBSERVED)
             return bool(report and (report["error"] or (report["epoch"] == epoch and report["installed"])))
 
-        edge.until(answered, f"an answer to number {epoch}")
+        edge.box.wait(answered, f"an answer to number {epoch}")
         error = edge.stored(OBSERVED)["error"]
     assert "is the disk full?" in error
     assert edge.stored(OBSERVED)["epoch"] == epoch - 1
     edge.stays("bgplb-g0" if owner == "gw-b" else "bgplb-g1", 0.5)
     assert on_disk(edge) == epoch - 1
     edge.box.run("rm", "/run/small/full")
-    edge.until(lambda: edge.confirmed(epoch), "it is obeyed once there is room")
+    edge.box.wait(lambda: edge.confirmed(epoch), "it is obeyed once there is room")
     assert on_disk(edge) == epoch
-    edge.until(lambda: "disk full" not in problems(edge), "no problem any more", 20.0)
+    edge.box.wait(lambda: "disk full" not in problems(edge), "no problem any more", 20.0)
 
 
 def problems(edge: Edge) -> str:
@@ -158,9 +154,9 @@ def test_edge_keeps_serving_while_etcd_is_out_of_space(edge: Edge) -> None:
     edge.registered()
     for n in range(9):
         box.run("etcdctl", "put", f"/large/{n}", stdin="x" * 100_000, check=False)
-    edge.until(lambda: edge.agent.events("the store refuses"), "the refusal: " + edge.agent.log.read_text())
+    edge.box.wait(lambda: edge.agent.events("the store refuses"), "the refusal: " + edge.agent.log.read_text())
     assert "disarm its NOSPACE alarm" in edge.agent.events("the store refuses")[0]["reason"]
-    edge.until(lambda: edge.stored(AGENT) is None, "its lease to end")
+    edge.box.wait(lambda: edge.stored(AGENT) is None, "its lease to end")
     edge.stays("bgplb-g0", 0.5)
     box.run("etcdctl", "del", "--prefix", "/large/")
     status = json.loads(box.run("etcdctl", "endpoint", "status", "-w", "json").stdout)
@@ -169,7 +165,7 @@ def test_edge_keeps_serving_while_etcd_is_out_of_space(edge: Edge) -> None:
     box.run("etcdctl", "alarm", "disarm")
     edge.registered()
     edge.order(5, "gw-b")
-    edge.until(lambda: edge.confirmed(5), "it obeys again: " + edge.agent.log.read_text())
+    edge.box.wait(lambda: edge.confirmed(5), "it obeys again: " + edge.agent.log.read_text())
 
 
 SILENT = """
@@ -194,9 +190,9 @@ def test_edge_keeps_working_while_bird_hangs(edge: Edge) -> None:
     edge.registered()
     lease_at = edge.stored(AGENT)
     base = KEYS.host_report("edge", "edge-agent")
-    edge.until(lambda: "bird" in " ".join((edge.stored(base) or {}).get("problems", [])).lower(), "it is missed")
+    edge.box.wait(lambda: "bird" in " ".join((edge.stored(base) or {}).get("problems", [])).lower(), "it is missed")
     edge.order(5, "gw-b")
-    edge.until(lambda: edge.steers_to("bgplb-g1"), "the command", 3.0)
+    edge.box.wait(lambda: edge.steers_to("bgplb-g1"), "the command", 3.0)
     beats = edge.stored(BEAT)["progress"]
     time.sleep(TTL_S + 0.5)
     report = edge.stored(base)

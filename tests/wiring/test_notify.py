@@ -10,7 +10,6 @@ from contextlib import ExitStack
 from http.client import HTTPConnection
 
 import pytest
-from bgplb_lab.control import wait_for
 from typer.testing import CliRunner
 
 from orchestrator.cli.main import app
@@ -24,6 +23,7 @@ from orchestrator.status.verdict import with_verdict
 from tests.contract.store.cluster import free_ports, running
 from tests.notify.mail_server import SmtpReceiver
 from tests.notify.receivers import HttpReceiver
+from tests.waiting import until
 from tests.wiring.box import BGPLB, Daemon
 
 SECRET = "hunter2"
@@ -43,7 +43,7 @@ class Server:
         with (self.folder / "log").open("ab") as log:
             process = subprocess.Popen([*BGPLB, "orchestrator", "--config", self.config], stderr=log)
         self.daemon = Daemon(process, self.folder / "log")
-        wait((self.folder / f"run/{self.name}.sock").exists, "the admin socket")
+        until((self.folder / f"run/{self.name}.sock").exists, "the admin socket", 90, 0.2)
 
     def bgplb(self, *words, code=0, stdin=None):
         environment = Environment(etc=self.folder, run=self.folder / "run")
@@ -53,10 +53,6 @@ class Server:
 
     def receivers(self):
         return {each["name"]: each for each in json.loads(self.bgplb("notify", "list", "-o", "json"))["receivers"]}
-
-
-def wait(condition, what):
-    wait_for(what, lambda: condition() or None, 90, 0.2)
 
 
 def get(port, path="/", host="localhost"):
@@ -88,16 +84,16 @@ def test_etcd_loss_and_return_send_one_notification_each(server):
     assert stat.S_IMODE((server.folder / "notifications.yaml").stat().st_mode) == 0o600
     assert server.bgplb("notify", "test", "webhook") == "webhook: delivered\n"
     assert "FAILED: Connection refused" in server.bgplb("notify", "test", "dead", code=ExitCode.CHECK_FAILED)
-    wait(lambda: web.at("/ping"), "a heartbeat")
+    until(lambda: web.at("/ping"), "a heartbeat", 90, 0.2)
 
     server.etcd.kill(0)
-    wait(lambda: server.receivers()["dead"]["error"] and len(web.events()) == 2, "the message")
+    until(lambda: server.receivers()["dead"]["error"] and len(web.events()) == 2, "the message", 90, 0.2)
     (finding,) = asyncio.run(check_notifications(load(server.config, OrchestratorConfig)))
     assert finding.text == "receiver dead: Connection refused (1 queued, 0 dropped)"
     assert server.daemon.terminate()[0] == 0
     server.start()
     server.etcd.start(0)
-    wait(lambda: len(web.events()) >= 3, "the recovery")
+    until(lambda: len(web.events()) >= 3, "the recovery", 90, 0.2)
     assert [(each["kind"], each["verdict"]) for each in web.events()] == [
         ("test", ""),
         ("change", "UNKNOWN"),
@@ -127,11 +123,16 @@ def test_one_of_two_mail_addresses_is_refused_and_the_other_gets_each_message_on
 
         for step, word in ((server.etcd.kill, "UNKNOWN"), (server.etcd.start, "OK")):
             step(0)
-            wait(lambda word=word: verdict() == word, "the verdict")
+            until(lambda word=word: verdict() == word, "the verdict", 90, 0.2)
             began_s = time.monotonic()
-            wait(lambda word=word: word in smtp.mails[-1]["Subject"], "the mail")
+            until(lambda word=word: word in smtp.mails[-1]["Subject"], "the mail", 90, 0.2)
             print(f"from the verdict {word} to the mail: {time.monotonic() - began_s:.1f} s")
-        wait(lambda: server.receivers()["mailto"].items() >= {"queued": 0, "dropped": 2}.items(), "an empty queue")
+        until(
+            lambda: server.receivers()["mailto"].items() >= {"queued": 0, "dropped": 2}.items(),
+            "an empty queue",
+            90,
+            0.2,
+        )
     subjects = [mail["Subject"].split(":")[0] for mail in smtp.to("good@example.net")]
     assert subjects == ["bgplb test", "bgplb UNKNOWN", "bgplb OK"]
 
@@ -145,15 +146,15 @@ def test_mute_is_visible_survives_a_kill_and_its_end_reports_what_is_wrong(serve
     (server.folder / "run/vps.sock").unlink()
     server.start()
     server.bgplb("notify", "add", "--heartbeat", f"{server.web.url}/ping")
-    wait(lambda: server.web.at("/ping"), "the status OK")
+    until(lambda: server.web.at("/ping"), "the status OK", 90, 0.2)
     assert "muted until" in muted and muted in server.bgplb("notify", "list")
     assert f"note: {muted}" in server.bgplb("status")
     assert [each.text for each in asyncio.run(check_notifications(load(server.config, OrchestratorConfig)))] == [muted]
     server.etcd.kill(0)
-    wait(lambda: server.daemon.events("status changed"), "the change")
+    until(lambda: server.daemon.events("status changed"), "the change", 90, 0.2)
     assert not server.receivers()["webhook"]["queued"] and not server.web.events()
     assert server.bgplb("notify", "unmute") == "notifications are not muted\n"
-    wait(server.web.events, "the message")
+    until(server.web.events, "the message", 90, 0.2)
     assert [each["verdict"] for each in server.web.events()] == ["UNKNOWN"]
 
 
@@ -164,7 +165,7 @@ def test_proxy_for_notifications_is_not_used_for_etcd(server, monkeypatch):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("https_proxy", server.web.url)  # it refuses CONNECT
     server.start()
-    wait(lambda: server.daemon.events("leadership began"), "a leader")
+    until(lambda: server.daemon.events("leadership began"), "a leader", 90, 0.2)
 
 
 @pytest.mark.chaos
@@ -180,19 +181,19 @@ def test_next_leader_delivers_queued_notifications_and_repeats_none(tmp_path):
             server.start()
             stack.enter_context(server.daemon.process)
             stack.callback(server.daemon.process.kill)
-            wait(lambda: servers[0].daemon.events("leadership began"), "a leader")
+            until(lambda: servers[0].daemon.events("leadership began"), "a leader", 90, 0.2)
         etcd.kill((etcd.leader() + 1) % 3)
-        wait(lambda: web.events() and failing.events(), "the message about the member")
+        until(lambda: web.events() and failing.events(), "the message about the member", 90, 0.2)
         assert web.events()[0]["verdict"] == "DEGRADED" and "etcd" in web.events()[0]["reasons"][0]
         servers[0].daemon.terminate()
         failing.status = 200
-        wait(lambda: servers[1].receivers()["webhook-2"]["last_delivered"], "the queued message")
+        until(lambda: servers[1].receivers()["webhook-2"]["last_delivered"], "the queued message", 90, 0.2)
         assert servers[1].daemon.events("notification delivered")[0]["receiver"] == "webhook-2"
         assert [failing.events()[-1]] == web.events()
 
 
 def test_cli_enables_the_status_page_across_restarts_and_disables_it_again(server):
-    wait(lambda: server.daemon.events("started"), "the HTTP server")
+    until(lambda: server.daemon.events("started"), "the HTTP server", 90, 0.2)
     status, text = get(server.port)
     assert status == 404 and "bgplb page on" in text
     assert f"http://127.0.0.1:{server.port}/" in server.bgplb("page", "on")

@@ -30,9 +30,10 @@ from orchestrator.store.session.registration import Registration
 from orchestrator.wiring import orchestrator
 from orchestrator.wiring.metrics import edge_metrics_of, gateway_metrics_of
 from tests.agents.edge_world import EdgeWorld
-from tests.agents.fakes import KEYS, WEB, RealClock, eventually, key_of
+from tests.agents.fakes import KEYS, WEB, RealClock, key_of
 from tests.agents.node_world import NodeWorld
 from tests.contract.store.fake import FakeEtcd, FakeStore
+from tests.waiting import eventually
 from tests.wiring.test_replicas import MANIFESTS
 
 DEVICES = {"gw-a": "bgplb-g0", "gw-b": "bgplb-g1"}

@@ -4,7 +4,7 @@ import asyncio
 import json
 import threading
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,10 +20,11 @@ from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import KeyValue, Put, Refused, StoreError
 from orchestrator.store.schema.records import decode, encode
 from orchestrator.wiring import orchestrator
-from tests.agents.fakes import RealClock, eventually
+from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import free_ports
 from tests.contract.store.fake import FakeStore
 from tests.leader.model import KEYS, World, other
+from tests.waiting import eventually
 
 MANIFESTS = """
 apiVersion: networking.example.net/v1alpha1
@@ -97,9 +98,6 @@ class Orchestrators:
         with suppress(asyncio.CancelledError):
             await self.tasks[name]
 
-    async def until(self, condition: Callable[[], object], what: str) -> None:
-        await eventually(condition, what, within_s=20.0)
-
     def state(self) -> tuple[str, str | None]:
         return self.world.state() if KEYS.machine("pool", "web") in self.world.server.items else ("", None)
 
@@ -122,7 +120,7 @@ async def active(made: Orchestrators, *names: str) -> str:
     """Start these orchestrators, wait until the pool is placed, and return its owner."""
     for name in names:
         await made.start(name)
-    await made.until(lambda: made.state()[0] == "ActiveHealthy", "the pool is placed")
+    await eventually(lambda: made.state()[0] == "ActiveHealthy", "the pool is placed")
     return made.state()[1] or ""
 
 
@@ -132,7 +130,7 @@ async def test_follower_replaces_a_dead_leader_and_fails_the_pool_over(orchestra
     assert first is not None
     await orchestrators.kill(first)
     orchestrators.world.power_cut(owner)
-    await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "the failover")
+    await eventually(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "the failover")
     assert orchestrators.leader() not in (None, first)
     given = orchestrators.world.issued_epochs()
     assert given == sorted(set(given))
@@ -151,10 +149,10 @@ async def test_a_leader_whose_loop_hangs_loses_its_lease_although_its_timers_run
         return await (asyncio.Event().wait() if loop._name == first else whole(loop))
 
     monkeypatch.setattr(LeaderLoop, "run_pass", hangs)
-    await orchestrators.until(lambda: orchestrators.leader() not in (None, first), "the other leads")
+    await eventually(lambda: orchestrators.leader() not in (None, first), "the other leads")
     assert not orchestrators.tasks[first].done()
     orchestrators.world.power_cut(owner)
-    await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "the failover")
+    await eventually(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "the failover")
 
 
 async def test_orchestrator_survives_refused_store_writes(
@@ -179,14 +177,12 @@ async def test_orchestrator_survives_refused_store_writes(
         refusal = status["store"].get("refusal", "")
         return "space exceeded" in refusal and refusal in status["problems"]
 
-    async with asyncio.timeout(20):
-        while not await is_reported():
-            await asyncio.sleep(0.1)
+    await eventually(is_reported, within_s=20, interval_s=0.1)
     assert not orchestrators.tasks["orch-1"].done()
     refusing = False
-    await orchestrators.until(lambda: orchestrators.leader() == "orch-1", "it leads again")
+    await eventually(lambda: orchestrators.leader() == "orch-1", "it leads again")
     orchestrators.world.power_cut(owner)
-    await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "the failover")
+    await eventually(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "the failover")
     assert not any(
         "space exceeded" in p
         for p in (await asyncio.to_thread(query_admin, socket, {"cmd": "status"})).get("problems", [])
@@ -204,7 +200,7 @@ async def test_orchestrator_keeps_reporting_a_rejected_store(orchestrators: Orch
         kv = server.items.get(key)
         return kv is not None and bool(decode(kv.value, AgentRecord, key).refuses)
 
-    await orchestrators.until(refuses, "the refusal")
+    await eventually(refuses, "the refusal")
     await asyncio.sleep(8.0)
     assert refuses()
 
@@ -216,7 +212,7 @@ async def test_stopping_leader_resigns_and_a_follower_takes_over(orchestrators: 
     orchestrators.asked[first].set()
     assert await asyncio.wait_for(orchestrators.tasks[first], 10) == 0
     assert KEYS.agent("orchestrator", first) not in orchestrators.world.server.items
-    await orchestrators.until(lambda: orchestrators.leader() not in (None, first), "the other leads")
+    await eventually(lambda: orchestrators.leader() not in (None, first), "the other leads")
 
 
 async def test_store_outage_longer_than_a_lease_causes_no_move(orchestrators: Orchestrators) -> None:
@@ -229,12 +225,12 @@ async def test_store_outage_longer_than_a_lease_causes_no_move(orchestrators: Or
     orchestrators.agents_beat = True
     for store in orchestrators.stores.values():
         store.reachable = True
-    await orchestrators.until(lambda: orchestrators.leader() is not None, "somebody leads again")
+    await eventually(lambda: orchestrators.leader() is not None, "somebody leads again")
     await asyncio.sleep(1.0)
     assert orchestrators.state() == ("ActiveHealthy", owner)
     assert orchestrators.world.history() == history
     orchestrators.world.power_cut(owner)
-    await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "it works again")
+    await eventually(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "it works again")
 
 
 async def test_a_leader_that_was_cut_off_alone_comes_back_as_a_follower(orchestrators: Orchestrators) -> None:
@@ -242,14 +238,12 @@ async def test_a_leader_that_was_cut_off_alone_comes_back_as_a_follower(orchestr
     first = orchestrators.leader()
     assert first is not None
     orchestrators.stores[first].reachable = False
-    await orchestrators.until(lambda: orchestrators.leader() not in (None, first), "the other leads")
+    await eventually(lambda: orchestrators.leader() not in (None, first), "the other leads")
     second = orchestrators.leader()
     orchestrators.stores[first].reachable = True
-    await orchestrators.until(
-        lambda: KEYS.agent("orchestrator", first) in orchestrators.world.server.items, "it is back"
-    )
+    await eventually(lambda: KEYS.agent("orchestrator", first) in orchestrators.world.server.items, "it is back")
     orchestrators.world.power_cut(owner)
-    await orchestrators.until(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "the failover")
+    await eventually(lambda: orchestrators.state() == ("ActiveHealthy", other(owner)), "the failover")
     assert orchestrators.leader() == second
     assert not orchestrators.tasks[first].done()
 
@@ -262,8 +256,8 @@ async def test_removing_a_manifest_under_a_running_leader_deletes_its_pool(orche
     await asyncio.sleep(0.6)
     assert orchestrators.state()[0] == "ActiveHealthy", "half a file deletes nothing"
     (folder / "all.yaml").write_text(group)
-    await orchestrators.until(lambda: orchestrators.state() == ("", None), "the pool is gone")
-    await orchestrators.until(
+    await eventually(lambda: orchestrators.state() == ("", None), "the pool is gone")
+    await eventually(
         lambda: not [key for key in orchestrators.world.keys_under() if key.endswith("/web")], "the last key"
     )
 
@@ -322,7 +316,7 @@ async def test_status_page_is_opt_in_and_matches_the_admin_socket(
     for name, port in ports.items():
         http = {"listen": f"127.0.0.1:{port}", **({"page": True} if name == "orch-1" else {})}
         await orchestrators.start(name, manifests=manifests, http=http)
-    await orchestrators.until(lambda: orchestrators.state()[0] == "ActiveHealthy", "the pool is placed")
+    await eventually(lambda: orchestrators.state()[0] == "ActiveHealthy", "the pool is placed")
 
     async def get(name: str, path: str) -> bytes:
         reader, writer = await asyncio.open_connection("127.0.0.1", ports[name])

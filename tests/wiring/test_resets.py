@@ -13,7 +13,7 @@ import pytest
 
 from dataplane.wireguard import userspace
 from orchestrator.daemon.admin import AdminServer
-from tests.agents.fakes import eventually
+from tests.waiting import eventually
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from orchestrator.store.session.election import ROLE
 from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd, section_of
 from tests.contract.auth.test_daemons import Orchestrators
 from tests.contract.store.cluster import need_etcd
+from tests.waiting import eventually
 
 KEYS = Keys()
 USER = "bgplb-orchestrator-orch-1"
@@ -45,9 +46,7 @@ async def works(store: EtcdStore) -> bool:
 
 
 async def wait_until_writable(store: EtcdStore) -> None:
-    async with asyncio.timeout(LIMIT_S):
-        while not await works(store):
-            await asyncio.sleep(0.2)
+    await eventually(lambda: works(store), within_s=LIMIT_S, interval_s=0.2)
 
 
 def new_password(guarded: SecuredEtcd) -> None:

@@ -38,6 +38,7 @@ from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Indeterminate, Put, Store
 from tests.contract.auth.test_join import invoke, server_files  # noqa: F401 - a fixture
 from tests.contract.store.cluster import EtcdCluster, running
+from tests.waiting import eventually
 
 SECRET = "apiVersion: v1\nkind: Secret\nmetadata: {name: db}\nstringData: {password: hunter2}\n"
 
@@ -384,18 +385,14 @@ def test_the_last_server_works_from_its_folder_and_can_share_again(servers: Serv
 def daemons(*servers: Server) -> Iterator[Callable[[Callable[[], object]], None]]:
     """Yield a function that runs the servers' services until a condition holds."""
 
-    async def until(condition: Callable[[], object]) -> None:
-        async with asyncio.timeout(60):
-            while True:
-                with suppress(FileNotFoundError):
-                    if condition():
-                        return
-                assert not any(task.done() for task in tasks)
-                await asyncio.sleep(0.05)
+    def holds(condition: Callable[[], object]) -> object:
+        assert not any(task.done() for task in tasks)
+        with suppress(FileNotFoundError):
+            return condition()
 
     with asyncio.Runner() as runner:
         tasks = [runner.get_loop().create_task(SyncDaemon(x.env, x.key, x.etc / "warnings").run()) for x in servers]
-        yield lambda condition: runner.run(until(condition))
+        yield lambda condition: runner.run(eventually(lambda: holds(condition), within_s=60, interval_s=0.05))
 
 
 def test_the_service_shares_edits_and_warns_until_a_conflict_or_error_is_resolved(servers: Servers) -> None:

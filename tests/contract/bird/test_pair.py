@@ -32,6 +32,7 @@ from tests.contract.bird.pair import (
     Pair,
     Side,
 )
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.root
 WEB = PoolAnnouncement("web-1", (POOL_4, POOL_6), announced=True)
@@ -80,12 +81,7 @@ def signals(pair: Pair) -> set[str]:
 
 
 async def until_signals(pair: Pair, present: set[str], absent: set[str]) -> None:
-    async with asyncio.timeout(START_S):
-        while True:
-            now = signals(pair)
-            if present <= now and not absent & now:
-                return
-            await asyncio.sleep(0.05)
+    await eventually(lambda: present <= (now := signals(pair)) and not absent & now, f"{present}", START_S, 0.05)
 
 
 async def until_bfd(bird: Bird) -> BfdSession:

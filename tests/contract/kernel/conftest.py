@@ -1,6 +1,5 @@
 """Per-test network namespaces, named after this process and removed by it."""
 
-import asyncio
 import itertools
 import os
 import re
@@ -96,16 +95,6 @@ def namespace(make_namespace: Callable[[], str]) -> str:
 def key_file(tmp_path: Path) -> Path:
     """Where a test's private key goes."""
     return tmp_path / "keys" / "private.key"
-
-
-async def eventually(condition: Callable[[], object], what: str, within_s: float = 30.0) -> None:
-    """Wait for a condition, and raise on timeout."""
-    try:
-        async with asyncio.timeout(within_s):
-            while not condition():
-                await asyncio.sleep(0.01)
-    except TimeoutError as error:
-        raise AssertionError(f"not within {within_s:g} s: {what}") from error
 
 
 def wire(namespace: str, one: str, other: str) -> None:

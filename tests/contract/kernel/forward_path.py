@@ -13,7 +13,8 @@ from dataplane.nft.table import Nft
 from fsm.records import PathFault
 from orchestrator.agents.path.inspector import Inspector
 from orchestrator.agents.path.layout import Layout
-from tests.contract.kernel.conftest import eventually, inside, need
+from tests.contract.kernel.conftest import inside, need
+from tests.waiting import eventually
 
 POOLS = ("192.0.2.0/26", "2001:db8:2::/64")
 SERVICES = ("192.0.2.10", "2001:db8:2::10")
@@ -88,7 +89,7 @@ class Site:
             return sum(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) == b"\x01" for sock in sockets)
 
     async def served(self) -> None:
-        await eventually(lambda: self.connect() == 2, "clients of both families are served")
+        await eventually(lambda: self.connect() == 2, "clients of both families are served", 30)
 
     async def faults(self, host: str, traffic: Callable[[], object] = int, rounds: int = 4) -> tuple[PathFault, ...]:
         """The faults after some rounds, with `traffic` before each."""

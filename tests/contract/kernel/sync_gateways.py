@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from dataplane.host.namespace import in_namespace
 from dataplane.wireguard.keys import ensure_private_key
 from fsm.records import SyncPeer
 from tests.contract.kernel.conftest import inside, ip, need
+from tests.waiting import until
 
 PUBLIC, PUBLIC_IPV6 = "192.0.2.200", "2001:db8:2:ff::1"
 SERVER, SERVER_IPV6, PORT = "198.51.100.10", "2001:db8:51::10", 9000
@@ -97,10 +99,8 @@ class Gateways:
 
     def wait_for_peer(self, name: str, **expected: object) -> None:
         """Wait until the gateway's status of its peer has these values."""
-        end = time.monotonic() + 30
-        while not expected.items() <= self.status(name).get("peers", {}).get("peer", {}).items():
-            assert time.monotonic() < end, self.status(name)
-            time.sleep(0.05)
+        status = partial(self.status, name)
+        until(lambda: expected.items() <= status().get("peers", {}).get("peer", {}).items(), explain=status)
 
     def kill(self, name: str) -> None:
         """Kill the sync process, and wait until it has ended."""
@@ -130,10 +130,7 @@ class Gateways:
 
     def wait_in_sync(self, name: str) -> None:
         """Wait until a gateway reports that it is in sync."""
-        end = time.monotonic() + 20
-        while not self.status(name).get("whole"):
-            assert time.monotonic() < end, self.status(name)
-            time.sleep(0.1)
+        until(lambda: self.status(name).get("whole"), f"{name} is in sync", 20, 0.1, explain=lambda: self.status(name))
 
     def process(self, name: str) -> int:
         """The PID of a gateway's sync process."""
@@ -153,10 +150,7 @@ class Gateways:
         try:
             assert process.stdout is not None
             assert process.stdout.readline() == "ready\n"
-            end = time.monotonic() + 30
-            while known and not self.tables_match():
-                assert time.monotonic() < end, self.differences()
-                time.sleep(0.1)
+            until(lambda: not known or self.tables_match(), "the tables match", 30, 0.1, explain=self.differences)
             happen()
             time.sleep(1.0)
             found: dict[str, Any] = json.loads(process.communicate("")[0])
@@ -206,10 +200,9 @@ def two_gateways(
         for gateway in reversed(made.names):  # the listener first
             configure(made, gateway)
             made.start(gateway)
-        end = time.monotonic() + 10
-        while any(len(made.status(gateway)["others"]) != 1 for gateway in made.names):
-            assert time.monotonic() < end, "the gateways do not connect"
-            time.sleep(0.05)
+        until(
+            lambda: all(len(made.status(gateway)["others"]) == 1 for gateway in made.names), "the gateways connect", 10
+        )
         yield made
     finally:
         for folder in folders.values():

@@ -20,7 +20,8 @@ from orchestrator.agents.node import cluster as cluster_checks
 from orchestrator.agents.node.cluster import ClusterChecks
 from orchestrator.agents.problems import Problems
 from orchestrator.daemon.clock import BootClock
-from tests.contract.kernel.conftest import eventually, inside, ip, need
+from tests.contract.kernel.conftest import inside, ip, need
+from tests.waiting import eventually
 
 PODS = (PodTarget("10.244.0.3", "worker", 8080), PodTarget("fd10:244::3", "worker", 8080))
 ADDRESSES = tuple(pod.address for pod in PODS)
@@ -100,7 +101,7 @@ async def cluster(make_namespace: Callable[[], str]) -> AsyncIterator[tuple[Node
     try:
         for each in nodes:
             await each.checks.check(KernelState())
-        await eventually(lambda: a.report == b.report == ClusterReport(True, ADDRESSES), "both reach the pod")
+        await eventually(lambda: a.report == b.report == ClusterReport(True, ADDRESSES), "both reach the pod", 30)
         yield a, b, worker
     finally:
         for each in nodes:
@@ -116,11 +117,11 @@ def impaired(a: Node, b: Node) -> dict[str, tuple[str, ...]]:
 async def test_the_gateway_with_a_broken_overlay_is_impaired_until_it_is_repaired(cluster) -> None:
     a, b, _ = cluster
     drop(a.namespace, "udp dport 8472")
-    await eventually(lambda: impaired(a, b) == {"a": ("it cannot reach the pods on worker",)}, "impaired")
-    await eventually(lambda: a.faults() == ["ready pods on worker do not answer"], "the fault")
+    await eventually(lambda: impaired(a, b) == {"a": ("it cannot reach the pods on worker",)}, "impaired", 30)
+    await eventually(lambda: a.faults() == ["ready pods on worker do not answer"], "the fault", 30)
     assert b.faults() == []
     run(a.namespace, "nft", "delete table inet t")
-    await eventually(lambda: a.report.reached == ADDRESSES, "repaired")
+    await eventually(lambda: a.report.reached == ADDRESSES, "repaired", 30)
     assert (impaired(a, b), a.faults()) == ({}, [])
 
 
@@ -132,9 +133,9 @@ async def test_unreachable_pod_is_reported_but_impairs_no_gateway(cluster) -> No
         return condition
 
     drop(worker, *PINGS, "tcp dport 8080")
-    await eventually(lambda: unimpaired_and(a.faults() and b.faults()), "both report it")
+    await eventually(lambda: unimpaired_and(a.faults() and b.faults()), "both report it", 30)
     run(worker, "nft", "delete table inet t")
-    await eventually(lambda: unimpaired_and(a.report.reached == b.report.reached == ADDRESSES), "it is back")
+    await eventually(lambda: unimpaired_and(a.report.reached == b.report.reached == ADDRESSES), "it is back", 30)
 
 
 async def test_a_silent_pod_on_a_node_that_answers_is_a_fault_only_if_no_policy_explains_it(cluster) -> None:
@@ -143,13 +144,13 @@ async def test_a_silent_pod_on_a_node_that_answers_is_a_fault_only_if_no_policy_
     ip("-n", worker, "address", "add", f"{own.address}/24", "dev", "overlay")
     a.checks.on_batch_end(TunnelConfig(pods=(PODS[0], own)))
     drop(worker, f"ip saddr 10.244.0.1 ip daddr {PODS[0].address}")
-    await eventually(lambda: a.report.missed == ADDRESSES[:1], "the pod is missed")
+    await eventually(lambda: a.report.missed == ADDRESSES[:1], "the pod is missed", 30)
     b.checks.on_batch_end(TunnelConfig(pods=(replace(PODS[0], uneven=True), own)))
     drop(worker, f"ip daddr {PODS[0].address}")
-    await eventually(b.faults, "the gateway that missed it later reports it")
+    await eventually(b.faults, "the gateway that missed it later reports it", 30)
     assert a.faults() == []
     drop(a.namespace, "udp dport 8472")
-    await eventually(a.faults, "the broken overlay is reported")
+    await eventually(a.faults, "the broken overlay is reported", 30)
 
 
 async def test_a_node_address_behind_a_new_firewall_is_not_expected_to_answer(cluster) -> None:
@@ -157,25 +158,25 @@ async def test_a_node_address_behind_a_new_firewall_is_not_expected_to_answer(cl
     own = PodTarget("10.244.0.9", "worker", is_node=True)
     ip("-n", worker, "address", "add", f"{own.address}/24", "dev", "overlay")
     a.checks.on_batch_end(TunnelConfig(pods=(PODS[0], own)))
-    await eventually(lambda: own.address in a.report.reached, "the node answers")
+    await eventually(lambda: own.address in a.report.reached, "the node answers", 30)
     for address in (own.address, PODS[0].address):
         drop(worker, f"ip daddr {address}")
-        await eventually(lambda address=address: address in a.report.missed, f"{address} is missed")
+        await eventually(lambda address=address: address in a.report.missed, f"{address} is missed", 30)
     assert a.report.expected == ADDRESSES[:1]
     run(worker, "nft", "delete table inet t")
-    await eventually(lambda: own.address in a.report.reached, "the node answers again")
+    await eventually(lambda: own.address in a.report.reached, "the node answers again", 30)
     drop(a.namespace, "udp dport 8472")
-    await eventually(lambda: own.address in a.report.expected, "a broken overlay counts")
+    await eventually(lambda: own.address in a.report.expected, "a broken overlay counts", 30)
 
 
 async def test_pod_reachability_check_uses_tcp_for_a_pod_that_drops_pings(cluster) -> None:
     a, _, worker = cluster
     drop(worker, *PINGS)
-    await eventually(lambda: a.report.missed == ADDRESSES, "a closed port is no answer")
+    await eventually(lambda: a.report.missed == ADDRESSES, "a closed port is no answer", 30)
     with in_namespace(worker):
         server = socket.create_server(("::", 8080), family=socket.AF_INET6, dualstack_ipv6=True)
     with server:
-        await eventually(lambda: a.report.reached == ADDRESSES, "reached")
+        await eventually(lambda: a.report.reached == ADDRESSES, "reached", 30)
 
 
 async def test_missing_kube_proxy_is_a_fault_only_on_a_kubernetes_node_without_cilium(namespace: str) -> None:
@@ -191,7 +192,7 @@ async def test_missing_kube_proxy_is_a_fault_only_on_a_kubernetes_node_without_c
 async def test_pod_probe_targets_with_an_invalid_address_or_port_are_reported_and_skipped(namespace: str) -> None:
     member = node(namespace, (PodTarget("127.0.0.1", "worker"), PodTarget("10.244.0.3", "worker", 70000), PODS[1]))
     try:
-        await eventually(lambda: member.report.missed, "the valid one is missed")
+        await eventually(lambda: member.report.missed, "the valid one is missed", 30)
         assert (member.report.reached, member.report.missed) == ((), ADDRESSES[1:])
         assert member.faults() == [], "it never answered, and nothing says that it should"
         assert len(member.shell.problems.messages()) == 2 and not member.shell.problems.has_retryable
@@ -262,10 +263,10 @@ async def test_kube_proxy_rules_are_stale_while_it_is_unhealthy_or_gone(
             family = socket.AF_INET6 if ":" in address else socket.AF_INET
             listening = socket.create_server((address, LIVENESS.port), family=family)
         async with await asyncio.start_server(answer, sock=listening):
-            await eventually(lambda: member.faults() == [NO_KUBE_PROXY], "stale")
+            await eventually(lambda: member.faults() == [NO_KUBE_PROXY], "stale", 30)
             assert member.report.kube_proxy is False
             status = 200
-            await eventually(lambda: member.report.kube_proxy, "current again")
-        await eventually(lambda: member.report.kube_proxy is False, "gone")
+            await eventually(lambda: member.report.kube_proxy, "current again", 30)
+        await eventually(lambda: member.report.kube_proxy is False, "gone", 30)
     finally:
         asking.cancel()

@@ -9,8 +9,9 @@ from dataplane.probe import connect as connect_probe
 from dataplane.probe.connect import ConnectProbe
 from dataplane.probe.prober import Prober
 from orchestrator.daemon.clock import BootClock
-from tests.contract.kernel.conftest import eventually, inside
+from tests.contract.kernel.conftest import inside
 from tests.contract.kernel.tunnel_path import FROM_TO, MTU, TunnelPath, tunnel_path, wait_for_handshake
+from tests.waiting import eventually
 
 FIREWALL = """
 table inet firewall {{
@@ -46,14 +47,14 @@ async def test_firewall_blocking_new_connections_fails_only_the_connect_probe(
     new.start()
     known.start()
     try:
-        await eventually(lambda: messages == ["passing"] and known.evaluate().status == "passing", "both pass")
+        await eventually(lambda: messages == ["passing"] and known.evaluate().status == "passing", "both pass", 30)
         for verdict in ("drop", "reject", "reject with tcp reset", "reject with icmpx type admin-prohibited"):
             done = inside(path.gateway, "nft", FIREWALL.format(verdict=verdict))
             assert done.returncode == 0, done.stderr
-            await eventually(lambda: messages[-1] == "failing", f"failing: {verdict}")
+            await eventually(lambda: messages[-1] == "failing", f"failing: {verdict}", 30)
             assert known.evaluate().status == "passing"
             inside(path.gateway, "nft", "delete", "table", "inet", "firewall")
-            await eventually(lambda: messages[-1] == "passing", f"passing after: {verdict}")
+            await eventually(lambda: messages[-1] == "passing", f"passing after: {verdict}", 30)
     finally:
         new.close()
         known.close()
@@ -66,6 +67,6 @@ async def test_connect_probe_stays_unknown_without_its_device(
     source, to = FROM_TO[4]
     probe = ConnectProbe("bgplb-none", source, to, BootClock(), lambda: None, path.edge)
     probe.start()
-    await eventually(lambda: probe.missed >= connect_probe.FAILING_AFTER, "some are missed")
+    await eventually(lambda: probe.missed >= connect_probe.FAILING_AFTER, "some are missed", 30)
     assert (probe.status, probe.has_replied) == ("unknown", False)
     probe.close()

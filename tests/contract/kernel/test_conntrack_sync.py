@@ -11,7 +11,6 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
-from bgplb_lab import control
 
 from dataplane.conntrack import wire
 from dataplane.conntrack.channel import FRAME
@@ -24,9 +23,10 @@ from dataplane.conntrack.wire import AGE_LIVE, pack
 from dataplane.host.namespace import in_namespace
 from dataplane.wireguard.keys import PrivateKey
 from tests.compat import releases
-from tests.contract.kernel.conftest import eventually, inside, ip
+from tests.contract.kernel.conftest import inside, ip
 from tests.contract.kernel.sync_gateways import PORT, PUBLIC, Gateways, two_gateways
 from tests.dataplane.test_conntrack import connection
+from tests.waiting import eventually, until
 
 pytestmark = pytest.mark.root
 
@@ -61,10 +61,10 @@ async def test_conntrack_sync_replicates_the_edge_mark(gateways: Gateways) -> No
         return len(listed) == 10 and all(f"mark={edge << 24} " in line for line in listed)
 
     def change_edges() -> None:
-        control.wait_for("the edge is known", lambda: marked(2) or None, 10.0)
+        until(lambda: marked(2), "the edge is known", 10.0)
         assert inside(one, "nft", "delete table inet m").returncode == 0
         assert inside(one, "nft", marks.format("0x03000005")).returncode == 0
-        control.wait_for("the new edge is known", lambda: marked(3) or None, 10.0)
+        until(lambda: marked(3), "the new edge is known", 10.0)
 
     found = await gateways.run_workload(5, change_edges)
     assert (found["reset"], found["hung"]) == (0, 0)
@@ -74,7 +74,7 @@ async def test_connections_break_on_a_move_without_conntrack_sync(gateways: Gate
     """This is the negative control for the test above."""
     _, other = gateways.names
     (gateways.folders[other] / CONFIG_FILE).unlink()
-    await eventually(lambda: not (gateways.folders[other] / STATUS_FILE).exists(), "it ended")
+    await eventually(lambda: not (gateways.folders[other] / STATUS_FILE).exists(), "it ended", 30)
     found = await gateways.run_workload(10, lambda: gateways.serve(other), known=False)
     assert found["reset"] + found["hung"] == 20
 
@@ -89,7 +89,7 @@ async def test_blocked_conntrack_peer_is_reported_and_catches_up(gateways: Gatew
     assert not gateways.tables_match()
     assert inside(other, "nft", "delete table inet cut").returncode == 0
     gateways.wait_in_sync(other)
-    await eventually(gateways.tables_match, "both tables are equal")
+    await eventually(gateways.tables_match, "both tables are equal", 30)
 
 
 async def test_rebooted_gateway_receives_the_whole_conntrack_table(gateways: Gateways) -> None:
@@ -114,7 +114,7 @@ async def test_stalled_conntrack_sync_process_catches_up(gateways: Gateways) -> 
         await gateways.run_workload(100, lambda: None, known=False)
     finally:
         os.kill(process, signal.SIGCONT)
-    await eventually(gateways.tables_match, "both tables are equal")
+    await eventually(gateways.tables_match, "both tables are equal", 30)
 
 
 @pytest.mark.parametrize("how", ["cut off", "frozen"])
@@ -145,7 +145,7 @@ async def test_gateway_returning_with_a_stale_conntrack_table_breaks_no_connecti
     await gateways.run_workload(20, leave)
     found = await gateways.run_workload(20, come_back, known=False)
     assert (found["reset"], found["hung"]) == (0, 0)
-    await eventually(gateways.tables_match, "both tables are equal")
+    await eventually(gateways.tables_match, "both tables are equal", 30)
 
 
 async def test_conntrack_flush_is_repaired_on_the_standby_and_replicated_from_the_owner(gateways: Gateways) -> None:
@@ -154,11 +154,11 @@ async def test_conntrack_flush_is_repaired_on_the_standby_and_replicated_from_th
     with in_namespace(one), closing(Table()) as table:
         table.put([(AGE_LIVE, connection(protocol=wire.TCP, timeout_s=432_000))], bool)
     gateways.wait_in_sync(other)
-    await eventually(gateways.tables_match, "the entry is replicated")
+    await eventually(gateways.tables_match, "the entry is replicated", 30)
     assert inside(other, "conntrack", "-F").returncode == 0
-    await eventually(gateways.tables_match, "the replica is restored")
+    await eventually(gateways.tables_match, "the replica is restored", 30)
     assert inside(one, "conntrack", "-F").returncode == 0
-    await eventually(lambda: not gateways.table(other), "the replica is deleted")
+    await eventually(lambda: not gateways.table(other), "the replica is deleted", 30)
     assert not gateways.table(one)
 
 
@@ -222,7 +222,7 @@ async def test_unauthenticated_or_replayed_sync_messages_install_no_conntrack_en
     genuine = gateways.identity(one).context(server, server=False)
     with connect(gateways) as link:
         recorded = send_over_tls(link, genuine, ENTRY)
-        await eventually(lambda: gateways.table(other), "with the peer's key, this entry is installed")
+        await eventually(lambda: gateways.table(other), "with the peer's key, this entry is installed", 30)
     assert socket.inet_aton(PUBLIC) + bytes(12) not in recorded
     assert inside(other, "conntrack", "-F").returncode == 0
 
@@ -241,7 +241,7 @@ async def test_unauthenticated_or_replayed_sync_messages_install_no_conntrack_en
     with connect(gateways) as link:
         send_over_tls(link, genuine, ENTRY[: FRAME.size] + b"\xff" * len(RECORD))
         wait_for_close(link)
-    await eventually(lambda: gateways.status(other)["strange"] >= 6, "every attempt is counted")
+    await eventually(lambda: gateways.status(other)["strange"] >= 6, "every attempt is counted", 30)
     assert (gateways.table(other), gateways.status(other)["taken"]) == ({}, 1)
     assert str(SYNC_PORT) not in inside(other, "ss", "-Huln").stdout
 
@@ -253,7 +253,7 @@ async def test_conntrack_peer_with_the_wrong_key_receives_nothing(gateways: Gate
     (gateways.folders[other] / "key").unlink()
     gateways.configure(other)
     gateways.start(other)
-    await eventually(lambda: "certificate verify failed" in str(gateways.status(one)), "the new key is rejected")
+    await eventually(lambda: "certificate verify failed" in str(gateways.status(one)), "the new key is rejected", 30)
     gateways.configure(one)
     gateways.wait_for_peer(one, state="ok")
 
@@ -267,7 +267,7 @@ async def test_legacy_multicast_conntrack_sync_accepts_only_listed_peers(gateway
     malformed = (b"", b"bgpc", LEGACY_ENTRY[:-1], b"\xff" * 1400)
     multicast(gateways, "10.10.0.9", LEGACY_ENTRY)
     multicast(gateways, "10.10.0.1", *malformed, LEGACY_ENTRY[:20] + pack(AGE_LIVE, connection(port=1), 0))
-    await eventually(lambda: gateways.table(other), "the peer's entry is installed")
+    await eventually(lambda: gateways.table(other), "the peer's entry is installed", 30)
     assert list(gateways.table(other)) == [connection(port=1).key]
 
 
@@ -282,7 +282,7 @@ async def test_connections_survive_a_rolling_upgrade_and_the_rollback(gateways: 
         gateways.power_off(name)
         gateways.configure(peer, legacy_peer=python == released)
         gateways.start(name, python)
-        control.wait_for("the table to arrive", lambda: gateways.tables_match() or None, 30.0)
+        until(gateways.tables_match, "the table to arrive", 30.0)
         assert ("peers" in gateways.status(name)) == (python != released)
         gateways.serve(name)
 

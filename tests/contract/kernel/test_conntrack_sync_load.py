@@ -7,7 +7,6 @@ from pathlib import Path
 
 import psutil
 import pytest
-from bgplb_lab import control
 
 from dataplane.conntrack.table import Table
 from dataplane.conntrack.wire import AGE_LIVE, TCP
@@ -15,6 +14,7 @@ from dataplane.host.namespace import in_namespace
 from tests.contract.kernel.conftest import inside
 from tests.contract.kernel.sync_gateways import Gateways, two_gateways
 from tests.dataplane.test_conntrack import connection
+from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.chaos]
 ENTRIES = 100_000
@@ -44,7 +44,7 @@ def test_conntrack_burst_and_resync_replicate_every_entry(gateways: Gateways) ->
         sender, receiver = ((now - then) / ENTRIES * 1e6 for now, then in zip(cpu_s(), before, strict=True))
         print(f"{what}: {time.monotonic() - start:.1f} s; CPU per entry {sender:.0f} us out, {receiver:.0f} us in")
         gateways.wait_in_sync(other)
-        control.wait_for("equal tables", lambda: gateways.tables_match() or None, 60.0)
+        until(gateways.tables_match, "equal tables", 60.0)
 
     gateways.wait_in_sync(other)
     with in_namespace(one), closing(Table()) as table:

@@ -17,7 +17,8 @@ from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from tests.agents.fakes import make_tunnel_config
 from tests.agents.node_world import node_pool
-from tests.contract.kernel.conftest import converge, eventually, inside, ip, need
+from tests.contract.kernel.conftest import converge, inside, ip, need
+from tests.waiting import eventually
 
 POOLS = ("192.0.2.0/26", "2001:db8:2::/64")
 POD = {4: "10.244.1.10", 6: "fd10:244:1::10"}
@@ -135,7 +136,7 @@ async def topology(make_namespace: Callable[[], str]) -> AsyncIterator[LoopTopol
     kernel = LinuxKernel.of(gateway)
     made = LoopTopology(names["client"], gateway, kernel, replace(wanted, links=frozenset(), addresses=frozenset()))
     for address in USED.values():  # neighbour resolution comes first
-        await eventually(partial(made.ask, address, SERVED_PORT, made.client), f"the service at {address}")
+        await eventually(partial(made.ask, address, SERVED_PORT, made.client), f"the service at {address}", 30)
     made.tunnel_packets()
     yield made
     await kernel.close()

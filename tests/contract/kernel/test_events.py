@@ -15,7 +15,8 @@ from dataplane.errors import KernelRefused
 from dataplane.model import Address, Link, Route
 from dataplane.rtnetlink.events import REPLACED_WITHIN_S, RouteChange, RouteEvents
 from dataplane.rtnetlink.netlink import Netlink
-from tests.contract.kernel.conftest import eventually, inside, ip
+from tests.contract.kernel.conftest import inside, ip
+from tests.waiting import eventually
 
 TABLE = 10177
 PREFIX = "10.78.0.1/32"
@@ -65,7 +66,7 @@ async def test_route_addition_and_removal_are_reported_in_order(harness: EventHa
     await harness.netlink.change_routes([ReplaceRoute(route)])
     await harness.netlink.change_routes([ReplaceRoute(Route(PREFIX, 10178, "bgplb-p0", via="10.77.0.1"))])
     await harness.netlink.change_routes([DeleteRoute(route)])
-    await eventually(lambda: harness.recorder.has(PREFIX, added=False), "the removal")
+    await eventually(lambda: harness.recorder.has(PREFIX, added=False), "the removal", 30)
     assert harness.recorder.changes == [
         RouteChange(PREFIX, TABLE, True, "bgplb-p0", "10.77.0.1"),
         RouteChange(PREFIX, TABLE, False, "bgplb-p0", "10.77.0.1"),
@@ -82,12 +83,12 @@ async def test_quick_ipv6_route_delete_and_add_is_reported_as_a_replacement(
     """This is how BIRD replaces a route: only the new route is reported, not the deletion."""
     monkeypatch.setattr("dataplane.rtnetlink.events.REPLACED_WITHIN_S", 3600.0)
     await harness.netlink.change_routes([ReplaceRoute(Route(IPV6, TABLE, "bgplb-p0"))])
-    await eventually(lambda: harness.recorder.has(IPV6, added=True), "the route")
+    await eventually(lambda: harness.recorder.has(IPV6, added=True), "the route", 30)
     await harness.netlink.change_routes([DeleteRoute(Route(IPV6, TABLE, "bgplb-p0"))])
     harness.events.poll()
     timer = harness.events._deletions[IPV6]
     await harness.netlink.change_routes([ReplaceRoute(Route(IPV6, TABLE, "bgplb-p0", mtu_lock=1280))])
-    await eventually(lambda: len(harness.recorder.changes) == 2, "the new route")
+    await eventually(lambda: len(harness.recorder.changes) == 2, "the new route", 30)
     assert timer.cancelled(), "or the deletion would be reported later"
     assert [change.added for change in harness.recorder.changes] == [True, True]
     assert IPV6 in harness.events.routes
@@ -95,16 +96,16 @@ async def test_quick_ipv6_route_delete_and_add_is_reported_as_a_replacement(
 
 async def test_deleted_ipv6_route_is_reported_as_removed(harness: EventHarness) -> None:
     await harness.netlink.change_routes([ReplaceRoute(Route(IPV6, TABLE, "bgplb-p0"))])
-    await eventually(lambda: harness.recorder.has(IPV6, added=True), "the route")
+    await eventually(lambda: harness.recorder.has(IPV6, added=True), "the route", 30)
     await harness.netlink.change_routes([DeleteRoute(Route(IPV6, TABLE, "bgplb-p0"))])
-    await eventually(lambda: harness.recorder.has(IPV6, added=False), "the end")
+    await eventually(lambda: harness.recorder.has(IPV6, added=False), "the end", 30)
     assert [change.added for change in harness.recorder.changes] == [True, False]
     assert IPV6 not in harness.events.routes
 
 
 async def test_route_removal_found_by_a_resync_is_not_reported_twice(harness: EventHarness) -> None:
     await harness.netlink.change_routes([ReplaceRoute(Route(IPV6, TABLE, "bgplb-p0"))])
-    await eventually(lambda: harness.recorder.has(IPV6, added=True), "the route")
+    await eventually(lambda: harness.recorder.has(IPV6, added=True), "the route", 30)
     await harness.netlink.change_routes([DeleteRoute(Route(IPV6, TABLE, "bgplb-p0"))])
     harness.events.poll()
     harness.events.resync()
@@ -137,9 +138,9 @@ async def test_existing_routes_are_reported_at_startup(harness: EventHarness) ->
 )
 async def test_routes_that_the_kernel_drops_silently_are_reported(harness: EventHarness, loss: tuple[str, ...]) -> None:
     await harness.netlink.change_routes([ReplaceRoute(Route(PREFIX, TABLE, "bgplb-p0", via="10.77.0.1"))])
-    await eventually(lambda: harness.recorder.has(PREFIX, added=True), "the route")
+    await eventually(lambda: harness.recorder.has(PREFIX, added=True), "the route", 30)
     ip("-n", harness.namespace, *loss)
-    await eventually(lambda: harness.recorder.has(PREFIX, added=False), "the removal")
+    await eventually(lambda: harness.recorder.has(PREFIX, added=False), "the removal", 30)
     assert harness.events.routes == {}
 
 
@@ -159,7 +160,7 @@ async def test_burst_of_ten_thousand_routes_is_reported_completely(harness: Even
     write_batch(tmp_path / "batch")
     # Blocking on purpose: the event loop reads nothing until all have been made.
     ip("-n", harness.namespace, "-batch", str(tmp_path / "batch"))
-    await eventually(lambda: len(harness.recorder.changes) == MANY, "all routes")
+    await eventually(lambda: len(harness.recorder.changes) == MANY, "all routes", 30)
     assert harness.events.overruns == 0
     assert len(harness.events.routes) == MANY
 
@@ -170,7 +171,7 @@ async def test_route_events_resync_after_a_socket_overrun(harness: EventHarness,
     await small.start()
     write_batch(tmp_path / "batch")
     ip("-n", harness.namespace, "-batch", str(tmp_path / "batch"))
-    await eventually(lambda: small.overruns > 0, "an overrun")
+    await eventually(lambda: small.overruns > 0, "an overrun", 30)
     await eventually(lambda: len(small.routes) == MANY, "all routes, by reading the table anew", 30)
     await small.wait_synced()
     assert recorder.resyncs >= 2

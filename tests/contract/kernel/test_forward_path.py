@@ -13,8 +13,9 @@ from dataplane.host.namespace import in_namespace
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.path.layout import Layout
 from orchestrator.agents.path.traffic import QUIET_ROUNDS
-from tests.contract.kernel.conftest import eventually, inside
+from tests.contract.kernel.conftest import inside
 from tests.contract.kernel.forward_path import POOLS, SERVICES, forward_path
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.root
 both_hosts = pytest.mark.parametrize("host", ["edge", "gateway"])
@@ -293,7 +294,7 @@ async def test_on_link_pool_address_without_a_proxy_neighbour_entry_is_reported_
     (fault,) = await site.faults("edge")
     assert (fault.kind, site.connect([address])) == ("on-link", 0)
     await repair(site, "edge", [fault])
-    await eventually(lambda: site.connect([address]), "the on-link address is served")
+    await eventually(lambda: site.connect([address]), "the on-link address is served", 30)
 
 
 @pytest.mark.parametrize("host", ["edge", "gateway"])

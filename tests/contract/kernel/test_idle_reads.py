@@ -20,7 +20,8 @@ from fsm.records.forwarding import PortMapping
 from orchestrator.agents.edge import port_mappings
 from tests.agents.edge_world import EdgeWorld
 from tests.cli.fakes import InstantClock
-from tests.contract.kernel.conftest import eventually, inside, ip, need
+from tests.contract.kernel.conftest import inside, ip, need
+from tests.waiting import eventually
 
 CHANGES = (
     "address add 192.0.2.1/24 dev one",
@@ -53,7 +54,7 @@ async def test_every_change_shows_without_an_audit(namespace, cached):
         for change in CHANGES:
             before = read(cached)
             ip("-n", namespace, *change.split())
-            await eventually(lambda before=before: before != read(cached) == read(direct), change)
+            await eventually(lambda before=before: before != read(cached) == read(direct), change, 30)
 
 
 def test_change_shows_although_its_event_was_dropped(namespace, cached):

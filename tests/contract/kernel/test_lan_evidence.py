@@ -1,6 +1,5 @@
 """Beacons and routers' MAC addresses on the real kernel, in both families."""
 
-import time
 from contextlib import closing
 
 import pytest
@@ -9,6 +8,7 @@ from dataplane.host.namespace import in_namespace
 from dataplane.probe._beacons import Beacons
 from dataplane.rtnetlink._surroundings import LanSurroundings, Surroundings
 from tests.contract.kernel.conftest import inside, ip
+from tests.waiting import until
 
 SURVEY, MAC = "0123456789abcdef", "02:00:00:00:00:02"
 PREFIXES = {4: "10.10.0.", 6: "fd10::"}
@@ -31,14 +31,6 @@ def drop(namespace, hook, rule):
     assert inside(namespace, "nft", f"add table inet t; {chain}; add rule inet t {hook} {rule} drop").returncode == 0
 
 
-def until(read):
-    end_s = time.monotonic() + 10
-    while not (value := read()):
-        assert time.monotonic() < end_s
-        time.sleep(0.02)
-    return value
-
-
 def beacons(namespace, address, survey=SURVEY):
     with in_namespace(namespace):
         return closing(Beacons(survey, address))
@@ -56,7 +48,7 @@ def test_a_beacon_passes_a_closed_firewall_and_a_filter_for_one_protocol(lan, ve
     drop(here, "output", filtered.replace("icmp", "icmpv6") if version == 6 else filtered)
     drop(there, "input", "meta l4proto { udp, icmp }"), drop(there, "input", "icmpv6 type echo-request")
     with beacons(here, prefix + "1") as sender, beacons(there, prefix + "2") as listener:
-        heard = until(lambda: send(here, sender, prefix + "2") or set(listener.receive(())))
+        heard = until(lambda: send(here, sender, prefix + "2") or set(listener.receive(())), within_s=10)
     assert heard == {(sender.own, prefix + "1")}
 
 
@@ -71,7 +63,7 @@ def test_replies_tunnels_other_surveys_and_other_addresses_do_not_count(lan, ver
         beacons(there, prefix + "2", "f" * 16) as other_survey,
         beacons(there, prefix + "3") as other_address,
     ):
-        until(lambda: send(here, sender, prefix + "2") or set(control.receive(())))
+        until(lambda: send(here, sender, prefix + "2") or set(control.receive(())), within_s=10)
         assert inside(here, "ping", "-c1", "-W5", prefix + "2").returncode == 0  # so the beacon's reply is in too
         assert not list(behind_tunnel.receive(["lan0"]))
         assert not [x for each in (gets_replies, other_survey, other_address) for x in each.receive(())]
@@ -84,9 +76,9 @@ def test_the_router_is_found_on_the_lan_interface_although_another_default_route
     ip("-n", here, "link", "set", "modem", "up")
     ip("-n", here, family, "route", "add", "default", "dev", "lte0", "metric", "1")
     with in_namespace(here), closing(LanSurroundings()) as reader:
-        until(lambda: reader.look("lan0", version, ()) == Surroundings())
+        until(lambda: reader.look("lan0", version, ()) == Surroundings(), within_s=10)
         assert reader.look("lan0", version, [prefix + "9"]) == Surroundings(cut_off=True)
-        until(lambda: reader.look("lan0", version, [prefix + "9", prefix + "2"]) == Surroundings((MAC,)))
+        until(lambda: reader.look("lan0", version, [prefix + "9", prefix + "2"]) == Surroundings((MAC,)), within_s=10)
         ip("-n", here, family, "route", "add", "default", "via", prefix + "2", "metric", "2")
         assert reader.look("lan0", 4, [prefix + "9"]) == Surroundings((MAC,))
         ip("-n", here, "link", "set", "lte0", "arp", "off")  # as a VPN's interface is

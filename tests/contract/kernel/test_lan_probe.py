@@ -11,7 +11,8 @@ import pytest
 from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.lan import LanProbe
 from orchestrator.daemon.clock import BootClock
-from tests.contract.kernel.conftest import eventually, ip
+from tests.contract.kernel.conftest import ip
+from tests.waiting import eventually
 
 NEAR, OTHER, ABSENT = "10.10.0.2", "fd10::2", "10.10.0.9"
 
@@ -45,15 +46,15 @@ async def test_lan_probe_tracks_which_targets_answer(lan: tuple[str, str]) -> No
     reach = LanProbe(BootClock(), device="lan0", namespace=here)
     reach.set_targets([NEAR, OTHER, ABSENT], 20)
     async with probing(reach) as result:
-        await eventually(lambda: reach.reached() == {NEAR, OTHER}, "both families")
+        await eventually(lambda: reach.reached() == {NEAR, OTHER}, "both families", 30)
         ip("-n", there, "addr", "del", "fd10::2/64", "dev", "lan0")
-        await eventually(lambda: reach.reached() == {NEAR}, "one of them")
+        await eventually(lambda: reach.reached() == {NEAR}, "one of them", 30)
         ip("-n", there, "link", "set", "lan0", "down")
-        await eventually(lambda: reach.reached() == frozenset(), "nobody any more")
+        await eventually(lambda: reach.reached() == frozenset(), "nobody any more", 30)
         await asyncio.sleep(0.1)
         assert result[-2:] == [{NEAR}, frozenset()], "reported once, and only what changed"
         ip("-n", there, "link", "set", "lan0", "up")
-        await eventually(lambda: reach.reached() == {NEAR}, "it is back")
+        await eventually(lambda: reach.reached() == {NEAR}, "it is back", 30)
         reach.set_targets([ABSENT], 20)
         assert reach.reached() == frozenset()
 
@@ -71,10 +72,10 @@ async def test_lan_probe_reports_a_silent_lan_after_three_rounds(lan: tuple[str,
     reach = LanProbe(clock, device="lan0", namespace=here)
     reach.set_targets([NEAR, ABSENT], 200)
     async with probing(reach) as result:
-        await eventually(lambda: result == [{NEAR}], "it is there")
+        await eventually(lambda: result == [{NEAR}], "it is there", 30)
         began_s = clock.now()
         silence(there)
-        await eventually(lambda: result[-1] == frozenset(), "it is gone")
+        await eventually(lambda: result[-1] == frozenset(), "it is gone", 30)
         assert clock.now() - began_s > 2 * 0.2
 
 
@@ -84,9 +85,9 @@ async def test_lan_probe_reports_one_silent_target_while_others_answer(lan: tupl
     reach = LanProbe(BootClock(), device="lan0", namespace=here)
     reach.set_targets([NEAR, OTHER], 20)
     async with probing(reach) as result:
-        await eventually(lambda: result and result[-1] == {NEAR, OTHER}, "both are there")
+        await eventually(lambda: result and result[-1] == {NEAR, OTHER}, "both are there", 30)
         ip("-n", there, "addr", "del", "fd10::2/64", "dev", "lan0")
-        await eventually(lambda: result[-1] == {NEAR}, "one of them is gone")
+        await eventually(lambda: result[-1] == {NEAR}, "one of them is gone", 30)
 
 
 async def test_lan_probe_reports_nothing_before_its_first_result(lan: tuple[str, str]) -> None:
@@ -95,8 +96,8 @@ async def test_lan_probe_reports_nothing_before_its_first_result(lan: tuple[str,
         reach.set_targets(addresses, 20)
         assert not reach.has_result()
         async with probing(reach) as result:
-            await eventually(reach.has_result, "a judgement")
-            await eventually(lambda: bool(result), "a word about it")
+            await eventually(reach.has_result, "a judgement", 30)
+            await eventually(lambda: bool(result), "a word about it", 30)
             assert result == [{NEAR} & set(addresses)]
 
 
@@ -104,7 +105,7 @@ async def test_lan_probe_does_not_blame_targets_for_its_own_stall(lan: tuple[str
     reach = LanProbe(BootClock(), device="lan0", namespace=lan[0])
     reach.set_targets([NEAR], 20)
     async with probing(reach) as result:
-        await eventually(lambda: reach.reached() == {NEAR}, "it is there")
+        await eventually(lambda: reach.reached() == {NEAR}, "it is there", 30)
         for _ in range(5):
             time.sleep(0.3)  # noqa: ASYNC251 - the whole process stands still
             assert reach.reached() == {NEAR}
@@ -120,7 +121,7 @@ async def test_lan_probe_reaches_all_of_twenty_targets(lan: tuple[str, str]) -> 
     reach = LanProbe(BootClock(), device="lan0", namespace=here)
     reach.set_targets(every, 20)
     async with probing(reach):
-        await eventually(lambda: reach.reached() == set(every), "all of them")
+        await eventually(lambda: reach.reached() == set(every), "all of them", 30)
 
 
 async def test_lan_probe_uses_an_interface_that_appears_later(make_namespace: Callable[[], str]) -> None:
@@ -134,9 +135,9 @@ async def test_lan_probe_uses_an_interface_that_appears_later(make_namespace: Ca
             for namespace, last in ((here, 1), (there, 2)):
                 ip("-n", namespace, "addr", "add", f"10.10.0.{last}/24", "dev", "lan0")
                 ip("-n", namespace, "link", "set", "lan0", "up")
-            await eventually(lambda: bool(reach.reached()), "an answer through the new interface")
+            await eventually(lambda: bool(reach.reached()), "an answer through the new interface", 30)
             ip("-n", here, "link", "del", "lan0")
-            await eventually(lambda: not reach.reached(), "silence")
+            await eventually(lambda: not reach.reached(), "silence", 30)
 
 
 @pytest.mark.parametrize("address", [NEAR, OTHER])
@@ -154,7 +155,7 @@ async def test_echo_socket_ignores_replies_to_other_sockets(lan: tuple[str, str]
             yours.receive(lambda number, _: got["yours"].append(number))
             return len(got["mine"]) == 2 and len(got["yours"]) == 1
 
-        await eventually(both, "three answers")
+        await eventually(both, "three answers", 30)
         assert got == {"mine": [8, 1 << 40], "yours": [7]}
         assert mine.send(address, 9, packet_bytes=1501) != 0
     finally:

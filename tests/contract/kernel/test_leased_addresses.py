@@ -13,8 +13,8 @@ from dataplane.host.namespace import in_namespace
 from dataplane.model import Address
 from dataplane.rtnetlink.netlink import Netlink
 from orchestrator.agents.node.self_fencing import EXPIRY_LAG_S, MARGIN_S
-from tests.agents.fakes import eventually
 from tests.contract.kernel.conftest import inside, ip, need, wire
+from tests.waiting import eventually
 
 LEASED = Address("tunnel0", "10.77.0.1/31")
 PERMANENT = Address("tunnel0", "10.77.0.254/32")
@@ -51,9 +51,7 @@ async def machine(namespace: str) -> AsyncIterator[Machine]:
 async def wait_for_expiry(machine: Machine, within_s: float) -> float:
     """The seconds until the address is gone."""
     began = asyncio.get_running_loop().time()
-    async with asyncio.timeout(within_s):
-        while LEASED.cidr in machine.addresses():
-            await asyncio.sleep(0.02)
+    await eventually(lambda: LEASED.cidr not in machine.addresses(), within_s=within_s, interval_s=0.02)
     return asyncio.get_running_loop().time() - began
 
 

@@ -28,7 +28,8 @@ from fsm.health._lines import FLOWS, address_of
 from orchestrator.agents.edge.state import probe_source
 from orchestrator.agents.node._lines import LineChanges
 from tests.agents.fakes import make_tunnel_config
-from tests.contract.kernel.conftest import eventually, inside, ip, need, unique
+from tests.contract.kernel.conftest import inside, ip, need, unique
+from tests.waiting import eventually
 
 TUNNEL = make_tunnel_config("edge", "edge-1").tunnels[0]
 MOVED = "tunnel moved to the line of new flows"
@@ -261,7 +262,7 @@ async def test_a_tunnel_does_not_move_to_a_line_that_only_sends(site: Site, monk
     chain = f"chain in {{ type filter hook prerouting priority -400; ip daddr {site.main} drop; }}"
     nft(site.router, f"table ip dead {{ {chain}; }}")
     assert await site.probe(consent=True) == [site.main] * FLOWS
-    await eventually(lambda: not site.controller._running.total(), "the gateway gives up")
+    await eventually(lambda: not site.controller._running.total(), "the gateway gives up", 30)
     assert (await site.source(), site.logged) == (site.backup, [])
 
 
@@ -271,7 +272,7 @@ async def test_a_port_that_was_set_by_hand_stays(site: Site, monkeypatch: pytest
     assert await site.source() == site.backup
     site.prefer(site.main)
     assert await site.probe(consent=True) == []
-    await eventually(lambda: site.logged, "the reason is logged")
+    await eventually(lambda: site.logged, "the reason is logged", 30)
     assert "5000" in site.logged[0][1]["reason"] and await site.source() == site.backup
 
 
@@ -297,7 +298,7 @@ async def test_a_tunnel_keeps_its_port_if_the_new_one_is_taken(site: Site) -> No
     site.controller._tunnels.change_port = change_port  # type: ignore[method-assign]
     site.prefer(site.main)
     await site.probe(consent=True)
-    await eventually(lambda: site.logged, "the failure is logged")
+    await eventually(lambda: site.logged, "the failure is logged", 30)
     assert "is taken" in site.logged[0][1]["reason"]
     assert (await site.source(), (await gateway.state()).listen_port) == (site.backup, port)
 

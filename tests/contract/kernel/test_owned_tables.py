@@ -35,8 +35,9 @@ from orchestrator.agents.path.inspector import Inspector
 from orchestrator.agents.path.layout import Layout
 from orchestrator.agents.telemetry.meter import Meter
 from orchestrator.intent._list_files import parse_ranges
-from tests.contract.kernel.conftest import eventually, inside, need
+from tests.contract.kernel.conftest import inside, need
 from tests.contract.kernel.refusing_nft import refusing_nft
+from tests.waiting import eventually
 
 CLOCK = SimpleNamespace(now=lambda: 0.0, sleep=lambda _: asyncio.sleep(0))
 PORT = PortMapping("", "tcp", 22, 22, "10.79.0.1")
@@ -278,7 +279,7 @@ async def test_only_other_programs_transactions_on_owned_tables_are_events(names
         await table.change(f"flush set {TABLE} fixed\n")
         host.nft("add table inet bgplb_pods; add table inet other")
         host.nft("-f", "-", script=f"flush ruleset\n{SCRIPT}")
-        await eventually(lambda: removals, "the reload is reported")
+        await eventually(lambda: removals, "the reload is reported", 30)
         await asyncio.sleep(0)
     assert [each.by.split()[0] for each in removals] == ["nft"]
 
@@ -293,11 +294,11 @@ async def test_a_changed_range_of_a_long_list_is_corrected(namespace, host, edit
         await reconcile(1)
         wanted = host.listing()
         host.nft(edit.format(f"inet {NftTable.LISTS} {host.objects('set')[0]['name']}"))
-        await eventually(lambda: removals, "the edit is reported")
+        await eventually(lambda: removals, "the edit is reported", 30)
         assert host.listing() != wanted
         await reconcile(1)
         assert host.listing() == wanted
         host.nft("-f", "-", script=f"flush ruleset\n{host.nft('list ruleset')}")
-        await eventually(lambda: removals[1:], "the reload is reported")
+        await eventually(lambda: removals[1:], "the reload is reported", 30)
         await reconcile(1)
     assert (host.listing(), len(removals)) == (wanted, 2)

@@ -17,7 +17,7 @@ from dataplane.probe.prober import Prober, ProbeState
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
 from orchestrator.daemon.clock import BootClock
-from tests.contract.kernel.conftest import converge, eventually, inside, ip, need, unique
+from tests.contract.kernel.conftest import converge, inside, ip, need, unique
 from tests.contract.kernel.tunnel_path import (
     EDGE_ENDPOINT,
     EDGE_SOURCE,
@@ -30,6 +30,7 @@ from tests.contract.kernel.tunnel_path import (
     tunnel_path,
     wait_for_handshake,
 )
+from tests.waiting import eventually
 
 
 @pytest.fixture
@@ -91,11 +92,11 @@ async def test_prober_reports_passing_then_failing_then_passing(path: TunnelPath
     prober = Prober(path.edge_device, source, to, 20, clock, received.append, mtu=MTU, namespace=path.edge)
     prober.start()
     try:
-        await eventually(lambda: prober.evaluate().stats.settled, "50 answers in a row")
-        await eventually(lambda: prober.evaluate().full_size == "passing", "a full-size answer")
+        await eventually(lambda: prober.evaluate().stats.settled, "50 answers in a row", 30)
+        await eventually(lambda: prober.evaluate().full_size == "passing", "a full-size answer", 30)
         ip("-n", path.gateway, "link", "set", "u0", "down")
         cut = clock.now()
-        await eventually(lambda: received[-1].status == "failing", "failing after the cut")
+        await eventually(lambda: received[-1].status == "failing", "failing after the cut", 30)
         last = prober.evaluate().stats.last_reply_s
         assert last is not None and last <= cut + 0.5
         ip("-n", path.gateway, "link", "set", "u0", "up")
@@ -119,10 +120,10 @@ async def test_reduced_path_mtu_fails_only_the_full_size_probe(path: TunnelPath)
     prober.start()
     try:
         await eventually(
-            lambda: received and received[-1].stats.settled and received[-1].full_size == "passing", "all is well"
+            lambda: received and received[-1].stats.settled and received[-1].full_size == "passing", "all is well", 30
         )
         ip("-n", path.gateway, "link", "set", path.responder.host_device, "mtu", "1000")
-        await eventually(lambda: received[-1].full_size == "failing", "full size failing")
+        await eventually(lambda: received[-1].full_size == "failing", "full size failing", 30)
         assert prober.evaluate().status == "passing"
     finally:
         prober.close()
@@ -137,9 +138,9 @@ async def test_probe_flow_started_before_the_gateways_nft_rules_passes_once_they
     prober = Prober(path.edge_device, EDGE_SOURCE, PROBE_ADDRESS, 20, BootClock(), lambda _: None, MTU, path.edge)
     prober.start()
     try:
-        await eventually(lambda: prober.evaluate().status == "failing", "failing without rules")
+        await eventually(lambda: prober.evaluate().status == "failing", "failing without rules", 30)
         await path.gateway_kernel.nft.apply(path.gateway_rules().ruleset())
-        await eventually(lambda: prober.evaluate().status == "passing", "passing once the rules are there")
+        await eventually(lambda: prober.evaluate().status == "passing", "passing once the rules are there", 30)
     finally:
         prober.close()
 
@@ -179,7 +180,7 @@ async def test_connection_older_than_the_gateways_nft_rules_is_marked_by_its_nex
             flow.receive(lambda number, _: answers.append(number))
             return bool(answers)
 
-        await eventually(answered, "an answer in the old connection")
+        await eventually(answered, "an answer in the old connection", 30)
     finally:
         flow.close()
 

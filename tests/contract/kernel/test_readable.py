@@ -17,7 +17,8 @@ from dataplane.probe.lan import LanProbe
 from dataplane.probe.prober import Prober
 from dataplane.rtnetlink.events import RouteEvents
 from orchestrator.daemon.clock import BootClock
-from tests.contract.kernel.conftest import eventually, inside
+from tests.contract.kernel.conftest import inside
+from tests.waiting import eventually
 
 RTMGRP_IPV4_IFADDR = 0x10
 TIGHT_BYTES = 2048
@@ -66,11 +67,11 @@ def addresses(namespace: str, verb: str, count: int) -> None:
 async def test_socket_reader_continues_after_a_socket_error(namespace: str, listener: AddressListener) -> None:
     readable = Readable(listener.socket.fileno(), listener.read)
     addresses(namespace, "add", 64)
-    await eventually(lambda: errno.ENOBUFS in listener.errors, "an overrun")
-    await eventually(lambda: not listener.has_data(), "an empty socket")
+    await eventually(lambda: errno.ENOBUFS in listener.errors, "an overrun", 30)
+    await eventually(lambda: not listener.has_data(), "an empty socket", 30)
     before = len(listener.received)
     addresses(namespace, "delete", 1)
-    await eventually(lambda: len(listener.received) > before, "a message after the overrun")
+    await eventually(lambda: len(listener.received) > before, "a message after the overrun", 30)
     readable.close()
 
 
@@ -84,7 +85,7 @@ async def test_closed_socket_reader_makes_no_callback(namespace: str, listener: 
 async def test_socket_reader_calls_back_until_all_data_is_read(namespace: str, listener: AddressListener) -> None:
     addresses(namespace, "add", 3)
     readable = Readable(listener.socket.fileno(), listener.read)
-    await eventually(lambda: len(listener.received) >= 3, "all messages")
+    await eventually(lambda: len(listener.received) >= 3, "all messages", 30)
     assert len(listener.received) == 3
     readable.close()
 
@@ -107,12 +108,12 @@ async def test_probes_resume_after_file_descriptor_exhaustion(exhaust_descriptor
     reach.set_targets(["127.0.0.1"], 20)
     for asks in (prober, reach):
         asks.start()
-    await eventually(lambda: prober.evaluate().send_errno, "a failed probe")
+    await eventually(lambda: prober.evaluate().send_errno, "a failed probe", 30)
     assert prober.evaluate().send_errno == errno.EMFILE
     assert reach.reached() == frozenset()
     exhaust_descriptors.undo()
-    await eventually(lambda: prober.evaluate().stats.last_reply_s is not None, "an answer to the probe")
-    await eventually(reach.reached, "an answer on the LAN")
+    await eventually(lambda: prober.evaluate().stats.last_reply_s is not None, "an answer to the probe", 30)
+    await eventually(reach.reached, "an answer on the LAN", 30)
     for asks in (prober, reach):
         asks.close()
 

@@ -15,7 +15,8 @@ from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from tests.agents.fakes import make_tunnel_config
-from tests.contract.kernel.conftest import eventually, inside, ip, need, wire
+from tests.contract.kernel.conftest import inside, ip, need, wire
+from tests.waiting import eventually
 
 TABLE, DEVICE = 10077, "bgplb-e0"
 POOLS = ("192.0.2.0/26", "2001:db8:2::/64")
@@ -79,7 +80,7 @@ async def test_removed_kernel_object_is_reported_and_restored(harness: RemovalHa
     before = await harness.state()
     sysctls = harness.kernel.sysctls.read(DESIRED.sysctls)
     harness.run(*LOSSES[what])
-    await eventually(lambda: harness.reported, "a removal")
+    await eventually(lambda: harness.reported, "a removal", 30)
     assert harness.reported[0].what == what.removesuffix(" of IPv6")
     missing = await harness.kernel.restore(DESIRED, [254, TABLE])
     assert await harness.kernel.nft.ensure(RULES) or missing
@@ -100,7 +101,7 @@ async def test_gateway_restores_its_routes_to_the_edge_after_a_main_table_flush(
     await harness.kernel.restore(wanted, [254, TABLE])
     harness.run("ip", "route", "flush", "table", "main")
     harness.run("ip", "-6", "route", "flush", "table", "main")
-    await eventually(lambda: harness.reported, "a removal")
+    await eventually(lambda: harness.reported, "a removal", 30)
     await harness.kernel.restore(wanted, [254, TABLE])
     for end in (tunnel_config.tunnels[0].edge_ipv4, tunnel_config.tunnels[0].edge_ipv6):
         assert f"dev {DEVICE}" in inside(harness.namespace, "ip", "route", "get", end).stdout
@@ -108,13 +109,13 @@ async def test_gateway_restores_its_routes_to_the_edge_after_a_main_table_flush(
 
 async def test_nftables_removal_names_the_responsible_process(harness: RemovalHarness) -> None:
     harness.run("nft", "delete", "table", "inet", "bgplb")
-    await eventually(lambda: harness.reported, "a removal")
+    await eventually(lambda: harness.reported, "a removal", 30)
     assert harness.reported[0].by.startswith("nft (process ")
 
 
 async def test_missing_link_does_not_block_restoring_other_objects(harness: RemovalHarness) -> None:
     harness.run("ip", "link", "del", DEVICE)
-    await eventually(lambda: Removal(f"interface {DEVICE}") in harness.reported, "the interface")
+    await eventually(lambda: Removal(f"interface {DEVICE}") in harness.reported, "the interface", 30)
     harness.run("ip", "rule", "flush")
     assert await harness.kernel.restore(DESIRED, [254, TABLE])
     assert (await harness.state())[0].rules >= {rule for rule in DESIRED.rules if rule.family == "ipv4"}
@@ -144,5 +145,5 @@ async def test_changes_to_foreign_kernel_objects_are_not_reported(harness: Remov
 async def test_default_policy_rules_are_not_restored_on_a_host_with_custom_rules(harness: RemovalHarness) -> None:
     harness.run("ip", "rule", "add", "priority", "900", "lookup", "main")
     harness.run("ip", "rule", "del", "priority", "32766")
-    await eventually(lambda: harness.reported, "a removal")
+    await eventually(lambda: harness.reported, "a removal", 30)
     assert not await harness.kernel.restore(replace(DESIRED, rules=frozenset()), [254, TABLE])

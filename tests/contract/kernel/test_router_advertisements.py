@@ -9,7 +9,8 @@ import pytest
 
 from dataplane.host.namespace import in_namespace
 from dataplane.host.sysctl import IPV6_FORWARDING, Sysctls, SysctlStore
-from tests.contract.kernel.conftest import eventually, inside, ip, need
+from tests.contract.kernel.conftest import inside, ip, need
+from tests.waiting import eventually
 
 ACCEPT_RA = "net.ipv6.conf.eth0.accept_ra"
 ADVERTISEMENT = struct.pack("!BBHBBHII", 134, 0, 0, 64, 0, 1800, 0, 0)
@@ -53,7 +54,7 @@ def neighbours(make_namespace: Callable[[], str]) -> Iterator[Neighbours]:
 
 
 async def test_enabling_ipv6_forwarding_keeps_the_ra_default_route(neighbours: Neighbours, tmp_path: Path) -> None:
-    await eventually(neighbours.advertise, "a default route from the router")
+    await eventually(neighbours.advertise, "a default route from the router", 30)
     learnt = neighbours.default_route()
     sysctls = Sysctls(neighbours.machine, SysctlStore(tmp_path / "sysctls.json"))
     assert sysctls.write(IPV6_FORWARDING, "1")
@@ -65,7 +66,7 @@ async def test_enabling_ipv6_forwarding_keeps_the_ra_default_route(neighbours: N
 
 async def test_kernel_drops_the_ra_default_route_on_plain_ipv6_forwarding(neighbours: Neighbours) -> None:
     """This is the negative control for the test above."""
-    await eventually(neighbours.advertise, "a default route from the router")
+    await eventually(neighbours.advertise, "a default route from the router", 30)
     inside(neighbours.machine, "sysctl", "-qw", f"{IPV6_FORWARDING}=1")
     assert neighbours.default_route() == ""
 

@@ -27,7 +27,8 @@ from orchestrator.agents.problems import Problems
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.sharing import SyncSupervisor
-from tests.contract.kernel.conftest import announce_address, eventually, inside, ip
+from tests.contract.kernel.conftest import announce_address, inside, ip
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.root
 
@@ -55,7 +56,7 @@ def hosts(make_namespace):
 async def gateway(hosts):
     """The controller, once the edge has made it the owner."""
     async with started(hosts) as view:
-        await eventually(lambda: view.notify(5, True) or held() == ADDRESSES, "the addresses")
+        await eventually(lambda: view.notify(5, True) or held() == ADDRESSES, "the addresses", 30)
         yield view
 
 
@@ -113,10 +114,10 @@ async def test_a_kubernetes_node_answers_for_session_addresses_that_are_not_on_i
     ip("-n", hosts[1], "address", "add", "fd10::12/64", "dev", "lan0")
     ip("address", "add", address, "dev", "lan0")  # as the previous release leaves it
     await eventually(
-        lambda: all("tentative" not in ip("-n", each, "address") for each in hosts), "link-local addresses"
+        lambda: all("tentative" not in ip("-n", each, "address") for each in hosts), "link-local addresses", 30
     )
     async with started(hosts, unnumbered=True) as gateway:
-        await eventually(lambda: gateway.notify(5, True) or held("lo-bgplb") == ADDRESSES, "the addresses")
+        await eventually(lambda: gateway.notify(5, True) or held("lo-bgplb") == ADDRESSES, "the addresses", 30)
         assert held("lan0") == ()
         mac = ip("-brief", "link", "show", "lan0").split()[2]
         resolve("use")
@@ -133,8 +134,8 @@ async def test_a_kubernetes_node_answers_for_session_addresses_that_are_not_on_i
 
 async def test_session_addresses_of_a_kubernetes_node_expire_without_the_agent(hosts, monkeypatch):
     async with started(hosts, unnumbered=True) as gateway:
-        await eventually(lambda: gateway.notify(5, True) or held() == ADDRESSES, "the addresses")
-        await eventually(lambda: set(gateway.controller.held()) == set(ADDRESSES), "the kernel's acknowledgement")
+        await eventually(lambda: gateway.notify(5, True) or held() == ADDRESSES, "the addresses", 30)
+        await eventually(lambda: set(gateway.controller.held()) == set(ADDRESSES), "the kernel's acknowledgement", 30)
         monkeypatch.setattr(session_addresses, "LIFETIME_S", 1)
     await eventually(lambda: not held(), "the expiry", 7)
 
@@ -175,11 +176,11 @@ async def test_host_that_keeps_announcing_a_session_address_is_reported_as_a_con
         announce(hosts, address)
 
     monkeypatch.setattr(session_addresses, "CONFLICT_AFTER_S", 0.1)
-    await eventually(lambda: contest() or conflicts(), "the warning")
+    await eventually(lambda: contest() or conflicts(), "the warning", 30)
     mac = ip("-n", hosts[1], "-br", "link", "show", "lan0").split()[2]
     assert conflicts() == [f"session address {address} is also in use by {mac}"]
     monkeypatch.setattr(session_addresses, "LIFETIME_S", 1)
-    await eventually(lambda: gateway.notify(5, True) or (not conflicts() and held() == ADDRESSES), "its end")
+    await eventually(lambda: gateway.notify(5, True) or (not conflicts() and held() == ADDRESSES), "its end", 30)
 
 
 def give_to_neighbour(hosts, verb, address):
@@ -206,10 +207,10 @@ def quick_probes(monkeypatch):
 async def test_gateway_never_claims_a_session_address_used_by_another_lan_device(hosts, quick_probes, address):
     give_to_neighbour(hosts, "add", "fd10::12/64")
     give_to_neighbour(hosts, "add", address)
-    await eventually(lambda: "tentative" not in ip("-6", "address", "show", "dev", "lan0"), "IPv6")
+    await eventually(lambda: "tentative" not in ip("-6", "address", "show", "dev", "lan0"), "IPv6", 30)
     mac, seen = ip("-n", hosts[1], "-br", "link", "show", "lan0").split()[2], set()
     async with started(hosts) as gateway:
-        await eventually(lambda: seen.update(held()) or address_conflicts(gateway), "the warning")
+        await eventually(lambda: seen.update(held()) or address_conflicts(gateway), "the warning", 30)
         assert address_conflicts(gateway) == [
             f"connections will not survive a failover: session address {address} belongs to {mac}"
         ]
@@ -219,12 +220,12 @@ async def test_gateway_never_claims_a_session_address_used_by_another_lan_device
             seen
         )
         give_to_neighbour(hosts, "del", address)
-        await eventually(lambda: not address_conflicts(gateway) and held() == ADDRESSES, "the free address")
+        await eventually(lambda: not address_conflicts(gateway) and held() == ADDRESSES, "the free address", 30)
 
 
 async def test_an_address_that_dhcp_gives_to_another_device_is_released(hosts, quick_probes, gateway):
     give_to_neighbour(hosts, "add", ADDRESSES[0])
-    await eventually(lambda: address_conflicts(gateway) and held() == ADDRESSES[1:], "the release")
+    await eventually(lambda: address_conflicts(gateway) and held() == ADDRESSES[1:], "the release", 30)
 
 
 async def test_session_address_still_announced_by_another_gateway_does_not_delay_the_takeover(hosts, quick_probes):
@@ -241,7 +242,7 @@ async def test_session_address_still_announced_by_another_gateway_does_not_delay
 async def test_session_address_held_silently_by_a_peer_gateway_is_not_an_address_conflict(hosts, quick_probes):
     for address in ("10.10.0.13", "fd10::12/64", *ADDRESSES):
         give_to_neighbour(hosts, "add", address)
-    await eventually(lambda: "tentative" not in ip("-6", "address", "show", "dev", "lan0"), "IPv6")
+    await eventually(lambda: "tentative" not in ip("-6", "address", "show", "dev", "lan0"), "IPv6", 30)
     async with started(hosts, peers=("10.10.0.13",)) as gateway:
         for _ in range(10):
             gateway.notify(5, False)
@@ -266,13 +267,15 @@ async def test_the_sync_process_releases_session_addresses_only_for_a_hung_agent
     inside(hosts[0], sys.executable, "-I", "-m", "orchestrator.daemon.sharing", str(tmp_path)).check_returncode()
     try:
         heartbeat(-1)
-        await eventually(lambda: announce(hosts, foreign, ADDRESSES[0]) or held() == ADDRESSES[1:], "the IPv4 release")
+        await eventually(
+            lambda: announce(hosts, foreign, ADDRESSES[0]) or held() == ADDRESSES[1:], "the IPv4 release", 30
+        )
         heartbeat(600)  # stays fresh on any machine
         announce(hosts, ADDRESSES[1])
         await asyncio.sleep(0.2)
         assert held() == ADDRESSES[1:]
         heartbeat(-1)
-        await eventually(lambda: announce(hosts, ADDRESSES[1]) or not held(), "the IPv6 release")
+        await eventually(lambda: announce(hosts, ADDRESSES[1]) or not held(), "the IPv6 release", 30)
         assert foreign in ip("address")
     finally:
         await sync.ensure(None)
@@ -296,8 +299,10 @@ async def test_a_node_with_strict_rp_filter_behind_an_overlay_answers_arp(hosts,
 
 async def test_gateway_reports_a_fault_while_the_edges_ownership_notices_are_missing(gateway, monkeypatch):
     monkeypatch.setattr(session_addresses, "NOTICES_MISSING_S", 0.3)
-    await eventually(lambda: [f.kind for f in gateway.controller.faults()] == ["owner-notices-missing"], "the warning")
-    await eventually(lambda: gateway.notify(5, True) or not gateway.controller.faults(), "its end")
+    await eventually(
+        lambda: [f.kind for f in gateway.controller.faults()] == ["owner-notices-missing"], "the warning", 30
+    )
+    await eventually(lambda: gateway.notify(5, True) or not gateway.controller.faults(), "its end", 30)
 
 
 async def test_gateway_ignores_ownership_notices_that_are_malformed_or_have_a_ttl_below_255(hosts):
@@ -311,7 +316,7 @@ async def test_gateway_ignores_ownership_notices_that_are_malformed_or_have_a_tt
         for epoch, (ttl, magic, extra) in enumerate(cases):
             edge.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, ttl)
             edge.sendto(magic + struct.pack("!8sQ?", WEB, epoch, True) + extra, (GATEWAY, PORT))
-        await eventually(lambda: received, "the valid notice")
+        await eventually(lambda: received, "the valid notice", 30)
     assert received == [Notice(WEB, 3, True)]
 
 

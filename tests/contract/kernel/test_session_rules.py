@@ -9,7 +9,8 @@ import pytest
 from dataplane.host.namespace import in_namespace
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.table import Nft
-from tests.contract.kernel.conftest import eventually, inside, ip, need
+from tests.contract.kernel.conftest import inside, ip, need
+from tests.waiting import eventually
 
 MARK = 0x01000000
 
@@ -59,7 +60,7 @@ async def test_only_edge_flows_use_the_session_address_and_only_while_it_is_held
         server.bind((backend, 7))
         assert source_of("edge0") == at(1, 2)
         ip("-n", gateway, "address", "add", session, "dev", "lan0", "nodad")
-        await eventually(lambda: "local" in ip("-n", gateway, "route", "get", session), "the local route")
+        await eventually(lambda: "local" in ip("-n", gateway, "route", "get", session), "the local route", 30)
         assert (source_of("edge0"), source_of("lan0")) == (session, at(2, 2))
         await Nft(gateway).apply(replace(rules, direct=(service,)).ruleset())
         assert source_of("edge0") == at(1, 2), "a Local Service sees the client"

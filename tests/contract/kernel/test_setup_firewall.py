@@ -14,10 +14,11 @@ from dataplane.nft.ufw import shadowed_rules
 from orchestrator.daemon.clock import BootClock
 from orchestrator.site import firewall, firewall_service
 from orchestrator.site.firewall import BFD, BGP, Opening
-from tests.contract.kernel.conftest import eventually, inside
+from tests.contract.kernel.conftest import inside
 from tests.contract.kernel.forward_path import SERVICES, forward_path
 from tests.contract.kernel.test_ufw import DOCKER
 from tests.pinned import unavailable
+from tests.waiting import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 FIREWALLS = {
@@ -66,7 +67,7 @@ async def test_firewall_openings_are_restored_once_after_a_reload(make_namespace
         try:
             await asyncio.sleep(0.3)
             site.run("edge", FIREWALLS[kind])
-            await eventually(lambda: len(logged) >= len(rules), "the rules are restored")
+            await eventually(lambda: len(logged) >= len(rules), "the rules are restored", 30)
         finally:
             watch.cancel()
         # A firewall that is loaded by several commands may get its rules back in several passes.

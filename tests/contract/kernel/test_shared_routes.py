@@ -11,7 +11,8 @@ from dataplane.model import TABLE_MAIN
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.removals import RemovalMonitor
 from orchestrator.agents.edge.routes import MIN_SHARED_ROUTES, PoolRoutes
-from tests.contract.kernel.conftest import eventually, ip, need, wire
+from tests.contract.kernel.conftest import ip, need, wire
+from tests.waiting import eventually
 
 IPV4 = [f"198.18.0.{n}/32" for n in range(2 * MIN_SHARED_ROUTES)]
 IPV6 = [f"2001:db8:{n + 1:x}::1/128" for n in range(2 * MIN_SHARED_ROUTES)]
@@ -128,7 +129,7 @@ async def test_deleted_nexthop_object_is_detected_and_its_routes_restored(namesp
     removals.start(seen.append)
     try:
         netlink.nexthops.delete(*netlink.nexthops.read())
-        await eventually(lambda: seen, "the removal")
+        await eventually(lambda: seen, "the removal", 30)
     finally:
         removals.close()
     await routes.steer({"right": ALL}, 1280)

@@ -20,8 +20,9 @@ from orchestrator.agents.edge.state import EdgeState, steering_route
 from orchestrator.agents.path.inspector import Inspector
 from orchestrator.agents.path.layout import edge_layout
 from orchestrator.config.edge_agent import EdgeAgentConfig
-from tests.contract.kernel.conftest import converge, eventually, inside, need
+from tests.contract.kernel.conftest import converge, inside, need
 from tests.contract.kernel.forward_path import POOLS, SERVICES, SYSCTLS
+from tests.waiting import eventually
 
 CONFIG = EdgeAgentConfig.model_construct(name="edge")
 TUNNELS = tuple(
@@ -102,7 +103,7 @@ async def site(make_namespace):
         routes = {steering_route(CONFIG, prefix, each, 1400, each.slot) for prefix in POOLS for each in TUNNELS}
         try:
             await converge(kernel, replace(desired, routes=desired.routes | routes), {each.table for each in routes})
-            await eventually(lambda: len(made.ask()) == len(CLIENTS), "all clients are served")
+            await eventually(lambda: len(made.ask()) == len(CLIENTS), "all clients are served", 30)
             assert set(made.ask().values()) == GATEWAYS and not await made.faults()
             yield made
         finally:

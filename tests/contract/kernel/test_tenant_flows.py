@@ -12,7 +12,8 @@ from dataplane.host.namespace import in_namespace
 from dataplane.nft._limits import ConnectionLimits, Limit
 from dataplane.nft.egress import ComputeEgressRules
 from dataplane.nft.table import Nft
-from tests.contract.kernel.conftest import eventually, inside, ip, need
+from tests.contract.kernel.conftest import inside, ip, need
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.root
 FORMS = {4: ("10.{}.0.{}", 24), 6: ("fd00:{}::{}", 64)}

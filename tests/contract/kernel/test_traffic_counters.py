@@ -25,8 +25,8 @@ from orchestrator.agents.telemetry.traffic import TrafficCounters
 from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import encode
-from tests.contract.kernel.conftest import eventually
 from tests.contract.kernel.forward_path import POOLS, SERVICES, Site, forward_path
+from tests.waiting import eventually
 
 PORT, PAYLOAD = 5000, 100
 SIZE = {4: PAYLOAD + 28, 6: PAYLOAD + 48}
@@ -266,7 +266,7 @@ async def test_counting_traffic_of_a_thousand_pools_adds_no_nft_rules_and_caps_t
         await edge.totals()
         assert removals == []
         site.run("edge", "ip route add 10.201.0.0/16 dev lo proto 77; ip route del 10.201.0.0/16")
-        await eventually(lambda: removals, "the subscription works")
+        await eventually(lambda: removals, "the subscription works", 30)
     assert rules() == few
 
     site.run("edge", "ip route add 10.200.0.0/16 via 10.77.0.2")

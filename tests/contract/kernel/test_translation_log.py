@@ -17,6 +17,7 @@ from dataplane.conntrack.control import TranslationLogConfig
 from dataplane.host.namespace import in_namespace
 from tests.contract.kernel.conftest import inside
 from tests.contract.kernel.sync_gateways import PORT, PUBLIC, PUBLIC_IPV6, SERVER, SERVER_IPV6, two_gateways
+from tests.waiting import until
 
 pytestmark = pytest.mark.root
 TENANT = "team-a/internet vpc-1/lan node-1"
@@ -68,7 +69,7 @@ def test_standby_answers_for_a_dead_owner(gateways):
     with client_socket(gateways) as ipv4, client_socket(gateways, socket.AF_INET6) as ipv6:
         ipv4.connect((SERVER, PORT))
         ipv6.connect((SERVER_IPV6, PORT))
-        control.wait_for("the replicas", lambda: gateways.tables_match() or None, 20.0)
+        until(gateways.tables_match, "the replicas", 20.0)
         ports = {ip_address(reply[2]): int.from_bytes(reply[3]) for reply, _ in gateways.table(one).values()}
         gateways.power_off(one)
         gateways.serve(other)
@@ -145,9 +146,9 @@ async def test_sync_goes_on_while_the_log_cannot_be_written(gateways):
     one, other = gateways.names
     for name in gateways.names:
         folder = gateways.folders[name] / "log"
-        control.wait_for("the first file", lambda name=name: gateways.status(name)["log_oldest_ms"] or None, 20.0)
+        until(lambda name=name: gateways.status(name)["log_oldest_ms"], "the first file", 20.0)
         folder.rename(folder.with_name("moved"))
         folder.touch()
     found = await gateways.run_workload(10, lambda: gateways.serve(other))
     assert (found["connections"], found["reset"], found["hung"]) == (20, 0, 0)
-    assert "/log: " in control.wait_for("the error", lambda: gateways.status(one)["log_error"] or None, 20.0)
+    assert "/log: " in until(lambda: gateways.status(one)["log_error"], "the error", 20.0)

@@ -9,8 +9,9 @@ from dataplane.host.sockets import default_source
 from fsm._numbers import RouteTable
 from fsm.records.forwarding import HOST
 from orchestrator.agents.node._routed_ports import CLOSED_FOR_S
-from tests.contract.kernel.conftest import eventually, need
+from tests.contract.kernel.conftest import need
 from tests.contract.kernel.routed_site import RoutedSite, is_dropped, source_of
+from tests.waiting import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 with_and_without_outbound = pytest.mark.parametrize("outbound", [False, True], ids=["plain", "outbound"])
@@ -140,7 +141,7 @@ async def test_an_outdated_script_is_reported_and_works_as_before(site, outbound
     site.expose(5060, check=HOST)
     site.install(outdated=True)
     await site.apply()
-    await eventually(site.ports.faults, "the fault")
+    await eventually(site.ports.faults, "the fault", 30)
     assert [(each.kind, each.certain) for each in site.ports.faults()] == [("outdated-script", False)]
     await site.apply()
     service = site.socket(site.host, port=5060)
@@ -152,7 +153,7 @@ async def test_an_outdated_script_is_reported_and_works_as_before(site, outbound
         assert moved != (site.public, 5060)
         assert_talk(service, peer, moved)
     site.install()
-    await eventually(lambda: not site.ports.faults(), "the fault to end")
+    await eventually(lambda: not site.ports.faults(), "the fault to end", 30)
     await site.apply()
     assert_talk(service, peer, (site.public, 5060))
 
@@ -234,7 +235,7 @@ async def test_a_connection_that_the_host_opens_from_an_exposed_tcp_port_keeps_i
     sock = site.socket(site.host, site.service, 22000, socket.SOCK_STREAM)
     sock.setblocking(False)
     sock.connect_ex((site.client, 22000))
-    await eventually(site.leaked, "the SYN at the home router")
+    await eventually(site.leaked, "the SYN at the home router", 30)
 
 
 async def start_on_gateway(site, *ports, masquerade=False):

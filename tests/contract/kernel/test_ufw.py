@@ -14,9 +14,9 @@ from orchestrator.agents.path.layout import Port
 from orchestrator.site import firewall
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.setup.firewall_rules import check_firewall
-from tests.contract.kernel.conftest import eventually
 from tests.contract.kernel.forward_path import SERVICES, forward_path
 from tests.pinned import unavailable
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.root
 DOCKER = """ip link add docker0 type bridge; iptables -P FORWARD DROP; iptables -N DOCKER; iptables -N DOCKER-USER
@@ -56,7 +56,7 @@ async def test_the_rules_printed_for_ufw_serve_clients(make_namespace, tmp_path,
         confined("; ".join(dict.fromkeys(fault.fix for fault in faults)))
         assert await site.faults(host, lambda: site.connect(ports=range(20, 30))) == ()
         await site.served()
-        await eventually(lambda: site.connect([address], [1179], host=peer), "the BGP port is open")
+        await eventually(lambda: site.connect([address], [1179], host=peer), "the BGP port is open", 30)
 
         confined("ufw route prepend deny to any port 7005 proto udp")
         exposed = {

@@ -21,9 +21,10 @@ from dataplane.wireguard.keys import ensure_private_key, parking_key
 from dataplane.wireguard.port import ANY_PORT, PeerUpdate, WireGuard
 from dataplane.wireguard.userspace import SOCKET_DIR, UserspaceWireGuard
 from fsm._numbers import DeviceGroup
-from tests.contract.kernel.conftest import eventually, ip, need, unique
+from tests.contract.kernel.conftest import ip, need, unique
 from tests.contract.kernel.fakes import FakeKernel, FakeWireGuard
 from tests.freezing import freeze
+from tests.waiting import eventually
 
 ALIAS = "bgplb:gw-a"
 POOL = "192.0.2.0/26"
@@ -317,5 +318,5 @@ async def test_deleting_the_interface_stops_wireguard_go(
         status = Path(f"/proc/{process}/status")
         return not status.exists() or "State:\tZ" in status.read_text()
 
-    await eventually(ended, "the program's end")
+    await eventually(ended, "the program's end", 30)
     assert not (SOCKET_DIR / f"{name}.sock").exists()

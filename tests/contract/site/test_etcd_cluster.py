@@ -29,6 +29,7 @@ from orchestrator.store.schema.keys import Keys
 from tests.compat import releases
 from tests.contract.site.members import WAIT_S, LoopbackSite
 from tests.contract.store.cluster import need_etcd
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(400)
 KEYS = Keys("/bgplb/v1/")
@@ -85,7 +86,7 @@ def is_open(site: LoopbackSite, number: int, port: int) -> bool:
 
 
 def wait_open(site: LoopbackSite, number: int, port: int) -> None:
-    wait_for(f"port {port} of member {number}", lambda: is_open(site, number, port) or None, WAIT_S)
+    until(lambda: is_open(site, number, port), f"port {port} of member {number}", WAIT_S)
 
 
 def assert_gateway_is_confined(site: LoopbackSite, number: int) -> None:
@@ -112,7 +113,7 @@ def test_etcd_client_port_stays_closed_until_authentication_is_enabled(site: Loo
     site.join(3)
     wait_for("a Raft log", lambda: next(site.folder.glob("orch-3/data/member/wal/*.wal"), None), WAIT_S)
     site.stop(3, signal.SIGKILL)  # an interrupted first start must resume
-    wait_for("the member to exit", lambda: not is_open(site, 3, 2380) or None, WAIT_S)
+    until(lambda: not is_open(site, 3, 2380), "the member to exit", WAIT_S)
     site.start(3)
     wait_open(site, 3, 2380)
     assert not is_open(site, 3, 2379)

@@ -8,7 +8,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from bgplb_lab.control import wait_for
 
 from dataplane.host import programs
 from orchestrator.client.errors import BgplbError
@@ -18,6 +17,7 @@ from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd import _env_file, _restore
 from orchestrator.site.etcd.settings import member_environment
 from tests.pinned import ETCD_TIERS, bundled_etcd, etcd_program
+from tests.waiting import until
 from tests.wiring.box import need
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.system]
@@ -42,7 +42,7 @@ def member(request, monkeypatch):
         settings |= {f"ETCD_LISTEN_{kind}_URLS": "https://127.0.0.1:0" for kind in ("CLIENT", "PEER")}
         with (folder / "log").open("w") as log, subprocess.Popen(folder / "etcd", env=settings, stderr=log) as etcd:
             try:
-                wait_for("etcd", lambda: "ready to serve" in (folder / "log").read_text() or None, 30)
+                until(lambda: "ready to serve" in (folder / "log").read_text(), "etcd", 30)
             finally:
                 etcd.terminate()
         _restore.hand_over(folder, HOST)

@@ -1,7 +1,8 @@
 """The election on real etcd: the same rules, in real time."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+import time
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from orchestrator.daemon.clock import BootClock
@@ -10,16 +11,7 @@ from orchestrator.store.port import Put
 from orchestrator.store.schema.keys import Keys
 from tests.contract.store.cluster import EtcdCluster
 from tests.contract.store.replica import Replica
-
-
-async def until(condition: Callable[[], bool], limit_s: float) -> float:
-    """Seconds until the condition holds; TimeoutError after the limit."""
-    clock = BootClock()
-    start = clock.now()
-    async with asyncio.timeout(limit_s):
-        while not condition():
-            await asyncio.sleep(0.005)
-    return clock.now() - start
+from tests.waiting import eventually
 
 
 @asynccontextmanager
@@ -33,9 +25,9 @@ async def real_replicas(cluster: EtcdCluster, prefix: str, ttl_ms: int) -> Async
             stack.push_async_callback(replica.kill)
             await replica.start()
             replicas.append(replica)
-        await until(lambda: sum(replica.leads for replica in replicas) == 1, 20)
+        await eventually(lambda: sum(replica.leads for replica in replicas) == 1)
         beats = [Keys(prefix).heartbeat("orchestrator", replica.name) for replica in replicas]
-        await until(lambda: all(each.election.leader and all(map(each.beats.get, beats)) for each in replicas), 20)
+        await eventually(lambda: all(each.election.leader and all(map(each.beats.get, beats)) for each in replicas))
         yield replicas
 
 
@@ -50,9 +42,11 @@ async def test_takeover_on_real_etcd_does_not_wait_for_the_lease(one_member: Etc
         leader, followers = split_by_role(replicas)
         lease_id = leader.session.lease_id
         await leader.kill()
-        took_s = await until(lambda: any(follower.leads for follower in followers), 25)
+        began_s = time.monotonic()
+        await eventually(lambda: any(follower.leads for follower in followers), "a follower leads", 25)
+        took_s = time.monotonic() - began_s
         print(f"takeover after a kill: {took_s * 1000:.0f} ms, lease {leader.session.granted_ttl_s} s")
-        await until(lambda: sum(follower.election.takeovers for follower in followers) == 1, 5)
+        await eventually(lambda: sum(follower.election.takeovers for follower in followers) == 1, within_s=5)
         new, _ = split_by_role(followers)
         kv = await new.store.get(Keys(prefix).leader)
         assert kv is not None
@@ -64,7 +58,9 @@ async def test_resignation_on_real_etcd_hands_over_without_a_takeover(one_member
     async with real_replicas(one_member, prefix, ttl_ms=30_000) as replicas:
         leader, followers = split_by_role(replicas)
         await leader.election.resign()
-        took_s = await until(lambda: any(follower.leads for follower in followers), 25)
+        began_s = time.monotonic()
+        await eventually(lambda: any(follower.leads for follower in followers), "a follower leads", 25)
+        took_s = time.monotonic() - began_s
         print(f"handover after a resignation: {took_s * 1000:.0f} ms")
         assert sum(follower.election.takeovers for follower in followers) == 0
 
@@ -73,7 +69,7 @@ async def test_the_leader_survives_the_loss_of_an_etcd_member(fault_cluster: Etc
     async with real_replicas(fault_cluster, prefix, ttl_ms=10_000) as replicas:
         fault_cluster.kill(fault_cluster.leader())
         await asyncio.sleep(3)
-        await until(lambda: sum(replica.leads for replica in replicas) == 1, 20)
+        await eventually(lambda: sum(replica.leads for replica in replicas) == 1)
         leader, _ = split_by_role(replicas)
         print(f"takeovers when etcd lost its leader: {sum(replica.election.takeovers for replica in replicas)}")
         guarded = await leader.store.txn([leader.election.guard()], [Put(prefix + "written", b"")])
