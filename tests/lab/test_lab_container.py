@@ -22,7 +22,7 @@ from orchestrator.version import RELEASE
 from tests.contract.kernel.test_ufw import DOCKER
 from tests.docs.pages import read_page
 from tests.packages import built
-from tests.packages.home_site import CLIENT, FETCH, GATEWAYS, GREET, PUBLIC, SERVER, SERVICE, download
+from tests.packages.home_site import CLIENT, GATEWAYS, GREET, PUBLIC, SERVER, SERVICE, download, fetch_from
 from tests.packages.quick_start import QuickStart, join_command
 from tests.packages.several_servers import ADDRESSES, SECOND
 from tests.pinned import outside_time_limit
@@ -70,7 +70,7 @@ print(sent, len(answered))
 """
 
 
-class Site(QuickStart):
+class PodmanSite(QuickStart):
     def install(self, image):
         archives = download(self.system, self.folder / "podman", *TOOLS)
         self[SERVER].receive((built.packages()[0].parent / "server").glob("*.deb"), "/root/server")
@@ -132,7 +132,7 @@ def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("container")
     with outside_time_limit():
         images.build(folder / "image.tar")
-    with Site(folder) as site:
+    with PodmanSite(folder) as site:
         site.install(folder / "image.tar")
         site._start(site.service, echo.__file__, "udp", "7", SERVICE)
         yield site
@@ -292,7 +292,7 @@ def test_a_container_starts_through_another_server_while_its_own_is_gone(site):
     site.enter("gw-a", "podman restart bgplb-gateway")
     site.wait(lambda: PUBLIC not in site["gw-a"].read(f"{VOLUME}/node-agent.yaml"), "the new settings")
     site.enter(SECOND, "bgplb status --wait 100")
-    assert "service" in site.client.run(sys.executable, "-ISc", FETCH, ADDRESSES[SECOND], "443")
+    assert "service" in fetch_from(site.client, ADDRESSES[SECOND], 443)
     assert site.log("gw-a").count("saved settings") == warnings
 
 

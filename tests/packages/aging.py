@@ -33,6 +33,3 @@ class AgingServers(SeveralServers):
 
     def ca_days_left(self, host: str) -> int:
         return (expiry_of((self.etc(host) / "ca.pem").read_text()) - datetime.now(UTC)).days
-
-    def on_each(self, hosts, command: str) -> None:
-        self.in_parallel(lambda host: self.enter(host.name, command), hosts)

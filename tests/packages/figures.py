@@ -14,10 +14,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from tests.notify.receivers import HttpReceiver, inside
 from tests.packages import tunnel_packets
-from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, SERVICE
-from tests.packages.quick_start import PRINTED_JOIN
+from tests.packages.home_site import GATEWAYS, SERVER, SERVICE
 from tests.packages.several_servers import ADDRESSES, SeveralServers
 
 DAY_S = 86400
@@ -46,7 +44,7 @@ print(max(later - earlier for earlier, later in zip(answered, [*answered[1:], no
 """
 
 
-class Site(SeveralServers):
+class MeasuredSite(SeveralServers):
     on_disk = (SERVER,)  # the kernel does not count writes to memory
 
     def set_up(self, packages: Path | None, servers: int) -> None:
@@ -55,8 +53,7 @@ class Site(SeveralServers):
             self.boot(*others, packages=packages)
         else:
             self.install_packages(packages)
-        self.enter(SERVER, "bgplb init --open-firewall")
-        self.in_parallel(lambda host: self.enter(host.name, f"{PRINTED_JOIN} --open-firewall"), GATEWAYS)
+        self.init_and_join()
         for port in MORE_PORTS:
             self.listen(self.service, port)
         for port in (443, *MORE_PORTS):
@@ -65,7 +62,7 @@ class Site(SeveralServers):
         for name in others:
             self.add_server(name)
         if others:
-            self.web = self.enter_context(inside(self.client.pid, HttpReceiver, None, CLIENT))
+            self.start_receiver()
             self.enter(SERVER, f"bgplb notify add {self.web.url}")
 
     def pace(self) -> str:
@@ -76,7 +73,7 @@ class Site(SeveralServers):
         return MIXED if idle else AWAKE
 
 
-def by_program(site: Site, host: str, read: Callable[[Path], float]) -> Counter[str]:
+def by_program(site: MeasuredSite, host: str, read: Callable[[Path], float]) -> Counter[str]:
     """Add up what `read` finds in the /proc folder of each process in the host's bgplb and etcd units."""
     found, units = Counter[str](), site[host].group / "system.slice"
     for unit in (*units.glob("etcd.service"), *units.glob("bgplb*.service")):
@@ -98,7 +95,7 @@ def cpu_s(process: Path) -> float:
     return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
 
 
-def install_counters(site: Site) -> None:
+def install_counters(site: MeasuredSite) -> None:
     """Count the bytes, with IP headers, to and from the servers, by gateway, kind and direction."""
     servers = ", ".join(ADDRESSES.values())
     rules = "; ".join(
@@ -111,7 +108,7 @@ def install_counters(site: Site) -> None:
     site.router.run("nft", f"table ip usage {{ chain c {{ type filter hook forward priority 0; {rules}; }}; }}")
 
 
-def read_counters(site: Site) -> Usage:
+def read_counters(site: MeasuredSite) -> Usage:
     listing = json.loads(site.router.run("nft", "-j", "list table ip usage"))["nftables"]
     found = Usage({SECONDS: time.monotonic()})
     for rule in (item["rule"] for item in listing if "rule" in item):
@@ -123,7 +120,7 @@ def read_counters(site: Site) -> Usage:
     return found
 
 
-def measure(site: Site, seconds: float, settle_s: float) -> dict[str, Usage]:
+def measure(site: MeasuredSite, seconds: float, settle_s: float) -> dict[str, Usage]:
     """Return the usage by pace, once the site has been idle for `seconds` in all, or `settle_s` after it could have."""
     install_counters(site)
     used = defaultdict[str, Usage](Usage)
@@ -156,7 +153,7 @@ def report_traffic(used: dict[str, Usage]) -> None:
             print(f"{name:<42}{rate:7.0f} B/s {rate * MONTH_S / 1e9:6.1f} GB in 30 days")
 
 
-def report_programs(site: Site, usage: Usage) -> None:
+def report_programs(site: MeasuredSite, usage: Usage) -> None:
     for host in site.hosts:
         pss, rss = (by_program(site, host, partial(field, "smaps_rollup", name)) for name in ("Pss", "Rss"))
         for name in pss:
@@ -166,7 +163,7 @@ def report_programs(site: Site, usage: Usage) -> None:
             print(f"{host:<9}{name:<35}{cpu * 100:6.2f} % of a core {memory}{disk}")
 
 
-def report_power_cut(site: Site) -> None:
+def report_power_cut(site: MeasuredSite) -> None:
     """Print the longest time between two new connections of a client at each server that tries every 50 ms."""
     site.wait_served(*site.servers)
     owner = site.owner()
@@ -181,7 +178,7 @@ def report_power_cut(site: Site) -> None:
     site.wait_served(*site.servers)
 
 
-def report(site: Site, seconds: float, settle_s: float) -> None:
+def report(site: MeasuredSite, seconds: float, settle_s: float) -> None:
     used = measure(site, seconds, settle_s)
     report_traffic(used)
     assert used[IDLE][SECONDS], f"the site was never idle\n{site.diagnosis()}"
@@ -196,6 +193,6 @@ if __name__ == "__main__":
     parser.add_argument("--settle", type=float, default=120, help="the most seconds to wait while it is not idle")
     parser.add_argument("--packages", type=Path, help="the output of 'make packages'; by default they are built")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, Site(Path(folder)) as measured:
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, MeasuredSite(Path(folder)) as measured:
         measured.set_up(options.packages, options.servers)
         report(measured, options.seconds, options.settle)

@@ -78,6 +78,8 @@ class HomeSite(ExitStack):
     """The hosts whose files are on a real disk."""
     firewall: tuple[str, ...] = ("ufw",)
     """The packages of the hosts' firewall."""
+    public = PUBLIC
+    """The first server's public address."""
 
     def __init__(self, folder: Path, system: str = "", behind_nat: bool = False, tools: Iterable[str] = ()) -> None:
         super().__init__()
@@ -191,7 +193,7 @@ class HomeSite(ExitStack):
 
     def fetch(self, port: int = 443) -> list[str]:
         """Connect from the client to the public address. Returns [answering host, source that it saw], or []."""
-        return self.client.run(sys.executable, "-I", "-S", "-c", FETCH, PUBLIC, str(port)).split()
+        return fetch_from(self.client, self.public, port)
 
     def wait(self, condition: Callable[[], object], what: str, within_s: float = 60, interval_s: float = 0.2) -> float:
         """Poll until `condition` holds, and return the seconds that took. A timeout reports each host's state."""
@@ -204,6 +206,10 @@ class HomeSite(ExitStack):
         script = "exec 2>&1; bgplb status -o wide; systemctl --failed -q; journalctl -n 30 -o cat | cut -c -300"
         running = (host for host in self.hosts.values() if host.pid)
         return "\n".join(f"--- {host.name}\n{host.ask('sh', '-c', script).stdout}" for host in running)
+
+
+def fetch_from(client: NetworkNamespace | SystemdMachine, address: str, port: int) -> list[str]:
+    return client.run(sys.executable, "-I", "-S", "-c", FETCH, address, str(port)).split()
 
 
 def first_hop(address: str) -> str:

@@ -4,12 +4,15 @@ import json
 import re
 import time
 from collections.abc import Iterable
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 from tests.docs.pages import read_page
+from tests.notify.receivers import HttpReceiver, inside
 from tests.packages.built import packages
-from tests.packages.home_site import GATEWAYS, SERVER, HomeSite
+from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, HomeSite
 from tests.trust.systemd_machine import COMMAND_S, SystemdMachine
 
 INSTALL, AS_WRITTEN = (
@@ -33,6 +36,10 @@ class QuickStart(HomeSite):
     """A site that prints each command with its output and duration."""
 
     join, command_s = "", COMMAND_S
+    asked = SERVER
+    """The server that answers for the site's status."""
+    printed = ""
+    """The output of all commands."""
 
     def install_packages(self, folder: Path | None = None, names: Iterable[str] = ()) -> None:
         """Install the packages that `make packages` wrote to `folder`, by default this checkout's."""
@@ -58,17 +65,40 @@ class QuickStart(HomeSite):
         assert done.returncode == exit_code, f"{command}\n{done.stdout}\n{self.diagnosis()}"
         if command.startswith("bgplb init") and exit_code == 0:
             self.join = join_command(done.stdout)
+        self.printed += done.stdout
         return done.stdout
+
+    def on_each(self, hosts: Iterable[str], command: str) -> None:
+        self.in_parallel(lambda host: self.enter(host.name, command), hosts)
+
+    def init_and_join(self) -> None:
+        self.enter(SERVER, "bgplb init --open-firewall")
+        self.on_each(GATEWAYS, f"{PRINTED_JOIN} --open-firewall")
+
+    def start_receiver(self) -> None:
+        """Start `web`, a receiver of notifications beside the client."""
+        self.web = self.enter_context(inside(self.client.pid, HttpReceiver, None, CLIENT))
+
+    def told(self, key: str) -> list[str]:
+        """The problems that the messages to `web` at /hook list as "begun" or "ended"."""
+        return [id_ for event in self.web.events("/hook") for item in event.get(key, ()) for id_ in item["ids"]]
 
     def play(self, commands: list[tuple[str, str]] = COMMANDS) -> str:
         """Run the README's commands, and return the output of the last."""
         return [self.enter(host, command) for host, command in commands][-1]
 
     def status(self) -> dict[str, Any]:
-        return json.loads(self[SERVER].ask("bgplb", "status", "-o", "json").stdout)
+        return json.loads(self[self.asked].ask("bgplb", "status", "-o", "json").stdout)
 
     def owner(self) -> str:
         return self.status()["pools"][0]["owner"]
+
+    def standby(self) -> str:
+        return min(set(GATEWAYS) - {self.owner()})
+
+    def epochs(self) -> list[tuple[str, int]]:
+        """What a move of any pool would change."""
+        return [(pool["owner"], pool["last_move"]["epoch"]) for pool in self.status()["pools"]]
 
     def served(self) -> bool:
         """Whether the client outside gets an answer from the service on the LAN."""
@@ -76,3 +106,11 @@ class QuickStart(HomeSite):
 
     def wait_healthy(self) -> None:
         self.enter(SERVER, "bgplb status --wait 100")
+
+
+def get_page(host: SystemdMachine, path: str) -> tuple[int, str]:
+    """Ask the orchestrator on `host` over HTTP, and return the status code and the body."""
+    with closing(HTTPConnection("127.0.0.1", 9177, timeout=10)) as connection:
+        inside(host.pid, connection.request, "GET", path)
+        response = connection.getresponse()
+        return response.status, response.read().decode()

@@ -15,10 +15,9 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Barrier
 
-from tests.notify.receivers import HttpReceiver, inside
 from tests.packages import built
-from tests.packages.figures import DAY_S, Site, by_program, cpu_s, report_power_cut
-from tests.packages.home_site import CLIENT, GATEWAYS, SERVER
+from tests.packages.figures import DAY_S, MeasuredSite, by_program, cpu_s, report_power_cut
+from tests.packages.home_site import GATEWAYS, SERVER
 from tests.packages.upgrading import released_packages
 
 NOT_PYTHON = ("etcd", "bird", "wireguard-go", "in all")
@@ -27,7 +26,7 @@ SETTLE_S = 55
 Figures = dict[str, float]
 
 
-class RestingSite(Site):
+class RestingSite(MeasuredSite):
     """It has a webhook and a heartbeat, as a site that nobody watches would."""
 
     on_disk = (SERVER, *GATEWAYS)
@@ -43,7 +42,7 @@ class RestingSite(Site):
     def set_up(self, packages: Path | None, servers: int) -> None:
         super().set_up(packages, servers)
         if servers == 1:
-            self.web = self.enter_context(inside(self.client.pid, HttpReceiver, None, CLIENT))
+            self.start_receiver()
             self.enter(SERVER, f"bgplb notify add {self.web.url}")
         self.enter(SERVER, f"bgplb notify add --heartbeat {self.web.url}/alive")
         self.active = self.owner()

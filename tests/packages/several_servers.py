@@ -13,8 +13,17 @@ from typing import Any
 from dataplane.host.namespace import in_namespace
 from orchestrator.site.join.access import KEYS
 from orchestrator.store.session.heartbeat import decode_beat
-from tests.packages.home_site import FETCH, GATEWAYS, ONE_TO_ONE_NAT, PRIVATE, PUBLIC, SERVER, SERVICE, first_hop, ip
-from tests.packages.quick_start import PRINTED_JOIN, QuickStart, join_command
+from tests.packages.home_site import (
+    ONE_TO_ONE_NAT,
+    PRIVATE,
+    PUBLIC,
+    SERVER,
+    SERVICE,
+    fetch_from,
+    first_hop,
+    ip,
+)
+from tests.packages.quick_start import QuickStart, join_command
 from tests.trust.small_internet import NetworkNamespace
 
 SECOND, THIRD = "server-2", "server-3"
@@ -54,15 +63,6 @@ print(sent, sent - len(answered))
 
 
 class SeveralServers(QuickStart):
-    """`asked` is the server that answers for the site's status. `printed` is the output of all commands."""
-
-    asked, printed = SERVER, ""
-
-    def enter(self, host: str, command: str, exit_code: int = 0) -> str:
-        output = super().enter(host, command, exit_code)
-        self.printed += output
-        return output
-
     def _switch(self, address: str) -> tuple[NetworkNamespace, str]:
         if address == ADDRESSES[SECOND]:
             return self.abroad, "cloud"
@@ -83,8 +83,7 @@ class SeveralServers(QuickStart):
     def set_up_first(self) -> None:
         """Set up a site with one server, both gateways, and a TCP and a UDP port."""
         self._start(self.service, "-c", ECHO)
-        self.enter(SERVER, "bgplb init --open-firewall")
-        self.in_parallel(lambda host: self.enter(host.name, f"{PRINTED_JOIN} --open-firewall"), GATEWAYS)
+        self.init_and_join()
         self.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}")
         self.enter(SERVER, f"bgplb expose 7000/udp --to {SERVICE} --check host")
         self.wait_healthy()
@@ -107,15 +106,12 @@ class SeveralServers(QuickStart):
         self.wait_served(name)
         self.wait_healthy()
 
-    def status(self) -> dict[str, Any]:
-        return json.loads(self[self.asked].ask("bgplb", "status", "-o", "json").stdout)
-
     def wait_healthy(self) -> None:
         self.enter(self.asked, "bgplb status --wait 60")
 
     def wait_served(self, *servers: str, port: int = 443) -> float:
         def answers(name: str) -> bool:
-            return "service" in self.client.run(sys.executable, "-I", "-S", "-c", FETCH, ADDRESSES[name], str(port))
+            return "service" in fetch_from(self.client, ADDRESSES[name], port)
 
         return self.wait(lambda: all(map(answers, servers)), f"an answer through {servers}", 30)
 
@@ -125,6 +121,9 @@ class SeveralServers(QuickStart):
     def idle_daemons(self) -> int:
         beats = self.etcdctl(SERVER, f"get --prefix {KEYS.heartbeats_prefix}")["kvs"]
         return sum(decode_beat(b64decode(each["value"])).idle for each in beats)
+
+    def wait_until_idle(self, daemons: int, within_s: float) -> None:
+        self.wait(lambda: self.idle_daemons() == daemons, "idle daemons", within_s, interval_s=4)
 
     def run_etcdctl(self, voter: str, words: str) -> str:
         login = f"--endpoints https://{self.addresses[voter]}:2379 --cacert ca.pem --cert root.pem --key root.key"

@@ -19,8 +19,7 @@ from itertools import cycle
 from pathlib import Path
 from statistics import linear_regression
 
-from tests.notify.receivers import HttpReceiver, inside
-from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, ip
+from tests.packages.home_site import GATEWAYS, SERVER, ip
 from tests.packages.several_servers import SeveralServers
 from tests.style.sources import REPOSITORY
 
@@ -125,12 +124,12 @@ def main():
     with tempfile.TemporaryDirectory() as folder, SoakedSite(Path(folder)) as site:
         site.install_packages(options.packages)
         site.set_up_first()
-        web = site.enter_context(inside(site.client.pid, HttpReceiver, None, CLIENT))
-        site.enter(SERVER, f"bgplb notify add {web.url}/hook; bgplb notify add --heartbeat {web.url}/ping")
+        site.start_receiver()
+        site.enter(SERVER, f"bgplb notify add {site.web.url}/hook; bgplb notify add --heartbeat {site.web.url}/ping")
         try:
             has_failed = soak(site, options.minutes)
         finally:
-            keep_evidence(site, [each.json for each in web.at("/hook")])
+            keep_evidence(site, [each.json for each in site.web.at("/hook")])
         site.wait_healthy()
         return has_failed
 

@@ -8,7 +8,6 @@ import pytest
 from fsm.health.servers import GRACE_S
 from tests import speed
 from tests.name_server import SECRET, Knot
-from tests.notify.receivers import HttpReceiver, inside
 from tests.packages.home_site import CLIENT, SERVER
 from tests.packages.several_servers import ADDRESSES, SECOND, THIRD, SeveralServers
 
@@ -22,7 +21,7 @@ CUT = "table inet cut { chain c { type filter hook forward priority 0; policy dr
 def site(tmp_path_factory):
     with SeveralServers(tmp_path_factory.mktemp("dns")) as made:
         made.knot = made.enter_context(Knot(made.folder, CLIENT, made.client.pid))
-        made.web = made.enter_context(inside(made.client.pid, HttpReceiver, None, CLIENT))
+        made.start_receiver()
         made.boot(SECOND, THIRD)
         made.set_up_first()
         yield made

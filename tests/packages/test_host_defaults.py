@@ -2,11 +2,10 @@
 
 import json
 import subprocess
-import sys
 
 import pytest
 
-from tests.packages.home_site import CLIENT, FETCH, GREET, PUBLIC, SERVER, SERVICE, HomeSite, first_hop, ip
+from tests.packages.home_site import CLIENT, FETCH, GREET, PUBLIC, SERVER, SERVICE, HomeSite, fetch_from, first_hop, ip
 from tests.trust.systemd_machine import PACKAGES, PROGRAM
 from tests.wiring.box import REPOSITORY
 
@@ -28,7 +27,7 @@ ROUTING = "for v in 4 6; do ip -$v rule; ip -$v route show table all proto 77; d
 DROP_INS = "find /etc/systemd /etc/NetworkManager -name 10-bgplb.conf"
 
 
-class Site(HomeSite):
+class NetworkdSite(HomeSite):
     """A server with its uplink in the zone `external`, and a gateway in the default zone. Both run networkd."""
 
     def add_hosts(self, addresses):
@@ -66,13 +65,9 @@ class Site(HomeSite):
         self[SERVER].type("bgplb status --wait 60")
 
 
-def connects(host, address, port):
-    return bool(host.run(sys.executable, "-I", "-S", "-c", FETCH, address, str(port)).strip())
-
-
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("defaults"), tools=TOOLS.split()) as site:
+    with NetworkdSite(tmp_path_factory.mktemp("defaults"), tools=TOOLS.split()) as site:
         printed = site[SERVER].type("bgplb init --open-firewall")
         join = next(line for line in printed.splitlines() if "bgplb join" in line and "--token" in line)
         site.join = join[join.index("bgplb join") :].replace("--open-firewall", "")
@@ -105,7 +100,7 @@ def test_packets_that_are_not_translated_are_forwarded_both_ways(site):
     server.run("systemd-run", *far, GREET, "far", "80")
     try:
         assert server.run(*far, FETCH, CLIENT, "80")
-        site.wait(lambda: connects(site.client, "198.18.0.2", 80), "a routed address answers", 10)
+        site.wait(lambda: fetch_from(site.client, "198.18.0.2", 80), "a routed address answers", 10)
     finally:
         server.type("ip link delete bgplb-t; systemctl start bgplb-edge-agent")
 

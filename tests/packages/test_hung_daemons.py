@@ -28,10 +28,7 @@ print(urllib.request.urlopen(sys.argv[1], timeout=3, context=ssl._create_unverif
 """
 
 
-class Site(SeveralServers):
-    def standby(self):
-        return next(name for name in GATEWAYS if name != self.owner())
-
+class FreezableSite(SeveralServers):
     def main(self, host, *units):
         return {(host, int(self[host].property(f"bgplb-{unit}", "MainPID"))) for unit in units}
 
@@ -116,7 +113,7 @@ class Site(SeveralServers):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("hung")) as made:
+    with FreezableSite(tmp_path_factory.mktemp("hung")) as made:
         made.boot(SECOND)
         made[SERVER].run("/usr/lib/bgplb/bin/nft", FIREWALL)
         made.set_up_first()

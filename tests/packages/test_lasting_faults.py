@@ -5,8 +5,7 @@ import time
 import pytest
 
 from orchestrator.client.errors import ExitCode
-from tests.notify.receivers import HttpReceiver, inside
-from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, ip
+from tests.packages.home_site import GATEWAYS, SERVER, ip
 from tests.packages.upgrading import UpgradedSite, released_packages
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
@@ -20,20 +19,16 @@ def site(tmp_path_factory):
     with UpgradedSite(tmp_path_factory.mktemp("lasting")) as site:
         site.install_packages(released)
         site.set_up_first()
-        site.web = site.enter_context(inside(site.client.pid, HttpReceiver, None, CLIENT))
+        site.start_receiver()
         site.enter(SERVER, f"bgplb notify add {site.web.url}/hook")
         site.enter(SERVER, f"bgplb notify add --heartbeat --interval 10 {site.web.url}/ok")
         site.enter(SERVER, f"bgplb expose 25565/tcp --to {GAME}:443 --label game", ExitCode.CHECK_FAILED)
         site.install_packages()
-        site.active, site.standby = sorted(GATEWAYS, key=site.owner().__ne__)
-        site.power_off(site.standby)
+        site.active, site.off = sorted(GATEWAYS, key=site.owner().__ne__)
+        site.power_off(site.off)
         site.wait(lambda: any(x["failed_gateways"] for x in site.web.events("/hook")), "the message", 90)
         yield site
         print(*(f"{x.json['title']}\n{x.json['message']}\n" for x in site.web.at("/hook")), sep="\n")
-
-
-def announced(site, key):
-    return [id_ for event in site.web.events("/hook") for item in event.get(key, ()) for id_ in item["ids"]]
 
 
 def pings_since(site, path, since_s):
@@ -58,7 +53,7 @@ def test_a_later_warning_is_sent_and_only_the_heartbeat_for_liveness_goes_on(sit
     began_s, id_ = time.time(), f"renewal/{site.active}/bgplb-renew.timer"
     site.enter(SERVER, f"bgplb notify add --heartbeat --alive --interval 10 {site.web.url}/alive")
     site.enter(site.active, "systemctl stop bgplb-renew.timer")
-    site.wait(lambda: id_ in announced(site, "begun"), "the message", 240)
+    site.wait(lambda: id_ in site.told("begun"), "the message", 240)
     assert id_ in site.enter(SERVER, "bgplb problem list")
     assert pings_since(site, "/alive", began_s) and not pings_since(site, "/ok", began_s)
 
@@ -68,26 +63,26 @@ def test_what_is_off_on_purpose_leaves_the_status_ok_and_stays_visible(site):
     assert "is off" in site.enter(SERVER, "bgplb expose 25565/tcp --optional")
     assert "down (optional)" in site.enter(SERVER, "bgplb expose list")
     site.enter(SERVER, "bgplb problem ack gw-c --for 1d --reason typo", ExitCode.NOT_FOUND)
-    site.enter(SERVER, f"bgplb problem ack {site.standby} --for 30d --reason 'in repair'")
+    site.enter(SERVER, f"bgplb problem ack {site.off} --for 30d --reason 'in repair'")
     site.enter(SERVER, "systemctl restart bgplb-orchestrator")
     printed = site.enter(SERVER, "bgplb status --wait 60")
-    assert "Off, but optional: game" in printed and f"(in repair): gateway {site.standby}" in printed
+    assert "Off, but optional: game" in printed and f"(in repair): gateway {site.off}" in printed
     site.enter(SERVER, "bgplb doctor --all")
     site.wait(lambda: pings_since(site, "/ok", began_s), "the heartbeat")
-    site.enter(SERVER, f"bgplb problem unack {site.standby}; sleep 1; bgplb status", ExitCode.CHECK_FAILED)
+    site.enter(SERVER, f"bgplb problem unack {site.off}; sleep 1; bgplb status", ExitCode.CHECK_FAILED)
 
 
 def test_the_standby_returns_and_the_optional_service_comes_and_goes(site):
-    site.power_on(site.standby)
+    site.power_on(site.off)
     site.wait_healthy()
-    site.wait(lambda: f"GatewayDown/{site.standby}" in announced(site, "ended"), "the message", 300)
+    site.wait(lambda: f"GatewayDown/{site.off}" in site.told("ended"), "the message", 300)
     site.wait_healthy()
-    epochs, before = site.epochs(), announced(site, "begun")
+    epochs, before = site.epochs(), site.told("begun")
     ip(site.service, f"address add {GAME}/24 dev eth0")
     site.wait(lambda: "optional" not in site.status()["verdict"]["text"] and site.fetch(25565), "the game")
     site.wait_healthy()
     ip(site.service, f"address delete {GAME}/24 dev eth0")
     site.wait(lambda: "optional" in site.status()["verdict"]["text"], "the game's end")
     site.enter(SERVER, "sleep 20; bgplb status")  # longer than any message waits
-    assert (site.epochs(), announced(site, "begun")) == (epochs, before)
+    assert (site.epochs(), site.told("begun")) == (epochs, before)
     assert "is optional, and its service is off" in site.enter(SERVER, "bgplb verify failover")

@@ -4,8 +4,7 @@ import pytest
 import yaml
 
 from orchestrator.client.errors import ExitCode
-from tests.notify.receivers import HttpReceiver, inside
-from tests.packages.home_site import CLIENT, SERVER, SERVICE
+from tests.packages.home_site import SERVER, SERVICE
 from tests.packages.several_servers import ADDRESSES, SECOND, THIRD, SeveralServers
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
@@ -18,7 +17,7 @@ RECOVER = "bgplb etcd recover"
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     with SeveralServers(tmp_path_factory.mktemp("lost")) as made:
-        made.web = made.enter_context(inside(made.client.pid, HttpReceiver, None, CLIENT))
+        made.start_receiver()
         made.command_s = 300  # five hosts unpack their packages at once
         made.boot(SECOND, THIRD)
         made.set_up_first()

@@ -9,8 +9,7 @@ import pytest
 
 from dataplane.host.namespace import in_namespace
 from orchestrator.store.idle import IDLE_REREAD_S
-from tests.notify.receivers import HttpReceiver, inside
-from tests.packages.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER, SERVICE
+from tests.packages.home_site import CLIENT, PUBLIC, SERVER, SERVICE
 from tests.packages.several_servers import SeveralServers
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
@@ -23,7 +22,7 @@ MONITOR = "monitor.example.net"
 FORGET_NAME, LEARN_NAME = f"sed -i /{MONITOR}/d /etc/hosts", f"echo {CLIENT} {MONITOR} >>/etc/hosts"
 
 
-class Site(SeveralServers):
+class NeglectedSite(SeveralServers):
     on_disk, command_s = (WORN,), 240
 
     @contextmanager
@@ -37,26 +36,17 @@ class Site(SeveralServers):
     def wait_for_problem(self, beginning, within_s=60):
         def is_listed():
             ids = (id_ for each in self.status()["verdict"].get("problems", ()) for id_ in each["ids"])
-            return any(id_.startswith(beginning) for id_ in ids) or time.sleep(1)
+            return any(id_.startswith(beginning) for id_ in ids)
 
-        print(f"{beginning}: listed after {self.wait(is_listed, beginning, within_s):.1f} s")
-
-    def wait_until_idle(self):
-        self.wait(lambda: self.idle_daemons() == 4 or time.sleep(1), "idle daemons", 120)
-
-    def told(self, key, path="/hook"):
-        return [id_ for event in self.web.events(path) for item in event.get(key, ()) for id_ in item["ids"]]
-
-    def moves(self):
-        return [(pool["owner"], pool["last_move"]["epoch"]) for pool in self.status()["pools"]]
+        print(f"{beginning}: listed after {self.wait(is_listed, beginning, within_s, interval_s=4):.1f} s")
 
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("neglect")) as site:
+    with NeglectedSite(tmp_path_factory.mktemp("neglect")) as site:
         site.install_packages()
         site.set_up_first()
-        site.web = site.enter_context(inside(site.client.pid, HttpReceiver, None, CLIENT))
+        site.start_receiver()
         url = f"http://{MONITOR}:{site.web.port}"
         site.enter(SERVER, f"{LEARN_NAME}; bgplb notify add {url}/hook")
         site.enter(SERVER, f"bgplb notify add --heartbeat --alive --interval 10 {url}/alive")
@@ -112,7 +102,7 @@ def test_a_renewal_that_cannot_even_record_its_failure_is_reported(site):
         assert "Read-only" in site.enter(WORN, "! bgplb renew --force")
         site.wait_for_problem(f"Problem/{WORN}/store", IDLE_REREAD_S + 30)
         assert "Read-only" in str(site.status()["verdict"]["reasons"]) and site.served()
-        site.wait_until_idle()
+        site.wait_until_idle(4, 120)
     site.enter(SERVER, "bgplb status --wait 30")
 
 
@@ -120,7 +110,7 @@ def test_an_idle_edge_notices_a_rule_behind_a_burst_of_kernel_events(site):
     """acassen/keepalived#803"""
     burst = [f"address {verb} 10.200.0.1/32 dev lo" for verb in ("add", "del")] * 2000
     site[SERVER].write("/root/burst", "\n".join([*burst, "rule add priority 5 to 10.79.0.0/16 blackhole", ""]))
-    site.wait_until_idle()
+    site.wait_until_idle(4, 120)
     owner = site.owner()
     with site.fault(SERVER, "ip -batch burst", "ip rule del priority 5"):
         print(site.wait(lambda: "are discarded" in json.dumps(site.status()["verdict"]), "the cause", 20), "s")
@@ -130,7 +120,7 @@ def test_an_idle_edge_notices_a_rule_behind_a_burst_of_kernel_events(site):
 
 def test_a_stalled_journal_costs_no_traffic_and_no_move(site):
     """etcd-io/etcd#22326. etcd logs each connection of a port monitor, and its stream must buffer that."""
-    before, signal = site.moves(), "systemctl kill -s {} systemd-journald".format
+    before, signal = site.epochs(), "systemctl kill -s {} systemd-journald".format
     with site.fault(SERVER, signal("STOP"), signal("CONT")):
         with in_namespace(f"/proc/{site[SERVER].pid}/ns/net"), suppress(TimeoutError):
             for _ in range(15_000):
@@ -142,7 +132,7 @@ def test_a_stalled_journal_costs_no_traffic_and_no_move(site):
             site.enter(SERVER, "sleep 40; bgplb status")
         assert site.web.at("/alive")
     site.wait_healthy()
-    assert site.moves() == before
+    assert site.epochs() == before
 
 
 def test_an_acknowledgement_and_an_optional_exposure_outlast_a_reboot_and_a_restore(site):
@@ -152,7 +142,7 @@ def test_an_acknowledgement_and_an_optional_exposure_outlast_a_reboot_and_a_rest
         site.wait(site.served, "an answer")
 
     site.enter(SERVER, f"bgplb expose 25565/tcp --to {SERVICE} --label game --optional")
-    (standby,) = set(GATEWAYS) - {site.owner()}
+    standby = site.standby()
     site.power_off(standby)
     try:
         site.wait_for_problem(f"GatewayDown/{standby}")

@@ -3,7 +3,6 @@
 import json
 import ssl
 from contextlib import closing
-from http.client import HTTPConnection
 
 import pytest
 import trustme
@@ -11,18 +10,12 @@ import trustme
 from tests.notify.receivers import HttpReceiver, LoopbackDns, inside
 from tests.packages.built import debian, packages
 from tests.packages.home_site import PUBLIC, SERVER
-from tests.packages.quick_start import INSTALL
+from tests.packages.quick_start import INSTALL, get_page
 from tests.trust.systemd_machine import SystemdMachine
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 NAME, SECRET = "hooks.example.net", "hunter2"
-
-
-def page_status():
-    with closing(HTTPConnection("127.0.0.1", 9177, timeout=10)) as connection:
-        connection.request("GET", "/")
-        return connection.getresponse().status
 
 
 def test_hardened_unit_delivers_notifications_over_tls_and_logs_priorities(tmp_path):
@@ -44,7 +37,7 @@ def test_hardened_unit_delivers_notifications_over_tls_and_logs_priorities(tmp_p
 
             host.type("bgplb page on")
             assert "modified locally" not in host.type("bgplb init")
-            assert inside(host.pid, page_status) == 200
+            assert get_page(host, "/")[0] == 200
 
             host.type("systemctl stop bgplb-etcd")
             host.wait(lambda: web.events()[-1]["verdict"] == "UNKNOWN", "the message about etcd", 90)

@@ -3,22 +3,21 @@
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
-from http.client import HTTPConnection
+from contextlib import suppress
 
 import pytest
 
 from orchestrator.client.errors import ExitCode
 from tests.notify.receivers import HttpReceiver, inside
 from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER, first_hop
-from tests.packages.quick_start import PRINTED_JOIN, QuickStart
+from tests.packages.quick_start import PRINTED_JOIN, QuickStart, get_page
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
 
 DOWN_S = 10
 
 
-class Site(QuickStart):
+class MonitoredSite(QuickStart):
     """A site with a webhook and a heartbeat monitor outside the server."""
 
     web: HttpReceiver
@@ -40,18 +39,10 @@ class Site(QuickStart):
         outages = json.loads(self[SERVER].run("bgplb", "history", "-o", "json"))["outages"]
         return [each for each in outages if each["code"] == "ServerDown" and each["pool"] is None]
 
-    def get(self, path):
-        def request():
-            with closing(HTTPConnection("127.0.0.1", 9177, timeout=10)) as connection:
-                connection.request("GET", path)
-                return connection.getresponse().read().decode()
-
-        return inside(self[SERVER].pid, request)
-
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("reboot")) as made:
+    with MonitoredSite(tmp_path_factory.mktemp("reboot")) as made:
         made.web = made.enter_context(inside(made.internet.pid, HttpReceiver, None, first_hop(PUBLIC)))
         made.install_packages()
         made.enter(SERVER, "bgplb init --open-firewall")
@@ -59,7 +50,7 @@ def site(tmp_path_factory):
         made.enter(SERVER, f"bgplb notify add {made.web.url}/hook")
         made.enter(SERVER, f"bgplb notify add --heartbeat --interval 10 {made.web.url}/ping")
         made.web.requests.clear()
-        made.in_parallel(lambda host: made.enter(host.name, f"{PRINTED_JOIN} --open-firewall"), GATEWAYS)
+        made.on_each(GATEWAYS, f"{PRINTED_JOIN} --open-firewall")
         made.enter(SERVER, "bgplb expose 443/tcp --to 192.168.1.20:443")
         made.wait_until_quiet()
         yield made
@@ -111,8 +102,9 @@ def test_boot_without_gateways_is_never_ok_and_sends_no_ping(site):
 
     def sample_until_message():
         with suppress(ConnectionError, json.JSONDecodeError):
-            verdicts.add(json.loads(site.get("/status.json"))["verdict"]["word"])
-            served.update(x.split()[1] for x in site.get("/metrics").splitlines() if x.startswith("bgplb_pool_served"))
+            verdicts.add(json.loads(get_page(site[SERVER], "/status.json")[1])["verdict"]["word"])
+            _, metrics = get_page(site[SERVER], "/metrics")
+            served.update(x.split()[1] for x in metrics.splitlines() if x.startswith("bgplb_pool_served"))
         return site.titles()
 
     with ThreadPoolExecutor() as pool:

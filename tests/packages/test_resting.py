@@ -18,12 +18,9 @@ FAULTS = {
 }
 
 
-class Site(SeveralServers):
+class IdleSite(SeveralServers):
     def says(self, text):
         return text in self[SERVER].ask("bgplb", "status").stdout
-
-    def wait_until_idle(self, daemons=3):
-        self.wait(lambda: self.idle_daemons() == daemons or time.sleep(1), "idle daemons", 150)
 
     def revision(self):
         return self.etcdctl(SERVER, "get /")["header"]["revision"]
@@ -31,17 +28,16 @@ class Site(SeveralServers):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("resting")) as made:
+    with IdleSite(tmp_path_factory.mktemp("resting")) as made:
         made.install_packages()
         made.set_up_first()
-        made.active = made.owner()
-        (made.standby,) = set(GATEWAYS) - {made.active}
-        made.power_off(made.standby)
+        made.active, made.off = sorted(GATEWAYS, key=made.owner().__ne__)
+        made.power_off(made.off)
         yield made
 
 
 def test_it_writes_little_and_its_status_stays_true(site):
-    site.wait_until_idle()
+    site.wait_until_idle(3, 150)
     before, began_s = site.revision(), time.monotonic()
     while (elapsed_s := time.monotonic() - began_s) < 30:
         assert site.says("DEGRADED") and site.served()
@@ -51,7 +47,7 @@ def test_it_writes_little_and_its_status_stays_true(site):
 @pytest.mark.parametrize("fault", FAULTS)
 def test_it_notices(site, fault):
     begin, end, text = FAULTS[fault]
-    site.wait_until_idle()
+    site.wait_until_idle(3, 150)
     assert not site.says(text)
     site[SERVER].type(begin)
     try:
@@ -64,7 +60,7 @@ def test_it_notices(site, fault):
 
 def test_it_applies_a_new_manifest(site):
     site.listen(site.service, 80)
-    site.wait_until_idle()
+    site.wait_until_idle(3, 150)
     site.enter(SERVER, f"bgplb expose 80/tcp --to {SERVICE}")
     site.wait_served(SERVER, port=80)
 
@@ -72,6 +68,6 @@ def test_it_applies_a_new_manifest(site):
 def test_with_all_gateways_off_it_rests_and_uses_the_first_to_return(site):
     site.power_off(site.active)
     site.wait(lambda: site.says("OUTAGE"), "the outage")
-    site.wait_until_idle(daemons=2)
-    site.power_on(site.standby)
+    site.wait_until_idle(2, 150)
+    site.power_on(site.off)
     site.wait(site.served, "an answer")

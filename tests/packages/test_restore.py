@@ -1,7 +1,6 @@
 """A server from the packages is lost again and again, and rebuilt each time. The tests share one site, in order."""
 
 import json
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,8 +10,8 @@ import pytest
 from orchestrator.client.errors import ExitCode
 from tests import speed
 from tests.packages.built import packages
-from tests.packages.home_site import FETCH, GATEWAYS, PUBLIC, SERVER
-from tests.packages.quick_start import INSTALL, PRINTED_JOIN, QuickStart
+from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER
+from tests.packages.quick_start import INSTALL, QuickStart
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timed, pytest.mark.timeout(900)]
 
@@ -21,19 +20,14 @@ FILE = "/root/bgplb.tar.gz"
 SERVED_WITHIN_S = 60
 
 
-class Site(QuickStart):
-    """A site whose server can be replaced. `public` is the current server's address."""
+class ReplaceableSite(QuickStart):
+    """A site whose server can be replaced."""
 
-    public, servers, output = PUBLIC, 1, ""
+    servers = 1
 
     def enter(self, host, command, exit_code=0):
         # `command` keeps the base class from expecting a token, which only the first `init` must print.
-        text = super().enter(host, f"command {command}" if self.join else command, exit_code)
-        self.output += text
-        return text
-
-    def fetch(self, port=443):
-        return self.client.run(sys.executable, "-I", "-S", "-c", FETCH, self.public, str(port)).split()
+        return super().enter(host, f"command {command}" if self.join else command, exit_code)
 
     def download(self, path: str = FILE) -> Path:
         target = self.folder / Path(path).name
@@ -61,9 +55,6 @@ class Site(QuickStart):
             self[name].write("/etc/resolv.conf", "nameserver 127.0.0.1\n")
             self[name].write("/etc/hosts", f"127.0.0.1 localhost {self[name].name}\n{address} {NAME}\n")
 
-    def on_gateways(self, command: str) -> None:
-        self.in_parallel(lambda host: self.enter(host.name, command), GATEWAYS)
-
     def agents(self) -> list[int]:
         return [self[name].main_pid("bgplb-node-agent") for name in GATEWAYS]
 
@@ -88,11 +79,10 @@ class Site(QuickStart):
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with Site(tmp_path_factory.mktemp("restore")) as made:
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplaceableSite]:
+    with ReplaceableSite(tmp_path_factory.mktemp("restore")) as made:
         made.install_packages()
-        made.enter(SERVER, "bgplb init --open-firewall")
-        made.on_gateways(f"{PRINTED_JOIN} --open-firewall")
+        made.init_and_join()
         made.enter(SERVER, f"bgplb expose 443/tcp --to 192.168.1.20:443 --address {PUBLIC}")
         made.wait_healthy()
         pool = made.status()["pools"][0]["name"]
@@ -105,7 +95,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         yield made
 
 
-def test_server_is_restored_at_the_same_address(site: Site) -> None:
+def test_server_is_restored_at_the_same_address(site: ReplaceableSite) -> None:
     backup, agents, epoch = site.folder / Path(FILE).name, site.agents(), site.epoch()
     assert "already belongs to a site" in site.enter(SERVER, f"bgplb restore {FILE}", ExitCode.REFUSED)
     site.replace_server(PUBLIC, backup)
@@ -120,28 +110,28 @@ def test_server_is_restored_at_the_same_address(site: Site) -> None:
     site.check_history_and_failover()
 
 
-def test_server_is_restored_at_a_new_address(site: Site) -> None:
+def test_server_is_restored_at_a_new_address(site: ReplaceableSite) -> None:
     """From the same backup, which does not know the store that the gateways followed last."""
     epoch = site.epoch()
     site.replace_server(SECOND, site.folder / Path(FILE).name)
     began = time.monotonic()
     assert f"    bgplb join {SECOND}\n" in site.enter(SERVER, f"bgplb restore {FILE} --open-firewall")
-    site.on_gateways(f"bgplb join {SECOND}")
+    site.on_each(GATEWAYS, f"bgplb join {SECOND}")
     site.served_in_time("new address", began)
     assert site.epoch() > epoch
     assert "level: debug" in site[SERVER].read("/etc/bgplb/orchestrator.yaml")
     site.check_history_and_failover()
 
 
-def test_init_moves_a_running_server_to_a_host_name(site: Site) -> None:
+def test_init_moves_a_running_server_to_a_host_name(site: ReplaceableSite) -> None:
     site.point_name_at(site.public, SERVER, *GATEWAYS)
     assert f"    bgplb join {NAME}\n" in site.enter(SERVER, f"bgplb init --address {NAME}")
-    site.on_gateways(f"bgplb join {NAME}")
+    site.on_each(GATEWAYS, f"bgplb join {NAME}")
     site.wait_healthy()
     assert site.served()
 
 
-def test_server_is_restored_behind_a_host_name_without_agent_restarts(site: Site) -> None:
+def test_server_is_restored_behind_a_host_name_without_agent_restarts(site: ReplaceableSite) -> None:
     site.enter(SERVER, f"bgplb backup - > {FILE}")
     agents = site.agents()
     site.replace_server(THIRD, site.download())
@@ -153,7 +143,7 @@ def test_server_is_restored_behind_a_host_name_without_agent_restarts(site: Site
     site.check_history_and_failover()
 
 
-def test_interrupted_forced_restore_can_be_repeated(site: Site) -> None:
+def test_interrupted_forced_restore_can_be_repeated(site: ReplaceableSite) -> None:
     site.enter(SERVER, "bgplb expose 444/tcp --to 192.168.1.20:443")
     site[SERVER].type(f"""bgplb restore {FILE} --force &
         while kill -0 $! && ! grep -qs services /etc/bgplb/site/restore.json; do sleep 0.05; done
@@ -167,7 +157,7 @@ def test_interrupted_forced_restore_can_be_repeated(site: Site) -> None:
     assert len(json.loads(site[SERVER].run("bgplb", "expose", "list", "-o", "json"))["exposures"]) == 1
 
 
-def test_init_rebuilds_a_server_from_a_copy_of_its_configuration(site: Site) -> None:
+def test_init_rebuilds_a_server_from_a_copy_of_its_configuration(site: ReplaceableSite) -> None:
     site.enter(SERVER, "tar -cf /root/etc.tar -C / --numeric-owner etc/bgplb")
     keys = site[SERVER].type("find /etc/bgplb -name '*.key' | xargs cat").split()
     site.replace_server(SECOND, site.download("/root/etc.tar"))
@@ -179,10 +169,10 @@ def test_init_rebuilds_a_server_from_a_copy_of_its_configuration(site: Site) -> 
     site.enter(SERVER, "bgplb store accept")
     site.wait(site.served, "an answer from the service")
     site.wait_healthy()
-    assert not any(line in site.output for line in keys if len(line) > 40)
+    assert not any(line in site.printed for line in keys if len(line) > 40)
 
 
-def test_kubernetes_clusters_server_is_restored(site: Site) -> None:
+def test_kubernetes_clusters_server_is_restored(site: ReplaceableSite) -> None:
     """Without a cluster: it would have only the printed commands to run."""
     site.enter(SERVER, "bgplb reset --yes")
     site.enter(SERVER, "bgplb init --kubernetes")

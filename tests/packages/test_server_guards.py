@@ -1,14 +1,13 @@
 """A second server with programs of its own and without IPv6 harms nothing. The tests run in order."""
 
 import json
-import sys
 from pathlib import Path
 
 import pytest
 
 from orchestrator.client.errors import ExitCode
 from orchestrator.daemon.admin_client import query_admin
-from tests.packages.home_site import FETCH, GATEWAYS, SERVER, SERVICE, ip
+from tests.packages.home_site import GATEWAYS, SERVER, SERVICE, fetch_from, ip
 from tests.packages.several_servers import ADDRESSES, SECOND, SeveralServers
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
@@ -44,10 +43,6 @@ def ipv6(enabled):
     return f"echo {int(not enabled)} > /proc/sys/net/ipv6/conf/all/disable_ipv6"
 
 
-def answer(client, address, port):
-    return "".join(client.run(sys.executable, "-I", "-S", "-c", FETCH, address, str(port)).split()[:1])
-
-
 def wait_faults(site, *kinds):
     """Wait until the second server reports exactly these certain faults, apart from its kept port."""
 
@@ -67,7 +62,7 @@ def test_a_join_takes_no_working_port(site):
     assert "keeps 443/tcp" in site.enter(SECOND, f"{command} --keep-used-ports")
     wait_faults(site)
     assert "keeps port 443" in site.enter(SERVER, "bgplb status --wait 60")
-    assert answer(site.client, ADDRESSES[SECOND], 443) == SECOND
+    assert fetch_from(site.client, ADDRESSES[SECOND], 443)[:1] == [SECOND]
 
 
 def test_neither_a_command_nor_a_manifest_takes_the_port_of_a_nat_rule(site):
@@ -77,7 +72,7 @@ def test_neither_a_command_nor_a_manifest_takes_the_port_of_a_nat_rule(site):
     site.enter(SERVER, f"test ! -e {file}; bgplb expose 8444/tcp --to {SERVICE} --dry-run > draft")
     site.enter(SERVER, f"sed -i s/8444/8443/ draft; install -m 644 draft {file}")
     wait_faults(site, "in-use")
-    assert answer(site.client, ADDRESSES[SECOND], 8443) == SECOND
+    assert fetch_from(site.client, ADDRESSES[SECOND], 8443)[:1] == [SECOND]
 
     # As at a boot, the agent starts before the rule returns.
     site.enter(SECOND, f"systemctl stop bgplb-edge-agent; iptables -D {PUBLISH}; systemctl start bgplb-edge-agent")
@@ -86,7 +81,7 @@ def test_neither_a_command_nor_a_manifest_takes_the_port_of_a_nat_rule(site):
     wait_faults(site)
     site.enter(SECOND, f"iptables -A {PUBLISH}")
     wait_faults(site, "in-use")
-    assert answer(site.client, ADDRESSES[SECOND], 8443) == SECOND
+    assert fetch_from(site.client, ADDRESSES[SECOND], 8443)[:1] == [SECOND]
     site.enter(SECOND, f"iptables -D {PUBLISH}")
     wait_faults(site)
 
@@ -114,7 +109,7 @@ def test_a_server_without_ipv6_leaves_it_to_the_other(site):
     (pool,) = (each for each in site.status()["pools"] if "6443" in each["name"])
     site.enter(SERVER, f"bgplb pool move {pool['name']} --to {pool['standby']} --reason test")
     site.wait_healthy()
-    assert answer(site.internet, PUBLIC6, 6443) == "service"
+    assert fetch_from(site.internet, PUBLIC6, 6443)[:1] == ["service"]
     site.wait_served(SERVER, SECOND, port=8443)
     site.enter(SECOND, f"bgplb doctor; {ipv6(True)}")
     site.wait(lambda: "has no such address" in json.dumps(site.status()), "the other reason")

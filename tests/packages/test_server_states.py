@@ -5,8 +5,7 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
-from http.client import HTTPConnection
+from contextlib import contextmanager
 
 import pytest
 
@@ -15,8 +14,8 @@ from fsm._server.core import UNPROVED_AFTER_S
 from orchestrator.client.errors import ExitCode
 from tests import speed
 from tests.name_server import NAME, Knot
-from tests.notify.receivers import HttpReceiver, inside
 from tests.packages.home_site import CLIENT, GATEWAYS, SERVER
+from tests.packages.quick_start import get_page
 from tests.packages.several_servers import ADDRESSES, SECOND, SeveralServers
 from tests.wiring.browser import browser
 
@@ -30,7 +29,7 @@ SERVERS = SERVER, SECOND
 def site(tmp_path_factory):
     with SeveralServers(tmp_path_factory.mktemp("states")) as made:
         made.knot = made.enter_context(Knot(made.folder, CLIENT, made.client.pid))
-        made.web = made.enter_context(inside(made.client.pid, HttpReceiver, None, CLIENT))
+        made.start_receiver()
         made.boot(SECOND)
         made.set_up_first()
         made.enter(SERVER, f"{made.knot.command()} --ttl {TTL_S}")
@@ -43,7 +42,7 @@ def wait_listed(site, *servers):
 
 def wait_idle(site):
     """An idle edge takes longest to notice a fault."""
-    site.wait(lambda: time.sleep(2) or site.idle_daemons() == 2 * len(SERVERS) + len(GATEWAYS), "an idle site", 240)
+    site.wait_until_idle(2 * len(SERVERS) + len(GATEWAYS), 240)
 
 
 def states(site, host):
@@ -190,15 +189,9 @@ def test_the_survivor_reports_the_dead_voter_and_then_each_outage_and_recovery(s
     assert "served again" in one_message(site, lambda: [*map(site.power_on, GATEWAYS)], "DEGRADED", 90)
 
 
-def fetch(path):
-    with closing(HTTPConnection("127.0.0.1", 9177, timeout=10)) as connection:
-        connection.request("GET", path)
-        return connection.getresponse().read().decode()
-
-
 async def test_the_survivors_page_and_metrics_show_the_servers_without_etcd(site, tmp_path):
     site.enter(SECOND, "bgplb page on")
-    html, status, metrics = (inside(site[SECOND].pid, fetch, path) for path in ("/", "/status.json", "/metrics"))
+    html, status, metrics = (get_page(site[SECOND], path)[1] for path in ("/", "/status.json", "/metrics"))
     assert f'bgplb_server_state{{server="{SERVER}",state="Down"}} 1' in metrics
     (tmp_path / "page.html").write_text(html)
     (tmp_path / "status.json").write_text(status)

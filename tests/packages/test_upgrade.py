@@ -51,12 +51,8 @@ def tunnel_mtu(site, name):
     return json.loads(site[name].run("ip", "-json", "link", "show", "bgplb-e0"))[0]["mtu"]
 
 
-def last_moves(site):
-    return [(pool["owner"], pool["last_move"]["epoch"]) for pool in site.status()["pools"]]
-
-
 def test_upgrading_the_server_moves_no_pool_and_notes_the_split(site, release):
-    before = last_moves(site)
+    before = site.epochs()
     site.install_packages()
     assert build_version() in site.enter(SERVER, "bgplb version")
     if release != WITH_HOST_ETCD:
@@ -67,7 +63,7 @@ def test_upgrading_the_server_moves_no_pool_and_notes_the_split(site, release):
             site.wait_healthy()
     for _ in throughout(REJOIN_AFTER_S + 10, 0.5):
         assert len(sources(site)) == (2 if release == WITHOUT_AFFINITY else 1)
-    assert last_moves(site) == before
+    assert site.epochs() == before
     assert ("use different gateways" in site.enter(SERVER, "bgplb status")) == (release == WITHOUT_AFFINITY)
 
 
@@ -83,13 +79,13 @@ def test_upgrading_the_gateways_ends_the_split_and_keeps_the_mtu(site, release):
 
 
 def test_setting_max_mtu_raises_the_mtu_and_moves_no_pool(site):
-    before, path = last_moves(site), "/etc/bgplb/manifests/gateways.yaml"
+    before, path = site.epochs(), "/etc/bgplb/manifests/gateways.yaml"
     group = yaml.safe_load(site[SERVER].read(path))
     group["spec"].setdefault("tunnel", {})["maxMtu"] = 1380
     site[SERVER].write(path, yaml.safe_dump(group))
     site.wait(lambda: sources(site) and site.status()["edges"][0].get("path_mtu") == 1380, "the larger MTU")
     site.wait_healthy()
-    assert last_moves(site) == before
+    assert site.epochs() == before
 
 
 def test_both_ports_fail_over_and_the_gateway_returns_after_a_boot(site):

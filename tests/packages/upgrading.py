@@ -46,6 +46,3 @@ class UpgradedSite(SeveralServers):
         """Those that run, without aliases."""
         running = (unit for unit in ("etcd", "bgplb-etcd") if self[name].main_pid(unit))
         return [unit for unit in running if self[name].property(unit, "Id") == f"{unit}.service"]
-
-    def epochs(self):
-        return [(pool["owner"], pool["last_move"]["epoch"]) for pool in self.status()["pools"]]
