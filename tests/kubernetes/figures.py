@@ -9,7 +9,6 @@ import json
 import os
 import re
 import statistics
-import subprocess
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -19,7 +18,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import yaml
 from msgspec.json import Decoder
 
 from orchestrator.kube.api.client import Api
@@ -32,10 +30,11 @@ from orchestrator.store.port import Store
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import running
 from tests.kubernetes.cluster import ControlPlane
-from tests.style.sources import REPOSITORY
 from tests.waiting import eventually
-from tests.wiring.box import BGPLB
 from tests.wiring.fake_agents import KEYS, FakeAgents
+from tests.wiring.orchestrators import (
+    OrchestratorProcesses,
+)
 
 GROUP = {
     "edges": [{"name": "edge-1", "endpoint": "203.0.113.1", "asn": 64512}],
@@ -50,43 +49,19 @@ BATCH_SIZE = 16
 LIMIT_S = 600.0
 
 
-class Deployment:
+class MeasuredCluster(OrchestratorProcesses):
     """A cluster and orchestrators beside it."""
 
     def __init__(
         self, folder: Path, kubernetes: ControlPlane, store: Store, endpoints: list[str], crowd: FakeAgents
     ) -> None:
-        self.folder, self.store, self._endpoints, self.crowd = folder, store, endpoints, crowd
-        self._config = kubernetes.kubeconfig()
-        self.api = Api(self._config)
-        self.running: dict[str, subprocess.Popen[bytes]] = {}
-
-    def start(self, name: str) -> None:
-        settings = {
-            "name": name,
-            "etcd": {"endpoints": self._endpoints},
-            "state_dir": str(self.folder / name),
-            "run_dir": str(self.folder / "run"),
-            "http": {"listen": None},
-            "kubernetes": {"kubeconfig": str(self._config), "vpc_label": ""},
-        }
-        config = self.folder / f"{name}.yaml"
-        config.write_text(yaml.safe_dump(settings))
-        with (self.folder / f"{name}.log").open("wb") as log:
-            self.running[name] = subprocess.Popen(
-                [*BGPLB, "orchestrator", "--config", str(config)],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=REPOSITORY,
-            )  # fmt: skip
-
-    def kill(self, name: str) -> None:
-        """SIGKILL."""
-        process = self.running.pop(name)
-        process.kill()
-        process.wait(10)
+        config = kubernetes.kubeconfig()
+        super().__init__(folder, endpoints, kubernetes={"kubeconfig": str(config), "vpc_label": ""})
+        self.store, self.crowd, self.api = store, crowd, Api(config)
 
     def memory_mb(self, name: str) -> float:
         """The process's memory use, according to the kernel."""
-        status = Path(f"/proc/{self.running[name].pid}/status").read_text()
+        status = Path(f"/proc/{self.running[name].process.pid}/status").read_text()
         return int(re.findall(r"VmRSS:\s+(\d+) kB", status)[0]) / 1024
 
     async def apply(self, resource: Resource, name: str, part: str = "", **body: Any) -> None:
@@ -123,7 +98,7 @@ def prefix(number: int, change: int = 0) -> str:
     return f"10.{number // 256}.{number % 256}.{128 * change}/25"
 
 
-async def create_objects(deployment: Deployment, pools: int, services: int) -> None:
+async def create_objects(deployment: MeasuredCluster, pools: int, services: int) -> None:
     """Create the objects that users and MetalLB would have created."""
     await deployment.apply(GROUPS, "group", spec=GROUP)
 
@@ -143,7 +118,7 @@ async def create_objects(deployment: Deployment, pools: int, services: int) -> N
     await run_concurrently(services, service)
 
 
-async def settled(deployment: Deployment, pools: int) -> None:
+async def settled(deployment: MeasuredCluster, pools: int) -> None:
     """Wait until every pool is served, all statuses are published, and writes have stopped."""
 
     async def served() -> bool:
@@ -166,7 +141,7 @@ async def settled(deployment: Deployment, pools: int) -> None:
     await eventually(quiet, "nothing is written after the list", LIMIT_S, pools / 1000)
 
 
-async def changes(deployment: Deployment, tries: int, priority: int = 100) -> list[float]:
+async def changes(deployment: MeasuredCluster, tries: int, priority: int = 100) -> list[float]:
     """Milliseconds from the apply of one pool until etcd has it. `priority`: one that no pool has yet."""
     found = []
     for number in range(tries):
@@ -184,7 +159,7 @@ async def changes(deployment: Deployment, tries: int, priority: int = 100) -> li
     return found
 
 
-async def takeover(deployment: Deployment, old: str, new: str) -> float:
+async def takeover(deployment: MeasuredCluster, old: str, new: str) -> float:
     """Seconds from the death of a leader until a change that is applied at that moment is in etcd, by the next one."""
     deployment.start(new)
     await asyncio.sleep(5)
@@ -194,7 +169,7 @@ async def takeover(deployment: Deployment, old: str, new: str) -> float:
 
 
 async def measure(
-    deployment: Deployment, pools: int, services: int, rest_s: float, only_changes: bool = False
+    deployment: MeasuredCluster, pools: int, services: int, rest_s: float, only_changes: bool = False
 ) -> AsyncIterator[tuple[str, str, str]]:
     """Yield (label, measurement, target) as each result becomes available."""
     deployment.start("orch-1")
@@ -224,7 +199,7 @@ async def measure(
     yield "memory of the next leader", f"{deployment.memory_mb('orch-2'):.0f} MB", "< 300 MB"
 
 
-async def tenants(deployment: Deployment, count: int, rounds: int) -> AsyncIterator[tuple[str, str, str]]:
+async def tenants(deployment: MeasuredCluster, count: int, rounds: int) -> AsyncIterator[tuple[str, str, str]]:
     """Time the status updates of `count` policies after a failover, alternating with the same writes sent directly.
 
     The baseline writes to a copy of the CRD in another API group, which the leader ignores. Both sides have the same
@@ -290,7 +265,7 @@ async def tenants(deployment: Deployment, count: int, rounds: int) -> AsyncItera
 
 
 @asynccontextmanager
-async def deployed(folder: Path) -> AsyncIterator[Deployment]:
+async def deployed(folder: Path) -> AsyncIterator[MeasuredCluster]:
     """Run the whole deployment until the block ends."""
     kubernetes = ControlPlane()
     with running(1) as etcd:
@@ -300,12 +275,11 @@ async def deployed(folder: Path) -> AsyncIterator[Deployment]:
         try:
             await asyncio.to_thread(kubernetes.start)
             await asyncio.to_thread(kubernetes.install_crds)
-            deployment = Deployment(folder, kubernetes, store, etcd.endpoints, agents)
+            deployment = MeasuredCluster(folder, kubernetes, store, etcd.endpoints, agents)
             try:
                 yield deployment
             finally:
-                for name in list(deployment.running):
-                    deployment.kill(name)
+                deployment.close()
                 await deployment.api.close()
         finally:
             crowd.cancel()

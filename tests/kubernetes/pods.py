@@ -9,8 +9,8 @@ from typing import Any
 
 import yaml
 
-from tests.contract.auth.guarded import BGPLB, REPOSITORY
 from tests.kubernetes.cluster import ControlPlane
+from tests.wiring.box import BGPLB, REPOSITORY
 
 
 class Pods:

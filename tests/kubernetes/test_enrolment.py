@@ -23,10 +23,11 @@ from orchestrator.pki.keys import needs_renewal, new_key, node_csr
 from orchestrator.store.connect import open_store
 from orchestrator.store.port import Refused as NotAllowed
 from orchestrator.store.schema.keys import Keys
-from tests.contract.auth.guarded import BGPLB, REPOSITORY, SecuredEtcd
+from tests.contract.auth.guarded import SecuredEtcd
 from tests.contract.store.cluster import need_etcd
 from tests.kubernetes.cluster import ControlPlane
 from tests.waiting import until
+from tests.wiring.box import BGPLB, REPOSITORY
 
 NODES = "bgplb-nodes"
 LIMIT_S = 60.0

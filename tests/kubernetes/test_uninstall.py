@@ -14,7 +14,6 @@ from orchestrator.client.errors import ExitCode
 from orchestrator.kube.api.resources import GROUPS, NETWORK_GATEWAYS, PEERS, POLICIES, POOLS, ROUTES, SLICES
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, SERVED
-from tests.contract.auth.guarded import BGPLB, REPOSITORY
 from tests.docs.pages import read_page
 from tests.kubernetes.chart import CHART, helm
 from tests.kubernetes.cluster import ControlPlane
@@ -23,6 +22,7 @@ from tests.kubernetes.test_controller import condition_of, running_operator
 from tests.kubernetes.test_install import NODES, SYSTEM, GuideRunner
 from tests.kubernetes.test_metallb import address, annotations, serve
 from tests.waiting import until
+from tests.wiring.box import BGPLB, REPOSITORY
 
 PAGE = read_page("docs/kubernetes.md")
 POLICY = POLICIES.in_namespace("default")

@@ -11,10 +11,10 @@ import pytest
 import yaml
 from bgplb_lab import standard
 
-from tests.contract.auth.guarded import PRINCIPAL_FLAGS, REPOSITORY, Login, SecuredEtcd
+from tests.contract.auth.guarded import PRINCIPAL_FLAGS, Login, SecuredEtcd
 from tests.every_command import NON_LAB_COMMANDS
 from tests.name_server import KEY_FILE, NAME, SECRET, Knot
-from tests.wiring.box import BGPLB, PYTHON, Box, Daemon, need
+from tests.wiring.box import BGPLB, PYTHON, REPOSITORY, Box, Daemon, need
 from tests.wiring.test_daemons import write_saved_state
 
 pytestmark = [pytest.mark.root]
@@ -124,7 +124,7 @@ WRONG_USAGE = 2
 METRICS = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())"
 
 
-class Deployment:
+class RecordedSite:
     """A secured etcd and all daemons of a site, by role. `outputs` collects their output by source.
 
     The gateway has its own host, and everything else shares another.
@@ -201,9 +201,9 @@ class Deployment:
 
 
 @pytest.fixture(params=[pytest.param("password", marks=pytest.mark.chaos), "certificate"])
-def deployment(request: pytest.FixtureRequest, box: Box, other: Box, tmp_path: Path) -> Iterator[Deployment]:
+def deployment(request: pytest.FixtureRequest, box: Box, other: Box, tmp_path: Path) -> Iterator[RecordedSite]:
     need("etcd", "wireguard-go", "bird")
-    made = Deployment(box, other, tmp_path, request.param)
+    made = RecordedSite(box, other, tmp_path, request.param)
     key = box.folder / "wireguard.key"
     key.write_text(WIREGUARD_KEY + "\n")
     key.chmod(0o600)
@@ -211,7 +211,7 @@ def deployment(request: pytest.FixtureRequest, box: Box, other: Box, tmp_path: P
     made.store.cluster.close()
 
 
-def start_site(deployment: Deployment) -> None:
+def start_site(deployment: RecordedSite) -> None:
     """Create the etcd users and roles, and start all daemons."""
     box = deployment.box
     deployment.outputs["bootstrap"] = deployment.store.bootstrap(*PRINCIPAL_FLAGS, "--enable")
@@ -230,7 +230,7 @@ def start_site(deployment: Deployment) -> None:
     box.wait(lambda: "bgplb-g0" in box.links() and "bgplb-e0" in deployment.gateway.links(), "the tunnels")
 
 
-def collect_outputs(deployment: Deployment) -> None:
+def collect_outputs(deployment: RecordedSite) -> None:
     """The commands' output, sockets, metrics, process lists, and all that the store holds."""
     box = deployment.box
     cli = str(deployment.write({"etcd": deployment.store.section("bgplb-operator-alice")}))
@@ -279,7 +279,7 @@ asyncio.run(main())
 """
 
 
-def every_command(deployment: Deployment) -> None:
+def every_command(deployment: RecordedSite) -> None:
     """All of COMMANDS, one after the other."""
     site = deployment.box.folder / "site"
     site.mkdir()
@@ -312,7 +312,7 @@ def every_command(deployment: Deployment) -> None:
             deployment.record(member.name, content.read().decode())
 
 
-def inject_faults(deployment: Deployment) -> None:
+def inject_faults(deployment: RecordedSite) -> None:
     """Kill, crash and terminate daemons; stop and restart the store, invalidating a login in between."""
     box = deployment.box
     for role, number in (
@@ -339,7 +339,7 @@ def inject_faults(deployment: Deployment) -> None:
     box.wait(lambda: sequence in box.run(PYTHON, "-c", DUMP, root, check=False).stdout, "the edge to be back", 30)
 
 
-def clean_up(deployment: Deployment) -> None:
+def clean_up(deployment: RecordedSite) -> None:
     """Run the agents' commands that change their host, including calls that are rejected."""
 
     def run(what: str, role: str, verb: str) -> None:
@@ -353,7 +353,7 @@ def clean_up(deployment: Deployment) -> None:
         run(f"cleanup of the {role}", role, "cleanup")
 
 
-def provoke_secret_errors(deployment: Deployment) -> None:
+def provoke_secret_errors(deployment: RecordedSite) -> None:
     """Every secret where it is refused: readable by others, damaged, wrong, typed into the wrong place."""
     folder = deployment.box.folder
     user = "bgplb-edge-edge-2"
@@ -396,7 +396,7 @@ def provoke_secret_errors(deployment: Deployment) -> None:
         fails("no password", 3, etcd={**fit["etcd"], "password_file": file("empty.secret", "\n")})
 
 
-def assert_no_leak(deployment: Deployment) -> None:
+def assert_no_leak(deployment: RecordedSite) -> None:
     """Assert that no recorded output contains a secret."""
     for log in sorted([*deployment.box.folder.glob("*.log"), *deployment.store.cluster.folder.glob("*.log")]):
         deployment.record(log.name, log.read_text(errors="replace"))
@@ -410,7 +410,7 @@ def assert_no_leak(deployment: Deployment) -> None:
     assert found == set()
 
 
-def test_daemons_leak_no_secret_at_work_or_on_errors(deployment: Deployment) -> None:
+def test_daemons_leak_no_secret_at_work_or_on_errors(deployment: RecordedSite) -> None:
     start_site(deployment)
     collect_outputs(deployment)
     deployment.daemons["edge-agent"].terminate()  # two agents can't share a machine
@@ -426,7 +426,7 @@ def test_secret_leak_tests_cover_every_command() -> None:
 
 @pytest.mark.chaos
 @pytest.mark.timeout(400)
-def test_no_secret_comes_out_of_any_command_or_fault(deployment: Deployment) -> None:
+def test_no_secret_comes_out_of_any_command_or_fault(deployment: RecordedSite) -> None:
     start_site(deployment)
     collect_outputs(deployment)
     with Knot(deployment.box.folder, pid=deployment.box._holder.pid):
@@ -438,7 +438,7 @@ def test_no_secret_comes_out_of_any_command_or_fault(deployment: Deployment) -> 
 
 
 @pytest.mark.parametrize("deployment", ["certificate"], indirect=True)
-def test_leak_scan_finds_a_planted_secret(deployment: Deployment) -> None:
+def test_leak_scan_finds_a_planted_secret(deployment: RecordedSite) -> None:
     """A marker that is put into a command line is found there, or the test above proves nothing."""
     deployment.box.start(PYTHON, "-c", "import time; time.sleep(60)", TYPED, name="told")
     start_site(deployment)

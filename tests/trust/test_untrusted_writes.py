@@ -9,24 +9,30 @@ import asyncio
 import json
 import os
 import statistics
-import subprocess
 import threading
 import time
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 import hypothesis
 import pytest
-import yaml
 from hypothesis import HealthCheck, Phase, given, settings
 
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Indeterminate, Put, StoreError
-from tests.contract.auth.guarded import BGPLB, PRINCIPAL_FLAGS, REPOSITORY, SecuredEtcd
+from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd
 from tests.trust.claims import Principal, UntrustedWrite, claims
+from tests.waiting import eventually
 from tests.wiring.fake_agents import KEYS, FakeAgents
+from tests.wiring.orchestrators import (
+    Manifest,
+    OrchestratorProcesses,
+    edge_gateway,
+    manifest,
+    write_manifests,
+)
 
 SECONDS = float(os.environ.get("BGPLB_FUZZ_S", "10"))
 SEED = int(os.environ.get("BGPLB_FUZZ_SEED", "1"))
@@ -43,51 +49,37 @@ PAUSE_S = 0.01
 """The pause between two writes of one principal."""
 MAX_SLOWDOWN = 4.0
 """The factor by which a move may slow down during the writes, which compete for the CPU."""
-API = "networking.example.net/v1alpha1"
 T = TypeVar("T")
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(SECONDS + 400)]
 
 
-def manifests(folder: Path) -> Path:
+def manifests() -> list[Manifest]:
     """Two groups: an honest one with a compromised standby, and one that belongs to the attackers."""
 
-    def group(name: str, edge: str, gateways: tuple[str, ...], number: int) -> dict[str, Any]:
-        spec = {
-            "edges": [{"name": edge, "endpoint": f"203.0.113.{number}", "asn": 64512}],
-            "gateways": list(gateways),
-            "gatewayASN": 64513,
-        }
-        return {"apiVersion": API, "kind": "EdgeGateway", "metadata": {"name": name}, "spec": spec}
+    def pool(name: str, of: str, address: str) -> Manifest:
+        return manifest("EIPPool", name, aggregate="198.18.0.0/15", addresses=[address], gatewayRef=of)
 
-    def pool(name: str, of: str, address: str) -> dict[str, Any]:
-        spec = {"aggregate": "198.18.0.0/15", "addresses": [address], "gatewayRef": of}
-        return {"apiVersion": API, "kind": "EIPPool", "metadata": {"name": name}, "spec": spec}
-
-    objects = [group("honest", "edge-1", (*GATEWAYS, "gw-a"), 1), group("theirs", "edge-2", ("gw-b",), 2)]
-    objects += [pool(name, "honest", f"198.18.0.{n}/32") for n, name in enumerate(POOLS)]
-    objects.append(pool("theirs", "theirs", "198.18.1.0/32"))
-    folder.mkdir()
-    (folder / "all.yaml").write_text(yaml.safe_dump_all(objects))
-    return folder
+    groups = edge_gateway("honest", 1, (*GATEWAYS, "gw-a")), edge_gateway("theirs", 2, ("gw-b",))
+    honest = (pool(name, "honest", f"198.18.0.{n}/32") for n, name in enumerate(POOLS))
+    return [*groups, *honest, pool("theirs", "theirs", "198.18.1.0/32")]
 
 
-class Deployment:
+class HonestSite:
     """etcd, two orchestrators and the honest agents, on a loop in a thread of its own."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self.running: dict[str, subprocess.Popen[bytes]] = {}
         self.stores: dict[str, EtcdStore] = {}
         self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, name="honest agents", daemon=True).start()
         self.guarded = SecuredEtcd(folder, "password")
+        intent = write_manifests(folder, manifests())
+        self.orchestrators = OrchestratorProcesses(folder, self.guarded.section, manifests=intent)
 
     def begin(self) -> None:
         """Start everything, and wait until every pool has an owner."""
         self.guarded.cluster.start_all()
         self.guarded.bootstrap(*PRINCIPAL_FLAGS, "--enable")
-        self.intent = manifests(self.folder / "manifests")
         self.start()
         self.fake_agents = self.do(self._make_fake_agents())
         self._living = asyncio.run_coroutine_threadsafe(self.fake_agents.run(), self.loop)
@@ -95,18 +87,8 @@ class Deployment:
 
     def start(self) -> None:
         """Start both orchestrators."""
-        self.running |= {name: self._start(name) for name in ORCHESTRATORS}
-
-    def _start(self, name: str) -> subprocess.Popen[bytes]:
-        config = self.guarded.config(
-            f"bgplb-orchestrator-{name}", name, name=name, manifests=str(self.intent),
-            state_dir=str(self.folder / f"state-{name}"), run_dir=str(self.folder / "run"), http={"listen": None},
-        )  # fmt: skip
-        with (self.folder / f"{name}.log").open("ab") as log:
-            return subprocess.Popen(
-                [*BGPLB, "orchestrator", "--config", str(config)],
-                cwd=REPOSITORY, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            )  # fmt: skip
+        for name in ORCHESTRATORS:
+            self.orchestrators.start(name)
 
     def do(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the background loop and return its result."""
@@ -174,30 +156,19 @@ class Deployment:
         await self.fake_agents.cut()
         await asyncio.sleep(1.0)
 
-    async def _until(self, holds: Any, what: str) -> None:
-        deadline = time.monotonic() + WITHIN_S
-        while not holds():
-            self.check()
-            if time.monotonic() >= deadline:
-                said = "\n".join(f"{name}: {self.errors(name)}" for name in self.running)
-                raise AssertionError(f"not within {WITHIN_S} s: {what}: {self.fake_agents.owners()}\n{said}")
-            await asyncio.sleep(0.002)
+    async def _until(self, holds: Callable[[], object], what: str) -> None:
+        def explain() -> str:
+            return "\n".join([str(self.fake_agents.owners()), *map(self.orchestrators.errors, ORCHESTRATORS)])
+
+        await eventually(lambda: holds() or self.check(), what, WITHIN_S, 0.002, explain=explain)
 
     def check(self) -> None:
         """Check that nothing has exited."""
-        for name, process in self.running.items():
-            assert process.poll() is None, f"{name} ended:\n{self.errors(name)}"
+        self.orchestrators.check()
         assert not self._living.done(), self._living.exception()
 
-    def errors(self, name: str) -> str:
-        """The last error lines of the log, or else its last lines."""
-        lines = (self.folder / f"{name}.log").read_text().splitlines()
-        return "\n".join([line for line in lines if '"level": "error"' in line][-3:] or lines[-20:])
-
     def close(self) -> None:
-        for process in self.running.values():
-            process.kill()
-            process.wait(10)
+        self.orchestrators.close()
         for task in asyncio.all_tasks(self.loop):
             self.loop.call_soon_threadsafe(task.cancel)
         for store in self.stores.values():
@@ -207,8 +178,8 @@ class Deployment:
 
 
 @pytest.fixture(scope="module")
-def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
-    made = Deployment(tmp_path_factory.mktemp("intake"))
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HonestSite]:
+    made = HonestSite(tmp_path_factory.mktemp("intake"))
     try:
         made.begin()
         yield made
@@ -233,22 +204,22 @@ def pregenerate_writes(seed: int) -> list[UntrustedWrite]:
 
 
 @pytest.mark.parametrize("timed", [False, pytest.param(True, marks=pytest.mark.benchmark)], ids=["untimed", "timed"])
-def test_compromised_agents_and_operator_do_not_disrupt_other_pools(deployment: Deployment, timed: bool) -> None:
+def test_compromised_agents_and_operator_do_not_disrupt_other_pools(site: HonestSite, timed: bool) -> None:
     """Every failover completes, no pool moves by itself, and no daemon exits: `time_failovers_during` asserts that.
 
     Durations are compared only on an idle machine. A move takes 25 ms, and another test's disk writes can stall etcd
     for twenty times as long.
     """
-    quiet = [deployment.do(deployment.time_failover()) for _ in range(QUIET_MOVES)]
+    quiet = [site.do(site.time_failover()) for _ in range(QUIET_MOVES)]
     busy: list[float] = []
     written, rounds, end = 0, 0, time.monotonic() + SECONDS
     while time.monotonic() < end or len(busy) < QUIET_MOVES:
         rounds += 1
-        quiet += [deployment.do(deployment.time_failover())]  # measured in each round, because the host's load changes
+        quiet += [site.do(site.time_failover())]  # measured in each round, because the host's load changes
         said = pregenerate_writes(SEED + rounds)
         written += len(said)
         try:
-            busy += deployment.do(deployment.time_failovers_during(said))
+            busy += site.do(site.time_failovers_during(said))
         except BaseException as error:
             error.add_note(f"round {SEED + rounds} wrote:\n" + "\n".join(map(str, said)))
             raise
@@ -261,41 +232,37 @@ def test_compromised_agents_and_operator_do_not_disrupt_other_pools(deployment: 
         assert during < MAX_SLOWDOWN * before
 
 
-def test_agent_flooding_its_prefix_does_not_block_a_new_leader(deployment: Deployment) -> None:
+def test_agent_flooding_its_prefix_does_not_block_a_new_leader(site: HonestSite) -> None:
     """A new leader first reads all keys, including thousands of junk keys with 40 MB of values."""
     evil = COMPROMISED[0]
     below = f"{KEYS.observed_prefix(evil.role, evil.name)}pool/"
 
     async def fill() -> None:
         for number in range(30):
-            refused = await deployment.write(
+            refused = await site.write(
                 UntrustedWrite(evil, f"{below}large-{number}", b'{"x":"%s"}' % (b"x" * 1_400_000))
             )
             assert not refused
         for number in range(0, 5000, 100):
             puts = [Put(f"{below}many-{number + more}", b"{}") for more in range(100)]
             with suppress(Indeterminate):  # 40 MB have to reach the disk first; whether all are there is not the point
-                assert (await deployment.store(evil.user).txn([], puts)).succeeded
+                assert (await site.store(evil.user).txn([], puts)).succeeded
 
-    deployment.do(fill())
-    for process in deployment.running.values():
-        process.kill()
-        process.wait(10)
-    deployment.start()
-    deployment.do(deployment.time_failover())
-    deployment.check()
+    site.do(fill())
+    site.orchestrators.close()
+    site.start()
+    site.do(site.time_failover())
+    site.check()
 
 
-def test_status_reports_rejected_records_and_shows_the_rest(deployment: Deployment) -> None:
+def test_status_reports_rejected_records_and_shows_the_rest(site: HonestSite) -> None:
     bad = UntrustedWrite(
         COMPROMISED[0],
         KEYS.agent(COMPROMISED[0].role, COMPROMISED[0].name),
         b'{"x":' + b"[" * 2000 + b"]" * 2000 + b"}",
     )
-    assert not deployment.do(deployment.write(bad))
-    shown = deployment.guarded.bgplb(
-        "status", "-o", "json", config=deployment.guarded.config("bgplb-operator-alice", "cli")
-    )
+    assert not site.do(site.write(bad))
+    shown = site.guarded.bgplb("status", "-o", "json", config=site.guarded.config("bgplb-operator-alice", "cli"))
     assert shown.returncode in (0, 1) and not shown.stderr, "whatever it thinks of that"
     found = json.loads(shown.stdout)
     assert {pool["name"] for pool in found["pools"]} >= set(POOLS)

@@ -1,10 +1,11 @@
-"""A fixture that gives a test its own isolated host (see `box`)."""
+"""Fixtures that give a test its own isolated host (see `box`), or its own etcd."""
 
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.contract.store.cluster import EtcdCluster, running
 from tests.wiring.box import Box
 
 
@@ -21,3 +22,9 @@ def other(tmp_path: Path) -> Iterator[Box]:
     made = Box(tmp_path)
     yield made
     made.close()
+
+
+@pytest.fixture
+def etcd() -> Iterator[EtcdCluster]:
+    with running(1) as cluster:
+        yield cluster

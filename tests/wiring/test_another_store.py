@@ -32,7 +32,7 @@ HELD = 3
 """The edge's accepted epoch after `write_saved_state`."""
 
 
-class Deployment:
+class SmallSite:
     """An etcd, an orchestrator and an edge agent that know each other."""
 
     def __init__(self, box: Box) -> None:
@@ -110,18 +110,18 @@ class Deployment:
         assert self.steers()
 
 
-def write_many(deployment: Deployment) -> None:
+def write_many(deployment: SmallSite) -> None:
     """Advance the revision as much as a shared etcd does in a second or two."""
     deployment.box.run(PYTHON, "-c", WRITE_MANY)
 
 
-def wipe_etcd(deployment: Deployment) -> None:
+def wipe_etcd(deployment: SmallSite) -> None:
     deployment.stop_etcd()
     shutil.rmtree(deployment.box.folder / "etcd")
     deployment.start_etcd()
 
 
-def restore_old_backup(deployment: Deployment) -> None:
+def restore_old_backup(deployment: SmallSite) -> None:
     """Restore a backup that predates the edge's latest state."""
     backup = deployment.box.folder / "backup.db"
     deployment.box.run("etcdctl", "snapshot", "save", str(backup))
@@ -134,7 +134,7 @@ def restore_old_backup(deployment: Deployment) -> None:
     deployment.start_etcd()
 
 
-def replace_cluster(deployment: Deployment) -> None:
+def replace_cluster(deployment: SmallSite) -> None:
     """Another cluster behind the same address, with a history that is longer."""
     deployment.stop_etcd()
     shutil.rmtree(deployment.box.folder / "etcd")
@@ -145,9 +145,9 @@ def replace_cluster(deployment: Deployment) -> None:
 
 @pytest.mark.parametrize("lose", [wipe_etcd, restore_old_backup, replace_cluster], ids=lambda lose: lose.__name__)
 def test_replaced_store_is_rejected_without_traffic_loss_until_accepted(
-    box: Box, lose: Callable[[Deployment], None]
+    box: Box, lose: Callable[[SmallSite], None]
 ) -> None:
-    deployment = Deployment(box)
+    deployment = SmallSite(box)
     lose(deployment)
     deployment.assert_rejected()
     deployment.accept()

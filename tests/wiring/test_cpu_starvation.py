@@ -1,98 +1,42 @@
 """A leader with a fifth of a core: a thousand pools move while reports keep changing and a client keeps querying."""
 
 import asyncio
-import subprocess
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
-import yaml
 
 from orchestrator.daemon.admin_client import AdminError, query_admin
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Store
 from tests.agents.fakes import RealClock
-from tests.contract.store.cluster import EtcdCluster, running
+from tests.contract.store.cluster import EtcdCluster
 from tests.waiting import eventually
-from tests.wiring.box import BGPLB, REPOSITORY, Daemon
+from tests.wiring.box import Daemon
 from tests.wiring.fake_agents import KEYS, FakeAgents
+from tests.wiring.orchestrators import (
+    Manifest,
+    OrchestratorProcesses,
+    edge_gateway,
+    in_background,
+    manifest,
+    write_manifests,
+)
 from tests.wiring.quota import quota, throttled
 
 POOLS = 1000
 PERCENT = 20
 CHURN_S = 15.0
 MOVED_WITHIN_S = 120.0
-API = "networking.example.net/v1alpha1"
 
 pytestmark = pytest.mark.chaos
 
 
-@pytest.fixture
-def etcd() -> Iterator[EtcdCluster]:
-    with running(1) as cluster:
-        yield cluster
-
-
-def manifests(folder: Path) -> Path:
-    group = {
-        "edges": [{"name": "edge-1", "endpoint": "203.0.113.1", "asn": 64512}],
-        "gateways": ["gw-a", "gw-b"],
-        "gatewayASN": 64513,
-    }
-    objects: list[dict[str, Any]] = [
-        {"apiVersion": API, "kind": "EdgeGateway", "metadata": {"name": "group"}, "spec": group}
-    ]
-    for number in range(POOLS):
-        spec = {
-            "aggregate": "198.18.0.0/15",
-            "addresses": [f"198.18.{number // 256}.{number % 256}/32"],
-            "gatewayRef": "group",
-        }
-        name = f"many-{number:04d}"
-        objects.append({"apiVersion": API, "kind": "EIPPool", "metadata": {"name": name}, "spec": spec})
-    folder.mkdir()
-    (folder / "all.yaml").write_text(yaml.safe_dump_all(objects))
-    return folder
-
-
-class Replicas:
-    """Real orchestrators as processes."""
-
-    def __init__(self, folder: Path, endpoints: list[str]) -> None:
-        self._folder, self._endpoints = folder, endpoints
-        self._intent = manifests(folder / "manifests")
-        self.running: dict[str, Daemon] = {}
-
-    def start(self, name: str) -> Daemon:
-        settings = {
-            "name": name,
-            "etcd": {"endpoints": self._endpoints},
-            "state_dir": str(self._folder / name),
-            "run_dir": str(self._folder / "run"),
-            "http": {"listen": None},
-            "manifests": str(self._intent),
-        }
-        config, log = self._folder / f"{name}.yaml", self._folder / f"{name}.log"
-        config.write_text(yaml.safe_dump(settings))
-        with log.open("wb") as out:
-            process = subprocess.Popen(
-                [*BGPLB, "orchestrator", "--config", str(config)],
-                stdin=subprocess.DEVNULL, stdout=out, stderr=out, cwd=REPOSITORY,
-            )  # fmt: skip
-        self.running[name] = Daemon(process, log)
-        return self.running[name]
-
-    def socket(self, name: str) -> Path:
-        return self._folder / "run" / f"{name}.sock"
-
-    def close(self) -> None:
-        for daemon in self.running.values():
-            if daemon.process.poll() is None:
-                daemon.process.kill()
-            daemon.process.wait(10)
+def pool(number: int) -> Manifest:
+    addresses = [f"198.18.{number // 256}.{number % 256}/32"]
+    return manifest("EIPPool", f"many-{number:04d}", aggregate="198.18.0.0/15", addresses=addresses, gatewayRef="group")
 
 
 async def owners(store: Store) -> dict[str, int]:
@@ -114,26 +58,11 @@ async def query_forever(path: Path) -> None:
         await asyncio.sleep(0.5)
 
 
-@asynccontextmanager
-async def in_background(*work: Any) -> AsyncIterator[None]:
-    """Run these during the block, and report any that fails."""
-    tasks = [asyncio.create_task(each) for each in work]
-    try:
-        yield
-        for task in tasks:
-            if task.done():
-                task.result()
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-
-class Deployment:
+class BusySite:
     """A leader, a second replica and fake agents, with all pools stable."""
 
-    def __init__(self, store: Store, crowd: FakeAgents, replicas: Replicas) -> None:
-        self.store, self.crowd, self.replicas = store, crowd, replicas
+    def __init__(self, store: Store, replicas: OrchestratorProcesses) -> None:
+        self.store, self.crowd, self.replicas = store, FakeAgents(store, ("gw-a", "gw-b")), replicas
 
     @property
     def leader(self) -> Daemon:
@@ -174,9 +103,10 @@ class Deployment:
 
 
 @pytest.fixture
-async def deployment(etcd: EtcdCluster, tmp_path: Path) -> AsyncIterator[Deployment]:
+async def site(etcd: EtcdCluster, tmp_path: Path) -> AsyncIterator[BusySite]:
     store = EtcdStore(etcd.endpoints, RealClock())
-    made = Deployment(store, FakeAgents(store, ("gw-a", "gw-b")), Replicas(tmp_path, etcd.endpoints))
+    manifests = write_manifests(tmp_path, [edge_gateway(), *map(pool, range(POOLS))])
+    made = BusySite(store, OrchestratorProcesses(tmp_path, etcd.endpoints, manifests=manifests))
     try:
         made.replicas.start("orch-1")
         async with in_background(made.crowd.run()):
@@ -187,13 +117,14 @@ async def deployment(etcd: EtcdCluster, tmp_path: Path) -> AsyncIterator[Deploym
         await store.close()
 
 
-async def test_leader_keeps_leadership_with_a_fifth_of_a_core(deployment: Deployment) -> None:
-    async with deployment.leader_unchanged():
-        with quota(deployment.leader.process.pid, PERCENT) as group:
-            await deployment.move_all_pools()
+async def test_leader_keeps_leadership_with_a_fifth_of_a_core(site: BusySite) -> None:
+    async with site.leader_unchanged():
+        with quota(site.leader.process.pid, PERCENT) as group:
+            await site.move_all_pools()
             assert throttled(group) > 20, "it was not short of time at all: this shows nothing"
 
 
-async def test_leader_keeps_leadership_under_heavy_status_queries(deployment: Deployment) -> None:
-    async with deployment.leader_unchanged(), in_background(query_forever(deployment.replicas.socket("orch-1"))):
-        await deployment.move_all_pools()
+async def test_leader_keeps_leadership_under_heavy_status_queries(site: BusySite) -> None:
+    socket = site.replicas.folder / "run/orch-1.sock"
+    async with site.leader_unchanged(), in_background(query_forever(socket)):
+        await site.move_all_pools()

@@ -7,14 +7,8 @@ import asyncio
 import gzip
 import json
 import os
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
-
-import pytest
-import yaml
 
 from fsm.records import HealthCheck, Request
 from fsm.records.forwarding import Forward, PortMapping
@@ -27,13 +21,20 @@ from orchestrator.status.page import HistoryCache, encode_status
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.schema.records import encode
 from tests.agents.fakes import RealClock
-from tests.contract.store.cluster import EtcdCluster, free_ports, running
+from tests.contract.store.cluster import EtcdCluster, free_ports
 from tests.leader.model import WEB, group, settled
 from tests.leader.test_shard_status import Site
-from tests.wiring.box import BGPLB, REPOSITORY
+from tests.wiring.box import REPOSITORY
 from tests.wiring.browser import Page, browser
 from tests.wiring.fake_agents import KEYS, FakeAgents
-from tests.wiring.test_cpu_starvation import API, in_background
+from tests.wiring.orchestrators import (
+    Manifest,
+    OrchestratorProcesses,
+    edge_gateway,
+    in_background,
+    manifest,
+    write_manifests,
+)
 
 PICTURE = os.environ.get("BGPLB_PAGE_PNG")
 HOSTILE = "</p><script>document.title = 1</script><img src=x onerror='document.title = 1'>"
@@ -72,67 +73,17 @@ BROKEN_WORDS = """(() => {
 AS_HTML = "(() => { try { document.body.innerHTML = '<b>'; } catch (error) { return error.name; } })()"
 
 
-@pytest.fixture
-def etcd() -> Iterator[EtcdCluster]:
-    with running(1) as cluster:
-        yield cluster
+def pool(number: int, name: str, address: str = "", port: int = 0) -> Manifest:
+    spec = {"aggregate": "192.0.2.0/24", "addresses": [f"192.0.2.{16 * number}/28"], "gatewayRef": "group"}
+    forward = {"address": address, "protocol": "TCP", "port": port, "to": "192.168.1.20"}
+    service = {"healthCheck": {"address": address, "port": port}, "forwards": [forward]} if port else {}
+    return manifest("EIPPool", name, **spec, **service)
 
 
-class Deployment:
-    """A real orchestrator that leads, fake agents for two gateways and three pools, and its page in a browser."""
-
-    def __init__(self, folder: Path, store: EtcdStore, endpoints: list[str]) -> None:
-        self.folder, self.store, self.crowd = folder, store, FakeAgents(store, ("gw-a", "gw-b"))
-        self.port = free_ports(1)[0]
-        self.config = folder / "orch-1.yaml"
-        settings = {
-            "name": "orch-1",
-            "etcd": {"endpoints": endpoints},
-            "http": {"listen": f"127.0.0.1:{self.port}", "page": True},
-            "manifests": str(self.manifests()),
-            "state_dir": str(folder / "state"),
-            "run_dir": str(folder / "run"),
-        }
-        self.config.write_text(yaml.safe_dump(settings))
-
-    def manifests(self) -> Path:
-        edge = {"name": "edge-1", "endpoint": "203.0.113.1", "asn": 64512}
-        specs: dict[str, tuple[str, dict[str, Any]]] = {
-            "group": ("EdgeGateway", {"edges": [edge], "gateways": ["gw-a", "gw-b"], "gatewayASN": 64513})
-        }
-        for number, name in enumerate(("web", "mail", "voice")):
-            pool = {"aggregate": "192.0.2.0/24", "addresses": [f"192.0.2.{16 * number}/28"], "gatewayRef": "group"}
-            specs[name] = ("EIPPool", pool)
-        for name, address, port in (("web", "192.0.2.10", 443), ("mail", "192.0.2.25", 25)):
-            specs[name][1]["healthCheck"] = {"address": address, "port": port}
-            specs[name][1]["forwards"] = [{"address": address, "protocol": "TCP", "port": port, "to": "192.168.1.20"}]
-        objects = [
-            {"apiVersion": API, "kind": kind, "metadata": {"name": name}, "spec": spec}
-            for name, (kind, spec) in specs.items()
-        ]
-        path = self.folder / "manifests"
-        path.mkdir()
-        (path / "all.yaml").write_text(yaml.safe_dump_all(objects))
-        return path
-
-    @asynccontextmanager
-    async def orchestrator(self) -> AsyncIterator[asyncio.subprocess.Process]:
-        """Run an orchestrator process until the block ends, at the latest."""
-        with (self.folder / "orch-1.log").open("wb") as log:
-            command = [*BGPLB, "orchestrator", "--config", str(self.config)]
-            process = await asyncio.create_subprocess_exec(*command, cwd=REPOSITORY, stdout=log, stderr=log)
-        try:
-            yield process
-        finally:
-            if process.returncode is None:
-                process.kill()
-                await process.wait()
-
-
-async def assert_page_updates(deployment: Deployment, page: Page) -> None:
+async def assert_page_updates(agents: FakeAgents, page: Page) -> None:
     """The verdict changes on the page when it does in the orchestrator."""
     await page.until("document.title === 'OK - bgplb'")
-    await deployment.crowd.cut("gw-a")
+    await agents.cut("gw-a")
     await page.until("document.title === 'DEGRADED - bgplb'")
     assert "gateway gw-a is dead" in await page.run("document.body.innerText")
 
@@ -151,7 +102,7 @@ async def assert_fits_a_phone(page: Page, folder: Path, name: str) -> None:
     assert await page.run(BROKEN_WORDS) == []
 
 
-async def shows_telemetry(deployment: Deployment, page: Page) -> None:
+async def shows_telemetry(store: EtcdStore, page: Page, folder: Path) -> None:
     """Addresses, traffic and tunnels are shown, what is not reported is unknown, and a phone needs no scrolling."""
 
     async def row(table: str, name: str) -> str:
@@ -172,7 +123,7 @@ async def shows_telemetry(deployment: Deployment, page: Page) -> None:
         (KEYS.traffic("node", "gw-b"), TrafficReport(flows(0, 0), pools | {"web": flows(5200, 8100, 2.5)})),
         (KEYS.tunnels("edge-1"), TunnelsReport(tunnels)),
     ):
-        await deployment.store.put(key, encode(report))
+        await store.put(key, encode(report))
     await page.until(
         "byId('tunnels').innerText.includes('Established') && !byId('pools').innerText.includes('unknown')"
     )
@@ -186,7 +137,7 @@ async def shows_telemetry(deployment: Deployment, page: Page) -> None:
         "2001:db8::a:b:c:d",
     ]
     assert await page.run(MANY) == [False, True]
-    await assert_fits_a_phone(page, deployment.folder, "phone.png")
+    await assert_fits_a_phone(page, folder, "phone.png")
     await page.screenshot(1280, 800)
     assert await page.run(BROKEN_WORDS) == []
     if PICTURE:
@@ -262,10 +213,10 @@ async def shows_shards(page: Page, folder: Path) -> None:
     assert f"web.2 Held {site.owners()[2]}" in text and "web.1 lost" in text and "serves web.0" in text
 
 
-async def assert_no_script_injection(deployment: Deployment, page: Page) -> None:
+async def assert_no_script_injection(store: EtcdStore, page: Page) -> None:
     """The page renders untrusted input as text, and the browser would also refuse to execute it."""
     order = Request("r1", "hold", "web", None, HOSTILE, "mallory", at_ms=1)
-    await deployment.store.put(KEYS.request("r1"), encode(order))
+    await store.put(KEYS.request("r1"), encode(order))
     await page.until(f"byId('reasons').innerText.includes({HOSTILE!r})")
     assert await page.run(INJECT_MARKUP) == [0, 1, True]
     assert await page.run(AS_HTML) == "TypeError"
@@ -274,20 +225,23 @@ async def assert_no_script_injection(deployment: Deployment, page: Page) -> None
 
 async def test_status_page_updates_escapes_markup_and_shows_staleness(etcd: EtcdCluster, tmp_path: Path) -> None:
     store = EtcdStore(etcd.endpoints, RealClock())
-    deployment = Deployment(tmp_path, store, etcd.endpoints)
+    agents, listen = FakeAgents(store, ("gw-a", "gw-b")), f"127.0.0.1:{free_ports(1)[0]}"
+    pools = pool(0, "web", "192.0.2.10", 443), pool(1, "mail", "192.0.2.25", 25), pool(2, "voice")
+    settings = {
+        "manifests": write_manifests(tmp_path, [edge_gateway(), *pools]),
+        "http": {"listen": listen, "page": True},
+    }
+    orchestrators = OrchestratorProcesses(tmp_path, etcd.endpoints, **settings)
     try:
-        async with (
-            browser(tmp_path) as page,
-            deployment.orchestrator() as process,
-            in_background(deployment.crowd.run()),
-        ):
+        process = orchestrators.start("orch-1").process
+        async with browser(tmp_path) as page, in_background(agents.run()):
             await page.screenshot(1280, 720)
-            address = f"http://127.0.0.1:{deployment.port}"
+            address = f"http://{listen}"
             await page.until(f"fetch('{address}/healthz', {{mode: 'no-cors'}}).then(() => true, () => false)")
             await page.call("Page.navigate", url=f"{address}/")
-            await assert_page_updates(deployment, page)
-            await shows_telemetry(deployment, page)
-            await assert_no_script_injection(deployment, page)
+            await assert_page_updates(agents, page)
+            await shows_telemetry(store, page, tmp_path)
+            await assert_no_script_injection(store, page)
             process.terminate()
             await page.until("document.title === 'NO ANSWER - bgplb'")
             shown = await page.run("document.body.innerText")
@@ -297,4 +251,5 @@ async def test_status_page_updates_escapes_markup_and_shows_staleness(etcd: Etcd
             await shows_shards(page, tmp_path)
             await shows_services_despite_many_warnings(page, tmp_path)
     finally:
+        orchestrators.close()
         await store.close()

@@ -2,7 +2,6 @@
 
 import secrets
 import subprocess
-import sys
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -10,15 +9,18 @@ from typing import Literal
 
 import trustme
 import yaml
+from bgplb_lab import standard
 
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
 from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.client import EtcdStore
 from tests.contract.store.cluster import EtcdCluster
+from tests.wiring.box import BGPLB, REPOSITORY
+from tests.wiring.orchestrators import (
+    OrchestratorProcesses,
+)
 
-BGPLB = (sys.executable, "-c", "from orchestrator.cli.main import main; main()")
-REPOSITORY = Path(__file__).resolve().parents[3]
 Login = Literal["password", "certificate"]
 
 PRINCIPAL_FLAGS = ("--orchestrator", "orch-1", "--orchestrator", "orch-2", "--edge", "edge-1", "--edge", "edge-2",
@@ -103,6 +105,13 @@ class SecuredEtcd:
         path = self.folder / f"{file}.yaml"
         path.write_text(yaml.safe_dump({"etcd": self.section(user), **fields}))
         return path
+
+    def orchestrators(self, folder: Path) -> OrchestratorProcesses:
+        """Orchestrators with the lab's manifests, each with its own user."""
+        (manifests := folder / "manifests").mkdir(parents=True)
+        for name, text in standard.topology().manifests.items():
+            (manifests / name).write_text(text)
+        return OrchestratorProcesses(folder, self.section, manifests=str(manifests))
 
     def store(self, user: str) -> EtcdStore:
         """A store client that logs in as this user. Needs a running event loop."""

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import signal
-import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -11,7 +10,6 @@ from typing import Any, cast
 
 import pytest
 import yaml
-from bgplb_lab import standard
 
 from dataplane.wireguard.keys import parking_key
 from fsm.records import AgentRecord, EdgeReport, NodeReport
@@ -26,7 +24,11 @@ from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE
 from orchestrator.wiring import agents
-from tests.contract.auth.guarded import BGPLB, PRINCIPAL_FLAGS, REPOSITORY, SecuredEtcd
+from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd
+from tests.waiting import eventually
+from tests.wiring.orchestrators import (
+    OrchestratorProcesses,
+)
 
 KEYS = Keys()
 LIMIT_S = 30.0
@@ -50,51 +52,9 @@ class StubAgent:
         self.delivered += changes
 
 
-class Orchestrators:
-    """Orchestrator processes, each with its own etcd user."""
-
-    def __init__(self, store: SecuredEtcd, folder: Path) -> None:
-        self.store, self.folder = store, folder
-        self.running: dict[str, subprocess.Popen[bytes]] = {}
-        manifests = folder / "manifests"
-        manifests.mkdir()
-        for name, text in standard.topology().manifests.items():
-            (manifests / name).write_text(text)
-
-    def start(self, name: str) -> None:
-        config = self.store.config(
-            f"bgplb-orchestrator-{name}",
-            name,
-            name=name,
-            manifests=str(self.folder / "manifests"),
-            state_dir=str(self.folder / f"state-{name}"),
-            run_dir=str(self.folder / "run"),
-            http={"listen": None},
-        )
-        with (self.folder / f"{name}.log").open("ab") as log:
-            self.running[name] = subprocess.Popen(
-                [*BGPLB, "orchestrator", "--config", str(config)],
-                cwd=REPOSITORY, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            )  # fmt: skip
-
-    def kill(self, name: str) -> None:
-        process_ = self.running.pop(name)
-        process_.kill()
-        process_.wait(10)
-
-    def check(self) -> None:
-        """Assert that no orchestrator has exited."""
-        for name, running in self.running.items():
-            assert running.poll() is None, (self.folder / f"{name}.log").read_text()
-
-    def close(self) -> None:
-        for name in list(self.running):
-            self.kill(name)
-
-
 @pytest.fixture
-def orchestrators(auth_enabled: SecuredEtcd, tmp_path: Path) -> Iterator[Orchestrators]:
-    made = Orchestrators(auth_enabled, tmp_path)
+def orchestrators(auth_enabled: SecuredEtcd, tmp_path: Path) -> Iterator[OrchestratorProcesses]:
+    made = auth_enabled.orchestrators(tmp_path)
     yield made
     made.close()
 
@@ -109,15 +69,16 @@ async def root(auth_enabled: SecuredEtcd) -> AsyncIterator[EtcdStore]:
     await store.close()
 
 
-async def until(condition: Callable[[], Any], orchestrators: Orchestrators, *tasks: asyncio.Task[None]) -> None:
+async def reach(condition: Callable[[], Any], orchestrators: OrchestratorProcesses, *tasks: asyncio.Task[None]) -> None:
     """Wait for a condition. Fails if a store session or an orchestrator ends meanwhile."""
-    async with asyncio.timeout(LIMIT_S):
-        while not await condition():
-            orchestrators.check()
-            for task in tasks:
-                if task.done():
-                    task.result()
-            await asyncio.sleep(0.05)
+
+    def checked() -> Any:
+        orchestrators.check()
+        for task in filter(asyncio.Task.done, tasks):
+            task.result()
+        return condition()
+
+    await eventually(checked, condition.__name__, LIMIT_S, 0.05)
 
 
 def start_session(
@@ -141,7 +102,7 @@ def start_session(
 
 
 async def test_daemons_work_with_only_their_own_etcd_roles(
-    auth_enabled: SecuredEtcd, root: EtcdStore, orchestrators: Orchestrators
+    auth_enabled: SecuredEtcd, root: EtcdStore, orchestrators: OrchestratorProcesses
 ) -> None:
     orchestrators.start("orch-1")
     edge, edge_task, edge_store = start_session(auth_enabled, "edge", "edge-1", orchestrators.folder)
@@ -152,7 +113,7 @@ async def test_daemons_work_with_only_their_own_etcd_roles(
         async def both_received_config() -> bool:
             return bool(edge.delivered and node.delivered)
 
-        await until(both_received_config, orchestrators, *tasks)
+        await reach(both_received_config, orchestrators, *tasks)
         assert edge.delivered[0].key == KEYS.desired("edge", "edge-1", "group", "edge-gateway")
         for role, name in (("edge", "edge-1"), ("node", "gw-a")):
             for key in (KEYS.agent(role, name), KEYS.heartbeat(role, name), KEYS.host_report(role, name)):
@@ -163,7 +124,7 @@ async def test_daemons_work_with_only_their_own_etcd_roles(
         async def follows() -> bool:
             return await root.get(KEYS.heartbeat(ROLE, "orch-2")) is not None
 
-        await until(follows, orchestrators, *tasks)
+        await reach(follows, orchestrators, *tasks)
         await asyncio.sleep(1.5)  # some heartbeats of the follower, so that it may judge
         orchestrators.kill("orch-1")
 
@@ -171,12 +132,12 @@ async def test_daemons_work_with_only_their_own_etcd_roles(
             kv = await root.get(KEYS.leader)
             return kv is not None and json.loads(kv.value)["name"] == "orch-2"
 
-        await until(led_by_the_other, orchestrators, *tasks)
+        await reach(led_by_the_other, orchestrators, *tasks)
 
         async def lease_of_the_dead_ended() -> bool:
             return await root.get(KEYS.agent(ROLE, "orch-1")) is None
 
-        await until(lease_of_the_dead_ended, orchestrators, *tasks)
+        await reach(lease_of_the_dead_ended, orchestrators, *tasks)
         answer = auth_enabled.bgplb("status", "-o", "json", config=auth_enabled.config("bgplb-operator-alice", "cli"))
         assert json.loads(answer.stdout)["leader"]["name"] == "orch-2", answer.stderr
         answer = auth_enabled.bgplb(
@@ -204,8 +165,7 @@ async def test_running_daemon_survives_enabling_etcd_authentication(
 ) -> None:
     """Its configuration already has credentials, which it does not use until etcd requires them."""
     folder = tmp_path / "daemons"
-    folder.mkdir()
-    running = Orchestrators(etcd_without_auth, folder)
+    running = etcd_without_auth.orchestrators(folder)
     store = etcd_without_auth.store("root")
     try:
         running.start("orch-1")
@@ -213,7 +173,7 @@ async def test_running_daemon_survives_enabling_etcd_authentication(
         async def beats() -> bool:
             return await store.get(KEYS.heartbeat(ROLE, "orch-1")) is not None
 
-        await until(beats, running)
+        await reach(beats, running)
         etcd_without_auth.bootstrap(*PRINCIPAL_FLAGS, "--enable")
         before = await store.get(KEYS.heartbeat(ROLE, "orch-1"))
         assert before is not None
@@ -222,8 +182,8 @@ async def test_running_daemon_survives_enabling_etcd_authentication(
             kv = await store.get(KEYS.heartbeat(ROLE, "orch-1"))
             return kv is not None and kv.mod_revision > before.mod_revision + 3
 
-        await until(beats_on, running)
-        first = running.running["orch-1"]
+        await reach(beats_on, running)
+        first = running.running["orch-1"].process
         first.send_signal(signal.SIGTERM)
         assert first.wait(10) == 0, (folder / "orch-1.log").read_text()
     finally:
@@ -232,7 +192,7 @@ async def test_running_daemon_survives_enabling_etcd_authentication(
 
 
 async def test_daemon_with_a_wrong_etcd_password_exits_5_without_printing_the_password(
-    auth_enabled: SecuredEtcd, orchestrators: Orchestrators
+    auth_enabled: SecuredEtcd, orchestrators: OrchestratorProcesses
 ) -> None:
     if auth_enabled.login == "certificate":
         pytest.skip("needs a log-in by password")

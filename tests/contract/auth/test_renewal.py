@@ -15,7 +15,6 @@ from orchestrator.store.port import StoreError
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE
 from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd, section_of
-from tests.contract.auth.test_daemons import Orchestrators
 from tests.contract.store.cluster import need_etcd
 from tests.waiting import eventually
 
@@ -119,8 +118,7 @@ async def test_daemon_survives_credential_renewal(etcd_without_auth: SecuredEtcd
     """Its registration may expire meanwhile, but the same process registers again."""
     etcd_without_auth.bootstrap(*PRINCIPAL_FLAGS, "--enable")
     folder = tmp_path / "daemons"
-    folder.mkdir()
-    running, root = Orchestrators(etcd_without_auth, folder), etcd_without_auth.store("root")
+    running, root = etcd_without_auth.orchestrators(folder), etcd_without_auth.store("root")
 
     async def last_beat() -> int:
         with suppress(StoreError):

@@ -15,21 +15,22 @@ from orchestrator.version import RELEASE
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import EtcdCluster
 from tests.kubernetes.recovery_model.egress_agents import GATEWAYS, EgressAgents
-from tests.wiring.box import BGPLB, REPOSITORY
+from tests.wiring.box import BGPLB
 from tests.wiring.fake_agents import KEYS, FakeAgents
+from tests.wiring.orchestrators import (
+    OrchestratorProcesses,
+)
 
 
 class Server:
     def __init__(self, folder, kubeconfig, on_route):
         self._folder, self._on_route = folder, on_route
         self._etcd = EtcdCluster(1, ("--unsafe-no-fsync",))
-        self._tasks, self._orchestrator, self._store = [], None, None
-        common = {"etcd": {"endpoints": self._etcd.endpoints}}
-        own = {"name": "orch-1", "state_dir": str(folder / "state"), "run_dir": str(self._etcd.folder / "run")}
-        own |= {"http": {"listen": None}, "kubernetes": {"kubeconfig": str(kubeconfig)}}
+        self._tasks, self._store = [], None
+        own = {"run_dir": str(self._etcd.folder / "run"), "kubernetes": {"kubeconfig": str(kubeconfig)}}
         own |= {"lease": {"ttl_ms": 6000, "stale_after_ms": 4000}}  # a starting API server takes all CPUs
-        (folder / "cli.yaml").write_text(yaml.safe_dump(common))
-        (folder / "orchestrator.yaml").write_text(yaml.safe_dump(common | own))
+        self._orchestrators = OrchestratorProcesses(folder, self._etcd.endpoints, **own)
+        (folder / "cli.yaml").write_text(yaml.safe_dump({"etcd": {"endpoints": self._etcd.endpoints}}))
 
     async def start(self, backup=None):
         """Start etcd and the agents."""
@@ -42,22 +43,17 @@ class Server:
         await self.egress.mirror.ready.wait()
 
     def start_orchestrator(self):
-        command = [*BGPLB, "orchestrator", "--config", self._folder / "orchestrator.yaml"]
-        with (self._folder / "orchestrator.log").open("ab") as log:
-            self._orchestrator = subprocess.Popen(command, stdout=log, stderr=log, cwd=REPOSITORY)
+        self._orchestrators.start("orch-1")
 
     def kill_orchestrator(self):
-        if self._orchestrator is not None:
-            self._orchestrator.kill()
-            self._orchestrator.wait(10)
-            self._orchestrator = None
+        self._orchestrators.close()
 
     def crashes(self):
         """The orchestrator's exit, and the unexpected exceptions that it has survived."""
         for task in filter(asyncio.Task.done, self._tasks):
             task.result()
-        lines = (self._folder / "orchestrator.log").read_text().splitlines()
-        if self._orchestrator is not None and self._orchestrator.poll() is not None:
+        lines = (self._folder / "orch-1.log").read_text().splitlines()
+        if any(each.process.poll() is not None for each in self._orchestrators.running.values()):
             return [f"the orchestrator has exited: {lines[-3:]}"]
         return [line for line in lines if "failed to reconcile" in line or "restarting the Kubernetes" in line]
 
