@@ -22,7 +22,7 @@ TICK_S, HOUR_S, DAY_S = 6, 3600, 86400
 PASSING, FAILING = ProbeStats("passing", 0, 60, True, 0.0, 0.01), ProbeStats("failing", 9, 0, False, None, None)
 
 
-class Site:
+class TwoLineTunnel:
     """The edge's controller, with a model of gw-a's router. `line` gives a new flow's address; None loses it."""
 
     def __init__(self, source: str = MAIN) -> None:
@@ -97,8 +97,8 @@ class Site:
         return [(each.before, each.after, each.followed) for each in self.reports[-1].changes]
 
 
-async def started(source: str = MAIN) -> Site:
-    await (site := Site(source)).run(60)
+async def started(source: str = MAIN) -> TwoLineTunnel:
+    await (site := TwoLineTunnel(source)).run(60)
     return site
 
 
@@ -201,7 +201,7 @@ async def test_the_hold_down_grows_while_the_main_line_flaps_and_then_recovers()
     assert await site.returns_after_s(MAIN) <= 72
 
 
-async def probes_in_an_hour(site: Site) -> int:
+async def probes_in_an_hour(site: TwoLineTunnel) -> int:
     before = site.probes
     await site.run(HOUR_S)
     return site.probes - before
@@ -225,7 +225,7 @@ async def test_a_tunnel_that_followed_its_router_to_the_backup_line_returns_as_q
 
 
 async def test_an_older_gateway_is_rarely_asked() -> None:
-    site = Site()
+    site = TwoLineTunnel()
     site.line = lambda: None
     await site.run(60)
     site.set_source(BACKUP)

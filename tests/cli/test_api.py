@@ -13,8 +13,8 @@ from orchestrator import api
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import decode, encode
 from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
+from tests.cli.stored_site import put_pool
 from tests.cli.test_document import assert_conforms
-from tests.cli.test_view import put_pool
 from tests.docs.pages import read_page
 
 PAGE = read_page("docs/reference/python.md")

@@ -46,10 +46,10 @@ from orchestrator.status.view import cache_from_snapshots
 from orchestrator.store.schema.records import decode
 from orchestrator.verify.readiness import find_obstacle
 from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
+from tests.cli.stored_site import put_pool, status
 from tests.cli.test_commands import serving
 from tests.cli.test_sources import edge, replying
 from tests.cli.test_verdict import DEAD, UP, set_observations
-from tests.cli.test_view import put_pool, status
 
 MESSAGES = {"not_ready", "problems", "notes", "unproven", "detail", "message", "cause", "refuses"}
 TRAFFIC = PoolTraffic(FlowStats(1, 2, 3, 4, 5.0, 6.0), FlowStats(1, 2, None, 4, 5.0, None))

@@ -17,7 +17,7 @@ from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
-from tests.cli.test_view import put_pool
+from tests.cli.stored_site import put_pool
 
 CHECK = ("history", "check")
 

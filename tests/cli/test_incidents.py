@@ -10,7 +10,7 @@ from orchestrator.doctor.members import check_all_hosts
 from orchestrator.doctor.network import path_faults
 from orchestrator.status.host_reasons import gateway_problems
 from orchestrator.status.verdict import incidents, verdict, with_verdict
-from tests.cli.test_verdict_rules import DEAD_B, ON_EDGE, ON_GATEWAY, STRANDED, V4, V6, edge, fault, gateway, pool, site
+from tests.cli.documents import DEAD_B, ON_EDGE, ON_GATEWAY, STRANDED, V4, V6, edge, fault, gateway, pool, site
 
 LEVELS = list(Level)
 NAMES = ("gw-a", "gw-b")

@@ -17,7 +17,7 @@ from orchestrator.status.page import MAX_EPISODES, HistoryCache, LivePage, encod
 from orchestrator.status.records import Reader
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
-from tests.cli.test_view import items, status
+from tests.cli.stored_site import items, status
 
 Answer = tuple[int, dict[str, str], bytes]
 

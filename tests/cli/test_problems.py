@@ -14,7 +14,7 @@ from fsm.types import ANSWERS_ONLY_CLIENTS, INFORMATIONAL_CONDITIONS, UNSERVED_C
 from orchestrator.doctor.members import check_all_hosts
 from orchestrator.status.document import ReasonCode
 from orchestrator.status.verdict import with_verdict
-from tests.cli.test_verdict_rules import condition, edge, fault, gateway, pool, site
+from tests.cli.documents import condition, edge, fault, gateway, pool, site
 from tests.style.sources import sources
 
 PROBLEMS = REASONS | CONDITIONS | FAULTS

@@ -20,7 +20,7 @@ HOST = {"name": "new", "address": "192.0.2.9"}
 REQUEST = JoinRequest(build_csr(SERVER, new_key()).decode(), TOKEN.id, TOKEN.secret, server=HOST)
 
 
-class Site:
+class AdmittingServer:
     def __init__(self, store):
         self.records = Records()
         self.records.add_token(TOKEN, NOW, TTL, uses=1, name="new", server=True)
@@ -36,7 +36,7 @@ async def site():
     store.aclose = AsyncMock()
     roster = Roster([Entry("first", "192.0.2.1", "192.0.2.1")], revoked={"1f"})
     await store.txn((), [StoredRoster(store, CA_KEY).put(roster)])
-    yield Site(store)
+    yield AdmittingServer(store)
     await store.server.close()
 
 

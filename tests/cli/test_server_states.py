@@ -15,8 +15,8 @@ from orchestrator.status._server_views import LocalView, ServerViews
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.verdict import verdict
 from orchestrator.status.view import cache_from_snapshots
+from tests.cli.documents import DEAD_A, ON_EDGE, edge, fault, pool, site
 from tests.cli.fakes import KEYS, NOON_MS
-from tests.cli.test_verdict_rules import DEAD_A, ON_EDGE, edge, fault, pool, site
 
 FIRST = ServerRecord("edge-1", "edge-gateway", "Serving", NOON_MS, listed_in=("www.example.net",), ttl_s=60)
 SECOND = replace(FIRST, name="edge-2")

@@ -30,8 +30,8 @@ from orchestrator.status.verdict import verdict
 from orchestrator.store.port import Refused
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, POOL, FakeSite
+from tests.cli.stored_site import status
 from tests.cli.test_commands import serving
-from tests.cli.test_view import status
 
 UP = GatewayObservation("up", "passing", settled=True, new_connections="passing")
 DEAD = GatewayObservation("down", "failing", PROBE_UNFIT_AFTER)

@@ -14,7 +14,7 @@ from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND
 from orchestrator.store.schema.records import decode, encode
 from tests.cli.fakes import KEYS, POOL, FakeSite
-from tests.cli.test_view import status
+from tests.cli.stored_site import status
 
 INBOUND = FlowStats(2_500_000, 2000, 30, 800_000, 80.5, 1.5)
 TRAFFIC = PoolTraffic(INBOUND, FlowStats(9000, 10, 0, 0, 0, 0))

@@ -15,9 +15,9 @@ from orchestrator.site.environment import SetupEnv
 from orchestrator.status._turns import Answer, Unfinished
 from orchestrator.status._upgrade_rules import SiteState, site_state
 from orchestrator.status.verdict import with_verdict
+from tests.cli.documents import edge, gateway, pool, site
 from tests.cli.test_upgrade import LeaderClock
 from tests.cli.test_verdict_exceptions import OFF, known
-from tests.cli.test_verdict_rules import edge, gateway, pool, site
 
 GAME = pool(OFF, name="game")
 

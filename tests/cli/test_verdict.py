@@ -28,7 +28,7 @@ from orchestrator.status.records import Reader
 from orchestrator.status.verdict import verdict
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, POOL, FakeSite
-from tests.cli.test_view import items, put_pool, status
+from tests.cli.stored_site import items, put_pool, status
 
 UP = GatewayObservation("up", "passing", settled=True, full_size="passing", new_connections="passing")
 DEAD = GatewayObservation("down", "failing", PROBE_UNFIT_AFTER)

@@ -4,8 +4,7 @@ import pytest
 
 from orchestrator.status.host_reasons import gateway_problem, gateway_problems, unused_ports
 from orchestrator.status.verdict import UNPROVEN, displayed_states, incidents, ranked_reasons, verdict
-from tests.cli.test_incidents import CLOSED_PORT, SILENT, UP, both
-from tests.cli.test_verdict_rules import (
+from tests.cli.documents import (
     BLOCKED_PROBE,
     DEAD_A,
     DEAD_B,
@@ -20,6 +19,7 @@ from tests.cli.test_verdict_rules import (
     pool,
     site,
 )
+from tests.cli.test_incidents import CLOSED_PORT, SILENT, UP, both
 
 SILENT_ORCHESTRATOR = [{"name": "edge-1", "agent": "expired"}]
 DEAD_SERVER = [edge(agent="expired", dead=True)]

@@ -11,7 +11,7 @@ from orchestrator.status._reasons import ids_of
 from orchestrator.status.incidents import Reason
 from orchestrator.status.mute import Mute
 from orchestrator.status.verdict import ranked_reasons, verdict, with_verdict
-from tests.cli.test_verdict_rules import (
+from tests.cli.documents import (
     BLOCKED_PROBE,
     DEAD_B,
     MAIL,

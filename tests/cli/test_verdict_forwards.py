@@ -9,9 +9,9 @@ from fsm.records.forwarding import Forward, digest
 from orchestrator.status.records import Reader
 from orchestrator.status.verdict import verdict
 from tests.cli.fakes import KEYS, POOL
+from tests.cli.stored_site import items, status
 from tests.cli.test_verdict import set_observations
 from tests.cli.test_verdict_tcp_probe import NO_TCP, change_spec
-from tests.cli.test_view import items, status
 
 
 def forward(on_stage, to, **settings):

@@ -3,48 +3,27 @@
 import pytest
 
 from orchestrator.status.verdict import displayed_states, ranked_reasons, unconfirmed_pools, verdict, with_verdict
-
-V4, V6 = "192.0.2.0/26", "2001:db8::/64"
-TAKEOVER = "If gw-a fails, gw-b takes over"
-
-
-def condition(kind, message="why", reason="Reason"):
-    return {"type": kind, "message": message, "reason": reason}
-
-
-def pool(*conditions, name="web", **fields):
-    found = [condition(each) if isinstance(each, str) else each for each in conditions]
-    base = {"state": "ActiveHealthy", "owner": "gw-a", "standby": "gw-b", "group": "g", "cause": "work"}
-    return {"name": name, "prefixes": [V4], "conditions": found, **base, **fields}
-
-
-def gateway(name, judgement="healthy", **fields):
-    base = {"group": "g", "drained": False, "leaving": False, "not_ready": [], "evidence": {}}
-    return {"name": name, "judgement": judgement, "ready": judgement == "healthy", **base, **fields}
-
-
-def edge(**fields):
-    return {"name": "edge-1", "group": "g", "agent": "fresh", "problems": [], "gateways": {}, **fields}
-
-
-def fault(kind="dropped", certain=True):
-    return {"kind": kind, "certain": certain, "detail": "it drops"}
-
-
-def probe(result, settled=True, **families):
-    return {"new_connections": result, "settled": settled, **families}
-
-
-def site(*pools, a=None, b=None, age_ms=0, **fields):
-    gateways = [a or gateway("gw-a"), b or gateway("gw-b")]
-    base = {"gateways": gateways, "edges": [edge()], "leader": "orch-1", "store": {"age_ms": age_ms}}
-    return {"pools": list(pools or [pool()]), **base, **fields}
-
-
-DEAD_A, DEAD_B = gateway("gw-a", "dead"), gateway("gw-b", "dead")
-BLOCKED_PROBE = [edge(gateways={"gw-a": probe("failing")})]
-ON_EDGE, ON_GATEWAY = {"role": "edge", "name": "edge-1"}, {"role": "node", "name": "gw-a"}
-MAIL = pool(name="mail")
+from tests.cli.documents import (
+    BLOCKED_PROBE,
+    DEAD_A,
+    DEAD_B,
+    MAIL,
+    ON_EDGE,
+    ON_GATEWAY,
+    STALE_EDGE,
+    STRANDED,
+    TAKEOVER,
+    V4,
+    V6,
+    condition,
+    edge,
+    fault,
+    faulty_a,
+    gateway,
+    pool,
+    probe,
+    site,
+)
 
 
 @pytest.mark.parametrize(
@@ -313,13 +292,6 @@ def test_status_verdict_lists_root_causes_before_their_consequences():
 )
 def test_verdict_lists_secondary_conditions_after_the_others(kind):
     assert verdict(site(pool(kind, "Other")))["reason_codes"] == ["Other", kind]
-
-
-def faulty_a(*arguments):
-    return gateway("gw-a", faults=[fault(*arguments)])
-
-
-STRANDED, STALE_EDGE = pool(state="Stranded"), [edge(agent="stale")]
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from orchestrator.status.records import Reader
 from orchestrator.status.verdict import verdict
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, POOL, FakeSite
+from tests.cli.stored_site import items, status
 from tests.cli.test_verdict import UP, lines, set_observations
-from tests.cli.test_view import items, status
 
 NO_TCP = replace(UP, new_connections="failing")
 

@@ -1,8 +1,6 @@
 """The JSON of `fsm dump` and `status`: golden files, and the rules for individual fields."""
 
 import json
-from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,35 +10,17 @@ from fsm.records import AgentRecord, GatewayDrain, HistoryEntry, NodeReport, Poo
 from fsm.types import Heartbeat
 from orchestrator.daemon.clock import iso
 from orchestrator.status import view
-from orchestrator.status.records import Reader
 from orchestrator.store.port import KeyValue
 from orchestrator.store.schema.records import encode
 from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
+from tests.cli.stored_site import items, put_pool, status
 
 GOLDEN = Path(__file__).parent / "golden"
-
-
-def items(on_stage: FakeSite) -> Mapping[str, KeyValue]:
-    """The contents of the fake site's store."""
-    return on_stage.server.items
-
-
-def status(on_stage: FakeSite, **said: Any) -> dict[str, Any]:
-    """The fake site's status, in which every agent with a heartbeat is alive."""
-    found = items(on_stage)
-    return view.status(found, KEYS, view.cache_from_snapshots({}, found, KEYS), **{"revision": 42, "age_ms": 3, **said})
 
 
 def dump(on_stage: FakeSite, **options: Any) -> dict[str, Any]:
     """The fake site's `fsm dump` document."""
     return view.dump(items(on_stage), KEYS, revision=42, age_ms=3, **options)
-
-
-def put_pool(on_stage: FakeSite, **changes: Any) -> None:
-    """Change the pool's record."""
-    record = Reader(items(on_stage), KEYS).one(KEYS.machine("pool", POOL), PoolRecord)
-    assert record is not None
-    on_stage.put(KEYS.machine("pool", POOL), replace(record, **changes))
 
 
 @pytest.mark.parametrize("name", ["status", "dump"])

@@ -29,7 +29,7 @@ IP_MTU_DISCOVER, PMTUDISC_DO, UDP_SEGMENT = 10, 2, 103
 WIREGUARD = 60
 
 
-class Site:
+class ReplyPath:
     def __init__(self, node: Node) -> None:
         self.node = node
         self.path = node.path
@@ -84,8 +84,8 @@ class Site:
 
 
 @pytest.fixture
-async def site(node: Node) -> Site:
-    site = Site(node)
+async def site(node: Node) -> ReplyPath:
+    site = ReplyPath(node)
     await node.install(admit=Replacement.CILIUM, masquerade=Replacement.CILIUM)
     await site.set_mtus(pod=1450, tunnel=1500)
     inside(node.path.responder.name, "sysctl", "net.ipv4.ip_forward=0").check_returncode()  # it inherits the machine's
@@ -93,7 +93,7 @@ async def site(node: Node) -> Site:
 
 
 @pytest.mark.parametrize("remote", [True, False], ids=["remote pod", "local pod"])
-async def test_large_replies_arrive_and_ipv4_needs_no_more_than_the_tunnel_mtu(site: Site, remote: bool) -> None:
+async def test_large_replies_arrive_and_ipv4_needs_no_more_than_the_tunnel_mtu(site: ReplyPath, remote: bool) -> None:
     site.node.start(Replacement.CILIUM, redirect=remote)
     for address in NODE.values():
         ip("-n", site.node.pod, "route", "add", "default", "via", address)
@@ -106,7 +106,7 @@ async def test_large_replies_arrive_and_ipv4_needs_no_more_than_the_tunnel_mtu(s
 
 
 @pytest.mark.parametrize("lan", [1500, 9000])
-async def test_pods_may_have_the_full_mtu_of_the_lan(site: Site, lan: int) -> None:
+async def test_pods_may_have_the_full_mtu_of_the_lan(site: ReplyPath, lan: int) -> None:
     await site.set_mtus(pod=lan, tunnel=lan + ETHERNET_HEADER)
     await site.fragmenter.ensure(site.limit)
     site.narrow_uplink()
@@ -115,7 +115,7 @@ async def test_pods_may_have_the_full_mtu_of_the_lan(site: Site, lan: int) -> No
     assert site.echoed(lan - 28, wait_s=0.1) == 0, "the headroom is needed"
 
 
-async def test_a_server_that_probes_the_path_finds_its_true_size(site: Site) -> None:
+async def test_a_server_that_probes_the_path_finds_its_true_size(site: ReplyPath) -> None:
     await site.fragmenter.ensure(site.limit)
     assert site.echoed(1400, strict=True) == 5
     site.narrow_uplink()
@@ -123,7 +123,7 @@ async def test_a_server_that_probes_the_path_finds_its_true_size(site: Site) -> 
     assert site.echoed(MTU - 28, strict=True) == 5
 
 
-async def test_batched_datagrams_take_the_detour_only_once(site: Site) -> None:
+async def test_batched_datagrams_take_the_detour_only_once(site: ReplyPath) -> None:
     await site.fragmenter.ensure(site.limit)
     site.narrow_uplink()
     with site.sockets(4) as (client, server):
@@ -135,7 +135,7 @@ async def test_batched_datagrams_take_the_detour_only_once(site: Site) -> None:
             assert [len(client.recv(65535)) for _ in range(3)] == [size] * 3
 
 
-async def test_tcp_and_the_probes_are_not_affected(site: Site) -> None:
+async def test_tcp_and_the_probes_are_not_affected(site: ReplyPath) -> None:
     await site.fragmenter.ensure(site.limit)
     site.narrow_uplink()
     await site.path.gateway_kernel.nft.ensure(site.path.gateway_rules().ruleset())  # the filter lacks the probes
@@ -157,7 +157,7 @@ async def test_tcp_and_the_probes_are_not_affected(site: Site) -> None:
     assert "mtu" not in ip("-n", site.path.responder.name, "route", "get", site.limit.edge)
 
 
-async def test_the_detour_follows_the_mtu_is_repaired_and_needs_no_firewall_rule(site: Site) -> None:
+async def test_the_detour_follows_the_mtu_is_repaired_and_needs_no_firewall_rule(site: ReplyPath) -> None:
     gateway = site.path.gateway
     firewall = "table inet f { chain c { type filter hook forward priority 0; policy drop; }; }"
     inside(gateway, "nft", firewall).check_returncode()
@@ -183,7 +183,7 @@ async def test_the_detour_follows_the_mtu_is_repaired_and_needs_no_firewall_rule
     assert inside(gateway, "nft", "--handle", "list ruleset").stdout == before
 
 
-async def test_the_capabilities_of_a_gateway_pod_suffice(site: Site) -> None:
+async def test_the_capabilities_of_a_gateway_pod_suffice(site: ReplyPath) -> None:
     script = (
         "import uvloop; from dataplane._fragmenter import *;"
         f"uvloop.run(Fragmenter({site.path.responder!r}).ensure({site.limit!r}))"
@@ -195,7 +195,7 @@ async def test_the_capabilities_of_a_gateway_pod_suffice(site: Site) -> None:
     assert site.echoed(1400) == 5
 
 
-async def test_nothing_stays_after_a_restart_without_cilium_or_beside_a_foreign_qdisc(site: Site) -> None:
+async def test_nothing_stays_after_a_restart_without_cilium_or_beside_a_foreign_qdisc(site: ReplyPath) -> None:
     gateway = site.path.gateway
     before = site.kernel_state()
     await site.fragmenter.ensure(replace(site.limit, device="lo"))

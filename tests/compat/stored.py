@@ -11,7 +11,7 @@ FOLDER = Path(__file__).with_name("sites")
 
 
 @dataclass(frozen=True)
-class Site:
+class StoredSite:
     store: dict[str, str]
     leased: list[str]
     manifests: dict[str, str]
@@ -29,4 +29,4 @@ class Site:
             (folder / name).write_text(text)
 
 
-SITES = {path.stem: Site(**json.loads(path.read_text())) for path in sorted(FOLDER.glob("*.json"))}
+SITES = {path.stem: StoredSite(**json.loads(path.read_text())) for path in sorted(FOLDER.glob("*.json"))}

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from orchestrator.notify.jobs import Result
-from tests.notify.test_notifier import Site
+from tests.notify.notifying_site import NotifyingSite
 
 
 async def sends_every_job(site, jobs, _timeout_s):
@@ -34,7 +34,7 @@ def declared(check):
 
 
 async def outage(folder, transport):
-    site = type("CustomSite", (Site,), {"transport": transport})(folder)
+    site = type("CustomSite", (NotifyingSite,), {"transport": transport})(folder)
     await site.run(3)
     site.show("OUTAGE", dead=["gw-a"])
     await site.run(60)

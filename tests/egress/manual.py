@@ -78,7 +78,7 @@ def ip(host: NetworkNamespace | SystemdMachine, *lines: str) -> None:
     host.run("sh", "-ec", "\n".join(f"ip {line}" for line in lines))
 
 
-class Site(ExitStack):
+class EgressHosts(ExitStack):
     """The hosts with their addresses, as the page finds them."""
 
     def __init__(self, folder: Path, systems: Path) -> None:
@@ -188,7 +188,7 @@ class Site(ExitStack):
             print(f"--- {host.name}\n{host.ask('sh', '-c', script).stdout}", flush=True)
 
 
-def set_up(site: Site) -> str:
+def set_up(site: EgressHosts) -> str:
     """Follow the page. Returns the compute node's FOOTPRINT from before it joined."""
     node = site.hosts[NODE]
     site.enter(SERVER, "bgplb init --open-firewall")
@@ -219,7 +219,7 @@ def set_up(site: Site) -> str:
     return pristine
 
 
-def check_compute_node(site: Site) -> None:
+def check_compute_node(site: EgressHosts) -> None:
     node, certificate = site.hosts[NODE], f"/etc/bgplb/bgplb-node-{NODE}.pem"
 
     def probes() -> list[str]:
@@ -235,7 +235,7 @@ def check_compute_node(site: Site) -> None:
     assert node.read(certificate) != before
 
 
-def upgrade_compute_node(site: Site) -> None:
+def upgrade_compute_node(site: EgressHosts) -> None:
     """The agent counts as outdated once its program is not in the installed build's folder."""
     node = site.hosts[NODE]
     site.enter(NODE, AGE_BUILD)
@@ -247,14 +247,14 @@ def upgrade_compute_node(site: Site) -> None:
     assert site.call("upgrade") == site.call() == PUBLIC
 
 
-def enable_translation_log(site: Site) -> None:
+def enable_translation_log(site: EgressHosts) -> None:
     file, (settings,) = "/etc/bgplb/node-agent.yaml", ABUSE.blocks("yaml")
     for name in GATEWAYS:
         site.hosts[name].write(file, site.hosts[name].read(file).replace("\negress:\n", f"\n{settings}"))
         site.enter(name, "systemctl restart bgplb-node-agent")
 
 
-def answer_abuse_report(site: Site) -> None:
+def answer_abuse_report(site: EgressHosts) -> None:
     """Ask the surviving gateway about a connection that began on the dead one."""
     peers = site.client.run("ss", "-Htn", "state", "established", "sport = :443")
     port = re.findall(r"192\.0\.2\.200\]?:(\d+)", peers)[0]
@@ -263,7 +263,7 @@ def answer_abuse_report(site: Site) -> None:
     assert "icmp" not in found, "probes and spot checks are no tenant's connections"
 
 
-def tcp_states(site: Site, gateway: str) -> list[str]:
+def tcp_states(site: EgressHosts, gateway: str) -> list[str]:
     """Return the states of the tenant's connections in a gateway's conntrack table."""
     command = [
         "nsenter",
@@ -281,7 +281,7 @@ def tcp_states(site: Site, gateway: str) -> list[str]:
     return states
 
 
-def fail_over(site: Site) -> None:
+def fail_over(site: EgressHosts) -> None:
     assert site.call("kept") == PUBLIC
     site.enter(SERVER, "bgplb status --wait 60")
     first = site.owner()
@@ -294,7 +294,7 @@ def fail_over(site: Site) -> None:
     assert site.owner() == standby
 
 
-def reboot_compute_node(site: Site) -> None:
+def reboot_compute_node(site: EgressHosts) -> None:
     site.power_off(NODE)
     site.hosts[NODE].power_on()
     site.connect(NODE)
@@ -304,7 +304,7 @@ def reboot_compute_node(site: Site) -> None:
     site.wait(lambda: site.call() == PUBLIC, "the tenant's internet access after a reboot of its node")
 
 
-def remove_compute_node(site: Site, pristine: str) -> None:
+def remove_compute_node(site: EgressHosts, pristine: str) -> None:
     site.enter(NODE, "ip link set tenant1 down; systemctl disable tenant-networks")
     site.play("Remove a compute node")
     left = set(site.hosts[NODE].type(FOOTPRINT).splitlines()) ^ set(pristine.splitlines())
@@ -314,7 +314,7 @@ def remove_compute_node(site: Site, pristine: str) -> None:
 def main(systems: Path) -> None:
     if " cgroup2 " not in Path("/proc/self/mounts").read_text():  # as in the guest kernel
         subprocess.run(["mount", "-t", "cgroup2", "cgroup2", "/sys/fs/cgroup"], check=True)
-    with tempfile.TemporaryDirectory() as folder, Site(Path(folder), systems) as site:
+    with tempfile.TemporaryDirectory() as folder, EgressHosts(Path(folder), systems) as site:
         try:
             site.build()
             pristine = set_up(site)

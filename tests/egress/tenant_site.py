@@ -1,6 +1,6 @@
 """The egress lab for scenarios that run in the guest kernel, with sockets in its hosts' namespaces.
 
-A scenario is a function of a `Site` that asserts. `play` runs some on one lab, and `outcomes` starts that from a test.
+A scenario is a function that asserts on a `TenantSite`. `play` runs some on one lab; `outcomes` starts it from a test.
 """
 
 import json
@@ -40,7 +40,7 @@ def resource(kind, name, **spec):
     return {"apiVersion": configs.POOL["apiVersion"], "kind": kind, "metadata": {"name": name}, "spec": spec}
 
 
-class Site:
+class TenantSite:
     def __init__(self, lab):
         self.lab, self.cleanup, self.figures = lab, ExitStack(), {}
         self.file = lab.disk_folder / "manifests/egress.yaml"
@@ -166,7 +166,7 @@ def play(scenarios):
     record, results = Path(sys.argv[1]), {}
     topology = tenants.with_tenants(standard.topology(standard.Options(profile=Profile.WAN)))
     with running_lab(lab := Lab("tenants", lambda text: print(text, flush=True), minimal.single_replica(topology))):
-        site = Site(lab)
+        site = TenantSite(lab)
         for scenario in (each for each in scenarios if each.__name__ in sys.argv[2:] or not sys.argv[2:]):
             error, site.figures = "", {}
             try:

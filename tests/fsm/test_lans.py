@@ -42,7 +42,7 @@ def cabin(**changes):
     return Gateway(**{"place": "cabin", "router": TWO, **changes})
 
 
-class Site:
+class LanSite:
     def __init__(self, **gateways):
         self.group, self.gateways, self.now_ms = EdgeGatewaySpec("default", (), (), 1), {}, 0
         self.too_old, self.surveys, self.history = set(), set(), []
@@ -123,7 +123,7 @@ APART = {
 @pytest.mark.parametrize("layout", TOGETHER)
 def test_one_lan(layout):
     one, other = map(replace, TOGETHER[layout])
-    site = Site(a=one, b=other)
+    site = LanSite(a=one, b=other)
     assert site.lans == {"a": "ab"}
     assert all(len(lans) == 1 for lans in site.history)
 
@@ -131,13 +131,13 @@ def test_one_lan(layout):
 @pytest.mark.parametrize("layout", APART)
 def test_two_lans(layout):
     one, other = map(replace, APART[layout])
-    site = Site(a=one, b=other)
+    site = LanSite(a=one, b=other)
     assert site.lans == {"a": "a", "b": "b"}
     assert all(lans["a"] == "a" for lans in site.history)
 
 
 def test_gateways_with_one_router_need_no_survey_then_or_later():
-    site = Site(a=Gateway(), b=Gateway())
+    site = LanSite(a=Gateway(), b=Gateway())
     site.now_ms += 5 * REPEAT_MS
     site.change("b", session="2")
     assert not site.surveys
@@ -151,7 +151,7 @@ def test_gateways_with_one_router_need_no_survey_then_or_later():
 )
 def test_no_fault_changes_a_lan(layout, fault):
     for name in "ab":
-        site = Site(**dict(zip("ab", map(replace, TOGETHER[layout]), strict=True)))
+        site = LanSite(**dict(zip("ab", map(replace, TOGETHER[layout]), strict=True)))
         before, surveys = site.group, len(site.surveys)
         site.now_ms += REPEAT_MS
         site.change(name, session="2", **fault)
@@ -159,7 +159,7 @@ def test_no_fault_changes_a_lan(layout, fault):
 
 
 def test_a_replaced_router_and_a_new_range_keep_the_lan_and_are_remembered():
-    site = Site(a=Gateway(), b=Gateway(), c=cabin())
+    site = LanSite(a=Gateway(), b=Gateway(), c=cabin())
     for name in "ab":
         site.change(name, router=THREE, address="192.168.5.2")
         assert all(lans == {"a": "ab", "c": "c"} for lans in site.history)
@@ -169,33 +169,33 @@ def test_a_replaced_router_and_a_new_range_keep_the_lan_and_are_remembered():
 
 
 def test_a_lone_gateway_keeps_its_lan_with_a_new_router():
-    site = Site(a=Gateway(), b=cabin())
+    site = LanSite(a=Gateway(), b=cabin())
     assert site.change("a", router=THREE) == {"a": "a", "b": "b"}
     assert [each.router for each in site.group.lans[0].routers] == [THREE]
 
 
 def test_an_old_router_that_is_passed_on_does_not_take_its_lan_along():
-    site = Site(a=Gateway(), b=Gateway(), c=cabin())
+    site = LanSite(a=Gateway(), b=Gateway(), c=cabin())
     site.change("b", on=False), site.change("a", router=THREE)
     assert site.change("c", router=ONE) == site.change("a", on=False) == {"a": "ab", "c": "c"}
 
 
 @pytest.mark.parametrize("cabin_is_on", [True, False])
 def test_a_carried_gateway_changes_its_lan(cabin_is_on):
-    site = Site(a=Gateway(), b=Gateway(), c=cabin())
+    site = LanSite(a=Gateway(), b=Gateway(), c=cabin())
     site.change("c", on=cabin_is_on)
     site.change("a", place="cabin", cut_off=True, session="2")
     assert site.change("a", router=TWO, cut_off=False) == {"a": "b", "c": "ca"}
 
 
 def test_the_lan_of_a_carried_last_gateway_stays_behind():
-    site = Site(a=Gateway(), b=cabin())
+    site = LanSite(a=Gateway(), b=cabin())
     assert site.change("a", place="cabin", router=TWO) == {"a": "", "b": "ba"}
     assert site.add("c", Gateway()) == {"a": "c", "b": "ba"}
 
 
 def test_a_gateway_that_is_carried_to_a_new_house_leaves_once_the_others_can_tell():
-    site = Site(a=Gateway(), b=Gateway())
+    site = LanSite(a=Gateway(), b=Gateway())
     site.change("b", on=False)
     assert site.change("a", place="cabin", router=TWO) == {"a": "ab"}
     assert site.add("c", cabin()) == {"a": "abc"}
@@ -203,7 +203,7 @@ def test_a_gateway_that_is_carried_to_a_new_house_leaves_once_the_others_can_tel
 
 
 def test_a_new_gateway_is_decided_by_the_router_while_the_others_are_off():
-    site = Site(a=Gateway())
+    site = LanSite(a=Gateway())
     site.change("a", on=False)
     assert site.add("b", Gateway()) == {"a": "ab"}
     site.change("b", on=False)
@@ -212,7 +212,7 @@ def test_a_new_gateway_is_decided_by_the_router_while_the_others_are_off():
 
 @pytest.mark.parametrize("router", ["", VRRP])
 def test_without_a_router_to_tell_it_waits_for_the_others(router):
-    site = Site(a=Gateway(router=router))
+    site = LanSite(a=Gateway(router=router))
     site.change("a", on=False)
     assert site.add("b", Gateway(router=router)) == {"a": "a"}
     assert site.change("a", on=True) == {"a": "ab"}
@@ -221,27 +221,27 @@ def test_without_a_router_to_tell_it_waits_for_the_others(router):
 @pytest.mark.parametrize("router", ["", VRRP])
 @pytest.mark.parametrize("still_has_pools", [True, False])
 def test_it_then_inherits_the_lan_if_they_are_removed(router, still_has_pools):
-    site = Site(a=Gateway(router=router))
+    site = LanSite(a=Gateway(router=router))
     site.change("a", on=False), site.add("b", Gateway(router=router))
     site.group = replace(site.group, leaving=("a",))
     assert site.settle() == {"a": "ab"} if still_has_pools else site.remove("a") == {"a": "b"}
 
 
 def test_a_new_gateway_that_is_cut_off_waits_for_its_lan():
-    site = Site(a=Gateway(), b=Gateway(router="", cut_off=True))
+    site = LanSite(a=Gateway(), b=Gateway(router="", cut_off=True))
     assert site.lans == {"a": "a"}
     assert site.change("b", router=ONE, cut_off=False) == {"a": "ab"}
 
 
 def test_lans_that_turn_out_to_be_one_merge_under_the_older_name():
-    site = Site(a=Gateway())
+    site = LanSite(a=Gateway())
     site.change("a", on=False)
     assert site.add("b", Gateway(router=TWO)) == {"a": "a", "b": "b"}
     assert site.change("a", on=True) == {"a": "ab"}
 
 
 def test_a_route_that_is_added_later_is_found():
-    site = Site(a=Gateway(), b=cabin(address="10.0.2.2"))
+    site = LanSite(a=Gateway(), b=cabin(address="10.0.2.2"))
     assert site.change("b", place="home") == {"a": "a", "b": "b"}
     site.now_ms += REPEAT_MS
     assert site.settle() == {"a": "ab"}
@@ -249,20 +249,20 @@ def test_a_route_that_is_added_later_is_found():
 
 @pytest.mark.parametrize("first_is_on", [True, False])
 def test_a_hub_does_not_unite_two_houses_with_one_range(first_is_on):
-    site = Site(a=Gateway(reaches=("z",)), z=Gateway("cloud", THREE, "10.9.0.2"))
+    site = LanSite(a=Gateway(reaches=("z",)), z=Gateway("cloud", THREE, "10.9.0.2"))
     site.change("a", on=first_is_on)
     assert site.add("b", cabin(reaches=("z",))) == {"a": "az", "b": "b"}
 
 
 def test_kubernetes_nodes_are_apart_only_if_a_subnet_exists_twice():
-    site = Site(a=Gateway())
+    site = LanSite(a=Gateway())
     site.group = replace(site.group, pods=())
     assert site.add("b", cabin(address="10.0.2.2")) == {"a": "ab"}
     assert site.add("c", Gateway("elsewhere", THREE)) == {"a": "ab", "c": "c"}
 
 
 def test_a_lost_store_keeps_the_houses_and_their_names():
-    site = Site()
+    site = LanSite()
     site.gateways = {"b": cabin(remembered="b"), "d": Gateway(remembered="a"), "e": Gateway(remembered="a")}
     assert site.settle() == {"b": "b", "a": "de"}
     assert all(lans["b"] == "b" for lans in site.history)
@@ -270,7 +270,7 @@ def test_a_lost_store_keeps_the_houses_and_their_names():
 
 def test_after_a_loss_of_etcd_a_pool_waits_for_the_house_that_is_not_back():
     pool = PoolSpec("web", "", (), "default", session_addresses=("192.168.1.240",))
-    site = Site(a=Gateway(on=False), b=cabin(elsewhere=("a", "removed")))
+    site = LanSite(a=Gateway(on=False), b=cabin(elsewhere=("a", "removed")))
     assert site.group.lans[0].awaited == ("a",)
     assert home_of(pool, site.group, None, ["a"]) == home_of(pool, site.group, None) == Home()
     assert home_of(pool, site.group, None, ["b"]) == Home("b")
@@ -279,11 +279,11 @@ def test_after_a_loss_of_etcd_a_pool_waits_for_the_house_that_is_not_back():
 
 
 def test_a_remembered_name_must_be_a_name():
-    assert Site(a=Gateway(remembered="No name")).lans == {"a": "a"}
+    assert LanSite(a=Gateway(remembered="No name")).lans == {"a": "a"}
 
 
 def test_an_old_agent_stays_unknown_until_it_is_decided():
-    site = Site(a=Gateway())
+    site = LanSite(a=Gateway())
     site.too_old = {"b"}
     site.add("b", cabin())
     assert (site.lans, site.group.lan_unknown) == ({"a": "a"}, ("b",))
@@ -295,7 +295,7 @@ def test_an_old_agent_stays_unknown_until_it_is_decided():
 
 
 def test_a_survey_waits_for_every_running_gateway():
-    site = Site(a=Gateway(), b=Gateway())
+    site = LanSite(a=Gateway(), b=Gateway())
     site.gateways["c"] = cabin()
     for _ in range(5):
         site.step()
@@ -305,7 +305,7 @@ def test_a_survey_waits_for_every_running_gateway():
 
 
 def test_only_the_latest_abandoned_lans_are_remembered():
-    site = Site(a=Gateway())
+    site = LanSite(a=Gateway())
     for number in range(MAX_ABANDONED + 2):
         site.add(f"g{number}", Gateway(f"house {number}", f"02:00:00:00:01:{number:02x}"))
         site.remove(f"g{number}")
@@ -313,7 +313,7 @@ def test_only_the_latest_abandoned_lans_are_remembered():
 
 
 def test_a_declaration_unites_splits_and_renames():
-    site = Site(a=Gateway(), b=cabin(), c=Gateway())
+    site = LanSite(a=Gateway(), b=cabin(), c=Gateway())
     assert site.declare(home="ab") == {"home": "acb"}
     assert site.declare(home="a", cabin="b") == {"home": "ac", "cabin": "b"}
     assert site.declare(home="a", cabin="b", attic="c") == {"home": "a", "cabin": "b", "attic": "c"}
@@ -324,25 +324,25 @@ def test_a_declaration_unites_splits_and_renames():
 
 @pytest.mark.parametrize(("listed", "router"), [("a", ONE), ("b", ONE), ("a", THREE)])
 def test_naming_a_lan_does_not_split_it(listed, router):
-    site = Site(a=Gateway(on=True), b=Gateway(router=router), c=cabin())
+    site = LanSite(a=Gateway(on=True), b=Gateway(router=router), c=cabin())
     site.change("b" if listed == "a" else "a", on=False)
     site.declare(home=listed)
     assert all(lans == {"home": "ab", "c": "c"} for lans in site.history)
 
 
 def test_declaring_a_gateway_elsewhere_takes_no_other_along():
-    site = Site(a=Gateway(router=VRRP), b=Gateway(router=VRRP), c=cabin())
+    site = LanSite(a=Gateway(router=VRRP), b=Gateway(router=VRRP), c=cabin())
     site.change("b", place="attic", session="2")
     assert site.declare(attic="b") == {"a": "a", "c": "c", "attic": "b"}
 
 
 def test_a_declaration_covers_old_agents_and_gateways_that_are_off():
-    site = Site(a=Gateway(on=False), b=Gateway())
+    site = LanSite(a=Gateway(on=False), b=Gateway())
     site.too_old = {"b"}
     assert (site.declare(home="abx"), site.group.lan_unknown) == ({"home": "ba"}, ())
 
 
 def test_a_declared_gateway_that_is_carried_off_does_not_unite_the_houses():
-    site = Site(a=Gateway(), b=cabin())
+    site = LanSite(a=Gateway(), b=cabin())
     site.declare(home="a")
     assert site.change("a", place="cabin", router=TWO) == {"b": "b", "home": "a"}

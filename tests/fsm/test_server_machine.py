@@ -33,7 +33,7 @@ def broken(*services, kind="dropped"):
     return Observation(True, Report({name: PathFault(kind, f"{name} fails") for name in services}))
 
 
-class Site:
+class WatchedServer:
     """Servers that are observed once a second, and a name for the IPv4 services."""
 
     def __init__(self, names="ab"):
@@ -61,7 +61,7 @@ class Site:
 
 @pytest.fixture
 def site():
-    return Site()
+    return WatchedServer()
 
 
 @pytest.mark.parametrize(
@@ -228,7 +228,7 @@ def test_a_fault_outlasts_a_restart_of_the_orchestrator_without_etcd(site):
 
 
 def test_servers_that_each_fail_another_port_stay_while_a_dead_one_goes():
-    assert Site("abc").run(60, a=broken(WEB), b=broken(GAME), c=DEAD) == ("Faulty", "ab")
+    assert WatchedServer("abc").run(60, a=broken(WEB), b=broken(GAME), c=DEAD) == ("Faulty", "ab")
 
 
 def test_without_etcd_a_server_leaves_only_for_a_fault_on_its_own_host(site):
@@ -283,7 +283,7 @@ def test_the_cause_says_what_is_wrong_now(site):
 
 
 def test_any_evidence_leaves_a_record_and_uses_only_the_tables_transitions():
-    random, site, used = Random(1), Site("abc"), set()
+    random, site, used = Random(1), WatchedServer("abc"), set()
     choices = (WELL, WELL, DEAD, UNHEARD, NO_AGENT, DRAINED, CLOSED, NO_PROBE, broken(WEB), broken(*ALL), broken(*ALL))
     for _ in range(150):
         seen = {name: random.choice(choices) for name in "abc"}

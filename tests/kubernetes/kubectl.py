@@ -22,7 +22,7 @@ from orchestrator.kube.api.resources import (
     SERVICES,
     Resource,
 )
-from tests.wiring.test_replicas import Orchestrators
+from tests.wiring.replicas import Orchestrators
 
 METALLB = Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", "metallb-system")
 EVERY = (POOLS, GROUPS, PEERS, ROUTES, NETWORK_GATEWAYS, POLICIES, NAMESPACES, NODES, SERVICES, EVENTS, METALLB)

@@ -33,9 +33,9 @@ from orchestrator.site.join.protocol import Denied, Token, Unreachable
 from orchestrator.store.connect import open_store
 from orchestrator.store.port import Refused, Unavailable
 from tests.contract.auth.guarded import section_of
+from tests.contract.auth.joinable_site import HOST, JoinableSite
 from tests.contract.auth.server import cluster_server
 from tests.contract.auth.test_cluster_join import is_refused, new_token
-from tests.contract.auth.test_join import HOST, Site
 from tests.contract.store.cluster import EtcdCluster
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.test_enrolment import NODES, ask, conditions
@@ -67,7 +67,7 @@ class ThreeTries(BootClock):
             raise EnoughTries
 
 
-class Installed(Site):
+class Installed(JoinableSite):
     """A server without a cluster, and the chart's empty Secrets."""
 
     cluster: ControlPlane

@@ -16,6 +16,7 @@ from aiohttp import web
 
 from fsm.records import LeaderStatus, PoolSpec
 from fsm.records.forwarding import PortMapping
+from fsm.shards import SHARDS_CAPABILITY
 from orchestrator.daemon.admin_client import query_admin
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
@@ -37,9 +38,8 @@ from tests.kubernetes.kubectl import EVERY, GROUP, METALLB, OURS, WEB, Operator,
 from tests.kubernetes.proxy import proxied
 from tests.leader.model import KEYS, other
 from tests.leader.test_notes import KEY as STATUS_KEY
-from tests.leader.test_shard_status import register_edge
 from tests.waiting import eventually
-from tests.wiring.test_replicas import Orchestrators
+from tests.wiring.replicas import Orchestrators
 
 
 @pytest.fixture
@@ -219,7 +219,7 @@ async def test_spread_pool_is_one_object_that_is_ready_only_with_all_shards(oper
     async def listed(path: str) -> Any:
         return json.loads(await operator.api.call("GET", path))["items"]
 
-    register_edge(world := operator.orchestrators.world)
+    (world := operator.orchestrators.world).declare("edge", "edge-1", SHARDS_CAPABILITY)
     await operator.serving()
     await operator.apply(POOLS, "web", WEB | {"spread": 2})
     pool = await operator.until(POOLS, "web", lambda x: x["status"].get("owners") == "gw-a,gw-b", "it is spread")

@@ -22,9 +22,9 @@ from orchestrator.site.join.cluster import ClusterMember
 from orchestrator.site.join.protocol import Token
 from orchestrator.wiring.enrolment import utc_now
 from tests.compat.releases import unpack
+from tests.contract.auth.joinable_site import HOST, JoinableSite
 from tests.contract.auth.server import cluster_server
 from tests.contract.auth.test_cluster_join import new_token
-from tests.contract.auth.test_join import HOST, Site
 from tests.contract.store.cluster import EtcdCluster
 from tests.docs.pages import read_page
 from tests.kubernetes.chart import CHART, MUTATING, helm, objects
@@ -76,7 +76,7 @@ def released(version: str, folder: Path) -> Path:
     return folder / "deploy/kubernetes/chart"
 
 
-class Deployed(Site):
+class Deployed(JoinableSite):
     """A server, a token, and a cluster in which the enroller runs only when a test says so."""
 
     cluster: ControlPlane

@@ -14,9 +14,9 @@ import pytest
 
 from orchestrator.client.errors import ExitCode
 from orchestrator.site.join.access import KEYS
+from tests.contract.auth.joinable_site import JoinableSite
 from tests.contract.auth.server import PUBLIC, cluster_server, helm_values
 from tests.contract.auth.test_cluster_join import is_refused
-from tests.contract.auth.test_join import Site
 from tests.contract.store.cluster import EtcdCluster
 from tests.docs.pages import read_page
 from tests.kubernetes.chart import CHART
@@ -26,7 +26,7 @@ from tests.leader.model import other
 from tests.pinned import pinned
 from tests.style.sources import REPOSITORY
 from tests.waiting import eventually, until
-from tests.wiring.test_replicas import Orchestrators
+from tests.wiring.replicas import Orchestrators
 
 PAGE, MANUAL = read_page("docs/kubernetes.md"), read_page("docs/kubernetes-manual.md")
 SYSTEM, NODES = "bgplb-system", "bgplb-nodes"
@@ -112,7 +112,7 @@ def etcd(tmp_path: Path) -> Iterator[EtcdCluster]:
         yield made
 
 
-async def three_steps(cluster: ControlPlane, person: GuideRunner, site: Site, pods: Pods) -> None:
+async def three_steps(cluster: ControlPlane, person: GuideRunner, site: JoinableSite, pods: Pods) -> None:
     """The server is real but has no edge agent, and the gateways get certificates but run no agent."""
     _, install, label = re.findall(r"^ {7}(\S.*)$", PAGE.section("Install").text, re.MULTILINE)
     printed = await site.run("token create")
@@ -166,7 +166,7 @@ async def test_kubernetes_guide_installs_serves_and_uninstalls(
     person, said, pods = GuideRunner(empty, tmp_path / "clone"), "", Pods(empty, tmp_path / "pods")
     check, *later = PAGE.blocks("sh")
     assert "bgplb is not installed yet" in await asyncio.to_thread(person.type, check)
-    async with Site(tmp_path / "server", etcd) as site:
+    async with JoinableSite(tmp_path / "server", etcd) as site:
         site.callback(pods.stop)
         await three_steps(empty, person, site, pods)
     orchestrators = Orchestrators(tmp_path, monkeypatch)

@@ -38,7 +38,7 @@ POD, ON_WORKER = Endpoint("10.244.1.5", "gw-a"), Endpoint("10.244.3.5", "worker"
 PLACEHOLDER = Endpoint("192.192.192.192")
 
 
-class Site:
+class ProbedServices:
     """The leader's choice of targets, a real edge prober, and the conditions that its results give."""
 
     def __init__(self, prober):
@@ -74,7 +74,7 @@ class Site:
 
 @pytest.fixture
 def site(edge, monkeypatch):  # noqa: F811
-    made = Site(edge)
+    made = ProbedServices(edge)
     monkeypatch.setattr(asyncio, "to_thread", made.read_clients)
     return made
 

@@ -14,7 +14,6 @@ from fsm.records import (
     NetworkGatewaySpec,
 )
 from orchestrator.intent.loader import Intent
-from orchestrator.status import view
 from orchestrator.status.egress import policy_states
 from orchestrator.status.egress_history import merged_history
 from orchestrator.store.egress import policy_view
@@ -27,7 +26,7 @@ WEB, MAIL = EgressPolicySpec("team.web", "web", "lan"), EgressPolicySpec("team.m
 KEY = KEYS.spec("NetworkEgressPolicy", WEB.name)
 
 
-class Site(World):
+class PolicyWorld(World):
     """Adds compute nodes, which report only when the test says so."""
 
     def __init__(self):
@@ -60,7 +59,7 @@ class Site(World):
         return current_state(self.replica.cache.egress_policies()[policy.name], policy_view(self.replica.cache))
 
     def transitions(self):
-        dump = view.dump(self.server.items, KEYS, revision=0, age_ms=0, history=200)
+        dump = self.dump()
         found = merged_history(dump["policies"][0], dump["machines"])
         assert {(each["event"], each["from"], each["to"]) for each in found} <= POLICY.transitions
         assert all(before["to"] == after["from"] for before, after in pairwise(found))
@@ -69,7 +68,7 @@ class Site(World):
 
 
 async def active(*policies):
-    site = Site()
+    site = PolicyWorld()
     await site.apply((ONE,))
     await site.round(site.replica, ticks=8)
     await site.apply((ONE,), *policies)

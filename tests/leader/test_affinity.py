@@ -9,7 +9,7 @@ from fsm.pool.affinity import REJOIN_AFTER_S
 from fsm.records.forwarding import HOST, Forward, PortMapping
 from fsm.records.return_routes import gateway_digest
 from tests.leader.model import KEYS, Gateway, World, group, other, pool, settled
-from tests.leader.test_redundancy import status
+from tests.leader.status import status
 
 NAS, TWO, THREE = "192.168.1.20", ("gw-a", "gw-b"), ("gw-a", "gw-b", "gw-c")
 

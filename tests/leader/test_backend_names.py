@@ -8,7 +8,7 @@ import pytest
 
 from fsm.health._names import name_conditions
 from fsm.pool._name_history import MAX_NAME_CHANGES
-from fsm.records import AgentRecord, HealthCheck, NodePool, PoolSpec
+from fsm.records import HealthCheck, NodePool, PoolSpec
 from fsm.records._host_names import RESOLVES_NAMES, NameAnswer, NameProblem
 from fsm.records._lans import Lan
 from fsm.records.forwarding import Forward, PortMapping, digest
@@ -16,13 +16,11 @@ from orchestrator.agents.validation import check_pool
 from orchestrator.cli.expose.report import print_list, rows
 from orchestrator.cli.show.status_tables import show
 from orchestrator.site.expose.progress import outcome
-from orchestrator.status import view
 from orchestrator.status.exposures import exposures
 from orchestrator.status.history import summaries
 from orchestrator.store.schema.records import decode, encode
-from tests.leader.model import KEYS, Gateway, World, group, key_of, pool, settled
-from tests.leader.test_pool_health import conditions
-from tests.leader.test_redundancy import status
+from tests.leader.model import Gateway, World, group, pool, settled
+from tests.leader.status import conditions, status
 
 OLD, NEW, ADDRESS = "192.168.1.20", "192.168.1.21", "192.0.2.1"
 KNOWN = NameAnswer("nas.lan", 4, OLD)
@@ -31,17 +29,15 @@ UNKNOWN = replace(KNOWN, address="", problem=NameProblem.NOT_FOUND, detail="the 
 NAS = pool("web", f"{ADDRESS}/32", forwards=(Forward(ADDRESS, "tcp", 443, 443, "nas.lan", 443),))
 
 
-class Site(World):
+class ResolvingWorld(World):
     """The gateways report `answers`. The check passes on those whose address is `live`."""
+
+    capabilities = (RESOLVES_NAMES,)
 
     def __init__(self):
         self.answers = dict.fromkeys(("gw-a", "gw-b"), KNOWN)
         self.live = {OLD, NEW}
         super().__init__()
-
-    def register_node(self, name, lan_address="10.10.0.1", capabilities=(RESOLVES_NAMES,)):
-        record = AgentRecord(name, "node", f"i-{name}", "1", key_of(name), lan_address, capabilities)
-        self.put(KEYS.agent("node", name), record)
 
     async def hear(self, on_a, on_b):
         self.answers |= {"gw-a": on_a, "gw-b": on_b}
@@ -49,13 +45,13 @@ class Site(World):
         return status(self)["verdict"]
 
     def changes(self):
-        dump = view.dump(self.server.items, KEYS, revision=1, age_ms=0, history=50)
+        dump = self.dump(50)
         return [f"{row['what']}: {row['why']}" for row in summaries(dump["machines"]) if "nas.lan is" in row["what"]]
 
 
 @pytest.fixture
 async def site(monkeypatch):
-    world, plain = Site(), Gateway.pool_report
+    world, plain = ResolvingWorld(), Gateway.pool_report
 
     def report(self, name):
         answer, forwarded = world.answers[self.name], digest(self.commands[name].forwards)
@@ -154,13 +150,13 @@ async def test_a_kept_address_moves_nothing(site, problem, word):
 
 
 async def test_an_older_gateway_is_named_and_gives_the_pool_up(site):
-    site.register_node("gw-a", capabilities=())
+    site.declare("node", "gw-a")
     verdict = await site.hear(KNOWN, KNOWN)
     assert verdict["reasons"][0] == "web: NameUnsupported: the release on gw-a cannot resolve nas.lan"
     assert (site.machine().owner, site.machine().standby) == ("gw-b", None)
     command = site.gateways["gw-a"].commands["web"]
     assert not (command.forwards or command.announce), "it would reject a name, and keep announcing and forwarding"
-    site.register_node("gw-b", capabilities=())
+    site.declare("node", "gw-b")
     assert (await site.hear(KNOWN, KNOWN))["word"] == "OUTAGE"
     site.register_node("gw-a")
     assert (await site.hear(KNOWN, KNOWN))["word"] == "DEGRADED" and site.machine().owner == "gw-a"
@@ -169,7 +165,7 @@ async def test_an_older_gateway_is_named_and_gives_the_pool_up(site):
 async def test_an_older_gateway_keeps_a_pool_whose_backup_is_a_name(site):
     forward = replace(NAS.forwards[0], to=OLD, backup="nas.lan", backup_port=443)
     site.replica.offer(group(), replace(NAS, forwards=(forward,)))
-    site.register_node("gw-a", capabilities=())
+    site.declare("node", "gw-a")
     assert "NameUnsupported" not in (await site.hear(KNOWN, KNOWN))["reason_codes"]
     assert site.gateways["gw-a"].commands["web"].forwards
 

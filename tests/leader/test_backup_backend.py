@@ -4,17 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import AgentRecord
 from fsm.records._backends import CHOOSES_BACKEND, BackendReport
 from fsm.records.forwarding import Forward, digest
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
-from orchestrator.status import view
 from orchestrator.status.exposures import exposures
 from orchestrator.status.history import summaries
 from tests.fake_agents import FakeGateway
-from tests.leader.model import KEYS, WEB, World, group, key_of, settled
-from tests.leader.test_pool_health import conditions, moves
-from tests.leader.test_redundancy import status
+from tests.leader.model import WEB, World, group, settled
+from tests.leader.status import conditions, moves, status
 
 FORWARD = Forward("192.0.2.10", "tcp", 80, 80, "10.10.0.20", 80, backup="10.10.0.21", backup_port=80)
 POOL = replace(WEB, forwards=(FORWARD,))
@@ -22,12 +19,8 @@ ON_PRIMARY = BackendReport("Primary", "passing", "", "passing")
 ON_BACKUP = BackendReport("Backup", "failing", "refused", "passing")
 
 
-class Site(World):
-    def register_node(self, name, lan_address="10.10.0.1", capabilities=(CHOOSES_BACKEND,)):
-        self.put(
-            KEYS.agent("node", name),
-            AgentRecord(name, "node", f"i-{name}", "1", key_of(name), lan_address, capabilities),
-        )
+class ChoosingWorld(World):
+    capabilities = (CHOOSES_BACKEND,)
 
 
 @pytest.fixture
@@ -42,7 +35,7 @@ def site(monkeypatch):
         return replace(report, forwarded=digest((FORWARD,)), service=choice.chosen[0], backends=choice)
 
     async def start(pool=POOL):
-        world, leader = await settled(group(), pool, world=Site())
+        world, leader = await settled(group(), pool, world=ChoosingWorld())
         world.submit("move", "web", "gw-a")
 
         async def report(owner, standby):
@@ -70,7 +63,7 @@ async def test_traffic_on_the_backup_is_degraded_in_the_history_on_the_page_and_
     returning = replace(ON_PRIMARY, state="Returning", hold_down_s=20)
     assert "has passed its check for 20 s" in (await report(returning, ON_PRIMARY))["reasons"][0]
     assert (await report(ON_PRIMARY, ON_PRIMARY))["word"] == "OK"
-    stories = summaries(view.dump(world.server.items, KEYS, revision=1, age_ms=0, history=20)["machines"])
+    stories = summaries(world.dump(20)["machines"])
     assert [each["what"] for each in stories if "on_backup" in each] == ["backup backend", "primary backend"]
     assert moves(world) == before
 
@@ -85,7 +78,7 @@ async def test_a_dead_backup_is_reported_before_it_is_needed(site):
 
 async def test_a_gateway_of_an_earlier_release_is_named(site):
     world, report = await site()
-    world.register_node("gw-b", capabilities=())
+    world.declare("node", "gw-b")
     assert "the release on gw-b ignores the backup" in (await report(ON_PRIMARY, ON_PRIMARY))["reasons"][0]
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from fsm.records import NodeReport, SyncReport
 from tests.leader.model import MAIL, WEB
-from tests.leader.test_pool_health import conditions, settled_on_gw_a, status_verdict
+from tests.leader.status import conditions, settled_on_gw_a, status_verdict
 
 SESSION_POOL = replace(WEB, session_addresses=("10.10.0.200",))
 

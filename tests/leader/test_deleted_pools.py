@@ -6,16 +6,15 @@ import pytest
 
 from fsm.records import PoolSpec
 from orchestrator.leader import deleted_pools
-from orchestrator.status import view
 from orchestrator.status.history import summaries
-from tests.leader.model import KEYS, MAIL, WEB, Replica, World, group, other, settled
+from tests.leader.model import MAIL, WEB, Replica, World, group, other, settled
 
 DAY_S = 24 * 3600
 
 
 def deleted(world: World) -> list[tuple[str, str]]:
     """Pool and headline of each line that `bgplb history` shows for deleted pools."""
-    dump = view.dump(world.server.items, KEYS, revision=0, age_ms=0, history=200)
+    dump = world.dump()
     return [(story["machine"], story["what"]) for story in summaries(dump.get("deleted", ()))]
 
 

@@ -10,7 +10,6 @@ from fsm.policy._limits import limit_condition
 from fsm.policy.view import route_id
 from fsm.pool.effects import Write
 from fsm.records import (
-    AgentRecord,
     Attachment,
     EgressReport,
     EgressRoute,
@@ -27,12 +26,12 @@ from orchestrator.status.egress import egress_notes
 from orchestrator.store.egress import policy_view
 from orchestrator.store.schema.records import encode
 from tests.leader.model import KEYS
-from tests.leader.policy_site import MAIL, ONE, WEB, Site
+from tests.leader.policy_site import MAIL, ONE, WEB, PolicyWorld
 
 GATEWAYS, NODES = ("gw-a", "gw-b"), ("node-1", "node-2")
 
 
-class ProbingSite(Site):
+class ProbingSite(PolicyWorld):
     """Every node has both tenants' attachments. `lost` has the (node, gateway) pairs between which probes fail."""
 
     def __init__(self):
@@ -40,11 +39,7 @@ class ProbingSite(Site):
         self.lost, self.frozen, self.flushing, self.limited, self.results = set(), set(), False, 0, {}
         self.restarting, self.unanswered = set(), {}
         for name in GATEWAYS:
-            self.declare(name, EGRESS_CHECKS)
-
-    def declare(self, gateway, *capabilities):
-        key = KEYS.agent("node", gateway)
-        self.put(key, replace(self.read(key, AgentRecord), capabilities=capabilities))
+            self.declare("node", name, EGRESS_CHECKS)
 
     def snat(self, gateway="gw-a", name=ONE.name):
         return self.read(KEYS.desired("node", gateway, "egress", name), GatewayEgress)
@@ -174,7 +169,7 @@ async def test_replies_through_the_egress_sid_outrank_an_owners_unrouted_locator
 async def test_a_gateway_without_egress_is_no_last_resort():
     site = await probing()
     owner, standby = site.owner(), site.standby()
-    site.declare(standby, NO_EGRESS)
+    site.declare("node", standby, NO_EGRESS)
     await site.settle(WEB)
     assert not site.machine(ONE.pool).plan
     assert not (await site.request("move", ONE.pool, standby)).accepted

@@ -2,18 +2,17 @@
 
 import json
 import os
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 import yaml
 
 from fsm.health.features import PER_FAMILY_HEALTH
-from fsm.records import AgentRecord
 from orchestrator.intent import skipped
 from orchestrator.intent.folder import fingerprint, read_folder
 from tests.config.texts import BOTH, EDGE_GATEWAY
-from tests.leader.model import KEYS, Replica, World
+from tests.leader.model import Replica, World
 
 WEB = BOTH.replace("external-ip-pool-1", "web")
 
@@ -23,7 +22,7 @@ def as_json(text: str) -> str:
 
 
 @dataclass
-class Site:
+class FolderLeader:
     folder: Path
     world: World
     leader: Replica
@@ -52,11 +51,10 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path: Path) -> Site:
+async def site(tmp_path: Path) -> FolderLeader:
     world = World()
-    edge = KEYS.agent("edge", "edge-1")  # with this capability, IPv6 tunnels go when no pool needs them
-    world.put(edge, replace(world.read(edge, AgentRecord), capabilities=(PER_FAMILY_HEALTH,)))
-    made = Site(tmp_path, world, world.leader())
+    world.declare("edge", "edge-1", PER_FAMILY_HEALTH)  # with this capability, IPv6 tunnels go when no pool needs them
+    made = FolderLeader(tmp_path, world, world.leader())
     assert await made.change({"gateway.yaml": EDGE_GATEWAY, "pool.yaml": WEB}) == ""
     assert world.state()[0] == "ActiveHealthy"
     return made
@@ -72,7 +70,7 @@ async def site(tmp_path: Path) -> Site:
     ids=lambda value: value[:17],
 )
 async def test_pool_in_a_skipped_manifest_file_is_kept_until_that_file_is_removed(
-    site: Site, name: str, text: str
+    site: FolderLeader, name: str, text: str
 ) -> None:
     before = site.specs()
     assert (await site.change({"pool.yaml": None, name: text})).startswith(f"{name}: EIPPool/web: kept unchanged")
@@ -82,12 +80,12 @@ async def test_pool_in_a_skipped_manifest_file_is_kept_until_that_file_is_remove
     assert not site.leader.cache.pools
 
 
-async def test_a_pool_converted_to_json_is_read(site: Site) -> None:
+async def test_a_pool_converted_to_json_is_read(site: FolderLeader) -> None:
     assert await site.change({"pool.yaml": None, "pool.json": as_json(WEB + "  hold: true\n")}) == ""
     assert site.world.state()[0] == "Held"
 
 
-async def test_backup_and_unrelated_manifest_files_are_ignored_and_listed(site: Site) -> None:
+async def test_backup_and_unrelated_manifest_files_are_ignored_and_listed(site: FolderLeader) -> None:
     before, renamed = site.specs(), WEB.replace("web", "www")
     retired = renamed.replace("2.0/26", "2.64/26").replace("8:2::", "8:3::")
     os.mkfifo(site.folder / "fifo")
@@ -107,13 +105,13 @@ async def test_backup_and_unrelated_manifest_files_are_ignored_and_listed(site: 
     assert {note.split(":")[0] for note in read_folder(site.folder).notes} == {*files, "fifo"}
 
 
-async def test_an_editor_backup_does_not_keep_a_removed_pool(site: Site) -> None:
+async def test_an_editor_backup_does_not_keep_a_removed_pool(site: FolderLeader) -> None:
     assert await site.change({"pool.yaml": None, "pool.yaml~": WEB, "pool.yaml.bak": WEB}) == ""
     assert not site.leader.cache.pools
 
 
 @pytest.mark.parametrize("text", ["", "# kind: EIPPool\n---\n", "apiVersion: v1\nkind: List\nitems: []\n"])
-async def test_emptied_manifest_file_deletes_its_pool_only_on_prune(site: Site, text: str) -> None:
+async def test_emptied_manifest_file_deletes_its_pool_only_on_prune(site: FolderLeader, text: str) -> None:
     before = site.specs()
     await site.change({"pool.yaml": text})
     assert "EIPPool/web: not deleted, because pool.yaml became empty" in await site.change({"notes.txt": "x"})
@@ -124,13 +122,15 @@ async def test_emptied_manifest_file_deletes_its_pool_only_on_prune(site: Site, 
     assert site.world.history()[-2].cause == "pruned by jane: returned"
 
 
-async def test_unscanned_manifest_subfolder_prevents_pool_deletion(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unscanned_manifest_subfolder_prevents_pool_deletion(
+    site: FolderLeader, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(skipped, "MAX_ENTRIES", 1)
     assert "it may be in pools/" in await site.change({"pool.yaml": None, "pools/pool.yaml": WEB})
     assert site.world.state()[0] == "ActiveHealthy"
 
 
-async def test_a_pool_keeps_the_locator_of_a_network_gateway_in_a_skipped_file(site: Site) -> None:
+async def test_a_pool_keeps_the_locator_of_a_network_gateway_in_a_skipped_file(site: FolderLeader) -> None:
     egress = (
         "apiVersion: networking.example.net/v1alpha1\nkind: NetworkGateway\nmetadata: {name: out}\n"
         "spec: {poolRef: web, egressSID: 'fd50::/48'}\n"

@@ -8,11 +8,11 @@ import pytest
 from fsm.placement import rank
 from fsm.records import NodePool, PoolSpec
 from fsm.records.forwarding import Forward
+from fsm.shards import SHARDS_CAPABILITY
 from orchestrator.store.schema.records import decode, encode
 from tests.leader.model import KEYS, World, group, pool, settled
+from tests.leader.status import status
 from tests.leader.test_affinity import THREE, TWO, failing, port, request, wait  # noqa: F401 - a fixture
-from tests.leader.test_redundancy import status
-from tests.leader.test_shard_placement import upgrade
 
 DELAY_S = 10
 FIRST, SECOND = reversed(rank("web", TWO))
@@ -201,7 +201,7 @@ async def test_a_name_that_the_group_lacks_is_reported(names, word, kind):
 @pytest.mark.system
 async def test_shards_use_a_backup_only_while_no_other_gateway_is_left(spec, ordered):
     world = World(THREE)
-    upgrade(world, "edge-1")
+    world.declare("edge", "edge-1", SHARDS_CAPABILITY)
     world, leader = await settled(spec, replace(ordered, spread=2), world=world)
 
     def owners():
@@ -221,7 +221,7 @@ async def test_shards_use_a_backup_only_while_no_other_gateway_is_left(spec, ord
 
 async def test_an_excluded_gateway_keeps_the_pool_while_any_shard_is_on_it():
     world = World(THREE)
-    upgrade(world, "edge-1")
+    world.declare("edge", "edge-1", SHARDS_CAPABILITY)
     world, leader = await settled(site(*THREE), web(spread=2), world=world)
     await request(world, leader, "hold", "web")
     first, second = (each.owner for each in leader.cache.shard_records("web"))

@@ -2,9 +2,7 @@
 
 import pytest
 
-from orchestrator.status import view
 from orchestrator.status.history import format_history
-from tests.leader.model import KEYS
 from tests.leader.test_affinity import TWO, failing, port  # noqa: F401
 from tests.leader.test_shard_placement import site, web
 
@@ -40,7 +38,7 @@ async def test_a_stall_neither_shortens_nor_restarts_the_delay(kind, failing):  
     world.clock.seconds += STALL_S
     assert await owner_after(15) != home
     assert await owner_after(4.5) == home
-    machine = view.dump(world.server.items, KEYS, revision=1, age_ms=0, history=1, pool=name)["machines"][0]
+    machine = world.dump(1, pool=name)["machines"][0]
     assert machine["move_reason"] == machine["history"][0]["move_reason"] == kind
     assert format_history(machine["history"], wide=False)[1].split()[-3:] == ["MoveWanted", "reason", kind]
 

@@ -4,22 +4,21 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import AgentRecord, NodeReport
+from fsm.records import NodeReport
 from fsm.records._lans import TELLS_LAN, LanEvidence
 from orchestrator.leader._placement import LEARNING_S
 from orchestrator.store.port import Delete
 from tests.leader.model import KEYS, World, group, settled
+from tests.leader.status import status
 from tests.leader.test_affinity import THREE, failing, port, request, wait  # noqa: F401 - a fixture
 from tests.leader.test_gateway_order import conditions, holders, moves
-from tests.leader.test_redundancy import status
 
 HOUSES = {"first": ("gw-a", "gw-b"), "second": ("gw-c",)}
 
 
 def upgrade(world, name, network="192.168.1.0/24"):
     """Give a gateway an agent that tells its LAN."""
-    key = KEYS.agent("node", name)
-    world.put(key, replace(world.read(key, AgentRecord), capabilities=(TELLS_LAN,)))
+    world.declare("node", name, TELLS_LAN)
     world.lan[name] = NodeReport(f"i-{name}", True, lan=LanEvidence(name, (network,)))
 
 

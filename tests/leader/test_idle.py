@@ -24,7 +24,7 @@ GROUP = EdgeGatewaySpec("group", (EDGE,), ("gw-a",), 64513, profile="wan", slots
 LEASE, IDLE_BEAT = 7, b'{"seq": 1, "idle": true}'
 
 
-class Site:
+class CoordinatedSite:
     """A leader, an edge and a gateway that all understand idle heartbeats."""
 
     def __init__(self):
@@ -72,7 +72,7 @@ class Site:
 
 @pytest.fixture
 async def idle():
-    site = Site()
+    site = CoordinatedSite()
     assert await site.permits_after(IDLE_AFTER_S) == []
     assert (await site.permits_after(1), site.pace.is_idle) == ([LEASE, LEASE], True)
     return site
@@ -118,7 +118,7 @@ EDGE_OBSTACLES = {
 
 @pytest.mark.parametrize("obstacle", EDGE_OBSTACLES)
 async def test_agents_of_independent_edges_are_idle_until_there_is(obstacle):
-    site = Site()
+    site = CoordinatedSite()
     site.set_group(edges=(EDGE, EdgeSpec("other", "203.0.113.2", 64512)), decided_by="edges")
     for agent in (*site.cache.agents, ("edge", "other")):
         site.register(*agent, IDLE_CAPABILITY, SEVERAL_EDGES_CAPABILITY)
@@ -141,7 +141,7 @@ async def test_agents_of_independent_edges_are_idle_until_there_is(obstacle):
     ],
 )
 async def test_unhealthy_site_rests_while_it_is_stable_and_has_no_older_daemon(change, rests_again):
-    site = Site()
+    site = CoordinatedSite()
     site.well, site.coordinator.health = False, lambda: "the standby is dead"
     report_silence(site)
     for agent in (*site.cache.agents, ("orchestrator", "second")):
@@ -153,7 +153,7 @@ async def test_unhealthy_site_rests_while_it_is_stable_and_has_no_older_daemon(c
 
 
 def test_contact_with_an_idle_agent_breaks_only_when_no_heartbeat_arrives_at_all():
-    site = Site()
+    site = CoordinatedSite()
 
     def contact_after(seconds, *beating):
         site.clock.seconds += seconds
@@ -215,7 +215,7 @@ def test_standby_must_wake_up_before_it_proves_that_the_lan_works(is_idle, expec
 )
 def test_standby_is_no_proven_target_until_it_has_caught_up_after_an_outage_of_etcd(last_beat, gap_s, expected):
     """The backend may have died meanwhile, and the owner may be the first to say so."""
-    site, faults = Site(), SharedFaults()
+    site, faults = CoordinatedSite(), SharedFaults()
     views = {"gw-a": GatewayView("gw-a", Health.HEALTHY, True, heartbeat_fresh=True)}
 
     def is_catching_up(after_s, beat):

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fsm.health.features import PER_FAMILY_HEALTH
-from fsm.records import AgentRecord, EdgeGatewaySpec, EdgePool, PoolSpec, TunnelConfig
+from fsm.records import EdgeGatewaySpec, EdgePool, PoolSpec, TunnelConfig
 from orchestrator.config.problems import Problem
 from orchestrator.intent.loader import Intent
 from orchestrator.store.port import TxnResult
@@ -75,8 +75,7 @@ async def test_tunnel_ipv6_is_enabled_only_while_a_pool_uses_it() -> None:
     leader.offer(group(), WEB, MAIL)
     await world.round(leader, ticks=4)
     assert probe_ipv6(world) == {"fd78::1", "fd78::2"}, "an older edge agent would take their removal for a failure"
-    edge = KEYS.agent("edge", "edge-1")
-    world.put(edge, replace(world.read(edge, AgentRecord), capabilities=(PER_FAMILY_HEALTH,)))
+    world.declare("edge", "edge-1", PER_FAMILY_HEALTH)
     leader.offer(group(), WEB, MAIL)
     await world.round(leader, ticks=4)
     assert not world.read(spec, EdgeGatewaySpec).ipv6

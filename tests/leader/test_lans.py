@@ -6,7 +6,7 @@ from fsm.records import AgentRecord, EdgeGatewaySpec, NodeReport, StandbyAnswer,
 from fsm.records._lans import TELLS_LAN, LanEvidence, SurveyResult
 from orchestrator.cli.show.status_tables import _print_gateways
 from tests.leader.model import KEYS, WEB, World, group, key_of, settled
-from tests.leader.test_redundancy import status
+from tests.leader.status import status
 
 NAMES, ROUTER = ("gw-a", "gw-b", "gw-c"), "10.10.0.254"
 SESSION_POOL = replace(WEB, lan="gw-a", session_addresses=("10.10.0.200",))

@@ -7,7 +7,7 @@ from fsm.records import NodePool
 from fsm.records.services import LocalService, PoolServices
 from orchestrator.intent.loader import Intent
 from tests.leader.model import KEYS, MAIL, WEB, group, other, settled
-from tests.leader.test_pool_health import conditions, status_verdict
+from tests.leader.status import conditions, status_verdict
 
 
 def with_shop(*gateways, mixed=False, pool=WEB):

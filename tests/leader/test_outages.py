@@ -8,14 +8,14 @@ from fsm.health.uptime import DAY_MS, MAX_GAPS, add_gap, add_period, totals
 from fsm.records.outages import Outage, Uptime
 from orchestrator.leader import deleted_pools
 from orchestrator.leader.gaps import GapRecorder
-from orchestrator.status import history_check, view
+from orchestrator.status import history_check
 from orchestrator.status.history import summaries, with_outages
 from orchestrator.store.identity.generation import Meta
 from tests.leader.model import KEYS, WEB, Replica, World, group
-from tests.leader.test_pool_health import CHECKED
+from tests.leader.status import CHECKED
 
 
-class Site(World):
+class RecordingWorld(World):
     """A server that is both orchestrator and edge, with a wall clock that can be stepped."""
 
     def __init__(self, *gateways, spec=WEB):
@@ -68,7 +68,7 @@ class Site(World):
         await self.run(4)
 
     def dump(self):
-        dump = view.dump(self.server.items, KEYS, revision=1, age_ms=0, history=200, now_ms=self.wall_ms())
+        dump = super().dump(now_ms=self.wall_ms())
         assert history_check.violations(history_check.read(dump)) == []
         return dump
 
@@ -84,7 +84,7 @@ class Site(World):
 
 
 async def running(*gateways, **options):
-    site = Site(*gateways or ("gw-a",), **options)
+    site = RecordingWorld(*gateways or ("gw-a",), **options)
     await site.run(4)
     await site.recorder.save()
     return site

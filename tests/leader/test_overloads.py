@@ -15,7 +15,7 @@ from orchestrator.leader._overloads import save_overloads
 from orchestrator.status import view
 from orchestrator.status._clients import overload_stories
 from tests.leader.model import KEYS
-from tests.leader.test_outages import Site
+from tests.leader.test_outages import RecordingWorld
 
 BUSY, SCANNER, KEY = "198.51.100.1", "2001:db8:7::/64", KEYS.clients("edge", "edge-1")
 
@@ -25,7 +25,7 @@ def status(site):
 
 
 async def test_a_flood_stays_in_the_history_after_its_report_and_many_limit_periods():
-    site = Site("gw-a", "gw-b")
+    site = RecordingWorld("gw-a", "gw-b")
     await site.run(2)
     reports = ClientReports(site.clock, site.wall_ms)
     for hours in range(MAX_STORED + 5):
@@ -40,13 +40,13 @@ async def test_a_flood_stays_in_the_history_after_its_report_and_many_limit_peri
     before = site.server.items[KEYS.overloads]
     await save_overloads(site.recorder)
     assert site.server.items[KEYS.overloads] == before
-    rows = overload_stories(view.dump(site.server.items, KEYS, revision=1, age_ms=0, history=5)["overloads"])
+    rows = overload_stories(site.dump()["overloads"])
     assert rows[0]["why"] == f"{BUSY} nearly filled the conntrack table of edge-1; attempts refused: 42"
     assert len(rows) == 1 + MAX_STORED
 
 
 async def test_the_busiest_and_the_refused_clients_are_shown_and_a_bad_report_is_not(monkeypatch):
-    site = Site("gw-a", "gw-b")
+    site = RecordingWorld("gw-a", "gw-b")
     await site.run(2)
     monkeypatch.setattr(_clients, "fetch_status", lambda *_: status(site))
     reports = ClientReports(site.clock, site.wall_ms)

@@ -11,7 +11,6 @@ from fsm.pool.table import POOL
 from fsm.table import Table
 from orchestrator.kube.api.resources import Metadata, Object
 from orchestrator.kube.status import egress_status
-from orchestrator.status import view
 from orchestrator.status.egress_history import merged_history
 from tests.leader.model import KEYS
 from tests.leader.policy_site import KEY, ONE, TWO, WEB, active
@@ -24,15 +23,11 @@ def fresh_cache():
     failover.follow.cache_clear()
 
 
-def dump(site):
-    return view.dump(site.server.items, KEYS, revision=0, age_ms=0, history=200)
-
-
 def states(site):
     """The policy's state in `fsm dump` and in Kubernetes."""
     site.replica.sync()
     (write,) = egress_status.for_policy(Object(Metadata("web", "team")), site.replica.cache, True, {}, "now")
-    return dump(site)["policies"][0]["state"], write.body["status"]["state"]
+    return site.dump()["policies"][0]["state"], write.body["status"]["state"]
 
 
 async def drain_and_lose_both_gateways(site):
@@ -90,7 +85,7 @@ async def test_egress_policy_state_in_status_and_kubernetes_comes_from_the_trans
 async def test_egress_policy_failover_history_comes_from_the_transition_table(state, event, monkeypatch):
     site = await active(WEB)
     await drain_and_lose_both_gateways(site)
-    found = dump(site)
+    found = site.dump()
 
     def destinations():
         return {
@@ -128,7 +123,7 @@ async def test_egress_policy_history_shows_steps_trimmed_from_the_pool_history_w
     site = await active(WEB)
     site.power_cut(site.machine(ONE.pool).owner)
     await site.round(site.replica, ticks=4)
-    found = dump(site)
+    found = site.dump()
     for pool in found["machines"]:
         last = max(step["seq"] for step in pool["history"] if step["to"] == "PeerUpdated")
         pool["history"] = [step for step in pool["history"] if step["seq"] >= last]

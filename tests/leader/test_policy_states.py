@@ -12,11 +12,11 @@ from fsm.records import (
 )
 from orchestrator.status.egress import policy_states
 from tests.leader.model import KEYS, other
-from tests.leader.policy_site import KEY, MAIL, ONE, TWO, WEB, Site, active
+from tests.leader.policy_site import KEY, MAIL, ONE, TWO, WEB, PolicyWorld, active
 
 
 async def test_a_policy_is_healthy_only_while_every_node_confirms_its_route():
-    site = Site()
+    site = PolicyWorld()
     await site.apply((), WEB)
     await site.round(site.replica, ticks=8)
     assert site.status() == ("Pending", "no NetworkGateway offers egress")

@@ -4,45 +4,15 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import HealthCheck, NodeReport, PathFault, Precondition
+from fsm.records import NodeReport, PathFault, Precondition
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.cli.show.status_tables import show
 from orchestrator.status import view
-from orchestrator.status.history import summaries
-from orchestrator.status.verdict import verdict, with_verdict
+from orchestrator.status.verdict import with_verdict
 from tests.leader.model import KEYS, MAIL, WEB, World, group, other, settled
+from tests.leader.status import CHECKED, conditions, moves, settled_on_gw_a, status_verdict
 
-CHECKED = replace(WEB, health_check=HealthCheck("192.0.2.10", 443))
 DUAL = replace(WEB, addresses=(*WEB.addresses, "2001:db8:2::/64"))
-
-
-def conditions(world, pool="web"):
-    return {each.type for each in world.machine(pool).conditions}
-
-
-def status_verdict(world):
-    """The level and full text of the verdict that `bgplb status` derives from etcd."""
-    before = dict(world.server.items)
-    world.put(KEYS.leader, {"name": "orchestrator-1"})
-    world.run_agents()
-    known = view.cache_from_snapshots(before, world.server.items, KEYS)
-    found = verdict(view.status(world.server.items, KEYS, known, revision=1, age_ms=0))
-    return found["word"], "\n".join([found["text"], *found["reasons"]])
-
-
-def moves(world):
-    dump = view.dump(world.server.items, KEYS, revision=1, age_ms=0, history=20)
-    return [story["what"] for story in summaries(dump["machines"]) if story["moved"]]
-
-
-async def settled_on_gw_a(*pools):
-    """A settled world with these pools on gw-a."""
-    world, leader = await settled(group(), *pools)
-    for pool in pools:
-        world.submit("move", pool.name, "gw-a")
-    await world.round(leader, ticks=8)
-    assert status_verdict(world)[0] == "OK", status_verdict(world)
-    return world, leader
 
 
 async def test_health_check_failing_on_the_owner_moves_only_that_pool():

@@ -11,21 +11,10 @@ from fsm.records.forwarding import NO_CHECK, Forward
 from fsm.types import Health
 from orchestrator.doctor.members import check_all_hosts
 from orchestrator.site.expose.progress import outcome
-from orchestrator.status import view
-from orchestrator.status.verdict import displayed_states, verdict
+from orchestrator.status.verdict import displayed_states
 from tests.leader.model import KEYS, WEB, World, group, other, settled
-from tests.leader.test_pool_health import CHECKED, conditions, moves, settled_on_gw_a
+from tests.leader.status import CHECKED, conditions, moves, settled_on_gw_a, status
 from tests.leader.test_standby import answer
-
-
-def status(world):
-    before = dict(world.server.items)
-    world.put(KEYS.leader, {"name": "orchestrator-1"})
-    world.run_agents()
-    found = view.status(
-        world.server.items, KEYS, view.cache_from_snapshots(before, world.server.items, KEYS), revision=1, age_ms=0
-    )
-    return found | {"verdict": verdict(found)}
 
 
 def status_level(world):

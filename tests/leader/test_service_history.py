@@ -1,10 +1,10 @@
 """A service going down and up is in the history and the log, once each."""
 
 from fsm.pool.service_history import MAX_SERVICE_CHANGES
-from orchestrator.status import history_check, view
+from orchestrator.status import history_check
 from orchestrator.status.history import summaries
-from tests.leader.model import KEYS, WEB, group
-from tests.leader.test_pool_health import CHECKED, settled_on_gw_a
+from tests.leader.model import WEB, group
+from tests.leader.status import CHECKED, settled_on_gw_a
 
 
 async def check_results(world, leader, *results):
@@ -15,7 +15,7 @@ async def check_results(world, leader, *results):
 
 
 def service_events(world):
-    dump = view.dump(world.server.items, KEYS, revision=1, age_ms=0, history=200)
+    dump = world.dump()
     assert history_check.violations(history_check.read(dump)) == []
     return [each for each in summaries(dump["machines"]) if each["what"].startswith("service")]
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from fsm.pool import _move_causes, balance
-from fsm.records import AgentRecord, StandbyAnswer
+from fsm.records import StandbyAnswer
 from fsm.records.desired import HANDOVER
 from fsm.shards import SHARDS_CAPABILITY, pool_name
 from tests.leader.model import KEYS, WEB, World, group, settled
@@ -26,16 +26,11 @@ def web(spread, **fields):
     return replace(WEB, spread=spread, **fields)
 
 
-def upgrade(world, edge, capabilities=(SHARDS_CAPABILITY,)):
-    key = KEYS.agent("edge", edge)
-    world.put(key, replace(world.read(key, AgentRecord), capabilities=capabilities))
-
-
 async def site(*pools, gateways=THREE, edges=("edge-1",), **fields):
     world = World(gateways, edges)
     for edge in world.edges.values():
         edge.autonomous = True
-        upgrade(world, edge.name)
+        world.declare("edge", edge.name, SHARDS_CAPABILITY)
     return await settled(group(*gateways, edges=edges, **fields), *pools, world=world)
 
 
@@ -110,11 +105,11 @@ async def test_changing_the_spread_moves_no_remaining_shard_and_deletion_leaves_
 async def test_a_pool_is_spread_only_while_all_its_edges_support_it():
     edges = "edge-1", "edge-2"
     world, leader = await site(WEB, edges=edges)
-    upgrade(world, "edge-2", ())
+    world.declare("edge", "edge-2")
     await wait(world, leader, 1)
     leader.offer(group(*THREE, edges=edges), web(3))
     for capabilities, count in (((), 1), ((SHARDS_CAPABILITY,), 3), ((), 1), ((SHARDS_CAPABILITY,), 3)):
-        upgrade(world, "edge-2", capabilities)
+        world.declare("edge", "edge-2", *capabilities)
         await wait(world, leader, 1)
         assert (load(world), world.edges["edge-1"].fence.pools["web"].command.spread) == ([1] * count, count)
     world.edges["edge-2"].reachable = False

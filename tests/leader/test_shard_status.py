@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fsm.fence import FenceState, accept_all
-from fsm.records import AgentRecord, EdgePool, HealthCheck
+from fsm.records import EdgePool, HealthCheck
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.shards import SHARDS_CAPABILITY
 from orchestrator.agents import local_status
@@ -31,15 +31,10 @@ MACHINES = ("web", "web.1", "web.2")
 WEB = pool("web", "192.0.2.0/28", spread=3)
 
 
-def register_edge(world, capabilities=(SHARDS_CAPABILITY,)):
-    key = KEYS.agent("edge", "edge-1")
-    world.put(key, replace(world.read(key, AgentRecord), capabilities=capabilities))
-
-
-class Site(World):
+class ShardedWorld(World):
     def __init__(self):
         super().__init__(GATEWAYS)
-        register_edge(self)
+        self.declare("edge", "edge-1", SHARDS_CAPABILITY)
         self.replica = self.leader()
         self.put(KEYS.leader, {"name": self.replica.name})
 
@@ -62,9 +57,6 @@ class Site(World):
         cache = self.replica.cache
         return with_verdict(view.status(self.server.items, KEYS, cache, now_s=self.clock.now(), revision=0, age_ms=0))
 
-    def dump(self, name=None):
-        return view.dump(self.server.items, KEYS, revision=0, age_ms=0, history=20, pool=name)
-
     def snapshot(self):
         return observe(self.status(), Snapshot(), 0).snapshot
 
@@ -79,7 +71,7 @@ class Site(World):
 
 @pytest.fixture
 async def site():
-    return await Site().settle(WEB)
+    return await ShardedWorld().settle(WEB)
 
 
 async def test_status_has_one_pool_with_its_shards(site, capsys):
@@ -118,7 +110,7 @@ async def test_one_unserved_shard_is_an_outage(site, index):
 
 
 async def test_a_dead_service_is_reported_once():
-    site = await Site().settle(replace(WEB, label="shop", health_check=HealthCheck("192.0.2.1", 80)))
+    site = await ShardedWorld().settle(replace(WEB, label="shop", health_check=HealthCheck("192.0.2.1", 80)))
     before = site.snapshot()
     assert before.verdict == "OK"
     for gateway in site.gateways.values():
@@ -134,7 +126,7 @@ async def test_a_dead_service_is_reported_once():
 
 
 async def test_an_outdated_edge_is_named(site):
-    register_edge(site, ())
+    site.declare("edge", "edge-1")
     status = (await site.settle()).status()
     assert "shards" not in status["pools"][0]
     assert status["verdict"]["notes"] == ["web: not spread until the agent of edge edge-1 is upgraded"]
@@ -167,12 +159,12 @@ async def test_expose_names_the_gateways_of_all_shards(site, capsys):
 
 async def test_a_removed_shard_is_neither_news_nor_a_deleted_pool(site):
     before = site.snapshot()
-    assert [(x["pool"], x["shard"]) for x in site.dump("web")["machines"]] == [("web", n) for n in range(3)]
-    assert [x["name"] for x in site.dump("web.0")["machines"]] == ["web"]
+    assert [(x["pool"], x["shard"]) for x in site.dump(pool="web")["machines"]] == [("web", n) for n in range(3)]
+    assert [x["name"] for x in site.dump(pool="web.0")["machines"]] == ["web"]
     assert not history_check.violations(history_check.read(site.dump()))
     await site.settle(replace(WEB, spread=1))
     assert not site.snapshot().differs_from(before)
-    events = [row["what"] for row in summaries(site.dump("web")["deleted"])]
+    events = [row["what"] for row in summaries(site.dump(pool="web")["deleted"])]
     assert (events.count("shard removed"), events.count("deleted")) == (2, 0)
 
 
@@ -186,7 +178,7 @@ async def test_hold_and_release_apply_to_all_shards_in_the_order_of_the_requests
 
 
 async def test_accept_applies_to_all_shards():
-    site = await Site().settle(replace(WEB, health_check=HealthCheck("192.0.2.1", 80)))
+    site = await ShardedWorld().settle(replace(WEB, health_check=HealthCheck("192.0.2.1", 80)))
     site.gateways["gw-c"].service = "failing"
     await site.round(site.replica, ticks=20, step_s=0.5)
     assert site.status()["verdict"]["word"] == "DEGRADED"

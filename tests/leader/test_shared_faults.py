@@ -6,7 +6,7 @@ import pytest
 
 from fsm.records import NodeReport
 from tests.leader.model import WEB
-from tests.leader.test_pool_health import moves, settled_on_gw_a
+from tests.leader.status import moves, settled_on_gw_a
 
 RELEASED = "the fabric's router does not answer"
 REWORDED = "no reply from the fabric router"

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from fsm.records import NodeReport, Precondition, StandbyAnswer, SyncReport
 from tests.leader.model import KEYS, MAIL, WEB, World
-from tests.leader.test_pool_health import settled_on_gw_a
+from tests.leader.status import settled_on_gw_a
 
 SESSION_POOL = replace(WEB, session_addresses=("10.10.0.200",))
 

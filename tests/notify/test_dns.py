@@ -50,7 +50,7 @@ def settings(knot, **fields):
     return DnsName(**{"name": NAME, "server": knot.address, "port": knot.port, "key": KEY} | fields)
 
 
-class Site:
+class DnsWatcher:
     """The clock, etcd's cache and the webhook of one orchestrator."""
 
     def __init__(self, folder, knot):
@@ -104,7 +104,7 @@ class Site:
 
 @pytest.fixture
 async def site(tmp_path, knot):
-    made = Site(tmp_path, knot)
+    made = DnsWatcher(tmp_path, knot)
     await made.run(31)
     assert knot.addresses() == {A, B, C} and not made.events
     return made

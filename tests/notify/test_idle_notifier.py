@@ -6,13 +6,13 @@ from itertools import pairwise
 import pytest
 
 from orchestrator.store.idle import Pace
-from tests.notify.test_notifier import Site
+from tests.notify.notifying_site import NotifyingSite
 from tests.sim.virtual_time import Process, VirtualClock, VirtualLoop
 
 
 @pytest.mark.parametrize("interval_s", [10, 60])
 def test_it_ticks_rarely_but_pings_in_time_and_wakes_with_the_site(tmp_path, interval_s):
-    loop, site, pace, ticks, pings = VirtualLoop(), Site(tmp_path), Pace(), [], []
+    loop, site, pace, ticks, pings = VirtualLoop(), NotifyingSite(tmp_path), Pace(), [], []
     site.clock = VirtualClock(loop, origin_s=0.0)
     site.configure("monitor", heartbeat_s=interval_s)
     site.start("orch-1")

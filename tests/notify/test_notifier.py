@@ -1,124 +1,19 @@
 """What is sent and when, on a manual clock."""
 
-import asyncio
 import json
-from itertools import count
 
 import pytest
 from structlog.testing import capture_logs
 
-from orchestrator.notify import changes, state
-from orchestrator.notify.jobs import Result
-from orchestrator.notify.notifier import Notifier
+from orchestrator.notify import changes
 from orchestrator.status.mute import Mute, mute_notes
-from tests.leader.model import KEYS, World
-
-SECRET = "hunter2"
-
-
-class Site:
-    """Orchestrators that share a store, a status and two receivers."""
-
-    def __init__(self, folder):
-        self.folder, self.world = folder, World()
-        self.clock, self.ids = self.world.clock, count()
-        self.leader, self.etcd_up, self.running = "orch-1", True, {}
-        self.sent, self.attempts, self.failing, self.hanging = [], [], set(), set()
-        self.rejected_type = ""
-        self.show("OK")
-        self.configure("phone", "mail")
-        self.start("orch-1")
-
-    def configure(self, *names, **fields):
-        file = self.folder / "notifications.yaml"
-        entries = [{"name": name, "url": f"http://127.0.0.1/{SECRET}", **fields} for name in names]
-        file.write_text(json.dumps({"receivers": entries}))
-        file.chmod(0o600)
-
-    def show(self, word, owner="gw-a", dead=(), condition=None, pools=("web",)):
-        conditions = [{"type": condition, "message": ""}] if condition else []
-        pool = {"state": "ActiveHealthy", "owner": owner, "conditions": conditions, "last_move": {"cause": "bfd down"}}
-        gateway = {"drained": False, "leaving": False, "not_ready": [], "evidence": {}}
-        self.status = {
-            "verdict": {"word": word, "text": "summary", "reasons": [f"gateway {name} is dead" for name in dead]},
-            "pools": [{"name": name, **pool} for name in pools],
-            "gateways": [
-                {"name": name, "ready": name not in dead, "judgement": "dead" if name in dead else "healthy", **gateway}
-                for name in ("gw-a", "gw-b")
-            ],
-        }
-
-    def start(self, name):
-        site, key = self, KEYS.notifications
-
-        class View:
-            def leads(self):
-                return site.etcd_up and site.leader == name
-
-            def follows(self):
-                return site.etcd_up and site.leader not in (None, name)
-
-            def store_is_current(self):
-                return site.etcd_up
-
-            async def assessed(self):
-                if site.etcd_up:
-                    return {"store": {"age_ms": 0}} | site.status
-                return site.status | {"store": {"age_ms": 9000}, "verdict": {"word": "UNKNOWN", "text": "stale"}}
-
-        server = self.world.server
-        shared = state.SharedState(self.folder / f"{name}.json", server.client(), key, lambda: server.items.get(key))
-        self.running[name] = Notifier(
-            name,
-            self.folder / "notifications.yaml",
-            View(),
-            shared,
-            self.transport,
-            self.clock,
-            lambda: round(self.clock.now() * 1000),
-            lambda: str(next(self.ids)),
-        )
-
-    async def transport(self, jobs, timeout_s):
-        for job in sorted(jobs, key=lambda job: job.receiver in self.hanging):
-            if job.action == "check":
-                yield Result(job.receiver, recipients=1)
-                continue
-            self.attempts.append(job.receiver)
-            while job.receiver in self.hanging:
-                await asyncio.sleep(0.001)
-            if job.message.get("type") == self.rejected_type:
-                yield Result(job.receiver, "HTTP status 400", rejected=True, recipient=job.recipient)
-                continue
-            if job.receiver not in self.failing:
-                self.sent.append(job)
-            yield Result(
-                job.receiver, "HTTP status 500" if job.receiver in self.failing else "", recipient=job.recipient
-            )
-
-    transport.takes_checks = True
-
-    async def run(self, seconds, step_s=1):
-        for _ in range(0, seconds, step_s):
-            self.clock.seconds += step_s
-            for notifier in self.running.values():
-                await notifier.tick()
-                if notifier._batches:
-                    await asyncio.wait(notifier._batches, timeout=0.02 if self.hanging else None)
-
-    def events(self, receiver="phone"):
-        return [job.message["event"] for job in self.sent if job.receiver == receiver]
-
-    def verdicts(self, receiver="phone"):
-        return [event["verdict"] for event in self.events(receiver)]
-
-    def report(self, receiver):
-        return next(each for each in self.running["orch-1"].report()["receivers"] if each["name"] == receiver)
+from tests.leader.model import KEYS
+from tests.notify.notifying_site import SECRET, NotifyingSite
 
 
 @pytest.fixture
 async def site(tmp_path):
-    made = Site(tmp_path)
+    made = NotifyingSite(tmp_path)
     await made.run(3)
     yield made
     await made.world.server.close()
@@ -315,7 +210,7 @@ async def test_invalid_receivers_file_keeps_the_previous_receivers(site):
 
 
 async def test_a_site_without_receivers_logs_changes_and_stores_nothing(tmp_path):
-    site = Site(tmp_path)
+    site = NotifyingSite(tmp_path)
     (tmp_path / "notifications.yaml").unlink()
     await site.run(2)
     site.show("DEGRADED", dead=["gw-b"])
@@ -354,7 +249,7 @@ async def test_rejected_backlog_is_dropped_and_the_newest_message_is_tried_alone
 
 
 async def test_first_receiver_is_notified_of_an_etcd_outage_after_a_reboot(tmp_path):
-    site = Site(tmp_path)
+    site = NotifyingSite(tmp_path)
     site.configure()
     await site.run(3)
     site.configure("phone")
@@ -376,7 +271,7 @@ async def test_queue_that_was_stored_without_recipients_is_delivered(tmp_path):
     queue = [{"event": event | {"verdict": "OUTAGE"}, "at_ms": 0, "receivers": ["mail"]}]
     stored = {"version": 3, "sender": "orch-1", "queue": queue, "deliveries": {"mail": {"error": "x"}}, "schema": 1}
     (tmp_path / "orch-1.json").write_text(json.dumps(stored))
-    site = Site(tmp_path)
+    site = NotifyingSite(tmp_path)
     await site.run(3)
     assert (site.verdicts(), site.verdicts("mail")) == ([], ["OUTAGE"])
 

@@ -9,9 +9,9 @@ from orchestrator.status.mute import acknowledgements
 from orchestrator.status.verdict import with_verdict
 from orchestrator.store.schema.key_text import MAX_VALUE_BYTES
 from orchestrator.store.schema.records import encode
-from tests.cli import test_verdict_rules as documents
+from tests.cli import documents
 from tests.leader.model import KEYS
-from tests.notify.test_notifier import Site
+from tests.notify.notifying_site import NotifyingSite
 
 DAY = 86_400
 FULL, FILLING = (WarningKind.DISK.report("/var", urgent=urgent, state=urgent) for urgent in (True, False))
@@ -25,7 +25,7 @@ def pool(*conditions, **fields):
     return documents.pool(*conditions, last_move=None, **fields)
 
 
-class UnevenSite(Site):
+class UnevenSite(NotifyingSite):
     def show(self, _word):
         self.dead, self.warnings, self.pools, self.errors = set(), {}, [pool()], []
         self.compute, self.age_ms = [], 0

@@ -19,8 +19,8 @@ from orchestrator.wiring import sender_process
 from orchestrator.wiring.sender_process import run_jobs
 from tests.contract.store.cluster import free_ports
 from tests.notify.mail_server import SmtpReceiver
+from tests.notify.notifying_site import NotifyingSite
 from tests.notify.receivers import HttpReceiver
-from tests.notify.test_notifier import Site
 
 MARKUP = "<b>x</b> <!channel> @everyone [a](http://example.net) *y*\r\nBcc: other@example.net"
 MOVE = Move("gw-a", "gw-b", "bfd down", ("web",))
@@ -202,7 +202,7 @@ def test_refused_mail_has_its_status_and_is_dropped_if_that_is_final(refusals, e
     assert (result.error, result.rejected) == (error, rejected)
 
 
-class SendingSite(Site):
+class SendingSite(NotifyingSite):
     """Delivers for real, in threads to save the start of a process for each attempt."""
 
     async def transport(self, jobs, timeout_s):

@@ -10,7 +10,7 @@ import pytest
 from dataplane.host.capabilities import Capability
 from orchestrator.daemon.hardening import EDGE, NODE, ORCHESTRATOR, Privileges
 from tests.wiring.box import PYTHON, REPOSITORY, Box, Daemon, need
-from tests.wiring.test_daemons import write_saved_state
+from tests.wiring.saved_state import write_saved_state
 
 pytestmark = [pytest.mark.root]
 

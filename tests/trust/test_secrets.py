@@ -15,7 +15,7 @@ from tests.contract.auth.guarded import PRINCIPAL_FLAGS, Login, SecuredEtcd
 from tests.every_command import NON_LAB_COMMANDS
 from tests.name_server import KEY_FILE, NAME, SECRET, Knot
 from tests.wiring.box import BGPLB, PYTHON, REPOSITORY, Box, Daemon, need
-from tests.wiring.test_daemons import write_saved_state
+from tests.wiring.saved_state import write_saved_state
 
 pytestmark = [pytest.mark.root]
 

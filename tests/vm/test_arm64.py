@@ -39,7 +39,7 @@ def retry(command):
     return f"timeout 60 sh -c {shlex.quote(f'until {command}; do sleep 1; done')} 2>/dev/null"
 
 
-class Site(Guest):
+class Arm64Site(Guest):
     def on(self, host, script):
         return self.run(f"nsenter --all --target $(cat /run/{host}.pid) sh -ec {shlex.quote(script)}")
 
@@ -97,7 +97,9 @@ def build(root, folder):
 def guest(tmp_path_factory):
     need(*PROGRAMS)
     folder = tmp_path_factory.mktemp("arm64")
-    with closing(Site(build(folder / "root", folder), folder / "root", REPOSITORY / "build/vm-arm64.log")) as guest:
+    with closing(
+        Arm64Site(build(folder / "root", folder), folder / "root", REPOSITORY / "build/vm-arm64.log")
+    ) as guest:
         guest.wait_for_boot()
         shutil.rmtree(folder)
         assert guest.run("uname -m; getconf PAGESIZE").split() == ["aarch64", "16384"]

@@ -14,8 +14,8 @@ import pytest
 from orchestrator.store.schema.keys import Keys
 from tests.agents.fakes import WEB
 from tests.wiring.box import BGPLB, PYTHON, Box, Daemon, need
-from tests.wiring.test_daemons import write_saved_state
-from tests.wiring.test_replicas import MANIFESTS
+from tests.wiring.replicas import MANIFESTS
+from tests.wiring.saved_state import write_saved_state
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 

@@ -19,8 +19,8 @@ from tests.cli.test_document import assert_conforms
 from tests.contract.store.cluster import EtcdCluster, running
 from tests.docs.pages import read_page
 from tests.waiting import eventually
+from tests.wiring.replicas import MANIFESTS
 from tests.wiring.test_orchestrator_with_agents import DEVICES, Network
-from tests.wiring.test_replicas import MANIFESTS
 
 
 @pytest.fixture

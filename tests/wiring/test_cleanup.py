@@ -7,7 +7,7 @@ import pytest
 from dataplane.model import RULE_PRIORITIES
 from fsm.invariants import check_foreign_untouched
 from tests.wiring.box import BGPLB, PYTHON, Box, need
-from tests.wiring.test_daemons import write_saved_state
+from tests.wiring.saved_state import write_saved_state
 
 pytestmark = [pytest.mark.root]
 

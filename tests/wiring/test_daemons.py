@@ -3,18 +3,12 @@
 import json
 import signal
 import subprocess
-from dataclasses import replace
 
 import pytest
 
-from dataplane.wireguard.keys import parking_key
-from fsm.fence import AcceptedCommand, FenceState
-from fsm.records import EdgePool, NodePool, TunnelConfig
-from orchestrator.agents.edge.state import EdgeState
-from orchestrator.agents.node.state import NodeState
-from orchestrator.daemon.state_file import save
-from tests.agents.fakes import WEB, make_tunnel_config
+from tests.agents.fakes import WEB
 from tests.wiring.box import BGPLB, REPOSITORY, Box, Daemon, need
+from tests.wiring.saved_state import write_saved_state
 
 pytestmark = [pytest.mark.root]
 
@@ -29,25 +23,6 @@ def assert_exits(daemon: Daemon, code: int, *words: str) -> None:
     assert len(ended) == 1, daemon.log.read_text()
     for word in words:
         assert word in ended[0]["error"]
-
-
-def write_saved_state(box: Box, role: str) -> None:
-    """Write the state directory of an agent that has received its tunnels and one pool."""
-    state_dir = box.folder / f"state-{role}"
-    if role == "edge-agent":
-        fence = FenceState({"web": AcceptedCommand(EdgePool(WEB, "gw-a", 3), 7)}, {WEB[0]: 3})
-        save(
-            state_dir / "edge.json",
-            EdgeState(parking_key(), with_keys(make_tunnel_config("edge", "edge-1", WEB)), fence),
-        )
-    else:
-        pools = {"web": NodePool(WEB, True, 3)}
-        save(state_dir / "node.json", NodeState(with_keys(make_tunnel_config("node", "gw-a", WEB)), pools))
-
-
-def with_keys(tunnel_config: TunnelConfig) -> TunnelConfig:
-    """The tunnel configuration with valid WireGuard keys."""
-    return replace(tunnel_config, tunnels=tuple(replace(t, public_key=parking_key()) for t in tunnel_config.tunnels))
 
 
 @pytest.mark.parametrize("role", ["orchestrator", "edge-agent", "node-agent"])

@@ -21,7 +21,7 @@ from tests.agents.fakes import WEB
 from tests.freezing import freeze
 from tests.waiting import throughout
 from tests.wiring.box import Box, Daemon, need
-from tests.wiring.test_daemons import write_saved_state
+from tests.wiring.saved_state import write_saved_state
 
 pytestmark = [pytest.mark.root]
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.wiring.box import BGPLB, need
-from tests.wiring.test_daemons import write_saved_state
+from tests.wiring.saved_state import write_saved_state
 
 pytestmark = [pytest.mark.root]
 

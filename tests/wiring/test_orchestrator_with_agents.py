@@ -34,7 +34,7 @@ from tests.agents.fakes import KEYS, WEB, RealClock, key_of
 from tests.agents.node_world import NodeWorld
 from tests.contract.store.fake import FakeEtcd, FakeStore
 from tests.waiting import eventually
-from tests.wiring.test_replicas import MANIFESTS
+from tests.wiring.replicas import MANIFESTS
 
 DEVICES = {"gw-a": "bgplb-g0", "gw-b": "bgplb-g1"}
 

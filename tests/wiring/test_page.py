@@ -23,7 +23,7 @@ from orchestrator.store.schema.records import encode
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import EtcdCluster, free_ports
 from tests.leader.model import WEB, group, settled
-from tests.leader.test_shard_status import Site
+from tests.leader.test_shard_status import ShardedWorld
 from tests.wiring.box import REPOSITORY
 from tests.wiring.browser import Page, browser
 from tests.wiring.fake_agents import KEYS, FakeAgents
@@ -181,7 +181,7 @@ async def shows_a_dead_service(page: Page, folder: Path) -> None:
 
 async def shows_services_despite_many_warnings(page: Page, folder: Path) -> None:
     """Five servers have the same warnings, and nobody reports on the pool."""
-    status = (await Site().settle(WEB)).status()
+    status = (await ShardedWorld().settle(WEB)).status()
     forward = Forward("2001:db8:1234:5678::10", "tcp", 443, 443, "fd00:1234:5678:9abc::20", 8443)
     status["pools"][0] |= {"observed": False, "forwards": [asdict(forward)]}
     warnings = [
@@ -205,7 +205,7 @@ async def shows_services_despite_many_warnings(page: Page, folder: Path) -> None
 
 
 async def shows_shards(page: Page, folder: Path) -> None:
-    site = await Site().settle(replace(WEB, spread=3))
+    site = await ShardedWorld().settle(replace(WEB, spread=3))
     await site.lose_shard("web.1")
     await page.run(f"show({gzip.decompress(encode_status(site.status(), [], 'orch-1', wall_ms())).decode()})")
     (folder / "shards.png").write_bytes(await page.screenshot(1280, 800))

@@ -19,8 +19,8 @@ from orchestrator.wiring.pod import run_agent
 from orchestrator.wiring.pod_cleanup import CERTIFICATES, purge
 from tests.agents.fakes import WEB, make_tunnel_config
 from tests.wiring.box import PYTHON, Box, Daemon, need
+from tests.wiring.saved_state import with_keys
 from tests.wiring.test_cleanup import add_foreign_objects, owned_objects, sysctls
-from tests.wiring.test_daemons import with_keys
 
 pytestmark = [pytest.mark.root]
 

@@ -17,7 +17,7 @@ from orchestrator.site.etcd.settings import CRL_FILE
 from orchestrator.site.generate import read
 from orchestrator.site.server import SITE_FILE, site_text
 from orchestrator.site.setup.apply import generate
-from tests.contract.auth.test_join import HOST, invoke, revocation_files
+from tests.contract.auth.joinable_site import HOST, invoke, revocation_files
 from tests.contract.store.cluster import EtcdCluster, need_etcd
 
 PUBLIC = "203.0.113.10"

@@ -40,8 +40,8 @@ from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Unavailable
 from orchestrator.store.schema.records import encode
 from tests.compat.backup_samples import ADDRESS, CURRENT
+from tests.contract.auth.joinable_site import HOST, invoke
 from tests.contract.auth.server import cluster_server
-from tests.contract.auth.test_join import HOST, invoke
 from tests.contract.store.cluster import EtcdCluster, need_etcd
 from tests.pinned import ETCD_TIERS, etcd_program
 

@@ -23,8 +23,8 @@ from orchestrator.site.server import SITE_FILE
 from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Refused, StoreError
+from tests.contract.auth.joinable_site import JoinableSite
 from tests.contract.auth.server import PUBLIC, cluster_server, helm_values
-from tests.contract.auth.test_join import Site
 from tests.contract.store.cluster import EtcdCluster
 
 
@@ -36,20 +36,20 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, Etc
 
 
 @pytest.fixture
-async def site(server: tuple[Path, EtcdCluster]) -> AsyncIterator[Site]:
-    async with Site(*server) as made:
+async def site(server: tuple[Path, EtcdCluster]) -> AsyncIterator[JoinableSite]:
+    async with JoinableSite(*server) as made:
         await made.run("cluster remove")
         yield made
 
 
-async def new_token(site: Site, days: float = 0) -> Token:
+async def new_token(site: JoinableSite, days: float = 0) -> Token:
     return Token.parse(helm_values(await site.run("token create", days=days))["token"])
 
 
 class Cluster:
     """The holder of a cluster's key."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: JoinableSite) -> None:
         self.site, self.csr = site, build_csr(CLUSTER, new_key()).decode()
 
     async def ask(self, token: Token | None = None, *logins: LoginRequest) -> JoinReply:
@@ -66,7 +66,7 @@ class Cluster:
 
 
 @pytest.fixture
-async def cluster(site: Site) -> Cluster:
+async def cluster(site: JoinableSite) -> Cluster:
     made = Cluster(site)
     await made.ask(await new_token(site))
     return made
@@ -80,7 +80,9 @@ async def is_refused(store: EtcdStore, key: str) -> bool:
     return False
 
 
-async def test_server_for_kubernetes_runs_no_orchestrator_and_refuses_expose_and_gateway_joins(site: Site) -> None:
+async def test_server_for_kubernetes_runs_no_orchestrator_and_refuses_expose_and_gateway_joins(
+    site: JoinableSite,
+) -> None:
     machine = read(site.etc / SITE_FILE).bundle("server", "orchestrator", site.etc / "site/pki")
     assert list(machine.units) == ["etcd", "bgplb-bird", "bgplb-edge-agent"]
     assert {name for name in bundle_files(machine, site.etc) if name.endswith(".yaml")} == {
@@ -106,7 +108,9 @@ async def test_etcd_users_issued_to_a_kubernetes_cluster_have_only_their_roles_p
             await cluster.login(role, "server")
 
 
-async def test_kubernetes_cluster_join_needs_a_valid_cluster_token_and_a_second_cluster_is_denied(site: Site) -> None:
+async def test_kubernetes_cluster_join_needs_a_valid_cluster_token_and_a_second_cluster_is_denied(
+    site: JoinableSite,
+) -> None:
     good, spare, expired, gateways = *[await new_token(site, days) for days in (0, 0, -2)], await new_token(site)
     with (registry := Registry(site.etc / "join")).locked() as records:
         records.add_token(gateways, datetime.now(UTC), timedelta(days=1))
@@ -171,7 +175,9 @@ async def test_cluster_removal_revokes_its_certificates_and_those_that_a_new_key
     assert [cluster.site.passes_tls(*each) for each in pairs] == [False] * 3
 
 
-async def test_removed_kubernetes_cluster_stays_locked_out_of_etcd_after_another_cluster_joins(site: Site) -> None:
+async def test_removed_kubernetes_cluster_stays_locked_out_of_etcd_after_another_cluster_joins(
+    site: JoinableSite,
+) -> None:
     old, new, first, spare = Cluster(site), Cluster(site), await new_token(site), await new_token(site)
     await old.ask(first)
     logins = ("orchestrator", "orch-1", new_key()), ("node", "gw-a", new_key())

@@ -12,18 +12,18 @@ from orchestrator.site.join.access import KEYS
 from orchestrator.site.join.protocol import Denied, JoinRequest, Token
 from orchestrator.store.port import Refused
 from tests.contract.auth import test_join
-from tests.contract.auth.test_join import Site
+from tests.contract.auth.joinable_site import JoinableSite
 
 server_files, site = test_join.server_files, test_join.site
 
 
-async def compute_token(server: Site) -> Token:
+async def compute_token(server: JoinableSite) -> Token:
     words = (await server.run("token create --role compute")).split()
     assert words[5:] == ["--role", "compute"]
     return Token.parse(words[4])
 
 
-async def test_a_compute_node_reaches_only_its_own_keys_and_no_renewal_makes_it_a_gateway(site: Site) -> None:
+async def test_a_compute_node_reaches_only_its_own_keys_and_no_renewal_makes_it_a_gateway(site: JoinableSite) -> None:
     host, token = site.host("node-1"), await compute_token(site)
     await site.host("gw-a").request(await site.token())
     reply = await host.request(token, compute=True)
@@ -47,7 +47,7 @@ async def test_a_compute_node_reaches_only_its_own_keys_and_no_renewal_makes_it_
     assert (listed[token.id]["role"], listed[token.id]["used_by"]) == ("compute", ["node-1"])
 
 
-async def test_a_compute_token_yields_no_other_role_and_no_name_in_use(site: Site) -> None:
+async def test_a_compute_token_yields_no_other_role_and_no_name_in_use(site: JoinableSite) -> None:
     token, other = await compute_token(site), await site.token()
     await site.host("gw-b").request(other)
     await site.host("node-2").request(token, compute=True)
@@ -67,7 +67,7 @@ async def test_a_compute_token_yields_no_other_role_and_no_name_in_use(site: Sit
     assert site.files() == before
 
 
-async def test_a_repeated_join_cannot_change_a_hosts_role(site: Site, tmp_path) -> None:
+async def test_a_repeated_join_cannot_change_a_hosts_role(site: JoinableSite, tmp_path) -> None:
     gateway, node = site.host("gw-c"), site.host("node-3")
     await gateway.request(await site.token())
     await node.request(await compute_token(site), compute=True)
@@ -80,7 +80,7 @@ async def test_a_repeated_join_cannot_change_a_hosts_role(site: Site, tmp_path) 
         assert message in await site.run(f"join {site.client} --role {role}", ExitCode.REFUSED, etc)
 
 
-async def test_a_removed_compute_node_loses_its_access(site: Site) -> None:
+async def test_a_removed_compute_node_loses_its_access(site: JoinableSite) -> None:
     host = site.host("node-4")
     certificate = (await host.request(await compute_token(site), compute=True)).certificate
     assert site.passes_tls(certificate, host.key)

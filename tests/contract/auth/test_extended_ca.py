@@ -20,7 +20,7 @@ from orchestrator.site.host_bundle import File
 from orchestrator.site.join.access import KEYS
 from orchestrator.store.etcd.ports import server_version, tls_context
 from tests.compat import releases
-from tests.contract.auth.test_join import HOST, Site
+from tests.contract.auth.joinable_site import HOST, JoinableSite
 from tests.contract.auth.test_join import server_files as server_files
 from tests.contract.auth.test_join import site as site
 from tests.pinned import unavailable
@@ -44,7 +44,7 @@ except grpc.RpcError as error:
 
 
 @pytest.mark.parametrize("months", [-11, 11])
-async def test_gateway_replaces_a_ca_that_its_clock_rejects(site: Site, tmp_path: Path, months: int) -> None:
+async def test_gateway_replaces_a_ca_that_its_clock_rejects(site: JoinableSite, tmp_path: Path, months: int) -> None:
     host, now = site.host(f"ca{months}"), datetime.now(UTC)
     await host.request(await site.token())
     invalid = Authority("bgplb-ca", now + timedelta(days=months * 30), 100, (None, site.key)).pem
@@ -55,7 +55,7 @@ async def test_gateway_replaces_a_ca_that_its_clock_rejects(site: Site, tmp_path
 
 
 @pytest.mark.root
-async def test_a_gateway_whose_clock_is_decades_ahead_reaches_etcd(site: Site, tmp_path: Path) -> None:
+async def test_a_gateway_whose_clock_is_decades_ahead_reaches_etcd(site: JoinableSite, tmp_path: Path) -> None:
     host, certificate = site.host("fast"), tmp_path / "bgplb-node-fast.pem"
     files = host.files() | {certificate.name: File((await host.request(await site.token())).certificate)}
     install.apply_change(tmp_path, install.plan_change(tmp_path, host.name, files))
@@ -75,7 +75,7 @@ async def test_a_gateway_whose_clock_is_decades_ahead_reaches_etcd(site: Site, t
     assert await run(*connect) == b"OK\n"
 
 
-async def test_one_server_at_a_time_restarts_etcd_and_only_while_all_serve(site: Site, monkeypatch) -> None:
+async def test_one_server_at_a_time_restarts_etcd_and_only_while_all_serve(site: JoinableSite, monkeypatch) -> None:
     env, closed = reporting(Environment(etc=site.etc)), site.enter_context(socket.socket())
     closed.bind((HOST, 0))
     access, (up,) = _ca_reload.root_access(env), site.etcd.endpoints
@@ -85,7 +85,9 @@ async def test_one_server_at_a_time_restarts_etcd_and_only_while_all_serve(site:
 
 
 @pytest.mark.root
-async def test_a_gateway_that_is_rolled_back_to_0_6_0_renews_once_and_keeps_its_ca(site: Site, tmp_path: Path) -> None:
+async def test_a_gateway_that_is_rolled_back_to_0_6_0_renews_once_and_keeps_its_ca(
+    site: JoinableSite, tmp_path: Path
+) -> None:
     for name in ("release", "etc"):
         (tmp_path / name).mkdir()
     python, etc = Path(releases.install("0.6.0", tmp_path / "release")).with_name("python"), tmp_path / "etc"
@@ -94,7 +96,7 @@ async def test_a_gateway_that_is_rolled_back_to_0_6_0_renews_once_and_keeps_its_
     assert extend_ca(site.etc / "site/pki", datetime.now(UTC) + timedelta(days=2000))
     site.etcd.kill(0)
     site.etcd.start(0)
-    async with Site(site.etc, site.etcd) as extended:
+    async with JoinableSite(site.etc, site.etcd) as extended:
         files = replace(host, server=extended.client).files() | {host.certificate_file: File(backdated)}
         install.apply_change(etc, install.plan_change(etc, host.name, files))
         for expected in (b"renewed until", b"no certificate is due"):

@@ -7,42 +7,31 @@ import pwd
 import socket
 import ssl
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from tempfile import NamedTemporaryFile
 
 import aiohttp
 import pytest
-from typer.testing import CliRunner
 
-from orchestrator.cli.main import app
 from orchestrator.cli.setup.common import reporting
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
-from orchestrator.daemon.clock import BootClock
-from orchestrator.intent.folder import read_folder
 from orchestrator.pki.authority import Authority
-from orchestrator.pki.crl import read_crl
 from orchestrator.pki.keys import build_csr, expiry_of, new_key, node_csr
 from orchestrator.site import install
 from orchestrator.site.description import ControlHost, Join
-from orchestrator.site.etcd.settings import CRL_FILE, ENV_FILE, crl_setting
+from orchestrator.site.etcd.settings import CRL_FILE
 from orchestrator.site.generate import read
-from orchestrator.site.host_bundle import File, crl_file
+from orchestrator.site.host_bundle import File
 from orchestrator.site.join import endpoint
 from orchestrator.site.join.access import KEYS
-from orchestrator.site.join.admission import Admission
-from orchestrator.site.join.client import JoinClient
-from orchestrator.site.join.membership import Membership
 from orchestrator.site.join.protocol import (
     CLUSTER,
     Denied,
     JoinReply,
     JoinRequest,
     LoginRequest,
-    Token,
     Unreachable,
     make_csr,
     read_csr,
@@ -50,25 +39,9 @@ from orchestrator.site.join.protocol import (
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import GROUP_FILE, SITE_FILE, group_text, read_server, site_text
 from orchestrator.site.setup.apply import generate
-from orchestrator.store.etcd.client import EtcdStore, Tls
-from orchestrator.store.etcd.ports import server_version
 from orchestrator.store.port import Refused
+from tests.contract.auth.joinable_site import HOST, JoinableSite, invoke, revocation_files
 from tests.contract.store.cluster import EtcdCluster, need_etcd
-
-HOST = "127.0.0.1"
-
-
-def invoke(etc: Path, line: str, days: float = 0) -> tuple[int, str]:
-    """Run a command on the host whose files are in `etc` and whose clock is `days` ahead."""
-    now_ms = round((datetime.now(UTC) + timedelta(days=days)).timestamp() * 1000)
-    env = Environment(etc=etc, run=etc / "run", is_root=lambda: True, wall_ms=lambda: now_ms)
-    done = CliRunner().invoke(app, line.split(), obj=env, catch_exceptions=False)
-    return done.exit_code, done.output
-
-
-def revocation_files(etc: Path) -> dict[str, File]:
-    """The installed files by which a removal finds this host's etcd member. No service manager restarts it here."""
-    return {CRL_FILE: crl_file(read_crl(etc / "site/pki")), ENV_FILE: File(crl_setting(etc))}
 
 
 @pytest.fixture(scope="module")
@@ -101,75 +74,15 @@ def server_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Pat
             cluster.close()
 
 
-class ManualClock(BootClock):
-    """A clock that only the test advances, which controls when rate windows and deadlines end."""
-
-    time_s = 0.0
-
-    def now(self) -> float:
-        return self.time_s
-
-
-class Site(AsyncExitStack):
-    """A server with a running join endpoint. `requests` has all that reached any endpoint."""
-
-    def __init__(self, etc: Path, etcd: EtcdCluster) -> None:
-        super().__init__()
-        self.etc, self.etcd, self.clock, self.requests = etc, etcd, ManualClock(), list[JoinRequest]()
-        self.ca, self.key = ((etc / f"site/pki/ca.{kind}").read_bytes() for kind in ("pem", "key"))
-        self._admission = Admission(etc, self.ca, self.key, BootClock(), lambda: datetime.now(UTC))
-        self.tls = endpoint.server_context(self.ca, self.key, datetime.now(UTC))
-        self.client = self.listen(self.ca, self.tls)
-
-    async def process(self, request: JoinRequest) -> JoinReply:
-        self.requests.append(request)
-        return await self._admission.process(request)
-
-    def listen(self, ca: bytes, tls: ssl.SSLContext) -> JoinClient:
-        listener = self.enter_context(socket.create_server((HOST, 0)))
-        task = asyncio.create_task(endpoint.Endpoint(self.process, ca, tls, self.clock).serve(listener, None))
-        self.push_async_callback(asyncio.wait, [task])
-        self.callback(task.cancel)
-        return JoinClient(HOST, listener.getsockname()[1])
-
-    async def run(self, line: str, code: int = 0, etc: Path | None = None, days: float = 0) -> str:
-        found, output = await asyncio.to_thread(invoke, etc or self.etc, line, days)
-        assert found == code, output
-        assert "PRIVATE KEY" not in output
-        return output
-
-    async def token(self, options: str = "", days: float = 0) -> Token:
-        return Token.parse((await self.run(f"token create {options}", days=days)).split()[4])
-
-    def host(self, name: str) -> Membership:
-        return Membership(self.client, name, self.ca.decode(), new_key().decode())
-
-    def gateways(self) -> tuple[str, ...]:
-        return read_folder(self.etc / "manifests").edge_gateways[0].gateways
-
-    def store(self, certificate: str, key: str) -> EtcdStore:
-        store = EtcdStore(self.etcd.endpoints, BootClock(), Tls(self.ca, certificate.encode(), key.encode()))
-        self.push_async_callback(store.close)
-        return store
-
-    def passes_tls(self, certificate: str, key: str) -> bool:
-        context = ssl.create_default_context(cadata=self.ca.decode())
-        with NamedTemporaryFile("w") as file:
-            print(certificate, key, sep="", file=file, flush=True)
-            context.load_cert_chain(file.name)
-        return server_version(self.etcd.endpoints[0], context) is not None
-
-    def files(self) -> dict[Path, bytes]:
-        return {path: path.read_bytes() for path in self.etc.rglob("*") if path.is_file()}
-
-
 @pytest.fixture
-async def site(server_files: tuple[Path, EtcdCluster]) -> AsyncIterator[Site]:
-    async with Site(*server_files) as made:
+async def site(server_files: tuple[Path, EtcdCluster]) -> AsyncIterator[JoinableSite]:
+    async with JoinableSite(*server_files) as made:
         yield made
 
 
-async def test_joined_gateway_gets_only_its_own_etcd_permissions_and_the_server_stores_no_secret(site: Site) -> None:
+async def test_joined_gateway_gets_only_its_own_etcd_permissions_and_the_server_stores_no_secret(
+    site: JoinableSite,
+) -> None:
     host, token = site.host("first"), await site.token()
     store = site.store((await host.request(token)).certificate, host.key)
     await store.delete(KEYS.heartbeat("node", "first"))
@@ -182,7 +95,7 @@ async def test_joined_gateway_gets_only_its_own_etcd_permissions_and_the_server_
     assert host.key.splitlines()[1] not in f"{site.files()} {site.requests}"
 
 
-async def test_a_failed_join_is_one_error_and_changes_neither_host(site: Site, tmp_path: Path) -> None:
+async def test_a_failed_join_is_one_error_and_changes_neither_host(site: JoinableSite, tmp_path: Path) -> None:
     good, revoked, expired = await site.token(), await site.token(), await site.token(days=-2)
     single, named = await site.token("--uses 1"), await site.token("--name other")
     await site.run(f"token revoke {revoked.text()}")
@@ -212,7 +125,9 @@ async def test_a_failed_join_is_one_error_and_changes_neither_host(site: Site, t
     assert (os.listdir(tmp_path), site.files()) == ([], before)
 
 
-async def test_join_does_not_send_its_token_to_a_server_with_the_wrong_certificate(site: Site, tmp_path: Path) -> None:
+async def test_join_does_not_send_its_token_to_a_server_with_the_wrong_certificate(
+    site: JoinableSite, tmp_path: Path
+) -> None:
     token, other = await site.token(), Authority("bgplb-ca", datetime.now(UTC), 1)
     foreign = endpoint.server_context(other.pem.encode(), other.key.encode(), datetime.now(UTC))
     member = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -222,7 +137,7 @@ async def test_join_does_not_send_its_token_to_a_server_with_the_wrong_certifica
     assert site.requests == []
 
 
-async def test_join_token_cannot_obtain_another_identity(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_join_token_cannot_obtain_another_identity(site: JoinableSite, monkeypatch: pytest.MonkeyPatch) -> None:
     token, key = await site.token(), new_key()
     lines = make_csr("new", key).splitlines()
     lines[-3] = lines[-3][:-8] + "A" * 8  # within the signature
@@ -233,7 +148,7 @@ async def test_join_token_cannot_obtain_another_identity(site: Site, monkeypatch
             await site.client.join(site.ca.decode(), JoinRequest(csr, token.id, token.secret))
 
 
-async def test_server_set_up_for_gateways_denies_a_kubernetes_cluster_join(site: Site) -> None:
+async def test_server_set_up_for_gateways_denies_a_kubernetes_cluster_join(site: JoinableSite) -> None:
     token, csr = await site.token(), build_csr(CLUSTER, new_key()).decode()
     with pytest.raises(Denied, match="takes no cluster"):
         await site.client.join(site.ca.decode(), JoinRequest(csr, token.id, token.secret))
@@ -243,13 +158,15 @@ async def test_server_set_up_for_gateways_denies_a_kubernetes_cluster_join(site:
     assert (await site.client.join(site.ca.decode(), request)).certificates == []
 
 
-async def test_only_one_of_two_concurrent_joins_gets_the_same_name(site: Site) -> None:
+async def test_only_one_of_two_concurrent_joins_gets_the_same_name(site: JoinableSite) -> None:
     token = await site.token()
     results = await asyncio.gather(*(site.host("twin").request(token) for _ in "ab"), return_exceptions=True)
     assert {type(each) for each in results} == {JoinReply, Denied}
 
 
-async def test_a_retry_completes_a_join_that_used_up_its_token(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_retry_completes_a_join_that_used_up_its_token(
+    site: JoinableSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def fail(*_: object) -> None:
         raise Refused("etcd is full")
 
@@ -261,7 +178,7 @@ async def test_a_retry_completes_a_join_that_used_up_its_token(site: Site, monke
     assert site.gateways().count("retried") == 1
 
 
-async def test_removed_gateway_stays_locked_out_of_etcd_when_its_name_is_reused(site: Site) -> None:
+async def test_removed_gateway_stays_locked_out_of_etcd_when_its_name_is_reused(site: JoinableSite) -> None:
     old, new, token = site.host("reused"), site.host("reused"), await site.token()
     connected = site.store((await old.request(token)).certificate, old.key)
     await connected.get(KEYS.meta)
@@ -276,7 +193,7 @@ async def test_removed_gateway_stays_locked_out_of_etcd_when_its_name_is_reused(
             await old.request(proof)
 
 
-async def test_removal_revokes_every_renewal_but_not_the_next_gateway_of_that_name(site: Site) -> None:
+async def test_removal_revokes_every_renewal_but_not_the_next_gateway_of_that_name(site: JoinableSite) -> None:
     old, new, token = site.host("stolen"), site.host("stolen"), await site.token()
     certificates = [(await old.request(proof)).certificate for proof in (token, None)]
     assert [site.passes_tls(each, old.key) for each in certificates] == [True, True]
@@ -290,7 +207,7 @@ async def test_removal_revokes_every_renewal_but_not_the_next_gateway_of_that_na
     assert site.passes_tls((await new.request(token)).certificate, new.key)
 
 
-async def test_removal_says_until_when_an_earlier_versions_certificates_pass_tls(site: Site) -> None:
+async def test_removal_says_until_when_an_earlier_versions_certificates_pass_tls(site: JoinableSite) -> None:
     host = site.host("veteran")
     await host.request(await site.token())
     with (registry := Registry(site.etc / "join")).locked() as records:
@@ -300,7 +217,7 @@ async def test_removal_says_until_when_an_earlier_versions_certificates_pass_tls
     assert f"may pass TLS until {end:%Y-%m-%d}" in await site.run("gateway remove veteran", days=30)
 
 
-async def test_a_broken_manifest_does_not_prevent_revocation(site: Site) -> None:
+async def test_a_broken_manifest_does_not_prevent_revocation(site: JoinableSite) -> None:
     host, broken = site.host("urgent"), site.etc / "manifests/broken.yaml"
     store = site.store((await host.request(await site.token())).certificate, host.key)
     await store.get(KEYS.meta)
@@ -314,7 +231,7 @@ async def test_a_broken_manifest_does_not_prevent_revocation(site: Site) -> None
     assert "urgent" not in site.gateways()
 
 
-async def test_the_site_file_cannot_revive_a_removed_gateways_certificate(site: Site) -> None:
+async def test_the_site_file_cannot_revive_a_removed_gateways_certificate(site: JoinableSite) -> None:
     file = site.etc / SITE_FILE
     before = file.read_text()
     site.callback(file.write_text, before)
@@ -333,7 +250,7 @@ async def test_the_site_file_cannot_revive_a_removed_gateways_certificate(site: 
 
 @pytest.mark.parametrize(("age_days", "due"), [(44, False), (46, True), (200, True)])
 async def test_gateway_renews_its_certificate_after_half_its_lifetime(
-    site: Site, tmp_path: Path, age_days: int, due: bool
+    site: JoinableSite, tmp_path: Path, age_days: int, due: bool
 ) -> None:
     host, then = site.host(f"aged-{age_days}"), datetime.now(UTC) - timedelta(days=age_days)
     await host.request(await site.token())
@@ -349,7 +266,7 @@ async def test_gateway_renews_its_certificate_after_half_its_lifetime(
         await site.store(new, host.key).get(KEYS.meta)
 
 
-async def test_server_renews_certificates_without_an_etcd_restart(site: Site) -> None:
+async def test_server_renews_certificates_without_an_etcd_restart(site: JoinableSite) -> None:
     before = site.files()
     assert "no certificate is due" in await site.run("renew", days=400)
     await site.run("renew", days=420)
@@ -365,7 +282,7 @@ async def test_server_renews_certificates_without_an_etcd_restart(site: Site) ->
     assert served == (site.etc / "etcd-server.pem").read_text()
 
 
-async def test_join_endpoint_limits_request_size_and_rate(site: Site) -> None:
+async def test_join_endpoint_limits_request_size_and_rate(site: JoinableSite) -> None:
     async def post(body: bytes, **options: bool) -> int:
         async with (
             aiohttp.ClientSession() as session,
@@ -384,7 +301,7 @@ async def test_join_endpoint_limits_request_size_and_rate(site: Site) -> None:
     assert await post(b"") == 400
 
 
-async def test_join_endpoint_limits_and_closes_stalled_connections(site: Site) -> None:
+async def test_join_endpoint_limits_and_closes_stalled_connections(site: JoinableSite) -> None:
     async def stall() -> asyncio.StreamReader:
         tls = ssl.create_default_context(cadata=site.ca.decode())
         reader, writer = await asyncio.open_connection(
@@ -407,6 +324,6 @@ async def test_join_endpoint_limits_and_closes_stalled_connections(site: Site) -
     await stall()
 
 
-async def test_join_endpoint_exits_when_idle(site: Site) -> None:
+async def test_join_endpoint_exits_when_idle(site: JoinableSite) -> None:
     with socket.create_server((HOST, 0)) as listener:
         await endpoint.Endpoint(site.process, site.ca, site.tls, site.clock).serve(listener, 0.01)

@@ -23,6 +23,7 @@ from orchestrator.site.servers.roster import KEY, Entry, Roster, StoredRoster
 from orchestrator.site.setup.tokens import create_token
 from orchestrator.store.port import Refused
 from tests.contract.auth import test_join
+from tests.contract.auth.joinable_site import HOST
 from tests.contract.store.cluster import free_ports
 
 server_files, site = test_join.server_files, test_join.site
@@ -87,7 +88,7 @@ async def test_the_checks_of_earlier_releases_accept_neither_token_nor_request(s
 
 
 async def test_a_join_waits_for_a_server_that_is_joining_too_but_not_forever(site, store, tmp_path, monkeypatch):
-    await store.txn((), [StoredRoster(store, site.key).put(Roster([Entry("second", test_join.HOST, test_join.HOST)]))])
+    await store.txn((), [StoredRoster(store, site.key).put(Roster([Entry("second", HOST, HOST)]))])
     reply = await site.client.join(site.ca.decode(), replace(request(server_token(site)), dry_run=True))
     (port,), host = free_ports(1), ControlHost(name="new", address="192.0.2.9")
     for name, value in {"CLIENT_PORT": port, "PEER_PORT": port, "preflight": Mock(check_server=AsyncMock())}.items():
@@ -95,7 +96,7 @@ async def test_a_join_waits_for_a_server_that_is_joining_too_but_not_forever(sit
     env = Mock(etc=tmp_path, clock=Mock(now=count().__next__, sleep=AsyncMock()))
     with pytest.raises(Unreachable, match="server remove second"):
         await asyncio.to_thread(asyncio.run, joining._check_host(env, host, reply))
-    env.clock.sleep.side_effect = lambda _: site.enter_context(socket.create_server((test_join.HOST, port)))
+    env.clock.sleep.side_effect = lambda _: site.enter_context(socket.create_server((HOST, port)))
     await asyncio.to_thread(asyncio.run, joining._check_host(env, host, reply))
 
 

@@ -36,7 +36,8 @@ from orchestrator.site.shared.folders import CONFLICTS
 from orchestrator.site.shared.transaction import read_ca_key
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Indeterminate, Put, Store
-from tests.contract.auth.test_join import invoke, server_files  # noqa: F401 - a fixture
+from tests.contract.auth.joinable_site import invoke
+from tests.contract.auth.test_join import server_files  # noqa: F401 - a fixture
 from tests.contract.store.cluster import EtcdCluster, running
 from tests.waiting import eventually
 

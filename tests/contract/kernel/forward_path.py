@@ -46,7 +46,7 @@ SYSCTLS = (
 )
 
 
-class Site:
+class ForwardPath:
     """The hosts by role. A test runs the rounds of the checks itself, so no result depends on timing."""
 
     def __init__(self, make_namespace: Callable[[], str], stack: ExitStack) -> None:
@@ -100,11 +100,11 @@ class Site:
 
 
 @asynccontextmanager
-async def forward_path(make_namespace: Callable[[], str]) -> AsyncIterator[Site]:
+async def forward_path(make_namespace: Callable[[], str]) -> AsyncIterator[ForwardPath]:
     """A site that has served a client of each family and has no fault."""
     need("ip", "nft")
     with ExitStack() as stack:
-        site = Site(make_namespace, stack)
+        site = ForwardPath(make_namespace, stack)
         for host in site.hosts:
             site.run(host, SYSCTLS.format(int(host in site.layouts)))
         for one, near, other, far, ipv4, ipv6 in CABLES:

@@ -24,7 +24,7 @@ def host(address):
     return str(ip_network(address))
 
 
-class Site(ExitStack):
+class TranslatingEdge(ExitStack):
     def __init__(self, make_namespace, version):
         super().__init__()
         self.version, self.policy = version, FlowPolicy()
@@ -128,7 +128,7 @@ def seen_as(flow):
 @pytest.fixture(params=[4, 6], ids=["ipv4", "ipv6"])
 def site(request, make_namespace):
     need("ip", "nft")
-    with Site(make_namespace, request.param) as made:
+    with TranslatingEdge(make_namespace, request.param) as made:
         yield made
 
 

@@ -96,7 +96,7 @@ def nft(namespace: str, script: str) -> None:
     assert (done := inside(namespace, "nft", script)).returncode == 0, done.stderr
 
 
-class Site:
+class TwoLineRouter:
     """A tunnel that began on the backup line, with the gateway's real controller."""
 
     def __init__(self, family: str, make_namespace: Callable[[], str], stack: AsyncExitStack) -> None:
@@ -213,10 +213,10 @@ class Site:
 @pytest.fixture(params=[UserspaceWireGuard, KernelWireGuard], ids=["userspace", "kernel"])
 async def site(
     request: pytest.FixtureRequest, family: str, make_namespace: Callable[[], str], tmp_path: Path
-) -> AsyncIterator[Site]:
+) -> AsyncIterator[TwoLineRouter]:
     need("nft")
     async with AsyncExitStack() as stack:
-        made = Site(family, make_namespace, stack)
+        made = TwoLineRouter(family, make_namespace, stack)
         await made.start(request.param, tmp_path)
         yield made
 
@@ -227,7 +227,7 @@ def family() -> str:
 
 
 @pytest.mark.parametrize("family", ADDRESSES)
-async def test_a_tunnel_moves_only_with_consent_and_loses_nothing(site: Site) -> None:
+async def test_a_tunnel_moves_only_with_consent_and_loses_nothing(site: TwoLineRouter) -> None:
     port = (await site.gateway.state()).listen_port
     assert await site.probe(1) == [site.backup]
     site.prefer(site.main)
@@ -240,7 +240,7 @@ async def test_a_tunnel_moves_only_with_consent_and_loses_nothing(site: Site) ->
     assert await site.stream(until=lambda: True) == 0
 
 
-async def test_a_gateway_with_two_uplinks_of_its_own_leaves_the_old_one(site: Site) -> None:
+async def test_a_gateway_with_two_uplinks_of_its_own_leaves_the_old_one(site: TwoLineRouter) -> None:
     """WireGuard keeps sending from the address at which it last received, so the relay must use the new one."""
     gateway = site.gateway.namespace
     configure(site.router, f"link add two up type veth peer two netns {gateway}", "address add 192.168.2.1/24 dev two")
@@ -256,7 +256,9 @@ async def test_a_gateway_with_two_uplinks_of_its_own_leaves_the_old_one(site: Si
     assert await site.source() == site.main
 
 
-async def test_a_tunnel_does_not_move_to_a_line_that_only_sends(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_tunnel_does_not_move_to_a_line_that_only_sends(
+    site: TwoLineRouter, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(_line_probes, "TIMEOUT_S", 1.0)
     site.prefer(site.main)
     chain = f"chain in {{ type filter hook prerouting priority -400; ip daddr {site.main} drop; }}"
@@ -266,7 +268,7 @@ async def test_a_tunnel_does_not_move_to_a_line_that_only_sends(site: Site, monk
     assert (await site.source(), site.logged) == (site.backup, [])
 
 
-async def test_a_port_that_was_set_by_hand_stays(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_port_that_was_set_by_hand_stays(site: TwoLineRouter, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_line_probes, "TIMEOUT_S", 0.2)
     await site.gateway.run(site.gateway.change_port(site.gateway.device, 5000))
     assert await site.source() == site.backup
@@ -276,7 +278,7 @@ async def test_a_port_that_was_set_by_hand_stays(site: Site, monkeypatch: pytest
     assert "5000" in site.logged[0][1]["reason"] and await site.source() == site.backup
 
 
-async def test_a_gateway_that_translates_its_own_ports_moves_without_the_relay(site: Site) -> None:
+async def test_a_gateway_that_translates_its_own_ports_moves_without_the_relay(site: TwoLineRouter) -> None:
     chain = "chain out { type nat hook postrouting priority 100; oifname lan meta l4proto udp masquerade random; }"
     nft(site.gateway.namespace, f"table ip own {{ {chain}; }}")
     site.prefer(site.main)
@@ -286,7 +288,7 @@ async def test_a_gateway_that_translates_its_own_ports_moves_without_the_relay(s
     assert await site.stream(until=lambda: True) == 0
 
 
-async def test_a_tunnel_keeps_its_port_if_the_new_one_is_taken(site: Site) -> None:
+async def test_a_tunnel_keeps_its_port_if_the_new_one_is_taken(site: TwoLineRouter) -> None:
     port, gateway = (await site.gateway.state()).listen_port, site.gateway
 
     async def change_port(device: str, wanted: int) -> None:

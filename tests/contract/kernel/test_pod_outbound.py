@@ -24,7 +24,7 @@ ADDRESSES = {
 CNI = """table inet cni { chain nat { type nat hook postrouting priority 100; oifname != "cni0" masquerade; }; }"""
 
 
-class Site:
+class PodOnNode:
     """pod - node, which has a home router and a pool's owner. Both of these have the far end's address."""
 
     def __init__(self, make_namespace, stack, version):
@@ -75,7 +75,7 @@ def received(sock, within_s=0.05):
 async def site(request, make_namespace):
     need("nft")
     with ExitStack() as stack:
-        site = Site(make_namespace, stack, request.param)
+        site = PodOnNode(make_namespace, stack, request.param)
         site.worker = WorkerPods(site.node)
         site.bind(site.pod, site.address, 0).sendto(b"?", (site.far, 7))
         assert received(site.servers["home"], 5)[0] == site.masqueraded

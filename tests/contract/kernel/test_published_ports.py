@@ -26,7 +26,7 @@ from tests.pinned import pinned
 FORMS = {4: "10.{}.0.{}", 6: "fd00:{}::{}"}
 
 
-class Site(ExitStack):
+class DockerGateway(ExitStack):
     """client -- gateway -- container. The gateway's LAN address is on a third link."""
 
     def __init__(self, make_namespace, version):
@@ -97,7 +97,7 @@ def either_nft(request, monkeypatch):
 
 @pytest.fixture(params=[4, 6], ids=["ipv4", "ipv6"])
 def site(request, make_namespace):
-    with Site(make_namespace, request.param) as made:
+    with DockerGateway(make_namespace, request.param) as made:
         yield made
 
 

@@ -18,7 +18,7 @@ from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.edge.reset_guard import ResetGuard
 from orchestrator.agents.node.reset_guard import guard_rules, nat_ports
 from tests.contract.kernel.conftest import converge, inside, ip
-from tests.contract.kernel.test_published_ports import Site
+from tests.contract.kernel.test_published_ports import DockerGateway
 
 EDGE = {4: "192.0.2.1", 6: "2001:db8::1"}
 CLIENT = {4: "192.0.2.2", 6: "2001:db8::2"}
@@ -128,7 +128,7 @@ def test_gateway_snat_uses_ports_below_the_ephemeral_range_only_if_there_are_eno
 @pytest.fixture(params=[4, 6], ids=["ipv4", "ipv6"])
 async def gateway(request, make_namespace):
     """A gateway with a guarded forward to the site's `container`. Its `lan` address acts as session address."""
-    with Site(make_namespace, request.param) as site:
+    with DockerGateway(make_namespace, request.param) as site:
         site.forward, ports = Forward(site.pool, "tcp", 443, 443, site.inner, 8080), nat_ports(range(32768, 61000))
         site.rules = guard_rules([(site.forward, [site.lan])], ports)
         site.nft = forward_rules([site.forward], (), {site.forward: ports})

@@ -35,7 +35,7 @@ RESTORE_MARK = """nft 'table inet vpn { chain c { type filter hook prerouting pr
 """Tailscale overwrites the whole mark like this, and wg-quick does for UDP."""
 
 
-class Site(ExitStack):
+class SpreadingEdge(ExitStack):
     """Clients, an edge and a gateway for each shard. Veth pairs without ARP stand in for the tunnels."""
 
     def __init__(self, make_namespace):
@@ -94,7 +94,7 @@ class Site(ExitStack):
 @pytest.fixture
 async def site(make_namespace):
     need("nft")
-    with Site(make_namespace) as made:
+    with SpreadingEdge(make_namespace) as made:
         tunnels = [replace(tunnel, edge_ipv6="fd77::") for tunnel in TUNNELS]
         desired, kernel = (
             spread_state(CONFIG, spread_pools(made.state.fence), tunnels),

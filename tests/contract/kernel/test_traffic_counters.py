@@ -25,7 +25,7 @@ from orchestrator.agents.telemetry.traffic import TrafficCounters
 from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import encode
-from tests.contract.kernel.forward_path import POOLS, SERVICES, Site, forward_path
+from tests.contract.kernel.forward_path import POOLS, SERVICES, ForwardPath, forward_path
 from tests.waiting import eventually
 
 PORT, PAYLOAD = 5000, 100
@@ -39,7 +39,7 @@ DNAT = f"""nft 'table inet udp_service {{ chain c {{ type nat hook prerouting pr
 class Host:
     """The controller of one host, on a clock that only the test moves. `published` stands for etcd."""
 
-    def __init__(self, site: Site, name: str) -> None:
+    def __init__(self, site: ForwardPath, name: str) -> None:
         self.pools: dict[str, Sequence[str]] = {"web": POOLS, "idle": ("192.0.2.64/32", "192.0.2.128/26")}
         self.published: dict[str, Any] = {}
         self.now_s = 0.0
@@ -68,7 +68,7 @@ class Host:
 
 
 class Counted:
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: ForwardPath) -> None:
         self.site, self.edge, self.gateway = site, Host(site, "edge"), Host(site, "gateway")
 
     def udp(self, host: str, address: str) -> socket.socket:

@@ -18,7 +18,7 @@ from orchestrator.site.setup.bundle import install_and_start, read_bundle
 from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.ports import server_version, tls_context
 from orchestrator.store.etcd_faults import tls_fault
-from tests.contract.auth.test_join import invoke
+from tests.contract.auth.joinable_site import invoke
 from tests.contract.site.members import LoopbackSite
 from tests.contract.site.test_etcd_cluster import KEYS, assert_gateway_is_confined
 from tests.contract.store.cluster import need_etcd
@@ -27,7 +27,7 @@ from tests.pinned import bundled_etcd, pinned
 pytestmark = pytest.mark.timeout(400)
 
 
-class Site(LoopbackSite):
+class RevokingSite(LoopbackSite):
     """Runs the product's installation and removal, and starts etcd in the place of systemd."""
 
     program: str | Path = ""
@@ -77,12 +77,12 @@ class Site(LoopbackSite):
 
 
 @pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RevokingSite]:
     async def no(*_: object) -> bool:
         return False
 
     need_etcd()
-    with closing(Site(tmp_path)) as made:
+    with closing(RevokingSite(tmp_path)) as made:
         monkeypatch.setattr(systemd, "systemctl", made.systemctl)
         monkeypatch.setattr(systemd, "is_running", lambda: True)
         monkeypatch.setattr(systemd, "separate_orchestrator", no)
@@ -92,7 +92,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
 
 
 @pytest.mark.parametrize("newer", [False, pytest.param(True, marks=[pytest.mark.chaos, pytest.mark.root])])
-def test_removed_gateway_is_refused_with_a_certificate_from_before_its_renewal(site: Site, newer: bool) -> None:
+def test_removed_gateway_is_refused_with_a_certificate_from_before_its_renewal(site: RevokingSite, newer: bool) -> None:
     site.program = pinned("etcd") if newer else ""
     site.set_up(1)
     installed = (site.install("gw-b") / "bgplb-node-gw-b.pem").read_text()
@@ -112,7 +112,7 @@ def test_removed_gateway_is_refused_with_a_certificate_from_before_its_renewal(s
 
 
 @pytest.mark.chaos
-def test_removal_names_the_members_that_accept_the_gateway_until_they_get_the_list(site: Site) -> None:
+def test_removal_names_the_members_that_accept_the_gateway_until_they_get_the_list(site: RevokingSite) -> None:
     site.set_up(3)
     site.install("gw-b")
     (stale := site.folder / "stale.yaml").touch(0o600)
@@ -129,7 +129,7 @@ def test_removal_names_the_members_that_accept_the_gateway_until_they_get_the_li
 
 
 @pytest.mark.chaos
-def test_removal_without_the_ca_key_says_so_and_the_next_site_apply_completes_it(site: Site) -> None:
+def test_removal_without_the_ca_key_says_so_and_the_next_site_apply_completes_it(site: RevokingSite) -> None:
     site.set_up(1)
     site.install("gw-b")
     key = (site.folder / "pki/ca.key").rename(site.folder / "offline")
@@ -142,7 +142,7 @@ def test_removal_without_the_ca_key_says_so_and_the_next_site_apply_completes_it
 
 
 @pytest.mark.chaos
-def test_a_random_serial_number_is_revoked_after_a_renewal_and_earlier_ones_are_named(site: Site) -> None:
+def test_a_random_serial_number_is_revoked_after_a_renewal_and_earlier_ones_are_named(site: RevokingSite) -> None:
     with pytest.MonkeyPatch.context() as patch:  # as 0.3.0 issued them
         patch.setattr("orchestrator.pki.authority.serial_of", lambda user: None)
         site.set_up(1)
@@ -155,7 +155,7 @@ def test_a_random_serial_number_is_revoked_after_a_renewal_and_earlier_ones_are_
 
 
 @pytest.mark.chaos
-def test_a_lost_list_stops_all_clients_until_site_join_restores_it(site: Site) -> None:
+def test_a_lost_list_stops_all_clients_until_site_join_restores_it(site: RevokingSite) -> None:
     site.set_up(1)
     assert site.doctor("etcd revocation")[0] == "ok"
     (site.folder / "orch-1/etcd.crl").unlink()
@@ -166,7 +166,7 @@ def test_a_lost_list_stops_all_clients_until_site_join_restores_it(site: Site) -
 
 @pytest.mark.chaos
 @pytest.mark.root
-def test_fixed_etcd_takes_over_the_data_users_and_revocations_of_debians(site: Site) -> None:
+def test_fixed_etcd_takes_over_the_data_users_and_revocations_of_debians(site: RevokingSite) -> None:
     async def root(value: bytes | None) -> bytes | None:
         pki = site.folder / "pki"
         login = site.gateway().model_copy(update={"cert": pki / "root.pem", "key": pki / "root.key"})
