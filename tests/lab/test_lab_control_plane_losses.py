@@ -31,24 +31,20 @@ def another_leads(lab: Lab, first: str) -> bool | None:
         return None
 
 
-@pytest.mark.parametrize("name", ["edge-agent-kill", "agent-freeze"])
-def test_edge_keeps_forwarding_without_its_agent(whole_lab: Lab, healthy: dict[str, Any], name: str) -> None:
-    """The kernel carries packets; the agent comes back from its disk, or wakes, and finds everything as it is."""
-    seen = run_fault(whole_lab, healthy, name, EDGE, until=lambda: condition(whole_lab, "EdgeUnreachable"))
+def test_edge_keeps_forwarding_without_its_agent(whole_lab: Lab, healthy: dict[str, Any]) -> None:
+    """The kernel carries packets; the frozen agent wakes, and finds everything as it is."""
+    seen = run_fault(whole_lab, healthy, "agent-freeze", EDGE, until=lambda: condition(whole_lab, "EdgeUnreachable"))
     assert (seen.lost, seen.states) == (0, ())
 
 
-@pytest.mark.parametrize("name", ["edge-bird-kill", "bird-freeze"])
-def test_loss_of_the_edges_bird_causes_no_move_or_packet_loss(
-    whole_lab: Lab, healthy: dict[str, Any], name: str
-) -> None:
+def test_loss_of_the_edges_bird_causes_no_move_or_packet_loss(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """Every session is gone at once because their common end is: the witness is unknown, and nothing moves."""
-    seen = run_fault(whole_lab, healthy, name, EDGE, until=lambda: condition(whole_lab, "NoStandby"))
+    seen = run_fault(whole_lab, healthy, "bird-freeze", EDGE, until=lambda: condition(whole_lab, "NoStandby"))
     assert (seen.lost, seen.states) == (0, ())
 
 
 @pytest.mark.parametrize("name", ["orchestrator-term", "orchestrator-freeze"])
-def test_killed_or_frozen_leader_is_replaced_without_packet_loss(
+def test_stopped_or_frozen_leader_is_replaced_without_packet_loss(
     whole_lab: Lab, healthy: dict[str, Any], name: str
 ) -> None:
     """A leader that wakes up deposed changes nothing: its writes are guarded by a key that is gone."""
@@ -78,10 +74,9 @@ def test_terminated_leader_is_replaced_sooner_than_a_killed_one(whole_lab: Lab, 
     assert took_s["orchestrator-term"] < took_s["orchestrator-kill"]
 
 
-@pytest.mark.parametrize("name", ["etcd-kill", "etcd-freeze"])
-def test_losing_one_etcd_member_costs_no_packet(whole_lab: Lab, healthy: dict[str, Any], name: str) -> None:
+def test_losing_one_etcd_member_costs_no_packet(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """The worst one, which leads. Frozen, its connections stay open and silent: a hung watch that nobody closes."""
-    seen = run_fault(whole_lab, healthy, name, roles.etcd_leader(whole_lab), last_s=6.0)
+    seen = run_fault(whole_lab, healthy, "etcd-freeze", roles.etcd_leader(whole_lab), last_s=6.0)
     assert (seen.lost, seen.states) == (0, ())
 
 

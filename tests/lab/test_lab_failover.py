@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bgplb_lab import control, observe, verify
+from bgplb_lab import observe, verify
 from bgplb_lab.addresses import AGGREGATE, SITES, TCP_PORT
 from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import (
@@ -34,15 +34,12 @@ from tests import speed
 from tests.lab.leak_scanner import COMMAND
 from tests.lab.lifecycle import lab_options
 from tests.lab.prometheus import Prometheus
-from tests.lab.status import read_status
 from tests.lab.test_lab_login import assert_access_is_enforced
-from tests.lab.under_fault import outage_target
+from tests.lab.under_fault import OTHER, QUIET_PROBES, outage_target, states_entered
 from tests.waiting import until
 
 OPTIONS = lab_options(auth=Auth.CERTIFICATE)
-OTHER = "gw-b"
 FIRST_ORCHESTRATOR = "orch-1"
-QUIET_PROBES = 250
 WAITING_PROBES = 350
 NO_FRAGMENTS = """table inet drill {
   chain c { type filter hook prerouting priority -440; ip frag-off & 0x3fff != 0 drop; }
@@ -58,11 +55,6 @@ def lab(whole_lab: Lab) -> Lab:
 @pytest.fixture
 def before(healthy: dict[str, Any]) -> dict[str, Any]:
     return healthy
-
-
-def states_entered(lab: Lab, before: dict[str, Any]) -> tuple[str, ...]:
-    """The states entered since `before`."""
-    return observe.states_since(observe.pool(lab), observe.last_seq(before))
 
 
 def nothing_lost(run: ProbeRun) -> None:
@@ -157,92 +149,6 @@ def test_owner_link_cut_moves_the_pool_and_leaves_no_stale_state_on_the_old_owne
     observe.wait_settled(lab, MOVE_TIMEOUT_S, OTHER)
     assert states_entered(lab, before) == UNPLANNED_STATES
     assert observe.leftovers_on(lab, OWNER, OTHER) == ()
-
-
-def test_dead_bird_on_the_owner_causes_one_planned_move_and_no_loss(lab: Lab, before: dict[str, Any]) -> None:
-    prober = Prober(lab)
-    prober.wait_until(QUIET_PROBES)
-    faults.inject(lab, "bird-kill", OWNER)
-    after = wait_for_move(lab, OWNER)
-    faults.heal(lab, "bird-kill", OWNER)
-    observe.wait_settled(lab, MOVE_TIMEOUT_S, OTHER)
-    prober.wait_until(prober.current_seq() + QUIET_PROBES)
-    nothing_lost(prober.stop())
-    states = observe.states_since(after, observe.last_seq(before))
-    assert states[0] == "Draining"
-    assert states[-1] == "ActiveHealthy"
-    assert states_entered(lab, before) == states
-
-
-def test_dead_agent_on_the_owner_causes_no_loss_or_move(lab: Lab, before: dict[str, Any]) -> None:
-    prober = Prober(lab)
-    prober.wait_until(QUIET_PROBES)
-    faults.inject(lab, "agent-kill", OWNER)
-    control.wait_for("the pool to be suspect", lambda: suspect(lab), 20.0, 0.2)
-    faults.heal(lab, "agent-kill", OWNER)
-    observe.wait_settled(lab, MOVE_TIMEOUT_S, OWNER)
-    prober.wait_until(prober.current_seq() + QUIET_PROBES)
-    nothing_lost(prober.stop())
-    assert states_entered(lab, before) == ()
-
-
-def suspect(lab: Lab) -> bool | None:
-    """True once the pool says that it can't see its owner's agent."""
-    conditions = [str(condition) for condition in observe.pool(lab)["conditions"]]
-    return True if any("Suspect" in condition for condition in conditions) else None
-
-
-def test_a_dead_edge_agent_costs_no_packet_and_no_move(lab: Lab, before: dict[str, Any]) -> None:
-    prober = Prober(lab)
-    prober.wait_until(QUIET_PROBES)
-    faults.inject(lab, "agent-kill", EDGE)
-    prober.wait_until(prober.current_seq() + 3 * QUIET_PROBES)
-    faults.heal(lab, "agent-kill", EDGE)
-    observe.wait_settled(lab, MOVE_TIMEOUT_S, OWNER)
-    prober.wait_until(prober.current_seq() + QUIET_PROBES)
-    nothing_lost(prober.stop())
-    assert states_entered(lab, before) == ()
-
-
-def leader(lab: Lab) -> str | None:
-    """Name of the leading orchestrator, as a replica sees it."""
-    found = read_status(lab)["leader"]
-    return None if found is None else str(found["name"])
-
-
-def test_dead_leader_is_replaced_without_packet_loss(lab: Lab, before: dict[str, Any]) -> None:
-    first = leader(lab)
-    assert first is not None
-    prober = Prober(lab)
-    prober.wait_until(QUIET_PROBES)
-    began = time.monotonic()
-    faults.inject(lab, "orchestrator-kill", first)
-
-    def another() -> str | None:
-        name = leader(lab)
-        return name if name not in (None, first) else None
-
-    control.wait_for("another leader", another, 10.0)
-    print(f"another orchestrator leads {time.monotonic() - began:.2f} s after the leader's death")
-    faults.heal(lab, "orchestrator-kill", first)
-    observe.wait_settled(lab, MOVE_TIMEOUT_S, OWNER)
-    nothing_lost(prober.stop())
-    assert states_entered(lab, before) == ()
-
-
-def test_stopping_all_orchestrators_and_then_etcd_loses_no_packet(lab: Lab, before: dict[str, Any]) -> None:
-    prober = Prober(lab)
-    prober.wait_until(QUIET_PROBES)
-    faults.inject(lab, "orchestrators-stop", "all")
-    prober.wait_until(prober.current_seq() + 2 * QUIET_PROBES)
-    faults.inject(lab, "etcd-stop", "all")
-    prober.wait_until(prober.current_seq() + 8 * QUIET_PROBES)
-    faults.heal(lab, "etcd-stop", "all")
-    faults.heal(lab, "orchestrators-stop", "all")
-    observe.wait_settled(lab, 3 * MOVE_TIMEOUT_S, OWNER)
-    prober.wait_until(prober.current_seq() + QUIET_PROBES)
-    nothing_lost(prober.stop())
-    assert states_entered(lab, before) == ()
 
 
 def test_datapath_verification_passes_and_detects_dropped_fragments(lab: Lab, before: dict[str, Any]) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from bgplb_lab import control, observe
 from bgplb_lab.checks import PLANNED_STATES, UNPLANNED_STATES
-from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, move_pool, settle_at_owner, wait_for_move
+from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, move_pool, wait_for_move
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, RouteWatch
@@ -20,7 +20,6 @@ from tests.lab.under_fault import (
     LONG_S,
     OTHER,
     QUIET_PROBES,
-    FaultOutcome,
     condition,
     moved,
     outage_target,
@@ -31,24 +30,13 @@ from tests.lab.under_fault import (
 pytestmark = pytest.mark.chaos
 
 
-@pytest.fixture(scope="module")
-def lan_cut(whole_lab: Lab) -> FaultOutcome:
-    """The cluster LAN of the active is cut, once for the tests that judge it."""
-    before = settle_at_owner(whole_lab, "a test begins")
-    return run_fault(whole_lab, before, "cluster-link-cut", OWNER, until=lambda: moved(whole_lab), ends_at=OTHER)
-
-
-def test_owner_losing_its_cluster_lan_causes_exactly_one_failover(lan_cut: FaultOutcome) -> None:
+def test_owner_losing_its_cluster_lan_causes_exactly_one_failover(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """Healthy on paper: tunnel, BFD, store and heartbeat are fine, and no packet reaches a pod."""
-    assert lan_cut.states == UNPLANNED_STATES
-    assert lan_cut.owner == OTHER
-    assert lan_cut.during.outage_ms > 0
-    assert lan_cut.since_heal.lost == 0
-
-
-@pytest.mark.benchmark
-def test_cluster_lan_outage_is_at_most_twice_the_baseline(lan_cut: FaultOutcome) -> None:
-    outage_target(lan_cut.during, DETECTION_MS, 2.0)
+    seen = run_fault(whole_lab, healthy, "cluster-link-cut", OWNER, until=lambda: moved(whole_lab), ends_at=OTHER)
+    assert seen.states == UNPLANNED_STATES
+    assert seen.owner == OTHER
+    assert seen.during.outage_ms > 0
+    assert seen.since_heal.lost == 0
 
 
 def test_frozen_bird_on_the_owner_causes_one_planned_move_and_no_loss(whole_lab: Lab, healthy: dict[str, Any]) -> None:

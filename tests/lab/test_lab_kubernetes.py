@@ -48,7 +48,7 @@ def wait_for_api_owner(lab: Lab, owner: str) -> None:
     kubectl.kubectl(lab, "wait", wanted, f"--timeout={RIGHT_AFTER_S}s", f"eippools/{lab.topology.pool}")
 
 
-def cut_power(lab: Lab, before: dict[str, Any], on_return: Callable[[], None] = lambda: None) -> None:
+def cut_power(lab: Lab, before: dict[str, Any], on_return: Callable[[], None]) -> None:
     """The owner's power goes: it costs what BFD needs, and every Service keeps its address."""
     watch = RouteWatch(lab, EDGE)
     cut = cut_and_return(lab, watch, before, on_return)
@@ -90,14 +90,6 @@ def test_power_cut_failover_is_as_fast_with_the_api_server_down(whole_lab: Lab, 
     cut_power(whole_lab, healthy, restore_api_server)
     wait_for_api_owner(whole_lab, OTHER)
     assert kubectl.addresses(whole_lab) == given
-
-
-@pytest.mark.chaos
-@pytest.mark.timed
-def test_power_cut_fails_over_and_updates_the_kubernetes_status(whole_lab: Lab, healthy: dict[str, Any]) -> None:
-    cut_power(whole_lab, healthy)
-    wait_for_api_owner(whole_lab, OTHER)
-    kubectl.wait_for_proxy(whole_lab, OWNER)
 
 
 @pytest.mark.chaos

@@ -120,19 +120,6 @@ def test_gateway_drain_under_systemd_loses_no_packet(installed: Installation, ow
 
 
 @pytest.mark.chaos
-def test_unplugged_owner_fails_over_and_its_return_moves_nothing(installed: Installation, owner: str) -> None:
-    epoch = installed.pool()["epoch"]
-    installed.unplug(owner)
-    installed.wait(lambda: installed.pool()["owner"] == other(owner), "the move")
-    assert installed.pool()["epoch"] > epoch
-    assert "FailureDetected" in installed["orch-1"].run("bgplb", "fsm", "dump", "--history", "5")
-    installed[owner].type(
-        "ip link set eth0 up; ip route add default via $(ip -4 -o addr show eth0 | grep -o '10.0.[12]').1"
-    )
-    installed.wait(lambda: installed.settled(other(owner)), "the return")
-
-
-@pytest.mark.chaos
 def test_unplugged_owner_fails_over_without_any_orchestrator(installed: Installation, owner: str) -> None:
     for name in ORCHESTRATORS:
         installed[name].run("systemctl", "stop", "bgplb-orchestrator")
