@@ -2,7 +2,6 @@
 
 import json
 import tarfile
-from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
@@ -13,8 +12,6 @@ from orchestrator.doctor.members import check_all_hosts
 from orchestrator.store.schema.records import decode
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, NOON_MS, FakeSite
-
-Change = Callable[[AgentRecord], AgentRecord]
 
 
 def register(fake_site: FakeSite, role: str, name: str, **changes: object) -> None:

@@ -23,7 +23,7 @@ from dataplane.probe.service import attempt
 from fsm.records import HealthCheck
 from fsm.records.cluster import Backend
 from fsm.records.replacement import Replacement
-from tests.contract.kernel.conftest import converge, inside, ip, wire
+from tests.contract.kernel.conftest import converge, inside, ip, socket_in, wire
 from tests.contract.kernel.tunnel_path import FROM_TO, POOL_6, TunnelPath, tunnel_path, wait_for_handshake
 from tests.lab.lifecycle import or_skip
 
@@ -72,10 +72,8 @@ class Node:
     async def ask(self, address: str, *, server_in: str = "", bound: str = "", wait_s: float = 10) -> tuple[str, bool]:
         """Return the source that the server saw of a datagram, if it came, and whether its reply arrived."""
         version, family = (6, socket.AF_INET6) if ":" in address else (4, socket.AF_INET)
-        with in_namespace(self.path.edge):
-            client = socket.socket(family, socket.SOCK_DGRAM)
-        with in_namespace(server_in or self.pod):
-            server = socket.socket(family, socket.SOCK_DGRAM)
+        client = socket_in(self.path.edge, family, socket.SOCK_DGRAM)
+        server = socket_in(server_in or self.pod, family, socket.SOCK_DGRAM)
         with client, server:
             for each, local in ((server, (bound, PORT)), (client, (CLIENT[version], 0))):
                 each.settimeout(wait_s)

@@ -20,7 +20,7 @@ from orchestrator.agents.node._redirected_replies import ETHERNET_HEADER
 from tests.cni.test_replacement import CLIENT, DEVICE, NODE, POD, PORT, SERVICE, Node
 from tests.cni.test_replacement import node as node
 from tests.cni.test_replacement import programs as programs
-from tests.contract.kernel.conftest import inside, ip
+from tests.contract.kernel.conftest import inside, ip, socket_in
 from tests.contract.kernel.tunnel_path import MARK, MTU, wait_for_handshake
 
 pytestmark = pytest.mark.root
@@ -53,10 +53,8 @@ class ReplyPath:
     @contextmanager
     def sockets(self, version: int, kind: int = socket.SOCK_DGRAM) -> Iterator[tuple[socket.socket, socket.socket]]:
         family = socket.AF_INET6 if version == 6 else socket.AF_INET
-        with in_namespace(self.path.edge):
-            client = socket.socket(family, kind)
-        with in_namespace(self.node.pod):
-            server = socket.socket(family, kind)
+        client = socket_in(self.path.edge, family, kind)
+        server = socket_in(self.node.pod, family, kind)
         with client, server:
             for each, local in ((server, (POD[version], PORT)), (client, (CLIENT[version], 0))):
                 each.settimeout(10)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.containers.archive import IMAGE, Archive
-from tests.wiring.box import Box
+from tests.wiring.conftest import box as box
 
 
 @pytest.fixture(scope="session")
@@ -24,10 +24,3 @@ def unpacked(archive: Archive, tmp_path_factory: pytest.TempPathFactory) -> Iter
         subprocess.run(["tar", "-xz", "--numeric-owner", "-C", root], input=layer.read(), check=True)
     yield root
     shutil.rmtree(root)
-
-
-@pytest.fixture
-def box(tmp_path: Path) -> Iterator[Box]:
-    made = Box(tmp_path)
-    yield made
-    made.close()

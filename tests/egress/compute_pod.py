@@ -20,12 +20,10 @@ from bgplb_lab.faults.services import is_stopped
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import LOCAL_PROGRAMS, Host, Profile, Service
 
-from dataplane.probe._tenant import NAMESPACE
 from tests.egress.upgrading import print_line
 from tests.waiting import until
 
 NODE, TENANT, POD = "node-2", "tenant-3", "node-agent"
-PROBES = NAMESPACE.host_device
 START = """
 mkdir -p /run/host/run /run/host/var/lib/bgplb /run/host/proc/sys/net
 mount --bind /proc/sys/net /run/host/proc/sys/net

@@ -4,7 +4,7 @@ import asyncio
 import base64
 import json
 import socket
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -35,6 +35,7 @@ from orchestrator.store.port import Refused, Unavailable
 from tests.contract.auth.guarded import section_of
 from tests.contract.auth.joinable_site import HOST, JoinableSite
 from tests.contract.auth.server import cluster_server
+from tests.contract.auth.server import server as server
 from tests.contract.auth.test_cluster_join import is_refused, new_token
 from tests.contract.store.cluster import EtcdCluster
 from tests.kubernetes.cluster import ControlPlane
@@ -43,13 +44,6 @@ from tests.kubernetes.test_enrolment import token as pod_login
 from tests.waiting import eventually
 
 NAMESPACE = "joining"
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, EtcdCluster]]:
-    etc = tmp_path_factory.mktemp("server")
-    with cluster_server(etc) as etcd:
-        yield etc, etcd
 
 
 class EnoughTries(Exception):

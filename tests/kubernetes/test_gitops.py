@@ -23,7 +23,7 @@ from orchestrator.site.join.protocol import Token
 from orchestrator.wiring.enrolment import utc_now
 from tests.compat.releases import unpack
 from tests.contract.auth.joinable_site import HOST, JoinableSite
-from tests.contract.auth.server import cluster_server
+from tests.contract.auth.server import server as server
 from tests.contract.auth.test_cluster_join import new_token
 from tests.contract.store.cluster import EtcdCluster
 from tests.docs.pages import read_page
@@ -62,13 +62,6 @@ def cluster() -> Iterator[ControlPlane]:
         for name in (SYSTEM, "metallb-system"):
             made.kubectl("create", "namespace", name)
         yield made
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, EtcdCluster]]:
-    etc = tmp_path_factory.mktemp("server")
-    with cluster_server(etc) as etcd:
-        yield etc, etcd
 
 
 def released(version: str, folder: Path) -> Path:

@@ -35,7 +35,6 @@ from orchestrator.store.schema.keys import Keys
 METALLB = Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", "metallb-system")
 WEB = PoolSpec("web", "192.0.2.0/24", ("192.0.2.0/26",), "group", auto_assign=False, namespaces=("ingress",))
 GROUP = EdgeGatewaySpec("group", (EdgeSpec("edge-1", "203.0.113.1", 64512),), ("gw-a", "gw-b"), 64513)
-START_MS = 1_900_000_000_000
 MOVE: dict[str, Any] = {
     "from": "gw-b",
     "to": "gw-a",

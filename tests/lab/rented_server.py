@@ -7,8 +7,11 @@ asks for. With `firewalls` in the network conditions, so does the worker.
 import os
 import re
 import shlex
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Self
 
 import yaml
 from bgplb_lab import addresses, firewalls, standard
@@ -19,6 +22,7 @@ from bgplb_lab.pods import cgroups, chart
 from bgplb_lab.topology import MANAGEMENT, Auth, Host, Port, ProxyMode, Role, Service, Topology
 
 from tests.docs.pages import read_page
+from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.packages.built import debian, packages
 from tests.packages.home_site import download
 from tests.trust.systemd_machine import SystemdMachine
@@ -163,3 +167,15 @@ class RentedServerLab(Lab):
         self.command(
             node, {"cmd": "add", "service": {"name": service.name, "argv": service.command, "restart_after_s": 1}}
         )
+
+    def wait_ok(self, seconds: int = 90) -> None:
+        self.server.run("bgplb", "status", "--wait", str(seconds))
+
+    @classmethod
+    @contextmanager
+    def running(cls, name: str, folder: Path, *arguments: object) -> Iterator[Self]:
+        """Start a lab that is named after `name` and this process, and remove it when the block ends."""
+        need_machine()
+        lab = cls(f"{name}{os.getpid()}", folder, *arguments)
+        with closing(lab.server), or_skip(), running_lab(lab):
+            yield lab

@@ -2,9 +2,8 @@
 
 import base64
 import json
-import os
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,7 +16,6 @@ from bgplb_lab.topology import ProxyMode, Role
 from dataplane.nft.program import removal
 from fsm.health.cluster import NO_KUBE_PROXY
 from tests import speed
-from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import FOOTPRINT, SITE, RentedServerLab
 from tests.pinned import pinned
 
@@ -28,14 +26,8 @@ CERTIFICATE = "import ssl, sys; print(ssl.get_server_certificate((sys.argv[1], 2
 
 @pytest.fixture(scope="module", params=[ProxyMode.IPTABLES, pytest.param(ProxyMode.NFTABLES, marks=pytest.mark.chaos)])
 def lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RentedServerLab]:
-    need_machine()
-    lab = RentedServerLab(f"pods{os.getpid()}", tmp_path_factory.mktemp("pods"), request.param)
-    with closing(lab.server), or_skip(), running_lab(lab):
+    with RentedServerLab.running("pods", tmp_path_factory.mktemp("pods"), request.param) as lab:
         yield lab
-
-
-def wait_ok(lab: RentedServerLab) -> None:
-    lab.server.run("bgplb", "status", "--wait", "90")
 
 
 def wait_without_kube_proxy(lab: RentedServerLab) -> None:
@@ -69,11 +61,11 @@ def gateways_with(lab: RentedServerLab, nft: str) -> Iterator[None]:
             lab.run_on(node, newer, removal("inet other"))
             lab.run_on(node, "umount", "--lazy", "/usr/local/sbin")
             restart_proxy(node)
-    wait_ok(lab)
+    lab.wait_ok()
 
 
 def test_chart_install_gives_a_healthy_site_without_root_keys_or_privileged_pods(lab: RentedServerLab) -> None:
-    wait_ok(lab)
+    lab.wait_ok()
     secrets = kubectl.kubectl(lab, "get", "secrets", "--all-namespaces", "--output=json")
     held = {base64.b64decode(value) for each in json.loads(secrets)["items"] for value in each.get("data", {}).values()}
     for key in ("ca.key", "root.key"):
@@ -125,7 +117,7 @@ def test_the_cluster_gets_certificates_from_a_server_that_has_renewed_its_own(la
 def test_draining_or_rolling_the_gateway_pods_loses_no_packet_or_connection(lab: RentedServerLab) -> None:
     events.enable_session_addresses(lab)
     for event in (events.drain_owner, events.restart_gateways):
-        wait_ok(lab)
+        lab.wait_ok()
         cost = event(lab)
         assert (cost.lost, cost.broken) == (0, 0), (event.__name__, cost)
 
@@ -133,7 +125,7 @@ def test_draining_or_rolling_the_gateway_pods_loses_no_packet_or_connection(lab:
 @pytest.mark.chaos
 def test_a_cordoned_node_does_not_hold_up_a_rolling_update(lab: RentedServerLab) -> None:
     events.enable_session_addresses(lab)
-    wait_ok(lab)
+    lab.wait_ok()
     cost = events.restart_gateways(lab, cordoned=True)
     assert (cost.lost, cost.broken) == (0, 0), cost
 
@@ -150,7 +142,7 @@ def test_kubernetes_service_is_reachable_on_a_shared_port_of_the_edge_servers_ad
     public = kubectl.get(lab, *name)["metadata"]["annotations"]["networking.example.net/public-address"]
     assert public == SITE.address
     assert kubectl.wait_reachable(lab, public)
-    wait_ok(lab)
+    lab.wait_ok()
     kubectl.kubectl(lab, "delete", *name)
 
 
@@ -173,7 +165,7 @@ def test_a_node_that_lost_power_returns_as_a_standby_once_it_has_kube_proxy(lab:
     wait_without_kube_proxy(lab)
     lab.start(owner, proxy)
     observe.wait_settled(lab, events.SETTLE_TIMEOUT_S, standby)
-    wait_ok(lab)
+    lab.wait_ok()
 
 
 @pytest.mark.chaos
@@ -189,7 +181,7 @@ def test_a_node_whose_kube_proxy_can_no_longer_write_rules_is_no_standby(lab: Re
     lab.server.wait(
         lambda: log.read_text().count("Caches are synced") >= syncs + 3, "its restart", events.SETTLE_TIMEOUT_S
     )
-    wait_ok(lab)
+    lab.wait_ok()
     program = "/usr/sbin/nft" if lab.topology.proxy_mode is ProxyMode.NFTABLES else "/usr/sbin/iptables-restore"
     lab.run_on(node, "mount", "--bind", "/bin/false", program)  # the node has its own mount namespace
     name = (f"--namespace={cluster.NAMESPACE}", "service/change")
@@ -199,7 +191,7 @@ def test_a_node_whose_kube_proxy_can_no_longer_write_rules_is_no_standby(lab: Re
     finally:
         lab.run_on(node, "umount", program)
     kubectl.kubectl(lab, "delete", *name)
-    wait_ok(lab)
+    lab.wait_ok()
 
 
 @pytest.mark.chaos
@@ -216,7 +208,7 @@ def test_the_image_and_kube_proxy_work_on_nodes_with_either_nft(lab: RentedServe
         kubectl.kubectl(lab, "expose", name[0], f"deployment/{chart.ECHO}", f"--name={nft}", "--port=80")
         address = kubectl.get(lab, *name)["spec"]["clusterIP"]
         lab.server.wait(programmed, "bgplb's tables and the new Service's rules", events.SETTLE_TIMEOUT_S)
-        wait_ok(lab)
+        lab.wait_ok()
         assert kubectl.wait_reachable(lab, *addresses.SERVICES)
         kubectl.kubectl(lab, "delete", *name)
 
@@ -276,7 +268,7 @@ def test_chart_reinstalled_with_agents_on_the_hosts_serves_and_drains_without_lo
             lab.start_host_agent(node)
         chart.wait_for_rollout(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
         kubectl.apply_services(lab)
-        wait_ok(lab)
+        lab.wait_ok()
         assert kubectl.wait_reachable(lab, *addresses.SERVICES)
     assert (
         kubectl.kubectl(lab, "get", "daemonsets", "--all-namespaces", "--output=name") == "daemonset.apps/enrolment\n"

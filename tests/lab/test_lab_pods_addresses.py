@@ -1,15 +1,12 @@
 """Recreated Services keep their addresses, with the chart on real nodes."""
 
-import os
 import random
-from contextlib import closing
 
 import pytest
 from bgplb_lab import addresses, cluster, kubectl
 from bgplb_lab.topology import ProxyMode
 
 from tests.kubernetes.generated_services import POOL_SPECS, addresses_of, generate
-from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import RentedServerLab
 from tests.waiting import until
 
@@ -21,9 +18,7 @@ SELECTOR = "spec.type=LoadBalancer"
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    need_machine()
-    lab = RentedServerLab(f"podaddr{os.getpid()}", tmp_path_factory.mktemp("pods"), ProxyMode.IPTABLES)
-    with closing(lab.server), or_skip(), running_lab(lab):
+    with RentedServerLab.running("podaddr", tmp_path_factory.mktemp("pods"), ProxyMode.IPTABLES) as lab:
         yield lab
 
 

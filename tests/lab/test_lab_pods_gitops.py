@@ -1,17 +1,14 @@
 """The chart on real nodes keeps its keys through forced upgrades, and reports their loss. In order."""
 
 import json
-import os
 import time
 from collections.abc import Iterator
-from contextlib import closing
 
 import pytest
 from bgplb_lab import control, kubectl
 from bgplb_lab.pods import chart
 
 from tests.contract.auth.server import helm_values
-from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.test_lab_pods_upgrade import SMALL, ReleasedChartLab, wait_ok
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(1200)]
@@ -22,9 +19,7 @@ OWN, SPARES = ("cluster-key", "orchestrator-keys"), ("cluster", "orchestrator-lo
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReleasedChartLab]:
-    need_machine()
-    lab = ReleasedChartLab(f"podgit{os.getpid()}", tmp_path_factory.mktemp("pods"), "0.5.0")
-    with closing(lab.server), or_skip(), running_lab(lab):
+    with ReleasedChartLab.running("podgit", tmp_path_factory.mktemp("pods"), "0.5.0") as lab:
         yield lab
 
 

@@ -3,7 +3,7 @@
 import os
 import signal
 import time
-from contextlib import closing, suppress
+from contextlib import suppress
 
 import pytest
 from bgplb_lab import kubectl
@@ -11,7 +11,6 @@ from bgplb_lab.pods import events
 from bgplb_lab.topology import ProxyMode
 
 from dataplane._watchdog import procfs
-from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import RentedServerLab
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
@@ -21,10 +20,8 @@ WITHIN_S = 60
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    need_machine()
-    lab = RentedServerLab(f"hung{os.getpid()}", tmp_path_factory.mktemp("hung"), ProxyMode.IPTABLES)
-    with closing(lab.server), or_skip(), running_lab(lab):
-        lab.server.run("bgplb", "status", "--wait", "90")
+    with RentedServerLab.running("hung", tmp_path_factory.mktemp("hung"), ProxyMode.IPTABLES) as lab:
+        lab.wait_ok()
         events.enable_session_addresses(lab)
         yield lab
 
@@ -51,7 +48,7 @@ def freeze(lab, *kinds):
     while left := [kind for kind, pids in before.items() if len(find(lab, *kind) - {min(pids)}) < len(pids)]:
         assert time.monotonic() - began < WITHIN_S, left
         time.sleep(1)
-    lab.server.run("bgplb", "status", "--wait", "60")
+    lab.wait_ok(60)
     print(f"recovered from the freeze of {kinds} in {time.monotonic() - began:.0f} s")
     assert time.monotonic() - began < WITHIN_S
 

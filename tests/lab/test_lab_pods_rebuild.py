@@ -1,13 +1,12 @@
 """A cluster of real nodes is rebuilt by the manual's steps, and clients reach only the Services that they knew."""
 
 import json
-import os
 import re
 import shutil
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 
 import pytest
 from bgplb_lab import addresses, cluster, kubectl
@@ -17,7 +16,6 @@ from bgplb_lab.topology import ProxyMode
 
 from tests.docs.pages import read_page
 from tests.kubernetes.generated_services import manifest
-from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import RentedServerLab
 from tests.lab.test_lab_pods_upgrade import wait_ok
 from tests.waiting import until
@@ -40,9 +38,7 @@ print(json.dumps([targets[each] for each in ended if not each.getsockopt(socket.
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    need_machine()
-    lab = RentedServerLab(f"podnew{os.getpid()}", tmp_path_factory.mktemp("pods"), ProxyMode.IPTABLES)
-    with closing(lab.server), or_skip(), running_lab(lab):
+    with RentedServerLab.running("podnew", tmp_path_factory.mktemp("pods"), ProxyMode.IPTABLES) as lab:
         yield lab
 
 

@@ -4,10 +4,8 @@ The tests cover failovers, notifications, a restore of the server and a forward 
 """
 
 import json
-import os
 import re
 import shlex
-from contextlib import closing
 
 import pytest
 import yaml
@@ -25,7 +23,6 @@ from bgplb_lab.topology import ProxyMode
 from tests import speed
 from tests.docs.pages import read_page
 from tests.lab.busy_connections import DOWNLOAD_SERVER, BusyConnections
-from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import SITE, RentedServerLab
 from tests.lab.test_lab_long_path import connect_ms
 from tests.notify.receivers import HttpReceiver, inside
@@ -43,15 +40,13 @@ OLD_ADDRESS_GONE = f"""table ip provider {{
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    need_machine()
-    lab = RentedServerLab(f"podsrv{os.getpid()}", tmp_path_factory.mktemp("pods"), ProxyMode.IPTABLES, NETWORK)
-    with closing(lab.server), or_skip(), running_lab(lab):
+    with RentedServerLab.running("podsrv", tmp_path_factory.mktemp("pods"), ProxyMode.IPTABLES, NETWORK) as lab:
         yield lab
 
 
 def wait_ok(lab):
     chart.wait_for_rollout(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
-    lab.server.run("bgplb", "status", "--wait", "120")
+    lab.wait_ok(120)
 
 
 def test_clients_are_served_through_one_nat_and_default_deny_firewalls(lab):

@@ -1,8 +1,6 @@
 """Uninstalling with a pool in use, on real nodes. The tests share one cluster and run in order."""
 
-import os
 from collections.abc import Iterator
-from contextlib import closing
 from hashlib import sha256
 
 import pytest
@@ -14,9 +12,7 @@ from bgplb_lab.pods import chart, events
 from bgplb_lab.topology import ProxyMode
 
 from tests.kubernetes.test_controller import condition_of
-from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import RentedServerLab
-from tests.lab.test_lab_pods import wait_ok
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600)]
 
@@ -30,9 +26,7 @@ class SmallLab(RentedServerLab):
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallLab]:
-    need_machine()
-    lab = SmallLab(f"unin{os.getpid()}", tmp_path_factory.mktemp("uninstall"), ProxyMode.IPTABLES)
-    with closing(lab.server), or_skip(), running_lab(lab):
+    with SmallLab.running("unin", tmp_path_factory.mktemp("uninstall"), ProxyMode.IPTABLES) as lab:
         yield lab
 
 
@@ -59,7 +53,7 @@ def test_helm_uninstalls_with_a_pool_in_use_and_a_new_installation_serves_the_sa
     lab.helm_install()
     chart.wait_for_rollout(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
     chart.wait_for_rollout(lab, chart.NODE_NAMESPACE, chart.GATEWAYS)
-    wait_ok(lab)
+    lab.wait_ok()
     kubectl.kubectl(lab, "wait", "--for=condition=Ready", "eippools,edgegateways", "--all")
     assert kubectl.addresses(lab) == before
     assert kubectl.wait_reachable(lab, *addresses.SERVICES)
@@ -77,7 +71,7 @@ def test_new_keys_reach_the_nodes_and_keep_the_addresses(lab: SmallLab) -> None:
     lab.install_as_printed(lab.server.type("bgplb restore /root/site.tar.gz --force --new-keys --open-firewall"))
     chart.wait_for_rollout(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
     chart.wait_for_rollout(lab, chart.NODE_NAMESPACE, chart.GATEWAYS)
-    wait_ok(lab)
+    lab.wait_ok()
     assert kubectl.wait_reachable(lab, *addresses.SERVICES)
     assert kubectl.addresses(lab) == before and old_keys.isdisjoint(keys())
 

@@ -5,7 +5,6 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
 
@@ -17,7 +16,6 @@ from bgplb_lab.topology import ProxyMode
 
 from tests.compat.releases import unpack
 from tests.docs.pages import read_page
-from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.lab.rented_server import RentedServerLab
 from tests.packages.built import packages
 from tests.packages.upgrading import WITH_HOST_ETCD, released_packages
@@ -55,9 +53,7 @@ class ReleasedChartLab(RentedServerLab):
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReleasedChartLab]:
-    need_machine()
-    lab = ReleasedChartLab(f"podup{os.getpid()}", tmp_path_factory.mktemp("pods"))
-    with closing(lab.server), or_skip(), running_lab(lab):
+    with ReleasedChartLab.running("podup", tmp_path_factory.mktemp("pods")) as lab:
         yield lab
 
 
@@ -65,7 +61,7 @@ def wait_ok(lab: RentedServerLab) -> None:
     chart.wait_for_rollout(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
     for workload in ("daemonset/enrolment", chart.GATEWAYS):
         chart.wait_for_rollout(lab, chart.NODE_NAMESPACE, workload)
-    lab.server.run("bgplb", "status", "--wait", "90")
+    lab.wait_ok()
     assert kubectl.wait_reachable(lab, *addresses.SERVICES)
 
 

@@ -17,6 +17,7 @@ from bgplb_lab.topology import Service
 from orchestrator.status.verdict import verdict
 from tests import speed
 from tests.lab.home import SERVICE, home_lab
+from tests.lab.routed_hosts import expose
 from tests.lab.status import read_status, seconds_to_verdict, wait_verdict
 from tests.lab.test_lab_expose import CLIENT, SERVER, ask
 from tests.unpacked import Podman, Unpacked
@@ -42,13 +43,6 @@ def lab(standing_lab):
     for file in (standing_lab.disk_folder / "manifests").glob("expose-*"):
         file.unlink()
     until_equal(lambda: read_status(standing_lab)["pools"], [])
-
-
-def expose(lab, words, code=0):
-    done = lab.expose(*words.split())
-    print(f"$ bgplb expose {words}\n{done.stdout}{done.stderr}")
-    assert done.returncode == code
-    return done.stdout + done.stderr
 
 
 def own_etc_file(lab, name, text):

@@ -45,7 +45,7 @@ def destination(gateway, requested):
     return next((expr[-1]["dnat"]["addr"] for expr in found), None)
 
 
-class Site(ShardInstallation):
+class BackendSite(ShardInstallation):
     def __init__(self, *arguments, **settings):
         super().__init__(*arguments, **settings)
         self.unreachable: set[tuple[str, str]] = set()
@@ -264,7 +264,7 @@ class BackendTrial(ShardTrial):
 
     def _install(self, folder, size):
         service_checks.ForwardProbe, forwards.delete_unanswered = BackendProbe, lambda _: None
-        site = Site(self.seed, folder, preempt_delay_s=5, **{k: v for k, v in size.items() if k != "spread"})
+        site = BackendSite(self.seed, folder, preempt_delay_s=5, **{k: v for k, v in size.items() if k != "spread"})
         forward = Forward(address(site.pools["p1"]), "tcp", 80, 80, A, 80, backup=B, backup_port=80)
         site.pools["p1"] = replace(site.pools["p1"], forwards=(forward,), spread=size["spread"])
         site.publish()

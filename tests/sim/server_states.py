@@ -70,7 +70,7 @@ class Checker(InvariantChecker):
         super().on_commit(writer, guards, revision, [each for each in changes if not each.key.startswith(shared)])
 
 
-class Site(Installation):
+class ServerSite(Installation):
     CHECKER = Checker
 
     def __init__(self, seed, folder, servers):
@@ -373,7 +373,7 @@ SHOWN = ("server state changed", "status changed", "DNS records changed", "inter
 
 def main(folder, servers, seed, *names):
     patch()
-    site = Site(seed, Path(folder), int(servers))
+    site = ServerSite(seed, Path(folder), int(servers))
     try:
         site.start()
         site.run(45)

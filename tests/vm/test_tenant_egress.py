@@ -1,9 +1,7 @@
 """From a tenant's `kubectl apply` to its packets, with the chart and the image (`egress_site.py`)."""
 
 import json
-import os
 import sys
-from contextlib import closing
 
 import pytest
 import yaml
@@ -13,7 +11,6 @@ from bgplb_lab.egress import tenants
 from bgplb_lab.egress.workload import run_workload
 from bgplb_lab.faults import catalog as faults
 
-from tests.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.vm.egress_site import MANUAL, TENANTS, EgressLab
 from tests.vm.node_machine import START_TIMEOUT_S
 from tests.waiting import until
@@ -45,9 +42,7 @@ for family, server in (socket.AF_INET, "{tenants.SERVER}"), (socket.AF_INET6, "{
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory):
-    need_machine()
-    lab = EgressLab(f"nep{os.getpid()}", tmp_path_factory.mktemp("pods"))
-    with closing(lab.server), or_skip(), running_lab(lab):
+    with EgressLab.running("nep", tmp_path_factory.mktemp("pods")) as lab:
         yield lab
 
 

@@ -55,3 +55,10 @@ def cluster_server(etc: Path) -> Iterator[EtcdCluster]:
 def helm_values(command: str) -> dict[str, str]:
     """The values that a printed helm command sets."""
     return dict(word.split("=", 1) for word in shlex.split(command) if "=" in word)
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, EtcdCluster]]:
+    etc = tmp_path_factory.mktemp("server")
+    with cluster_server(etc) as etcd:
+        yield etc, etcd

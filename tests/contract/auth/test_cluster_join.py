@@ -1,7 +1,7 @@
 """What the server gives a Kubernetes cluster and what it withholds, with the real join endpoint and a real etcd."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -24,15 +24,9 @@ from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Refused, StoreError
 from tests.contract.auth.joinable_site import JoinableSite
-from tests.contract.auth.server import PUBLIC, cluster_server, helm_values
+from tests.contract.auth.server import PUBLIC, helm_values
+from tests.contract.auth.server import server as server
 from tests.contract.store.cluster import EtcdCluster
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, EtcdCluster]]:
-    etc = tmp_path_factory.mktemp("server")
-    with cluster_server(etc) as etcd:
-        yield etc, etcd
 
 
 @pytest.fixture

@@ -3,6 +3,7 @@
 import itertools
 import os
 import re
+import socket
 import subprocess
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
@@ -57,6 +58,18 @@ def inside(namespace: str, *command: str) -> subprocess.CompletedProcess[str]:
         [str(path_of("ip")), "netns", "exec", namespace, *command],
         capture_output=True, text=True, timeout=30, check=False, stdin=subprocess.DEVNULL,
     )  # fmt: skip
+
+
+def shell(namespace: str, script: str) -> str:
+    """Run a script inside a namespace and return what it prints; an error fails the test."""
+    done = inside(namespace, "sh", "-ec", script)
+    assert done.returncode == 0, f"{script}: {done.stderr}"
+    return done.stdout
+
+
+def socket_in(namespace: str, *arguments: int) -> socket.socket:
+    with in_namespace(namespace):
+        return socket.socket(*arguments)
 
 
 @pytest.fixture

@@ -7,13 +7,15 @@ from contextlib import ExitStack, asynccontextmanager
 from itertools import count
 from types import SimpleNamespace
 
+import pytest
+
 from dataplane.host.namespace import in_namespace
 from dataplane.nft.rules import GatewayRules, MarkedTunnel
 from dataplane.nft.table import Nft
 from fsm.records import PathFault
 from orchestrator.agents.path.inspector import Inspector
 from orchestrator.agents.path.layout import Layout
-from tests.contract.kernel.conftest import inside, need
+from tests.contract.kernel.conftest import need, shell
 from tests.waiting import eventually
 
 POOLS = ("192.0.2.0/26", "2001:db8:2::/64")
@@ -59,9 +61,7 @@ class ForwardPath:
         self.inspectors = {h: Inspector(clock, edge=h == "edge", namespace=self.hosts[h]) for h in self.layouts}
 
     def run(self, host: str, script: str) -> str:
-        done = inside(self.hosts[host], "sh", "-ec", script)
-        assert done.returncode == 0, f"{script}: {done.stderr}"
-        return done.stdout
+        return shell(self.hosts[host], script)
 
     def filter(self, host: str, rules: str, hook: str = "forward") -> None:
         self.run(host, f"nft 'table inet fw {{ chain {hook} {{ type filter hook {hook} priority 0; {rules}; }}; }}'")
@@ -125,3 +125,9 @@ async def forward_path(make_namespace: Callable[[], str]) -> AsyncIterator[Forwa
         finally:
             for inspector in site.inspectors.values():
                 await inspector.close()
+
+
+@pytest.fixture
+async def site(make_namespace):
+    async with forward_path(make_namespace) as made:
+        yield made

@@ -33,7 +33,7 @@ from orchestrator.agents.node.state import MARK_RULE, NodeState, _loop_guard
 from orchestrator.config.sections import Marks
 from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.host_script import script
-from tests.contract.kernel.conftest import converge, inside
+from tests.contract.kernel.conftest import converge, inside, socket_in
 
 SILENCE_S = 0.1
 """Over veth pairs a packet arrives within the call that sends it."""
@@ -222,8 +222,7 @@ class RoutedSite(ExitStack):
             await each.after_apply()
 
     def socket(self, namespace, address="", port=0, kind=socket.SOCK_DGRAM):
-        with in_namespace(namespace):
-            sock = self.enter_context(socket.socket(socket.AF_INET if self.version == 4 else socket.AF_INET6, kind))
+        sock = self.enter_context(socket_in(namespace, socket.AF_INET if self.version == 4 else socket.AF_INET6, kind))
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, port > 0)
         sock.bind((address, port))
         sock.settimeout(10)

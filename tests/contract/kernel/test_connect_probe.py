@@ -1,8 +1,5 @@
 """The TCP probe through a real tunnel passes if the responder answers, and fails if a firewall rejects it."""
 
-from collections.abc import AsyncIterator, Callable
-from pathlib import Path
-
 import pytest
 
 from dataplane.probe import connect as connect_probe
@@ -10,7 +7,8 @@ from dataplane.probe.connect import ConnectProbe
 from dataplane.probe.prober import Prober
 from orchestrator.daemon.clock import BootClock
 from tests.contract.kernel.conftest import inside
-from tests.contract.kernel.tunnel_path import FROM_TO, MTU, TunnelPath, tunnel_path, wait_for_handshake
+from tests.contract.kernel.tunnel_path import FROM_TO, MTU, TunnelPath, wait_for_handshake
+from tests.contract.kernel.tunnel_path import path as path
 from tests.waiting import eventually
 
 FIREWALL = """
@@ -24,12 +22,6 @@ table inet firewall {{
 }}
 """
 """A typical manually written firewall, equivalent to what `ufw enable` installs."""
-
-
-@pytest.fixture
-async def path(make_namespace: Callable[[], str], tmp_path: Path) -> AsyncIterator[TunnelPath]:
-    async with tunnel_path(make_namespace, tmp_path) as made:
-        yield made
 
 
 @pytest.mark.parametrize("version", [4, 6])

@@ -17,7 +17,7 @@ from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from tests.agents.fakes import make_tunnel_config
 from tests.agents.node_world import node_pool
-from tests.contract.kernel.conftest import converge, inside, ip, need
+from tests.contract.kernel.conftest import converge, inside, ip, need, socket_in
 from tests.waiting import eventually
 
 POOLS = ("192.0.2.0/26", "2001:db8:2::/64")
@@ -79,8 +79,7 @@ class LoopTopology:
         with in_namespace(self.gateway):
             pod = socket.socket(family, socket.SOCK_DGRAM)
             pod.bind((POD[version], port))
-        with in_namespace(where):
-            asking = socket.socket(family, socket.SOCK_DGRAM)
+        asking = socket_in(where, family, socket.SOCK_DGRAM)
         with pod, asking:
             pod.settimeout(0.5)
             asking.sendto(b"?", (address, port))

@@ -13,7 +13,7 @@ from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.table import Nft
 from fsm.records.forwarding import MAX_ALLOWED, PortMapping
 from fsm.records.outbound import SourceNat
-from tests.contract.kernel.conftest import inside, need
+from tests.contract.kernel.conftest import need, shell, socket_in
 
 TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
 SILENCE_S = 0.05
@@ -37,8 +37,8 @@ class TranslatingEdge(ExitStack):
         bits, pools = (24, f"{pool}0/24") if version == 4 else (64, f"{pool}/64")
         nodad = "nodad" if version == 6 else ""
         for namespace in (self.internet, self.edge, self.gateway):
-            self.run(namespace, "sysctl -q net.ipv6.conf.default.accept_dad=0")
-        self.run(
+            shell(namespace, "sysctl -q net.ipv6.conf.default.accept_dad=0")
+        shell(
             self.edge,
             f"""sysctl -q net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
             ip link add eth0 up type veth peer name eth0 netns {self.internet}
@@ -52,13 +52,9 @@ class TranslatingEdge(ExitStack):
             (self.gateway, (f"{tunnel}2/{bits}", self.pool, self.other_pool), f"{tunnel}1"),
         ):
             added = "; ".join(f"ip addr add {each} dev eth0 {nodad}" for each in addresses)
-            self.run(namespace, f"ip link set eth0 up; {added}; ip route add default via {via}")
+            shell(namespace, f"ip link set eth0 up; {added}; ip route add default via {via}")
         self.listen(self.gateway, self.pool, 9)
         self.socket(self.internet, self.friend, timeout_s=5).connect((self.pool, 9))  # resolves the neighbours
-
-    def run(self, namespace, script):
-        done = inside(namespace, "sh", "-ec", script)
-        assert done.returncode == 0, done.stderr
 
     def mapping(self, kind, port, *sources, address="", to=""):
         protocol = "tcp" if kind == TCP else "udp"
@@ -73,8 +69,7 @@ class TranslatingEdge(ExitStack):
             self.policy.enforce(before)
 
     def socket(self, namespace, address, port=0, kind=TCP, timeout_s=SILENCE_S):
-        with in_namespace(namespace):
-            sock = self.enter_context(socket.socket(socket.AF_INET if self.version == 4 else socket.AF_INET6, kind))
+        sock = self.enter_context(socket_in(namespace, socket.AF_INET if self.version == 4 else socket.AF_INET6, kind))
         sock.settimeout(timeout_s)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind((address, port))
@@ -217,7 +212,7 @@ async def test_outbound_flows_follow_the_rule_when_it_is_added_changed_and_remov
         await site.apply(snat=snat)
         near.send(b"x")
         assert peer.recvfrom(9)[1][0] == (snat or site.pool)
-    site.run(site.edge, "nft delete table inet bgplb")
+    shell(site.edge, "nft delete table inet bgplb")
     during_flush, far = site.open(site.gateway, site.pool, site.friend, peer)
     far.close()
     await site.apply(snat=site.public)
@@ -227,7 +222,7 @@ async def test_outbound_flows_follow_the_rule_when_it_is_added_changed_and_remov
 
 async def test_nothing_leaves_untranslated_if_it_is_invalid_or_there_is_no_public_address(site):
     near, far = site.open(site.gateway, site.pool, site.friend, site.listen(site.internet, site.friend, 25))
-    site.run(site.edge, "sysctl -q net.netfilter.nf_conntrack_tcp_loose=0")
+    shell(site.edge, "sysctl -q net.netfilter.nf_conntrack_tcp_loose=0")
     await site.apply(snat=site.public)
     assert not passes(near, far)
     await site.apply(snat="")

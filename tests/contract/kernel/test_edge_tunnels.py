@@ -6,13 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from dataplane.host.namespace import in_namespace
 from dataplane.wireguard.keys import ensure_private_key, parking_key
 from dataplane.wireguard.port import PeerUpdate
 from orchestrator.agents.edge.tunnels import RESET_AFTER_S, Tunnels
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from tests.agents.fakes import make_tunnel_config
-from tests.contract.kernel.conftest import ip
+from tests.contract.kernel.conftest import ip, socket_in
 from tests.contract.kernel.test_wireguard import POOL, subject
 from tests.wireguard_handshake import is_answered
 
@@ -22,8 +21,7 @@ __all__ = ["subject"]
 @pytest.mark.parametrize("subject", ["userspace", "kernel"], indirect=True)
 async def test_gateway_whose_clock_went_back_can_handshake_after_a_silence(subject, key_file, tmp_path):
     def handshake(unix_s, timeout_s=10):
-        with in_namespace(subject.namespace):
-            sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        sock = socket_in(subject.namespace, socket.AF_INET, socket.SOCK_DGRAM)
         with sock:
             return is_answered(sock, ("127.0.0.1", tunnel.port), gateway_key, key_file, unix_s, timeout_s)
 

@@ -9,12 +9,12 @@ from dataclasses import replace
 import pytest
 
 from dataplane.host import programs
-from dataplane.host.namespace import in_namespace
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.path.layout import Layout
 from orchestrator.agents.path.traffic import QUIET_ROUNDS
-from tests.contract.kernel.conftest import inside
+from tests.contract.kernel.conftest import inside, socket_in
 from tests.contract.kernel.forward_path import POOLS, SERVICES, forward_path
+from tests.contract.kernel.forward_path import site as site
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.root
@@ -51,12 +51,6 @@ PASSING = (
     "tcp flags syn,fin / syn,fin drop; meta l4proto udp drop",
     "ip daddr & 0.0.0.255 == 0.0.0.255 drop; limit rate over 100000/second burst 9999 packets drop",
 )
-
-
-@pytest.fixture
-async def site(make_namespace):
-    async with forward_path(make_namespace) as made:
-        yield made
 
 
 async def repair(site, host, faults):
@@ -103,8 +97,7 @@ async def test_scans_and_traceroutes_against_a_correct_firewall_raise_no_fault(s
 
 @both_hosts
 async def test_banned_client_or_invalid_packets_on_an_idle_pool_raise_no_fault(site, host):
-    with in_namespace(site.hosts["client"]):
-        raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
+    raw = socket_in(site.hosts["client"], socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_TCP)
     syn_without_checksum = struct.pack(">HHIIBBHHH", 40000, 443, 1, 0, 0x50, 0x02, 1000, 0, 0)
     site.filter(host, "ct state invalid drop")
     with raw:

@@ -3,10 +3,9 @@
 import asyncio
 import shutil
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 import pytest
 
@@ -15,7 +14,8 @@ from dataplane.host.namespace import in_namespace
 from dataplane.host.sysctl import IPVS_REROUTE
 from dataplane.model import KernelState
 from tests.contract.kernel.conftest import converge, inside, ip
-from tests.contract.kernel.tunnel_path import FROM_TO, TunnelPath, tunnel_path, wait_for_handshake
+from tests.contract.kernel.tunnel_path import FROM_TO, TunnelPath, wait_for_handshake
+from tests.contract.kernel.tunnel_path import path as path
 
 SERVICE = {4: "192.0.2.10", 6: "2001:db8:2::10"}
 PORT = 7
@@ -95,12 +95,6 @@ async def ipvs_service(path: TunnelPath, version: int) -> AsyncIterator[UdpClien
         for sock in (server, client):
             sock.setblocking(False)
         yield UdpClient(client, server, service)
-
-
-@pytest.fixture
-async def path(make_namespace: Callable[[], str], tmp_path: Path) -> AsyncIterator[TunnelPath]:
-    async with tunnel_path(make_namespace, tmp_path) as made:
-        yield made
 
 
 def without_source_rule(wanted: KernelState) -> KernelState:

@@ -22,6 +22,7 @@ from orchestrator.agents.edge.port_mappings import PortMappings
 from orchestrator.agents.edge.state import EdgeState
 from tests.agents.edge_world import EdgeWorld
 from tests.agents.fakes import make_tunnel_config
+from tests.contract.kernel.conftest import shell
 from tests.contract.kernel.router import Router, udp
 from tests.contract.kernel.test_edge_translation import TCP, UDP, host, passes, seen_as, site
 
@@ -84,13 +85,13 @@ def source_of(server):
 
 
 async def test_nothing_leaves_without_the_table_and_other_pools_are_not_affected(site):
-    site.run(site.edge, "sysctl -q net.ipv4.conf.all.rp_filter=2")
+    shell(site.edge, "sysctl -q net.ipv4.conf.all.rp_filter=2")
     await install(site)
     peer = site.listen(site.internet, site.friend, 53, UDP)
     inbound = site.open(site.internet, site.friend, site.public, site.listen(site.gateway, site.pool, 443))
     near, far = outbound = site.open(site.gateway, site.pool, site.friend, peer)
     assert seen_as(outbound)[0] == site.second
-    site.run(site.edge, "nft flush ruleset")
+    shell(site.edge, "nft flush ruleset")
     assert not passes(near, far) and source_of(peer) is None
     assert site.open(site.gateway, site.other_pool, site.friend, peer)
     await install(site)
@@ -98,10 +99,10 @@ async def test_nothing_leaves_without_the_table_and_other_pools_are_not_affected
 
 
 async def test_a_mapped_udp_port_sends_nothing_without_the_table_and_the_edge_still_reaches_it(site, tmp_path):
-    site.run(site.edge, f"sysctl -q net.ipv4.conf.all.rp_filter=2; ip route add default via {site.friend}")
-    site.run(site.edge, "ip link set bgplb-g0 alias bgplb:gw-a")
+    shell(site.edge, f"sysctl -q net.ipv4.conf.all.rp_filter=2; ip route add default via {site.friend}")
+    shell(site.edge, "ip link set bgplb-g0 alias bgplb:gw-a")
     desired = await desired_by_agent(site, tmp_path, site.mapping(UDP, 5060, site.friend, address=site.public))
-    site.run(site.edge, "ip link set bgplb-g0 alias ''")  # or `apply` would remove it
+    shell(site.edge, "ip link set bgplb-g0 alias ''")  # or `apply` would remove it
     await apply(site, desired)
     service = site.listen(site.gateway, site.pool, 5060, UDP)
     peers = [site.listen(site.internet, each, 53, UDP) for each in (site.friend, site.stranger)]
@@ -112,7 +113,7 @@ async def test_a_mapped_udp_port_sends_nothing_without_the_table_and_the_edge_st
         return list(map(source_of, peers))
 
     assert sources() == [site.public, None]
-    site.run(site.edge, "nft flush ruleset")
+    shell(site.edge, "nft flush ruleset")
     assert sources() == [None, None]
     assert site.open(site.edge, site.public, site.pool, site.listen(site.gateway, site.pool, 80))
     await apply(site, desired)
@@ -122,9 +123,9 @@ async def test_a_mapped_udp_port_sends_nothing_without_the_table_and_the_edge_st
 
 @pytest.mark.parametrize("foreign", ["counter", "masquerade"])
 async def test_flows_that_began_without_the_table_are_translated_once_it_is_back(site, foreign):
-    site.run(site.edge, f"nft 'table inet nat {{ chain c {{ type nat hook postrouting priority 100; {foreign}; }}; }}'")
+    shell(site.edge, f"nft 'table inet nat {{ chain c {{ type nat hook postrouting priority 100; {foreign}; }}; }}'")
     await install(site)
-    site.run(site.edge, "nft delete table inet bgplb")
+    shell(site.edge, "nft delete table inet bgplb")
     family, other = socket.AF_INET if site.version == 4 else socket.AF_INET6, 253  # a protocol for experiments
     ends = []
     for namespace, address in ((site.gateway, site.pool), (site.internet, site.friend)):

@@ -28,7 +28,7 @@ from fsm.health._lines import FLOWS, address_of
 from orchestrator.agents.edge.state import probe_source
 from orchestrator.agents.node._lines import LineChanges
 from tests.agents.fakes import make_tunnel_config
-from tests.contract.kernel.conftest import inside, ip, need, unique
+from tests.contract.kernel.conftest import inside, ip, need, socket_in, unique
 from tests.waiting import eventually
 
 TUNNEL = make_tunnel_config("edge", "edge-1").tunnels[0]
@@ -80,8 +80,7 @@ class Host:
         return await self.run(self.wireguard.read(self.device))
 
     def udp(self, address: str, stack: AsyncExitStack) -> socket.socket:
-        with in_namespace(self.namespace):
-            sock = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+        sock = stack.enter_context(socket_in(self.namespace, socket.AF_INET, socket.SOCK_DGRAM))
         sock.bind((address, 9000))
         sock.setblocking(False)
         return sock

@@ -8,12 +8,11 @@ import pytest
 
 from dataplane.conntrack import wire
 from dataplane.conntrack.pods import copy_to_pod_zone
-from dataplane.host.namespace import in_namespace
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.table import Nft
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from orchestrator.agents.worker import MASK, TABLE, WorkerPods
-from tests.contract.kernel.conftest import inside, ip, need
+from tests.contract.kernel.conftest import inside, ip, need, socket_in
 
 pytestmark = pytest.mark.root
 
@@ -51,8 +50,7 @@ class PodOnNode:
         assert inside(self.node, "nft", CNI).returncode == 0
 
     def bind(self, namespace, address, port):
-        with in_namespace(namespace):
-            sock = self.stack.enter_context(socket.socket(self.family, socket.SOCK_DGRAM))
+        sock = self.stack.enter_context(socket_in(namespace, self.family, socket.SOCK_DGRAM))
         sock.bind((address, port))
         return sock
 

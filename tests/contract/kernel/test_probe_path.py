@@ -3,9 +3,8 @@
 import asyncio
 import json
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -17,7 +16,7 @@ from dataplane.probe.prober import Prober, ProbeState
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
 from orchestrator.daemon.clock import BootClock
-from tests.contract.kernel.conftest import converge, inside, ip, need, unique
+from tests.contract.kernel.conftest import converge, inside, ip, need, socket_in, unique
 from tests.contract.kernel.tunnel_path import (
     EDGE_ENDPOINT,
     EDGE_SOURCE,
@@ -27,16 +26,10 @@ from tests.contract.kernel.tunnel_path import (
     PROBE_ADDRESS,
     TunnelPath,
     echo,
-    tunnel_path,
     wait_for_handshake,
 )
+from tests.contract.kernel.tunnel_path import path as path
 from tests.waiting import eventually
-
-
-@pytest.fixture
-async def path(make_namespace: Callable[[], str], tmp_path: Path) -> AsyncIterator[TunnelPath]:
-    async with tunnel_path(make_namespace, tmp_path) as made:
-        yield made
 
 
 def without_rule(wanted: KernelState) -> KernelState:
@@ -189,8 +182,7 @@ def server_side_mss(path: TunnelPath, client: str) -> int:
     """What MSS a pod behind the gateway uses towards a client behind the edge, both on 1500-byte links."""
     with in_namespace(path.responder.name):
         listener = socket.create_server((path.responder.inside_address(4), 8080))
-    with in_namespace(client):
-        outgoing = socket.socket()
+    outgoing = socket_in(client)
     with listener, outgoing:
         listener.settimeout(5)
         outgoing.settimeout(5)

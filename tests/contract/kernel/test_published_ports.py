@@ -20,7 +20,7 @@ from fsm.records.forwarding import Forward
 from orchestrator.agents.node.published_ports import PublishedRanges
 from orchestrator.agents.path import filters
 from orchestrator.agents.path.layout import Layout
-from tests.contract.kernel.conftest import inside, ip, need
+from tests.contract.kernel.conftest import inside, ip, need, socket_in
 from tests.pinned import pinned
 
 FORMS = {4: "10.{}.0.{}", 6: "fd00:{}::{}"}
@@ -65,8 +65,7 @@ class DockerGateway(ExitStack):
         )
 
     def socket(self, namespace, kind, protocol=0):
-        with in_namespace(namespace):
-            made = self.enter_context(socket.socket(self.family, kind, protocol))
+        made = self.enter_context(socket_in(namespace, self.family, kind, protocol))
         made.settimeout(10)
         return made
 

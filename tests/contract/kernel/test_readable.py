@@ -10,14 +10,13 @@ from ipaddress import ip_address
 import pytest
 
 from dataplane.errors import KernelRefused
-from dataplane.host.namespace import in_namespace
 from dataplane.host.readable import Readable
 from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.lan import LanProbe
 from dataplane.probe.prober import Prober
 from dataplane.rtnetlink.events import RouteEvents
 from orchestrator.daemon.clock import BootClock
-from tests.contract.kernel.conftest import inside
+from tests.contract.kernel.conftest import inside, socket_in
 from tests.waiting import eventually
 
 RTMGRP_IPV4_IFADDR = 0x10
@@ -29,8 +28,7 @@ class AddressListener:
     """A netlink socket subscribed to address events. It records the length or errno of each read."""
 
     def __init__(self, namespace: str) -> None:
-        with in_namespace(namespace):
-            self.socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
+        self.socket = socket_in(namespace, socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, TIGHT_BYTES)
         self.socket.bind((0, RTMGRP_IPV4_IFADDR))
         self.received: list[int] = []

@@ -10,7 +10,8 @@ from dataplane.nft.table import Nft
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.doctor.network import check_unreadable_rules
 from tests.contract.kernel.conftest import inside, need
-from tests.contract.kernel.forward_path import MARK, MASK, SERVICES, forward_path
+from tests.contract.kernel.forward_path import MARK, MASK, SERVICES
+from tests.contract.kernel.forward_path import site as site
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 CURRENT = GatewayRules((MarkedTunnel("bgplb-e0", MARK),), MASK, 1280).ruleset()
@@ -31,12 +32,6 @@ HARMLESS = (
     ("postrouting priority 0", "meta mark set ct mark; ct mark set meta mark"),
     ("output priority mangle", "ct state new ct mark set meta mark & 0xff0000"),
 )
-
-
-@pytest.fixture
-async def site(make_namespace):
-    async with forward_path(make_namespace) as made:
-        yield made
 
 
 def add_foreign(site, hook, rule, kind="filter", chain="c"):

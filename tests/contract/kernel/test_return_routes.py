@@ -14,7 +14,7 @@ from dataplane.probe.return_route import RouteResult, check_route
 from fsm.records.forwarding import Forward
 from fsm.records.outbound import SourceNat
 from fsm.records.return_routes import ReturnRoute
-from tests.contract.kernel.conftest import inside, ip, need
+from tests.contract.kernel.conftest import inside, ip, need, socket_in
 
 pytestmark = [
     pytest.mark.root,
@@ -74,8 +74,7 @@ async def test_a_listed_source_leaves_only_through_the_tunnel(make_namespace, ve
         ip("-n", receiver, "route", "replace", "default", "via", at(net, 1))
         ip("-n", receiver, "address", "replace", far, "dev", "lo", "nodad")
         kind = socket.AF_INET if version == 4 else socket.AF_INET6, socket.SOCK_DGRAM
-        with in_namespace(receiver):
-            server = socket.socket(*kind)
+        server = socket_in(receiver, *kind)
         with server, in_namespace(host), socket.socket(*kind) as client:
             server.bind(("", 7))
             server.settimeout(2)

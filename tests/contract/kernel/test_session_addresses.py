@@ -27,7 +27,7 @@ from orchestrator.agents.problems import Problems
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.sharing import SyncSupervisor
-from tests.contract.kernel.conftest import announce_address, inside, ip
+from tests.contract.kernel.conftest import announce_address, inside, ip, socket_in
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.root
@@ -309,8 +309,7 @@ async def test_gateway_ignores_ownership_notices_that_are_malformed_or_have_a_tt
     received = []
     with ExitStack() as stack:
         stack.enter_context(closing(Channel(TUNNEL, GATEWAY, EDGE, received.append))).send()
-        with in_namespace(hosts[1]):
-            edge = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+        edge = stack.enter_context(socket_in(hosts[1], socket.AF_INET, socket.SOCK_DGRAM))
         edge.bind((EDGE, PORT))
         cases = (254, b"bgo1", b""), (255, b"bgo2", b""), (255, b"bgo1", b"x"), (255, b"bgo1", b"")
         for epoch, (ttl, magic, extra) in enumerate(cases):

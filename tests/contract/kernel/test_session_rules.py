@@ -6,10 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from dataplane.host.namespace import in_namespace
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.table import Nft
-from tests.contract.kernel.conftest import inside, ip, need
+from tests.contract.kernel.conftest import inside, ip, need, socket_in
 from tests.waiting import eventually
 
 MARK = 0x01000000
@@ -42,8 +41,7 @@ async def test_only_edge_flows_use_the_session_address_and_only_while_it_is_held
     with ExitStack() as stack:
 
         def udp(namespace):
-            with in_namespace(namespace):
-                made = socket.socket(socket.AF_INET if family == "ip" else socket.AF_INET6, socket.SOCK_DGRAM)
+            made = socket_in(namespace, socket.AF_INET if family == "ip" else socket.AF_INET6, socket.SOCK_DGRAM)
             made.settimeout(10)
             return stack.enter_context(made)
 

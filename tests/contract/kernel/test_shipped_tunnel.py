@@ -14,7 +14,7 @@ from dataplane.host import programs
 from dataplane.host.namespace import in_namespace
 from dataplane.wireguard.port import PeerUpdate
 from tests.contract.kernel import tunnel_path
-from tests.contract.kernel.conftest import inside, ip
+from tests.contract.kernel.conftest import inside, ip, socket_in
 from tests.pinned import pinned
 
 RECEIVE = """
@@ -84,8 +84,7 @@ async def test_packets_that_exceed_a_buffer_do_not_end_the_tunnel(path):
 
 @pytest.mark.parametrize("segments", [1, 2])
 async def test_an_ipv6_datagram_whose_checksum_works_out_as_zero_arrives(path, segments):
-    with in_namespace(path.gateway):
-        receiver = socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)
+    receiver = socket_in(path.gateway, socket.AF_INET6, socket.SOCK_DGRAM)
     with receiver, in_namespace(path.edge), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as sender:
         receiver.bind(("::", 9000))
         receiver.settimeout(2)

@@ -4,12 +4,11 @@ from contextlib import ExitStack
 from dataclasses import replace
 from itertools import count
 from select import select
-from socket import AF_INET, AF_INET6, SOCK_DGRAM, socket
+from socket import AF_INET, AF_INET6, SOCK_DGRAM
 from types import SimpleNamespace
 
 import pytest
 
-from dataplane.host.namespace import in_namespace
 from dataplane.kernel import LinuxKernel
 from fsm.fence import FenceState, accept, spread_pools
 from fsm.records import EdgePool, Tunnel, TunnelConfig
@@ -20,7 +19,7 @@ from orchestrator.agents.edge.state import EdgeState, steering_route
 from orchestrator.agents.path.inspector import Inspector
 from orchestrator.agents.path.layout import edge_layout
 from orchestrator.config.edge_agent import EdgeAgentConfig
-from tests.contract.kernel.conftest import converge, inside, need
+from tests.contract.kernel.conftest import converge, need, shell, socket_in
 from tests.contract.kernel.forward_path import POOLS, SERVICES, SYSCTLS
 from tests.waiting import eventually
 
@@ -55,8 +54,7 @@ class SpreadingEdge(ExitStack):
         self.inspector = Inspector(SimpleNamespace(now=count().__next__), edge=True, namespace=self.hosts["edge"])
 
     def run(self, script, host="edge"):
-        done = inside(self.hosts[host], "sh", "-ec", script)
-        assert done.returncode == 0, done.stderr
+        shell(self.hosts[host], script)
 
     def _attach(self, host, device, addresses):
         up = "address 02:00:00:00:00:01 arp off up"
@@ -66,8 +64,7 @@ class SpreadingEdge(ExitStack):
         self.run(f"ip link set eth0 {up}; {added}; ip route add default dev eth0; ip route add ::/0 dev eth0", host)
 
     def _bind(self, host, address):
-        with in_namespace(self.hosts[host]):
-            sock = self.enter_context(socket(AF_INET6 if ":" in address else AF_INET, SOCK_DGRAM))
+        sock = self.enter_context(socket_in(self.hosts[host], AF_INET6 if ":" in address else AF_INET, SOCK_DGRAM))
         sock.bind((address, 9000))
         return sock
 

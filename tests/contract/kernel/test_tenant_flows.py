@@ -8,11 +8,10 @@ import pytest
 
 from dataplane.conntrack._translations import count_open, delete_translations
 from dataplane.conntrack.control import PrefixSet
-from dataplane.host.namespace import in_namespace
 from dataplane.nft._limits import ConnectionLimits, Limit
 from dataplane.nft.egress import ComputeEgressRules
 from dataplane.nft.table import Nft
-from tests.contract.kernel.conftest import inside, ip, need
+from tests.contract.kernel.conftest import inside, ip, need, socket_in
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.root
@@ -53,8 +52,7 @@ class Node(ExitStack):
         await Nft(self.name).apply(rules.ruleset())
 
     def socket(self, peer, kind=socket.SOCK_DGRAM, protocol=0):
-        with in_namespace(self.peers[peer]):
-            made = self.enter_context(socket.socket(self.family, kind, protocol))
+        made = self.enter_context(socket_in(self.peers[peer], self.family, kind, protocol))
         made.settimeout(10)
         return made
 

@@ -14,8 +14,7 @@ from bgplb_lab import control
 from dataplane.conntrack._log_lookup import Query, lookup
 from dataplane.conntrack._log_recorder import STALLED
 from dataplane.conntrack.control import TranslationLogConfig
-from dataplane.host.namespace import in_namespace
-from tests.contract.kernel.conftest import inside
+from tests.contract.kernel.conftest import inside, socket_in
 from tests.contract.kernel.sync_gateways import PORT, PUBLIC, PUBLIC_IPV6, SERVER, SERVER_IPV6, two_gateways
 from tests.waiting import until
 
@@ -57,8 +56,7 @@ def wait_for_matches(gateways, name, start_ms, accept=bool, **options):
 
 
 def client_socket(gateways, *kind):
-    with in_namespace(gateways.client):
-        made = socket.socket(*kind)
+    made = socket_in(gateways.client, *kind)
     made.settimeout(10)
     return made
 

@@ -9,7 +9,6 @@ from ipaddress import ip_address
 import pytest
 
 from dataplane.conntrack import query, wire
-from dataplane.host.namespace import in_namespace
 from dataplane.nft.forwarding import forward_rules, mapping_rules
 from dataplane.nft.rules import parts_of, ruleset_of
 from dataplane.nft.table import Nft
@@ -20,7 +19,7 @@ from fsm.records import HealthCheck
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.targets import Target
 from orchestrator.agents.tunnel_ends import tunnel_ends
-from tests.contract.kernel.conftest import inside, ip, need
+from tests.contract.kernel.conftest import inside, ip, need, socket_in
 
 ADDRESSES = {
     4: ("10.77.0.1", "10.77.0.2", "192.168.1.1", "192.168.1.20", "203.0.113.7", "198.51.100.9"),
@@ -62,8 +61,7 @@ class Network:
         await Nft(self.host).ensure(ruleset_of(chains, [rule for _, rules in parts for rule in rules]))
 
     def socket(self, namespace, kind=socket.SOCK_STREAM, protocol=0):
-        with in_namespace(namespace):
-            made = self._stack.enter_context(socket.socket(self.family, kind, protocol))
+        made = self._stack.enter_context(socket_in(namespace, self.family, kind, protocol))
         made.settimeout(0.15)
         return made
 

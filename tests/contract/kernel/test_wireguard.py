@@ -12,7 +12,6 @@ import pytest
 
 from dataplane.diff import diff
 from dataplane.errors import Conflict, KernelRefused, KernelTimeout, KeyFileError
-from dataplane.host.namespace import in_namespace
 from dataplane.host.programs import Program, start_detached
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState, Link
@@ -21,7 +20,7 @@ from dataplane.wireguard.keys import ensure_private_key, parking_key
 from dataplane.wireguard.port import ANY_PORT, PeerUpdate, WireGuard
 from dataplane.wireguard.userspace import SOCKET_DIR, UserspaceWireGuard
 from fsm._numbers import DeviceGroup
-from tests.contract.kernel.conftest import ip, need, unique
+from tests.contract.kernel.conftest import ip, need, socket_in, unique
 from tests.contract.kernel.fakes import FakeKernel, FakeWireGuard
 from tests.freezing import freeze
 from tests.waiting import eventually
@@ -67,8 +66,7 @@ async def subject(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
     try:
         if request.param == "kernel" and not await kernel_has_wireguard(kernel.netlink, device):
             pytest.skip("needs a kernel with WireGuard (CONFIG_WIREGUARD)")
-        with in_namespace(namespace):
-            holder = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        holder = socket_in(namespace, socket.AF_INET, socket.SOCK_DGRAM)
         holder.bind(("0.0.0.0", TAKEN_PORT))
         yield Subject(again(), kernel, again, namespace, device)
         holder.close()

@@ -6,6 +6,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
 from dataplane.host.sysctl import IPV6_FORWARDING
 from dataplane.kernel import LinuxKernel
 from dataplane.model import Address, KernelState, Link, Route, Rule
@@ -163,3 +165,9 @@ async def wait_for_handshake(path: TunnelPath, version: int = 4) -> None:
         if await echo(path, 2, version) == 2:
             return
     raise AssertionError("no answer through the tunnel in 30 attempts")
+
+
+@pytest.fixture
+async def path(make_namespace: Callable[[], str], tmp_path: Path) -> AsyncIterator[TunnelPath]:
+    async with tunnel_path(make_namespace, tmp_path) as made:
+        yield made
