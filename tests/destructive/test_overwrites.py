@@ -6,22 +6,28 @@ from types import SimpleNamespace
 
 import pytest
 
+from dataplane.conntrack._log_files import remove_log
+from dataplane.errors import DataplaneError
 from fsm.keys import HistoryKey, MachineKey
 from fsm.records._servers import ACCEPTED_KIND, DRAIN_KIND, STATE_KIND, PortProbes
 from orchestrator.cli.setup import backup as command
 from orchestrator.client.errors import ExitCode
 from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES, Write, operations
 from orchestrator.notify.servers._stored import Publisher
+from orchestrator.pki.keys import new_key
 from orchestrator.site import install
+from orchestrator.site._upgrade import etcd_name
 from orchestrator.site.backup import archive, create, restore
 from orchestrator.site.host_bundle import File
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.setup import bundle
+from orchestrator.site.shared.secret_files import Inbox
 from orchestrator.store.identity.generation import Meta, read_meta
-from orchestrator.store.port import Delete, DeletePrefix, ModifiedAt, Put
+from orchestrator.store.identity.migrations import NO_GROUP, Migrator
+from orchestrator.store.port import CreatedAt, Delete, DeletePrefix, ModifiedAt, Put
 from orchestrator.store.schema.records import encode
 from tests.compat.backup_samples import CURRENT
-from tests.destructive.host import fail, refused, write
+from tests.destructive.host import fail, refused, write, write_member
 from tests.destructive.servers import Client
 
 BACKUP, NOW = archive.unpack(CURRENT.read_bytes()), datetime(2030, 1, 1, tzinfo=UTC)
@@ -163,3 +169,48 @@ def test_only_the_leader_deletes_the_state_and_drain_of_a_server_that_has_left(l
     keys = [KEYS.spec(*each) for each in ((STATE_KIND, "b"), (DRAIN_KIND, "c"), (ACCEPTED_KIND, "d"))]
     due = Publisher("a", None, KEYS, lambda: leads, int).due(cache, [stays], {}, PortProbes())
     assert due == [(ModifiedAt(key, len(key)), Delete(key)) for key in keys] * leads
+
+
+@pytest.mark.parametrize("change", [None, "deposed", "rewritten", "published", "follows", "member"])
+async def test_a_migration_deletes_an_old_key_only_as_the_leader_that_has_read_it(site, change):
+    old, new = f"{KEYS.prefix}desired/node/gw/base", KEYS.desired("node", "gw", "group", NO_GROUP)
+    site.etcd.commit([Put(old, b"tunnels"), Put(KEYS.meta, encode(Meta("first")))])
+    groups = {"default": SimpleNamespace(gateways=["gw" if change == "member" else "other"])}
+    agents = {("node", "gw"): SimpleNamespace(version="0.6.0")}
+    cache = SimpleNamespace(has_deferred=False, tunnel_configs={}, agents=agents, groups=lambda: groups)
+    migrator = Migrator(Client(site), KEYS, cache, lambda: change != "follows", lambda: CreatedAt("deposed", 0), print)
+    migrator.on_changes(site.etcd.log[-1][1])
+    if key := {"deposed": "deposed", "rewritten": old, "published": new}.get(change):
+        site.etcd.commit([Put(key, b"newer")])
+    before = {key: each.value for key, each in site.etcd.items.items()}
+    await migrator.step()
+    if not change:
+        before[new] = before.pop(old)
+    assert {key: each.value for key, each in site.etcd.items.items()} == before
+
+
+def test_only_the_files_of_the_translation_log_are_removed(tmp_path):
+    for name in ("00000001-5.jsonl.gz", "00000001-5.jsonl.gz.saved", "notes"):
+        write(tmp_path / name)
+    remove_log(tmp_path)
+    assert {path.name for path in tmp_path.iterdir()} == {"00000001-5.jsonl.gz.saved", "notes"}
+
+
+def test_a_message_with_secret_files_is_deleted_only_after_it_was_handled(tmp_path):
+    inbox = Inbox(tmp_path, new_key())
+    file = write(tmp_path / "join/a.sealed", inbox.seal({}).decode())
+    assert next(inbox.take()) == {} and file.exists()
+    assert [*inbox.take()] == [{}] and not file.exists()
+
+
+@pytest.mark.parametrize(("status", "reason"), [('{"revision": 1}', ""), ('{"revision": 2}', "stored"), ("", "read")])
+async def test_the_name_etcd_is_not_taken_from_a_stopped_etcd_with_data(host, status, reason):
+    async def run(*_, **__):
+        if not status:
+            raise DataplaneError
+        return status
+
+    write_member(host.old.data_dir.with_name("default"), "the operator's")
+    host.patch(etcd_name, "run", run)
+    obstacle = await etcd_name.obstacle(host.env)
+    assert reason in obstacle and bool(obstacle) is bool(reason)

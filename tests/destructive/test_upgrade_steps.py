@@ -125,6 +125,7 @@ async def test_etcd_moves_between_the_control_plane_and_the_agent_and_old_builds
         "rename /usr/lib/bgplb/bin/.python3 /usr/lib/bgplb/bin/python3",
         *("delete /usr/lib/bgplb/builds/1", "unlock /usr/lib/bgplb"),
     ]
+    assert installed.reports[-1] == "this host is at 2, and the site is OK"
 
 
 @pytest.mark.parametrize(
@@ -139,6 +140,35 @@ async def test_etcd_moves_between_the_control_plane_and_the_agent_and_old_builds
 async def test_only_force_skips_the_waits(installed, options, done):
     await upgrade(installed, **options)
     assert installed.only("wait", "control", "upgrade", "agent", "revert") == done
+
+
+async def test_a_dry_run_only_names_the_steps_that_are_due(installed):
+    write(installed.root / "etc/systemd/system/bgplb-etcd.service.d/bgplb-move.conf")
+    await upgrade(installed, dry_run=True)
+    assert not installed.only("delete", "open") and installed.reports[0].startswith("would clean up")
+    installed.events += "control", "upgrade", "agent"
+    await upgrade(installed, dry_run=True)
+    assert installed.reports[1::2] == ["would control\nwould upgrade\nwould agent", "nothing to restart"]
+
+
+@pytest.mark.parametrize("role", ["orchestrator", "node-agent"])
+@pytest.mark.parametrize("reverts", [False, True])
+async def test_only_an_agents_upgrade_changes_the_network_managers_and_restarts_none(installed, role, reverts):
+    (installed.etc / "orchestrator.yaml").rename(installed.etc / f"{role}.yaml")
+    installed.patch(workflow, "load", lambda *_: None)
+    drop_ins = installed.async_step("drop-ins", installed.env.report, restart=False)
+    installed.patch(workflow, "install_drop_ins", drop_ins)
+    events = await upgrade(installed, force=True, revert_etcd=reverts)
+    assert ("drop-ins" in events) is (role == "node-agent" and not reverts)
+    assert installed.reports[-1] == ("etcd runs as bgplb-etcd.service" if reverts else "this host is at 2")
+
+
+async def test_a_restart_without_effect_fails_and_the_build_in_use_stays(installed):
+    add_process(10, builds.HOME / "builds/1/bin/python3", "python3")
+    installed.before("leave the queue", lambda: installed.events.remove("control"))
+    with refused(ExitCode.CHECK_FAILED, "no effect: control"):
+        await upgrade(installed)
+    assert not installed.only("delete") and "builds/1 stays" in installed.reports[-1]
 
 
 async def test_the_old_build_stays_after_a_failure(installed):

@@ -350,6 +350,21 @@ GROUPS = {
         ("tests/destructive/test_overwrites.py",),
         sandbox=True,
     ),
+    "upgrade-turn": Group(
+        {"orchestrator/site/_upgrade/baseline.py": (), "orchestrator/site/_upgrade/turn.py": ("_harm",)},
+        ("tests/destructive/test_upgrade_turn.py", "tests/cli/test_upgrade_faults.py"),
+        sandbox=True,
+    ),
+    "shared-files": Group(
+        {
+            "orchestrator/site/shared/_conflicts.py": ("settle",),
+            "orchestrator/site/shared/folders.py": ("SharedFolder.put", "SharedFolder.update"),
+            "orchestrator/site/shared/service.py": ("disable",),
+            "orchestrator/site/shared/transaction.py": ("_Session._undo",),
+        },
+        ("tests/destructive/test_shared_files.py",),
+        sandbox=True,
+    ),
     "clones": Group(
         {
             "orchestrator/store/session/duplicates.py": ("is_renewed", "wait_until_free"),
