@@ -1,4 +1,4 @@
-"""What may replace a backup, etcd's content and an installed file, and what the leader deletes with a write."""
+"""What may replace a backup, etcd's content and a key, and what else is deleted with them."""
 
 from contextlib import nullcontext
 from datetime import UTC, datetime
@@ -11,16 +11,16 @@ from dataplane.errors import DataplaneError
 from fsm.keys import HistoryKey, MachineKey
 from fsm.records._servers import ACCEPTED_KIND, DRAIN_KIND, STATE_KIND, PortProbes
 from orchestrator.cli.setup import backup as command
-from orchestrator.client.errors import ExitCode
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES, Write, operations
 from orchestrator.notify.servers._stored import Publisher
 from orchestrator.pki.keys import new_key
-from orchestrator.site import install
+from orchestrator.site import install, systemd
 from orchestrator.site._upgrade import etcd_name
 from orchestrator.site.backup import archive, create, restore
-from orchestrator.site.host_bundle import File
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.setup import bundle
+from orchestrator.site.setup import restore as steps
 from orchestrator.site.shared.secret_files import Inbox
 from orchestrator.store.identity.generation import Meta, read_meta
 from orchestrator.store.identity.migrations import NO_GROUP, Migrator
@@ -101,43 +101,16 @@ async def test_a_restore_fills_etcd_before_any_orchestrator_starts(host):
     ]
 
 
-def install_files(host, machine="a", **texts):
-    files = {name.replace("_", "."): File(text) for name, text in texts.items()}
-    install.apply_change(host.etc, change := install.plan_change(host.etc, machine, files))
-    return sorted(change.changed)
-
-
-def contents(host):
-    return {path.name: path.read_text() for path in host.etc.iterdir() if path.name != install.RECORD_FILE}
-
-
-def test_setup_neither_replaces_nor_removes_what_the_operator_has_written(host):
-    install_files(host, kept="1", edited="1", dropped="1", both="1", linked="1")
-    (host.etc / "linked").unlink()
-    (host.etc / "linked").symlink_to(write(host.root / "elsewhere", "1"))
-    for name in ("edited", "both", "foreign"):
-        write(host.etc / name, "mine")
-    assert install_files(host, kept="2", edited="2", foreign="2", linked="2") == ["both", "edited", "foreign", "linked"]
-    assert contents(host) == {"kept": "2", "edited": "mine", "both": "mine", "foreign": "mine", "linked": "1"}
-    install.uninstall(host.etc)
-    assert contents(host) == {"both": "mine", "foreign": "mine"} and (host.root / "elsewhere").exists()
-
-
-def test_files_of_an_interrupted_setup_still_count_as_ours(host):
-    install_files(host, first="1", second="1")
-    host.before("write second", fail)
-    with pytest.raises(OSError, match="No space"):
-        install_files(host, first="2", extra="2", second="2")
-    assert install_files(host, first="3", second="3") == [] and contents(host) == {"first": "3", "second": "3"}
-
-
-@pytest.mark.parametrize(("machine", "text"), [("b", "already joined as a"), ("a", "different CA")])
-def test_setup_replaces_no_files_of_another_host_or_site(host, machine, text):
-    install_files(host, key="1")
-    write(host.etc / "ca.pem", "theirs")
-    with pytest.raises(install.InstallConflict, match=text):
-        install_files(host, machine, key="2", ca_pem="ours")
-    assert contents(host) == {"key": "1", "ca.pem": "theirs"}
+@pytest.mark.parametrize("step", ["write site.yaml", "renew"])
+def test_a_restore_that_is_interrupted_among_its_files_is_known_to_be_incomplete(host, step):
+    host.patch(systemd, "create_users", host.async_step("users", "bgplb", "bgplb-join"))
+    host.patch(steps, "write_files", lambda etc, backup: host.record("write site.yaml"))
+    host.patch(steps, "require_server", lambda _: SimpleNamespace(name="a", servers=()))
+    host.patch(steps, "extend_ca", lambda *_: host.record("renew"))
+    host.before(step, fail)
+    with pytest.raises((OSError, BgplbError), match="No space"):
+        steps._write_files(host.env, BACKUP, "digest")
+    assert restore.next_step(host.etc, "digest") == "files"
 
 
 @pytest.mark.parametrize(

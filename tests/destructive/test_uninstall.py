@@ -4,6 +4,7 @@ import json
 import os
 from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -15,7 +16,9 @@ from orchestrator.intent.manifests import GROUP
 from orchestrator.kube._detach import Detacher
 from orchestrator.kube.api.client import ApiError
 from orchestrator.kube.api.resources import GROUPS, NETWORK_GATEWAYS, PEERS, POLICIES, POOLS, ROUTES
+from orchestrator.kube.api.workqueue import WorkQueue
 from orchestrator.kube.inputs.source import FINALIZER
+from orchestrator.kube.status.patches import Write
 from orchestrator.kube.uninstall import Uninstall
 from orchestrator.wiring import pod_cleanup
 from tests.cli.fakes import InstantClock
@@ -178,3 +181,9 @@ def test_a_purge_leaves_an_agent_of_the_host_and_a_running_one_alone(host, node,
     with pytest.raises(InstanceError) if sign == "running" else nullcontext():
         assert pod_cleanup.purge(node) == DONE
     assert host.files() == before
+
+
+async def test_a_late_deletion_spares_a_new_object_of_the_same_name():
+    queue = SimpleNamespace(writes=0, _api=AsyncMock())
+    await WorkQueue._send(queue, Write(PEERS, "gw", None, uid="old"))
+    queue._api.call.assert_awaited_once_with("DELETE", f"{PEERS.path}/gw", body={"preconditions": {"uid": "old"}})

@@ -344,7 +344,6 @@ GROUPS = {
     "overwrites": Group(
         {
             "orchestrator/site/backup/restore.py": ("load_etcd", "load_keys"),
-            "orchestrator/site/install.py": ("plan_change",),
             "orchestrator/leader/transactions.py": ("operations", "_ends_history"),
         },
         ("tests/destructive/test_overwrites.py",),
