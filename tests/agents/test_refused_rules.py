@@ -9,7 +9,10 @@ import pytest
 from dataplane.errors import KernelRefused, KernelTimeout
 from dataplane.model import KernelState
 from dataplane.nft._owned import RulesRefused
+from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.rules import chain, rules, ruleset_of
+from fsm.records._address_lists import ListRef
+from fsm.records._two_way import public_ports
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 from orchestrator.agents._rules.isolation import RETRY_S, RuleIsolation
@@ -20,6 +23,7 @@ from orchestrator.agents.edge._mapping_rules import MappingRules
 REASON = "the kernel lacks the module nft_x"
 OPEN = PortMapping("", "tcp", 80, 80, "10.79.0.1")
 OTHER = PortMapping("", "tcp", 22, 22, "10.79.0.2")
+SOURCES = {4: "192.0.2.1"}
 CORE = DesiredState(KernelState(nft=ruleset_of([chain("c", "filter", "input", 0)], rules("c", [[{"core": None}]]))))
 
 
@@ -95,6 +99,50 @@ async def test_a_refused_deny_list_leaves_the_port_open_with_its_allow_list():
     assert agent.faults() == [
         ("--deny for 80/tcp is not in force, so those clients are served", ("10.79.0.1/32",), False)
     ]
+
+
+@pytest.mark.parametrize("with_filters", [True, False])
+def test_a_refused_request_takes_no_other_filter_or_translation_with_it(with_filters):
+    def table(mappings, source_nat):
+        return MappingRules(
+            mappings, "bgplb-", source_nat, ["192.0.2.1"], [1], ["192.0.2.64/32"], SOURCES, with_filters
+        )
+
+    denying = [replace(x, deny=("198.51.100.7/32",), deny_lists=(ListRef("foes"),)) for x in (OPEN, OTHER)]
+    kept, dropped = SourceNat("10.79.0.1/32", "192.0.2.1"), SourceNat("10.79.0.9/32", "192.0.2.1")
+    udp = PortMapping("", "udp", 53, 53, "10.79.0.4")
+    whole = table([*denying, udp], [kept, dropped])
+    *_, _, refused_deny, _, refused_outbound = whole.requests()
+    mappings, source_nat = [denying[0], OTHER, udp], [kept, replace(dropped, to="")]
+    two_way = public_ports(mappings, source_nat, SOURCES)
+    expected = mapping_rules(
+        mappings,
+        "bgplb-",
+        source_nat,
+        ["192.0.2.1"],
+        [1],
+        ["192.0.2.64/32"],
+        with_filters=with_filters,
+        two_way=two_way,
+    )
+    assert whole.render({refused_deny, refused_outbound}) == expected
+
+
+async def test_a_table_without_any_rule_needs_no_trial():
+    agent = Agent(OPEN.to)
+    source = RuleSource([Request("--spread", "it is off")], lambda _: KernelState())
+    agent.states = {"only": DesiredState(KernelState(nft=CORE.kernel.nft.replace("core", OPEN.to)), rules=source)}
+    await agent.rules.ensure()
+    assert (agent.table, len(agent.rules.left_out)) == (None, 1)
+
+
+async def test_ports_fail_closed_if_nothing_loads_and_another_program_has_replaced_the_table():
+    agent = Agent()
+    await agent.expose(OPEN)
+    agent.refuses, agent.table = lambda _: True, "of another program"
+    with pytest.raises(RulesRefused):
+        await agent.rules.ensure()
+    assert [each.subject for each in agent.rules.left_out] == ["80/tcp"]
 
 
 async def test_outbound_traffic_is_dropped_without_its_translation():
@@ -182,6 +230,7 @@ async def test_if_nothing_loads_the_old_table_serves_and_without_it_no_port_coun
         await agent.rules.ensure()
     assert [(x.mapping, x.certain) for x in agent.rules.faults] == [("22/tcp", True), ("80/tcp", True)]
     assert len(agent.rules.left_out) == 2
+    assert set(agent.rules.refused.values()) == {REASON if failure == "core" else str(agent.error)}
     agent.refuses, agent.error = lambda _: False, None
     await agent.rules.ensure()
     assert (agent.forwarded(), agent.faults()) == ({OPEN.to, OTHER.to}, [])

@@ -5,6 +5,7 @@ from typing import Any, get_args, get_type_hints
 
 import pytest
 
+from fsm.keys import MachineKey
 from fsm.records import (
     AgentRecord,
     EdgePoolReport,
@@ -13,15 +14,27 @@ from fsm.records import (
     NodePoolReport,
     NodeReport,
     Plan,
+    PoolRecord,
     Precondition,
     Request,
 )
 from fsm.text import MAX_TEXT_LENGTH, printable
-from orchestrator.store.schema.admission import MAX_EPOCH_LEAD, RULES, UNTRUSTED_TYPES, admit, highest_plausible_epoch
+from fsm.types import PoolState
+from orchestrator.store.schema.admission import (
+    MAX_EPOCH_LEAD,
+    MAX_RECORD_BYTES,
+    RULES,
+    UNTRUSTED_TYPES,
+    admit,
+    admit_as,
+    highest_plausible_epoch,
+)
+from orchestrator.store.schema.key_text import TOO_LARGE
 from orchestrator.store.schema.records import RecordError, encode
 from tests.agents.fakes import key_of
 from tests.cli.fakes import KEYS
 
+POOL = PoolRecord("web", next(iter(PoolState)))
 VALID_RECORDS: dict[str, Any] = {
     KEYS.agent("edge", "edge-1"): AgentRecord(
         "edge-1", "edge", "6f0c", "0.1.0", key_of("edge-1"), highest_epoch=7, incarnation="6f0c@0"
@@ -70,6 +83,9 @@ REFUSED = [
     (KEYS.agent("node", "gw-a"), {"public_key": "A" * 44}, "not a public key"),
     (KEYS.request("5e1f"), {"at_ms": 2**62}, "at_ms: must be from 0"),
     (KEYS.request("5e1f"), {"id": "other"}, "its id is 'other', but its key says '5e1f'"),
+    (KEYS.agent("node", "gw-a"), {"name": "b" * 51}, f"its name is '{'b' * 47}...', but its key says 'gw-a'"),
+    (KEYS.agent("node", "gw-a"), {"role": "edge"}, "its role is 'edge', but its key says 'node'"),
+    (KEYS.agent("node", "gw-a"), {"highest_epoch": 9}, "only edges report an epoch"),
 ]
 
 
@@ -78,6 +94,23 @@ def test_invalid_record_is_rejected_with_its_key_and_reason(key: str, change: di
     with pytest.raises(RecordError) as caught:
         admit(KEYS.parse(key), key, encode(dataclasses.replace(VALID_RECORDS[key], **change)))
     assert str(caught.value).startswith(f"{key}: rejected: ") and why in str(caught.value)
+
+
+def test_a_machine_is_rejected_under_the_key_of_another() -> None:
+    assert admit(MachineKey("pool", "web"), "key", encode(POOL)) == POOL
+    for key in (MachineKey("pool", "mail"), MachineKey("shard", "web")):
+        with pytest.raises(RecordError, match="but its key says"):
+            admit_as(PoolRecord, "key", encode(POOL), key)
+
+
+@pytest.mark.parametrize("record", [NodePoolReport(7, True, True), EdgeReport("6f0c", {}), POOL])
+def test_only_the_leaders_records_may_exceed_the_size_of_their_type(record: Any) -> None:
+    full = encode(record).ljust(MAX_RECORD_BYTES.get(type(record), 65_536))
+    assert admit_as(type(record), "key", full) == record
+    for data in (b"{", TOO_LARGE, *[full + b" "] * (type(record) in UNTRUSTED_TYPES)):
+        with pytest.raises(RecordError, match=r"^key: "):
+            admit_as(type(record), "key", data)
+    assert admit_as(PoolRecord, "key", encode(POOL).ljust(70_000)) == POOL
 
 
 def test_reported_error_text_is_truncated_and_stripped_of_control_characters() -> None:

@@ -1,5 +1,6 @@
 """Which keys each etcd user gets, and the steps that grant and revoke them. etcd's users are kept in memory."""
 
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -7,9 +8,13 @@ import pytest
 
 from fsm.records import Identity
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.pki.keys import MEMBER
+from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd import users
+from orchestrator.site.etcd.settings import CRL_FILE, MemberOptions, member_environment
 from orchestrator.site.join import access
 from orchestrator.site.join.access import KEYS, EtcdAccess, principal_for
+from orchestrator.site.servers.roster import Entry, Roster, StoredRoster
 from orchestrator.store import auth
 from orchestrator.store.auth import Access, AuthState, Principal, Range, plan_steps, prefix_range
 from orchestrator.store.etcd import auth as wire
@@ -220,3 +225,26 @@ async def test_no_user_is_created_that_could_never_log_in(etcd, monkeypatch, sch
     else:
         await users.bootstrap(None, section, [USER], given, True)
         etcd.ensure_users.assert_called_once_with([USER], given, enable=True)
+
+
+def test_a_member_admits_only_certificates_and_on_its_peer_port_only_members():
+    hosts, options = [ControlHost(name="a", address="192.0.2.1")], MemberOptions(restrict_peers=True, crl="list")
+    lines = member_environment("a", hosts, Path("/etc/bgplb"), options).splitlines()
+    assert {line.removeprefix("ETCD_") for line in lines} >= {
+        *(
+            f"{port}{x}"
+            for port in ("", "PEER_")
+            for x in ("CLIENT_CERT_AUTH=true", "TRUSTED_CA_FILE=/etc/bgplb/ca.pem")
+        ),
+        *("ENABLE_V2=false", "ENABLE_GRPC_GATEWAY=false", f"PEER_CERT_ALLOWED_CN={MEMBER}"),
+        *(f"CLIENT_CRL_FILE=/etc/bgplb/{CRL_FILE}", "LISTEN_PEER_URLS=https://127.0.0.1:2380"),
+    }
+    assert not any("SKIP" in line for line in lines)
+
+
+async def test_only_a_holder_of_the_cas_key_can_put_a_server_in_the_roster():
+    store, roster = AsyncMock(), Roster([Entry("a", "192.0.2.1", "192.0.2.1")])
+    own, forged = (StoredRoster(store, key).put(roster).value for key in (b"the key", b"another"))
+    for value in (own, forged, own.replace(b"192.0.2.1", b"192.0.2.9"), own[32:]):
+        store.get.return_value = SimpleNamespace(value=value)
+        assert await StoredRoster(store, b"the key").read() == (roster if value == own else Roster())

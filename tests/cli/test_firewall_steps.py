@@ -1,5 +1,6 @@
 """When setup opens the host's firewall, and that it can close all that it has opened. The firewall is a fake."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -9,7 +10,7 @@ import pytest
 from dataplane.errors import KernelRefused, KernelTimeout, ProgramMissing
 from dataplane.nft.host_rules import NFT_COMMENT, RELOAD, Rule
 from dataplane.nft.openings import Opening
-from orchestrator.site import firewall
+from orchestrator.site import _firewalld, firewall
 from orchestrator.site.setup import firewall_rules
 
 SSH, TUNNELS = (Rule("ufw", ("allow", port), ("delete", "allow", port)) for port in ("22", "51820"))
@@ -141,9 +142,36 @@ async def test_a_rule_in_ufws_file_comes_last_and_leaves_the_file_as_it_was(host
 async def test_the_firewall_is_opened_only_on_request(host, monkeypatch, add):
     monkeypatch.setattr(firewall, "list_ruleset", AsyncMock(side_effect=host.listing))
     monkeypatch.setattr(firewall, "legacy_commands", Mock(return_value=[]))
-    monkeypatch.setattr(firewall_rules, "_with_devices", lambda _, openings: openings)
+    monkeypatch.setattr(firewall_rules, "with_devices", lambda _, openings: openings)
     monkeypatch.setattr(firewall_rules, "_add_rules", adding := AsyncMock())
     env = SimpleNamespace(etc=host.etc, report=Mock())
     assert await firewall_rules.check_firewall(env, [JOIN_PORT], add=add, tunnels=False) is add
     assert [each.args for each in adding.call_args_list] == [(env, [JOIN_PORT], False)] * add
     assert ("tcp dport 9443 accept" in str(env.report.mock_calls), host.commands) == (not add, [])
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_reload_of_firewalld_puts_the_runtime_bans_back_even_if_it_fails(monkeypatch, fails):
+    ban, closed = "rule family=ipv4 source address=203.0.113.9 drop", "22/tcp"
+
+    async def run(program, *words, **_):
+        if words == ("--reload",) or words[-1].startswith(("--add", "--remove")) or "-I" in words:
+            changes.append(" ".join((program, *words)))
+            if fails and len(changes) == 1:
+                raise KernelRefused(0, "firewall-cmd")
+        elif words[-1] == "--list-all-zones":
+            return f"public\n  ports: {closed}\n" if changes else f"public\n  rich rules:\n\t{ban}\n"
+        elif (program, *words) == ("iptables", "-w", "-t", "filter", "-S") and not changes:
+            return "-A INPUT -s 203.0.113.8/32 -j DROP\n"
+        return ""
+
+    changes = []
+    monkeypatch.setattr(_firewalld, "run", run)
+    with pytest.raises(KernelRefused) if fails else nullcontext():
+        await _firewalld.reload()
+    assert changes == [
+        "firewall-cmd --reload",
+        f"firewall-cmd --zone=public --remove-port={closed}",
+        f"firewall-cmd --zone=public --add-rich-rule={ban}",
+        "iptables -w -t filter -I INPUT 1 -s 203.0.113.8/32 -j DROP",
+    ]

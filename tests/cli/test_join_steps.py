@@ -6,11 +6,13 @@ from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, call
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from msgspec.structs import replace
 
 from orchestrator.pki.authority import CA, LIFETIME, Authority
@@ -32,6 +34,7 @@ JOIN = replace(RENEWAL, token_id=TOKEN.id, token_secret=TOKEN.secret)
 APPLICANT = read_csr(JOIN.csr)
 USER = user_of("gw", APPLICANT.key)
 CLUSTER = replace(JOIN, csr=build_csr(protocol.CLUSTER, KEY).decode())
+NAMELESS = x509.CertificateSigningRequestBuilder(x509.Name([])).sign(load_pem_private_key(KEY, None), SHA256())
 
 
 def named(*names):
@@ -46,6 +49,7 @@ class Server:
         self.site = SimpleNamespace(edges=["edge"], orchestrators=named("orch"), gateways=named("bundled"))
         self.manifests, self.group, self.kubernetes, self.tunnel_port = "manifests", "home", False, 51820
         self.all_hosts = self.servers = [ControlHost(name="first", address="192.0.2.1")]
+        self.log = Mock()
         self.admission = admission.Admission(Path("etc"), *map(str.encode, (AUTHORITY.pem, AUTHORITY.key)), None, self)
         self.admission._registry, self.admission._access = self, {self: self}.__getitem__
 
@@ -64,6 +68,8 @@ class Server:
 
     def edit_group(self, folder, group, name, *, member, dry_run=False):
         assert (folder, group, member) == ("manifests", "home", True)
+        if name == "unlistable":
+            raise Denied("the manifest would be invalid")
         if not dry_run:
             self.listed.append(name)
             self.steps.append("list")
@@ -71,6 +77,10 @@ class Server:
     def valid_manifests(self, folder):
         assert folder == "manifests"
         return SimpleNamespace(edge_gateways=[SimpleNamespace(gateways=self.listed, edges=named("other-edge"))])
+
+    def ranges(self, server, avoid):
+        assert server is self and "no prefix" not in avoid
+        return {"ipv4": "10.77.0.0/16"}, {"ipv4": "10.99.0.0/16" if "10.77.0.0/24" in avoid else "10.77.0.0/16"}
 
     async def users(self, gateway):
         return [user for user, name in self.etcd_users.items() if name == gateway]
@@ -85,7 +95,9 @@ class Server:
 
     async def ask(self, request):
         self.steps.clear()
-        return await self.admission._answer(request)
+        reply = await self.admission._answer(request)
+        assert reply.orchestrators == [{"name": "first", "address": "192.0.2.1"}]
+        return reply
 
     async def denies(self, request, reason):
         for dry_run in (True, False):
@@ -101,9 +113,12 @@ def server(monkeypatch):
     monkeypatch.setattr(admission, "is_enabled", {Path("etc"): False}.__getitem__)
     monkeypatch.setattr(admission, "edit_group", server.edit_group)
     monkeypatch.setattr(admission, "valid_manifests", server.valid_manifests)
-    monkeypatch.setattr(admission, "_ranges", Mock(return_value=({}, {})))
-    monkeypatch.setattr(admission, "set_tunnel", Mock())
-    monkeypatch.setattr(cluster_admission, "group_manifest", lambda *_: {})
+    monkeypatch.setattr(admission, "_ranges", server.ranges)
+    monkeypatch.setattr(admission, "set_tunnel", lambda *arguments: server.steps.append(arguments))
+    monkeypatch.setattr(cluster_admission, "new_tunnel", lambda port: {"portBase": port})
+    monkeypatch.setattr(cluster_admission, "group_manifest", lambda server, tunnel: {server.group: tunnel})
+    for module in (admission, cluster_admission):
+        monkeypatch.setattr(module, "structlog", Mock(get_logger=lambda: Mock(info=server.log)))
     return server
 
 
@@ -124,6 +139,32 @@ async def test_a_host_is_recorded_before_it_gets_its_user_and_only_a_gateway_is_
     assert server.records.gateways == {"gw": Member(APPLICANT.key, True, NOW, compute)}
     assert (server.records.tokens["1"].used_by, reply.compute) == (["gw"], compute)
     assert login_of(reply.certificate) == (subject_of(USER), APPLICANT.public_key, NOW + LIFETIME)
+    assert reply.servers == [each.model_dump() for each in server.servers]
+    server.log.assert_called_once_with("compute node joined" if compute else "gateway joined", gateway="gw")
+
+
+@pytest.mark.parametrize("compute", [False, True])
+async def test_only_a_new_gateway_can_move_the_tunnels_range(server, compute):
+    server.add_token(compute=compute)
+    request, moved = replace(JOIN, compute=compute, avoid=["10.77.0.0/24"]), {"ipv4": "10.99.0.0/16"}
+    assert (await server.ask(replace(request, dry_run=True))).ranges == ({} if compute else moved)
+    await server.ask(request)
+    assert server.steps[0] == ("save" if compute else ("manifests", "home", moved))
+    assert (call("tunnel ranges changed", gateway="gw", ranges=moved) in server.log.mock_calls) != compute
+    assert (await server.ask(replace(request, dry_run=True))).ranges == ({} if compute else moved)
+    await server.ask(replace(request, avoid=["no prefix"]))
+    assert server.steps == ["grant"]
+
+
+async def test_a_gateway_that_cannot_be_listed_does_not_use_its_token(server):
+    server.add_token()
+    await server.denies(replace(JOIN, csr=make_csr("unlistable", KEY)), "would be invalid")
+
+
+async def test_a_servers_request_is_never_taken_for_a_gateways(server):
+    server.admission._process_server = AsyncMock()
+    await server.admission._answer(request := replace(JOIN, server={"name": "new"}))
+    server.admission._process_server.assert_called_once_with(request, server.records, server)
 
 
 async def test_a_join_that_etcd_interrupts_has_used_its_token_and_can_be_repeated(server, monkeypatch):
@@ -142,6 +183,7 @@ async def test_a_renewal_needs_no_token_and_does_not_list_the_gateway_again(serv
     assert (server.steps, server.records.gateways["gw"].unlisted_until) == (["save", "grant"], NOW + LIFETIME)
     reply = await server.ask(replace(RENEWAL, previous=AUTHORITY.certify(USER, APPLICANT.public_key)))
     assert (server.steps, login_of(reply.certificate)[2]) == (["grant"], NOW + timedelta(days=3650))
+    server.log.assert_called_with("certificate renewed", gateway="gw")
 
 
 @pytest.mark.parametrize("revoked", [APPLICANT.key, APPLICANT.key[:12] + "another key with the same etcd user"])
@@ -239,7 +281,8 @@ async def test_a_cluster_is_recorded_before_its_daemons_get_their_users(cluster)
     stems = ["bgplb-orchestrator-orch-1", f"bgplb-node-{'a' * 40}", f"bgplb-node-{'b' * 39}+"]
     assert [user[:-13] for user in cluster.etcd_users] == stems
     expected = [(subject_of(user), APPLICANT.public_key, NOW + LIFETIME) for user in cluster.etcd_users]
-    assert list(map(login_of, reply.certificates)) == expected
+    assert (list(map(login_of, reply.certificates)), reply.group) == (expected, {"home": {"portBase": 51820}})
+    cluster.log.assert_called_once_with("cluster logins issued", users=list(cluster.etcd_users))
 
 
 async def test_a_daemon_keeps_its_user_with_its_key_and_no_user_is_given_out_twice(cluster):
@@ -266,12 +309,12 @@ async def test_a_login_of_an_earlier_release_gets_the_end_of_its_unrecorded_cert
 
 @pytest.mark.parametrize("name", ["orch-4", "edge", "first", "a/b", "a" * 32 + "." + "a" * 31, "a\n"])
 async def test_a_cluster_gets_no_login_under_another_name(cluster, name):
-    await cluster.denies(logins("a", name), "must be")
+    await cluster.denies(logins("a", name), r"must be (one of|different from|.*DNS)")
 
 
 async def test_a_removed_or_second_cluster_is_refused(cluster):
     cluster.add_token(cluster=True, name="gw")
-    await cluster.denies(CLUSTER, "for the name gw")
+    await cluster.denies(CLUSTER, "for the name gw, not ;")
     cluster.records.cluster = Cluster("another key")
     await cluster.denies(CLUSTER, "already has a cluster")
     await cluster.denies(replace(CLUSTER, token_secret="wrong"), "token is wrong")
@@ -288,8 +331,9 @@ async def test_a_removed_or_second_cluster_is_refused(cluster):
         (build_csr(USER, OTHER_KEY), "neither"),
         (build_csr("root", KEY), "neither"),
         (build_csr(user_of("a/b", APPLICANT.key), KEY), "neither"),
+        (NAMELESS.public_bytes(Encoding.PEM), "neither"),
     ],
-    ids=range(6),
+    ids=range(7),
 )
 def test_a_request_must_prove_the_key_of_the_user_that_it_names(csr, reason):
     with pytest.raises(Denied, match=reason):

@@ -2,19 +2,25 @@
 
 import os
 import stat
+from contextlib import nullcontext
+from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from dataplane.host import atomic_file
 from dataplane.wireguard.keys import KeyFileError, ensure_private_key
 from orchestrator.daemon.admin import AdminServer
+from orchestrator.notify.secret_file import SecretFile
+from orchestrator.pki.authority import Authority
 from orchestrator.site import install, receivers
-from orchestrator.site.description import Site
+from orchestrator.site.description import ControlHost, Site
 from orchestrator.site.generate import SitePlan
 from orchestrator.site.host_bundle import File, bundle_files
+from orchestrator.site.join.protocol import Denied, JoinReply, Token
+from orchestrator.site.servers import joining
 from orchestrator.site.setup import apply, server
 from orchestrator.store.known_members import member_name
 from orchestrator.store.secret_files import SecretFileError, read_secret
@@ -176,3 +182,30 @@ async def test_the_admin_socket_is_closed_to_other_users(tmp_path):
         assert access(tmp_path / "admin.sock") == (0o660, 0, 0)
     finally:
         await admin.close()
+
+
+def test_receivers_that_others_can_change_are_not_loaded(tmp_path):
+    secrets = SecretFile(file := tmp_path / "notifications.yaml", lambda data, _: (data,), "refused")
+    for content, mode in ((b"own", 0o600), (b"planted", 0o660)):
+        atomic_file.write(file, content, mode=mode)
+        secrets.reload()
+    assert secrets.value == (b"own",) and "others may read or change it" in secrets.problem
+
+
+@pytest.mark.parametrize("is_genuine", [True, False])
+async def test_a_new_server_keeps_the_cas_key_for_root_and_takes_no_other(tmp_path, monkeypatch, is_genuine):
+    ca, other = (Authority("ca", datetime(2030, 1, 1, tzinfo=UTC), 1) for _ in range(2))
+    for name in ("connect", "_check_host", "read_usage"):
+        monkeypatch.setattr(joining, name, AsyncMock())
+    monkeypatch.setattr(joining._versions, "installed", AsyncMock(return_value=(3, 5, 0)))
+    for name in ("NatRules", "Networks", "write_servers", "etcd_service"):
+        monkeypatch.setattr(joining, name, Mock())
+    monkeypatch.setattr(joining, "ports_to_keep", Mock(return_value=()))
+    reply = JoinReply([], ca_key=(ca if is_genuine else other).key)
+    client = Mock(fetch_ca=AsyncMock(return_value=ca.pem), join=AsyncMock(return_value=reply))
+    env, host = Mock(etc=tmp_path, wall_ms=int), ControlHost(name="new", address="192.0.2.9")
+    with nullcontext() if is_genuine else pytest.raises(Denied, match="did not send the key"):
+        await joining._enrol(env, client, Token("id", "secret", "pin"), host, False)
+    client.fetch_ca.assert_called_once_with("pin")
+    keys = {path.name: access(path) for path in tmp_path.rglob("*.key")}
+    assert keys == dict.fromkeys([joining.KEY_FILE, *["ca.key"] * is_genuine], (0o600, 0, 0))

@@ -1,14 +1,19 @@
 """A removal revokes keys, then certificates, then etcd users, so that no step can be undone. All three are fakes."""
 
+import json
 from contextlib import nullcontext
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config.problems import ConfigError
+from orchestrator.pki.authority import serial_of
+from orchestrator.site import generate
+from orchestrator.site.etcd import lockout
 from orchestrator.site.etcd.lockout import Outcome
 from orchestrator.site.join.records import Cluster, Login, Member, Records
 from orchestrator.site.setup import revocation, tokens
@@ -147,3 +152,27 @@ def test_a_refused_token_command_saves_nothing(server):
     with pytest.raises(BgplbError, match="no token has the ID") as revoked:
         tokens.revoke_token(server.env, "1")
     assert (created.value.code, revoked.value.code, server.steps) == (ExitCode.BAD_INPUT, ExitCode.NOT_FOUND, [])
+
+
+@pytest.mark.parametrize("error", [None, OSError("no CA key")])
+def test_etcd_restarts_only_with_the_new_crl_and_a_failure_is_a_gap(server, monkeypatch, error):
+    steps = Mock(_update_member=AsyncMock(return_value=""), **{"update_crl.side_effect": error})
+    for name in (order := ["update_crl", "_update_member", "_check_members"]):
+        monkeypatch.setattr(lockout, name, getattr(steps, name))
+    certificates = lockout.Certificates({"user"}, {77})
+    outcome = lockout.lock_out(server.env, server.env.etc / revocation.SITE_FILE, Mock(), certificates)
+    assert ([each[0] for each in steps.mock_calls], bool(outcome.gaps)) == (order[:1] if error else order, bool(error))
+    assert steps.update_crl.call_args.kwargs == {"add": {77, serial_of("user")}}
+
+
+def test_a_site_file_does_not_make_a_revoked_certificate_valid_again(tmp_path, monkeypatch):
+    site = {"orchestrators": [{"name": "orch", "address": "192.0.2.1"}], "edges": ["edge"], "manifests": "manifests"}
+    (file := tmp_path / "site.yaml").write_text(
+        json.dumps(site | {"gateways": [{"name": "gw", "address": "10.0.0.1"}]})
+    )
+    (tmp_path / "pki").mkdir()
+    monkeypatch.setattr(generate, "read_folder", lambda _: Mock(edge_gateways=()))
+    monkeypatch.setattr(generate, "_files_to_ship", lambda *_: {})
+    generate.revoked_certificate(file, "gw").touch()
+    with pytest.raises(ConfigError, match="valid again"):
+        generate.read(file)

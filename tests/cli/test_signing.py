@@ -1,9 +1,11 @@
 """What the CA puts in a certificate, which ones it renews and revokes, and who can read its files."""
 
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
@@ -99,7 +101,18 @@ def test_a_signer_renews_only_a_login_that_it_has_issued_and_that_is_due():
     )
     assert (current_login(AUTHORITY, own, NOW), current_login(AUTHORITY, foreign, later)) == (own, foreign)
     assert current_login(AUTHORITY, b"text", later) == b"text"
-    assert validity(current_login(AUTHORITY, own, later).decode()) == (EARLIEST, later + LIFETIME)
+    renewed = current_login(AUTHORITY, own, later).decode()
+    parsed(renewed).verify_directly_issued_by(parsed(AUTHORITY.pem))
+    assert validity(renewed) == (EARLIEST, later + LIFETIME)
+
+
+@pytest.mark.parametrize("error", [TypeError(), UnsupportedAlgorithm("algorithm"), x509.InvalidVersion("version", 9)])
+def test_a_certificate_that_the_library_cannot_verify_counts_as_foreign(monkeypatch, error):
+    own = AUTHORITY.certify(NODE, KEY)
+    with monkeypatch.context() as patch:
+        patch.setattr(x509, "load_pem_x509_certificate", Mock(side_effect=error))
+        assert current_login(AUTHORITY, own.encode(), NOW + 999 * DAY) == own.encode()
+        assert (longer_ca(AUTHORITY.pem, own), AUTHORITY._end_of(own, KEY)) == (AUTHORITY.pem, EARLIEST)
 
 
 def test_a_host_replaces_its_ca_only_with_an_extension_that_the_ca_has_signed():
@@ -132,6 +145,7 @@ def test_only_an_etcd_member_gets_the_name_that_the_peer_port_admits(pki):
     list(Folder(pki).complete(wanted, NOW, 100))
     subjects = [read_certificate(pki / f"{name}.pem").subject.rfc4514_string() for name in wanted]
     assert subjects == [f"OU=etcd-1,CN={MEMBER}", f"CN={NODE}", "CN=root"]
+    assert {x.name: list(x.addresses) for x in Folder(pki).issued()} == wanted | {CA: []}
     modes = {(path.suffix, path.stat().st_mode & 0o777) for path in (pki, *pki.iterdir())}
     assert modes == {("", 0o700), (".key", 0o600), (".pem", 0o644)}
 
@@ -141,6 +155,9 @@ def test_a_reissued_gateway_keeps_the_serial_number_by_which_it_is_revoked(pki):
         (pki / f"{name}.pem").write_text(AUTHORITY.issue(name, "x", serial=77)["x.pem"])
         Folder(pki).issue(AUTHORITY, name)
         assert (read_certificate(pki / f"{name}.pem").serial_number == 77) == is_kept
+    (pki / f"{NODE}.pem").write_text("damaged")
+    Folder(pki).issue(AUTHORITY, NODE)
+    assert read_certificate(pki / f"{NODE}.pem").serial_number == serial_of(NODE)
 
 
 def test_a_folder_gets_no_second_ca(pki):

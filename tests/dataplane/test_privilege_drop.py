@@ -6,15 +6,17 @@ import errno
 import os
 import resource
 import signal
+import sys
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock, call
+from unittest.mock import AsyncMock, MagicMock, Mock, call
 
 import pytest
 
 from dataplane.errors import KernelRefused
 from dataplane.host import _hooks, capabilities, programs
 from dataplane.host.capabilities import Capability, Sets
-from orchestrator.daemon import hardening
+from orchestrator import wiring
+from orchestrator.daemon import hardening, process
 from orchestrator.wiring import sender_process
 
 USERS = {"hook": SimpleNamespace(pw_uid=901, pw_gid=902)}
@@ -206,3 +208,28 @@ def test_a_capability_is_raised_only_for_its_block_even_if_that_fails(kernel, ef
         assert kernel.sets == Sets(others | within, others | permitted, others)
         raise LookupError
     assert (kernel.sets, bool(kernel.steps)) == (before, within != effective)
+
+
+@pytest.mark.parametrize("refused", [None, "sets"])
+def test_a_daemon_runs_only_after_it_has_dropped_its_privileges(kernel, monkeypatch, refused):
+    kernel.refused = refused
+    monkeypatch.setattr(process, "asyncio", loop := MagicMock())
+    for name in ("sys", "collect_garbage", "fork_if_first", "with_progress", "exit_code_for"):
+        monkeypatch.setattr(process, name, Mock())
+    loop.Runner.side_effect = lambda **_: kernel.step("loop") or MagicMock()
+    process.run_daemon(Mock(), hardening.ORCHESTRATOR)
+    assert kernel.steps == (STEPS[:-1] if refused else [*STEPS, "loop"])
+
+
+@pytest.mark.parametrize(
+    ("module", "main", "privileges"),
+    [
+        ("orchestrator", "main", "ORCHESTRATOR"),
+        ("edge_agent", "edge_main", "EDGE"),
+        ("node_agent", "node_main", "NODE"),
+    ],
+)
+def test_each_daemon_is_started_with_its_own_privileges(monkeypatch, module, main, privileges):
+    monkeypatch.setitem(sys.modules, f"orchestrator.wiring.{module}", Mock(spec=[main]))
+    monkeypatch.setattr(wiring, "run_daemon", lambda _, kept: kept)
+    assert getattr(wiring, f"run_{module}")(None) == getattr(hardening, privileges)
