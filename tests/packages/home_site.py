@@ -49,6 +49,12 @@ with contextlib.suppress(OSError):
 
 def download(system: str, folder: Path, *names: str) -> list[Path]:
     """Download Debian packages, with the dependencies that the root file system `system` lacks."""
+    apt_get(system, folder, "install", "--download-only", *names)
+    return sorted(folder.glob("*.deb"))
+
+
+def apt_get(system: str, folder: Path, *arguments: str) -> None:
+    """Run apt-get in `folder`, with the package lists of the root file system `system`, which stays unchanged."""
     (folder / "partial").mkdir(parents=True)
     settings = {
         "Dir": system,
@@ -61,10 +67,7 @@ def download(system: str, folder: Path, *names: str) -> list[Path]:
     }
     options = [f"-o{key}={value}" for key, value in settings.items()]
     with outside_time_limit():
-        subprocess.run(
-            ["apt-get", *options, "install", "-qq", "--download-only", *names], timeout=BUILD_TIMEOUT_S, check=True
-        )
-    return sorted(folder.glob("*.deb"))
+        subprocess.run(["apt-get", *options, "-qq", *arguments], cwd=folder, timeout=BUILD_TIMEOUT_S, check=True)
 
 
 class HomeSite(ExitStack):
