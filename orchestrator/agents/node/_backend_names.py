@@ -5,11 +5,11 @@ TTL, and none is needed: the caches that it asks obey it.
 """
 
 import asyncio
-import socket
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
+from dataplane.wireguard._lookup_errors import is_not_found
 from dataplane.wireguard.resolver import addresses_of
 from fsm._problems import WarningKind
 from fsm.records import NodePool
@@ -181,9 +181,3 @@ class BackendNames(Controller):
 
 def _saved_key(key: NameKey) -> str:
     return f"{key[0]}/{key[1]}"
-
-
-def is_not_found(error: Exception) -> bool:
-    """Return whether a lookup failed because the name has no such address, and not because DNS did."""
-    absent = socket.EAI_NONAME, socket.EAI_NODATA, socket.EAI_ADDRFAMILY
-    return isinstance(error, socket.gaierror) and error.errno in absent

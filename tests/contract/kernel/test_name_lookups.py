@@ -12,8 +12,8 @@ import dns.rcode
 import dns.rrset
 import pytest
 
+from dataplane.wireguard._lookup_errors import is_not_found
 from dataplane.wireguard.resolver import addresses_of
-from orchestrator.agents.node._backend_names import is_not_found
 
 pytestmark = pytest.mark.root
 
