@@ -19,7 +19,7 @@ from orchestrator.client.errors import BgplbError
 from orchestrator.config.files import parse
 from orchestrator.config.node_agent import NodeAgentConfig
 from tests.agents.test_conntrack_sync import Host
-from tests.dataplane.test_conntrack import connection
+from tests.dataplane.connections import connection
 from tests.dataplane.test_translation_log import EPOCH_MS, PUBLIC, Gateway
 
 AT = "2026-03-01T14:05:20Z"

@@ -11,17 +11,14 @@ from typer.testing import CliRunner
 from dataplane.host import atomic_file
 from dataplane.host.networks import HostNetwork
 from dataplane.host.sockets import Listener
-from fsm.records import HealthCheck, Identity
+from fsm.records import HealthCheck
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.cli.main import app
 from orchestrator.client.environment import Environment
 from orchestrator.intent.example import example_manifests
 from orchestrator.intent.folder import read_folder
 from orchestrator.site.expose import networks, server
-from orchestrator.store.port import Put
-from orchestrator.store.schema.records import encode
-from tests.cli.fakes import KEYS, InstantClock
-from tests.contract.store.fake import FakeEtcd
+from tests.cli.exposing import environment, expose, files, routes
 
 WEB = "443/tcp --to 192.168.1.20:8443"
 
@@ -34,24 +31,6 @@ def folder(tmp_path):
     etcd = "{endpoints: ['http://127.0.0.1:1']}"
     (tmp_path / "orchestrator.yaml").write_text(f"name: server\netcd: {etcd}\nmanifests: {path}\n")
     return path
-
-
-def environment(folder, lan_address=""):
-    """Return the environment of a host whose etcd knows the LAN address of gw-a."""
-    etcd = FakeEtcd(InstantClock())
-    etcd.commit([Put(KEYS.spec("Identity", "node.gw-a"), encode(Identity("node", "gw-a", "key", lan_address)))])
-    return Environment(open_store=lambda *_: etcd.client(), etc=folder.parent, run=folder.parent)
-
-
-def expose(folder, words, code=0, lan_address=""):
-    env = environment(folder, lan_address)
-    result = CliRunner().invoke(app, ["expose", *words.split(), "--wait=0"], obj=env, catch_exceptions=False)
-    assert result.exit_code == code, result.output
-    return result.output
-
-
-def files(folder):
-    return {file.name: file.read_text() for file in folder.iterdir()}
 
 
 def test_expose_adds_changes_and_removes_a_port_idempotently(folder):
@@ -170,11 +149,6 @@ def test_refused_expose_changes_no_manifest(folder, words, code, message):
     before = files(folder)
     assert message in expose(folder, words, code)
     assert files(folder) == before
-
-
-def routes(folder):
-    pools = [pool for pool in read_folder(folder).pools if pool.port_mappings]
-    return {pool.port_mappings[0].label: pool.forwards[0].target for pool in pools}
 
 
 def test_expose_reports_the_target_that_it_replaces(folder):

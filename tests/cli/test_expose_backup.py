@@ -10,8 +10,8 @@ from fsm.records import NodePool
 from fsm.records.forwarding import Forward, digest
 from orchestrator.agents.validation import check_pool
 from orchestrator.intent.forwarding import ForwardSpec
-from tests.cli.test_expose import expose, files, folder
-from tests.cli.test_expose_lan import pools, run
+from tests.cli.exposing import expose, files, pools, run
+from tests.cli.test_expose import folder
 
 __all__ = ["folder"]
 

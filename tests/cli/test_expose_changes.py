@@ -22,8 +22,8 @@ from orchestrator.cli.main import app
 from orchestrator.intent.folder import read_folder
 from orchestrator.site.expose import workflow
 from orchestrator.site.expose.progress import Outcome, State
-from tests.cli.test_expose import environment, folder
-from tests.cli.test_expose_lan import run
+from tests.cli.exposing import environment, run
+from tests.cli.test_expose import folder
 from tests.shares import first_in_check
 
 __all__ = ["folder"]

@@ -13,9 +13,9 @@ from orchestrator.client.errors import ExitCode
 from orchestrator.site.expose import progress, server, workflow
 from orchestrator.site.expose.progress import Outcome, State
 from orchestrator.status._mappings import mapping_status
-from tests.cli.test_expose import environment, expose, files, folder
+from tests.cli.exposing import HOST, environment, expose, files, pools, run
+from tests.cli.test_expose import folder
 from tests.cli.test_expose_changes import invoke
-from tests.cli.test_expose_lan import HOST, pools, run
 
 __all__ = ["folder"]
 

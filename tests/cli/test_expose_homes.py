@@ -12,9 +12,9 @@ from orchestrator.client.environment import Environment
 from orchestrator.intent.folder import read_folder
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
+from tests.cli.exposing import HOST, files, pools
 from tests.cli.fakes import KEYS, InstantClock
-from tests.cli.test_expose import files, folder
-from tests.cli.test_expose_lan import HOST, pools
+from tests.cli.test_expose import folder
 from tests.cli.test_gateway_lists import FORMS
 from tests.contract.store.fake import FakeEtcd
 

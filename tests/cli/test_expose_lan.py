@@ -5,29 +5,15 @@ import re
 from dataclasses import replace
 
 import pytest
-from typer.testing import CliRunner
 
-from orchestrator.cli.main import app
 from orchestrator.client.errors import ExitCode
 from orchestrator.intent.folder import read_folder
-from tests.cli.test_expose import environment, expose, files, folder
+from tests.cli.exposing import HOST, expose, files, pools, run
+from tests.cli.test_expose import folder
 
 __all__ = ["folder"]
 
-HOST = "192.168.1.20"
 RANGE = "range 192.168.1.240-242"
-
-
-def run(folder, words, code=0, lan_address=""):
-    """Run a subcommand that has no --wait."""
-    env = environment(folder, lan_address)
-    result = CliRunner().invoke(app, ["expose", *words.split()], obj=env, catch_exceptions=False)
-    assert result.exit_code == code, result.output
-    return result.stdout if "json" in words else result.output
-
-
-def pools(folder):
-    return {pool.name: pool for pool in read_folder(folder).pools if pool.port_mappings or pool.outbound}
 
 
 def session_addresses(folder):

@@ -3,9 +3,8 @@
 import pytest
 
 from orchestrator.intent.folder import read_folder
-from tests.cli.test_expose import expose, files
+from tests.cli.exposing import expose, files, run
 from tests.cli.test_expose import folder as folder
-from tests.cli.test_expose_lan import run
 
 
 def targets(folder):

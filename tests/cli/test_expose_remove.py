@@ -10,8 +10,9 @@ from orchestrator.intent.manifests import API_VERSION
 from orchestrator.site.expose import workflow
 from orchestrator.site.expose.progress import Outcome, State
 from orchestrator.store.port import Delete
+from tests.cli.exposing import expose, files, routes
 from tests.cli.fakes import KEYS, POOL
-from tests.cli.test_expose import expose, files, folder, routes
+from tests.cli.test_expose import folder
 from tests.cli.test_manifests import POOL as POOL_MANIFEST
 
 __all__ = ["folder"]

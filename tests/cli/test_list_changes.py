@@ -13,9 +13,9 @@ import pytest
 from fsm._access import count_outside
 from fsm.records._address_lists import Ranges
 from orchestrator.client.errors import ExitCode
-from tests.cli.test_expose import expose, files, folder
+from tests.cli.exposing import HOST, expose, files
+from tests.cli.test_expose import folder
 from tests.cli.test_expose_clients import change, mapping
-from tests.cli.test_expose_lan import HOST
 from tests.config.test_published_lists import ONE, SEVERAL_SERVICES, SIX
 from tests.docs.pages import read_page
 from tests.pinned import unavailable

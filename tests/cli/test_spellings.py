@@ -8,7 +8,8 @@ from orchestrator.intent import _client_options
 from orchestrator.intent._list_files import parse_list, parse_ranges, prefixes
 from orchestrator.intent.exposures import parse_port_list, parse_targets
 from orchestrator.site.expose import session_range
-from tests.cli.test_expose import environment, folder
+from tests.cli.exposing import environment
+from tests.cli.test_expose import folder
 
 __all__ = ["folder"]
 

@@ -16,6 +16,7 @@ from dataplane.conntrack.identity import TlsIdentity
 from dataplane.conntrack.session import Frame, Session
 from dataplane.conntrack.wire import AGE_LIVE, AGE_REPLICA, TCP, UDP, Connection
 from dataplane.wireguard.keys import PrivateKey
+from tests.dataplane.connections import connection
 
 PORTS = st.binary(min_size=2, max_size=2)
 MASK = 0xFF00_0000
@@ -79,13 +80,6 @@ def test_malformed_conntrack_input_raises_only_value_error(data: bytes, one: Con
             wire.unpack(text, MASK)
         except ValueError:
             continue
-
-
-def connection(source: str = "10.0.0.2", port: int = 20_000, protocol: int = UDP, timeout_s: int = 120) -> Connection:
-    asker, server, public = (socket.inet_aton(each) for each in (source, "198.51.100.10", "192.0.2.200"))
-    ours, theirs = port.to_bytes(2), (9000).to_bytes(2)
-    ends = (asker, ours, server, theirs, server, theirs, public, ours)
-    return Connection(protocol, *ends, 3 if protocol == TCP else 0, wire.SEEN_REPLY | wire.ASSURED, timeout_s)
 
 
 def test_conntrack_filter_selects_configured_prefixes_and_ignores_own_addresses() -> None:

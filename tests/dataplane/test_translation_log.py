@@ -15,7 +15,7 @@ from dataplane.conntrack import _log_lookup as search
 from dataplane.conntrack import _log_recorder as recording
 from dataplane.conntrack.control import PeerStatus, SyncConfig, SyncStatus, TranslationLogConfig
 from dataplane.conntrack.wire import TCP, UDP
-from tests.dataplane.test_conntrack import connection
+from tests.dataplane.connections import connection
 
 PUBLIC, INNER, PROBE, PORT = "192.0.2.200", "10.0.0.2", "10.0.0.254", 20_000
 A, B = "team-a/internet vpc-1/lan node-1", "team-b/internet vpc-2/lan node-2"

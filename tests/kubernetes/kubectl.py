@@ -4,10 +4,12 @@ import asyncio
 import json
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from orchestrator.daemon.admin_client import query_admin
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import (
     EVENTS,
@@ -22,6 +24,7 @@ from orchestrator.kube.api.resources import (
     SERVICES,
     Resource,
 )
+from orchestrator.kube.services.service import ADDRESSES_ANNOTATION
 from tests.wiring.replicas import Orchestrators
 
 METALLB = Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", "metallb-system")
@@ -113,3 +116,51 @@ def ready(found: Any) -> str:
     """The reason of the condition Ready, if it holds."""
     conditions = found.get("status", {}).get("conditions", ()) if found else ()
     return next((each["reason"] for each in conditions if (each["type"], each["status"]) == ("Ready", "True")), "")
+
+
+async def query_orchestrator(operator: Operator, request: dict[str, str]) -> Any:
+    """Query orch-1's admin socket."""
+    return await asyncio.to_thread(query_admin, operator.orchestrators.folder / "orch-1" / "orch-1.sock", request)
+
+
+async def delete_all_objects(config: Path) -> None:
+    """Delete all our objects, including those with a stuck finalizer."""
+    api = Api(config)
+    for resource in (POOLS, GROUPS, PEERS, ROUTES, NETWORK_GATEWAYS, POLICIES):
+        for found in json.loads(await api.call("GET", resource.path))["items"]:
+            within = resource.in_namespace(found["metadata"].get("namespace", ""))
+            path = f"{within.path}/{found['metadata']['name']}"
+            free = {"metadata": {"finalizers": None}}
+            with suppress(ApiError):  # it may have been on its way
+                await api.call("PATCH", path, body=free, content="application/merge-patch+json")
+                await api.call("DELETE", path)
+    await api.close()
+
+
+def condition_of(found: Any, type_: str) -> str:
+    """Status and reason of a condition."""
+    conditions = found.get("status", {}).get("conditions", ()) if found else ()
+    return next((f"{each['status']} {each['reason']}" for each in conditions if each["type"] == type_), "")
+
+
+def address(service: Any) -> str:
+    """The address that MetalLB assigned."""
+    given = service.get("status", {}).get("loadBalancer", {}).get("ingress", ()) if service else ()
+    return " ".join(each["ip"] for each in given)
+
+
+def reason(pool: Any, kind: str) -> str:
+    """The reason field of a condition."""
+    conditions = pool.get("status", {}).get("conditions", ())
+    return next((each["reason"] for each in conditions if each["type"] == kind), "")
+
+
+def annotations(found: Any) -> Any:
+    return found["metadata"].get("annotations", {})
+
+
+async def wait_for_address(operator: Operator, name: str, wanted: str) -> None:
+    """Wait until that Service has this address, and asks for it by name from then on."""
+    await operator.until(OURS, name, lambda found: address(found) == wanted, f"{name} has {wanted}")
+    kept = f"{name} keeps it"
+    await operator.until(OURS, name, lambda found: annotations(found).get(ADDRESSES_ANNOTATION) == wanted, kept)

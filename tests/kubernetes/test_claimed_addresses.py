@@ -8,12 +8,11 @@ from orchestrator.kube.api.resources import GROUPS, POOLS
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, PINNED_ANNOTATION, POOL_ANNOTATION, SERVED, WAITING
 from tests.kubernetes import test_metallb
 from tests.kubernetes.generated_services import manifest
-from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, ready
+from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, address, annotations, delete_all_objects, ready, reason
 from tests.kubernetes.test_claims import release
-from tests.kubernetes.test_controller import delete_all_objects
 from tests.kubernetes.test_disturbed_addresses import history
 from tests.kubernetes.test_kept_addresses import CHANGED, apply, created, delete, either_first, settled
-from tests.kubernetes.test_metallb import address, annotations, clear, reason
+from tests.kubernetes.test_metallb import clear
 
 cluster, operator = test_metallb.cluster, test_metallb.operator
 SMALL = WEB | {"addresses": ["192.0.2.0/30"]}

@@ -5,7 +5,7 @@ import itertools
 import json
 import re
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,8 +17,7 @@ from aiohttp import web
 from fsm.records import LeaderStatus, PoolSpec
 from fsm.records.forwarding import PortMapping
 from fsm.shards import SHARDS_CAPABILITY
-from orchestrator.daemon.admin_client import query_admin
-from orchestrator.kube.api.client import Api, ApiError
+from orchestrator.kube.api.client import Api
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import (
     GROUPS,
@@ -34,7 +33,18 @@ from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANN
 from orchestrator.store._main_loops import stuck_loops
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.fake_api import FakeApiServer, refusal, serving
-from tests.kubernetes.kubectl import EVERY, GROUP, METALLB, OURS, WEB, Operator, ready
+from tests.kubernetes.kubectl import (
+    EVERY,
+    GROUP,
+    METALLB,
+    OURS,
+    WEB,
+    Operator,
+    condition_of,
+    delete_all_objects,
+    query_orchestrator,
+    ready,
+)
 from tests.kubernetes.proxy import proxied
 from tests.leader.model import KEYS, other
 from tests.leader.test_notes import KEY as STATUS_KEY
@@ -68,28 +78,9 @@ async def config(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterato
         yield request.getfixturevalue("real").kubeconfig()
 
 
-async def query_orchestrator(operator: Operator, request: dict[str, str]) -> Any:
-    """Query orch-1's admin socket."""
-    return await asyncio.to_thread(query_admin, operator.orchestrators.folder / "orch-1" / "orch-1.sock", request)
-
-
 def install_crds_and_wait(kubernetes: ControlPlane) -> None:
     """Install the CRDs and wait until they are served."""
     kubernetes.install_crds()
-
-
-async def delete_all_objects(config: Path) -> None:
-    """Delete all our objects, including those with a stuck finalizer."""
-    api = Api(config)
-    for resource in (POOLS, GROUPS, PEERS, ROUTES, NETWORK_GATEWAYS, POLICIES):
-        for found in json.loads(await api.call("GET", resource.path))["items"]:
-            within = resource.in_namespace(found["metadata"].get("namespace", ""))
-            path = f"{within.path}/{found['metadata']['name']}"
-            free = {"metadata": {"finalizers": None}}
-            with suppress(ApiError):  # it may have been on its way
-                await api.call("PATCH", path, body=free, content="application/merge-patch+json")
-                await api.call("DELETE", path)
-    await api.close()
 
 
 @asynccontextmanager
@@ -260,12 +251,6 @@ async def test_restored_finalizer_and_status_are_removed_and_foreign_ones_stay(o
     assert "Audited" in types(found) and "True" not in condition_of(found, "Shrinking")
     await operator.delete(POOLS, "web")
     await operator.until(POOLS, "web", lambda x: x["metadata"]["finalizers"] == ["example.org/audit"], "it is released")
-
-
-def condition_of(found: Any, type_: str) -> str:
-    """Status and reason of a condition."""
-    conditions = found.get("status", {}).get("conditions", ()) if found else ()
-    return next((f"{each['status']} {each['reason']}" for each in conditions if each["type"] == type_), "")
 
 
 async def test_egress_policy_is_assigned_a_gateway_once_and_only_for_an_owned_vpc(operator: Operator) -> None:

@@ -15,9 +15,8 @@ from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANN
 from tests.kubernetes import test_kept_addresses
 from tests.kubernetes.chart import helm, objects
 from tests.kubernetes.generated_services import POOL_SPECS, SHARING, addresses_of, manifest
-from tests.kubernetes.kubectl import METALLB, OURS
+from tests.kubernetes.kubectl import METALLB, OURS, address, annotations, reason, wait_for_address
 from tests.kubernetes.test_kept_addresses import CHANGED, apply, created, delete, listed, settled
-from tests.kubernetes.test_metallb import address, annotations, reason, wait_for_address
 from tests.waiting import until
 
 cluster, operator, pools = test_kept_addresses.cluster, test_kept_addresses.operator, test_kept_addresses.pools

@@ -13,12 +13,12 @@ from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.services.service import METALLB_ANNOTATION, PINNED_ANNOTATION, POOL_ANNOTATION, WAITING
 from tests.kubernetes import test_metallb
 from tests.kubernetes.generated_services import SHARING, manifest
-from tests.kubernetes.kubectl import METALLB, OURS
+from tests.kubernetes.kubectl import METALLB, OURS, address, annotations, reason
 from tests.kubernetes.test_claimed_addresses import SMALL, has, lose_cluster, with_pool
 from tests.kubernetes.test_claims import release
 from tests.kubernetes.test_disturbed_addresses import annotate
 from tests.kubernetes.test_kept_addresses import CHANGED, apply, created, either_first, settled
-from tests.kubernetes.test_metallb import INGRESS, address, annotations, reason
+from tests.kubernetes.test_metallb import INGRESS
 from tests.leader.model import KEYS
 from tests.waiting import eventually
 

@@ -20,9 +20,19 @@ from orchestrator.kube.services.service import METALLB_ANNOTATION
 from tests.kubernetes.chart import CHART
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.fake_api import refusal
-from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, Operator, ready
+from tests.kubernetes.kubectl import (
+    GROUP,
+    METALLB,
+    OURS,
+    WEB,
+    Operator,
+    condition_of,
+    delete_all_objects,
+    query_orchestrator,
+    ready,
+)
 from tests.kubernetes.proxy import proxied
-from tests.kubernetes.test_controller import condition_of, delete_all_objects, query_orchestrator, running_operator
+from tests.kubernetes.test_controller import running_operator
 from tests.leader.model import KEYS, other
 from tests.waiting import eventually
 

@@ -30,8 +30,8 @@ from tests.docs.pages import read_page
 from tests.kubernetes.chart import CHART, MUTATING, helm, objects
 from tests.kubernetes.cluster import ControlPlane, Refused
 from tests.kubernetes.conftest import running
-from tests.kubernetes.kubectl import GROUP, WEB, ready
-from tests.kubernetes.test_controller import delete_all_objects, running_operator
+from tests.kubernetes.kubectl import GROUP, WEB, delete_all_objects, ready
+from tests.kubernetes.test_controller import running_operator
 from tests.kubernetes.test_egress_pods import option
 from tests.kubernetes.test_install import NODES, SYSTEM, GuideRunner
 from tests.waiting import until

@@ -21,8 +21,7 @@ from orchestrator.kube.services.service_annotations import pending_reason
 from tests.kubernetes import test_metallb
 from tests.kubernetes.cluster import CRDS
 from tests.kubernetes.generated_services import POOL_SPECS, addresses_of, generate, manifest
-from tests.kubernetes.kubectl import GROUP, METALLB, OURS
-from tests.kubernetes.test_metallb import address, annotations, reason
+from tests.kubernetes.kubectl import GROUP, METALLB, OURS, address, annotations, reason
 
 cluster, operator = test_metallb.cluster, test_metallb.operator
 CHANGED = "networking.example.net/AddressChanged"

@@ -27,10 +27,9 @@ from tests.docs.pages import pages, read_page
 from tests.kubernetes import test_metallb
 from tests.kubernetes.chart import objects
 from tests.kubernetes.cluster import ControlPlane
-from tests.kubernetes.kubectl import OURS
+from tests.kubernetes.kubectl import OURS, address, annotations
 from tests.kubernetes.test_admission import advertisement
 from tests.kubernetes.test_controller import running_operator
-from tests.kubernetes.test_metallb import address, annotations
 from tests.kubernetes.test_platform_settings import cilium_config, daemon_set, k3s
 from tests.pinned import pinned
 from tests.waiting import until

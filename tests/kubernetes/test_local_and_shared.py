@@ -14,9 +14,9 @@ from orchestrator.kube.inputs.source_policies import NETWORK_POLICIES
 from orchestrator.kube.services.service import PROBE_ANNOTATION, PUBLIC_ANNOTATION, SERVED
 from orchestrator.kube.status import status_writer
 from tests.kubernetes.fake_api import refusal
-from tests.kubernetes.kubectl import GROUP, WEB, ready
+from tests.kubernetes.kubectl import GROUP, WEB, condition_of, query_orchestrator, ready
 from tests.kubernetes.proxy import proxied
-from tests.kubernetes.test_controller import condition_of, query_orchestrator, real, running_operator  # noqa: F401 - `real` is a fixture
+from tests.kubernetes.test_controller import real, running_operator  # noqa: F401 - `real` is a fixture
 from tests.leader.model import KEYS, other
 from tests.waiting import eventually
 

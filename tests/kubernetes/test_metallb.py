@@ -15,9 +15,20 @@ from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANN
 from orchestrator.kube.status import status_writer
 from tests.config.texts import EDGE_GATEWAY, POOL
 from tests.kubernetes.cluster import ControlPlane
-from tests.kubernetes.kubectl import GROUP, METALLB, OURS, Operator, ready
+from tests.kubernetes.kubectl import (
+    GROUP,
+    METALLB,
+    OURS,
+    Operator,
+    address,
+    annotations,
+    delete_all_objects,
+    ready,
+    reason,
+    wait_for_address,
+)
 from tests.kubernetes.test_api import SERVICE
-from tests.kubernetes.test_controller import delete_all_objects, running_operator
+from tests.kubernetes.test_controller import running_operator
 from tests.waiting import eventually
 
 INGRESS = replace(SERVICES, namespace="ingress-system")
@@ -51,18 +62,6 @@ def clear(cluster: ControlPlane) -> None:
     cluster.kubectl("delete", "ipaddresspools", "--all", "--namespace=metallb-system")
 
 
-def address(service: Any) -> str:
-    """The address that MetalLB assigned."""
-    given = service.get("status", {}).get("loadBalancer", {}).get("ingress", ()) if service else ()
-    return " ".join(each["ip"] for each in given)
-
-
-def reason(pool: Any, kind: str) -> str:
-    """The reason field of a condition."""
-    conditions = pool.get("status", {}).get("conditions", ())
-    return next((each["reason"] for each in conditions if each["type"] == kind), "")
-
-
 def reports_addresses_used(count: int) -> Callable[[Any], bool]:
     """Whether a pool says that so many of its addresses are in use."""
     return lambda pool: pool.get("status", {}).get("addressesUsed") == count
@@ -70,10 +69,6 @@ def reports_addresses_used(count: int) -> Callable[[Any], bool]:
 
 def pool_of(prefix: str) -> dict[str, Any]:
     return {"aggregate": "192.0.2.0/24", "addresses": [prefix], "gatewayRef": "group"}
-
-
-def annotations(found: Any) -> Any:
-    return found["metadata"].get("annotations", {})
 
 
 async def serve(operator: Operator, name: str, pool: str, **labels: str) -> None:
@@ -209,13 +204,6 @@ async def test_pending_service_gets_a_condition_and_one_event(operator: Operator
     await operator.api.call("DELETE", f"{OURS.path}/first")
     await operator.until(OURS, "second", lambda found: address(found) == "192.0.2.0", "it gets the one that is free")
     await operator.until(OURS, "second", lambda found: not reason(found, WAITING), "there is nothing more to say")
-
-
-async def wait_for_address(operator: Operator, name: str, wanted: str) -> None:
-    """Wait until that Service has this address, and asks for it by name from then on."""
-    await operator.until(OURS, name, lambda found: address(found) == wanted, f"{name} has {wanted}")
-    kept = f"{name} keeps it"
-    await operator.until(OURS, name, lambda found: annotations(found).get(ADDRESSES_ANNOTATION) == wanted, kept)
 
 
 async def test_recreated_service_gets_its_old_address_and_reservations_and_exclusions_are_honoured(

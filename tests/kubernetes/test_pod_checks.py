@@ -12,8 +12,7 @@ from fsm.records.replacement import Replacement, ReplacementReport
 from orchestrator.kube.api.resources import PEERS
 from orchestrator.kube.inputs import _missed_pods, node_lifecycle
 from tests.kubernetes.cluster import ControlPlane
-from tests.kubernetes.kubectl import OURS, Operator
-from tests.kubernetes.test_controller import query_orchestrator
+from tests.kubernetes.kubectl import OURS, Operator, query_orchestrator
 from tests.kubernetes.test_existing_cluster import nodes, operator, owned_by  # noqa: F401 - fixtures
 from tests.leader.model import KEYS, other
 from tests.waiting import eventually

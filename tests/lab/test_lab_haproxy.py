@@ -18,9 +18,9 @@ from bgplb_lab.topology import Service
 from tests import speed
 from tests.docs.pages import read_page
 from tests.lab.home import SERVICE, HomeLab, home_lab
+from tests.lab.real_services import GATEWAYS
 from tests.lab.routed_hosts import expose
 from tests.lab.status import seconds_to_verdict, wait_verdict
-from tests.lab.test_lab_real_services import GATEWAYS
 from tests.unpacked import Unpacked
 from tests.waiting import until
 from tests.wiring.box import need

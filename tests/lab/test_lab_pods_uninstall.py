@@ -11,7 +11,7 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.pods import chart, events
 from bgplb_lab.topology import ProxyMode
 
-from tests.kubernetes.test_controller import condition_of
+from tests.kubernetes.kubectl import condition_of
 from tests.lab.rented_server import RentedServerLab
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600)]

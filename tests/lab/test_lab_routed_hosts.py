@@ -14,6 +14,7 @@ from bgplb_lab.home import PUBLIC, ROUTER, ROUTER_ADDRESS, SERVICE_HOST
 from bgplb_lab.topology import Service
 
 from tests.lab.home import SERVICE
+from tests.lab.real_services import start_nginx, start_sshd
 from tests.lab.routed_hosts import (
     ASK,
     CLIENT_IPV6,
@@ -28,7 +29,6 @@ from tests.lab.routed_hosts import (
     routed_lab,
     seen_as,
 )
-from tests.lab.test_lab_real_services import start_nginx, start_sshd
 from tests.unpacked import Podman, Unpacked
 from tests.waiting import until
 

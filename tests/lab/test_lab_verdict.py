@@ -11,10 +11,10 @@ from bgplb_lab.topology import Service
 
 from orchestrator.client.errors import ExitCode
 from tests.lab.home import ECHO, SERVICE, home_lab
+from tests.lab.real_services import start_mariadb, start_nginx, start_sshd
 from tests.lab.routed_hosts import expose
 from tests.lab.status import wait_verdict
 from tests.lab.test_lab_expose import SERVER
-from tests.lab.test_lab_real_services import start_mariadb, start_nginx, start_sshd
 from tests.unpacked import Unpacked
 from tests.waiting import until_equal
 

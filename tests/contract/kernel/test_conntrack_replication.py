@@ -14,7 +14,7 @@ from dataplane.conntrack.wire import AGE_LIVE, AGE_REPLICA, TCP, Connection
 from dataplane.host.namespace import in_namespace
 from orchestrator.daemon.clock import BootClock
 from tests.contract.kernel.conftest import inside
-from tests.dataplane.test_conntrack import connection
+from tests.dataplane.connections import connection
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.root

@@ -25,7 +25,7 @@ from dataplane.wireguard.keys import PrivateKey
 from tests.compat import releases
 from tests.contract.kernel.conftest import inside, ip
 from tests.contract.kernel.sync_gateways import PORT, PUBLIC, Gateways, two_gateways
-from tests.dataplane.test_conntrack import connection
+from tests.dataplane.connections import connection
 from tests.waiting import eventually, until
 
 pytestmark = pytest.mark.root

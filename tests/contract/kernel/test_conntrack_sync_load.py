@@ -13,7 +13,7 @@ from dataplane.conntrack.wire import AGE_LIVE, TCP
 from dataplane.host.namespace import in_namespace
 from tests.contract.kernel.conftest import inside
 from tests.contract.kernel.sync_gateways import Gateways, two_gateways
-from tests.dataplane.test_conntrack import connection
+from tests.dataplane.connections import connection
 from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.chaos]

@@ -1,0 +1,50 @@
+"""Runs `bgplb expose` on a manifest folder, and reads what it wrote."""
+
+from typer.testing import CliRunner
+
+from fsm.records import Identity
+from orchestrator.cli.main import app
+from orchestrator.client.environment import Environment
+from orchestrator.intent.folder import read_folder
+from orchestrator.store.port import Put
+from orchestrator.store.schema.records import encode
+from tests.cli.fakes import KEYS, InstantClock
+from tests.contract.store.fake import FakeEtcd
+
+
+def environment(folder, lan_address=""):
+    """Return the environment of a host whose etcd knows the LAN address of gw-a."""
+    etcd = FakeEtcd(InstantClock())
+    etcd.commit([Put(KEYS.spec("Identity", "node.gw-a"), encode(Identity("node", "gw-a", "key", lan_address)))])
+    return Environment(open_store=lambda *_: etcd.client(), etc=folder.parent, run=folder.parent)
+
+
+def expose(folder, words, code=0, lan_address=""):
+    env = environment(folder, lan_address)
+    result = CliRunner().invoke(app, ["expose", *words.split(), "--wait=0"], obj=env, catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def files(folder):
+    return {file.name: file.read_text() for file in folder.iterdir()}
+
+
+def routes(folder):
+    pools = [pool for pool in read_folder(folder).pools if pool.port_mappings]
+    return {pool.port_mappings[0].label: pool.forwards[0].target for pool in pools}
+
+
+HOST = "192.168.1.20"
+
+
+def run(folder, words, code=0, lan_address=""):
+    """Run a subcommand that has no --wait."""
+    env = environment(folder, lan_address)
+    result = CliRunner().invoke(app, ["expose", *words.split()], obj=env, catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result.stdout if "json" in words else result.output
+
+
+def pools(folder):
+    return {pool.name: pool for pool in read_folder(folder).pools if pool.port_mappings or pool.outbound}
