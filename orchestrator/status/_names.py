@@ -3,13 +3,13 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from fsm.records import PoolRecord
 from orchestrator.daemon.clock import iso
 from orchestrator.status._name_status import NameStatus
 from orchestrator.status.document import PoolStatus
 
 if TYPE_CHECKING:  # `bgplb status` starts without loading the records
     from fsm.health._names import Answers
+    from fsm.records import PoolRecord
 
 
 def names_status(owner: str, answers: "Answers") -> list[NameStatus]:
@@ -52,7 +52,7 @@ def name_summaries(machine: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         }
 
 
-def name_changes(record: PoolRecord, limit: int) -> dict[str, Any]:
+def name_changes(record: "PoolRecord", limit: int) -> dict[str, Any]:
     """Return the last `limit` addresses of a pool's host names as `name_changes`, if there are any."""
     changes = [
         {
