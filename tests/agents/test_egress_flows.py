@@ -7,7 +7,9 @@ import pytest
 
 from dataplane.conntrack._translations import Translation
 from dataplane.conntrack.control import SyncStatus
+from dataplane.nft.egress import PROBE_ZONE
 from fsm.records import EgressRoute
+from fsm.records._egress import PathProbe
 from orchestrator.agents.node._egress_flows import Ledger, everything, release
 from orchestrator.agents.node._egress_limits import over_limit
 from orchestrator.agents.node._egress_probes import PROVEN_AFTER, _History
@@ -143,3 +145,23 @@ def test_a_gateway_names_tenants_above_a_limit_that_is_not_enforced():
     sync, snat = SyncStatus(tenants={INNER: 101, "10.200.0.9": 500}), replace(SNAT, connection_limit=100)
     assert over_limit({"g": snat}, sync) == ("a/p",)
     assert over_limit({"g": replace(snat, limit_enforced=True)}, sync) == ()
+
+
+def test_each_tenant_and_probe_keeps_its_own_flows_and_no_others():
+    config = FABRIC.model_copy(update={"tenants": (LAN, LAN.model_copy(update={"vpc": "b", "table": 1002}))})
+    probe = EgressRoute("", "", ORDER.locator, ("10.200.0.3/32",), probe=PathProbe(("10.200.0.4/32",), ()))
+    tenants = {"a.p": ROUTE, "b.p": replace(ROUTE, vpc="b", inner=("10.200.0.2/32",)), "internet": probe}
+    zones = {INNER: LAN.table, "10.200.0.2": 1002, "10.200.0.3": PROBE_ZONE, "10.200.0.4": PROBE_ZONE}
+    state = saved(config, tenants=tenants)
+    for address, own in zones.items():
+        outdated = [
+            x for x in zones.values() if deletes(Ledger(config, state).outdated(), flow("10.0.0.2", address, x))
+        ]
+        assert outdated == [each for each in zones.values() if each != own]
+    assert Ledger(config, replace(state, tenants={})).leaving == {f"{address}/32" for address in zones}
+
+
+def test_a_stale_address_holds_back_no_other_tenant_of_its_gateway():
+    spec = replace(SNAT, tenants=SNAT.tenants | (other := {"10.200.0.2/32": "2001:db8:50c1:3ea::"}))
+    state = replace(saved(FABRIC, gateways={"g": spec}), gateways={"g": replace(spec, holders={f"{INNER}/32": "new"})})
+    assert Ledger(FABRIC, state).admitted().gateways["g"].tenants == other

@@ -14,6 +14,7 @@ from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import EdgePool
 from fsm.records.cluster import Backend
 from fsm.records.forwarding import Forward
+from fsm.records.replacement import Replacement
 from fsm.targets import Target
 from orchestrator.agents.controller import DesiredState
 from orchestrator.agents.edge import state as edge_state
@@ -81,9 +82,12 @@ def test_a_gateway_admits_only_its_pools_probes_and_allowed_targets(tmp_path, ta
     for prefixes in (["192.0.2.1/32"], ["192.0.2.2/32"]):
         pools.state = node_state.NodeState(base, {"web": node_pool(True, 1, tuple(prefixes))})
         assert controller.desired_state().kernel.nft == expected(prefixes)
-    plugin.return_value = "Cilium"
-    translated = translated_requests("Cilium") + host_requests(base.host_backends)
+    plugin.return_value = Replacement.CILIUM
+    translated = translated_requests(Replacement.CILIUM) + host_requests(base.host_backends)
     assert controller.desired_state().kernel.nft == expected(prefixes, translated)
+    off = config.model_copy(update={"tunnel_filter": config.tunnel_filter.model_copy(update={"enabled": False})})
+    rules = GatewayTunnelFilter(off, pools, tuple).desired_state().kernel.nft or ""
+    assert ("tunnel_in" in rules, "targets_forward" in rules) == (False, bool(targets))
 
 
 BACKEND, FORWARD = "10.10.0.20", Forward("192.0.2.65", "tcp", 443, 443, "nas.lan", 443)
@@ -107,7 +111,7 @@ BACKEND, FORWARD = "10.10.0.20", Forward("192.0.2.65", "tcp", 443, 443, "nas.lan
 )
 def test_guard_refuses_what_cannot_be_a_backend(address, reason):
     pool = node_pool(True, 2, ("192.0.2.65/32", "2001:db8:2::65/128"))
-    pool = replace(pool, public_addresses=("203.0.113.98", "name"), session_addresses=("10.10.0.99", "fe80::9%eth0"))
+    pool = replace(pool, public_addresses=("203.0.113.98", "name"), session_addresses=("10.10.0.99", "name"))
     guard = AddressGuard(node_state.NodeState(TUNNELS, {"nas": pool}), ["203.0.113.99"])
     assert reason in guard.refusal(address, 6 if ":" in address else 4)
     assert not guard.refusal(BACKEND, 4) and not guard.refusal("fd00::20", 6) and guard.refusal(BACKEND, 6)
@@ -118,7 +122,7 @@ def test_guard_refuses_what_cannot_be_a_backend(address, reason):
 )
 def test_a_public_address_must_be_the_sites_or_an_allowed_target(public, near):
     """These are AS112's, because documentation ranges do not count as public."""
-    assert "public" in target_refusal(public, [FORWARD], (), {"10.10.0.11", "fd00::11"})
+    assert "public" in target_refusal(public, [FORWARD], (), {"", "name", "10.10.0.11", "fd00::11"})
     assert not target_refusal(public, [FORWARD], (), {near})
     assert not target_refusal(public, [FORWARD], [Target.parse(public)], ())
 

@@ -77,6 +77,14 @@ async def test_removed_egress_is_not_forgotten_after_a_failed_step(runtime, step
     assert (called(runtime, *REMOVAL)[-1], "egress" in runtime.problems) == (step, True)
 
 
+@pytest.mark.parametrize("number", [None, 1])
+async def test_flows_that_cannot_be_deleted_are_an_error_of_the_kernel(runtime, number):
+    runtime.delete.side_effect = OSError(number, "refused")
+    with pytest.raises(KernelRefused, match="conntrack entries") as refused:
+        await _egress_removal.remove_egress(EgressState(tenants={"p": ROUTE}), None)
+    assert refused.value.errno == (number or 0)
+
+
 @pytest.mark.parametrize("failing", [None, "rules.ensure", "delete"])
 async def test_a_new_tenant_is_routed_only_after_the_old_rules_and_flows_are_gone(runtime, failing):
     def save(state):
@@ -109,6 +117,7 @@ def test_what_lacks_its_rules_loses_its_routes_and_a_second_policy_does_not_take
     assert (policy.subject, policy.settings) == ("the policy a", (ROUTE.inner, ROUTE.ports))
     assert (gateway.addresses, gateway.is_essential, gateway.settings) == (ORDER.addresses, True, ORDER.inner)
     assert {(each.option, each.effect) for each in (policy, gateway)} == {("egress", "its tenants' traffic is dropped")}
+    assert egress_source(FABRIC, state, build).requests == [policy, gateway] and "isolation" in isolation.option
     assert source.without([]) == build(NODE, state)
     assert source.without([policy]) == build(NODE, replace(state, tenants={}))
     assert source.without([gateway]) == build(NODE, replace(state, gateways={}))
@@ -124,6 +133,8 @@ async def test_a_tenant_is_detached_only_by_a_valid_file_that_was_read_twice(run
         path.write_text(yaml.safe_dump(files.HEAD | settings))
         for _ in range(2):
             await reloader.poll()
+        (problem,) = runtime.problems.messages()
+        assert str(path) in problem and "cannot be read" not in problem
     path.write_text(yaml.safe_dump(files.HEAD | {"egress": files.FABRIC}))
     await reloader.poll()
     assert runtime.problems and not runtime.apply.called

@@ -39,11 +39,12 @@ class Edge:
         self.trials += 1
         return REFUSED if self.unknown in str(rules.lines) else None
 
-    async def ensure(self, rules, exempt, *, renew=False):
-        assert (list(exempt), renew) == (PROBES if rules.lines else [], False)
+    async def ensure(self, rules, exempt, *, renew=None):
+        assert list(exempt) == (PROBES if rules.lines else [])
         if self.error or self.unknown in str(rules.lines):
             raise self.error or REFUSED
-        self.lines = tuple(rules.lines)
+        self.lines, self.renewed = tuple(rules.lines), renew
+        assert {each.pool for each in rules.counters.values()} <= {"web"}
 
     async def expose(self, *mappings):
         self.stated, self.trials, self.reconcile_soon = mappings, 0, False
@@ -72,6 +73,7 @@ async def test_a_refused_limit_lifts_no_other_and_returns_by_itself():
     edge.unknown = "ct count"
     await edge.expose(COUNTED, PACED)
     assert edge.limits(PACED) and edge.reconcile_soon and edge.faults() == ["--limit for 80/tcp"]
+    assert edge.trials == 3, "both limits, and each of them"
     edge.unknown, edge.now = "?", RETRY_S - 1
     await edge.expose(COUNTED, PACED)
     assert edge.limits(PACED)
@@ -87,7 +89,13 @@ async def test_refused_budgets_lift_no_limit():
     assert edge.limits(COUNTED) and not edge.faults() and len(edge.guard.warnings()) == 1
     edge.unknown = "?"
     await edge.expose(PACED)
-    assert edge.limits(PACED, then=BUDGETS.lines) and not edge.guard.warnings()
+    assert edge.limits(PACED, then=BUDGETS.lines) and not edge.guard.warnings() and edge.renewed is False
+    edge.unknown = "budget"
+    for renew in (True, False):
+        await edge.guard._install(renew=renew)
+        assert edge.limits(PACED) and edge.renewed is renew
+    await edge.expose()
+    assert edge.limits()
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
@@ -146,6 +154,7 @@ async def test_a_tenant_gets_its_limit_or_half_of_the_table(size, limit):
 async def test_the_tenants_limits_stay_until_the_agent_knows_its_routes():
     node = Node(None)
     assert await node.reconcile() is None
+    assert TenantLimits(None, None, None)._limits({}) == set(), "without a limit, no sysctl is read"
     for node.routes in ({}, {1001: ROUTE}, {}):
         assert await node.reconcile() == dict.fromkeys(node.routes, 100)
 
@@ -167,3 +176,10 @@ async def test_refused_limits_of_tenants_are_a_fault_and_are_tried_again():
     assert (node.limits.usage(), "not limited: no module" in node.limits.faults()[0].detail) == ({}, True)
     node.error = None
     assert (await node.reconcile(), node.limits.faults()) == ({1001: 100}, ())
+
+
+async def test_a_new_tenant_in_a_table_does_not_inherit_the_count_of_the_old_one():
+    node = Node({1001: ROUTE})
+    await node.reconcile()
+    node.installed, node.routes = None, {1001: replace(ROUTE, vpc="vpc-2")}
+    assert await node.reconcile() == {1001: 100}

@@ -18,6 +18,7 @@ from fsm.records import (
     Precondition,
     Request,
 )
+from fsm.records._address_lists import PackedList
 from fsm.text import MAX_TEXT_LENGTH, printable
 from fsm.types import PoolState
 from orchestrator.store.schema.admission import (
@@ -94,6 +95,11 @@ def test_invalid_record_is_rejected_with_its_key_and_reason(key: str, change: di
     with pytest.raises(RecordError) as caught:
         admit(KEYS.parse(key), key, encode(dataclasses.replace(VALID_RECORDS[key], **change)))
     assert str(caught.value).startswith(f"{key}: rejected: ") and why in str(caught.value)
+
+
+def test_a_key_without_a_record_or_a_record_without_rules_is_not_validated() -> None:
+    assert admit(KEYS.parse(KEYS.heartbeat("node", "gw-a")), "key", b"\xff") is None
+    assert admit_as(PackedList, "key", encode(PackedList(b"data"))) == PackedList(b"data")
 
 
 def test_a_machine_is_rejected_under_the_key_of_another() -> None:

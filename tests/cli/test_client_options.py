@@ -2,6 +2,7 @@
 
 import pytest
 
+from fsm._access import ranges_of
 from orchestrator.intent import _client_options
 
 PORT = {
@@ -15,9 +16,9 @@ PORT = {
 OPTIONS = "allow", "allow_files", "deny", "undeny", "deny_files", "limits"
 
 
-def applied(port=PORT, **options):
+def applied(port=PORT, lists=None, **options):
     parsed = _client_options.parse(*map(options.get, OPTIONS))
-    other, changed = parsed.applied({"spec": {"portMappings": [PORT, port]}}, 1, {})["spec"]["portMappings"]
+    other, changed = parsed.applied({"spec": {"portMappings": [PORT, port]}}, 1, lists or {})["spec"]["portMappings"]
     assert other == PORT
     return changed
 
@@ -28,6 +29,7 @@ def applied(port=PORT, **options):
         ({}, {}),
         ({"allow": ["any"]}, {"sources": None, "allowLists": None}),
         ({"allow": ["192.0.2.0/24"]}, {"sources": ["192.0.2.0/24"], "allowLists": None}),
+        ({"allow": ["192.0.2.0/24", "2001:db8::/32"]}, {"sources": ["192.0.2.0/24"], "allowLists": None}),
         ({"deny": ["192.0.2.1"]}, {"deny": ["192.0.2.1/32", "198.51.100.6/31"]}),
         ({"deny": ["none"]}, {"deny": None}),
         ({"deny": ["none", "192.0.2.1"]}, {"deny": ["192.0.2.1/32"]}),
@@ -50,7 +52,7 @@ def test_an_option_changes_only_its_own_restriction(options, changes):
         ({"allow": [""]}, "--allow: value '': must have an address"),
         ({"allow": ["0.0.0.0"]}, "--allow: .* no client's address"),
         ({"allow": ["2001:db8::/32"]}, "--allow: has no IPv4 range"),
-        ({"allow": ["192.0.2.1, any"]}, "must stand alone"),
+        ({"allow": ["192.0.2.1,any"]}, "must stand alone"),
         ({"allow": ["any"], "allow_files": ["file"]}, "must stand alone"),
         ({"allow_files": ["none"]}, "must be a file"),
         ({"deny": ["example.net"]}, "--deny: 'example.net'"),
@@ -71,3 +73,23 @@ def test_a_file_replaces_only_the_lists_of_its_kind_and_needs_the_ports_ip_versi
     assert applied(port, allow_files=[str(file)]) == {"to": "fd00::1", "allowLists": [name]}
     with pytest.raises(ValueError, match="--allow-file: has no IPv4 range"):
         applied(allow_files=[str(file)])
+
+
+@pytest.mark.parametrize("option", ["allow", "deny"])
+def test_a_list_that_is_too_long_for_a_rule_is_refused_rather_than_cut(monkeypatch, option):
+    monkeypatch.setattr(_client_options, "MAX_ALLOWED", 2)
+    typed = ["192.0.2.9/32", "192.0.2.1/32"]
+    assert applied(allow=typed)["sources"] == typed
+    with pytest.raises(ValueError, match=f"^--{option}: the port would have"):
+        applied(**{option: [*typed, "192.0.2.5"]})
+
+
+@pytest.mark.parametrize("kind", ["allow", "deny"])
+def test_a_cut_or_missing_download_replaces_no_list(tmp_path, kind):
+    file, options = tmp_path / "zone.txt", {f"{kind}_files": [str(tmp_path / "zone.txt")]}
+    port, lists = PORT | {f"{kind}Lists": ["zone-1"]}, {"zone-1": ranges_of(f"192.0.2.{2 * n}/32" for n in range(101))}
+    with pytest.raises(ValueError, match=f"^--{kind}-file: .* cannot be read"):
+        applied(port, lists, **options)
+    file.write_text("192.0.2.0\n")
+    with pytest.raises(ValueError, match="as after a failed download"):
+        applied(port, lists, **options)

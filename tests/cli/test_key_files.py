@@ -71,8 +71,23 @@ def test_an_installed_key_is_only_its_daemons(tmp_path):
         os.chown(tmp_path / "sub/a.key", 77, 77)  # as after a copy from another host
 
 
+def test_etcds_key_is_for_the_user_of_this_hosts_member(tmp_path, monkeypatch):
+    monkeypatch.setattr(install, "etcd_service", lambda: SimpleNamespace(name="bgplb"))
+    install.apply_change(tmp_path, install.plan_change(tmp_path, "host", {"a.key": File("key", "etcd", True)}))
+    assert access(tmp_path / "a.key") == (0o600, 901, 902)
+    assert not install.plan_change(tmp_path, "host", {"a.key": File("key", "absent", True)}).write
+
+
+@pytest.mark.parametrize(("euid", "user"), [(1, "bgplb"), (0, "absent")])
+def test_secrets_stay_the_writers_if_it_cannot_give_them_away(tmp_path, monkeypatch, euid, user):
+    monkeypatch.setattr(os, "geteuid", lambda: euid)
+    monkeypatch.setattr(receivers, "UNIT_USER", user)
+    receivers.write_secret(tmp_path / "file", "secret", Mock(admin_socket=None, etcd=Mock(key=None)))
+    assert access(tmp_path / "file") == (0o600, 0, 0)
+
+
 def test_no_key_is_installed_for_another_host_or_site_or_a_missing_user(tmp_path):
-    with pytest.raises(FileNotFoundError, match="no such user"):
+    with pytest.raises(FileNotFoundError, match=r"Errno 2. no such user.*'absent'"):
         install.apply_change(tmp_path, install.plan_change(tmp_path, "host", {"a.key": File("key", "absent", True)}))
     assert list(tmp_path.iterdir()) == []
     install.apply_change(tmp_path, install.plan_change(tmp_path, "host", {}))
@@ -115,18 +130,25 @@ def test_a_key_that_another_user_can_access_is_refused(tmp_path, owner, mode):
     file.chmod(mode)
     with pytest.raises(KeyFileError):
         ensure_private_key(file)
-    with pytest.raises(SecretFileError):
+    with pytest.raises(SecretFileError, match="user 77" if owner else f"mode {mode:04o}") as refused:
         read_secret(file)
+    assert refused.value.filename == str(file)
 
 
-def test_a_secret_is_read_only_from_a_plain_file(tmp_path):
+def test_a_secret_is_read_only_from_a_plain_file(tmp_path, monkeypatch):
+    def opening(path, flags, real=os.open):
+        assert flags & os.O_NONBLOCK and flags & os.O_CLOEXEC
+        return real(path, flags)
+
     atomic_file.write(tmp_path / "secret", b"secret")
     (tmp_path / "link").symlink_to(tmp_path / "secret")
     os.mkfifo(tmp_path / "fifo", 0o600)
-    assert read_secret(tmp_path / "link", max_bytes=3) == b"sec"
-    for name in ("link", "fifo"):
-        with pytest.raises(OSError, match=r"symbolic links|not a plain file"):
-            read_secret(tmp_path / name, follow=False)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", opening)
+        assert read_secret(tmp_path / "link", max_bytes=3) == b"sec"
+        for name, reason in (("link", "symbolic links"), ("fifo", "not a plain file")):
+            with pytest.raises(OSError, match=f"{reason}: .*{name}"):
+                read_secret(tmp_path / name, follow=False)
 
 
 def test_a_daemon_that_is_not_root_accepts_its_own_key_and_roots(tmp_path, monkeypatch):

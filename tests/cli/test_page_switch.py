@@ -1,5 +1,6 @@
 """Where the live page is served, and to which host names. The HTTP server is a fake."""
 
+import gzip
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -24,8 +25,8 @@ class Page:
     """`listening` has the handler of each address besides `http.listen`."""
 
     def __init__(self, file):
-        self.file, self.listening = file, {}
-        self.switch = page_switch.PageSwitch(HTTP, file, AsyncMock(), str, SimpleNamespace(now=float))
+        self.file, self.listening, self.data = file, {}, AsyncMock(return_value=gzip.compress(b"{}"))
+        self.switch = page_switch.PageSwitch(HTTP, file, self.data, str, SimpleNamespace(now=float))
 
     def server(self, address, registry, ready, clock, reply):
         async def start():
@@ -54,7 +55,7 @@ def page(tmp_path, monkeypatch):
 
 async def test_by_default_the_page_is_off_and_then_only_on_loopback(page):
     assert await page.status() == 404
-    assert ((await page.set())["addresses"], await page.status()) == ([], 404)
+    assert await page.set() == {"enabled": False, "addresses": [], "problem": None}
     for listen in (None, "127.0.0.1:9177"):
         assert (await page.set(enabled=True, listen=listen))["addresses"] == ["127.0.0.1:9177"]
         assert (await page.status(), page.listening) == (200, {})
@@ -82,3 +83,10 @@ async def test_no_foreign_domain_can_be_pointed_at_the_page(page):
         assert await page.status(host) == 421, host
     await page.set(enabled=True)
     assert await page.status("own.example.net") == 421
+
+
+async def test_unchanged_settings_keep_the_page_and_its_cached_data(page):
+    for _ in range(2):
+        await page.set(enabled=True)
+        assert (await page.switch.reply("/status.json", {"host": "localhost"})).body == b"{}"
+    assert page.data.call_count == 1

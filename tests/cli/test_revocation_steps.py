@@ -39,7 +39,7 @@ class Server:
 
     def lock_out(self, env, file, access, certificates):
         assert (env, file, access) == (self.env, self.env.etc / revocation.SITE_FILE, self)
-        self.revoked = self.records.revoked
+        self.revoked, self.certificates = self.records.revoked, certificates
         self.steps.append(certificates.users)
         return Outcome(list(self.gaps))
 
@@ -73,9 +73,10 @@ def server(tmp_path, monkeypatch):
 
 def test_a_gateway_loses_its_key_then_its_certificates_then_its_users(server):
     server.records = Records(gateways={"gw": Member("key", unlisted_until=NOW), "b": Member("b")}, revoked=["earlier"])
-    server.etcd_users = ["bgplb-node-gw_key", "bgplb-node-gw_unrecorded"]
+    server.etcd_users = ["bgplb-node-gw_unrecorded"]
     (gap,) = server.removal().revoke().gaps
-    assert server.steps == ["save", set(server.etcd_users), "delete gw", "save"]
+    assert server.steps == ["save", {"bgplb-node-gw_key", *server.etcd_users}, "delete gw", "save"]
+    assert server.certificates.unlisted_until == [NOW]
     assert (server.revoked, list(server.records.gateways), "gw_unrecorded" in gap) == (["earlier", "key"], ["b"], True)
 
 

@@ -70,8 +70,9 @@ GROUPS = {
                 f"AddressLists.{name}" for name in ("stage", "commit", "_write_rules", "_rules", "_remove_unused")
             ),
             "orchestrator/agents/reconciler.py": ("Reconciler.ensure_rules",),
+            "orchestrator/agents/edge/port_mappings.py": ("PortMappings._confirm",),
         },
-        ("tests/agents/test_list_filters.py",),
+        ("tests/agents/test_list_filters.py", "tests/agents/test_port_mappings.py"),
     ),
     "boot-isolation": Group({"orchestrator/wiring/_isolation.py": ()}, ("tests/agents/test_boot_isolation.py",)),
     "privileges": Group(
@@ -82,6 +83,7 @@ GROUPS = {
             "orchestrator/daemon/hardening.py": ("harden", "_prctl"),
         },
         ("tests/dataplane/test_privilege_drop.py",),
+        sandbox=True,
     ),
     "enrolment": Group(
         {
@@ -137,6 +139,7 @@ GROUPS = {
             "orchestrator/site/renewal.py": ("outdated_copies",),
         },
         ("tests/cli/test_signing.py",),
+        sandbox=True,
     ),
     "refused-rules": Group(
         {
@@ -191,6 +194,7 @@ GROUPS = {
             "orchestrator/site/setup/firewall_rules.py": ("check_firewall",),
         },
         ("tests/cli/test_firewall_steps.py",),
+        sandbox=True,
     ),
     "key-files": Group(
         {
@@ -200,6 +204,7 @@ GROUPS = {
             "orchestrator/site/receivers.py": ("write_secret", "_owner"),
         },
         ("tests/cli/test_key_files.py", "tests/trust/test_secret_files.py"),
+        sandbox=True,
     ),
     "revocation": Group(
         {
@@ -209,6 +214,7 @@ GROUPS = {
             "orchestrator/site/setup/tokens.py": ("create_token", "revoke_token"),
         },
         ("tests/cli/test_revocation_steps.py",),
+        sandbox=True,
     ),
     "page": Group(
         {
