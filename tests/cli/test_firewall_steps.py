@@ -1,5 +1,6 @@
 """When setup opens the host's firewall, and that it can close all that it has opened. The firewall is a fake."""
 
+import os
 from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
@@ -9,7 +10,7 @@ import pytest
 
 from dataplane.errors import KernelRefused, KernelTimeout, ProgramMissing
 from dataplane.nft.host_rules import NFT_COMMENT, RELOAD, Rule
-from dataplane.nft.openings import Opening
+from dataplane.nft.openings import Opening, Transit
 from orchestrator.site import _firewalld, firewall
 from orchestrator.site.setup import firewall_rules
 
@@ -25,24 +26,28 @@ class Host:
 
     def __init__(self, etc):
         self.etc, self.commands, self.errors, self.rules = etc, [], {}, []
+        self.families = []
+        """Those in which iptables drops forwarded packets."""
 
     def listing(self, *_, **__):
         lines = "\n\t\t".join(["type filter hook input priority filter; policy drop;", *self.rules])
-        return f"table inet filter {{ # handle 1\n\tchain input {{ # handle 1\n\t\t{lines}\n\t}}\n}}\n"
+        forward = "\tchain FORWARD { # handle 1\n\t\ttype filter hook forward priority filter; policy drop;\n\t}\n"
+        others = "".join(f"table {family} filter {{ # handle 2\n{forward}}}\n" for family in self.families)
+        return others + f"table inet filter {{ # handle 1\n\tchain input {{ # handle 1\n\t\t{lines}\n\t}}\n}}\n"
 
-    async def run(self, *words, namespace, deadline_s=1):
+    async def run(self, *words, namespace, deadline_s):
         assert namespace == "ns" and deadline_s
         assert (self.etc / firewall.ADDED_FILE).exists(), "a rule that is not recorded could never be removed"
         self.commands.append(command := " ".join(words).strip())
         if command in self.errors:
             raise self.errors[command]
 
-    async def load(self, table, script, namespace, deadline_s=1):
-        assert table == "inet filter"
+    async def load(self, table, script, namespace, deadline_s="default"):
+        assert table == "inet filter" and (deadline_s == "default") == script.startswith("delete")
         await self.run(script, namespace=namespace, deadline_s=deadline_s)
 
     async def change(self, arguments, namespace):
-        await self.run(*arguments, namespace=namespace)
+        await self.run(*arguments, namespace=namespace, deadline_s="default")
 
     async def do(self, step, *arguments):
         self.commands.clear()
@@ -72,7 +77,7 @@ async def test_rules_are_recorded_first_and_removed_in_reverse_even_after_a_fail
     await host.do(firewall.add, [SSH])
     host.errors["--permanent --new-policy=p"] = KernelRefused(0, "firewall-cmd", "NAME_CONFLICT")
     host.errors["ufw allow 51820"] = KernelRefused(0, "ufw")
-    with pytest.raises(KernelRefused):
+    with pytest.raises(KernelRefused, match="ufw"):
         await host.do(firewall.add, [POLICY, TUNNELS])
     assert await host.do(firewall.remove_added) == []
     assert host.commands == [
@@ -117,8 +122,8 @@ async def test_an_opening_stays_behind_the_operators_bans_and_only_it_is_removed
     (rule,) = firewall.missing_rules(host.listing(), [JOIN_PORT], forwarding=False)
     text = f"tcp dport 9443 accept {NFT_COMMENT}"
     host.rules = [BAN]
-    for step in ((firewall.add, [rule]), (firewall.restore,)):
-        await host.do(*step)
+    for step, result in (((firewall.add, [rule]), None), ((firewall.restore,), [rule])):
+        assert await host.do(*step) == result
         assert host.commands == [f"add rule inet filter input handle 4 {text}"]
     host.rules = [BAN, f"{text} # handle 17", "tcp dport 22 accept # handle 5"]
     for step in ((firewall.add, [rule]), (firewall.restore,)):
@@ -127,27 +132,53 @@ async def test_an_opening_stays_behind_the_operators_bans_and_only_it_is_removed
     assert host.commands == ["delete rule inet filter input handle 17"]
 
 
+async def test_a_rule_for_forwarding_also_stays_behind_the_bans(host):
+    add = (f"insert rule inet filter input accept {NFT_COMMENT}",)
+    host.rules = [BAN]
+    await host.do(firewall.add, [Rule("nft", add, ("inet", "filter", "input"), transit=Transit("out"))])
+    assert host.commands == [f"add rule inet filter input handle 4 accept {NFT_COMMENT}"]
+
+
+@pytest.mark.parametrize(("program", "family"), [("iptables", "ip"), ("ip6tables", "ip6")])
+async def test_a_rule_that_iptables_has_is_not_added_again(host, program, family):
+    await host.do(firewall.restore)
+    assert not firewall.list_ruleset.called
+    host.families = [family]
+    for step in ((firewall.add, [replace(FORWARD, program=program)]), (firewall.restore,)):
+        await host.do(*step)
+        assert host.commands == [f"{program} -C FORWARD -j ACCEPT"]
+
+
+@pytest.mark.root
 async def test_a_rule_in_ufws_file_comes_last_and_leaves_the_file_as_it_was(host):
     before = b"*nat\nCOMMIT\n*filter\n-A FORWARD -j DROP\nCOMMIT\n*raw\nCOMMIT\n"
     (file := host.etc / "after.rules").write_bytes(before)
     file.chmod(0o640)
+    os.chown(file, 0, 4)
     for _ in range(2):
         await host.do(firewall.add, [replace(FORWARD, file=str(file))])
     assert file.read_bytes() == before.replace(b"DROP\n", b"DROP\n-A FORWARD -j ACCEPT\n")
     await host.do(firewall.close)
-    assert (file.read_bytes(), file.stat().st_mode & 0o777) == (before, 0o640)
+    assert (file.read_bytes(), file.stat().st_mode & 0o777, file.stat().st_gid) == (before, 0o640, 4)
+    file.write_bytes(b"*nat\nCOMMIT\n")
+    with pytest.raises(OSError, match=r"Errno 22. has no filter table .*after.rules"):
+        await host.do(firewall.add, [replace(FORWARD, file=str(file))])
 
 
 @pytest.mark.parametrize("add", [False, True])
-async def test_the_firewall_is_opened_only_on_request(host, monkeypatch, add):
+@pytest.mark.parametrize("options", [{}, {"tunnels": False}], ids=["gateway", "no tunnels"])
+async def test_the_firewall_is_opened_only_on_request(host, monkeypatch, add, options):
+    host.families, tunnels = ["ip"], not options
     monkeypatch.setattr(firewall, "list_ruleset", AsyncMock(side_effect=host.listing))
-    monkeypatch.setattr(firewall, "legacy_commands", Mock(return_value=[]))
-    monkeypatch.setattr(firewall_rules, "with_devices", lambda _, openings: openings)
+    monkeypatch.setattr(firewall_rules, "report_legacy_firewall", legacy := Mock())
+    monkeypatch.setattr(firewall_rules, "with_devices", lambda etc, openings: {host.etc: openings}[etc])
     monkeypatch.setattr(firewall_rules, "_add_rules", adding := AsyncMock())
     env = SimpleNamespace(etc=host.etc, report=Mock())
-    assert await firewall_rules.check_firewall(env, [JOIN_PORT], add=add, tunnels=False) is add
-    assert [each.args for each in adding.call_args_list] == [(env, [JOIN_PORT], False)] * add
-    assert ("tcp dport 9443 accept" in str(env.report.mock_calls), host.commands) == (not add, [])
+    assert await firewall_rules.check_firewall(env, [JOIN_PORT], add=add, **options) is add
+    assert [each.args for each in adding.call_args_list] == [(env, [JOIN_PORT], tunnels)] * add
+    legacy.assert_called_once_with(env, [JOIN_PORT], tunnels=tunnels)
+    advice = [each in str(env.report.mock_calls) for each in ("tcp dport 9443 accept", "A reboot clears", "FORWARD")]
+    assert (advice, host.commands) == ([not add, not add, tunnels and not add], [])
 
 
 @pytest.mark.parametrize("fails", [False, True])
