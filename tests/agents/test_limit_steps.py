@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
@@ -15,6 +15,7 @@ from orchestrator.agents._clients.controller import ClientGuard
 from orchestrator.agents._rules.isolation import RETRY_S
 from orchestrator.agents.node._egress_limits import READ_INTERVAL_S, TABLE_SIZE, TenantLimits
 from orchestrator.agents.problems import Problems
+from orchestrator.wiring import edge_agent
 
 REFUSED = RulesRefused("inet bgplb_clients", KernelRefused(0, "nft"), "no module")
 OPEN = PortMapping("", "tcp", 443, 443, "10.79.0.1")
@@ -183,3 +184,15 @@ async def test_a_new_tenant_in_a_table_does_not_inherit_the_count_of_the_old_one
     await node.reconcile()
     node.installed, node.routes = None, {1001: replace(ROUTE, vpc="vpc-2")}
     assert await node.reconcile() == {1001: 100}
+
+
+async def test_an_edge_has_all_its_filters_and_installs_the_limits_before_the_ports(tmp_path, monkeypatch):
+    parts = MagicMock(acquire_host=AsyncMock(), serve=AsyncMock())
+    for name, value in vars(edge_agent).items():
+        if callable(value) and name != "edge_main":
+            monkeypatch.setattr(edge_agent, name, getattr(parts, name))
+    await edge_agent.edge_main(MagicMock(state_dir=tmp_path))
+    made = parts._client_guard, parts.PortMappings, parts.AddressLists, parts.EdgeTunnelFilter, parts.ClosedPrefixes
+    guard, mappings, lists, *_ = expected = [each.return_value for each in made]
+    assert [each for each in parts.create_runtime.return_value.controllers if each in expected] == expected
+    assert lists in parts.PortMappings.call_args.args and mappings.enforces_limits("web", ()) is guard.enforces()

@@ -80,7 +80,7 @@ class Server:
 
     def ranges(self, server, avoid):
         assert server is self and "no prefix" not in avoid
-        return {"ipv4": "10.77.0.0/16"}, {"ipv4": "10.99.0.0/16" if "10.77.0.0/24" in avoid else "10.77.0.0/16"}
+        return {"ipv4": "10.88.0.0/16"}, {"ipv4": "10.99.0.0/16" if "10.88.0.0/24" in avoid else "10.88.0.0/16"}
 
     async def users(self, gateway):
         return [user for user, name in self.etcd_users.items() if name == gateway]
@@ -146,7 +146,7 @@ async def test_a_host_is_recorded_before_it_gets_its_user_and_only_a_gateway_is_
 @pytest.mark.parametrize("compute", [False, True])
 async def test_only_a_new_gateway_can_move_the_tunnels_range(server, compute):
     server.add_token(compute=compute)
-    request, moved = replace(JOIN, compute=compute, avoid=["10.77.0.0/24"]), {"ipv4": "10.99.0.0/16"}
+    request, moved = replace(JOIN, compute=compute, avoid=["10.88.0.0/24"]), {"ipv4": "10.99.0.0/16"}
     assert (await server.ask(replace(request, dry_run=True))).ranges == ({} if compute else moved)
     await server.ask(request)
     assert server.steps[0] == ("save" if compute else ("manifests", "home", moved))
@@ -359,16 +359,16 @@ def test_a_token_is_sent_only_to_the_endpoint_of_that_ca():
 
 
 def test_the_endpoint_limits_each_source_and_all_together():
-    clock = Mock(**{"now.return_value": 0})
+    clock = Mock(**{"now.return_value": 100})
     served = endpoint.Endpoint(None, b"", None, clock)
     allowed = 2 * endpoint.MAX_REQUESTS_PER_WINDOW
     assert [served._within_limits("a") for _ in range(allowed + 1)] == [True] * allowed + [False]
     served._request_counts.update(map(str, range(endpoint.MAX_SOURCES - 1)))
     assert (served._within_limits("1"), served._within_limits("b")) == (True, False)
-    clock.now.return_value = endpoint.WINDOW_S
+    clock.now.return_value = 100 + endpoint.WINDOW_S
     for source, limit in (("a", endpoint.MAX_OPEN_PER_SOURCE), ("others", endpoint.MAX_OPEN)):
         for count in (limit - 1, limit):
             served._open = {type("Socket", (), {"fileno": int})(): source for _ in range(count)}
             assert served._within_limits("a") == (count < limit)
-    sources = map(endpoint.source_of, ("2001:db8::1", "2001:db8::8000:0:0:1%eth0", "::ffff:192.0.2.1", "192.0.2.1"))
+    sources = map(endpoint.source_of, ("2001:db8::%eth0", "2001:db8::8000:0:0:1", "::ffff:192.0.2.1", "192.0.2.1"))
     assert list(sources) == ["2001:db8::/64"] * 2 + ["192.0.2.1"] * 2

@@ -12,6 +12,7 @@ import pytest
 
 from dataplane.host import atomic_file
 from dataplane.wireguard.keys import KeyFileError, ensure_private_key
+from orchestrator.cli.setup import backup
 from orchestrator.daemon.admin import AdminServer
 from orchestrator.notify.secret_file import SecretFile
 from orchestrator.pki.authority import Authority
@@ -231,3 +232,9 @@ async def test_a_new_server_keeps_the_cas_key_for_root_and_takes_no_other(tmp_pa
     client.fetch_ca.assert_called_once_with("pin")
     keys = {path.name: access(path) for path in tmp_path.rglob("*.key")}
     assert keys == dict.fromkeys([joining.KEY_FILE, *["ca.key"] * is_genuine], (0o600, 0, 0))
+
+
+def test_a_backup_is_only_roots_even_if_it_replaces_a_public_file(tmp_path):
+    (file := tmp_path / "backup.tar.gz").touch(0o644)
+    backup._save(file, b"the CA's key")
+    assert access(file) == (0o600, 0, 0)

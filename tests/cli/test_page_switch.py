@@ -1,12 +1,15 @@
 """Where the live page is served, and to which host names. The HTTP server is a fake."""
 
 import gzip
+from contextlib import nullcontext
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 import yaml
 
+from orchestrator.cli.operate import page as command
+from orchestrator.client.errors import BgplbError
 from orchestrator.config.files import parse
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.http import HttpError
@@ -90,3 +93,14 @@ async def test_unchanged_settings_keep_the_page_and_its_cached_data(page):
         await page.set(enabled=True)
         assert (await page.switch.reply("/status.json", {"host": "localhost"})).body == b"{}"
     assert page.data.call_count == 1
+
+
+@pytest.mark.parametrize("before", [None, b"enabled: false"])
+def test_an_address_that_the_orchestrator_refuses_is_not_served_later(tmp_path, before):
+    file, local = tmp_path / "page.yaml", MagicMock(folder=tmp_path)
+    local.locked, local.query.return_value = nullcontext, {"problem": "no such address"}
+    if before:
+        file.write_bytes(before)
+    with pytest.raises(BgplbError, match="nothing was changed"):
+        command._apply_settings(local, {"enabled": True, "listen": MISSING})
+    assert (file.read_bytes() if file.exists() else None, local.query.call_count) == (before, 2)
