@@ -77,8 +77,7 @@ class Machine:
         self._doubted = HoldDown[str]()
         self._gap = HoldDown[ServerEvent]()
         self._proved_at_s: dict[str, float] = {}
-        self._trusted_from_s = -inf
-        self._now_s = -inf
+        self._trusted_from_s = self._now_s = -inf
 
     @property
     def is_reached(self) -> bool:
@@ -87,7 +86,7 @@ class Machine:
     def has_proved(self, services: Collection[str]) -> bool:
         """Return whether it serves one of these services, and has done as well as the others for RETURN_AFTER_S."""
         report = self.seen.report
-        if report is None or not self.is_reached or self._now_s < self._trusted_from_s:
+        if report is None or self._now_s < self._trusted_from_s:
             return False
         return any(map(report.passes, services)) and self._proved_at_s.keys().isdisjoint(services)
 
