@@ -115,7 +115,7 @@ class Host:
             self.patch(module, name, fake)
         return fake
 
-    def step(self, name, *expected, result=None, **keywords):
+    def step(self, name, /, *expected, result=None, **keywords):
         """Return a function that records `name`, and checks its arguments."""
 
         def call(*arguments, **given):

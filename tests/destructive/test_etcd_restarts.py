@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -158,6 +159,15 @@ async def test_an_extended_ca_waits_for_all_members_while_the_old_one_is_good(
     assert host.only("systemctl") == ["systemctl restart --no-block bgplb-etcd"] * restarts
 
 
+@pytest.mark.parametrize("has_systemd", [False, True])
+async def test_an_extended_ca_also_reaches_a_member_that_waits_for_its_quorum(host, site, has_systemd):
+    host.units["bgplb-etcd"]["ActiveState"] = "activating"
+    if not has_systemd:
+        (host.root / "run/systemd/system").rmdir()
+    assert await _ca_reload.reload_ca(host.env, 0, NOW_S)
+    assert host.events == ["systemctl restart --no-block bgplb-etcd"] * has_systemd
+
+
 async def test_only_one_server_restarts_for_an_extended_ca_at_a_time(host, site):
     arrange(site, "abc", "abc")
     site.etcd.clock = SimpleNamespace(now=host.clock.now, sleep=asyncio.sleep)  # the lease does not expire
@@ -167,9 +177,15 @@ async def test_only_one_server_restarts_for_an_extended_ca_at_a_time(host, site)
     assert await _ca_reload.take_turn(host.env) is False
 
 
-@pytest.mark.parametrize("case", ["closed", "open", "second server", "edited", "old", "no state", "no record"])
+@pytest.mark.parametrize(
+    "case", ["closed", "open", "second server", "edited", "old", "no state", "no record", "listed"]
+)
 async def test_an_invitation_restarts_only_a_sole_member_with_our_settings(host, site, case):
     site.list_servers(*map(entry, "ab" * (case == "second server")))
+    site.etcd.store_roster(entry("a"), revoked=["outdated"])
+    server = read_server(host.etc)
+    if case == "listed":
+        server = replace(server, site=SimpleNamespace(orchestrators="ab"))
     if case != "no state":
         write_state(host.etc / PKI, ClusterState(restrict_peers=case != "old"))
     if case != "no record":
@@ -183,13 +199,13 @@ async def test_an_invitation_restarts_only_a_sole_member_with_our_settings(host,
     host.patch(sharing, "start", host.async_step("share", host.env))
     host.patch(invitation, "revoked_serials", lambda _: [])
     expected = {
-        "closed": ["configure a b c", RESTART, "share"],
-        "open": ["configure a b c", "share"],
+        "closed": ["configure a", RESTART, "share"],
+        "open": ["configure a", "share"],
         "second server": ["share"],
     }
-    with nullcontext() if case in expected else refused(ExitCode.REFUSED, "was modified|incomplete or outdated"):
-        await invitation._prepare(host.env, read_server(host.etc))
-    assert host.only("etcd:", "configure", "systemctl", "share") == expected.get(case, [])
+    with nullcontext() if case in expected else refused(ExitCode.REFUSED, "was modified|outdated|site.yaml"):
+        await invitation._prepare(host.env, server)
+    assert host.only("configure", "systemctl", "share") == expected.get(case, [])
 
 
 async def test_a_new_member_votes_only_once_it_has_opened_its_client_port(host, site):

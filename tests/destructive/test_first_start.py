@@ -56,6 +56,8 @@ async def test_only_a_founder_forms_a_cluster_and_a_lost_member_waits_to_be_repl
     host.patch(asyncio, "start_server", start_server)
     assert await start._cluster_settings() == result and not replies
     assert (opened, closed[::-1]) == ([("10.0.0.1", port) for port in ports], ports)
+    adder = "another server" if settings == SERVER else "'bgplb site apply'"
+    assert len(host.only(f"waiting for {adder}")) == bool(ports)
     assert bool(host.only("this member has lost")) is (bool(ports) and lists[0] in ([VOTER], [LEARNER]))
 
 

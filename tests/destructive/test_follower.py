@@ -7,12 +7,12 @@ import pytest
 from orchestrator.site.server import REMOVED_FILE
 from orchestrator.site.servers import local
 from orchestrator.site.servers.follower import BUSY_INTERVAL_S, INTERVAL_S, Follower
-from orchestrator.site.servers.members import RETRY_S, START_S
 from orchestrator.site.shared import service as sharing
 from orchestrator.store.port import Refused
 from tests.cli.fakes import NOON_MS
 from tests.destructive.servers import entry, member
 
+START_S, RETRY_S = 60, 600
 RESTART = ["systemctl restart bgplb-etcd", "etcd: Put /bgplb/servers"]
 NEW_MEMBER = [
     "systemctl stop bgplb-etcd",
@@ -122,6 +122,7 @@ async def test_after_a_revocation_members_restart_in_turn_while_all_voters_are_u
     site.etcd.store_roster(*site.etcd.roster.servers, revoked=["1f"])
     site.etcd.leader, site.etcd.up = "b", set(up)
     assert await run_pass(site, follower) == (INTERVAL_S, RESTART * restarts)
+    assert site.etcd.roster.find("a").revocations == (restarts or "a" in done)
     assert await run_pass(site, follower) == (INTERVAL_S, [])
 
 
@@ -165,6 +166,7 @@ def arrange(site, members, up, *, leaving="", waiting=""):
         ("abc", "abc", {"leaving": "a"}, "lead b"),
         ("a", "a", {"waiting": "b"}, "add https://192.0.2.2:2380"),
         ("abC", "abc", {}, "promote c"),
+        ("aB", "ab", {"leaving": "b"}, "remove b"),
         ("ab", "ab", {}, "remove b"),
     ],
 )
@@ -217,6 +219,14 @@ async def test_a_server_that_failed_as_a_learner_causes_no_promotion_for_a_while
     assert (await run_pass(site, follower))[1] == ["etcd: promote c"] * (not has_failed)
     host.clock.seconds += 1
     assert (await run_pass(site, follower))[1] == ["etcd: promote c"]
+
+
+@pytest.mark.parametrize(("members", "voters"), [("abc", "abc"), ("abC", "a")])
+async def test_only_an_odd_number_of_voters_is_recorded(site, follower, members, voters):
+    arrange(site, members, "ab")
+    site.etcd.store_roster(*(entry(name, voter=name == "a") for name in "abc"))
+    await run_pass(site, follower)
+    assert "".join(each.name for each in site.etcd.roster.servers if each.voter) == voters
 
 
 async def test_the_roster_drops_a_server_only_if_it_leaves_and_has_no_member(site, follower):

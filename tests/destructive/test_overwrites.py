@@ -9,7 +9,7 @@ import pytest
 from dataplane.conntrack._log_files import remove_log
 from dataplane.errors import DataplaneError
 from fsm.keys import HistoryKey, MachineKey
-from fsm.records._servers import ACCEPTED_KIND, DRAIN_KIND, STATE_KIND, PortProbes
+from fsm.records._servers import ACCEPTED_KIND, DRAIN_KIND, STATE_KIND, PortProbes, ServerRecord
 from orchestrator.cli.setup import backup as command
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES, Write, operations
@@ -21,7 +21,8 @@ from orchestrator.site.backup import archive, create, restore
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.setup import bundle
 from orchestrator.site.setup import restore as steps
-from orchestrator.site.shared.secret_files import Inbox
+from orchestrator.site.shared import secret_files
+from orchestrator.site.shared.secret_files import Inbox, Version
 from orchestrator.store.identity.generation import Meta, read_meta
 from orchestrator.store.identity.migrations import NO_GROUP, Migrator
 from orchestrator.store.port import CreatedAt, Delete, DeletePrefix, ModifiedAt, Put
@@ -132,7 +133,7 @@ def test_history_loses_only_its_oldest_entry_and_outlives_a_pool(key, value, als
 
 @pytest.mark.parametrize("leads", [False, True])
 def test_only_the_leader_deletes_the_state_and_drain_of_a_server_that_has_left(leads):
-    stays = SimpleNamespace(name="a")
+    stays, new = ServerRecord("a", "default"), ServerRecord("e", "default")
     cache = SimpleNamespace(
         server_records=lambda: {"a": stays, "b": None},
         server_marks={DRAIN_KIND: {"a": 1, "c": 1}, ACCEPTED_KIND: {"a": 1, "d": 1}}.get,
@@ -140,8 +141,9 @@ def test_only_the_leader_deletes_the_state_and_drain_of_a_server_that_has_left(l
         mod_revision=len,
     )
     keys = [KEYS.spec(*each) for each in ((STATE_KIND, "b"), (DRAIN_KIND, "c"), (ACCEPTED_KIND, "d"))]
-    due = Publisher("a", None, KEYS, lambda: leads, int).due(cache, [stays], {}, PortProbes())
-    assert due == [(ModifiedAt(key, len(key)), Delete(key)) for key in keys] * leads
+    due = Publisher("a", None, KEYS, lambda: leads, int).due(cache, [stays, new], {}, PortProbes())
+    writes = Put(KEYS.spec(STATE_KIND, "e"), encode(new)), *map(Delete, keys)
+    assert due == [(ModifiedAt(each.key, len(each.key)), each) for each in writes] * leads
 
 
 @pytest.mark.parametrize("change", [None, "deposed", "rewritten", "published", "follows", "member"])
@@ -169,11 +171,21 @@ def test_only_the_files_of_the_translation_log_are_removed(tmp_path):
     assert {path.name for path in tmp_path.iterdir()} == {"00000001-5.jsonl.gz.saved", "notes"}
 
 
-def test_a_message_with_secret_files_is_deleted_only_after_it_was_handled(tmp_path):
-    inbox = Inbox(tmp_path, new_key())
-    file = write(tmp_path / "join/a.sealed", inbox.seal({}).decode())
-    assert next(inbox.take()) == {} and file.exists()
-    assert [*inbox.take()] == [{}] and not file.exists()
+def test_a_message_with_secret_files_is_deleted_once_it_is_handled_or_can_never_be(host):
+    inbox, folder = Inbox(host.etc, new_key()), host.etc / "join"
+    newer, older = ({"dns.yaml": Version(number, "")} for number in (2, 1))
+    later = {secret_files._HEADER: Version(0, '{"schema": 2}')}
+    sealed = {"a": newer, "b": older, "later": later}
+    for name, message in sealed.items():
+        write(folder / f"{name}.sealed", inbox.seal(message).decode())
+    host.patch(secret_files, "MAX_SEALED_BYTES", size := (folder / "a.sealed").stat().st_size + 100)
+    for name in "ab":
+        (file := folder / f"{name}.sealed").write_text(file.read_text().ljust(size))
+    write(folder / "large.sealed", inbox.seal(older).decode().ljust(size + 1))
+    write(folder / "forged.sealed", "x")
+    (folder / "link.sealed").symlink_to("a.sealed")
+    assert next(inbox.take()) == older and host.files("etc/bgplb/join") == {f"{name}.sealed" for name in sealed}
+    assert [*inbox.take()] == [older, newer] and host.files("etc/bgplb/join") == {"later.sealed"}
 
 
 @pytest.mark.parametrize(("status", "reason"), [('{"revision": 1}', ""), ('{"revision": 2}', "stored"), ("", "read")])

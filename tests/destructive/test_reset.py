@@ -42,7 +42,7 @@ def files(host):
         write(systemd.UNIT_FOLDER / name, systemd.HEADER)
     host.patch(reset, "in_container", lambda: False)
     host.patch(reset, "load", lambda file, model: f"{file.name} as {model.__name__}")
-    host.patch(reset.log, "configure", lambda *_, **__: None)
+    host.patch(reset.log, "configure", host.step("quiet", "warning", "console", role="reset", name=""))
     host.patch(firewall, "remove_added", host.async_step("close the firewall", host.etc, result=[]))
 
 
@@ -72,10 +72,15 @@ def test_a_server_stops_then_cleans_the_kernel_then_deletes_and_keeps_its_manife
     run(host)
     stops = [f"systemctl stop {unit}" for unit in (*UNITS, "etcd")]
     stops.insert(-2, "systemctl reset-failed bgplb-bird")
-    assert host.events[:19] == [
+    assert host.events[:20] == [
         *("this stops bgplb on this host and deletes the site's CA and data", "lock /etc/bgplb", *stops),
         f"systemctl disable --quiet {' '.join(UNITS)} etcd",
-        *("clean the edge", "clean the gateway", "close the firewall"),
+        *("quiet", "clean the edge", "clean the gateway", "close the firewall"),
+    ]
+    deletions = host.only("systemctl daemon-reload", "delete /etc/bgplb/site")
+    assert deletions == [
+        *["systemctl daemon-reload"] * 2,
+        *(f"delete /etc/bgplb/site{x}" for x in ("/pki", "/machines", "")),
     ]
     assert host.events[-2:] == ["delete /etc/bgplb/joined.json", "unlock /etc/bgplb"]
     (archived,) = host.files() - FOREIGN
@@ -87,15 +92,16 @@ def test_a_server_stops_then_cleans_the_kernel_then_deletes_and_keeps_its_manife
 
 @pytest.mark.parametrize("has_etcd", [False, True])
 def test_another_host_keeps_a_site_folder_and_an_etcd_that_setup_did_not_install(host, has_etcd):
-    set_up(host, "node-agent.yaml", *["etcd.env"] * has_etcd)
+    set_up(host, "etcd.env" if has_etcd else "node-agent.yaml")
     host.units["bgplb-edge-agent"]["LoadState"] = "not-found"
     run(host)
     assert host.events[0].endswith("deletes its keys and etcd data" if has_etcd else "deletes its keys")
     assert host.files() == FOREIGN | SERVER | {MANIFEST} | (set() if has_etcd else ETCD)
     assert host.only("systemctl stop etcd", "systemctl stop bgplb-edge", "clean") == [
-        *["systemctl stop etcd"] * has_etcd,
-        "clean the gateway",
+        "systemctl stop etcd" if has_etcd else "clean the gateway"
     ]
+    ends = ["is reset; etcd.service is stopped and disabled"] if has_etcd else ["is reset", "gateway remove a"]
+    assert all(report.endswith(end) for report, end in zip(host.reports, ends, strict=True))
 
 
 @pytest.mark.parametrize("has_folder", [False, True])

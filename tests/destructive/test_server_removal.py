@@ -5,7 +5,7 @@ import pytest
 from fsm.records import LeaderStatus
 from orchestrator.client.errors import ExitCode
 from orchestrator.site.join.access import KEYS
-from orchestrator.site.server import REMOVED_FILE
+from orchestrator.site.server import REMOVED_FILE, SITE_FILE
 from orchestrator.site.servers import removal
 from orchestrator.site.servers.admission import users_of
 from orchestrator.site.servers.roster import Entry
@@ -13,7 +13,7 @@ from orchestrator.store.port import Delete, Put
 from orchestrator.store.schema.keys import LEADER_STATUS_KIND
 from orchestrator.store.schema.records import decode, encode
 from tests.destructive.host import refused, write
-from tests.destructive.servers import ADDRESS, PUBLIC, entry
+from tests.destructive.servers import ADDRESS, PUBLIC, SITE_TEXT, entry
 
 STATUS = KEYS.spec(LEADER_STATUS_KIND, "leader")
 
@@ -188,10 +188,19 @@ def test_the_users_stay_until_the_members_have_settled(host, site, pending):
 
 def test_the_users_of_an_interrupted_removal_are_deleted_on_a_single_server(host, site):
     site.list_servers()
+    site.users = users_of("b")
     assert removal.remove_servers(site.env, ["b"], "next") == (entry("a").listed(),)
     assert changes(host) == ["lock the records", "a drops b", "unlock the records", *forgetting("b")]
     site.users.pop(next(iter(users_of("b"))))
     with refused(ExitCode.NOT_FOUND, "which has a$"):
+        remove(site, "b")
+
+
+def test_an_orchestrator_of_the_site_file_keeps_its_users(host, site):
+    site.list_servers()
+    others = "".join(f"- {{name: {name}, address: {PUBLIC[name]}}}\n" for name in "bc")
+    write(host.etc / SITE_FILE, SITE_TEXT.replace("orchestrators:\n", f"orchestrators:\n{others}"))
+    with refused(ExitCode.NOT_FOUND, "b is not a server"):
         remove(site, "b")
 
 

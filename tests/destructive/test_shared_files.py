@@ -3,17 +3,18 @@
 import asyncio
 import json
 from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 
 from orchestrator.client.environment import Environment
 from orchestrator.intent.manifests import GROUP
-from orchestrator.intent.shared import ENABLED_FILE
+from orchestrator.intent.shared import ENABLED_FILE, Snapshot
 from orchestrator.pki.keys import new_key
 from orchestrator.site.join.access import KEYS
-from orchestrator.site.shared import replicator, service
+from orchestrator.site.shared import folders, history, replicator, service
 from orchestrator.site.shared._conflicts import COPIES, lost_deletion
-from orchestrator.site.shared.folders import BASE_FILE, ManifestFolder
+from orchestrator.site.shared.folders import BASE_FILE, LIST_KIND, ManifestFolder
 from orchestrator.site.shared.replicator import Overtaken, Replicator
 from orchestrator.site.shared.transaction import transaction
 from orchestrator.store.port import Delete, Put, Refused, Unavailable
@@ -63,7 +64,7 @@ def etcd(monkeypatch):
 async def servers(tmp_path, etcd, monkeypatch):
     """Two servers that share the files `web` and `mail`, whatever their content."""
     monkeypatch.setattr(ManifestFolder, "shareable", lambda _, files, agreed: files)
-    monkeypatch.setattr(ManifestFolder, "_has_site_data", lambda _, name, data: b"EIPPool" in data)
+    monkeypatch.setattr(ManifestFolder, "_has_site_data", lambda _, name, data: name.endswith(".yaml") and data)
     a, b = Server(tmp_path / "a", etcd), Server(tmp_path / "b", etcd)
     a.edit(web=1, mail=1)
     await service.enable(Environment(etc=a.etc))
@@ -76,6 +77,7 @@ async def servers(tmp_path, etcd, monkeypatch):
     ("first", "second", "result", "kept"),
     [
         ({"web": 2}, {"mail": None}, {"web": "2"}, set()),
+        ({"web": 2, "one": 1}, {"mail": 2, "two": 1}, {"web": "2", "mail": "2", "one": "1", "two": "1"}, set()),
         ({"web": 2}, {"web": 2}, {"web": "2", "mail": "1"}, set()),
         ({"web": 2}, {"web": 3}, {"web": "2", "mail": "1"}, {"3"}),
         ({"web": None}, {"web": 3}, {"mail": "1"}, {"3"}),
@@ -100,8 +102,28 @@ async def test_an_outdated_value_in_etcd_deletes_and_reverts_nothing(servers, et
     (a, b), older = servers, etcd.items[key := KEYS.shared_files].value
     a.edit(web=2, mail=None, new=1)
     await a.sync()
+    await b.sync()
+    current = etcd.items[key].value
     etcd.commit([{"older": Put(key, older), "missing": Delete(key), "forged": Put(key, b"x" * 99)}[value]])
-    assert await a.sync() == await b.sync() == {"web": "2", "new": "1"}
+    assert await b.sync() == {"web": "2", "new": "1"} and etcd.items[key].value == current
+
+
+def test_diverged_join_records_are_united_in_a_change_of_their_own():
+    def records(revoked):
+        return {history.REGISTRY: json.dumps({"revoked": revoked}).encode()}
+
+    first = history.changed(Snapshot(), records([]))
+    ours = history.changed(history.changed(first, records(["x"])), records(["a"]))
+    merged, lost = history.merged(ours, history.changed(first, records(["b"])))
+    file, other = merged.files[history.REGISTRY], history.merged(ours, history.changed(first, records(["c"])))[0]
+    assert (json.loads(file.data)["revoked"], lost, file.created) == (["b", "a"], {}, first.history[0])
+    assert file.change == merged.history[-1] != other.history[-1] and (file.change[0], len(file.change[1])) == (4, 12)
+
+
+def test_a_file_that_wins_a_conflict_stays_its_authors_change():
+    first = history.changed(Snapshot(), {"manifests/web.yaml": b"1"})
+    ours, theirs = (history.changed(first, {"manifests/web.yaml": data}) for data in (b"2", b"3"))
+    assert history.merged(ours, theirs)[0].files == theirs.files
 
 
 async def test_a_wiped_folder_is_filled_again_instead_of_deleting_the_sites_files(servers):
@@ -158,6 +180,15 @@ async def test_a_command_that_is_overtaken_undoes_its_own_changes_only(servers, 
             await b.sync()
     assert a.files() == ({"web": "1", "mail": "1"} if is_overtaken else {"web": "2", "new": "1"})
     assert await b.sync() == a.files() | ({"theirs": "1"} if is_overtaken else {})
+
+
+def test_a_list_may_go_beside_a_skipped_file_but_no_other_object():
+    before = SimpleNamespace(origins={(LIST_KIND, "de"): "de.yaml"})
+    after = SimpleNamespace(origins={}, skipped=[SimpleNamespace(objects=None, file="x.txt", reason="unreadable")])
+    folders._check_removals(before, after)
+    before.origins["EIPPool", "web"] = "web.yaml"
+    with pytest.raises(ValueError, match="EIPPool/web"):
+        folders._check_removals(before, after)
 
 
 def pool(name, host):

@@ -13,7 +13,7 @@ from orchestrator.config.pod import NodeFiles
 from orchestrator.daemon.instance import InstanceError
 from orchestrator.daemon.process import DONE
 from orchestrator.intent.manifests import GROUP
-from orchestrator.kube._detach import Detacher
+from orchestrator.kube._detach import MESSAGE, REASON, Detacher
 from orchestrator.kube.api.client import ApiError
 from orchestrator.kube.api.resources import GROUPS, NETWORK_GATEWAYS, PEERS, POLICIES, POOLS, ROUTES
 from orchestrator.kube.api.workqueue import WorkQueue
@@ -114,6 +114,7 @@ async def test_detaching_deletes_only_pure_status_objects_and_only_our_finalizer
         if method != "GET":
             return writes.append((method, path.split("/", 4)[-1], body, content))
         items = [{"metadata": {"name": "a", "resourceVersion": "7", "finalizers": ["theirs", FINALIZER]}}]
+        items[0]["status"] = {"owner": "gw", "assigned": ["kept"], "conditions": [{"type": "Ready", "reason": "Up"}]}
         items += [{"metadata": {"name": "b", "finalizers": ["theirs"], "deletionTimestamp": "now"}}]
         is_empty = writes or path.endswith("/services")
         return json.dumps({"metadata": {"resourceVersion": "7"}, "items": [] if is_empty else items}).encode()
@@ -121,8 +122,11 @@ async def test_detaching_deletes_only_pure_status_objects_and_only_our_finalizer
     writes = []
     assert await Detacher(SimpleNamespace(call=call, group=GROUP), InstantClock(), "now").run() == {}
     released = {"metadata": {"finalizers": ["theirs"], "resourceVersion": "7"}}, "application/merge-patch+json"
+    ready = {"type": "Ready", "status": "Unknown", "reason": REASON, "message": MESSAGE, "lastTransitionTime": "now"}
+    patches = {"a": released, "a/status": ({"status": {"owner": None, "conditions": [ready]}}, released[1])}
+    kinds = POOLS, GROUPS, NETWORK_GATEWAYS, POLICIES
     assert writes == [
-        *(("PATCH", f"{each.plural}/a", *released) for each in (POOLS, GROUPS, NETWORK_GATEWAYS, POLICIES)),
+        *(("PATCH", f"{each.plural}/{name}", *patch) for each in kinds for name, patch in patches.items()),
         *(("DELETE", f"{each.plural}/a", None, None) for each in (PEERS, ROUTES)),
     ]
 
@@ -150,7 +154,7 @@ def node(host):
     return node
 
 
-@pytest.mark.parametrize("foreign", [None, "etc/bgplb/cli.yaml", "var/lib/bgplb/other"])
+@pytest.mark.parametrize("foreign", [None, "etc/bgplb/cli.yaml", "var/lib/bgplb/pki/other"])
 def test_a_purge_cleans_the_kernel_under_the_lock_before_it_deletes_the_state(host, node, foreign):
     if foreign:
         write(host.root / foreign)
@@ -159,7 +163,7 @@ def test_a_purge_cleans_the_kernel_under_the_lock_before_it_deletes_the_state(ho
     order = "clean the kernel", *(f"delete /var/lib/bgplb/{name}" for name in ("tunnel.key", "instance", "pod.json"))
     assert host.only(*order) == list(order)
     used = {"etc/bgplb/ca.pem", "etc/bgplb/etcd.key"} if foreign == "etc/bgplb/cli.yaml" else set()
-    assert host.files() == {foreign, *used} - {None} and node.state.exists() is (foreign == "var/lib/bgplb/other")
+    assert host.files() == {foreign, *used} - {None} and node.state.exists() is (foreign == "var/lib/bgplb/pki/other")
 
 
 def test_a_purge_whose_clean_up_fails_can_be_repeated(host, node):

@@ -84,7 +84,7 @@ def installed(host):
 
     def plan(name):
         async def steps(*arguments, **options):
-            assert arguments in ((), (host.env,))
+            assert arguments == (host.env,) * (name in ("upgrade", "revert"))
             text = name + " kept" * options.get("keep_service", False)
             return [] if text in host.events else [step(host, text)]
 
@@ -218,6 +218,7 @@ def test_only_builds_that_are_neither_installed_nor_unpacked_nor_running_are_del
     add_build(builds.HOME / "package", "5")
     add_process(10, folders["1"] / "bin/bird", "bird")
     add_process(11, "/usr/bin/sleep", "sleep")
+    write(builds.PROC / "2/cmdline")  # a kernel thread has no program
     (builds.HOME / "bin").mkdir()
     (builds.HOME / "bin/bgplb").symlink_to(folders["3"] / "bin/bgplb")
     builds.activate(folders["4"])

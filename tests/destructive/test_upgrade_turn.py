@@ -35,6 +35,7 @@ async def wait(host):
 
     turn = Turn(host.env, None, KEYS, "node", "a", host.root / "socket")
     turn._renewals.cancel()
+    wait.turn = turn
     return wait
 
 
@@ -86,5 +87,35 @@ async def test_the_damage_of_an_unfinished_upgrade_is_no_old_fault(wait, faults,
     [({"needed": "b is down"}, "interrupts", "interrupt traffic"), ({"unprotected": True}, "hands_over", "break conn")],
 )
 async def test_a_step_waits_while_it_would_stop_traffic_or_break_connections(wait, step, site, harmful, text):
+    wait.turn.begin_step()
     with refused(ExitCode.TIMED_OUT, text) if harmful in step else nullcontext():
         await wait({0: state(**site)}, **step)
+    assert wait.turn._is_unverified is False  # the site has recovered from the step before
+
+
+@pytest.mark.parametrize(
+    ("has_begun", "fields", "second", "waited_s", "shown"),
+    [
+        (False, {"is_queued": True}, "c: 1", 37, 2),
+        (False, {"is_queued": True}, "b: 2: 2", 22, 1),
+        (False, {"yields": True}, "c: 1", 37, 2),
+        (False, {"yields": True}, "b: 2", 20, 1),
+        (False, {}, "c: 1", 20, 2),
+        (True, {"is_queued": True}, "c: 1", 37, 2),
+        (True, {"yields": True}, "c: 1", 20, 2),
+    ],
+)
+async def test_only_a_queue_that_moves_extends_the_wait(host, wait, has_begun, fields, second, waited_s, shown):
+    if has_begun:
+        await wait({0: OK})
+    began_s = host.clock.now()
+    with refused(ExitCode.TIMED_OUT, "gave up"):
+        await wait({0: OK, 2: Answer("", "b: 1", **fields), 17: Answer("", second, **fields)})
+    assert (host.clock.now() - began_s, len(host.reports)) == (waited_s, shown)
+
+
+async def test_the_operator_hears_of_old_faults_once_and_not_of_a_restarts_short_gap(host, wait):
+    await wait({0: UNKNOWN, 1: state("x")})
+    await wait({0: UNKNOWN, 10.5: state("x")})
+    await wait({0: QUEUED, 1: state("x")})
+    assert host.reports == ["waiting: no leader", "going on although x is down", "waiting: b is being upgraded"]

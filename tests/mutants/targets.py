@@ -342,6 +342,7 @@ GROUPS = {
             "orchestrator/kube/uninstall.py": tuple(
                 f"Uninstall.{name}" for name in ("stop", "_cleaned", "_remove", "_until_gone", "_delete", "_until")
             ),
+            "orchestrator/kube/_detach.py": ("Detacher._for_object",),
             "orchestrator/wiring/pod_cleanup.py": ("purge", "remove_all"),
         },
         ("tests/destructive/test_uninstall.py",),
@@ -350,26 +351,41 @@ GROUPS = {
     "overwrites": Group(
         {
             "orchestrator/site/backup/restore.py": ("load_etcd", "load_keys"),
+            "orchestrator/site/shared/secret_files.py": ("Inbox.take",),
             "orchestrator/leader/transactions.py": ("operations", "_ends_history"),
+            "orchestrator/notify/servers/_stored.py": ("Publisher._as_leader",),
+            "orchestrator/store/identity/migrations.py": ("Migrator._commit",),
+            "dataplane/conntrack/_log_files.py": ("remove_log",),
         },
         ("tests/destructive/test_overwrites.py",),
         sandbox=True,
     ),
     "upgrade-turn": Group(
-        {"orchestrator/site/_upgrade/baseline.py": (), "orchestrator/site/_upgrade/turn.py": ("_harm",)},
+        {
+            "orchestrator/site/_upgrade/baseline.py": (),
+            "orchestrator/site/_upgrade/turn.py": ("_harm", "Turn.wait", "Turn.begin_step"),
+        },
         ("tests/destructive/test_upgrade_turn.py", "tests/cli/test_upgrade_faults.py"),
         sandbox=True,
     ),
     "shared-files": Group(
         {
             "orchestrator/site/shared/_conflicts.py": ("settle",),
-            "orchestrator/site/shared/folders.py": ("SharedFolder.put", "SharedFolder.update"),
+            "orchestrator/site/shared/folders.py": ("SharedFolder.put", "SharedFolder.update", "_check_removals"),
+            "orchestrator/site/shared/history.py": ("merged", "_side"),
+            "orchestrator/site/shared/replicator.py": ("Replicator.fetch", "Replicator._swap"),
             "orchestrator/site/shared/service.py": ("disable",),
             "orchestrator/site/shared/transaction.py": ("_Session._undo",),
         },
-        ("tests/destructive/test_shared_files.py",),
+        ("tests/destructive/test_shared_files.py", "tests/compat/test_shared_formats.py"),
         sandbox=True,
     ),
+    "installed-files": Group(
+        {"orchestrator/site/install.py": ("digest", "plan_change", "apply_change")},
+        ("tests/cli/test_site.py", "tests/cli/test_key_files.py"),
+        sandbox=True,
+    ),
+    "dns-records": Group({"fsm/health/servers.py": ("next_records",)}, ("tests/fsm/test_servers.py",)),
     "clones": Group(
         {
             "orchestrator/store/session/duplicates.py": ("is_renewed", "wait_until_free"),
