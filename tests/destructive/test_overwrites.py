@@ -18,6 +18,7 @@ from orchestrator.pki.keys import new_key
 from orchestrator.site import install, systemd
 from orchestrator.site._upgrade import etcd_name
 from orchestrator.site.backup import archive, create, restore
+from orchestrator.site.host_bundle import File
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.setup import bundle
 from orchestrator.site.setup import restore as steps
@@ -100,6 +101,22 @@ async def test_a_restore_fills_etcd_before_any_orchestrator_starts(host):
         *("install", "systemctl restart --no-block bgplb-etcd", "etcd serves", "fill"),
         *("systemctl start --no-block bgplb-etcd", "systemctl start --no-block bgplb-orchestrator"),
     ]
+
+
+def test_a_setup_that_is_interrupted_twice_remembers_its_files_and_restarts(host):
+    def plan(text):
+        return install.plan_change(host.etc, "a", {"first": File(text, unit="etcd"), "second": File(text)})
+
+    install.apply_change(host.etc, install.plan_change(host.etc, "a", {"dropped": File("")}))
+    for text, step in (("1", "write second"), ("2", "write first")):
+        host.before(step, fail)
+        with pytest.raises(OSError, match="No space"):
+            install.apply_change(host.etc, plan(text))
+    assert install.read_record(host.etc).restart == ("etcd",)
+    change = plan("3")
+    (host.etc / "dropped").unlink()
+    install.apply_change(host.etc, change)
+    assert (host.etc / "first").read_text() == "3"
 
 
 @pytest.mark.parametrize("step", ["write site.yaml", "renew"])

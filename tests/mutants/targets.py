@@ -382,7 +382,7 @@ GROUPS = {
     ),
     "installed-files": Group(
         {"orchestrator/site/install.py": ("digest", "plan_change", "apply_change")},
-        ("tests/cli/test_site.py", "tests/cli/test_key_files.py"),
+        ("tests/cli/test_site.py", "tests/cli/test_key_files.py", "tests/destructive/test_overwrites.py"),
         sandbox=True,
     ),
     "dns-records": Group({"fsm/health/servers.py": ("next_records",)}, ("tests/fsm/test_servers.py",)),
