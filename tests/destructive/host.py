@@ -90,8 +90,8 @@ class Host:
         """The units that never become active."""
         self.versions = {"etcd": "3.4.23", "bgplb-etcd": "3.5.16", "bgplb-etcdutl": "3.5.16"}
         self.restored_data_serves, self.trials = True, []
-        self.owners, self.flushed = {}, set()
-        """By inode."""
+        self.owners, self.flushed = {}, {}
+        """By inode: the UID and GID, and the number of events before the last fsync."""
         self._actions, self._polls, self._locks = [], {}, set()
         for folder in FOLDERS:
             (root / folder).mkdir(parents=True)
@@ -183,7 +183,7 @@ class Host:
         watch(os, "rename", "rename")
         watch(os, "replace", "rename")
         self.patch(os, "chown", chown)
-        self.patch(os, "fsync", lambda descriptor: self.flushed.add(os.fstat(descriptor).st_ino))
+        self.patch(os, "fsync", lambda descriptor: self.flushed.update({os.fstat(descriptor).st_ino: len(self.events)}))
         self.patch(os, "sync", lambda: self.record("sync"))
         self.patch(pwd, "getpwnam", lambda name: pwd.struct_passwd((name, "", *USERS[name], "", "/", "")))
 

@@ -84,7 +84,8 @@ async def test_a_power_cut_at_any_point_leaves_one_service_that_can_start_on_com
     def check_commit():
         copy = old.new.data_dir, *old.new.data_dir.rglob("*")
         assert {old.owner(each) for each in copy} == {USERS["bgplb-etcd"]} and etcd_move.is_unfinished()
-        assert {x.stat().st_ino for x in (*copy, copy[0].parent, etcd_move.snapshot_path(old.new))} <= old.flushed
+        assert {x.stat().st_ino for x in (*copy, copy[0].parent, etcd_move.snapshot_path(old.new))} <= {*old.flushed}
+        assert old.flushed[copy[0].parent.stat().st_ino] > old.events.index(UPGRADE[9])
 
     old.before("", check, once=False)
     old.before("write etcd.env", check_commit)
@@ -102,11 +103,12 @@ async def test_after_a_failure_before_the_commit_the_old_etcd_serves_its_data_ag
     assert old.units["bgplb-etcd"]["UnitFileState"] == "disabled"
 
 
-async def test_a_failed_copy_is_deleted_before_etcd_needs_the_space(old):
-    old.before(UPGRADE[9], fail)
+@pytest.mark.parametrize(("step", "partial"), [(8, "before-upgrade.new"), (9, "data.restored")])
+async def test_a_failed_copy_is_deleted_before_etcd_needs_the_space(old, step, partial):
+    old.before(UPGRADE[step], fail)
     with pytest.raises(OSError, match="No space"):
         await upgrade(old)
-    assert old.events[9:11] == ["delete /var/lib/bgplb-etcd/data.restored", "systemctl start --no-block etcd.service"]
+    assert old.events[step:][:2] == [f"delete /var/lib/bgplb-etcd/{partial}", "systemctl start --no-block etcd.service"]
 
 
 async def test_the_old_data_stays_until_a_later_run_sees_the_new_etcd_serve(old):

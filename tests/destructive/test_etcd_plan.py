@@ -191,15 +191,17 @@ async def test_a_member_that_moved_earlier_restarts_for_the_alias_once(host, obs
     assert host.only("alias", "restart", "move") == ["alias"] * (obstacle is None)
 
 
-async def test_an_etcd_that_the_operator_started_during_the_wait_keeps_its_name_and_data(host):
+@pytest.mark.parametrize("has_data", [False, True])
+async def test_an_etcd_that_the_operator_started_during_the_wait_keeps_its_name_and_data(host, has_data):
     write(etcd_name.DEBIAN)
     write(etcd_move.snapshot_path(host.new))
     run_cluster(host, host.new, NEW)
     restart, alias = await etcd_plan.upgrade_steps(host.env, keep_service=False)
-    host.old.data_dir.mkdir()
+    if has_data:
+        host.old.data_dir.mkdir()
     await restart.run()
     await alias.run()
-    assert host.events == ["restart"]
+    assert host.events == ["restart", *["alias"] * (not has_data)]
 
 
 @pytest.mark.parametrize(

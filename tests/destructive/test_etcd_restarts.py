@@ -22,7 +22,7 @@ from orchestrator.store.etcd.cluster import is_healthy, open_cluster
 from orchestrator.store.etcd.login import Credentials, Tls
 from orchestrator.store.port import Unavailable
 from tests.cli.fakes import NOON_MS
-from tests.destructive.host import refused
+from tests.destructive.host import fail, refused
 from tests.destructive.servers import PUBLIC, entry, member
 
 LOGIN = Credentials(TLS := Tls(b"ca", b"cert", b"key"))
@@ -44,12 +44,16 @@ def cluster(host, site):
     @asynccontextmanager
     async def connect(urls, clock, login):
         async def is_leader():
+            if not await healthy(*urls, clock, login):
+                raise Unavailable(f"{NAMES[urls[0]]} is down")
             return NAMES[urls[0]] == site.etcd.leader
 
-        if not await healthy(*urls, clock, login):
-            raise Unavailable(f"{NAMES[urls[0]]} is down")
-        calls = {name: getattr(site.etcd, name) for name in ("members", "add_learner", "promote")}
-        yield SimpleNamespace(is_leader=is_leader, **calls)
+        async def listed():
+            await is_leader()
+            return site.etcd.listed
+
+        changes = {name: getattr(site.etcd, name) for name in ("add_learner", "promote")}
+        yield SimpleNamespace(is_leader=is_leader, members=listed, **changes)
 
     host.replace(is_healthy, healthy)
     host.replace(open_cluster, connect)
@@ -129,6 +133,16 @@ async def test_a_revocation_restarts_no_etcd_that_is_not_the_sites(host, site, r
         "no systemd": (host.root / "run/systemd/system").rmdir,
     }.get(case, list)()
     assert await revoke(case if case == "another site" else "ours") and not host.only("systemctl")
+    assert (host.etc / "etcd.crl").exists() is (case in ("other settings", "no systemd"))
+
+
+@pytest.mark.parametrize("step", ["write etcd.crl", RESTART])
+async def test_an_interrupted_revocation_leaves_the_restart_pending(host, site, revoke, step):
+    arrange(site, "a", "a")
+    host.before(step, fail)
+    with pytest.raises(OSError, match="No space"):
+        await revoke()
+    assert "etcd" in install.read_record(host.etc).restart
 
 
 async def test_a_revocation_overwrites_no_edited_settings(host, site, revoke):

@@ -82,6 +82,7 @@ def test_a_server_stops_then_cleans_the_kernel_then_deletes_and_keeps_its_manife
         *["systemctl daemon-reload"] * 2,
         *(f"delete /etc/bgplb/site{x}" for x in ("/pki", "/machines", "")),
     ]
+    assert host.only("systemctl daemon-reload", "delete /etc/systemd")[-1] == "systemctl daemon-reload"
     assert host.events[-2:] == ["delete /etc/bgplb/joined.json", "unlock /etc/bgplb"]
     (archived,) = host.files() - FOREIGN
     assert (

@@ -213,8 +213,8 @@ async def test_a_running_orchestrator_gets_time_to_hand_over_and_only_its_record
     site.later += [lambda: site.etcd.commit([Delete(own[0])] * stops)]
     waited = []
     host.before("etcd: delete users", lambda: waited.append(host.clock.now() - 1000))
-    host.before(f"etcd: Put {STATUS.removeprefix(KEYS.prefix)}", lambda: waited.append("unlisted"))
+    host.before(f"etcd: Put {STATUS.removeprefix(KEYS.prefix)}", lambda: waited.append(own[1] in site.etcd.items))
     await removal.forget_daemons(site.env, "b")
-    assert waited == [0.5 if stops else 15, "unlisted"] and host.clock.now() - 1000 == waited[0] + 0.5
+    assert waited == [0.5 if stops else 15, False] and host.clock.now() - 1000 == waited[0] + 0.5
     assert site.etcd.items.keys() == {*kept, STATUS, "/bgplb/servers"}
     assert decode(site.etcd.items[STATUS].value, LeaderStatus) == LeaderStatus(("a problem",), {"a": 0})

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from dataplane.host import atomic_file
 from orchestrator.client.environment import Environment
 from orchestrator.intent.manifests import GROUP
 from orchestrator.intent.shared import ENABLED_FILE, Snapshot
@@ -19,7 +20,7 @@ from orchestrator.site.shared.replicator import Overtaken, Replicator
 from orchestrator.site.shared.transaction import transaction
 from orchestrator.store.port import Delete, Put, Refused, Unavailable
 from tests.contract.store.fake import FakeEtcd
-from tests.destructive.host import write
+from tests.destructive.host import fail, write
 
 CA_KEY = new_key()
 
@@ -126,6 +127,27 @@ def test_a_file_that_wins_a_conflict_stays_its_authors_change():
     assert history.merged(ours, theirs)[0].files == theirs.files
 
 
+@pytest.mark.parametrize("file", [".orig", "web.yaml"])
+async def test_a_full_disk_during_a_conflict_loses_neither_version(servers, monkeypatch, file):
+    (a, b), real = servers, atomic_file.write
+    a.edit(web=2)
+    b.edit(web=3)
+    await a.sync()
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="No space"):
+        patch.setattr(
+            atomic_file, "write", lambda path, *x, **y: fail() if path.name.endswith(file) else real(path, *x, **y)
+        )
+        await b.sync()
+    assert (await b.sync())["web"] == "2" and b.conflicts() == {"3"}
+
+
+async def test_a_file_that_was_received_is_no_local_edit_even_if_nothing_could_be_published(servers):
+    folder = ManifestFolder(servers[0].etc)
+    for text in (b"2", b"3"):
+        folder.update({"web.yaml": b"# " + text})
+    assert servers[0].files() == {"web": "3"} and not servers[0].conflicts()
+
+
 async def test_a_wiped_folder_is_filled_again_instead_of_deleting_the_sites_files(servers):
     a, b = servers
     b.edit(web=None, mail=None)
@@ -157,10 +179,13 @@ async def test_a_write_does_not_replace_a_value_that_it_has_not_read(servers, et
     assert await b.sync() == {"web": "2", "mail": "1"}
 
 
-async def test_the_last_server_gets_all_changes_before_the_shared_copy_is_deleted(servers, etcd):
+async def test_the_last_server_gets_all_changes_before_the_shared_copy_is_deleted(servers, etcd, monkeypatch):
     a, b = servers
     b.edit(web=2)
     await b.sync()
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="No space"):
+        patch.setattr(Replicator, "exchange", lambda _: fail())
+        await service.disable(Environment(etc=a.etc))
     await service.disable(Environment(etc=a.etc))
     assert a.files() == {"web": "2", "mail": "1"} and not etcd.items
     assert not (a.etc / ENABLED_FILE).exists() and not (a.folder / BASE_FILE).exists()

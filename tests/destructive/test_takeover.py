@@ -109,8 +109,7 @@ def test_recovery_changes_nothing_while_etcd_has_a_leader(host, site, leader, tr
 
 
 def test_recovery_is_refused_with_two_clusters_or_one_server(host, site):
-    site.etcd.leader = "b"
-    site.fork("a")
+    site.fork("b")
     with refused(ExitCode.REFUSED, "a, b each lead"):
         recover(host.env, "next")
     site.set_servers(entry("a"))

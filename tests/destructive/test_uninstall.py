@@ -168,7 +168,7 @@ def test_a_purge_cleans_the_kernel_under_the_lock_before_it_deletes_the_state(ho
 
 def test_a_purge_whose_clean_up_fails_can_be_repeated(host, node):
     host.code = 1
-    assert pod_cleanup.purge(node) == 1 and host.files() >= STATE
+    assert pod_cleanup.purge(node) == 1 and host.files() >= {*STATE, "etc/bgplb/etcd.key"}
 
 
 @pytest.mark.parametrize("sign", ["node-agent.yaml", "edge-agent.yaml", "state", "running"])
