@@ -1,15 +1,12 @@
-"""The order in which an agent or `cleanup` removes rules, routes and translations. Every dependency is a mock."""
+"""The order in which an agent removes rules, routes and translations. Every dependency is a mock."""
 
-from contextlib import nullcontext
 from dataclasses import replace
-from types import SimpleNamespace
-from unittest.mock import AsyncMock, MagicMock, Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import yaml
 
 from dataplane.errors import KernelRefused, KernelTimeout
-from dataplane.model import KernelState
 from fsm.records import EgressRoute
 from orchestrator.agents.controller import DesiredState
 from orchestrator.agents.node import _egress_removal, egress
@@ -18,8 +15,6 @@ from orchestrator.agents.node._egress_requests import egress_source
 from orchestrator.agents.node.egress_reload import AttachmentReloader
 from orchestrator.agents.node.egress_state import EgressState, Uplink, kernel_state
 from orchestrator.agents.problems import Problems
-from orchestrator.daemon.instance import InstanceError
-from orchestrator.wiring import cleanup
 from tests.agents.test_egress import FABRIC, LAN, ORDER
 from tests.config import test_egress as files
 
@@ -140,29 +135,3 @@ async def test_a_tenant_is_detached_only_by_a_valid_file_that_was_read_twice(run
     assert runtime.problems and not runtime.apply.called
     await reloader.poll()
     runtime.apply.assert_called_once_with(())
-
-
-@pytest.fixture
-def host(monkeypatch):
-    """Stands in for all that `cleanup` can change."""
-    host = MagicMock(kernel=AsyncMock(sysctls=MagicMock()), table=AsyncMock(), remove_egress=AsyncMock())
-    host.kernel.netlink.read.return_value = KernelState()
-    host.LinuxKernel.return_value, host.OwnedTable = host.kernel, Mock(side_effect=lambda _: host.table)
-    names = "Instance lock_network LinuxKernel Netlink Nft sysctls remove_egress ensure_proxies OwnedTable _fragmenter"
-    for name in f"{names} forwarding_at_boot state_files list_files remove_drop_ins os".split():
-        monkeypatch.setattr(cleanup, name, getattr(host, name))
-    return host
-
-
-CLEANUP = "Instance", "lock_network", "kernel.apply", "kernel.nft.ensure", "remove_egress", "table.remove"
-
-
-@pytest.mark.parametrize("failing", [None, *CLEANUP[:4]])
-async def test_cleanup_removes_no_filter_while_an_agent_runs_or_a_tunnel_is_left(host, failing):
-    error = InstanceError("running") if failing in CLEANUP[:2] else KernelRefused(1, "to delete")
-    host.configure_mock(**{f"{failing}.side_effect": error} if failing else {})
-    with pytest.raises(type(error)) if failing else nullcontext():
-        await cleanup._clean(SimpleNamespace(state_dir="own", bird=host.bird), set(), None, egress=EgressState())
-    steps = list(dict.fromkeys(called(host, *CLEANUP)))
-    assert steps == list(CLEANUP[: CLEANUP.index(failing) + 1] if failing else CLEANUP)
-    assert all(each.args[0].startswith("inet bgplb") for each in host.OwnedTable.call_args_list)

@@ -105,14 +105,14 @@ GROUPS = {
                 *("prefix_range", "orchestrator", "agent", "operator", "principal_of"),
                 *("plan_steps", "_role_steps", "_user_steps"),
             ),
-            "orchestrator/store/etcd/auth.py": ("_send",),
+            "orchestrator/store/etcd/auth.py": ("_send", "EtcdAuth.ensure_users"),
             "orchestrator/site/etcd/users.py": ("_reject_lockout",),
             "orchestrator/site/join/access.py": (
                 *(f"EtcdAccess.{name}" for name in ("_connected", "users", "grant", "add_users", "set_cluster_users")),
                 *("EtcdAccess.revoke", "principal_for", "revocation"),
             ),
         },
-        ("tests/cli/test_etcd_rights.py",),
+        ("tests/cli/test_etcd_rights.py", "tests/cli/test_first_access.py"),
     ),
     "joining": Group(
         {
@@ -230,6 +230,9 @@ GROUPS = {
     "client-options": Group(
         {"orchestrator/intent/_client_options.py": ("_AllowList.sources", "ClientOptions.applied", "_allow_list")},
         ("tests/cli/test_client_options.py",),
+    ),
+    "cleanup": Group(
+        {"orchestrator/wiring/cleanup.py": ("_clean",)}, ("tests/agents/test_cleanup_steps.py",), sandbox=True
     ),
     "ports": Group(
         {
