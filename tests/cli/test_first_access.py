@@ -49,7 +49,7 @@ async def test_access_control_and_passwords_change_only_as_asked(enable):
     etcd, passwords = EtcdAuth(None, False), {"root": "same", "bgplb-u": "new"}
     state = auth.AuthState({"root": frozenset({"root"}), "bgplb-u": frozenset({"r"})}, {"root": {}, "r": {}})
     etcd.read, etcd.apply = AsyncMock(return_value=state), AsyncMock()
-    etcd.check_password = AsyncMock(side_effect=lambda _, password: password == "same")
+    etcd.check_password = AsyncMock(side_effect=lambda *login: login == ("root", "same"))
     await etcd.ensure_users([auth.Principal("bgplb-u", "r", {})], passwords, **enable)
     steps = [auth.SetPassword("bgplb-u"), *[auth.Enable()] * len(enable)]
     assert [each.args for each in etcd.apply.call_args_list] == [(step, passwords) for step in steps]

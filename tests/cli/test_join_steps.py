@@ -186,7 +186,9 @@ async def test_a_renewal_needs_no_token_and_does_not_list_the_gateway_again(serv
     server.log.assert_called_with("certificate renewed", gateway="gw")
 
 
-@pytest.mark.parametrize("revoked", [APPLICANT.key, APPLICANT.key[:12] + "another key with the same etcd user"])
+@pytest.mark.parametrize(
+    "revoked", [APPLICANT.key, APPLICANT.key[:12] + "another key with the same etcd user"], ids=["key", "same user"]
+)
 async def test_a_removed_key_is_refused_even_with_a_token_or_as_a_member(server, revoked):
     server.add_token()
     server.records.revoked = [APPLICANT.key[:11] + "x", revoked]

@@ -40,7 +40,6 @@ def host(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("pwd.getpwnam", lambda name: Entry((name, "", *USERS[name])))
     monkeypatch.setattr("grp.getgrnam", lambda name: (name, "", USERS[name][1]))
-    monkeypatch.setattr("shutil.getgrnam", lambda name: (name, "", USERS[name][1]), raising=False)
     monkeypatch.setattr(os, "fsync", lambda _: None)
     before = os.umask(0)
     yield
