@@ -1,6 +1,5 @@
 """A site from the packages with two hosts on its LAN, A and B, that run nginx, and clients that log every request."""
 
-import json
 import os
 import signal
 import subprocess
@@ -11,8 +10,8 @@ from contextlib import closing, contextmanager
 from typing import NamedTuple
 
 from tests.packages import backup_clients
-from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER, SERVICE
-from tests.packages.quick_start import PRINTED_JOIN, QuickStart
+from tests.packages.home_site import PUBLIC, SERVER, SERVICE
+from tests.packages.quick_start import QuickStart
 from tests.trust.small_internet import NetworkNamespace
 from tests.wiring.box import need
 
@@ -60,14 +59,7 @@ class BackupSite(QuickStart):
         self._connect(self.backends["B"], B)
         self._programs: dict[tuple[str, int], subprocess.Popen] = {}
         self.install_packages()
-        self.enter(SERVER, "bgplb init --open-firewall")
-        for gateway in GATEWAYS:
-            self.enter(gateway, " ".join([PRINTED_JOIN, "--open-firewall", *join_options]))
-
-    def _spawn(self, host, *command: str, stdout=None) -> subprocess.Popen:
-        process = subprocess.Popen(["nsenter", f"--target={host.pid}", "--net", *command], stdout=stdout)
-        self.callback(self.enter_context(process).kill)
-        return process
+        self.init_and_join_in_turn(*join_options)
 
     def start(self, name: str, port: int, *, udp: bool = False) -> None:
         """Start nginx, or a UDP service, on A, B or a gateway. Both answer with that name."""
@@ -75,7 +67,7 @@ class BackupSite(QuickStart):
         config.write_text(NGINX.format(folder=self.folder, name=name, port=port))
         nginx = "nginx", "-e", "/dev/null", "-c", str(config)
         command = (sys.executable, "-I", "-S", "-c", UDP_SERVICE, name, str(port)) if udp else nginx
-        self._programs[name, port] = self._spawn(host, *command)
+        self._programs[name, port] = self.spawn(host, *command)
         self.wait(lambda: host.run("ss", "-Hlntu", f"sport = {port}"), f"port {port} of {name}")
 
     def kill(self, name: str, port: int) -> float:
@@ -98,8 +90,7 @@ class BackupSite(QuickStart):
         """
         log = self.folder / f"{kind}-{port}-{time.monotonic_ns()}.log"
         with log.open("w") as out:
-            command = sys.executable, "-I", "-S", backup_clients.__file__, kind, PUBLIC, str(port)
-            process = self._spawn(self.client, *command, stdout=out)
+            process = self._start(self.client, backup_clients.__file__, kind, PUBLIC, str(port), stdout=out)
         try:
             self.wait((client := Client(log)).requests, "the first request")
             yield client
@@ -121,18 +112,9 @@ class BackupSite(QuickStart):
         self.wait(lambda: len(client.requests(now_s)) >= count, "more requests")
         return client.answers(now_s)
 
-    def pool(self, name: str) -> dict:
-        return next(each for each in self.status()["pools"] if each["name"] == name)
-
     def await_verdict(self, word: str, *codes: str) -> None:
         def is_reached() -> bool:
             verdict = self.status()["verdict"]
             return (verdict["word"], set(verdict["reason_codes"])) == (word, set(codes))
 
         self.wait(is_reached, f"{word} with {codes}")
-
-    def stories(self) -> list[dict]:
-        return json.loads(self[SERVER].run("bgplb", "history", "-n", "100", "-o", "json"))["stories"]
-
-    def moves(self) -> int:
-        return sum(each["moved"] for each in self.stories())

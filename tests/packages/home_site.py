@@ -150,9 +150,14 @@ class HomeSite(ExitStack):
         ip(host, "link set lo up", f"link set eth0 address {mac}", f"address add {address}/24 dev eth0")
         ip(host, f"route add default via {first_hop(address)}")
 
-    def _start(self, host: NetworkNamespace | SystemdMachine, *arguments: str) -> None:
-        command = ["nsenter", f"--target={host.pid}", "--net", sys.executable, "-I", "-S", *arguments]
-        self.callback(self.enter_context(subprocess.Popen(command)).kill)
+    def spawn(self, host: NetworkNamespace | SystemdMachine, *command: str, **options) -> subprocess.Popen:
+        """Start a program of this machine in a host's network. It is killed when the site closes."""
+        process = subprocess.Popen(["nsenter", f"--target={host.pid}", "--net", *command], **options)
+        self.callback(self.enter_context(process).kill)
+        return process
+
+    def _start(self, host: NetworkNamespace | SystemdMachine, *arguments: str, **options) -> subprocess.Popen:
+        return self.spawn(host, sys.executable, "-I", "-S", *arguments, **options)
 
     def add_hosts(self, addresses: dict[str, str]) -> None:
         """Boot hosts, each on the home LAN or in the server's subnet."""

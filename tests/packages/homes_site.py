@@ -32,10 +32,6 @@ COUNT_PACKETS = f"""table ip count {{
     iifname "eth0" ip daddr {SERVICE} counter name total ip ttl < 63 counter name routed
   }}
 }}"""
-COUNT_BYTES = """table ip count {
-  counter total {}
-  chain through { type filter hook forward priority 0; counter name total; }
-}"""
 CUT = """add table inet cut
 add chain inet cut through { type filter hook forward priority -10; policy drop; }"""
 
@@ -78,11 +74,11 @@ class HomesSite(QuickStart):
 
     def client_packets_at_second_house(self) -> int:
         """The packets that `other_device` has got from beyond its LAN, whether masqueraded or not."""
-        return _counter(self.other_device, "routed")["packets"]
+        return counted_packets(self.other_device, "ip", "count", "routed")
 
     def all_packets_at_second_house(self) -> int:
         """The same, and those of the hosts on its LAN, such as a gateway's service checks."""
-        return _counter(self.other_device, "total")["packets"]
+        return counted_packets(self.other_device, "ip", "count", "total")
 
     def put_on_lte(self, name: str = "gw-b") -> None:
         """Route a host of the first house through the LTE router. Tunnels that exist change their source address."""
@@ -93,14 +89,9 @@ class HomesSite(QuickStart):
     @cached_property
     def lte(self) -> NetworkNamespace:
         router = self._add_router("lte", LTE_SOURCE, LTE_RTT_MS)
-        router.run("nft", COUNT_BYTES)
         super()._connect(router, LTE_ROUTER)
         ip(router, f"route replace default via {first_hop(LTE_SOURCE)}")
         return router
-
-    def lte_bytes(self) -> int:
-        """The IP bytes that the LTE line has carried in both directions. An idle gateway's probes count too."""
-        return _counter(self.lte, "total")["bytes"]
 
     def cut(self, router: NetworkNamespace | None = None) -> None:
         """Silently drop all that a line carries: by default the fibre, or that of `lte` or `router2`."""
@@ -132,5 +123,6 @@ class HomesSite(QuickStart):
             ip(host, f"route replace default via {LTE_ROUTER}")
 
 
-def _counter(host: NetworkNamespace, name: str) -> dict[str, int]:
-    return json.loads(host.run("nft", "-j", "list", "counter", "ip", "count", name))["nftables"][-1]["counter"]
+def counted_packets(host: NetworkNamespace | SystemdMachine, family: str, table: str, counter: str) -> int:
+    listed = json.loads(host.run("nft", "-j", "list", "counter", family, table, counter))
+    return listed["nftables"][-1]["counter"]["packets"]

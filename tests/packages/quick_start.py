@@ -75,6 +75,11 @@ class QuickStart(HomeSite):
         self.enter(SERVER, "bgplb init --open-firewall")
         self.on_each(GATEWAYS, f"{PRINTED_JOIN} --open-firewall")
 
+    def init_and_join_in_turn(self, *options: str) -> None:
+        self.enter(SERVER, "bgplb init --open-firewall")
+        for gateway in GATEWAYS:
+            self.enter(gateway, " ".join([PRINTED_JOIN, "--open-firewall", *options]))
+
     def start_receiver(self) -> None:
         """Start `web`, a receiver of notifications beside the client."""
         self.web = self.enter_context(inside(self.client.pid, HttpReceiver, None, CLIENT))
@@ -89,6 +94,15 @@ class QuickStart(HomeSite):
 
     def status(self) -> dict[str, Any]:
         return json.loads(self[self.asked].ask("bgplb", "status", "-o", "json").stdout)
+
+    def history(self) -> dict[str, Any]:
+        return json.loads(self[SERVER].run("bgplb", "history", "-n", "100", "-o", "json"))
+
+    def moves(self) -> int:
+        return sum(each["moved"] for each in self.history()["stories"])
+
+    def pool(self, name: str) -> dict[str, Any]:
+        return next(each for each in self.status()["pools"] if each["name"] == name)
 
     def owner(self) -> str:
         return self.status()["pools"][0]["owner"]

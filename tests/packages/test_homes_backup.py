@@ -13,13 +13,13 @@ pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.system, pytest.
 POOL = "expose-tcp-80"
 
 
-class Site(BackupSite):
+class OpenBackupSite(BackupSite):
     firewall = ()
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("backup"), tools=["iproute2"]) as site:
+    with OpenBackupSite(tmp_path_factory.mktemp("backup"), tools=["iproute2"]) as site:
         site.set_up()
         site.start("A", 80)
         site.start("B", 80)
@@ -50,7 +50,7 @@ def test_the_backup_serves_while_nginx_is_dead_and_the_return_fails_no_request(s
         assert load.answers(switched_s) == {"A", "B"}
     site.await_verdict("OK")
     site.enter(SERVER, "bgplb history; bgplb fsm dump --history 5")
-    assert [x["what"] for x in site.stories() if "on_backup" in x] == ["backup backend", "primary backend"]
+    assert [x["what"] for x in site.history()["stories"] if "on_backup" in x] == ["backup backend", "primary backend"]
     assert site.moves() == 0
 
 

@@ -6,9 +6,8 @@ import time
 import pytest
 
 from tests import speed
-from tests.packages.home_site import GATEWAYS, SERVER, SERVICE
+from tests.packages.home_site import SERVER, SERVICE
 from tests.packages.homes_site import HomesSite
-from tests.packages.quick_start import PRINTED_JOIN
 from tests.packages.udp_probes import INTERVAL_MS, Probes, start_echo
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
@@ -26,8 +25,7 @@ def owners(site):
 
 
 def moves(site):
-    stories = json.loads(site[SERVER].run("bgplb", "history", "-n", "100", "-o", "json"))["stories"]
-    return sum(story["moved"] for story in stories if story["machine"] == ORDERED)
+    return sum(story["moved"] for story in site.history()["stories"] if story["machine"] == ORDERED)
 
 
 def client_packets_on_lte(site):
@@ -40,9 +38,7 @@ def test_traffic_returns_to_the_fibre_without_loss_and_a_flapping_fibre_causes_f
     with HomesSite(tmp_path, tools=["iproute2", "nftables"]) as site:
         site.put_on_lte("gw-b")
         site.install_packages()
-        site.enter(SERVER, "bgplb init --open-firewall")
-        for name in GATEWAYS:
-            site.enter(name, f"{PRINTED_JOIN} --open-firewall")
+        site.init_and_join_in_turn()
         start_echo(site, 7000)
         start_echo(site, 7001)
         site.wait_healthy()

@@ -15,9 +15,9 @@ import pytest
 
 from tests.docs.pages import read_page
 from tests.notify.receivers import inside
-from tests.packages.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER, download
+from tests.packages.home_site import CLIENT, PUBLIC, SERVER, download
 from tests.packages.kept_connections import connect
-from tests.packages.quick_start import PRINTED_JOIN, QuickStart
+from tests.packages.quick_start import QuickStart
 from tests.unpacked import Unpacked
 from tests.wiring.box import need
 
@@ -39,7 +39,7 @@ http.server.ThreadingHTTPServer((sys.argv[2], 8080), Handler).serve_forever()
 """
 
 
-class Site(QuickStart):
+class CaddySite(QuickStart):
     def start_acme_server(self):
         """Start Pebble, and make Caddy's host trust its API and the visitor trust what it issues."""
         pebble, key, certificate = Unpacked(self.folder / "pebble", "pebble"), self.folder / "key", self.folder / "crt"
@@ -50,12 +50,10 @@ class Site(QuickStart):
         (config := self.folder / "pebble.json").write_text(json.dumps({"pebble": listeners | settings}))
         only_dns = f"-defaultIPv4={PUBLIC} -defaultIPv6= -http01= -https01= -tlsalpn01=".split()
         prompt = "env", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_WFE_NONCEREJECT=0", "PEBBLE_AUTHZREUSE=0"
-        for command in (
-            (pebble.program("usr/bin/pebble-challtestsrv"), *only_dns),
-            (*prompt, pebble.program("usr/bin/pebble"), f"-config={config}", "-dnsserver=127.0.0.1:8053"),
-        ):
-            process = subprocess.Popen(["nsenter", f"--target={self.client.pid}", "--net", *command])
-            self.callback(self.enter_context(process).kill)
+        self.spawn(self.client, pebble.program("usr/bin/pebble-challtestsrv"), *only_dns)
+        self.spawn(
+            self.client, *prompt, pebble.program("usr/bin/pebble"), f"-config={config}", "-dnsserver=127.0.0.1:8053"
+        )
         self.wait(lambda: self.client.run("ss", "-Hltn", "sport = 15000"), "Pebble")
         opener = build_opener(ProxyHandler({}), HTTPSHandler(context=ssl.create_default_context(cafile=certificate)))
         with inside(self.client.pid, opener.open, f"https://{CLIENT}:15000/roots/0") as response:
@@ -94,10 +92,9 @@ def get(connection):
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     need("curl", "openssl")
-    with Site(folder := tmp_path_factory.mktemp("caddy")) as made:
+    with CaddySite(folder := tmp_path_factory.mktemp("caddy")) as made:
         made.install_packages()
-        made.enter(SERVER, "bgplb init --open-firewall")
-        made.in_parallel(lambda host: made.enter(host.name, f"{PRINTED_JOIN} --open-firewall"), GATEWAYS)
+        made.init_and_join()
         made.add_hosts({WEB: WEB_ADDRESS})
         made[WEB].receive(download(made.system, folder / "caddy", "caddy", "nftables"), "/var/cache/apt/archives")
         made._start(made[WEB], "-c", APPLICATION, "www", "127.0.0.1")

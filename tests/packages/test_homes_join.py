@@ -10,12 +10,12 @@ from tests.trust.small_internet import MASQUERADE, wire
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
 
 
-class Site(QuickStart):
+class SiteWithoutFirewall(QuickStart):
     firewall = ()
 
 
 def test_a_router_finds_its_lan_and_another_host_asks(tmp_path):
-    with Site(tmp_path, tools=["nftables"]) as site:
+    with SiteWithoutFirewall(tmp_path, tools=["nftables"]) as site:
         site.install_packages()
         router, second = site["gw-a"], site["gw-b"]
         wire(router, "out", site.internet, "isp")

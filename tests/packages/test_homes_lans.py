@@ -1,13 +1,12 @@
 """Gateways from the packages and behind ufw find out which of them share a LAN. The tests run in order."""
 
-import json
 import sys
 
 import pytest
 
 from tests import speed
 from tests.packages.home_site import SERVER, SERVICE, ip
-from tests.packages.homes_site import HomesSite
+from tests.packages.homes_site import HomesSite, counted_packets
 from tests.packages.quick_start import PRINTED_JOIN
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
@@ -36,13 +35,12 @@ COUNT = f"""table inet seen {{
 }}"""
 
 
-class Site(HomesSite):
+class SurveyedSite(HomesSite):
     def lans(self) -> dict[str, list[str]]:
         return {lan["name"]: lan["gateways"] for lan in self.status().get("lans", ()) if lan["gateways"]}
 
     def marked_packets(self, host: str) -> int:
-        listed = json.loads(self[host].run("nft", "-j", "list", "counter", "inet", "seen", "marked"))
-        return listed["nftables"][-1]["counter"]["packets"]
+        return counted_packets(self[host], "inet", "seen", "marked")
 
     def carry(self, move) -> None:
         self["gw-b"].run("systemctl", "stop", "bgplb-node-agent")
@@ -52,7 +50,7 @@ class Site(HomesSite):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("lans"), tools=["iproute2"]) as made:
+    with SurveyedSite(tmp_path_factory.mktemp("lans"), tools=["iproute2"]) as made:
         made.install_packages()
         made.enter(SERVER, "bgplb init --open-firewall")
         assert "LAN gw-a" not in made.enter("gw-a", f"{PRINTED_JOIN} --open-firewall")
@@ -60,7 +58,7 @@ def site(tmp_path_factory):
         yield made
 
 
-def test_join_and_status_tell_of_the_second_house(site: Site) -> None:
+def test_join_and_status_tell_of_the_second_house(site: SurveyedSite) -> None:
     site.move_to_second_house()
     assert "on the LAN gw-b, apart from gw-a" in site.enter("gw-b", f"{PRINTED_JOIN} --open-firewall")
     assert site.lans() == APART
@@ -69,7 +67,7 @@ def test_join_and_status_tell_of_the_second_house(site: Site) -> None:
     assert site.all_packets_at_second_house() == 0
 
 
-def test_a_gateway_reaches_nothing_in_the_other_house_through_its_tunnel(site: Site) -> None:
+def test_a_gateway_reaches_nothing_in_the_other_house_through_its_tunnel(site: SurveyedSite) -> None:
     """It sends from its tunnel address and from its own pool's, to everything that the first house has."""
     site.enter(SERVER, f"bgplb expose 8443/tcp --to {SERVICE}:443 --lan gw-b")
     pools = {pool["owner"]: pool["prefixes"][0].partition("/")[0] for pool in site.status()["pools"]}
@@ -88,7 +86,7 @@ def test_a_gateway_reaches_nothing_in_the_other_house_through_its_tunnel(site: S
     site.enter(SERVER, "bgplb expose remove 8443/tcp")
 
 
-def test_a_new_router_changes_no_lan(site: Site) -> None:
+def test_a_new_router_changes_no_lan(site: SurveyedSite) -> None:
     for number, (router, gateway) in enumerate(((site.router, "gw-a"), (site.router2, "gw-b"))):
         ip(router, f"link set lan address 02:04:00:00:00:0{number}")
         ip(site[gateway], "neighbour flush dev eth0")
@@ -103,14 +101,14 @@ def test_a_new_router_changes_no_lan(site: Site) -> None:
 
 
 @pytest.mark.timed
-def test_a_carried_gateway_joins_the_lan_even_with_another_router(site: Site) -> None:
+def test_a_carried_gateway_joins_the_lan_even_with_another_router(site: SurveyedSite) -> None:
     site.put_on_lte("gw-b")
     site.carry(site.move_to_first_house)
     speed.target("s until a carried gateway has its new LAN", site.wait(lambda: site.lans() == TOGETHER, "one LAN"), 10)
     site.wait(lambda: site.status()["pools"][0]["standby"] == "gw-b", "the standby")
 
 
-def test_a_gateway_that_is_carried_off_leaves_its_lan(site: Site) -> None:
+def test_a_gateway_that_is_carried_off_leaves_its_lan(site: SurveyedSite) -> None:
     packets = site.client_packets_at_second_house()
     site.carry(site.move_to_second_house)
     site.wait(lambda: site.lans() == APART, "two LANs")

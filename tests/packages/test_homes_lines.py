@@ -1,8 +1,6 @@
 """One router with two lines, from the packages and behind ufw. It keeps each flow on the line where that began."""
 
-import json
 import subprocess
-import sys
 from collections.abc import Iterator
 
 import pytest
@@ -11,7 +9,6 @@ from bgplb_lab.guest import link_emulator
 from tests import speed
 from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER, SERVICE, ip
 from tests.packages.homes_site import FIBRE_SOURCE, LTE_RTT_MS, LTE_SOURCE, HomesSite
-from tests.packages.quick_start import PRINTED_JOIN
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
 
@@ -91,21 +88,13 @@ class TwoLines(HomesSite):
     def sources(self) -> set[str | None]:
         return {tunnel.get("source") for edge in self.status()["edges"] for tunnel in edge["tunnels"].values()}
 
-    def history(self) -> dict:
-        return json.loads(self[SERVER].run("bgplb", "history", "-n", "100", "-o", "json"))
-
-    def moves(self) -> int:
-        return sum(story["moved"] for story in self.history()["stories"])
-
 
 @pytest.fixture
 def site(tmp_path) -> Iterator[TwoLines]:
     with TwoLines(tmp_path) as made:
         made.add_backup_line()
         made.install_packages()
-        made.enter(SERVER, "bgplb init --open-firewall")
-        for name in GATEWAYS:
-            made.enter(name, f"{PRINTED_JOIN} --open-firewall")
+        made.init_and_join_in_turn()
         made._start(made.service, "-c", ECHO)
         made.wait(lambda: made.service.run("ss", "-Hltn", "sport = 7000"), "the echo service")
         for protocol in ("tcp", "udp"):
@@ -118,9 +107,7 @@ def site(tmp_path) -> Iterator[TwoLines]:
 def test_tunnels_return_to_the_main_line_without_loss(site: TwoLines) -> None:
     site.wait(lambda: site.sources() == {FIBRE_SOURCE}, "the status shows the main line")
     assert "source_changes" not in site.history()
-    command = ["nsenter", f"--target={site.client.pid}", "--net", sys.executable, "-I", "-S", "-c", CLIENT, PUBLIC]
-    client = site.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
-    site.callback(client.kill)
+    client = site._start(site.client, "-c", CLIENT, PUBLIC, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     assert client.stdout.readline() == "connected\n"
     moves = site.moves()
 

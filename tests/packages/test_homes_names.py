@@ -15,7 +15,7 @@ from tests.packages.upgrading import released_packages
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(600)]
 
 DNS, FIRST, SECOND, THIRD, FOURTH = (f"192.168.1.{host}" for host in (53, 50, 51, 52, 54))
-TTL_S, ALLOWANCE_S = 15, 10
+POOL, TTL_S, ALLOWANCE_S = "expose-tcp-7", 15, 10
 DNSMASQ = "systemd-run -q --collect --unit=dnsmasq dnsmasq -k --conf-file=/dev/null --no-resolv --no-hosts"
 ROUTER = (
     "--domain=lan --local=/lan/ --no-ping --dhcp-authoritative --dhcp-range=192.168.1.0,static,12h "
@@ -33,7 +33,7 @@ socketserver.ThreadingTCPServer(("", 7), Echo).serve_forever()
 """
 
 
-class Site(QuickStart):
+class NamedBackendSite(QuickStart):
     firewall = ()
 
     def start_dns(self, options=""):
@@ -47,14 +47,7 @@ class Site(QuickStart):
 
     def connect(self):
         with in_namespace(f"/proc/{self.client.pid}/ns/net"):
-            connection = socket.socket()
-        connection.settimeout(1)
-        try:
-            connection.connect((PUBLIC, 7))
-        except OSError:
-            connection.close()
-            raise
-        return connection
+            return socket.create_connection((PUBLIC, 7), 1)
 
     def answering(self):
         """The address at which the NAS gets a new connection, or ""."""
@@ -63,12 +56,6 @@ class Site(QuickStart):
                 return ask(connection)
         except OSError:
             return ""
-
-    def pool(self):
-        return self.status()["pools"][0]
-
-    def standby(self):
-        return next(name for name in GATEWAYS if name != self.owner())
 
     def wait_for_problem(self, id_):
         def listed():
@@ -85,7 +72,7 @@ def ask(connection):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("names"), tools=["iproute2", "dnsmasq-base", "busybox"]) as site:
+    with NamedBackendSite(tmp_path_factory.mktemp("names"), tools=["iproute2", "dnsmasq-base", "busybox"]) as site:
         site.install_packages()
         site.add_hosts({"dns": DNS, "nas": FIRST})
         site["dns"].write("/etc/reservations", "")
@@ -125,27 +112,27 @@ def test_open_connections_outlast_a_change_between_address_and_name(site):
 @pytest.mark.timed
 def test_new_connections_follow_a_new_lease_and_open_ones_stay(site):
     site.wait_healthy()
-    epoch = site.pool()["epoch"]
+    epoch = site.pool(POOL)["epoch"]
     with site.connect() as connection:
         site.lease(SECOND)
         took_s = site.wait(lambda: site.answering() == SECOND, "the new address")
         speed.target("a new lease with TTL 0 is served, in s", took_s, ALLOWANCE_S)
         assert ask(connection) == FIRST
     site.wait_healthy()
-    assert site.pool()["epoch"] == epoch
+    assert site.pool(POOL)["epoch"] == epoch
     assert f"nas.lan is {SECOND}" in site.enter(SERVER, "bgplb history")
 
 
 @pytest.mark.timed
 def test_a_host_that_loses_its_address_before_it_gets_another_moves_no_pool(site):
-    epoch = site.pool()["epoch"]
+    epoch = site.pool(POOL)["epoch"]
     ip(site["nas"], "-4 address flush dev eth0")
     site.wait_for_problem("ServiceDown/expose-tcp-7")
     site.lease(THIRD)
     took_s = site.wait(lambda: site.answering() == THIRD, "the new address")
     speed.target("a new lease after an outage is served, in s", took_s, ALLOWANCE_S)
     site.wait_healthy()
-    assert site.pool()["epoch"] == epoch
+    assert site.pool(POOL)["epoch"] == epoch
 
 
 def test_gateways_that_disagree_are_reported(site):
@@ -160,7 +147,7 @@ def test_gateways_that_disagree_are_reported(site):
 
 
 def test_the_last_address_outlives_a_dns_outage_and_a_reboot(site):
-    owner, standby, epoch = site.owner(), site.standby(), site.pool()["epoch"]
+    owner, standby, epoch = site.owner(), site.standby(), site.pool(POOL)["epoch"]
     site["dns"].type("systemctl stop dnsmasq")
     site.power_off(standby)
     site.power_on(standby)
@@ -168,7 +155,7 @@ def test_the_last_address_outlives_a_dns_outage_and_a_reboot(site):
         problem = site.wait_for_problem(f"resolver/{name}")
         assert f"{THIRD} for nas.lan" in problem["text"] and not problem["urgent"]
     site.wait_healthy()
-    assert (site.pool()["epoch"], site.answering()) == (epoch, THIRD)
+    assert (site.pool(POOL)["epoch"], site.answering()) == (epoch, THIRD)
     site.power_off(owner)
     site.wait(lambda: site.answering() == THIRD, "the standby")
     site.power_on(owner)
@@ -215,7 +202,7 @@ def test_an_older_gateway_gives_up_only_the_named_pool(site, tmp_path):
         site.enter(SERVER, f"bgplb pool move expose-tcp-8443 --to {older} --reason test")
     assert site.fetch(8443) == ["service", site.addresses[older]]
     site.wait(lambda: "nas.lan" not in site[older].read("/var/lib/bgplb/node.json"), "the pool's withdrawal")
-    assert site.pool()["standby"] is None and "dport 7 " not in site[older].run("nft", "list", "ruleset")
+    assert site.pool(POOL)["standby"] is None and "dport 7 " not in site[older].run("nft", "list", "ruleset")
     site.enter(SERVER, "bgplb status", exit_code=1)
 
 

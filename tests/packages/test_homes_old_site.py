@@ -4,7 +4,6 @@ gw-a and gw-b are in the first house. gw-c is in the second, where another devic
 """
 
 import json
-import sys
 import time
 from contextlib import closing
 
@@ -12,7 +11,7 @@ import pytest
 import yaml
 
 from tests.notify.receivers import HttpReceiver, inside
-from tests.packages.home_site import CLIENT, FETCH, GATEWAYS, SERVER, SERVICE, ip
+from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, SERVICE, fetch_from, ip
 from tests.packages.homes_site import OTHER_DEVICE, HomesSite
 from tests.packages.quick_start import PRINTED_JOIN
 from tests.packages.several_servers import ADDRESSES, ECHO, SECOND, SeveralServers
@@ -25,15 +24,12 @@ OLD, ORDERED = "expose-tcp-443", "expose-udp-7000"
 PRIMARY, GROUP, BACKUP = "192.168.1.21", "/etc/bgplb/manifests/gateways.yaml", "/root/site.backup"
 
 
-class Site(HomesSite, SeveralServers):
+class UpgradedHouses(HomesSite, SeveralServers):
     command_s = 200
-
-    def pool(self, name):
-        return next(each for each in self.status()["pools"] if each["name"] == name)
 
     def answer(self, server, port):
         """The host that answers through `server` and the source that it sees, or []."""
-        return self.client.run(sys.executable, "-I", "-S", "-c", FETCH, ADDRESSES[server], str(port)).split()
+        return fetch_from(self.client, ADDRESSES[server], port)
 
     def await_answers(self, port, host, gateway, servers=(SERVER, SECOND)):
         expected = [host, self.addresses[gateway]]
@@ -51,7 +47,7 @@ def released(tmp_path_factory):
 @pytest.fixture(scope="module")
 def site(tmp_path_factory, released):
     """It has one gateway in each house."""
-    with Site(tmp_path_factory.mktemp("old"), tools=["iproute2"]) as site:
+    with UpgradedHouses(tmp_path_factory.mktemp("old"), tools=["iproute2"]) as site:
         site.elsewhere.add("gw-c")
         site.add_hosts({"gw-c": "192.168.1.13"})
         assert site.other_device
@@ -70,8 +66,7 @@ def test_the_upgrade_keeps_the_standby_and_returns_the_pool_to_its_house(site):
     site.enter(SERVER, "bgplb expose 444/tcp --via gw-a")
     for name in ("gw-c", "gw-a"):
         site.enter(name, "bgplb upgrade")
-    stories = json.loads(site[SERVER].run("bgplb", "history", "-n", "100", "-o", "json"))["stories"]
-    assert [each["machine"] for each in stories if each["moved"]] == [OLD, OLD]
+    assert [each["machine"] for each in site.history()["stories"] if each["moved"]] == [OLD, OLD]
     site.enter(SERVER, "bgplb expose remove 444/tcp")
     site.wait(lambda: len(site.status().get("lans", ())) == 2, "both LANs")
     site.wait(site.served, "the first house")

@@ -22,7 +22,7 @@ DNSMASQ = "dnsmasq -k --conf-file=/dev/null --no-resolv --no-hosts --local=/lan/
 SHORT_DELAY_S, LONG_DELAY_S = 3, 3600
 
 
-class Site(BackupSite, HomesSite):
+class ReportedFaultsSite(BackupSite, HomesSite):
     firewall = ()
 
     def set_up(self):
@@ -58,7 +58,7 @@ class Site(BackupSite, HomesSite):
 
 @pytest.fixture(scope="module")
 def shared_site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("reports"), tools=["iproute2", "dnsmasq-base"]) as site:
+    with ReportedFaultsSite(tmp_path_factory.mktemp("reports"), tools=["iproute2", "dnsmasq-base"]) as site:
         site.set_up()
         yield site
 

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
 ON_GATEWAY, MASQUERADED, FOLLOWER, KEPT = PORTS = 7001, 7002, 7003, 7004
 
 
-class Site(QuickStart):
+class ConnectedSite(QuickStart):
     firewall = ()
 
     def owners(self):
@@ -47,12 +47,12 @@ def other(gateway):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("resets"), tools=["nftables"]) as made:
+    with ConnectedSite(tmp_path_factory.mktemp("resets"), tools=["nftables"]) as made:
         made.install_packages()
         for host in (made.service, *(made[name] for name in GATEWAYS)):
             made._start(host, "-c", ECHO, "7000")
         made.enter(SERVER, "bgplb init")
-        made.in_parallel(lambda host: made.enter(host.name, PRINTED_JOIN), GATEWAYS)
+        made.on_each(GATEWAYS, PRINTED_JOIN)
         made.enter(SERVER, f"bgplb expose {ON_GATEWAY}/tcp --to gateway:7000 --wait 0")
         for port in (MASQUERADED, FOLLOWER):
             made.enter(SERVER, f"bgplb expose {port}/tcp --to {SERVICE}:7000 --wait 0")

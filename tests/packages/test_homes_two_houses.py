@@ -15,7 +15,7 @@ from tests.packages.several_servers import SeveralServers
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
 
 
-class Site(HomesSite, SeveralServers):
+class TwoHouses(HomesSite, SeveralServers):
     pass
 
 
@@ -45,7 +45,7 @@ def interrupt(site, begin, end):
 
 
 def test_no_client_reaches_the_wrong_house_through_cuts_reboots_and_a_stopped_etcd(tmp_path):
-    with Site(tmp_path) as site:
+    with TwoHouses(tmp_path) as site:
         site.move_to_second_house("gw-b")
         site.install_packages()
         site.enter(SERVER, "bgplb init --open-firewall")

@@ -1,7 +1,6 @@
 """Numbered UDP datagrams from a HomeSite's client to an echo service, one every 5 ms."""
 
 import subprocess
-import sys
 from typing import NamedTuple
 
 from tests.packages.home_site import PUBLIC, HomeSite
@@ -45,21 +44,8 @@ def start_echo(site: HomeSite, port: int) -> None:
 
 class Probes:
     def __init__(self, site: HomeSite, port: int) -> None:
-        command = [
-            "nsenter",
-            f"--target={site.client.pid}",
-            "--net",
-            sys.executable,
-            "-I",
-            "-S",
-            "-c",
-            CLIENT,
-            str(port),
-        ]
-        self._process = site.enter_context(
-            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        )
-        site.callback(self._process.kill)
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        self._process = site._start(site.client, "-c", CLIENT, str(port), text=True, **pipes)
 
     def stop(self) -> Result:
         return Result(*map(int, self._process.communicate("\n", timeout=60)[0].split()))

@@ -117,7 +117,7 @@ def _second_house(hosts):
     return changed
 
 
-class Site:
+class ExposedSite:
     def __init__(self, lab, traffic, commands, houses):
         self.houses = houses
         self.hosts = [name for name in LAN if HOUSE_OF[name] <= houses]
@@ -282,7 +282,7 @@ def running_site(lab_id, houses=1):
         program = (sys.executable, "-P", str(Path(__file__).with_name("command_server.py")))
         argv = control.nsenter(lab.pid(EDGE), program, all_namespaces=True)
         with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as commands:
-            site = Site(lab, traffic, commands, houses)
+            site = ExposedSite(lab, traffic, commands, houses)
             for host in site.hosts:
                 site.serve(host)
             for address in (*CLIENTS[4], *CLIENTS[6]):
