@@ -173,14 +173,6 @@ def used_by(script: str) -> tuple[Feature, ...]:
     return tuple(each for each in FEATURES if re.search(each.pattern, script))
 
 
-async def missing_in(script: str, namespace: str | None = None) -> tuple[Feature, ...]:
-    """Return the features that a refused script uses and the kernel lacks. Empty if it was refused for another reason.
-
-    Raises DataplaneError if they cannot be tried.
-    """
-    return await missing(used_by(script), namespace)
-
-
 async def missing(features: Iterable[Feature], namespace: str | None = None) -> tuple[Feature, ...]:
     """Try `features`, and return those that the kernel lacks. One whose base is missing is replaced by that.
 

@@ -129,7 +129,6 @@ class ModelWorld:
         """The epochs allocated to other pools."""
         self.armed: dict[int, Plan] = {}
         """Every plan ever sent to an edge, by epoch."""
-        self.last_step: core.Step | None = None
         self._update_reports()
 
     # ---- what the leader sees --------------------------------------------------------------------------------------
@@ -203,7 +202,7 @@ class ModelWorld:
 
         taken = with_known_edges(core.resume(before, self.instant(), self.leader, self.term), view)
         step = core.settle(taken, following, self.instant(), self.counter)
-        self.last_step, self.counter = step, step.epoch_counter
+        self.counter = step.epoch_counter
         self.history += step.entries
         self.forgotten = step.deleted
         self.record = update_status(step.record, view)

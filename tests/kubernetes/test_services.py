@@ -120,7 +120,7 @@ def test_service_without_an_address_gets_the_right_reason(
         assert pending_reason(waiting, pool, using(), ("MetalLBAbsent", "it is not there"), "mine") is not None
 
 
-IPS, OURS = ADDRESSES_ANNOTATION, frozenset({ADDRESSES_ANNOTATION})
+IPS = ADDRESSES_ANNOTATION
 
 
 @pytest.mark.parametrize(

@@ -11,12 +11,7 @@ import pytest
 from tests.style import banned, private_names, programs, shape
 from tests.style.sources import REPOSITORY, Finding, Source
 
-CORE, LEADER, ADAPTER, WIRING = (
-    "fsm/pool/table.py",
-    "orchestrator/leader/loop.py",
-    "dataplane/nft/table.py",
-    "orchestrator/wiring/agents.py",
-)
+LEADER, ADAPTER, WIRING = "orchestrator/leader/loop.py", "dataplane/nft/table.py", "orchestrator/wiring/agents.py"
 
 
 @pytest.mark.parametrize(

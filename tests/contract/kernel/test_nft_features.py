@@ -9,7 +9,7 @@ from dataplane import _fragmenter
 from dataplane.errors import KernelRefused
 from dataplane.host import programs
 from dataplane.nft import _features, inventory, program
-from dataplane.nft._features import CT, CT_COUNT, CT_MARK, FEATURES, FIB, JHASH, TABLES, advice, missing, missing_in
+from dataplane.nft._features import CT, CT_COUNT, CT_MARK, FEATURES, FIB, JHASH, TABLES, advice, missing, used_by
 from dataplane.nft.rules import transaction
 from dataplane.nft.spread import spread_rules
 from dataplane.probe.responder import ProbeNamespace
@@ -93,13 +93,13 @@ async def test_only_the_most_basic_missing_features_of_a_script_are_named(
 ):
     need("nft")
     refusing_nft(monkeypatch, tmp_path, refused)
-    assert await missing_in(script, namespace) == expected
+    assert await missing(used_by(script), namespace) == expected
 
 
 async def test_a_namespace_that_cannot_be_entered_is_an_error_not_a_missing_feature():
     need("nft")
     with pytest.raises(KernelRefused) as caught:
-        await missing_in(SPREAD, "bgplb-absent")
+        await missing(used_by(SPREAD), "bgplb-absent")
     assert caught.value.errno == errno.ENOENT
 
 

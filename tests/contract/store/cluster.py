@@ -124,10 +124,6 @@ class EtcdCluster:
                 return index
         raise RuntimeError("no etcd member leads")
 
-    def index_of(self, endpoint: str) -> int:
-        """Index of the member with this host and port."""
-        return [url.split("://")[1] for url in self.client_urls].index(endpoint)
-
     def compact(self, revision: int) -> None:
         """Drop history below that revision."""
         with grpc.insecure_channel(self.client_urls[0].removeprefix("http://")) as channel:
