@@ -8,12 +8,11 @@ from bgplb_lab import observe
 from bgplb_lab.demo import OWNER, wait_for_move
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
-from bgplb_lab.probes import Prober
 from bgplb_lab.standard import Options
 from bgplb_lab.topology import Profile
 
 from tests.lab.cpu_load import busy_loops
-from tests.lab.under_fault import LONG_S, QUIET_PROBES
+from tests.lab.under_fault import LONG_S, QUIET_PROBES, quiet_prober
 
 LIMIT_S = 240
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(LIMIT_S)]
@@ -35,8 +34,7 @@ def test_old_owner_returning_under_cpu_load_causes_no_packet_loss(
     """A machine starts, with all that is on it, beside those that carry the packets."""
     faults.inject(whole_lab, "power-cut", OWNER)
     wait_for_move(whole_lab, OWNER)
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     faults.heal(whole_lab, "power-cut", OWNER)
     observe.wait_settled(whole_lab, 2 * LONG_S)
     prober.wait_until(prober.current_seq() + QUIET_PROBES)

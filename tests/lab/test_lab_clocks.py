@@ -14,10 +14,10 @@ from bgplb_lab.errors import Unreachable
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.faults import control_plane
 from bgplb_lab.lab import Lab
-from bgplb_lab.probes import Prober, RouteWatch
+from bgplb_lab.probes import RouteWatch
 
 from tests.lab.lifecycle import need_movable_clocks
-from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, outage_target, run_fault
+from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, outage_target, quiet_prober, run_fault
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(180)]
 
@@ -78,8 +78,7 @@ def test_leader_with_a_wrong_clock_works_normally(whole_lab: Lab, healthy: dict[
     others = [name for name in whole_lab.topology.orchestrators if name != first]
     for name in others:
         faults.inject(whole_lab, "clock-jump", name, way)
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     faults.inject(whole_lab, "orchestrator-kill", first)
 
     def another() -> bool | None:

@@ -12,10 +12,19 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.faults import control_plane
 from bgplb_lab.faults.control_plane import Component, ControlPlaneOutage
 from bgplb_lab.lab import Lab
-from bgplb_lab.probes import INTERVAL_US, Prober, RouteWatch
+from bgplb_lab.probes import INTERVAL_US, RouteWatch
 
 from tests import speed
-from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, condition, outage_target, run_fault, wait_for_baseline
+from tests.lab.under_fault import (
+    LONG_S,
+    OTHER,
+    QUIET_PROBES,
+    condition,
+    outage_target,
+    quiet_prober,
+    run_fault,
+    wait_for_baseline,
+)
 
 pytestmark = pytest.mark.chaos
 
@@ -86,8 +95,7 @@ def test_edge_fails_over_by_plan_while_the_etcd_leader_is_frozen(whole_lab: Lab,
     watch = RouteWatch(whole_lab, EDGE)
     before = observe.wait_armed(whole_lab, LONG_S, OWNER)
     member = roles.etcd_leader(whole_lab)
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     faults.inject(whole_lab, "etcd-freeze", member)
     t0_ns = faults.inject(whole_lab, "power-cut", OWNER)
     prober.wait_until(prober.current_seq() + 2 * QUIET_PROBES)  # queries would slow the failover
@@ -124,8 +132,7 @@ def test_failover_is_as_fast_without_part_of_the_control_plane(
 
 def back_after_s(lab: Lab, without_etcd: bool) -> float:
     """Reboot the edge under probes; answers the seconds from then to the last probe that was lost."""
-    prober = Prober(lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(lab)
     if without_etcd:
         faults.inject(lab, "etcd-stop", "all")
     t0_ns = faults.inject(lab, "edge-reboot", EDGE)

@@ -12,7 +12,7 @@ from bgplb_lab.checks import PLANNED_STATES, UNPLANNED_STATES
 from bgplb_lab.demo import MOVE_TIMEOUT_S, OWNER, drain_back, move_pool, wait_for_move
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
-from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
+from bgplb_lab.probes import ProbeRun, RouteWatch
 from bgplb_lab.standard import Family
 
 from tests.lab.lifecycle import lab_options
@@ -25,6 +25,7 @@ from tests.lab.under_fault import (
     condition,
     outage_target,
     probe_index_at,
+    quiet_prober,
     states_entered,
     wait_for_baseline,
 )
@@ -121,8 +122,7 @@ def lost(run: ProbeRun, since_ns: int, until_ns: int) -> dict[str, int]:
 
 
 def test_losing_the_path_to_one_edge_moves_the_pool_without_loss_at_the_other(whole_lab, healthy):
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     t0_ns = faults.inject(whole_lab, "edge-link-cut", OWNER, SECOND)
     wait_for_move(whole_lab, OWNER)
     moved_ns = time.monotonic_ns()
@@ -154,8 +154,7 @@ def per_edge(whole_lab, healthy):
 
 def test_edges_that_reach_different_gateways_both_serve_the_pool_and_reconverge_after_repair(whole_lab, per_edge):
     """Each edge reaches a different gateway, first without a leader and then with one."""
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     faults.inject(whole_lab, "orchestrators-stop", "all")
     faults.inject(whole_lab, "edge-link-cut", OTHER, FIRST)
     faults.inject(whole_lab, "edge-link-cut", OWNER, SECOND)
@@ -192,8 +191,7 @@ def test_planned_pool_move_loses_no_packet_through_either_edge(whole_lab: Lab, h
 def test_dead_edge_loses_only_its_own_traffic_and_blocks_no_failover(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """All comes in by the other until it is back; meanwhile the owner dies, and the edge finds the higher command."""
     assert transit_routes(whole_lab)
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     faults.inject(whole_lab, "power-cut", SECOND)
     control.wait_for("EdgeUnreachable", lambda: condition(whole_lab, "EdgeUnreachable"), LONG_S, 0.1)
     until(lambda: not transit_routes(whole_lab), "the transit provider to notice", LONG_S, 0.1)
@@ -244,8 +242,7 @@ def test_an_edge_that_no_gateway_reaches_holds_up_no_failover(whole_lab: Lab, he
     time.sleep(2)
     assert states_entered(whole_lab, healthy) == ()
     watch = RouteWatch(whole_lab, FIRST)
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     t0_ns = faults.inject(whole_lab, "power-cut", OWNER)
     prober.wait_until(prober.current_seq() + QUIET_PROBES)
     wait_for_move(whole_lab, OWNER)

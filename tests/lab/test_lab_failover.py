@@ -26,7 +26,7 @@ from bgplb_lab.errors import LabError
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
-from bgplb_lab.probes import Prober, ProbeRun, RouteWatch
+from bgplb_lab.probes import ProbeRun, RouteWatch
 from bgplb_lab.standard import FAILOVER_NICE, Family
 from bgplb_lab.topology import Auth
 
@@ -35,7 +35,7 @@ from tests.lab.leak_scanner import COMMAND
 from tests.lab.lifecycle import lab_options
 from tests.lab.prometheus import Prometheus
 from tests.lab.test_lab_login import assert_access_is_enforced
-from tests.lab.under_fault import OTHER, QUIET_PROBES, outage_target, states_entered
+from tests.lab.under_fault import OTHER, QUIET_PROBES, outage_target, quiet_prober, states_entered
 from tests.waiting import until
 
 OPTIONS = lab_options(auth=Auth.CERTIFICATE)
@@ -95,8 +95,7 @@ def test_stalled_echo_pod_answers_late_but_loses_no_probe(lab: Lab, before: dict
 
     A socket as it comes has room for some 270 probes: the pod's, and that of wireguard-go on the answers' way.
     """
-    prober = Prober(lab, services=Family.IPV4.services())
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(lab, services=Family.IPV4.services())
     for number in (signal.SIGSTOP, signal.SIGCONT):
         lab.command("worker-1", {"cmd": "signal", "name": "echo-udp", "number": int(number)})
         prober.wait_until(prober.current_seq() + WAITING_PROBES)

@@ -23,6 +23,7 @@ from tests.lab.under_fault import (
     condition,
     moved,
     outage_target,
+    quiet_prober,
     run_fault,
     states_entered,
 )
@@ -104,8 +105,7 @@ def test_nat_port_remap_costs_less_than_the_detection_time(whole_lab: Lab, healt
 
 def test_agent_frozen_during_a_move_releases_the_pool_when_thawed(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """Two holders: the sleeper still announces; the edge's fence decides, and the sleeper obeys as soon as it can."""
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     faults.inject(whole_lab, "agent-freeze", OWNER)
     move_pool(whole_lab, OTHER, "the old owner's agent is asleep")
     seen = observe.steering(whole_lab)

@@ -8,9 +8,8 @@ from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import OWNER
 from bgplb_lab.faults.services import is_stopped
 from bgplb_lab.lab import Lab
-from bgplb_lab.probes import Prober
 
-from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, moved, states_entered
+from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, moved, quiet_prober, states_entered
 
 pytestmark = pytest.mark.chaos
 
@@ -20,8 +19,7 @@ HOOK = ("forward", "{ type filter hook forward priority 0; policy drop; }")
 
 def test_pool_leaves_a_gateway_that_forwards_nothing(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     """Tunnel, BFD, BGP, store and heartbeat are fine: nothing but the probe through its forwarding path tells."""
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     whole_lab.run_on(OWNER, "nft", "add", *TABLE)
     whole_lab.run_on(OWNER, "nft", "add", "chain", *TABLE[1:], *HOOK)
     control.wait_for("the pool to leave", lambda: moved(whole_lab), LONG_S, 0.1)
@@ -37,8 +35,7 @@ def test_pool_leaves_a_gateway_that_forwards_nothing(whole_lab: Lab, healthy: di
 
 
 def test_stopped_node_agent_hands_over_without_packet_loss(whole_lab: Lab, healthy: dict[str, Any]) -> None:
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     whole_lab.command(OWNER, {"cmd": "stop", "name": "node-agent"})
     control.wait_for("its agent to end", lambda: is_stopped(whole_lab, OWNER, "node-agent"), LONG_S, 0.05)
     assert observe.check_settled(whole_lab, OTHER, with_standby=False)[0] is not None, "it had handed over by then"

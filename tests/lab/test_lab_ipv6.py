@@ -10,12 +10,11 @@ from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, move_pool, wait_for_move
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab
-from bgplb_lab.probes import Prober
 from bgplb_lab.standard import Family
 
 from birdctl.render import SIGNAL_TABLE
 from tests import speed
-from tests.lab.under_fault import OTHER, QUIET_PROBES, states_entered
+from tests.lab.under_fault import OTHER, QUIET_PROBES, quiet_prober, states_entered
 
 IPV4, IPV6 = POOL_PREFIXES
 
@@ -52,8 +51,7 @@ def announced(lab: Lab, prefix: str) -> bool | None:
 
 
 def test_removing_and_re_adding_a_pools_ipv6_prefix_loses_no_ipv4_packet(whole_lab: Lab, healthy: Settled) -> None:
-    prober = Prober(whole_lab, services=Family.IPV4.services())
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab, services=Family.IPV4.services())
     write_pool_manifest(whole_lab, without_ipv6())
 
     def gone() -> bool | None:
@@ -92,8 +90,7 @@ def test_gateway_that_stops_forwarding_one_ip_family_loses_the_whole_dual_stack_
     whole_lab: Lab, healthy: Settled, protocol: str, version: str
 ) -> None:
     rules = f"table {protocol} broken {{\n chain c {{\n type filter hook forward priority -10; policy drop;\n }}\n}}\n"
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     whole_lab.run_on(OWNER, "nft", "-f", "-", stdin=rules)
     try:
         prober.wait_until(prober.current_seq() + QUIET_PROBES)

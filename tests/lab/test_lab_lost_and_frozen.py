@@ -15,11 +15,10 @@ from bgplb_lab.demo import EDGE, OWNER, wait_for_move
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
-from bgplb_lab.probes import Prober
 
 from tests import speed
 from tests.freezing import freeze
-from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, condition, moved, states_entered
+from tests.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, condition, moved, quiet_prober, states_entered
 
 pytestmark = pytest.mark.chaos
 
@@ -44,8 +43,7 @@ def reserved(machine: dict[str, Any]) -> int:
 @pytest.mark.timed
 def test_edge_that_lost_its_disk_is_commanded_with_a_higher_epoch(whole_lab: Lab, healthy: dict[str, Any]) -> None:
     before = observe.wait_armed(whole_lab, LONG_S, OWNER)
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     faults.inject(whole_lab, "edge-agent-kill", EDGE)
     lose_state(whole_lab, EDGE)
     began = time.monotonic_ns()
@@ -76,8 +74,7 @@ def test_replaced_gateway_with_a_new_key_becomes_a_clean_standby(whole_lab: Lab,
     faults.inject(whole_lab, "power-cut", OWNER)
     wait_for_move(whole_lab, OWNER)
     folder = lose_state(whole_lab, OWNER)
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     faults.heal(whole_lab, "power-cut", OWNER)
     observe.wait_settled(whole_lab, LONG_S, OTHER)
     prober.wait_until(prober.current_seq() + QUIET_PROBES)
@@ -126,8 +123,7 @@ def test_hung_tunnel_process_on_the_edge_does_not_block_failover(whole_lab: Lab,
     """Its interface exists and its socket accepts commands, but none takes effect: no prefix can be removed from it."""
     before = observe.wait_armed(whole_lab, LONG_S, OWNER)
     pid = tunnel_process(whole_lab, EDGE, OWNER)
-    prober = Prober(whole_lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(whole_lab)
     freeze(pid)
     try:
         prober.wait_until(prober.current_seq() + 6 * QUIET_PROBES)

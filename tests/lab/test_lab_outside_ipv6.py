@@ -9,11 +9,11 @@ from bgplb_lab.counting import ProbeStats
 from bgplb_lab.demo import EDGE, cut_and_return, drain_back, settle_at_owner
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
-from bgplb_lab.probes import Prober, RouteWatch
+from bgplb_lab.probes import RouteWatch
 from bgplb_lab.standard import Family
 
 from tests.lab.lifecycle import lab_options, running_lab
-from tests.lab.under_fault import QUIET_PROBES, outage_target
+from tests.lab.under_fault import QUIET_PROBES, outage_target, quiet_prober
 
 pytestmark = pytest.mark.chaos
 
@@ -63,8 +63,7 @@ def test_rebooted_edge_reconnects_to_its_gateways_over_an_ipv6_underlay(lab: Lab
     faults.inject(lab, "edge-reboot", EDGE)
 
     def answered() -> bool | None:
-        prober = Prober(lab)
-        prober.wait_until(QUIET_PROBES)
+        prober = quiet_prober(lab)
         return True if clean(prober.stop().counts) else None
 
     control.wait_for("both families to be answered again", answered, BOOT_S)

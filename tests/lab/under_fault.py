@@ -21,6 +21,13 @@ DETECTION_MS = float(speed.PROFILE.detection_ms)
 """BFD's nominal detection time, which is the baseline for faults that do not affect the unmanaged prefix."""
 
 
+def quiet_prober(lab: Lab, **options: Any) -> Prober:
+    """Start probing, and return after the QUIET_PROBES that precede a fault."""
+    prober = Prober(lab, **options)
+    prober.wait_until(QUIET_PROBES)
+    return prober
+
+
 @dataclass(frozen=True)
 class FaultOutcome:
     """What a fault did. `states` are those entered since before it; `during` and `since_heal` are its packets."""
@@ -88,8 +95,7 @@ def run_fault(
 ) -> FaultOutcome:
     """Inject a fault under probes, wait for `until` or `last_s`, heal it, and wait for a stable pool and standby."""
     watch = RouteWatch(lab, EDGE)
-    prober = Prober(lab)
-    prober.wait_until(QUIET_PROBES)
+    prober = quiet_prober(lab)
     t0_ns = faults.inject(lab, name, node, value)
     if until is None:
         time.sleep(last_s)
