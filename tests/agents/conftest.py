@@ -1,10 +1,12 @@
 """Fixtures for the agents' tests."""
 
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
 from orchestrator.agents.edge import steering
+from tests.agents.edge_world import EdgeWorld
 from tests.agents.link_world import SessionWorld
 
 
@@ -21,3 +23,9 @@ async def net() -> AsyncIterator[SessionWorld]:
     for linked in made.links:
         await made.stop(linked)
     await made.server.close()
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> EdgeWorld:
+    """An edge agent's surroundings. The tests of other agents override it."""
+    return EdgeWorld(tmp_path)

@@ -236,3 +236,8 @@ async def serving(world: EdgeWorld, owner: str = "gw-a", epoch: int = 1) -> Asyn
         await eventually(lambda: "rp_filter" in repr(world.operations) or world.kernel.ruleset, "the first reconcile")
         await world.idle()
         yield agent
+
+
+def die(world: EdgeWorld, gateway: str = "gw-a") -> None:
+    world.reply(gateway, passes=False)
+    world.session(gateway, up=False)

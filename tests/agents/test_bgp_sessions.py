@@ -10,29 +10,18 @@ from dataplane.rtnetlink.events import RouteChange
 from fsm.types import Session
 from orchestrator.agents.edge.bgp_sessions import SIMULTANEOUS_S, BgpSessions
 from tests.agents.fakes import FakeMonitor, make_tunnel_config
+from tests.leader.model import ManualClock
 
 SILENT = BirdUnreachable(Path("/run/bgplb/bird.ctl"), "no such file")
 TUNNELS = make_tunnel_config("edge", "edge-1").tunnels
 PROBES = {tunnel.name: f"{tunnel.probe_ipv4}/32" for tunnel in TUNNELS}
 
 
-class Clock:
-    """Moved by hand."""
-
-    seconds = 50.0
-
-    def now(self) -> float:
-        return self.seconds
-
-    async def sleep(self, seconds: float) -> None:
-        raise AssertionError("nothing here waits")
-
-
 class Wire:
     """Two gateways and the edge's BIRD."""
 
     def __init__(self) -> None:
-        self.clock, self.monitor = Clock(), FakeMonitor(up={t.gateway_ipv4 for t in TUNNELS})
+        self.clock, self.monitor = ManualClock(), FakeMonitor(up={t.gateway_ipv4 for t in TUNNELS})
         self.changed: list[str] = []
         self.sessions = BgpSessions(self.monitor, self.clock, self.changed.append)  # type: ignore[arg-type]
         self.sessions.set_tunnels(TUNNELS, PROBES.values())
@@ -60,7 +49,7 @@ async def test_dropped_bgp_session_is_down_immediately(wire: Wire) -> None:
     wire.changed.clear()
     wire.route("gw-a", added=False)
     assert (wire.state(), wire.changed) == (Session.DOWN, ["gw-a"])
-    assert wire.sessions.down_at_s("gw-a") == 50.0
+    assert wire.sessions.down_at_s("gw-a") == wire.clock.now()
     assert wire.state("gw-b") == Session.UP
     wire.route("gw-a", added=True)
     assert wire.state() == Session.UP

@@ -26,11 +26,6 @@ from tests.waiting import eventually
 PREFIX = WEB[0]
 
 
-@pytest.fixture
-def world(tmp_path: Path) -> EdgeWorld:
-    return EdgeWorld(tmp_path)
-
-
 def is_route(event: tuple[str, Any], device: str) -> bool:
     return event[0] == "kernel" and isinstance(event[1], AddRoute | ReplaceRoute) and event[1].route.device == device
 

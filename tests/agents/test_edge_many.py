@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from ipaddress import collapse_addresses, ip_network
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,18 +21,13 @@ from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.pool import PoolEntry
 from orchestrator.agents.edge.steering import REVOKE_TIMEOUT_S
-from tests.agents.edge_world import EdgeWorld, command
+from tests.agents.edge_world import EdgeWorld, command, die
 from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, key_of, make_tunnel_config
 from tests.waiting import eventually
 
 MANY = 200
 POOLS: dict[str, tuple[str, ...]] = {f"pool-{n:04d}": (f"198.18.{n // 256}.{n % 256}/32",) for n in range(MANY)}
 FEW = dict(list(POOLS.items())[:6])
-
-
-@pytest.fixture
-def world(tmp_path: Path) -> EdgeWorld:
-    return EdgeWorld(tmp_path)
 
 
 def commands_for(
@@ -103,11 +97,6 @@ async def stop_reconciling(agent: EdgePoolController, monkeypatch: pytest.Monkey
     monkeypatch.setattr(agent.failovers, "prepare", lambda _urgent: not_now())
     async with agent.runtime.kernel_lock:  # wait for a call that had begun
         await asyncio.sleep(0)
-
-
-def die(world: EdgeWorld) -> None:
-    world.reply("gw-a", passes=False)
-    world.session("gw-a", up=False)
 
 
 async def test_hundreds_of_commands_need_one_fsync_and_few_kernel_calls(

@@ -23,17 +23,12 @@ from orchestrator.agents.edge.health import as_reported
 from orchestrator.agents.edge.plans import choose_plan, due_plans, executed_plans
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import StateFileError
-from tests.agents.edge_world import EdgeWorld, FakeProber, command
+from tests.agents.edge_world import EdgeWorld, FakeProber, command, die
 from tests.agents.fakes import KEYS, MAIL, WEB, key_of, make_tunnel_config
 from tests.waiting import eventually
 
 PREFIX = WEB[0]
 ARMED = command("gw-a", 3, plan=(Plan("gw-b", 4, 3),))
-
-
-@pytest.fixture
-def world(tmp_path: Path) -> EdgeWorld:
-    return EdgeWorld(tmp_path)
 
 
 @asynccontextmanager
@@ -51,11 +46,6 @@ async def armed(world: EdgeWorld, command: EdgePool = ARMED, link: bool = True) 
             "sessions up",
         )
         yield agent
-
-
-def die(world: EdgeWorld, gateway: str = "gw-a") -> None:
-    world.reply(gateway, passes=False)
-    world.session(gateway, up=False)
 
 
 async def test_edge_executes_its_plan_immediately_and_reports_it(world: EdgeWorld) -> None:

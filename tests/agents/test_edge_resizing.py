@@ -7,9 +7,9 @@ import pytest
 
 from fsm.records import Plan
 from orchestrator.agents.edge.steering import Steering
-from tests.agents.edge_world import EdgeWorld, command, serving
+from tests.agents.edge_world import command, die, serving
 from tests.agents.fakes import MAIL, PARKING, WEB, key_of
-from tests.agents.test_edge_plans import armed, die
+from tests.agents.test_edge_plans import armed
 from tests.agents.test_edge_shards import apply, spread
 from tests.waiting import eventually
 
@@ -21,11 +21,6 @@ SIZES = {
     "split and joined": (HALVES, WEB),
     "there and back": (WIDER, WIDE, WEB, WIDE, NARROW, WIDER),
 }
-
-
-@pytest.fixture
-def world(tmp_path):
-    return EdgeWorld(tmp_path)
 
 
 def match(prefixes, address):

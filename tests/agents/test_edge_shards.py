@@ -11,9 +11,9 @@ from fsm.records import EdgePool, Plan
 from orchestrator.agents.edge.journal import EdgeJournal
 from orchestrator.agents.edge.owner_notices import OwnerNotices
 from orchestrator.agents.edge.spread import ClientSpreader
-from tests.agents.edge_world import EdgeWorld, command, serving
+from tests.agents.edge_world import command, die, serving
 from tests.agents.fakes import MAIL, WEB
-from tests.agents.test_edge_plans import armed, die
+from tests.agents.test_edge_plans import armed
 from tests.waiting import eventually
 
 PREFIX, BOTH = WEB[0], {"gw-a", "gw-b"}
@@ -45,11 +45,6 @@ def record_senders(world):
 
     world.wireguard.update = recorded
     return seen
-
-
-@pytest.fixture
-def world(tmp_path):
-    return EdgeWorld(tmp_path)
 
 
 @asynccontextmanager

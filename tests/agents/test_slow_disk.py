@@ -6,7 +6,6 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -15,7 +14,7 @@ from orchestrator.agents import persistence, reconciler
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.persistence import PersistedState
 from orchestrator.agents.problems import Problems
-from tests.agents.edge_world import EdgeWorld, command, serving
+from tests.agents.edge_world import EdgeWorld, command, die, serving
 from tests.agents.fakes import MAIL, WEB, make_tunnel_config
 from tests.agents.test_edge import save_to_full_disk
 from tests.waiting import eventually
@@ -48,11 +47,6 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
     made.free.set()
 
 
-@pytest.fixture
-def world(tmp_path: Path) -> EdgeWorld:
-    return EdgeWorld(tmp_path)
-
-
 @asynccontextmanager
 async def armed(world: EdgeWorld) -> AsyncIterator[EdgePoolController]:
     async with serving(world, epoch=2) as agent:
@@ -64,11 +58,6 @@ async def armed(world: EdgeWorld) -> AsyncIterator[EdgePoolController]:
             lambda: all(w.session == "up" for w in world.agent_report().gateways.values()), "both sessions"
         )
         yield agent
-
-
-def die(world: EdgeWorld) -> None:
-    world.reply("gw-a", passes=False)
-    world.session("gw-a", up=False)
 
 
 def moved(world: EdgeWorld) -> bool:

@@ -10,26 +10,16 @@ from dataplane.errors import KernelRefused
 from dataplane.wireguard.port import DeviceState, PeerState, PeerUpdate
 from orchestrator.agents.node.one_way import OneWayTunnels
 from orchestrator.agents.node.tunnel_reset import RESET_AFTER_S, SILENT_S, TunnelResetter
+from tests.cli.fakes import InstantClock
 
 POLL_S = 0.25
 PEER_CONFIG = [PeerUpdate("edge", frozenset({"0.0.0.0/0"}), endpoint="203.0.113.1:51820", keepalive_s=25)]
 
 
-class Clock:
-    def __init__(self) -> None:
-        self.s = 100.0
-
-    def now(self) -> float:
-        return self.s
-
-    async def sleep(self, seconds: float) -> None:
-        self.s += seconds
-
-
 class Tunnel:
     """One device with one peer. `rx_bytes`: bytes received; `resets_s`: when the peer was recreated."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: InstantClock) -> None:
         self.clock, self.rx_bytes, self.present = clock, 1000, True
         self.exists = True
         self.resets_s: list[float] = []
@@ -51,7 +41,7 @@ class Tunnel:
             self.resets_s.append(self.clock.now())
 
 
-async def poll_for(reviver: TunnelResetter, clock: Clock, seconds: float) -> None:
+async def poll_for(reviver: TunnelResetter, clock: InstantClock, seconds: float) -> None:
     end = clock.now() + seconds
     while clock.now() < end:
         await reviver.poll({"bgplb-e0": PEER_CONFIG})
@@ -59,34 +49,36 @@ async def poll_for(reviver: TunnelResetter, clock: Clock, seconds: float) -> Non
 
 
 @pytest.fixture
-def clock() -> Clock:
-    return Clock()
+def clock() -> InstantClock:
+    return InstantClock(100.0)
 
 
 @pytest.fixture
-def tunnel(clock: Clock) -> Tunnel:
+def tunnel(clock: InstantClock) -> Tunnel:
     return Tunnel(clock)
 
 
 @pytest.fixture
-def resetter(clock: Clock, tunnel: Tunnel) -> TunnelResetter:
+def resetter(clock: InstantClock, tunnel: Tunnel) -> TunnelResetter:
     return TunnelResetter(tunnel, clock)  # type: ignore[arg-type]
 
 
-async def test_tunnel_with_traffic_is_not_reset(clock: Clock, tunnel: Tunnel, resetter: TunnelResetter) -> None:
+async def test_tunnel_with_traffic_is_not_reset(clock: InstantClock, tunnel: Tunnel, resetter: TunnelResetter) -> None:
     for _ in range(20):
         await poll_for(resetter, clock, POLL_S)
         tunnel.rx_bytes += 1
     assert tunnel.done == []
 
 
-async def test_silent_tunnel_has_its_peer_recreated(clock: Clock, tunnel: Tunnel, resetter: TunnelResetter) -> None:
+async def test_silent_tunnel_has_its_peer_recreated(
+    clock: InstantClock, tunnel: Tunnel, resetter: TunnelResetter
+) -> None:
     await poll_for(resetter, clock, RESET_AFTER_S + POLL_S)
     assert tunnel.done == [PeerUpdate("edge", remove=True), *PEER_CONFIG]
 
 
 async def test_brief_tunnel_silence_is_reported_without_a_reset(
-    clock: Clock, tunnel: Tunnel, resetter: TunnelResetter
+    clock: InstantClock, tunnel: Tunnel, resetter: TunnelResetter
 ) -> None:
     for _ in range(5):
         await poll_for(resetter, clock, 1.0)
@@ -100,7 +92,7 @@ async def test_brief_tunnel_silence_is_reported_without_a_reset(
 @pytest.mark.parametrize("down_s", [0.5, 2.1, 3.6, 6.6, 30, 31, 300])
 @pytest.mark.parametrize(("round_trip_s", "within_s"), [(0.001, 3), (0.33, 3.5), (1.33, 7), (2.33, 9)])
 async def test_tunnel_resets_restore_traffic_in_bounded_time_after_an_edge_reboot(
-    clock: Clock, tunnel: Tunnel, resetter: TunnelResetter, down_s: float, round_trip_s: float, within_s: float
+    clock: InstantClock, tunnel: Tunnel, resetter: TunnelResetter, down_s: float, round_trip_s: float, within_s: float
 ) -> None:
     """Only the latest handshake counts. Its response takes one round trip, and the first data another."""
     up_s = clock.now() + down_s
@@ -116,14 +108,16 @@ async def test_tunnel_resets_restore_traffic_in_bounded_time_after_an_edge_reboo
 
 @pytest.mark.parametrize("down_s", [0.5, 2.1, 3.6, 4.4])
 async def test_tunnel_is_reset_within_five_seconds_when_the_edge_reboots_quickly(
-    clock: Clock, tunnel: Tunnel, resetter: TunnelResetter, down_s: float
+    clock: InstantClock, tunnel: Tunnel, resetter: TunnelResetter, down_s: float
 ) -> None:
     up_s = clock.now() + down_s
     await poll_for(resetter, clock, 5 - POLL_S)
     assert tunnel.resets_s[-1] >= up_s
 
 
-async def test_tunnel_resets_stop_once_traffic_returns(clock: Clock, tunnel: Tunnel, resetter: TunnelResetter) -> None:
+async def test_tunnel_resets_stop_once_traffic_returns(
+    clock: InstantClock, tunnel: Tunnel, resetter: TunnelResetter
+) -> None:
     await poll_for(resetter, clock, RESET_AFTER_S + POLL_S)
     assert resetter.resets == 1
     for _ in range(20):
@@ -133,7 +127,7 @@ async def test_tunnel_resets_stop_once_traffic_returns(clock: Clock, tunnel: Tun
 
 
 async def test_tunnel_without_a_wireguard_device_is_not_reset(
-    clock: Clock, tunnel: Tunnel, resetter: TunnelResetter
+    clock: InstantClock, tunnel: Tunnel, resetter: TunnelResetter
 ) -> None:
     tunnel.exists = False
     await poll_for(resetter, clock, 3 * SILENT_S)
@@ -161,7 +155,7 @@ async def test_tunnel_without_a_peer_or_device_counts_as_silent(tunnel: Tunnel, 
 class DeadFlow(Tunnel):
     """A tunnel whose packets get through only from a new source port. `inbound`: the edge's packets still arrive."""
 
-    def __init__(self, clock: Clock, inbound: bool) -> None:
+    def __init__(self, clock: InstantClock, inbound: bool) -> None:
         super().__init__(clock)
         self.inbound, self.port_changes = inbound, 0
         self.handshake_s: float | None = clock.now()

@@ -32,11 +32,6 @@ def with_bad_tunnel(tunnel_config: TunnelConfig, gateway: int = 1, **fields: Any
     return replace(tunnel_config, tunnels=tuple(tunnels))
 
 
-@pytest.fixture
-def world(tmp_path: Path) -> EdgeWorld:
-    return EdgeWorld(tmp_path)
-
-
 def test_valid_tunnel_config_passes_unchanged() -> None:
     assert validate_tunnel_config(GOOD, TunnelConfig(), DEVICE) == (GOOD, {})
 

@@ -43,8 +43,8 @@ LIVE_AGENTS = (("orchestrator", "orch-1"), ("edge", "edge-1"), ("node", "gw-a"),
 class InstantClock:
     """A clock whose sleeps advance the time and return at once."""
 
-    def __init__(self) -> None:
-        self.seconds = 1000.0
+    def __init__(self, seconds: float = 1000.0) -> None:
+        self.seconds = seconds
 
     def now(self) -> float:
         """The total time slept, in seconds."""

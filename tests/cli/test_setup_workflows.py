@@ -17,19 +17,7 @@ from orchestrator.site.install import RECORD_FILE, InstallRecord, write_record
 from orchestrator.site.setup import bundle, gateway
 from orchestrator.site.setup.reset import reset_host
 from orchestrator.site.waiting import wait_until
-
-
-class SkippingClock:
-    """A clock whose sleeps advance the time and return at once."""
-
-    def __init__(self) -> None:
-        self.time = 0.0
-
-    def now(self) -> float:
-        return self.time
-
-    async def sleep(self, seconds: float) -> None:
-        self.time += seconds
+from tests.cli.fakes import InstantClock
 
 
 @pytest.fixture
@@ -39,14 +27,14 @@ def messages() -> list[str]:
 
 @pytest.fixture
 def env(tmp_path: Path, messages: list[str]) -> SetupEnv:
-    return SetupEnv(clock=SkippingClock(), etc=tmp_path, report=messages.append, progress=messages.append)
+    return SetupEnv(clock=InstantClock(0.0), etc=tmp_path, report=messages.append, progress=messages.append)
 
 
 @pytest.mark.parametrize(
     ("timeout_s", "result", "retried"), [(0, "a", []), (1, "b", ["a"]), (2, "", ["a", "b"]), (60, "", ["a", "b"])]
 )
 async def test_wait_until_returns_the_last_result_when_done_or_out_of_time(timeout_s, result, retried):
-    clock, results, seen = SkippingClock(), iter(["a", "b", ""]), []
+    clock, results, seen = InstantClock(0.0), iter(["a", "b", ""]), []
 
     async def read() -> str:
         return next(results)

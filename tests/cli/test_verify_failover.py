@@ -6,7 +6,6 @@ import ssl
 import subprocess
 import sys
 import threading
-import time
 from contextlib import contextmanager
 from random import Random
 from types import SimpleNamespace
@@ -19,6 +18,7 @@ from orchestrator.client.errors import BgplbError
 from orchestrator.verify import application, clients, drill
 from orchestrator.verify.application import Protocol, Reply, Result
 from orchestrator.verify.picture import Point
+from tests.waiting import until
 
 UDP = {"address": "10.79.0.1", "protocol": "udp", "port": 53, "end_port": 53, "to_port": 53, "check": "EveryPort"}
 GATEWAY = {"name": "gw-b", "group": "g", "agent": "fresh", "judgement": "none", "drained": False, "leaving": False}
@@ -220,10 +220,8 @@ def test_verify_failover_moves_nothing_if_the_application_is_already_down(monkey
 def test_verify_failover_loss_probes_never_reach_the_services_accept_queue():
     with socket.create_server(("127.0.0.1", 0)) as service:
         with drill.connect_attempts(*service.getsockname()) as attempts:
-            until_s = time.monotonic() + 30
-            while len(points := attempts.points(0)) < 20 and time.monotonic() < until_s:
-                time.sleep(0.02)
-        assert len(points) >= 20 and all(point.rtt_ms is not None for point in points)
+            points = until(lambda: len(found := attempts.points(0)) >= 20 and found, "20 attempts", 30, 0.02)
+        assert all(point.rtt_ms is not None for point in points)
         service.setblocking(False)
         with pytest.raises(BlockingIOError):
             service.accept()

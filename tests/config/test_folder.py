@@ -19,29 +19,25 @@ from orchestrator.intent.folder import (
     read_folder,
 )
 from orchestrator.intent.loader import Intent
+from tests.cli.fakes import InstantClock
 from tests.config.texts import EDGE_GATEWAY, POOL
 
 
-class SteppedClock:
+class SteppedClock(InstantClock):
     """A clock whose sleeps run the test's scheduled action and return at once."""
 
     def __init__(self) -> None:
-        self.seconds = 0.0
+        super().__init__(0.0)
         self.slept: list[float] = []
         self.meanwhile: list[Path] = []
         self.texts: list[str] = []
 
-    def now(self) -> float:
-        """The total time slept, in seconds."""
-        return self.seconds
-
     async def sleep(self, seconds: float) -> None:
         """Run the action scheduled for this sleep, and yield to the event loop."""
-        self.seconds += seconds
         self.slept.append(seconds)
         if self.texts and seconds == DEBOUNCE_MS / 1000:
             self.meanwhile[0].write_text(self.texts.pop(0))
-        await asyncio.sleep(0)
+        await super().sleep(seconds)
 
 
 @pytest.fixture

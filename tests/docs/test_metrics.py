@@ -1,21 +1,18 @@
 """Names of metrics follow the conventions of Prometheus, and each says something."""
 
-import importlib.util
 import re
 
 import pytest
 from prometheus_client.core import Metric
 
 from tests.docs.pages import REPOSITORY
+from tests.style.sources import load_script
 
 UNITS_NOT_BASE = ("_ms", "_milliseconds", "_kb", "_mb", "_percent", "_minutes")
 
 
 def families() -> list[tuple[str, Metric]]:
-    spec = importlib.util.spec_from_file_location("generate_metrics", REPOSITORY / "docs" / "generate_metrics.py")
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
+    module = load_script(REPOSITORY / "docs" / "generate_metrics.py")
     return [(daemon, metric) for daemon, found in module.families().items() for metric in found]
 
 

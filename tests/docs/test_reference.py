@@ -1,6 +1,5 @@
 """The generated pages are fresh and complete, and the manifests in examples are accepted."""
 
-import importlib.util
 import re
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ from fsm.table import Table
 from orchestrator.cli.main import app
 from orchestrator.intent.loader import read_intent
 from tests.docs.pages import REPOSITORY, Page, pages, read_page
+from tests.style.sources import load_script
 
 SCRIPTS = sorted((REPOSITORY / "docs").glob("generate_*.py"))
 WRITTEN_BY_JOIN = b"""
@@ -28,11 +28,7 @@ def generated() -> dict[Path, str]:
     """Every generated page with the text that it must have."""
     found: dict[Path, str] = {}
     for script in SCRIPTS:
-        spec = importlib.util.spec_from_file_location(script.stem, script)
-        assert spec is not None and spec.loader is not None
-        module = importlib.util.module_from_spec(spec)
-        spec.loader.exec_module(module)
-        found |= module.generated()
+        found |= load_script(script).generated()
     return found
 
 
@@ -53,10 +49,7 @@ def test_manifests_in_examples_are_accepted(page: Page) -> None:
 
 
 def test_reference_marks_only_existing_fields_as_unused() -> None:
-    spec = importlib.util.spec_from_file_location("generate_reference", REPOSITORY / "docs" / "generate_reference.py")
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
+    module = load_script(REPOSITORY / "docs" / "generate_reference.py")
     page = module.manifests()
     for field, note in module.WITHOUT_KUBERNETES.items():
         assert any(row.startswith(f"| `{field}") and f"*{note}.*" in row for row in page.splitlines()), field

@@ -21,6 +21,7 @@ from fsm.fence import (
     remove_pools,
     resolve_overlaps,
 )
+from fsm.overlap import PrefixIndex
 from fsm.records import EdgePool, GatewayObservation, Plan
 
 WEB = EdgePool(("192.0.2.0/26",), "gw-a", 5)
@@ -334,19 +335,30 @@ def test_epochs_only_rise_for_any_mix_of_commands_and_executed_plans(
     assert done == sorted(set(done))
 
 
-some_prefixes = st.lists(
-    st.builds(
-        lambda address, length: str(ip_network((0xC6120000 + address, length), strict=False)),
-        st.integers(0, 2**17 - 1),
-        st.sampled_from([15, 16, 20, 24, 26, 31, 32]),
-    )
-    | st.builds(
-        lambda address, length: str(ip_network((0x20010DB8 << 96 | address << 62, length), strict=False)),
-        st.integers(0, 63),
-        st.sampled_from([32, 62, 64, 65, 128]),
-    ),
-    max_size=12,
+any_prefix = st.builds(
+    lambda address, length: str(ip_network((0xC6120000 + address, length), strict=False)),
+    st.integers(0, 2**17 - 1),
+    st.sampled_from([15, 16, 20, 24, 26, 31, 32]),
+) | st.builds(
+    lambda address, length: str(ip_network((0x20010DB8 << 96 | address << 62, length), strict=False)),
+    st.integers(0, 63),
+    st.sampled_from([32, 62, 64, 65, 128]),
 )
+some_prefixes = st.lists(any_prefix, max_size=12)
+
+
+@given(st.lists(any_prefix, max_size=20), any_prefix)
+def test_prefix_index_finds_exactly_the_overlapping_pools(pool_prefixes: list[str], prefix: str) -> None:
+    pools: dict[str, set[str]] = {}
+    for number, other in enumerate(pool_prefixes):
+        pools.setdefault(other, set()).add(f"pool-{number}")
+    one = ip_network(prefix)
+    expected: set[str] = set()
+    for other, names in pools.items():
+        two = ip_network(other)
+        if one.version == two.version and one.overlaps(two):
+            expected |= names
+    assert PrefixIndex(pools).holders(prefix) == expected
 
 
 @given(some_prefixes, some_prefixes)

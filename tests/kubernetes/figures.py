@@ -22,7 +22,7 @@ from msgspec.json import Decoder
 
 from orchestrator.kube.api.client import Api
 from orchestrator.kube.api.informer import Informer
-from orchestrator.kube.api.resources import GROUPS, NETWORK_GATEWAYS, POLICIES, POOLS, SERVICES, Object, Resource
+from orchestrator.kube.api.resources import GROUPS, NETWORK_GATEWAYS, POLICIES, POOLS, Object, Resource
 from orchestrator.kube.crds import KINDS, definition
 from orchestrator.kube.services.service import POOL_ANNOTATION
 from orchestrator.store.etcd.client import EtcdStore
@@ -30,18 +30,13 @@ from orchestrator.store.port import Store
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import running
 from tests.kubernetes.cluster import ControlPlane
+from tests.kubernetes.kubectl import GROUP, OURS
 from tests.waiting import eventually
 from tests.wiring.fake_agents import KEYS, FakeAgents
 from tests.wiring.orchestrators import (
     OrchestratorProcesses,
 )
 
-GROUP = {
-    "edges": [{"name": "edge-1", "endpoint": "203.0.113.1", "asn": 64512}],
-    "gateways": ["gw-a", "gw-b"],
-    "gatewayASN": 64513,
-}
-OURS = replace(SERVICES, namespace="default")
 LEAVE = replace(POLICIES, namespace="default")
 BASELINE_GROUP = "baseline.example.net"
 BASELINE = replace(LEAVE, api_version=f"{BASELINE_GROUP}/v1alpha1")

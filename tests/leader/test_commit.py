@@ -24,8 +24,7 @@ def transitions(replica: Replica) -> list[str]:
 
 async def test_a_deposed_leader_changes_nothing() -> None:
     world, deposed = await settled()
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), WEB)
+    heir = world.heir(group(), WEB)
     await world.round(heir)
     owner = world.machine().owner
     assert owner is not None
@@ -44,8 +43,7 @@ async def test_a_deposed_leader_changes_nothing() -> None:
 
 async def test_reelected_leader_resumes_from_the_stored_state() -> None:
     world, first = await settled()
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), WEB)
+    heir = world.heir(group(), WEB)
     first.leading = False
     first.sync()
     first.loop._step_down()
@@ -107,8 +105,7 @@ async def test_request_is_applied_once_when_its_commit_reply_is_lost(fate: Fate)
 async def test_deposed_leader_does_not_treat_a_lost_reply_as_a_commit() -> None:
     """Its transaction failed, although the new leader has since written the same tunnel configuration."""
     world, deposed = await settled()
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), WEB)
+    heir = world.heir(group(), WEB)
     world.power_cut(world.machine().owner or "")
     world.run_agents()
     real = deposed.store.txn

@@ -76,8 +76,7 @@ async def test_adding_gateways_or_changing_the_leader_moves_no_pool() -> None:
         world.power_on(name)
     leader.offer(group("gw-a", "gw-b", "gw-c", "gw-d"), *pools)
     await world.round(leader, ticks=20)
-    heir = world.leader("orchestrator-2")
-    heir.offer(group("gw-d", "gw-c", "gw-b", "gw-a"), *pools)
+    heir = world.heir(group("gw-d", "gw-c", "gw-b", "gw-a"), *pools)
     await world.round(heir, ticks=20)
     assert {pool.name: world.state(pool.name) for pool in pools} == before
     assert {world.machine(pool.name).standby for pool in pools} & {"gw-c", "gw-d"}, "they do stand by"

@@ -229,8 +229,7 @@ async def test_new_leader_finishes_the_work_of_one_that_crashed_at_any_transacti
         owner = world.machine().owner
         first.leading = False
         crashed = await run_until_crash(world, at, applied, how)
-        heir = world.leader("orchestrator-2")
-        heir.offer(group(), *(() if how == "delete" else (WEB,)))
+        heir = world.heir(group(), *(() if how == "delete" else (WEB,)))
         await world.round(heir, ticks=12)
         if how == "delete" and not world.keys_under("machines"):
             assert world.leftovers() == []
@@ -283,8 +282,7 @@ async def test_tunnel_config_is_kept_after_the_gateways_etcd_lease_expires() -> 
     world.expire("node", "gw-b")
     await world.round(leader, ticks=4)
     assert world.server.items[KEYS.desired("edge", "edge-1", "group", "group")] == before
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), WEB)
+    heir = world.heir(group(), WEB)
     await world.round(heir, ticks=2)
     assert world.server.items[KEYS.desired("edge", "edge-1", "group", "group")] == before
 

@@ -110,8 +110,7 @@ async def test_manifest_removed_under_the_current_leader_is_deleted() -> None:
 
 async def test_new_leader_reports_a_missing_manifest_and_does_not_delete_it() -> None:
     world, _ = await settled(group(), WEB, MAIL)
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), MAIL)
+    heir = world.heir(group(), MAIL)
     await world.round(heir, ticks=4)
     assert accepted(world) == {"web": False, "mail": False}
     assert "EIPPool/web" in " ".join(heir.loop.problems())
@@ -150,11 +149,16 @@ async def test_leader_still_reports_manifest_errors_after_stepping_down() -> Non
     assert "spec.addresses" in " ".join(leader.loop.problems())
 
 
-async def test_prune_deletes_objects_missing_from_the_manifest_folder() -> None:
+async def heir_without_web() -> tuple[World, Replica]:
+    """A new leader whose manifest folder lacks the accepted pool `web`."""
     world, _ = await settled(group(), WEB, MAIL)
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), MAIL)
+    heir = world.heir(group(), MAIL)
     await world.round(heir)
+    return world, heir
+
+
+async def test_prune_deletes_objects_missing_from_the_manifest_folder() -> None:
+    world, heir = await heir_without_web()
     name = world.submit("prune", "intent", reason="web was returned")
     await world.round(heir, ticks=4)
     assert (world.answer(name).accepted, world.answer(name).answer) == (True, "deletes EIPPool/web")
@@ -166,10 +170,7 @@ async def test_prune_deletes_objects_missing_from_the_manifest_folder() -> None:
 
 async def test_concurrent_prune_requests_are_both_answered() -> None:
     """They delete the same objects: one transaction can't hold both."""
-    world, _ = await settled(group(), WEB, MAIL)
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), MAIL)
-    await world.round(heir)
+    world, heir = await heir_without_web()
     names = [world.submit("prune", subject) for subject in ("intent", "everything")]
     await world.round(heir, ticks=8)
     assert [world.answer(name).answer != "" for name in names] == [True, True]
@@ -177,10 +178,7 @@ async def test_concurrent_prune_requests_are_both_answered() -> None:
 
 
 async def test_acknowledged_manifest_prune_completes_after_a_leader_change() -> None:
-    world, _ = await settled(group(), WEB, MAIL)
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), MAIL)
-    await world.round(heir)
+    world, heir = await heir_without_web()
     name = world.submit("prune", "intent")
     while not world.answer(name).answer:
         await heir.run_pass()
@@ -192,10 +190,7 @@ async def test_acknowledged_manifest_prune_completes_after_a_leader_change() -> 
 
 @pytest.mark.parametrize("fate", ["applied", "not applied"])
 async def test_prune_lists_its_deletions_despite_a_lost_commit_reply(fate: str) -> None:
-    world, _ = await settled(group(), WEB, MAIL)
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), MAIL)
-    await world.round(heir)
+    world, heir = await heir_without_web()
     name = world.submit("prune", "intent")
     heir.store.lose_answer = fate  # type: ignore[assignment]
     await world.round(heir, ticks=4)
@@ -219,8 +214,7 @@ async def test_prune_is_refused_without_a_valid_manifest_folder(reading: Intent 
 async def test_large_prune_is_split_across_transactions() -> None:
     pools = [pool(f"pool-{n}", f"192.0.2.{n if n < 64 else n + 64}/32") for n in range(140)]
     world, _ = await settled(group(), *pools)
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), MAIL)
+    heir = world.heir(group(), MAIL)
     name = world.submit("prune", "intent")
     await world.round(heir, ticks=4)
     assert world.answer(name).accepted

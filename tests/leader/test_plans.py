@@ -44,8 +44,7 @@ async def test_plan_executed_without_a_leader_is_adopted_once_with_its_epoch() -
     world.clock.seconds += 5.0
     world.run_agents()
     assert world.edges["edge-1"].routes["web"] == plan.target
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), WEB, MAIL)
+    heir = world.heir(group(), WEB, MAIL)
     await world.round(heir, ticks=8)
     assert world.state() == ("ActiveHealthy", plan.target)
     assert plan.epoch in [entry.epoch for entry in world.history()]
@@ -180,8 +179,7 @@ async def test_edge_survives_two_consecutive_failures_without_a_leader() -> None
         world.power_cut(name)
         world.run_agents()
     assert world.edges["edge-1"].routes["web"] == chain[1]
-    heir = world.leader("orchestrator-2")
-    heir.offer(group("gw-a", "gw-b", "gw-c"), WEB, MAIL)
+    heir = world.heir(group("gw-a", "gw-b", "gw-c"), WEB, MAIL)
     await world.round(heir, ticks=12)
     assert world.state() == ("ActiveHealthy", chain[1])
     assert_invariants(world)
@@ -189,8 +187,7 @@ async def test_edge_survives_two_consecutive_failures_without_a_leader() -> None
 
 async def test_deposed_leader_adopts_no_plan() -> None:
     world, deposed = await armed()
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), WEB, MAIL)
+    heir = world.heir(group(), WEB, MAIL)
     await world.round(heir, ticks=2)
     world.power_cut(world.machine().owner or "")
     world.run_agents()

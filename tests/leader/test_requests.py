@@ -64,8 +64,7 @@ async def test_hold_request_during_a_move_applies_when_the_move_ends() -> None:
 async def test_pool_stays_held_after_a_leader_change() -> None:
     world, leader = await settled()
     await submit_and_wait(world, leader, "hold", "web")
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), WEB)
+    heir = world.heir(group(), WEB)
     await world.round(heir, ticks=4)
     assert world.state()[0] == "Held"
 
@@ -212,8 +211,7 @@ async def test_answered_request_is_not_repeated_by_the_next_leader() -> None:
     name = world.submit("drain", "web")
     await leader.run_pass()
     revision = world.server.items[KEYS.request(name)].mod_revision
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), WEB)
+    heir = world.heir(group(), WEB)
     await world.round(heir, ticks=4)
     assert world.server.items[KEYS.request(name)].mod_revision == revision
     assert [e.to_state for e in world.history()].count("Draining") == 2, "one move: prepared, then switched"
@@ -226,8 +224,7 @@ async def test_unanswered_request_is_handled_by_the_next_leader() -> None:
     leader.store.lose_answer = "not applied"
     await leader.run_pass()
     assert world.answer(name).answer == ""
-    heir = world.leader("orchestrator-2")
-    heir.offer(group(), WEB)
+    heir = world.heir(group(), WEB)
     await world.round(heir, ticks=4)
     assert world.answer(name).accepted
     assert world.state() == ("ActiveHealthy", other(owner))

@@ -1,6 +1,5 @@
 """What the packages are built from: versions, control fields and maintainer scripts, without building any."""
 
-import importlib.util
 import json
 import re
 import subprocess
@@ -11,7 +10,7 @@ from types import ModuleType
 
 import pytest
 
-from tests.style.sources import REPOSITORY
+from tests.style.sources import REPOSITORY, load_script
 
 FOLDER = REPOSITORY / "deploy" / "debian"
 SCRIPTS = sorted(FOLDER.glob("*.p*[tm]"))
@@ -22,12 +21,7 @@ STANZAS = {text.split()[1]: text for text in (FOLDER / "control").read_text().sp
 def build(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     """The script that builds; it finds its neighbours by a path of its own."""
     monkeypatch.setattr(sys, "path", [str(FOLDER), *sys.path])
-    spec = importlib.util.spec_from_file_location("build_packages", FOLDER / "build.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+    return load_script(FOLDER / "build.py")
 
 
 @pytest.mark.parametrize(("pin", "folder"), [("wireguard-go", "wireguard-go"), ("etcd35", "etcd-3.5")])

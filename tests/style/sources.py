@@ -2,10 +2,12 @@
 
 import ast
 import functools
+import importlib.util
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from types import ModuleType
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 PRODUCT = ("fsm", "birdctl", "dataplane", "orchestrator")
@@ -73,3 +75,12 @@ def tracked_files() -> list[Path] | None:
 def report(findings: list[Finding]) -> str:
     """The findings, one a line, for the message of an assertion."""
     return "\n" + "\n".join(map(str, findings))
+
+
+def load_script(path: Path) -> ModuleType:
+    """Run a script that is in no package, and return it as a module."""
+    spec = importlib.util.spec_from_file_location(path.stem, path)
+    assert spec is not None and spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module

@@ -1,6 +1,5 @@
 """The dependency audit, with the real pip-audit and a fake vulnerability service."""
 
-import importlib.util
 import json
 import socket
 import subprocess
@@ -12,7 +11,7 @@ from types import ModuleType
 
 import pytest
 
-from tests.style.sources import SETUP
+from tests.style.sources import SETUP, load_script
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 LOCK = "sound==1.0 --hash=sha256:" + "0" * 64 + "\nill==2.0 --hash=sha256:" + "0" * 64 + "\n"
@@ -56,11 +55,7 @@ def source() -> Iterator[list[str]]:
 
 @pytest.fixture
 def audit() -> ModuleType:
-    spec = importlib.util.spec_from_file_location("audit_step", REPOSITORY / SETUP / "audit.py")
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+    return load_script(REPOSITORY / SETUP / "audit.py")
 
 
 @pytest.fixture

@@ -10,8 +10,7 @@ import pytest
 from birdctl.apply import Applier
 from birdctl.client import BirdClient
 from birdctl.commands import Bird
-from dataplane.host.atomic_file import write_for_bird
-from tests.contract.bird.gateways import FakeGateway, Gateway, LoopClock, RealGateway, until_seen, until_up
+from tests.contract.bird.gateways import FakeGateway, Gateway, RealGateway, applier_for, until_seen, until_up
 from tests.contract.bird.pair import GATEWAY_SESSION, PROBES, Pair, missing
 from tests.pinned import unavailable
 
@@ -71,11 +70,4 @@ async def bird(gateway: Gateway) -> AsyncIterator[Bird]:
 @pytest.fixture
 def applier(gateway: Gateway, bird: Bird) -> Applier:
     """The applier that keeps the gateway in sync with its files."""
-    return Applier(
-        bird,
-        LoopClock(),
-        config_file=gateway.config_file,
-        announce_file=gateway.announce_file,
-        write=write_for_bird,
-        settle_s=10.0,
-    )
+    return applier_for(gateway, bird, settle_s=10.0)

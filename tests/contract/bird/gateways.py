@@ -6,9 +6,11 @@ from ipaddress import ip_network
 from pathlib import Path
 from typing import Protocol
 
+from birdctl.apply import SETTLE_S, Applier
 from birdctl.client import BirdClient
 from birdctl.commands import Bird, Network
 from birdctl.render import gateway_text
+from dataplane.host.atomic_file import write_for_bird
 from tests.contract.bird.fake import FakeBird
 from tests.contract.bird.pair import EDGE_SESSION, START_S, Pair, gateway_config
 
@@ -136,3 +138,8 @@ async def until_up(bird: Bird, session: str) -> str:
                 if row.name == session and row.up:
                     return row.since
             await asyncio.sleep(0.05)
+
+
+def applier_for(gateway: Gateway, bird: Bird, settle_s: float = SETTLE_S) -> Applier:
+    files = {"config_file": gateway.config_file, "announce_file": gateway.announce_file}
+    return Applier(bird, LoopClock(), write=write_for_bird, settle_s=settle_s, **files)

@@ -15,12 +15,11 @@ from birdctl.errors import BirdNotConverged, BirdRefused, BirdTimeout, BirdUnrea
 from birdctl.protocol import Reply
 from birdctl.render import Announcements, PoolAnnouncement
 from birdctl.replies import Code
-from dataplane.host.atomic_file import write_for_bird
 from tests.contract.bird.gateways import (
     FakeGateway,
     Gateway,
-    LoopClock,
     RealGateway,
+    applier_for,
     same_timestamp,
     until_seen,
     until_up,
@@ -84,14 +83,7 @@ async def test_bird_disable_command_is_undone_by_configure(gateway: Gateway, app
 
 
 async def test_manual_change_in_bird_is_reverted(gateway: Gateway, bird: Bird) -> None:
-    applier = Applier(
-        bird,
-        LoopClock(),
-        config_file=gateway.config_file,
-        announce_file=gateway.announce_file,
-        write=write_for_bird,
-        settle_s=1.0,
-    )
+    applier = applier_for(gateway, bird, settle_s=1.0)
     await applier.announce(web(True))
     await bird.disable("bgplb_pool_web_1")
     put_right = await applier.announce(web(True))
@@ -145,14 +137,7 @@ async def test_bird_reload_work_is_linear_in_the_number_of_pools(
     gateway = FakeGateway(short_folder)
     await gateway.start()
     client = BirdClient(gateway.socket_path, timeout_s=10)
-    applier = Applier(
-        Bird(client),
-        LoopClock(),
-        config_file=gateway.config_file,
-        announce_file=gateway.announce_file,
-        write=write_for_bird,
-        settle_s=0.01,
-    )
+    applier = applier_for(gateway, Bird(client), settle_s=0.01)
     many = [PoolAnnouncement(f"p-{n}", (ip_network(f"198.18.0.{n}/32"),), True) for n in range(200)]
     named: Counter[str] = Counter()
     real = PoolAnnouncement.protocols
@@ -207,9 +192,7 @@ async def test_restarted_agent_adopts_birds_existing_announcements(
 ) -> None:
     await applier.announce(web(True))
     before = await session_since(bird)
-    successor = Applier(
-        bird, LoopClock(), config_file=gateway.config_file, announce_file=gateway.announce_file, write=write_for_bird
-    )
+    successor = applier_for(gateway, bird)
     taken = await successor.announce(web(True))
     assert (taken.changed, taken.reloaded) == (False, True)
     assert same_timestamp(await session_since(bird), before)
@@ -451,14 +434,7 @@ async def test_unconverged_announcement_is_reported_with_prefix_and_session(gate
     text = gateway.config_file.read_text()
     narrow = "".join(line for line in text.splitlines(keepends=True) if not line.startswith("\tipv6 { import none"))
     assert narrow != text
-    applier = Applier(
-        bird,
-        LoopClock(),
-        config_file=gateway.config_file,
-        announce_file=gateway.announce_file,
-        write=write_for_bird,
-        settle_s=0.3,
-    )
+    applier = applier_for(gateway, bird, settle_s=0.3)
     await applier.configure(narrow)
     await until_up(bird, GATEWAY_SESSION)
     with pytest.raises(BirdNotConverged, match=f"{GATEWAY_SESSION} lacks {POOL_6} of pool web-1"):
