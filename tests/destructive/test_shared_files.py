@@ -109,6 +109,24 @@ async def test_an_outdated_value_in_etcd_deletes_and_reverts_nothing(servers, et
     assert await b.sync() == {"web": "2", "new": "1"} and etcd.items[key].value == current
 
 
+async def test_a_write_keeps_the_unknown_fields_of_both_signed_sides_and_of_no_other(
+    servers, etcd, monkeypatch, tmp_path
+):
+    (a, b), key, sources = servers, KEYS.shared_files, []
+    backup, pack = etcd.items[key].value, replicator.pack
+    for server in (b, a):
+        etcd.commit([Put(key, backup)])
+        server.edit(web=server.etc.name)
+        await server.sync()
+    sides = [etcd.items[key].value, (b.etc / "join" / replicator.SNAPSHOT_FILE).read_bytes()]
+    monkeypatch.setattr(replicator, "pack", lambda snapshot, old: sources.append(old) or pack(snapshot, old))
+    await b.sync()
+    etcd.commit([Put(key, b"forged")])
+    (new := Server(tmp_path / "c", etcd)).edit(own=1)
+    await service.enable(Environment(etc=new.etc))
+    assert sources == [sides, []]
+
+
 def test_diverged_join_records_are_united_in_a_change_of_their_own():
     def records(revoked):
         return {history.REGISTRY: json.dumps({"revoked": revoked}).encode()}

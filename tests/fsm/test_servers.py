@@ -63,6 +63,7 @@ def test_a_server_is_down_only_if_others_say_so_and_nobody_reaches_it(views, pro
         ("a c", {"a": UNKNOWN, "b": UP, "c": UP, "d": UNKNOWN}, "a b c"),
         ("a b ::a", {"a": DOWN, "::a": DOWN, "b": UP}, "b ::a"),
         ("b ::old", {"b": UP}, "b"),
+        ("::a ::b", {"::a": DOWN, "::b": UP}, "::b"),
         ("a ::a", {"a": DOWN, "::a": UP}, "a ::a"),
         ("a", {"a": DOWN, "::b": SETTLING}, "a ::b"),
     ],
