@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from dataplane.errors import KernelRefused, KernelTimeout, ProgramMissing
+from dataplane.errors import DataplaneError, KernelRefused, KernelTimeout, ProgramMissing
 from dataplane.nft.host_rules import NFT_COMMENT, RELOAD, Rule
 from dataplane.nft.openings import Opening, Transit
 from orchestrator.site import _firewalld, firewall
@@ -205,4 +205,45 @@ async def test_a_reload_of_firewalld_puts_the_runtime_bans_back_even_if_it_fails
         f"firewall-cmd --zone=public --remove-port={closed}",
         f"firewall-cmd --zone=public --add-rich-rule={ban}",
         "iptables -w -t filter -I INPUT 1 -s 203.0.113.8/32 -j DROP",
+    ]
+
+
+async def test_a_reload_of_firewalld_changes_only_our_objects_and_restores_chains_before_rules(monkeypatch):
+    kept, lost = ("--zone=public", "port", "80/tcp"), ("--zone=public", "source", "203.0.113.9")
+    closed = [("--zone=public", "port", "22/tcp"), ("--zone=public", "port", "23/tcp")]
+    new_ban, new_policy = ("--zone=drop", "source", "203.0.113.7"), ("--policy=bgplb-out", "port", "7/udp")
+    ours = [("--zone=bgplb", "interface", "wg0"), ("--policy=bgplb-out", "port", "8/udp")]
+    direct = [("--direct", "chain", "ipv4 filter bans"), ("--direct", "rule", "ipv4 filter bans 0 -j other")]
+    saved = [kept, *closed, new_policy]
+    runtime = [[kept, lost, *ours, *direct], [*saved, new_ban]]
+    flushed = ["-N bans", "-N INPUT_direct", "-N other", "-A other -j bans"]
+    tables, commands = [flushed, [], flushed[:3]], []
+
+    async def settings(namespace, *mode):
+        assert namespace == "host"
+        return dict.fromkeys(saved if mode == ("--permanent",) else runtime.pop(0))
+
+    async def listed_tables(namespace):
+        assert namespace == "host"
+        return {("iptables", "filter"): tables.pop(0)}
+
+    async def run(*words, namespace, deadline_s):
+        assert namespace == "host" and deadline_s
+        commands.append(" ".join(words))
+        if "--add-source=203.0.113.9" in words:
+            raise KernelRefused(0, "firewall-cmd")
+
+    for name, fake in (("_settings", settings), ("_tables", listed_tables), ("run", run)):
+        monkeypatch.setattr(_firewalld, name, fake)
+    with pytest.raises(DataplaneError, match=r"not restored: firewall-cmd --zone=public --add-source=203\.0\.113\.9$"):
+        await _firewalld.reload("host")
+    assert commands == [
+        "firewall-cmd --reload",
+        "firewall-cmd --zone=public --remove-port=23/tcp --remove-port=22/tcp",
+        "firewall-cmd --zone=public --add-source=203.0.113.9",
+        "firewall-cmd --policy=bgplb-out --add-port=8/udp",
+        "iptables -w -t filter -N other",
+        "firewall-cmd --direct --add-chain ipv4 filter bans",
+        "firewall-cmd --direct --add-rule ipv4 filter bans 0 -j other",
+        "iptables -w -t filter -I other 1 -j bans",
     ]

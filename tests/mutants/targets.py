@@ -196,6 +196,9 @@ GROUPS = {
         ("tests/cli/test_firewall_steps.py",),
         sandbox=True,
     ),
+    "firewalld": Group(
+        {"orchestrator/site/_firewalld.py": ("reload", "_repairs")}, ("tests/cli/test_firewall_steps.py",), sandbox=True
+    ),
     "key-files": Group(
         {
             "orchestrator/store/secret_files.py": ("read_secret", "_is_group_secret"),
