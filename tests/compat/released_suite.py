@@ -46,12 +46,12 @@ def unexpected_results(source, release, folder):
     for package in PACKAGES:
         shutil.rmtree(source / package)
     for name, replacements in exceptions(release).get("private", {}).items():
-        test = source / "tests" / name
-        test.write_text(reduce(lambda text, pair: text.replace(*pair), replacements.items(), test.read_text()))
+        file = source / name
+        file.write_text(reduce(lambda text, pair: text.replace(*pair), replacements.items(), file.read_text()))
     with (source / "tests/conftest.py").open("a") as conftest:
         conftest.write(CONFTEST_ADDITION)
     options = ["-q", "--tb=short", "-m", QUICK, "-k", "not benchmark", "--junitxml=results.xml", f"--rootdir={source}"]
-    options += [f"--deselect={name}" for name in listed(release, "not_run", folder)]
+    options += [f"--{'deselect' if '::' in name else 'ignore'}={name}" for name in listed(release, "not_run", folder)]
     command = [*OFFLINE, sys.executable, "-m", "pytest", *options, f"tests/{folder}"]
     done = subprocess.run(command, cwd=source, capture_output=True, text=True, check=False)
     assert done.returncode in (0, 1), done.stdout + done.stderr
