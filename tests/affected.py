@@ -39,12 +39,20 @@ def _inputs(area: str) -> set[str]:
     return found | set(covered()[area])
 
 
+def _readers(data: Path) -> set[str]:
+    """The code beside a test's data: the files that name its folder or, if none does, all of them."""
+    beside = list(REPOSITORY.joinpath(*data.parts[:2]).rglob("*.py"))
+    folder = data.parts[2:-1]
+    naming = [each for each in beside if folder and folder[0] in each.read_text()]
+    return {str(each.relative_to(REPOSITORY)) for each in naming or beside}
+
+
 @cache
 def affected_by(file: str) -> set[str]:
-    """A test's data counts like the helpers beside it. Source that no area names, or a lock file, affects all."""
+    """A test's data counts like the code that reads it. Source that no area names, or a lock file, affects all."""
     path = Path(file)
     names = {file, *map(str, path.parents)}
     if (is_test := file.startswith("tests/")) and path.suffix != ".py":
-        names |= {str(each.relative_to(REPOSITORY)) for each in REPOSITORY.joinpath(*path.parts[:2]).rglob("*.py")}
+        names |= _readers(path)
     areas = {area for area in AREAS if names & _inputs(area)}
     return areas if areas or is_test or path.suffix == ".md" else set(AREAS)

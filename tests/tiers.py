@@ -1,8 +1,8 @@
 """Assigns tests to the system tier, the smoke tests and the areas, by the start of their ids.
 
-`make test` has five minutes in a fresh clone. It leaves out what needs a build or a large download, and files that take
-more than about ten seconds. Single cases carry the marker `system` or `many` themselves. A pure test (tests/needs.py)
-without such a marker stays in `make test` even if `SYSTEM` lists its file.
+`make test` leaves out what needs a build or a large download, and files that take more than about ten seconds. Single
+cases carry the marker `system` or `many` themselves. A pure test (tests/needs.py) without such a marker stays in
+`make test` even if `SYSTEM` lists its file.
 """
 
 

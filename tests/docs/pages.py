@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-TOP = ("README.md", "CONTRIBUTING.md", "CHANGELOG.md")
 
 _FENCE = re.compile(r"^```(?P<language>\w*)\n(?P<body>.*?)^```$", re.MULTILINE | re.DOTALL)
 _INDENTED = re.compile(r"(?:^|\n)\n((?: {4}.*(?:\n|$))+)")
@@ -66,5 +65,5 @@ def read_page(name: str) -> Page:
 
 def pages() -> list[Page]:
     """All of them."""
-    files = [REPOSITORY / name for name in TOP] + sorted((REPOSITORY / "docs").rglob("*.md"))
+    files = sorted(REPOSITORY.glob("*.md")) + sorted((REPOSITORY / "docs").rglob("*.md"))
     return [read_page(path.relative_to(REPOSITORY).as_posix()) for path in files]
