@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.packages.built import debian, packages
+from tests.style.sources import REPOSITORY
 from tests.trust.systemd_machine import SystemdMachine
 from tests.wiring.box import need
 
@@ -74,7 +75,7 @@ def test_installing_the_debian_packages_starts_and_enables_no_bgplb_unit(
 ) -> None:
     machine.type("apt-get install ./*.deb", "/root/older")
     units = machine.run("systemctl", "list-unit-files", "--no-legend", "bgplb*").split("\n")[:-1]
-    assert len(units) == 13
+    assert {line.split()[0] for line in units} == {each.name for each in REPOSITORY.glob("deploy/systemd/bgplb-*")}
     assert {line.split()[1] for line in units} == {"disabled", "static"}
     assert machine.run("systemctl", "list-units", "--all", "--no-legend", "bgplb*") == ""
     machine.run("systemd-analyze", "verify", "--man=no", *(line.split()[0] for line in units))
