@@ -210,6 +210,12 @@ async def test_a_gateway_loses_all_its_users_before_its_keys_are_replaced(etcd):
     assert put != access.revocation("a")[-1], "its WireGuard key is a new one"
 
 
+async def test_a_servers_roles_go_before_its_users_so_that_a_repeat_still_finds_them(etcd):
+    etcd.users |= {"a": "a", "b": "b"}
+    await ACCESS.delete_users(["a", "b"])
+    assert etcd.steps == [*map(auth.DeleteRole, "ab"), *map(auth.DeleteUser, "ab")]
+
+
 @pytest.mark.parametrize(
     ("scheme", "passwords", "missing"),
     [("https", [], ""), ("http", [], "bgplb-u"), ("http", ["bgplb-u"], "")],

@@ -165,6 +165,48 @@ async def test_a_rule_in_ufws_file_comes_last_and_leaves_the_file_as_it_was(host
         await host.do(firewall.add, [replace(FORWARD, file=str(file))])
 
 
+def ufw_route(interface, kind="route"):
+    return Rule("ufw", (kind, "allow", "in", "on", interface), (kind, "delete", "allow", "in", "on", interface))
+
+
+@pytest.mark.parametrize(
+    "case", ["stock", "Docker", "refused", "a deny rule", "a deny rule in IPv6", "accepts all", "moved"]
+)
+async def test_ufws_route_rules_go_only_once_their_successors_are_in_place(host, case):
+    def table(family, ufw, *own):
+        chains = {
+            "FORWARD": [f"type filter hook forward priority filter; policy {policy};", f"jump {ufw}-user-forward"],
+            f"{ufw}-user-input": [],
+            f"{ufw}-user-forward": [*(f'{x}ifname "bgplb-*" counter accept # handle 3' for x in "io"), *own],
+            f"{ufw}-after-forward": [],
+            "DOCKER-USER" if case == "Docker" else "other": [],  # Docker may set the policy to drop at the next boot
+        }
+        lines = (
+            f"\tchain {name} {{\n" + "".join(f"\t\t{x}\n" for x in each) + "\t}\n" for name, each in chains.items()
+        )
+        return f"table {family} filter {{\n{''.join(lines)}}}\n"
+
+    policy, deny = "accept" if case in ("accepts all", "Docker") else "drop", ["counter drop"]
+    ruleset = table("ip", "ufw", *deny * (case == "a deny rule"))
+    host.listing = lambda: ruleset + table("ip6", "ufw6", *deny) * (case == "a deny rule in IPv6")
+    (host.etc / "after.rules").write_text("*filter\nCOMMIT\n")
+    kept, old = [SSH, ufw_route("eth0"), ufw_route("bgplb-+", "prepend")], [ufw_route("bgplb-+")] * (case != "moved")
+    await host.do(firewall.add, [*kept, *old])
+    match = "ufw-after-forward -{} bgplb-+ -m comment --comment added-by-bgplb -j ACCEPT".format
+    host.errors = {f"iptables -C {match(x)}": KernelRefused(0, "iptables") for x in "io"}
+    if case == "refused":
+        host.errors[f"iptables -A {match('o')}"] = KernelRefused(0, "iptables")
+    with pytest.raises(KernelRefused) if case == "refused" else nullcontext():
+        new = await host.do(firewall.move_behind_ufw_rules, host.etc)
+    changes = [each for each in host.commands if " -C " not in each]
+    added = [f"iptables -A {match(x)}" for x in "io"]
+    if case in ("stock", "Docker"):
+        assert (changes, [*map(str, new)]) == ([*added, "ufw route delete allow in on bgplb-+"], added)
+        assert firewall.added_rules(host.etc) == kept + new and match("o") in (host.etc / "after.rules").read_text()
+    else:
+        assert changes == added * (case == "refused") and firewall.added_rules(host.etc)[:4] == kept + old
+
+
 @pytest.mark.parametrize("add", [False, True])
 @pytest.mark.parametrize("options", [{}, {"tunnels": False}], ids=["gateway", "no tunnels"])
 async def test_the_firewall_is_opened_only_on_request(host, monkeypatch, add, options):

@@ -1,5 +1,6 @@
 """Who can read the files with keys and secrets, from the moment of their creation."""
 
+import asyncio
 import os
 import stat
 from contextlib import nullcontext
@@ -12,8 +13,8 @@ import pytest
 
 from dataplane.host import atomic_file
 from dataplane.wireguard.keys import KeyFileError, ensure_private_key
-from orchestrator.cli.setup import backup
-from orchestrator.daemon.admin import AdminServer
+from orchestrator.daemon.admin import MAX_REQUEST_BYTES, AdminError, AdminServer
+from orchestrator.daemon.hardening import make_folder
 from orchestrator.notify.secret_file import SecretFile
 from orchestrator.pki.authority import Authority
 from orchestrator.site import install, receivers
@@ -38,7 +39,7 @@ class Entry(tuple):
 def host(monkeypatch, tmp_path):
     """Has these users, and a umask that hides nothing."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("pwd.getpwnam", lambda name: Entry((name, "", *USERS[name])))
+    monkeypatch.setattr("pwd.getpwnam", lambda name: Entry((name, "", *USERS[name], "", "/", "")))
     monkeypatch.setattr("grp.getgrnam", lambda name: (name, "", USERS[name][1]))
     monkeypatch.setattr(os, "fsync", lambda _: None)
     before = os.umask(0)
@@ -59,6 +60,55 @@ def test_a_file_has_its_mode_and_owner_before_its_content(tmp_path, monkeypatch)
     monkeypatch.setattr(os, "fchmod", None)  # whoever had opened it by then could read it later
     atomic_file.write(tmp_path / "key", b"secret", owner=(901, 902))
     assert seen == [access(tmp_path / "key")] == [(0o600, 901, 902)]
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_file_is_created_anew_and_reaches_the_disk_before_it_replaces_the_old_one(tmp_path, monkeypatch, durable):
+    def sync(descriptor):
+        synced.append((stat.S_ISDIR(os.fstat(descriptor).st_mode), (tmp_path / "key").exists()))
+
+    synced = []
+    monkeypatch.setattr(os, "fsync", sync)
+    atomic_file.write(tmp_path / "key", b"secret", durable=durable)
+    assert synced == [(False, False), (True, True)] * durable
+    (tmp_path / "key").unlink()
+    ensure_private_key(tmp_path / "key")
+    assert synced[2 * durable :] == [(False, False), (True, True)]
+
+
+@pytest.mark.parametrize("write", [lambda path: atomic_file.write(path, b"secret"), ensure_private_key])
+def test_a_key_is_never_written_to_a_file_that_appears_meanwhile(tmp_path, monkeypatch, write):
+    def opening(path, flags, *mode, real=os.open, **options):
+        if not flags & os.O_CREAT:
+            assert flags & os.O_DIRECTORY
+        else:
+            (tmp_path / path).touch()
+        return real(path, flags, *mode, **options)
+
+    with monkeypatch.context() as patch, pytest.raises((OSError, KeyFileError), match="File exists"):
+        patch.setattr(Path, "touch", lambda path: path.write_text(""))
+        patch.setattr(os, "open", opening)
+        write(tmp_path / "key")
+
+
+def test_a_new_key_does_not_replace_one_that_another_process_has_just_created(tmp_path, monkeypatch):
+    first = ensure_private_key(file := tmp_path / "a/b/key")
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "exists", lambda _: False)
+        assert ensure_private_key(file).public == first.public
+    monkeypatch.setattr(os, "fsync", None)  # an existing key needs no disk that can be written
+    assert ensure_private_key(file).public == first.public
+
+
+def test_only_new_folders_are_opened_to_others(tmp_path, monkeypatch):
+    def mkdir(path, real=Path.mkdir, **options):
+        real(path)  # another daemon was first
+        real(path, **options)
+
+    tmp_path.chmod(0o700)
+    monkeypatch.setattr(Path, "mkdir", mkdir)
+    make_folder(tmp_path / "run/bgplb")
+    assert [access(tmp_path / name)[0] for name in ("", "run", "run/bgplb")] == [0o700, 0o755, 0o755]
 
 
 def test_an_installed_key_is_only_its_daemons(tmp_path):
@@ -119,6 +169,24 @@ def test_the_join_endpoint_gets_its_records_but_no_target_of_a_link(tmp_path):
     server.prepare_folders(*arguments)
     modes = [access(tmp_path / name) for name in ("manifests", "join", "join/registry.json", "ca.key")]
     assert modes == [(0o775, 0, 904), (0o700, 903, 904), (0o600, 903, 904), (0o600, 0, 0)]
+
+
+@pytest.mark.parametrize("case", ["new", "emptied", "edited", "renamed", "several servers"])
+def test_the_first_group_overwrites_and_repeats_none_of_the_operators(tmp_path, monkeypatch, case):
+    host = SimpleNamespace(manifests=tmp_path / "manifests", kubernetes=False, tunnel_port=7)
+    host.servers, file = ["a", "b"] * (case == "several servers"), tmp_path / server.GROUP_FILE
+    groups = SimpleNamespace(edge_gateways=["own"] * (case != "emptied" and case != "edited"))
+    monkeypatch.setattr(server, "valid_manifests", {host.manifests: groups}.get)
+    monkeypatch.setattr(server.address_plan, "new_tunnel", {7: "tunnel"}.get)
+    monkeypatch.setattr(server, "group_text", lambda *arguments: arguments == (host, "tunnel") and "first")
+    host.manifests.mkdir()
+    if case in ("emptied", "renamed"):
+        (tmp_path / "join").mkdir()
+    elif case == "edited":
+        file.write_text("own")
+    server.prepare_folders(SimpleNamespace(etc=tmp_path), host)
+    expected = {"new": [("first", 0o644)], "emptied": [("first", 0o644)], "edited": [("own", 0o666)]}.get(case, [])
+    assert [(each.read_text(), access(each)[0]) for each in host.manifests.iterdir()] == expected
 
 
 @pytest.mark.parametrize(("owner", "mode"), [(77, 0o600), *((0, 0o600 | 1 << bit) for bit in range(6))])
@@ -197,11 +265,17 @@ def test_bundles_are_only_roots(plan, tmp_path, monkeypatch):
     assert access(tmp_path / "machines") == (0o700, 0, 0)
 
 
-async def test_the_admin_socket_is_closed_to_other_users(tmp_path):
-    admin = AdminServer(Path("admin.sock"), {})
+async def test_the_admin_socket_is_closed_to_other_users_and_replaces_only_a_dead_one(monkeypatch):
+    monkeypatch.setattr(asyncio, "start_unix_server", listening := AsyncMock(wraps=asyncio.start_unix_server))
+    admin = AdminServer(path := Path("run/bgplb/admin.sock"), {})
     await admin.start()
     try:
-        assert access(tmp_path / "admin.sock") == (0o660, 0, 0)
+        assert (access(path), access(path.parent)) == ((0o660, 0, 0), (0o755, 0, 0))
+        with pytest.raises(AdminError, match="another process"):
+            await AdminServer(path, {}).start()
+        listening.assert_called_once_with(admin._serve, path.with_name(".admin.sock.new"), limit=MAX_REQUEST_BYTES)
+        admin._server.close()  # as in a crash, which leaves the file
+        await admin.start()
     finally:
         await admin.close()
 
@@ -231,9 +305,3 @@ async def test_a_new_server_keeps_the_cas_key_for_root_and_takes_no_other(tmp_pa
     client.fetch_ca.assert_called_once_with("pin")
     keys = {path.name: access(path) for path in tmp_path.rglob("*.key")}
     assert keys == dict.fromkeys([joining.KEY_FILE, *["ca.key"] * is_genuine], (0o600, 0, 0))
-
-
-def test_a_backup_is_only_roots_even_if_it_replaces_a_public_file(tmp_path):
-    (file := tmp_path / "backup.tar.gz").touch(0o644)
-    backup._save(file, b"the CA's key")
-    assert access(file) == (0o600, 0, 0)

@@ -1,4 +1,4 @@
-"""What `bgplb restore --new-keys` keeps of a backup, and who may join afterwards."""
+"""Who may join after `bgplb restore --new-keys`."""
 
 import asyncio
 import shutil
@@ -6,38 +6,16 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import Identity
 from orchestrator.site.backup._new_keys import with_new_keys
-from orchestrator.site.backup.archive import Entry, pack, unpack
+from orchestrator.site.backup.archive import Entry, unpack
 from orchestrator.site.gateway_lists import valid_manifests
-from orchestrator.site.join.access import KEYS
 from orchestrator.site.join.membership import Membership
 from orchestrator.site.join.protocol import Denied
 from orchestrator.site.setup.tokens import create_token
-from orchestrator.store.schema.records import decode
-from tests.cli.aging_site import DAY, START, AgingSite
+from tests.cli.aging_site import DAY, AgingSite
 from tests.compat.backup_samples import CURRENT
 
 SAMPLE = unpack(CURRENT.read_bytes())
-
-
-def test_no_key_of_a_backup_remains_and_all_else_does():
-    new = unpack(pack(with_new_keys(SAMPLE, START)))
-    with_pem = {name for name, entry in new.files.items() if b"-----BEGIN" in (entry.data or b"")}
-    assert with_pem == {"site/pki/ca.key", "site/pki/ca.pem"}
-    assert {name for name in new.files if new.files[name] != SAMPLE.files[name]} == {*with_pem, "join/registry.json"}
-    assert all(name in new.files for name in SAMPLE.files if name.endswith(".yaml") and "machines" not in name)
-    assert SAMPLE.etcd.users and not new.etcd.users
-    peers = [decode(value, Identity).public_key for key, value in SAMPLE.etcd.keys.items() if "/Identity/" in key]
-    assert peers and not any(peer.encode() in value for peer in peers for value in new.etcd.keys.values())
-    changed = {key for key, value in SAMPLE.etcd.keys.items() if new.etcd.keys[key] != value}
-    assert all("/Identity/" in key or key.startswith(KEYS.desired_all_prefix) for key in changed)
-
-
-def test_a_wireguard_key_in_the_configuration_directory_is_not_restored():
-    edge = SAMPLE.read("edge-agent.yaml") + b"wireguard: {private_key_file: /etc/bgplb/tunnel}\n"
-    files = {**SAMPLE.files, "edge-agent.yaml": Entry(edge, 0o644), "tunnel": Entry(b"key", 0o600)}
-    assert "tunnel" not in with_new_keys(replace(SAMPLE, files=files), START).files
 
 
 def replace_keys(site):

@@ -5,16 +5,15 @@ from contextlib import nullcontext
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock, call
 
 import pytest
 
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import ConfigError
-from orchestrator.pki.authority import serial_of
+from orchestrator.pki.authority import LIFETIME, serial_of
 from orchestrator.site import generate
-from orchestrator.site.etcd import lockout
-from orchestrator.site.etcd.lockout import Outcome
+from orchestrator.site.etcd.lockout import Certificates, Outcome
 from orchestrator.site.join.records import Cluster, Login, Member, Records
 from orchestrator.site.setup import revocation, tokens
 
@@ -155,15 +154,86 @@ def test_a_refused_token_command_saves_nothing(server):
     assert (created.value.code, revoked.value.code, server.steps) == (ExitCode.BAD_INPUT, ExitCode.NOT_FOUND, [])
 
 
-@pytest.mark.parametrize("error", [None, OSError("no CA key")])
-def test_etcd_restarts_only_with_the_new_crl_and_a_failure_is_a_gap(server, monkeypatch, error):
-    steps = Mock(_update_member=AsyncMock(return_value=""), **{"update_crl.side_effect": error})
-    for name in (order := ["update_crl", "_update_member", "_check_members"]):
-        monkeypatch.setattr(lockout, name, getattr(steps, name))
-    certificates = lockout.Certificates({"user"}, {77})
-    outcome = lockout.lock_out(server.env, server.env.etc / revocation.SITE_FILE, Mock(), certificates)
-    assert ([each[0] for each in steps.mock_calls], bool(outcome.gaps)) == (order[:1] if error else order, bool(error))
-    assert steps.update_crl.call_args.kwargs == {"add": {77, serial_of("user")}}
+@pytest.mark.parametrize("kubernetes", [False, True])
+@pytest.mark.parametrize("force", [False, True])
+def test_a_gateway_is_drained_unless_forced_then_cut_off_and_only_then_unlisted(server, monkeypatch, kubernetes, force):
+    def remove(file=None):
+        revocation.remove_gateway(server.env, "gw", file, force=force, timeout_s=9)
+
+    site, file = Mock(kubernetes=kubernetes, orchestrators=["a"]), server.env.etc / revocation.SITE_FILE
+    steps = Mock(**{f"{name}.return_value": Outcome(["a member is down"]) for name in ("revoke", "revoke_node")})
+    monkeypatch.setattr(revocation, "load", lambda *arguments: {(file, revocation.Site): site}[arguments])
+    monkeypatch.setattr(revocation, "_GatewayRemoval", removal := Mock(return_value=steps))
+    file.parent.mkdir()
+    file.touch()
+    with pytest.raises(BgplbError, match="absent does not exist") as refused:
+        remove(file.with_name("absent"))
+    remove()
+    assert (refused.value.code, removal.call_args_list) == (ExitCode.NOT_FOUND, [call(server.env, "gw", file, site)])
+    on_hosts = [call.require_known(), *[call.drain(9)] * (not force), call.revoke(), call.unlist()]
+    assert steps.mock_calls == [*([call.revoke_node(force)] if kubernetes else on_hosts), call.await_edges(9)]
+    warning, report = (each.args[0] for each in server.env.report.mock_calls)
+    assert warning == "warning: a member is down" and "NOT fully ended" in report
+    if not kubernetes:
+        for site.join, site.orchestrators in ((None, ["a"]), (Mock(), ["a", "b"])):
+            remove()
+            assert server.env.report.call_args.args[0].startswith("next: bgplb site apply")
+
+
+@pytest.mark.parametrize(
+    ("suffix", "has_user", "serial", "is_revoked"),
+    [
+        (".pem", False, serial_of("bgplb-node-gw"), True),
+        (".pem", True, 77, True),
+        (".revoked", True, 77, True),
+        (".revoked", False, 77, False),
+    ],
+    ids=["listed", "from an earlier release", "a repeat", "of an earlier gateway"],
+)
+def test_a_generated_certificate_is_revoked_and_kept_as_a_mark(
+    server, monkeypatch, suffix, has_user, serial, is_revoked
+):
+    mark = generate.revoked_certificate(server.env.etc / revocation.SITE_FILE, "gw")
+    mark.parent.mkdir(parents=True)
+    (file := mark.with_suffix(suffix)).touch()
+    issued = SimpleNamespace(serial_number=serial, not_valid_after_utc=NOW)
+    monkeypatch.setattr(revocation, "read_certificate", {file: issued}.get)
+    server.etcd_users = ["bgplb-node-gw"] * has_user
+    gaps = server.removal().revoke().gaps
+    expected = Certificates({"bgplb-node-gw"}, {serial}, [NOW] * (serial == 77)) if is_revoked else Certificates()
+    assert (server.certificates, [*mark.parent.iterdir()]) == (expected, [mark])
+    assert ["revoked none" in gap for gap in gaps] == [True] * (not is_revoked)
+
+
+def test_a_member_from_an_earlier_release_may_have_a_certificate_for_a_whole_lifetime(server):
+    server.records = Records(gateways={"gw": Member("key")})
+    server.removal().revoke()
+    assert server.certificates.unlisted_until == [NOW + LIFETIME]
+
+
+def test_a_damaged_certificate_stops_the_removal_before_any_user_is_deleted(server):
+    mark = generate.revoked_certificate(server.env.etc / revocation.SITE_FILE, "gw")
+    mark.parent.mkdir(parents=True)
+    mark.with_suffix(".pem").touch()
+    with pytest.raises(BgplbError, match=f"^{mark.parent}: "):
+        server.removal().revoke()
+    assert server.steps == []
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_only_the_removed_gateways_key_and_bundle_are_deleted(server, monkeypatch, is_listed):
+    file = server.env.etc / revocation.SITE_FILE
+    names = {"pki/bgplb-node-gw.key", "pki/bgplb-node-b.key", "machines/gw.yaml", "machines/b.yaml"}
+    for path in map(file.parent.joinpath, names):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    server.gateways = [SimpleNamespace(name="gw" if is_listed else "b")]
+    monkeypatch.setattr(revocation, "remove_from_site", unlist := Mock())
+    for _ in range(2):
+        server.removal().revoke()
+    deleted = {name for name in names if not (file.parent / name).exists()}
+    assert deleted == {"pki/bgplb-node-gw.key", *["machines/gw.yaml"] * is_listed}
+    assert unlist.mock_calls == [call(file, "gw")] * 2 * is_listed
 
 
 def test_a_site_file_does_not_make_a_revoked_certificate_valid_again(tmp_path, monkeypatch):

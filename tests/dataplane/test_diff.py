@@ -155,6 +155,11 @@ def test_kernel_diff_moves_a_route_with_a_single_replace_operation() -> None:
     assert diff(before, replace(before, routes=frozenset({new}))) == (ReplaceRoute(new),)
 
 
+def test_a_new_route_is_added_so_that_it_cannot_replace_a_foreign_one_that_has_just_appeared() -> None:
+    route = Route("192.0.2.0/26", 254, kind="blackhole")
+    assert diff(KernelState(), KernelState(routes=frozenset({route}))) == (AddRoute(route),)
+
+
 def test_route_is_moved_before_its_old_interface_is_deleted() -> None:
     stays, goes = Link("bgplb-g0", "wireguard", 1280, "bgplb:a"), Link("bgplb-g1", "wireguard", 1280, "bgplb:b")
     old = Route("192.0.2.0/26", 254, "bgplb-g1")

@@ -1,6 +1,5 @@
-"""What may replace a backup, etcd's content and a key, and what else is deleted with them."""
+"""What may replace etcd's content and a key, and what else is deleted with them."""
 
-from contextlib import nullcontext
 from datetime import UTC, datetime
 from types import SimpleNamespace
 
@@ -10,18 +9,15 @@ from dataplane.conntrack._log_files import remove_log
 from dataplane.errors import DataplaneError
 from fsm.keys import HistoryKey, MachineKey
 from fsm.records._servers import ACCEPTED_KIND, DRAIN_KIND, STATE_KIND, PortProbes, ServerRecord
-from orchestrator.cli.setup import backup as command
-from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES, Write, operations
 from orchestrator.notify.servers._stored import Publisher
 from orchestrator.pki.keys import new_key
-from orchestrator.site import install, systemd
+from orchestrator.site import install
 from orchestrator.site._upgrade import etcd_name
-from orchestrator.site.backup import archive, create, restore
+from orchestrator.site.backup import archive, restore
 from orchestrator.site.host_bundle import File
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.setup import bundle
-from orchestrator.site.setup import restore as steps
 from orchestrator.site.shared import secret_files
 from orchestrator.site.shared.secret_files import Inbox, Version
 from orchestrator.store.identity.generation import Meta, read_meta
@@ -29,34 +25,10 @@ from orchestrator.store.identity.migrations import NO_GROUP, Migrator
 from orchestrator.store.port import CreatedAt, Delete, DeletePrefix, ModifiedAt, Put
 from orchestrator.store.schema.records import encode
 from tests.compat.backup_samples import CURRENT
-from tests.destructive.host import fail, refused, write, write_member
+from tests.destructive.host import fail, write, write_member
 from tests.destructive.servers import Client
 
 BACKUP, NOW = archive.unpack(CURRENT.read_bytes()), datetime(2030, 1, 1, tzinfo=UTC)
-
-
-@pytest.mark.parametrize("fault", [None, "unreadable", "restoring"])
-def test_a_backup_is_offered_for_saving_only_if_it_could_be_restored(host, site, fault):
-    async def collect(*_):
-        return BACKUP
-
-    host.patch(create, "collect", collect)
-    host.patch(archive, "pack", lambda _: CURRENT.read_bytes()[: -100 if fault == "unreadable" else None])
-    restore.Progress("digest", "services" if fault == "restoring" else "done").save(host.etc)
-    codes = {"unreadable": ExitCode.CHECK_FAILED, "restoring": ExitCode.REFUSED}
-    with refused(codes[fault], "not written|interrupted") if fault else nullcontext(), create.backup_of(host.env, "f"):
-        host.record("save")
-    assert host.events[1:] == ["lock /etc/bgplb", *["save"] * (not fault), "unlock /etc/bgplb"]
-
-
-@pytest.mark.parametrize("name", ["link", "var", "etc/bgplb/ca.key", "folder/ca.key", "missing/file", "new/", "new/."])
-def test_a_backup_replaces_only_a_plain_file_outside_the_configuration(host, name):
-    (host.root / "link").symlink_to(write(host.root / "file"))
-    (host.root / "folder").symlink_to(host.etc)
-    command._check_destination(host.env, f"{host.root}/file")
-    command._check_destination(host.env, f"{host.root}/new")
-    with refused(ExitCode.BAD_INPUT, "^FILE .*: [a-z]"):
-        command._check_destination(host.env, f"{host.root}/{name}")
 
 
 @pytest.fixture
@@ -117,18 +89,6 @@ def test_a_setup_that_is_interrupted_twice_remembers_its_files_and_restarts(host
     (host.etc / "dropped").unlink()
     install.apply_change(host.etc, change)
     assert (host.etc / "first").read_text() == "3"
-
-
-@pytest.mark.parametrize("step", ["write site.yaml", "renew"])
-def test_a_restore_that_is_interrupted_among_its_files_is_known_to_be_incomplete(host, step):
-    host.patch(systemd, "create_users", host.async_step("users", "bgplb", "bgplb-join"))
-    host.patch(steps, "write_files", lambda etc, backup: host.record("write site.yaml"))
-    host.patch(steps, "require_server", lambda _: SimpleNamespace(name="a", servers=()))
-    host.patch(steps, "extend_ca", lambda *_: host.record("renew"))
-    host.before(step, fail)
-    with pytest.raises((OSError, BgplbError), match="No space"):
-        steps._write_files(host.env, BACKUP, "digest")
-    assert restore.next_step(host.etc, "digest") == "files"
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from orchestrator.config.pod import NodeFiles
 from orchestrator.daemon.instance import InstanceError
 from orchestrator.daemon.process import DONE
 from orchestrator.intent.manifests import GROUP
-from orchestrator.kube._detach import MESSAGE, REASON, Detacher
+from orchestrator.kube._detach import BINDING, BINDINGS, MESSAGE, REASON, Detacher, revoke_orchestrators
 from orchestrator.kube.api.client import ApiError
 from orchestrator.kube.api.resources import GROUPS, NETWORK_GATEWAYS, PEERS, POLICIES, POOLS, ROUTES
 from orchestrator.kube.api.workqueue import WorkQueue
@@ -129,6 +129,14 @@ async def test_detaching_deletes_only_pure_status_objects_and_only_our_finalizer
         *(("PATCH", f"{each.plural}/{name}", *patch) for each in kinds for name, patch in patches.items()),
         *(("DELETE", f"{each.plural}/a", None, None) for each in (PEERS, ROUTES)),
     ]
+
+
+@pytest.mark.parametrize("code", [None, 404, 403])
+async def test_the_orchestrators_lose_their_rights_or_the_uninstall_stops(code):
+    api = AsyncMock(**{"call.side_effect": code and ApiError(code, "failed")})
+    with pytest.raises(ApiError) if code == 403 else nullcontext():
+        await revoke_orchestrators(api)
+    api.call.assert_awaited_once_with("DELETE", f"{BINDINGS.path}/{BINDING}")
 
 
 LOGIN = {f"{folder}/{name}" for folder in ("etc/bgplb", "var/lib/bgplb/pki") for name in ("ca.pem", "etcd.key")}

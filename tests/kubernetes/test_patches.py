@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -302,3 +303,23 @@ def test_emptied_etcd_leaves_the_metallb_pool_addresses_and_the_pool_finalizer_i
     apply_plan(api, cache_with())
     assert api.objects_of(METALLB)["web"].spec["addresses"] == ["192.0.2.0/26"]
     assert api.objects_of(POOLS)["web"].metadata.finalizers == (FINALIZER,)
+
+
+@pytest.mark.parametrize(("spec", "record", "goes"), [(True, "", True), (False, "web", True), (False, "other", False)])
+def test_without_its_pool_object_a_metallb_pool_goes_only_if_etcd_shows_the_deletion(
+    monkeypatch: pytest.MonkeyPatch, spec: bool, record: str, goes: bool
+) -> None:
+    api, _ = started()
+    del api.objects_of(POOLS)["web"]
+    monkeypatch.setattr(StoreCache, "deleted_pools", lambda _: {"1": SimpleNamespace(name=record)})
+    found = cache_with(*[(SpecKey("EIPPool", "web"), replace(WEB, deleted=True))] * spec)
+    writes = patches.for_pool("web", found, api.present(), StatusContext(NOW))
+    assert [write.body for write in writes if write.resource == METALLB] == [None] * goes
+
+
+def test_a_finalizer_is_removed_only_from_the_same_object_and_by_its_own_manager() -> None:
+    api = Api()
+    api.make(GROUPS, "group", finalizers=(FINALIZER,), deletion_timestamp=NOW)
+    (write,) = patches.for_group("group", cache_with(), api.present(), StatusContext(NOW))
+    body = {"metadata": {"finalizers": []}}
+    assert write == Write(GROUPS, "group", body, uid="uid-group", manager=patches.FINALIZER_MANAGER)

@@ -109,7 +109,7 @@ GROUPS = {
             "orchestrator/site/etcd/users.py": ("_reject_lockout",),
             "orchestrator/site/join/access.py": (
                 *(f"EtcdAccess.{name}" for name in ("_connected", "users", "grant", "add_users", "set_cluster_users")),
-                *("EtcdAccess.revoke", "principal_for", "revocation"),
+                *("EtcdAccess.revoke", "EtcdAccess.delete_users", "principal_for", "revocation"),
             ),
         },
         ("tests/cli/test_etcd_rights.py", "tests/cli/test_first_access.py"),
@@ -391,11 +391,129 @@ GROUPS = {
         ("tests/cli/test_site.py", "tests/cli/test_key_files.py", "tests/destructive/test_overwrites.py"),
         sandbox=True,
     ),
+    "backup-file": Group(
+        {
+            "orchestrator/cli/setup/backup.py": ("backup", "_save", "_check_destination"),
+            "orchestrator/site/backup/create.py": ("backup_of", "_open"),
+        },
+        ("tests/destructive/test_backup_files.py",),
+        sandbox=True,
+    ),
+    "restored-files": Group(
+        {
+            "orchestrator/site/backup/restore.py": ("write_files",),
+            "orchestrator/site/backup/_owners.py": (),
+            "orchestrator/site/backup/_host_files.py": ("collect", "restore"),
+            "orchestrator/site/setup/restore.py": ("_write_files",),
+        },
+        ("tests/destructive/test_restored_files.py",),
+        sandbox=True,
+    ),
+    "new-keys": Group(
+        {"orchestrator/site/backup/_new_keys.py": ("with_new_keys", "_installed_copies", "_without_peers")},
+        ("tests/destructive/test_replaced_keys.py",),
+    ),
+    "lock-out": Group(
+        {"orchestrator/site/etcd/lockout.py": ("lock_out", "_update_servers", "_check_members")},
+        ("tests/destructive/test_lock_out.py",),
+        sandbox=True,
+    ),
+    "gateway-removal": Group(
+        {
+            "orchestrator/site/setup/revocation.py": (
+                *("remove_gateway", "_GatewayRemoval._cut_off", "_GatewayRemoval._forget_bundle"),
+            )
+        },
+        ("tests/cli/test_revocation_steps.py",),
+        sandbox=True,
+    ),
+    "ufw-move": Group(
+        {"orchestrator/site/firewall.py": ("move_behind_ufw_rules",)},
+        ("tests/cli/test_firewall_steps.py",),
+        sandbox=True,
+    ),
+    "pod-files": Group(
+        {
+            "orchestrator/wiring/pod_prepare.py": (),
+            "orchestrator/wiring/pod.py": ("run_agent", "supervise_agent", "_was_removed"),
+            "orchestrator/wiring/container.py": ("own_host",),
+        },
+        ("tests/destructive/test_pod_files.py",),
+        sandbox=True,
+    ),
+    "pass-order": Group(
+        {
+            "orchestrator/agents/runtime.py": ("AgentRuntime.reconcile", "AgentRuntime._converge"),
+            "orchestrator/agents/node/controller.py": ("GatewayPoolController.prepare",),
+            "orchestrator/agents/reconciler.py": ("Reconciler._ops", "_is_premature"),
+        },
+        ("tests/agents/test_pass_order.py",),
+    ),
+    "kernel-diff": Group(
+        {"dataplane/diff.py": ("diff", "_address_ops", "_route_ops")}, ("tests/dataplane/test_diff.py",)
+    ),
+    "file-modes": Group(
+        {
+            "dataplane/host/atomic_file.py": ("_write",),
+            "dataplane/wireguard/keys.py": ("ensure_private_key",),
+            "orchestrator/daemon/admin.py": ("AdminServer.start",),
+            "orchestrator/daemon/hardening.py": ("make_folder",),
+            "orchestrator/site/setup/server.py": ("prepare_folders",),
+        },
+        ("tests/cli/test_key_files.py", "tests/dataplane/test_atomic_file.py"),
+        sandbox=True,
+    ),
+    "drop-ins": Group(
+        {
+            "orchestrator/daemon/_network_managers.py": ("remove_drop_ins", "_is_ours", "_write"),
+            "orchestrator/site/etcd/_alias.py": ("exists", "remove"),
+            "orchestrator/site/systemd.py": ("separate_orchestrator",),
+        },
+        ("tests/destructive/test_drop_ins.py",),
+        sandbox=True,
+    ),
+    "finalizers": Group(
+        {
+            "orchestrator/kube/status/patches.py": ("_finalizer", "_is_finalised", "_was_deleted", "_is_managed"),
+            "orchestrator/kube/_detach.py": ("revoke_orchestrators",),
+        },
+        ("tests/kubernetes/test_patches.py", "tests/destructive/test_uninstall.py"),
+    ),
+    "pruning": Group(
+        {
+            "orchestrator/leader/housekeeping.py": ("Housekeeping._prune",),
+            "orchestrator/leader/_claims.py": ("expire_claims", "release_claim"),
+            "orchestrator/notify/servers/_providers/hosted.py": ("HostedClient.converge",),
+            "dataplane/conntrack/_log_files.py": ("LogWriter._make_room",),
+        },
+        ("tests/destructive/test_pruning.py",),
+        sandbox=True,
+    ),
+    "orphans": Group(
+        {
+            "orchestrator/agents/edge/orphans.py": ("PoolRemover.on_key_deleted", "_has_ended", "OrphanDetector.find"),
+            "orchestrator/agents/node/orphans.py": (),
+        },
+        ("tests/agents/test_orphan_choice.py",),
+    ),
+    "allowed-ips": Group(
+        {
+            "orchestrator/agents/edge/steering.py": tuple(
+                f"Steering.{name}" for name in ("fail_over", "_switch", "park", "_revoke", "_revoke_on")
+            )
+        },
+        ("tests/agents/test_allowed_ips.py",),
+    ),
+    "manifest-files": Group(
+        {"orchestrator/site/expose/folder.py": ("Folder.document", "Folder.delete_all", "Folder.replace_all", "_put")},
+        ("tests/destructive/test_manifest_files.py",),
+        sandbox=True,
+    ),
     "dns-records": Group({"fsm/health/servers.py": ("next_records",)}, ("tests/fsm/test_servers.py",)),
     "clones": Group(
         {
             "orchestrator/store/session/duplicates.py": ("is_renewed", "wait_until_free"),
-            "orchestrator/wiring/duplicates.py": ("run_unless_duplicate", "_is_duplicate"),
+            "orchestrator/wiring/duplicates.py": ("run_unless_duplicate", "_is_duplicate", "_remove_tunnels"),
         },
         ("tests/agents/test_duplicates.py",),
     ),
