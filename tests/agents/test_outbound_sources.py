@@ -53,6 +53,13 @@ async def test_without_a_lan_interface_only_nftables_guards_the_hosts(gateway):
     assert await prepare(gateway, mail=MAIL) == KernelState(nft=outbound_rules([MAIL], [], 0xF00))
 
 
+async def test_refused_nftables_rules_leave_the_policy_rules_that_block_the_hosts(gateway):
+    kernel = await prepare(gateway, mail=MAIL)
+    source = gateway.sources.desired_state().rules
+    assert [request.addresses for request in source.requests] == [(POOL,)]
+    assert source.without(source.requests) == KernelState(rules=kernel.rules)
+
+
 async def test_adding_and_removing_a_host_ends_only_its_flows_with_the_wrong_address(gateway, monkeypatch):
     source = f"{HOST}:5000"
     unaffected = {flow(source, target) for target in ("10.1.0.1:80", "203.0.113.9:80", "233.252.0.1:80")}
