@@ -66,7 +66,7 @@ def test_a_deletion_that_fails_brings_the_earlier_ones_back(host, path):
 def test_nothing_is_deleted_if_more_would_go_or_the_ports_would_stay_open(host, path, case):
     web, text = path / "web.yaml", json.dumps(FILES["web"])
     if case == "shared":
-        write(web, f"{text}\n---\n{json.dumps(exposure('shop', '10.79.0.3', 443))}")
+        write(web, f"{text}\n---\napiVersion: v1\nkind: ConfigMap\nmetadata: {{name: own}}\ndata: {{mode: 0644}}")
     elif case == "link":
         web.unlink()
         web.symlink_to(write(host.root / "web.yaml", text))
