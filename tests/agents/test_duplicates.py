@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, Mock, call
 import pytest
 
 from dataplane.diff import DeleteLink
+from dataplane.errors import DataplaneError
 from dataplane.model import KernelState, Link
 from fsm.records.reports import DuplicateReport
 from orchestrator.store.port import LeaseLost, Unavailable
@@ -124,6 +125,8 @@ async def test_a_booting_clone_and_one_that_lost_its_name_wait(tmp_path, role, l
 async def test_a_gateway_that_loses_its_name_to_a_live_host_removes_its_tunnels(tmp_path, role, other, folder):
     runtime, store = agent(role, [TUNNEL, FOREIGN, PROBE], other_is_live=other == "live")
     runtime.run.side_effect = ExceptionGroup("agent", [NameTaken("taken")])
+    if folder == "missing":  # the agent must end for its name even if every step fails
+        runtime.kernel.apply.side_effect = DataplaneError
     if other == "unknown":
         store.get.side_effect = Unavailable("down")
     with pytest.RaisesGroup(NameTaken):
