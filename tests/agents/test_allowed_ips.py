@@ -91,14 +91,16 @@ async def test_a_failover_does_not_wait_for_a_hung_tunnel(monkeypatch):
     assert (edge.steps, str(raised.value)) == ([GRANT, ROUTE], str(KernelTimeout("revoke AllowedIPs", 0)))
 
 
-async def test_a_late_revocation_that_fails_does_not_hide_a_failed_grant(monkeypatch):
+async def test_a_revocation_that_is_cancelled_does_not_hide_a_failed_grant(monkeypatch):
     monkeypatch.setattr(steering, "REVOKE_TIMEOUT_S", 0)
     edge = Edge(WEB)
-    edge.delays = {"to-old": 20, "to-new": 40}
-    edge.errors = {"to-old": KernelTimeout("wg", 1), "to-new": KernelRefused(errno.EPERM, "wg")}
-    with pytest.raises(KernelRefused):
-        await edge.fail_over()
-    assert edge.steps == [] and not edge.tasks["parking"]._log_traceback, "asyncio would log it as lost"
+    edge.delays, edge.errors = {"to-old": 100, "to-new": 40}, {"to-new": KernelRefused(errno.EPERM, "wg")}
+    moving = asyncio.create_task(edge.fail_over())
+    for _ in range(20):
+        await asyncio.sleep(0)
+    edge.tasks["parking"].cancel()
+    await asyncio.wait({moving})
+    assert not moving.cancelled() and isinstance(moving.exception(), KernelRefused) and edge.steps == []
 
 
 async def test_a_tunnel_that_fails_keeps_no_other_from_its_revocation():
