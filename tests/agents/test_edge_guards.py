@@ -82,6 +82,7 @@ async def test_an_older_nat_rule_has_its_port_whenever_it_exists(edge):
     for _ in range(2):
         assert await edge.mapped(RULE) == [442, 444]
         assert edge.faults() == [("in-use", "442-444/tcp", "10.79.0.1/32")]
+        assert "remove that rule" in edge.agent.faults()[0].fix
         assert served_layout(edge.config, (edge.state, edge.agent.faults())).declined == {WEB}
         assert (await edge.mapped(), edge.faults()) == ([442, 443, 444], [])
     edge.receive(replace(WEB, end_port=442))
