@@ -77,10 +77,12 @@ def test_several_servers_are_tested_only_once_each_has_applied_the_revocation(ho
     assert host.reports[0].startswith("restarting etcd")
 
 
-def test_a_gap_stays_although_every_server_has_applied_the_revocation(host, site, revoke):
+def test_unrecorded_certificates_stay_a_gap_and_do_not_skip_the_servers_test(host, site, revoke):
     site.etcd.store_roster(*(entry(name, revocations=2) for name in "abc"))
-    (gap,) = revoke(unlisted_until=[utc_now(host.env) + timedelta(1)]).gaps
-    assert "were not recorded" in gap
+    site.accepted["b"], site.versions["a"] = ["root", "user"], OLD
+    outcome = revoke(unlisted_until=[utc_now(host.env) + timedelta(1)])
+    (unrecorded, accepting), (risk,) = outcome.gaps, outcome.risks
+    assert "were not recorded" in unrecorded and accepting.startswith("etcd at b") and OLD in risk
 
 
 @pytest.mark.parametrize("accepted", [[], ["root", "user"]], ids=["down", "accepts"])

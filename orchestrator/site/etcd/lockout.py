@@ -78,8 +78,9 @@ def lock_out(env: SetupEnv, site_file: Path, access: EtcdAccess, certificates: C
         with Folder(pki).lock():
             crl = update_crl(pki, now, add={*certificates.serials, *map(serial_of, certificates.users)})
         if site_file.resolve() == (env.etc / SITE_FILE).resolve() and read_servers(env.etc):
-            outcome.gaps += asyncio.run(_update_servers(env, pki, access))
-            if not outcome.gaps:
+            if late := asyncio.run(_update_servers(env, pki, access)):
+                outcome.gaps += late
+            else:
                 _check_members(env, site_file, access.endpoints, certificates.users, outcome)
             return outcome
         with setup_lock(env):
