@@ -50,6 +50,8 @@ def _readers(data: Path) -> set[str]:
 @cache
 def affected_by(file: str) -> set[str]:
     """A test's data counts like the code that reads it. Source that no area names, or a lock file, affects all."""
+    if file in ("Makefile", "tests/tiers.py"):  # they select and start tests, but are no input to one
+        return {"tooling"}
     path = Path(file)
     names = {file, *map(str, path.parents)}
     if (is_test := file.startswith("tests/")) and path.suffix != ".py":
