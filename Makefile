@@ -42,16 +42,16 @@ demo-egress: setup ## SRv6 egress demo: tenant connections survive a gateway fai
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab demo --egress --json $(BUILD)/demo-egress.json --picture $(BUILD)/demo-egress.svg
 
-# Run lint and tests in parallel. MAKEFLAGS is unset so that tests that call make do not inherit it.
-BESIDE = @env --unset=MAKEFLAGS $(MAKE) --no-print-directory --jobs=2 PYTHON=$(PYTHON) lint
+# Make two targets at once. MAKEFLAGS is unset so that tests that call make do not inherit it.
+PARALLEL = @env --unset=MAKEFLAGS $(MAKE) --no-print-directory --jobs=2 PYTHON=$(PYTHON)
 PYTEST := env --unset=MAKEFLAGS $(BIN)/pytest -p tests.evidence
 IN_AREA = $(if $(AREA),--area='$(AREA)')
 
 check: setup ## lint, and the quick tests that need neither root nor servers
-	$(BESIDE) quick
+	$(PARALLEL) lint quick
 
 test: setup ## lint, unit, contract and API-server tests, a short simulation, a pool failover
-	$(BESIDE) every
+	$(PARALLEL) lint every
 
 setup-system: setup ## prepare the slow tests: a browser, firewalls, clang, the image; builds a kernel and Go programs once
 	@$(PYTHON) deploy/setup/setup.py --browser --firewalls --ebpf || [ "$$CI" != true ] # outside CI, their tests are skipped by name
@@ -59,7 +59,8 @@ setup-system: setup ## prepare the slow tests: a browser, firewalls, clang, the 
 	@$(PYTHON) deploy/setup/pinned.py
 	$(BIN)/python deploy/image/build.py || [ "$$CI" != true ] # fills the cache of its layers
 
-test-smoke: setup-system site ## each real path once: packages, chart, egress, upgrade; stops at the first failure (root)
+test-smoke: setup ## each real path once: packages, chart, egress, upgrade; stops at the first failure (root)
+	$(PARALLEL) setup-system site
 	$(PYTEST) -n auto --exitfirst --durations=15 -m smoke tests
 
 test-system: setup-system $(if $(filter-out tooling,$(AREA)),,site) ## long sweeps, the manual, daemons, labs, packages, real nodes, egress (root; AREA=...: one area of docs/testing.md)

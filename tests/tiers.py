@@ -54,6 +54,8 @@ NOT_SYSTEM = (
 """The exceptions. They keep a failover with a real API server, and one with real packets, in `make test`."""
 
 SMOKE = (
+    # This builds the packages beside other tests. The labs, which need them, run alone.
+    "tests/packages/test_built.py::test_a_servers_packages_fit_in_80_mib",
     # The README's five commands, from the packages and under their units.
     "tests/lab/test_lab_quick_start.py::test_quick_start_commands_serve_an_outside_client",
     "tests/lab/test_lab_quick_start.py::test_the_standby_serves_after_a_power_cut_of_the_owner",
@@ -63,14 +65,13 @@ SMOKE = (
     "tests/lab/test_lab_pods.py::test_datapath_verification_passes_with_gateway_pods",
     "tests/kubernetes/test_admission.py::test_admission_rejects_a_prefix_that_overlaps_another_pool",
     *_files("kubernetes", "chart gateway_pods rights"),
-    # The stand-ins for CNI plugins: both in namespaces, and one on real nodes.
+    # The stand-ins for CNI plugins.
     *_files("cni", "replacement source_filter"),
-    "tests/lab/test_lab_ebpf.py::test_every_row_of_the_verification_passes_or_has_a_condition[calico-ebpf]",
     # Egress and kernel WireGuard, in the guest kernel.
     *_files("egress", "failover"),
     "tests/vm/test_lab_kernel.py::test_vm_job_passes_with_kernel_wireguard[wireguard]",
-    # Two edges, an upgrade, and kept connections.
-    *_labs("edges upgrade"),
+    # An upgrade, and kept connections.
+    *_labs("upgrade"),
     "tests/lab/test_lab_connections.py::test_planned_moves_reset_no_connection_despite_client_port_reuse",
     # Real etcd and BIRD.
     *_files("contract/auth", "backup join roles"),
