@@ -126,3 +126,10 @@ def test_new_keys_reach_the_files_and_etcd_and_no_plain_restore_continues_with_t
     (host.env.etc / install.RECORD_FILE).touch()
     with pytest.raises(BgplbError, match="--force"):
         run(host)
+
+
+def test_a_plain_restore_keeps_the_tunnel_key(host, monkeypatch):
+    (key := host.env.etc / "tunnel").touch()
+    monkeypatch.setattr(restore, "tunnel_key_file", lambda backup: key)
+    run(host)
+    assert key.exists()

@@ -27,6 +27,7 @@ from fsm.records import (
     TunnelConfig,
 )
 from fsm.records._address_lists import Ranges
+from fsm.records._lans import Home, Lan
 from orchestrator.config.problems import Problem
 from orchestrator.intent.loader import Intent
 from orchestrator.intent.skipped import RETAINED_MESSAGE, Skipped
@@ -349,6 +350,14 @@ def test_pool_spec_omits_a_session_address_that_another_stored_object_uses(store
     assert [each.file for each in leader(manifests(web, **fields, origins={})).conflicts(cache)] == [""] * in_use
 
 
+@pytest.mark.parametrize(("owner", "in_use"), [("gw-a", True), ("gw-b", False)])
+def test_learned_lans_are_kept_and_free_a_session_address_that_only_another_house_uses(owner, in_use):
+    group = replace(STORED_GROUP, lans=tuple(Lan(name, (name,)) for name in GROUP.gateways))
+    web = replace(WEB, session_addresses=(SESSION,))
+    cache = store(GATEWAY, group, web, running(web, owner=owner, home=Home(owner)))
+    assert leader(manifests(GROUP, web)).writes(cache) == (put(replace(web, session_addresses=())),) * in_use
+
+
 def test_session_address_conflict_is_reported_alongside_other_manifest_conflicts():
     keeper = leader(manifests(replace(WEB, gateway_ref="other"), replace(MAIL, session_addresses=(SESSION,))))
     found = keeper.conflicts(store(WEB, running(WEB), GATEWAY, STORED_GROUP))
@@ -430,8 +439,9 @@ def test_deleted_spec_is_removed_from_etcd_once_nothing_needs_it():
 
 
 def test_agent_identity_keeps_the_capabilities_that_matter_while_the_agent_is_down():
-    (write,) = identity_writes(store(agent("node", "gw-a", public_key="key", capabilities=("shards", "no-egress"))))
-    assert write.value.supports_shards and write.value.lacks_egress
+    capabilities = ("shards", "no-egress", "tells-lan")
+    (write,) = identity_writes(store(agent("node", "gw-a", public_key="key", capabilities=capabilities)))
+    assert write.value.supports_shards and write.value.lacks_egress and write.value.tells_lan
 
 
 def test_a_renewal_alone_makes_the_leader_store_the_new_date():
