@@ -85,6 +85,12 @@ def test_unrecorded_certificates_stay_a_gap_and_do_not_skip_the_servers_test(hos
     assert "were not recorded" in unrecorded and accepting.startswith("etcd at b") and OLD in risk
 
 
+def test_a_late_server_is_a_second_gap_beside_unrecorded_certificates(host, site, revoke):
+    site.etcd.store_roster(entry("a", revocations=2), entry("b", revocations=2), entry("c"))
+    unrecorded, late = revoke(unlisted_until=[utc_now(host.env) + timedelta(1)]).gaps
+    assert "were not recorded" in unrecorded and "etcd on c may still be open" in late
+
+
 @pytest.mark.parametrize("accepted", [[], ["root", "user"]], ids=["down", "accepts"])
 def test_a_member_that_does_not_provably_refuse_the_certificate_is_a_gap(host, site, revoke, accepted):
     site.list_servers()
