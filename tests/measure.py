@@ -20,7 +20,7 @@ from tests.style.sources import REPOSITORY
 BENCH, TEST = "bgplb lab bench", "pytest -q -s -m 'chaos or not chaos'"
 CUTS = f"{BENCH} failover --runs 5"
 MEASUREMENTS = {
-    "one-server": "python -m tests.packages.figures --seconds 90",
+    "one-server": "python -m tests.packages.figures --seconds 90 --cuts 5",
     "failover": f"{BENCH} failover --runs 15",
     "without-etcd": f"{CUTS} --without etcd",
     "edges": f"{CUTS} --edges 2",
