@@ -27,7 +27,7 @@ STEPS = {
     "test": f"{INSTALL} bird2; make test",
     "etcd": ".venv/bin/pytest -q -m 'not system and not chaos' tests/contract/store tests/contract/auth",
     "etcd-setup": ".venv/bin/pytest -q tests/contract/site",
-    "packages": f"{COMMIT}; .venv/bin/pytest -q tests/packages --ignore=tests/packages/test_platforms.py",
+    "packages": f"{COMMIT}; .venv/bin/pytest -q --area=packages tests/packages",
     "quick-start": f"{COMMIT}; .venv/bin/pytest -q tests/lab/test_lab_quick_start.py",
 }
 CLONE = "root/bgplb"
