@@ -13,9 +13,13 @@ def flow(source, target, *, snat=None, dnat=None, protocol=wire.TCP, answered=Tr
     return wire.Connection(protocol, *packed, 0, wire.CONFIRMED | wire.SEEN_REPLY * answered | translated, 60)
 
 
-def flow_table(monkeypatch, *flows):
+def flow_table(monkeypatch, *flows, namespace=None):
     """Return the set of entries that the product now reads and deletes from."""
-    table = set(flows)
-    monkeypatch.setattr(query, "entries", lambda status, mask: [each for each in table if each.status & mask == status])
-    monkeypatch.setattr(query, "delete", table.difference_update)
-    return table
+
+    def entries(status, mask, where=None):
+        return [each for each in tables[where] if each.status & mask == status]
+
+    tables = {namespace: set(flows)}
+    monkeypatch.setattr(query, "entries", entries)
+    monkeypatch.setattr(query, "delete", lambda ended, where=None: tables[where].difference_update(ended))
+    return tables[namespace]

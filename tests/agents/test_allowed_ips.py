@@ -24,7 +24,7 @@ class Edge:
     """
 
     def __init__(self, *held):
-        self.steps, self.errors, self.delays, self.tasks = [], {}, {}, {}
+        self.steps, self.errors, self.delays, self.tasks, self.peers = [], {}, {}, {}, {}
         clock = SimpleNamespace(now=lambda: 5 + len(self.steps))
         self.steering = Steering(self, None, clock, 254, "parking")
         self.steering.routes, self.steering._allowed = self, {"to-old": {*held}}
@@ -40,6 +40,15 @@ class Edge:
                 ("gets", each.add_allowed_ips) if each.add_allowed_ips else ("has", each.replace_allowed_ips)
             )
             self.steps.append(" ".join((f"{device}:", each.public_key, verb, *sorted(prefixes))))
+
+    async def read(self, device):
+        peers = self.peers.get(device, {}).items()
+        return SimpleNamespace(peers={key: SimpleNamespace(allowed_ips=frozenset(each)) for key, each in peers})
+
+    def sync(self, *held, **peers):
+        """`peers` are the AllowedIPs on the old gateway's interface."""
+        self.peers["to-old"] = peers
+        return self.steering.sync_allowed_ips(LINKS, frozenset(held))
 
     async def steer(self, targets, mtu):
         assert mtu == 1400
@@ -138,3 +147,66 @@ async def test_a_remnant_goes_with_its_prefix_unless_a_live_gateway_has_a_shard_
     stays = has_shard and not dead
     assert edge.steps[:1] == [" ".join(("to-old: parking gets", *held, PART))] * (not stays)
     assert (PART in edge.steering._remnants["to-old"], "to-old" in edge.steering._shadowed) == (stays, not stays)
+
+
+async def test_a_sync_revokes_only_what_no_pool_holds():
+    await (edge := Edge()).sync(WEB, old={"own", WEB, MAIL})
+    assert edge.steps == [f"to-old: parking gets {MAIL}", "to-old: parking has"]
+    assert edge.steering._allowed == {"to-old": {WEB}, "to-new": set()}
+
+
+@pytest.mark.parametrize(
+    ("parked", "least", "left"), [({WEB}, 2, None), ({WEB, MAIL}, 3, f" {WEB}"), ({WEB, MAIL}, 2, "")]
+)
+async def test_a_sync_leaves_only_a_short_list_of_held_prefixes_parked(monkeypatch, parked, least, left):
+    monkeypatch.setattr(steering, "MIN_CLEAR_PREFIXES", least)
+    await (edge := Edge()).sync(WEB, parking=parked)
+    assert edge.steps == [f"to-old: parking has{left}"] * (left is not None)
+
+
+async def test_a_sync_keeps_a_remnant_while_its_prefix_is_held():
+    edge = Edge()
+    for held, allowed in (((WEB,), {WEB, PART}), ((WEB, PART), {PART})):
+        await edge.sync(*held, old=allowed)
+        assert (edge.steps, edge.steering._allowed["to-old"]) == ([], allowed - {PART})
+    await edge.sync(old={PART})
+    assert edge.steps[0] == f"to-old: parking gets {PART}"
+
+
+async def test_a_sync_finds_no_remnant_in_another_gateways_prefix_and_forgets_one_that_is_gone():
+    await (edge := Edge()).sync(WEB, old={PART})
+    assert edge.steps[0] == f"to-old: parking gets {PART}"
+    await edge.sync(WEB, old={WEB, PART})
+    await edge.sync(WEB, old={WEB})
+    assert edge.steering._remnants["to-old"] == {}
+
+
+async def test_a_grant_first_clears_a_parked_remnant_that_would_hide_a_part_of_it():
+    edge = Edge()
+    edge.steering._shadowed.add("to-new")
+    edge.steering._remnants["to-new"] = {WEB: "192.0.2.0/24"}
+    for _ in range(2):
+        await edge.steering._grant(LINKS["new"], {WEB}, None)
+    assert (edge.steps, edge.steering._remnants) == (["to-new: parking has", GRANT, GRANT], {"to-new": {}})
+
+
+@pytest.mark.parametrize("is_gone", [False, True])
+async def test_a_cover_that_an_error_left_is_revoked_without_the_gateways_own_prefixes(is_gone):
+    edge, wide = Edge(MAIL), "198.51.100.0/24"
+    await edge.steering._grant(LINKS["old"], {WEB}, {WEB, MAIL, wide})
+    await edge.steering._grant(LINKS["old"], {PART}, {"192.0.2.0/24"})
+    assert edge.steps[-1] == f"to-old: old gets {PART}", "there is only one cover at a time"
+    edge.steps.clear()
+    edge.steering._allowed["to-old"].add(wide)  # as read back meanwhile
+    edge.errors = {"to-old": KernelRefused(errno.ENODEV, "wg")} if is_gone else {}
+    await edge.steering._replace_cover(LINKS["old"])
+    assert edge.steps == ([] if is_gone else [f"to-old: old gets {WEB}", f"to-old: parking gets {wide}"])
+    assert (edge.steering._allowed["to-old"], edge.steering._covered) == ({WEB, MAIL}, {})
+
+
+async def test_two_tasks_may_replace_the_cover_of_a_tunnel_that_was_never_read():
+    edge = Edge()
+    await edge.steering._grant(LINKS["new"], {WEB}, {"192.0.2.0/24"})
+    edge.delays["to-new"] = 1
+    await asyncio.gather(*(edge.steering._replace_cover(LINKS["new"]) for _ in range(2)))
+    assert edge.steering._allowed["to-new"] == {WEB}

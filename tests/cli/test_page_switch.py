@@ -3,13 +3,13 @@
 import gzip
 from contextlib import nullcontext
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import AsyncMock, MagicMock, call
 
 import pytest
 import yaml
 
 from orchestrator.cli.operate import page as command
-from orchestrator.client.errors import BgplbError
+from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import parse
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.http import HttpError
@@ -101,6 +101,14 @@ def test_an_address_that_the_orchestrator_refuses_is_not_served_later(tmp_path, 
     local.locked, local.query.return_value = nullcontext, {"problem": "no such address"}
     if before:
         file.write_bytes(before)
-    with pytest.raises(BgplbError, match="nothing was changed"):
+    with pytest.raises(BgplbError, match="nothing was changed") as raised:
         command._apply_settings(local, {"enabled": True, "listen": MISSING})
-    assert (file.read_bytes() if file.exists() else None, local.query.call_count) == (before, 2)
+    assert (raised.value.code, local.query.mock_calls) == (ExitCode.REFUSED, [call({"cmd": "page"})] * 2)
+    assert (file.read_bytes(), file.stat().st_mode & 0o777) == (before, 0o644) if before else not file.exists()
+
+
+def test_the_orchestrator_may_read_the_settings_but_not_change_them(tmp_path):
+    local = MagicMock(folder=tmp_path, locked=nullcontext)
+    local.query.return_value = {"problem": ""}
+    command._apply_settings(local, {"enabled": True})
+    assert (tmp_path / "page.yaml").stat().st_mode & 0o777 == 0o644

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
+from structlog.testing import capture_logs
 
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.pod import NodeFiles
@@ -55,9 +56,8 @@ class Nodes:
         running = (
             x for x in names if now_s < self._ends_s.get(x, NEVER) and (x != "cleanup" or now_s >= self._created_s)
         )
-        return json.dumps(
-            {"items": [{"metadata": {"name": x}, "status": {"containerStatuses": [state]}} for x in running]}
-        )
+        pod = {"spec": {"nodeName": "node-1"}, "status": {"containerStatuses": [state]}}
+        return json.dumps({"items": [pod | {"metadata": {"name": x}} for x in running]})
 
 
 def deletion(at_s, name):
@@ -71,7 +71,9 @@ def forced(at_s, name):
 @pytest.mark.parametrize("options", [{}, {"compute": True}])
 async def test_only_a_pod_that_outlasts_the_timeout_is_deleted_by_force(options):
     nodes = Nodes({"gateway": NEVER, "enrolment": 19.5})
-    await nodes.uninstall.stop(**options)
+    with capture_logs() as logs:
+        await nodes.uninstall.stop(**options)
+    assert [(each["node"], each["pod"]) for each in logs] == [("node-1", "gateway")]
     names = "gateway", "enrolment", *("compute", "compute-enrolment") * bool(options)
     assert nodes.writes == [*(deletion(0, name) for name in names), forced(20, "gateway")]
 

@@ -2,11 +2,14 @@
 
 import json
 
+import pytest
+
 from orchestrator.kube.api.resources import POOLS, SERVICES
+from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.services.service import PUBLIC_ANNOTATION, SERVED, WAITING
 from orchestrator.kube.status._leftovers import removal_patch
-from orchestrator.kube.status._service_patches import SERVED_MANAGER
-from orchestrator.kube.status.patches import Write
+from orchestrator.kube.status._service_patches import SERVED_MANAGER, WAITING_MANAGER
+from orchestrator.kube.status.patches import FINALIZER_MANAGER, Write
 
 VERSION = {"resourceVersion": "7"}
 
@@ -30,3 +33,35 @@ def test_a_service_loses_only_the_fields_of_the_writes_manager():
         "metadata": VERSION | {"annotations": {PUBLIC_ANNOTATION: None}},
         "status": {"conditions": [{"type": WAITING}]},
     }
+
+
+@pytest.mark.parametrize(
+    ("manager", "body", "annotations"),
+    [
+        (SERVED_MANAGER, {"metadata": {"annotations": {PUBLIC_ANNOTATION: "203.0.113.1"}}}, [PUBLIC_ANNOTATION]),
+        (SERVED_MANAGER, {}, ["note"]),
+        (WAITING_MANAGER, {}, [PUBLIC_ANNOTATION]),
+        ("bgplb", {}, [PUBLIC_ANNOTATION]),
+    ],
+)
+def test_a_service_without_leftovers_is_not_patched(manager, body, annotations):
+    write = Write(SERVICES, "shop", body, "status", manager=manager)
+    assert patch_for(write, {"loadBalancer": {}}, annotations=dict.fromkeys(annotations, "")) is None
+
+
+@pytest.mark.parametrize("sent", [[], [FINALIZER]])
+@pytest.mark.parametrize("found", [[], [FINALIZER]])
+def test_only_our_finalizer_goes_and_only_if_the_write_removed_it(sent, found):
+    write = Write(POOLS, "web", {"metadata": {"finalizers": sent}}, manager=FINALIZER_MANAGER)
+    patch = patch_for(write, {"phase": "Active"}, finalizers=["other", *found])
+    assert patch == ({"metadata": VERSION | {"finalizers": ["other"]}} if found and not sent else None)
+
+
+def test_a_pool_loses_omitted_fields_and_conditions_but_not_another_controllers_condition():
+    sent, foreign = {"type": "Advertised"}, {"type": "Audited"}
+    write = Write(POOLS, "web", {"status": {"conditions": [sent], "standbys": ["gw-b"], "path": {"mtu": 1}}}, "status")
+    found = {"conditions": [sent, foreign], "owner": "gw-a"}
+    assert patch_for(write, found) == {"metadata": VERSION, "status": {"owner": None}}
+    found["conditions"].append({"type": "Degraded"})
+    assert patch_for(write, found)["status"] == {"owner": None, "conditions": [sent, foreign]}
+    assert patch_for(Write(POOLS, "web", {}), found) is None

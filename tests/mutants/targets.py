@@ -226,6 +226,9 @@ GROUPS = {
         },
         ("tests/cli/test_page_switch.py",),
     ),
+    "page-file": Group(
+        {"orchestrator/cli/operate/page.py": ("_apply_settings",)}, ("tests/cli/test_page_switch.py",), sandbox=True
+    ),
     "records": Group(
         {"orchestrator/store/schema/admission.py": ("admit", "admit_as", "_fields_from_key", "_validate")},
         ("tests/cli/test_admission.py",),
@@ -346,7 +349,8 @@ GROUPS = {
     "uninstall": Group(
         {
             "orchestrator/kube/uninstall.py": tuple(
-                f"Uninstall.{name}" for name in ("stop", "_cleaned", "_remove", "_until_gone", "_delete", "_until")
+                f"Uninstall.{name}"
+                for name in ("stop", "_cleaned", "_remove", "_until_gone", "_end_pods", "_delete", "_until")
             ),
             "orchestrator/kube/_detach.py": ("Detacher._for_object",),
             "orchestrator/wiring/pod_cleanup.py": ("purge", "remove_all"),
@@ -503,6 +507,61 @@ GROUPS = {
             )
         },
         ("tests/agents/test_allowed_ips.py",),
+    ),
+    "grants": Group(
+        {
+            "orchestrator/agents/edge/steering.py": tuple(
+                f"Steering.{name}" for name in ("sync_allowed_ips", "_grant", "_replace_cover")
+            )
+        },
+        ("tests/agents/test_allowed_ips.py",),
+    ),
+    "stale-flows": Group(
+        {
+            "dataplane/conntrack/stale.py": (
+                "delete_outdated",
+                "delete_untranslated",
+                "delete_unanswered",
+                "_target",
+                "matching_rule",
+            ),
+            "dataplane/conntrack/pods.py": ("delete_stale", "_outbound"),
+        },
+        ("tests/dataplane/test_stale_flows.py",),
+    ),
+    "evictions": Group(
+        {
+            "dataplane/conntrack/_census.py": ("PoolFlows.evict", "PoolFlows.delete_unanswered"),
+            "dataplane/conntrack/_translations.py": ("delete_translations", "_deletion"),
+            "dataplane/conntrack/unanswered.py": ("delete_mistranslated",),
+        },
+        ("tests/dataplane/test_evictions.py",),
+    ),
+    "cleared-tables": Group({"dataplane/nft/_owned.py": ("_cleared",)}, ("tests/dataplane/test_cleared_tables.py",)),
+    "bird-files": Group(
+        {"birdctl/apply.py": ("Applier.configure", "Applier._reload", "Applier._restore")},
+        ("tests/birdctl/test_files.py",),
+        sandbox=True,
+    ),
+    "leftovers": Group(
+        {"orchestrator/kube/status/_leftovers.py": ("removal_patch", "_omitted_fields", "_without_conditions")},
+        ("tests/kubernetes/test_leftovers.py",),
+    ),
+    "unexpose": Group(
+        {"orchestrator/site/expose/removal.py": ("delete_manifests", "remove_source")},
+        ("tests/destructive/test_unexpose.py",),
+        sandbox=True,
+    ),
+    "edge-removal": Group(
+        {"orchestrator/site/servers/edges.py": ("remove_edges",)}, ("tests/destructive/test_unexpose.py",), sandbox=True
+    ),
+    "dns-deletion": Group(
+        {
+            "orchestrator/notify/servers/rfc2136.py": ("NameServer.converge", "NameServer.swap"),
+            "orchestrator/notify/servers/_providers/cloudflare.py": ("Cloudflare._delete", "Cloudflare._repair"),
+            "orchestrator/notify/servers/_providers/hook.py": ("Hook._delete",),
+        },
+        ("tests/destructive/test_dns_deletion.py",),
     ),
     "manifest-files": Group(
         {"orchestrator/site/expose/folder.py": ("Folder.document", "Folder.delete_all", "Folder.replace_all", "_put")},
