@@ -97,3 +97,10 @@ def acknowledged_notes(problems: Iterable[ProblemStatus]) -> Iterator[str]:
         if until := each.get("acknowledged_until"):
             when = until[:16].replace("T", " ")
             yield f"acknowledged until {when} UTC ({each['acknowledged_because']}): {each['brief']}"
+
+
+def with_acknowledged(notes: Iterable[str], problems: Sequence[ProblemStatus]) -> list[str]:
+    """Return a note for each acknowledged problem, and then the `notes` that do not repeat one."""
+    known = (each for each in problems if "acknowledged_until" in each and not each["urgent"])
+    endings = tuple(f"{each['text'].partition(': ')[2]}; {each['fix']}" for each in known)
+    return [*acknowledged_notes(problems), *(note for note in notes if not note.endswith(endings))]

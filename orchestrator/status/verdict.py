@@ -23,7 +23,7 @@ from fsm.types import (
     family_of,
 )
 from orchestrator.status._optional import as_if_on, is_off, pools_off, without_pools_off
-from orchestrator.status._problem_list import acknowledged_notes, is_excused, problem_list, reported_reasons
+from orchestrator.status._problem_list import is_excused, problem_list, reported_reasons, with_acknowledged
 from orchestrator.status._reasons import SITE, Scope, gateway_scope, identified, problem_id, reason_for
 from orchestrator.status._servers import may_be_cut_off, member_scope, server_notes, with_server_reasons
 from orchestrator.status.document import (
@@ -87,7 +87,7 @@ def verdict(status: RawStatus) -> Verdict:
     if status["store"]["age_ms"] < 0:
         level, text, notes = Level.UNKNOWN, f"No data yet: {NO_DATA}.", []
     else:
-        notes = [*acknowledged_notes(problems), *status.get("notes", ()), *server_notes(status), *pool_notes(status)]
+        notes = with_acknowledged([*status.get("notes", ()), *server_notes(status), *pool_notes(status)], problems)
         at_least = Level.UNKNOWN if not is_live(status) else Level.DEGRADED if reasons else Level.OK
         level, text = _summary(without_pools_off(status), at_least)
         text = f"{cause}; {text}" if cause else text

@@ -4,10 +4,12 @@ import pytest
 
 from fsm._problems import FaultKind
 from fsm.records import Condition, PoolRecord
+from fsm.records.host import HostWarning
 from orchestrator.doctor.members import check_all_hosts
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.notify._acknowledging import Request, apply
 from orchestrator.status._reasons import ids_of
+from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.incidents import Reason
 from orchestrator.status.mute import Mute
 from orchestrator.status.verdict import ranked_reasons, verdict, with_verdict
@@ -96,6 +98,16 @@ def test_an_acknowledged_fault_and_its_consequences_stay_visible():
 def test_what_an_acknowledgement_does_not_excuse(status, word):
     found = verdict(status)
     assert (found["word"], len(found["reasons"])) == (word, 1)
+
+
+def test_an_acknowledged_note_is_shown_once():
+    warnings = [HostWarning("disk", f"{path} is nearly full", "free space", subject=path) for path in ("/etc", "/var")]
+    status = site(b=gateway("gw-b", faults=[fault(FaultKind.TOO_BIG) | {"fix": "lower the MTU"}]))
+    status = add_host_warnings(status, [("gw-a", warnings)])
+    first, _, third = (problem["ids"][0] for problem in verdict(status)["problems"])
+    *acknowledged, other = verdict(status | {"acknowledged": known(first, third)})["notes"]
+    assert [note.startswith("acknowledged") for note in acknowledged] == [True, True]
+    assert other == "gw-a: /var is nearly full; free space"
 
 
 def test_a_known_fault_that_costs_a_gateway_needs_another_acknowledgement():
