@@ -190,7 +190,7 @@ def report(site: MeasuredSite, seconds: float, settle_s: float, cuts: int) -> No
     off = report_power_cut(site)
     for _ in range(cuts - 1):
         site.power_on(off)
-        site.wait_until_idle(len(site.servers) + len(GATEWAYS), settle_s + 180)
+        site.wait(lambda: site.pace() == IDLE, "an idle site", settle_s + 60, interval_s=4)
         off = report_power_cut(site)
 
 
