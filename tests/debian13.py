@@ -28,6 +28,7 @@ STEPS = {
     "etcd": ".venv/bin/pytest -q -m 'not system and not chaos' tests/contract/store tests/contract/auth",
     "etcd-setup": ".venv/bin/pytest -q tests/contract/site",
     "packages": f"{COMMIT}; .venv/bin/pytest -q --area=packages tests/packages",
+    "container": f"{COMMIT}; .venv/bin/pytest -q --area=container tests/lab",
     "quick-start": f"{COMMIT}; .venv/bin/pytest -q tests/lab/test_lab_quick_start.py",
 }
 CLONE = "root/bgplb"

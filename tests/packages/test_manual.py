@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import REPOSITORY, Page, pages
+from tests.docs.pages import REPOSITORY, Page, pages, read_page
 from tests.notify.cloudflare_api import TOKEN
-from tests.packages.home_site import apt_get
+from tests.packages.home_site import apt_get, download
 from tests.packages.lexicon import FOREIGN, HOOK, HOOKED, Lexicon, addresses_at_powerdns, start_powerdns
 from tests.pinned import pinned
 from tests.trust.systemd_machine import SystemdMachine
@@ -89,6 +89,26 @@ def test_the_scan_finds_programs_and_packages():
     page = Page("", f"{text}```console\ngw-a# wg show\npeer: none\n```\n```sh\ncat <<END\nkind: Secret\nEND\n```\n")
     found = {name for line in shell_lines(page) for name in programs(line)}
     assert (found, apt_packages(page)) == ({"dig", "wc", "curl", "sudo", "ss", "wg", "cat"}, {"jq"})
+
+
+@pytest.mark.parametrize(
+    ("program", "packages", "start"),
+    [
+        ("ufw", "ufw", "ufw --force enable"),
+        ("nft", "nftables", "systemctl start nftables"),
+        ("firewall-cmd", "firewalld dbus", "systemctl unmask dbus.socket; systemctl start dbus firewalld"),
+        ("iptables", "iptables", "iptables --new-chain DOCKER-USER"),
+    ],
+    ids=lambda text: text.split()[0],
+)
+def test_each_firewall_accepts_its_rules_from_the_manual(tmp_path, program, packages, start):
+    blocks = [each for each in read_page("docs/firewall.md").section("Rules").blocks("sh") if each.startswith(program)]
+    with closing(SystemdMachine(tmp_path, "firewall", system := pinned("debian13"))) as host:
+        host.receive(download(system, tmp_path / "debs", "nftables", *packages.split()), "/var/cache/apt/archives")
+        host.type(f"DEBIAN_FRONTEND=noninteractive apt-get install --no-install-recommends nftables {packages}")
+        host.type(start)
+        host.type("\n".join(blocks).replace("bgplb firewall reload", "firewall-cmd --reload"))
+        assert '"bgplb-*"' in host.run("nft", "list", "ruleset")
 
 
 def test_the_lexicon_hook_changes_single_records_with_the_key_files_credentials(tmp_path):
