@@ -75,6 +75,13 @@ def test_optional_excuses_nothing_but_the_pools_own_service(status, word):
     assert verdict(status)["word"] == word
 
 
+@pytest.mark.parametrize("kind", ["OnBackupBackend", "BackupBackendDown"])
+def test_a_failed_backend_is_only_a_note_for_an_optional_pool(kind):
+    optional, required = verdict(site(game(kind))), verdict(site(pool(kind)))
+    assert (optional["word"], optional["notes"]) == ("OK", ["game: why"])
+    assert (required["word"], required["notes"]) == ("DEGRADED", [])
+
+
 def test_an_acknowledged_fault_and_its_consequences_stay_visible():
     status = site(pool("FewStandbys", standby=None), b=DEAD_B, acknowledged=known("GatewayDown/gw-b"))
     status = with_verdict(status | {"leader": {"name": "orch-1"}})
@@ -98,6 +105,11 @@ def test_an_acknowledged_fault_and_its_consequences_stay_visible():
 def test_what_an_acknowledgement_does_not_excuse(status, word):
     found = verdict(status)
     assert (found["word"], len(found["reasons"])) == (word, 1)
+
+
+def test_a_status_without_data_needs_no_list_of_gateways():
+    found = verdict({"store": {"age_ms": -1}, "pools": []})
+    assert [problem["ids"] for problem in found["problems"]] == [["StoreStale"]]
 
 
 def test_an_acknowledged_note_is_shown_once():

@@ -18,8 +18,10 @@ from fsm.records import (
     PoolRecord,
     PoolSpec,
 )
+from fsm.records._address_lists import ListRef
 from fsm.records.forwarding import Forward, PortMapping, digest
 from fsm.records.outbound import Outbound, SourceNat
+from fsm.records.service_probes import ServiceProbeResult
 from fsm.records.services import LocalService, PoolServices, PortClaim
 from fsm.types import Health, NotReady
 
@@ -31,6 +33,7 @@ OUTBOUND = replace(SPEC, outbound=Outbound(edge=(SourceNat("192.0.2.0/26", ""),)
 CLAIMED = replace(MAPPED, services=PoolServices(claims=(PortClaim("ns/shop", MAPPING),)))
 DROPS, ELSEWHERE = PathFault("dropped", "it drops"), PathFault("dropped", "it drops", ("198.51.100.0/24",))
 DECLINED = PathFault("in-use", MAPPING.decline_message("in use"), ("192.0.2.1/32",))
+REFUSED = PathFault("rules-refused", "the kernel refuses the rules", ("192.0.2.1/32",), certain=False)
 EDGES = ("edge-1", "edge-2")
 
 
@@ -142,11 +145,49 @@ def test_pool_gets_a_condition_if_no_traffic_path_through_its_owner_works(spec, 
     assert all(each.message.startswith(text) for each in found)
 
 
+@pytest.mark.parametrize(
+    ("edge", "fault", "text"),
+    [
+        ("edge-2", REFUSED, "edge-2: the kernel refuses the rules"),
+        ("edge-1", REFUSED, "edge-2 has not applied"),
+        ("edge-2", replace(REFUSED, prefixes=ELSEWHERE.prefixes), "edge-2 has not applied"),
+        ("edge-2", replace(DROPS, certain=False), "edge-2 has not applied"),
+    ],
+)
+def test_an_unmapped_port_is_blamed_only_on_that_edges_refusal_of_the_pools_rules(edge, fault, text):
+    (found,) = path_conditions(MAPPED, gateway(edge_faults=on_edges(fault, edge)), EDGES, reports(APPLIED, ""))
+    assert (found.type, found.reason) == NOT_MAPPED
+    assert found.message.startswith(text)
+
+
+@pytest.mark.parametrize(
+    ("fields", "effect"),
+    [
+        ({"deny": ("198.51.100.0/24",)}, "still serves those clients"),
+        ({"deny_lists": (ListRef("abusers"),)}, "still serves those clients"),
+        ({"client_rate": 20}, "still serves those clients"),
+        ({"client_rate": 20, "allow_lists": (ListRef("offices"),)}, "keeps the port closed"),
+    ],
+)
+def test_an_unapplied_filter_says_what_an_old_edge_does_with_the_port(fields, effect):
+    spec = replace(SPEC, port_mappings=(replace(MAPPING, **fields),))
+    (found,) = path_conditions(spec, gateway(), EDGES, reports("", ""))
+    assert effect in found.message
+
+
+def test_an_edge_that_lacks_only_the_new_filters_does_not_block_the_pool():
+    behind = {"edge-1": EdgePoolReport(1, "gw-a", mapped="earlier", unfiltered=APPLIED)}
+    assert path_conditions(FILTERED, gateway(), EDGES, behind) == [
+        Condition("FiltersPending", "NotApplied", "the new lists and limits are not in force on edge-1")
+    ]
+
+
 def test_pool_conditions_report_kubernetes_services_without_a_local_endpoint_or_port():
     local = (LocalService("ns/here", "192.0.2.2", ("gw-a",)), LocalService("ns/there", "192.0.2.3", ("gw-b",)))
     spec = replace(CLAIMED, services=replace(CLAIMED.services, local=local))
     found = kubernetes_conditions(spec, gateway(edge_faults=on_edges(DECLINED, "edge-1")))
     assert [each.type for each in found] == ["LocalEndpointsMissing", "ServiceRefused"]
+    assert not kubernetes_conditions(spec, gateway(), [ServiceProbeResult("passing", answering=("ns/there at 192.0.2.3",))])
 
 
 @pytest.mark.parametrize(
