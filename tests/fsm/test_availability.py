@@ -187,7 +187,8 @@ def test_pool_conditions_report_kubernetes_services_without_a_local_endpoint_or_
     spec = replace(CLAIMED, services=replace(CLAIMED.services, local=local))
     found = kubernetes_conditions(spec, gateway(edge_faults=on_edges(DECLINED, "edge-1")))
     assert [each.type for each in found] == ["LocalEndpointsMissing", "ServiceRefused"]
-    assert not kubernetes_conditions(spec, gateway(), [ServiceProbeResult("passing", answering=("ns/there at 192.0.2.3",))])
+    answers = ServiceProbeResult("passing", answering=("ns/there at 192.0.2.3",))
+    assert not kubernetes_conditions(spec, gateway(), [answers])
 
 
 @pytest.mark.parametrize(
