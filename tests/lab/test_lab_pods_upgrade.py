@@ -95,8 +95,7 @@ def test_upgrading_the_server_moves_etcd_and_loses_no_packet(lab: RentedServerLa
     assert done.returncode == 0
     assert prober.stop().counts.lost == 0
     assert observe.pool(lab)["epoch"] == epoch
-    assert lab.server.main_pid("bgplb-etcd")
-    assert not lab.server.main_pid("etcd")
+    assert lab.server.main_pid("etcd") == lab.server.main_pid("bgplb-etcd") != 0, "etcd.service is a second name"
 
 
 def test_helm_uninstall_removes_the_keys_of_both_releases(lab: RentedServerLab) -> None:
