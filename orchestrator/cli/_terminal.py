@@ -1,5 +1,6 @@
 """Tells a command that a person typed from one that a script runs, and asks for input."""
 
+import getpass
 import os
 import select
 import sys
@@ -31,6 +32,14 @@ def read_secret(prompt: str, max_bytes: int) -> str:
     """Read standard input, or on a terminal ask without echo. Unlike an argument, no other user can see that."""
     if sys.stdin is None:  # closed
         return ""
-    if sys.stdin.isatty():
-        return str(typer.prompt(prompt, hide_input=True, err=True)).strip()
-    return sys.stdin.buffer.read(max_bytes).decode(errors="replace").strip()
+    if not sys.stdin.isatty():
+        return sys.stdin.buffer.read(max_bytes).decode(errors="replace").strip()
+    secret = ""
+    try:
+        while not secret:
+            # typer.prompt asks before it turns the echo off, so a quick answer would be shown and then discarded.
+            secret = getpass.getpass(f"{prompt}: ", sys.stderr)
+    except (KeyboardInterrupt, EOFError):
+        print(file=sys.stderr)
+        raise typer.Abort from None
+    return secret.strip()

@@ -1,11 +1,16 @@
 """A join token that is on no command line."""
 
+import getpass
 import io
 import os
 import pty
 import sys
+import termios
+import time
+from unittest.mock import Mock
 
 import pytest
+import typer
 
 from orchestrator.cli.setup import _token_note
 from orchestrator.cli.setup.join import parse_options
@@ -44,9 +49,16 @@ def test_bad_input_is_refused_without_repeating_it(monkeypatch, data):
     assert TOKEN.secret not in str(refusal.value)
 
 
+def ask_on_a_busy_host():
+    """Turning the echo off takes a while. It discards what was typed until then."""
+    configure = termios.tcsetattr
+    termios.tcsetattr = lambda *arguments: time.sleep(0.3) or configure(*arguments)
+    print("accepted:", token_of("-") == TOKEN)
+
+
 @pytest.mark.system
 def test_a_terminal_is_asked_and_does_not_show_the_token():
-    script = f"from {__name__} import TOKEN, token_of; print('accepted:', token_of('-') == TOKEN)"
+    script = f"from {__name__} import ask_on_a_busy_host; ask_on_a_busy_host()"
     pid, terminal = pty.fork()
     if not pid:
         os.execv(sys.executable, [sys.executable, "-c", script])
@@ -54,11 +66,21 @@ def test_a_terminal_is_asked_and_does_not_show_the_token():
         shown = b""
         while b"Token:" not in shown:
             shown += screen.read(1024)
+        assert not termios.tcgetattr(screen)[3] & termios.ECHO
         screen.write(f"{TOKEN.text()}\n".encode())
         while b"accepted: True" not in shown:
             shown += screen.read(1024)
         assert os.waitpid(pid, 0)[1] == 0
     assert TOKEN.secret.encode() not in shown
+
+
+@pytest.mark.parametrize("ending", [EOFError, KeyboardInterrupt])
+def test_a_terminal_is_asked_again_after_an_empty_line_until_the_user_gives_up(monkeypatch, ending):
+    monkeypatch.setattr(sys, "stdin", Mock(isatty=lambda: True))
+    monkeypatch.setattr(getpass, "getpass", Mock(side_effect=["", f" {TOKEN.text()} ", "", ending]))
+    assert token_of("-") == TOKEN
+    with pytest.raises(typer.Abort):
+        token_of("-")
 
 
 @pytest.mark.parametrize(("kubernetes", "advice"), [(False, "type -"), (True, "--set-file token=/dev/stdin")])
