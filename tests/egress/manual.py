@@ -255,12 +255,18 @@ def enable_translation_log(site: EgressHosts) -> None:
 
 
 def answer_abuse_report(site: EgressHosts) -> None:
-    """Ask the surviving gateway about a connection that began on the dead one."""
+    """Ask the surviving gateway about every connection: those that began on the dead one, and its own."""
+
+    def logged_ports() -> set[str]:
+        found = site.enter(site.owner(), 'bgplb egress lookup 192.0.2.200 --at "$(date -Is)"')
+        assert "icmp" not in found, "probes and spot checks are no tenant's connections"
+        return set(re.findall(rf"team-a/internet +vpc-1/lan +{NODE} .* tcp +(\d+) ", found))
+
     peers = site.client.run("ss", "-Htn", "state", "established", "sport = :443")
-    port = re.findall(r"192\.0\.2\.200\]?:(\d+)", peers)[0]
-    found = site.enter(site.owner(), 'bgplb egress lookup 192.0.2.200 --at "$(date -Is)"')
-    assert re.search(rf"team-a/internet +vpc-1/lan +{NODE} .* tcp +{port} ", found)
-    assert "icmp" not in found, "probes and spot checks are no tenant's connections"
+    ports = set(re.findall(r"192\.0\.2\.200\]?:(\d+)", peers))
+    assert len(ports) > 1, peers
+    # The log is written once a second, so it may still lack the connection that followed the failover.
+    site.wait(lambda: ports <= logged_ports(), f"the ports {sorted(ports)} in the translation log", within_s=10)
 
 
 def tcp_states(site: EgressHosts, gateway: str) -> list[str]:
