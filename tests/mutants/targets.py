@@ -538,6 +538,10 @@ GROUPS = {
         ("tests/dataplane/test_evictions.py",),
     ),
     "cleared-tables": Group({"dataplane/nft/_owned.py": ("_cleared",)}, ("tests/dataplane/test_cleared_tables.py",)),
+    "table-deletion": Group(
+        {"dataplane/nft/program.py": ("load",), "dataplane/nft/inventory.py": ("delete",)},
+        ("tests/dataplane/test_table_deletion.py",),
+    ),
     "bird-files": Group(
         {"birdctl/apply.py": ("Applier.configure", "Applier._reload", "Applier._restore")},
         ("tests/birdctl/test_files.py",),
