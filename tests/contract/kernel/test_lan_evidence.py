@@ -1,5 +1,6 @@
 """Beacons and routers' MAC addresses on the real kernel, in both families."""
 
+import socket
 from contextlib import closing
 
 import pytest
@@ -64,7 +65,8 @@ def test_replies_tunnels_other_surveys_and_other_addresses_do_not_count(lan, ver
         beacons(there, prefix + "3") as other_address,
     ):
         until(lambda: send(here, sender, prefix + "2") or set(control.receive(())), within_s=10)
-        assert inside(here, "ping", "-c1", "-W5", prefix + "2").returncode == 0  # so the beacon's reply is in too
+        with in_namespace(here), pytest.raises(ConnectionRefusedError):  # a round trip, so the beacon's reply is in too
+            socket.create_connection((prefix + "2", 9), timeout=5)
         assert not list(behind_tunnel.receive(["lan0"]))
         assert not [x for each in (gets_replies, other_survey, other_address) for x in each.receive(())]
 
