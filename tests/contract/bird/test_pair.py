@@ -155,6 +155,7 @@ async def test_bfd_ends_a_silent_neighbour_long_before_the_hold_time(pair: Pair,
     bfd = await until_bfd(edge)
     assert bfd.interface == pair.interface("edge")
     assert (bfd.interval_ms, bfd.timeout_ms) == (100, 1000)
+    await until_signals(pair, {"10.78.0.1"}, set())
     real.freeze()
     await until_signals(pair, set(), {"10.78.0.1"})
     reply = await edge.client.command(f"show protocols all {EDGE_SESSION}")
