@@ -27,7 +27,7 @@ PROGRAMS = {
 }
 """The required programs, each with its package."""
 PATH = f"{Path(sys.executable).parent}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-MODULES, KVM = Path("/lib/modules"), Path("/dev/kvm")
+MODULES = Path("/lib/modules")
 FIRST = Path(__file__).parent / "first.sh"
 # The machine's files once more, by a device of its own: virtme-ng's own mount of them has no cache.
 FILES = (
@@ -73,6 +73,24 @@ def check(which: Callable[[str], str | None] = lambda name: shutil.which(name, p
         raise Missing("the virtual machine reads this machine's own files and needs root: run it as root")
 
 
+def boots_with(accelerator: str, kernel: Path, within_s: float = 15.0) -> bool:
+    """Whether the kernel gets as far as mounting its root.
+
+    Opening /dev/kvm does not prove that: under PVM, which needs a guest kernel of its own, a stock kernel hangs.
+    """
+    command = [
+        *("qemu-system-x86_64", "-nodefaults", "-display", "none", "-no-reboot", "-m", "512", "-accel", accelerator),
+        *("-kernel", str(kernel), "-append", "console=ttyS0 quiet panic=-1", "-serial", "stdio"),
+    ]
+    try:
+        done = subprocess.run(
+            command, input=b"", capture_output=True, timeout=within_s, env={"PATH": PATH}, check=False
+        )
+    except subprocess.TimeoutExpired:
+        return False
+    return b"Unable to mount root fs" in done.stdout
+
+
 @dataclass(frozen=True)
 class BootResult:
     """A boot that is over. `booted`: whether the kernel came up at all; `output`: the last lines of output."""
@@ -90,7 +108,7 @@ def run(program: list[str], results: Path, within_s: float, say: LogFn) -> None:
     check()
     kernel = stock_kernel()
     results.mkdir(parents=True, exist_ok=True)
-    if os.access(KVM, os.R_OK | os.W_OK):
+    if boots_with("kvm", kernel):
         say(f"booting {_version(kernel)} with hardware virtualisation")
         ended = boot(kernel, program, results, within_s, say, emulate=False)
         if ended.booted:

@@ -26,7 +26,7 @@ from bgplb_lab.topology import Host, Service
 from tests.lab.rented_server import RentedServerLab
 from tests.pinned import unavailable
 from tests.vm.failover import LEASE
-from tests.vm.machine import Missing, stock_kernel
+from tests.vm.machine import Missing, boots_with, stock_kernel
 
 SPEC, SOCKET = "kubernetes/guest-spec", "/run/lab/guest.sock"
 BOOT_MODULES = "virtio_pci virtio_blk virtio_net 9pnet_virtio 9p overlay crc32c_generic ext4 tun"
@@ -129,9 +129,10 @@ def copy(source: Path, target: Path) -> None:
 
 def _qemu(lab: Lab, node: Host) -> list[str]:
     disk, shared = lab.disk_folder / node.name, "security_model=none,multidevs=remap"
+    accelerator = "kvm" if boots_with("kvm", stock_kernel()) else "tcg"
     qemu = [
         *("qemu-system-x86_64", "-nodefaults", "-display", "none", "-no-reboot", "-m", "2G", "-cpu", "qemu64,+rdrand"),
-        *("-accel", "kvm", "-accel", "tcg", "-kernel", str(stock_kernel()), "-initrd", f"{disk}/initrd"),
+        *("-accel", accelerator, "-kernel", str(stock_kernel()), "-initrd", f"{disk}/initrd"),
         *("-append", KERNEL_OPTIONS, "-serial", "stdio", "-serial", f"unix:{SOCKET},server=on,wait=off"),
         *("-drive", f"file={disk}/disk,format=raw,if=virtio,cache=unsafe"),
         *("-virtfs", f"local,path=/,mount_tag=files,readonly=on,{shared}"),

@@ -78,7 +78,7 @@ def test_vm_falls_back_to_emulation_without_working_kvm(
     program.write_text(f"#!/bin/sh\ncase \"$*\" in *--disable-kvm*) echo '{words}';; *) echo 'MSR?'; exit 255;; esac\n")
     program.chmod(0o755)
     monkeypatch.setattr(machine, "PATH", f"{tmp_path}:/usr/bin:/bin")
-    monkeypatch.setattr(machine, "KVM", tmp_path)
+    monkeypatch.setattr(machine, "boots_with", lambda *_: True)
     monkeypatch.setattr(machine, "check", lambda: None)
     monkeypatch.setattr(machine, "stock_kernel", lambda: Path("/boot/vmlinuz-6.1.0-57-amd64"))
     said: list[str] = []
@@ -89,3 +89,14 @@ def test_vm_falls_back_to_emulation_without_working_kvm(
     machine.run(["true"], tmp_path, 10.0, said.append)
     assert [line for line in said if "does not come up with it: MSR?" in line]
     assert "in emulation" in said[-2] and said[-1] == machine.BOOTED
+
+
+@pytest.mark.parametrize(
+    ("script", "boots"), [("echo 'VFS: Unable to mount root fs'", True), ("exit 1", False), ("exec sleep 600", False)]
+)
+def test_an_accelerator_counts_only_if_the_kernel_boots_with_it(tmp_path, monkeypatch, script, boots):
+    program = tmp_path / "qemu-system-x86_64"
+    program.write_text(f"#!/bin/sh\n{script}\n")
+    program.chmod(0o755)
+    monkeypatch.setattr(machine, "PATH", f"{tmp_path}:/usr/bin:/bin")
+    assert machine.boots_with("kvm", Path("/boot/vmlinuz"), within_s=30 if boots else 0.2) == boots
