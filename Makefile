@@ -15,7 +15,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export MYPY_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/bgplb/mypy
 
 .DEFAULT_GOAL := help
-.PHONY: help python setup venv demo demo-kubernetes demo-egress check test setup-system test-smoke test-system test-slow test-debian13 chaos fuzz mutants sim vm image packages release containers lint audit quick every docs site crds bench bench-latency bench-rivals setup-traffic bench-traffic measure figures soak lock clean
+.PHONY: help python setup venv setup-tunnels demo demo-kubernetes demo-egress check test setup-system test-smoke test-system test-slow test-debian13 chaos fuzz mutants sim vm image packages release containers lint audit quick every docs site crds bench bench-latency bench-rivals setup-traffic bench-traffic measure figures soak lock clean
 
 help: ## list the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 17
@@ -30,7 +30,12 @@ setup: python ## install what is missing: system packages (no service started or
 venv: python ## only .venv, which is all that a build host needs
 	@$(PYTHON) deploy/setup/setup.py --venv-only
 
-demo: setup ## fail a pool over across an emulated WAN and count lost packets (root)
+# wireguard-go since 2023 loses a rare UDP datagram (docs/platforms.md), which fails a lab that counts packets.
+setup-tunnels: setup ## build our wireguard-go if a lab would otherwise run Debian 13's
+	@[ "$$(id -u)" != 0 ] || unshare --net ip link add wg0 type wireguard 2>/dev/null \
+	    || wireguard-go --version | grep -q v0.0.2022 || $(PYTHON) deploy/setup/pinned.py --wait wireguard-go
+
+demo: setup-tunnels ## fail a pool over across an emulated WAN and count lost packets (root)
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab demo --network wan --json $(BUILD)/demo.json --picture $(BUILD)/demo.svg
 
@@ -50,7 +55,7 @@ IN_AREA = $(if $(AREA),--area='$(AREA)')
 check: setup ## lint, and the quick tests that need neither root nor servers
 	$(PARALLEL) lint quick
 
-test: setup ## lint, unit, contract and API-server tests, a short simulation, a pool failover
+test: setup-tunnels ## lint, unit, contract and API-server tests, a short simulation, a pool failover
 	$(PARALLEL) lint every
 
 setup-system: setup ## prepare the slow tests: a browser, firewalls, clang, the image; builds a kernel and Go programs once
