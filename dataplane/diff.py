@@ -121,6 +121,7 @@ def diff(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
         *(DeleteRule(rule) for rule in rules_to_delete),
         *removals,
         *delete_addresses,
+        *_source_ops(delete_addresses, desired),
         *(DeleteLink(name) for name in sorted(obsolete)),
     )
 
@@ -200,12 +201,22 @@ def _settable(link: Link) -> tuple[int, str, bool]:
     return (link.mtu, link.alias, link.up)
 
 
-def _address_ops(actual: KernelState, desired: KernelState) -> tuple[list[Op], list[Op]]:
+def _address_ops(actual: KernelState, desired: KernelState) -> tuple[list[Op], list[DeleteAddress]]:
     retained = {link.name for link in desired.links}
     surplus = [a for a in actual.addresses - desired.addresses if a.device in retained]
     missing = desired.addresses - actual.addresses
     additions: list[Op] = [AddAddress(a) for a in sorted(missing, key=_address_order)]
     return additions, [DeleteAddress(a) for a in sorted(surplus, key=_address_order)]
+
+
+def _source_ops(deletions: list[DeleteAddress], desired: KernelState) -> list[Op]:
+    """Write the routes again whose IPv6 source address has moved away from their interface.
+
+    Older kernels, such as 6.1, clear that source when the address is deleted, even if another interface has it.
+    """
+    gone = {(op.address.device, op.address.cidr.partition("/")[0]) for op in deletions if ":" in op.address.cidr}
+    cleared = [route for route in desired.routes if (route.device, route.source) in gone] if gone else []
+    return [ReplaceRoute(route) for route in sorted(cleared, key=_route_order)]
 
 
 def _route_ops(actual: KernelState, desired: KernelState, obsolete: frozenset[str]) -> tuple[list[Op], list[Op]]:

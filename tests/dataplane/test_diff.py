@@ -169,6 +169,16 @@ def test_route_is_moved_before_its_old_interface_is_deleted() -> None:
     assert diff(before, wanted) == (ReplaceRoute(new), DeleteLink("bgplb-g1"))
 
 
+@pytest.mark.parametrize(("source", "prefix", "again"), [("fd77::1", "::/0", True), ("10.77.0.1", "0.0.0.0/0", False)])
+def test_a_route_is_written_again_after_its_ipv6_source_has_left_its_interface(source, prefix, again):
+    links = frozenset(Link(name, "wireguard", 1420, "bgplb:x", True) for name in OURS)
+    old, new = (Address(name, f"{source}/31") for name in OURS[:2])
+    route = Route(prefix, 10077, old.device, source=source)
+    routes = frozenset({route, replace(route, table=10078, source=None), replace(route, table=254, device=new.device)})
+    actual, desired = (KernelState(links=links, addresses=frozenset({each}), routes=routes) for each in (old, new))
+    assert diff(actual, desired) == (AddAddress(new), DeleteAddress(old), *[ReplaceRoute(route)] * again)
+
+
 def test_kernel_diff_reports_all_conflicts_with_foreign_objects_at_once() -> None:
     actual = KernelState(
         links=frozenset({Link("bgplb-g0", "veth", 1500, "somebody")}),
