@@ -6,6 +6,7 @@ host is ready. SIGKILL to that PID kills all of the host's processes, which is h
 """
 
 import ctypes
+import errno
 import fcntl
 import json
 import os
@@ -53,7 +54,10 @@ def release_named_namespaces() -> None:
         fields, _, kind = line.partition(" - ")
         if kind.startswith("nsfs "):
             target = fields.split()[4]
-            check_libc(libc.umount2(target.encode(), MNT_DETACH), f"unmount {target}")
+            result = libc.umount2(target.encode(), MNT_DETACH)
+            # Its owner may have deleted the namespace since the listing, which also removes our copy of the mount.
+            if result != 0 and ctypes.get_errno() not in (errno.ENOENT, errno.EINVAL):
+                check_libc(result, f"unmount {target}")
 
 
 def private_folder(path: str, own: list[str]) -> None:
