@@ -20,6 +20,7 @@ from xml.etree import ElementTree
 import msgspec
 
 from tests.affected import affected_by
+from tests.docs.pages import Page
 from tests.tiers import AREAS
 
 PYTEST = (sys.executable, "-m", "pytest")
@@ -58,6 +59,15 @@ def changed_since(commit: str) -> list[str]:
     return [*tracked.splitlines(), *git("ls-files", "--others", "--exclude-standard").splitlines()]
 
 
+def areas_affected(file: str, since: str) -> set[str]:
+    """Many labs install with the README's commands, but an edit to the rest of it does not affect them."""
+    if file == "README.md":
+        before, after = Page(file, git("show", f"{since}:{file}")), Page(file, Path(file).read_text())
+        if before.blocks("console") == after.blocks("console"):
+            return {"manual", "packages", "tooling"}
+    return affected_by(file)
+
+
 def find_jobs(areas: list[str], tier: str) -> list[Job]:
     """Leave out the areas that have no test in this tier."""
     command = [*PYTEST, "--collect-only", "-q", *TIERS[tier], *(entry for area in areas for entry in AREAS[area])]
@@ -85,7 +95,8 @@ def why_owed(last: Run, any_change: bool) -> str:
         changed = changed_since(last.commit)
     except subprocess.CalledProcessError:
         return "this clone lacks that commit"
-    return next((f"{file} changed" for file in changed if any_change or last.job.area in affected_by(file)), "")
+    causes = (file for file in changed if any_change or last.job.area in areas_affected(file, last.commit))
+    return next((f"{file} changed" for file in causes), "")
 
 
 def execute(job: Job, commit: str, limit_s: float) -> Run:
@@ -154,10 +165,11 @@ def main(argv: list[str]) -> int:
     options = parser.parse_args(argv)
     os.environ.pop("PYTEST_ADDOPTS", None)  # it could select part of an area
     try:
-        affected = set().union(*map(affected_by, changed_since(options.since))) if options.since else AREAS
+        changed = changed_since(options.since) if options.since else []
+        affected = {area for file in changed for area in areas_affected(file, options.since)}
     except subprocess.CalledProcessError as error:
         parser.error(f"--since: {error.stderr.strip()}")
-    areas = [area for area in options.area if area in affected]
+    areas = [area for area in options.area if area in affected or not options.since]
     history = read_record(options.record, [job for tier in options.tier if areas for job in find_jobs(areas, tier)])
     try:
         run_owed(history, options.record, 60 * options.minutes, options.all)

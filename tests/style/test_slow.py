@@ -88,6 +88,15 @@ def test_a_pass_at_an_unknown_commit_is_owed_and_an_area_without_tests_is_not(ru
     assert run() == (0, ["etcd passed"])
 
 
+def test_the_readme_affects_the_labs_only_through_its_commands(run):
+    page = "```console\n# bgplb {}\n```\n\nIt takes {} s.\n".format
+    first = commit("README.md", page("init", 1))
+    commit("README.md", page("init", 2))
+    assert slow.areas_affected("README.md", first) & {"manual", "homes"} == {"manual"}
+    commit("README.md", page("join", 2))
+    assert slow.areas_affected("README.md", first) >= {"manual", "homes"}
+
+
 def test_nothing_is_recorded_for_files_that_are_not_committed(run, record):
     commit_test("etcd", "open('new.py', 'w').close()")
     for message in ("changed during the tests", "commit your changes"):
