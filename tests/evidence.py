@@ -18,6 +18,7 @@ from bgplb_lab.lab import LOGS_VARIABLE, Lab, existing_labs
 from tests import stalls
 from tests.trust.systemd_machine import SystemdMachine
 
+pytest_plugins = ["tests.interrupts"]
 KEPT_RUNS = 30
 SUMMARIZED_FAILURES, ASSERTION_LINES = 3, 6
 RUN_FOLDER = pytest.StashKey[Path]()

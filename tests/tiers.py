@@ -40,7 +40,7 @@ SYSTEM = (
     *_files("notify", "dns_providers sender"),
     "tests/old_kernel/",
     "tests/packages/",
-    *_files("style", "apt_lists areas audit evidence fresh_setup tiers"),
+    *_files("style", "apt_lists areas audit evidence fresh_setup interrupts tiers"),
     "tests/trust/",
     *_files("vm", "lab_kernel"),
     "tests/wiring/",
