@@ -9,5 +9,3 @@ docs/introduction.md explains epochs and fencing. Other terms used throughout:
 - An attachment is a tenant network's connection to a compute node.
 - An inner address is the source address of a tenant's packets between compute node and gateway.
 """
-
-from fsm import _compat  # noqa: F401  (installs the compatibility layer)

@@ -1,4 +1,4 @@
-"""The version of this build: the release number and a digest of the source, as in 0.7.0.dev0+s3f9a1c07be.
+"""The version of this build: the release number and a digest of the source, as in 0.8.0.dev0+s3f9a1c07be.
 
 The digest needs neither git nor a build step, so a checkout and every package built from it report the same version.
 setup.py runs this file on its own: it may import only the standard library.
@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-RELEASE = "0.7.0.dev0"
+RELEASE = "0.8.0.dev0"
 
 _ROOT = Path(__file__).resolve().parents[1]
 _PACKAGES = ("birdctl", "dataplane", "fsm", "orchestrator", "bgplb_lab")

@@ -22,7 +22,6 @@ from hypothesis import HealthCheck, settings
 from xdist.remote import Producer
 from xdist.workermanage import WorkerController
 
-from fsm._compat import members
 from tests import needs, pinned, speed
 from tests.scheduler import SCHEDULED_EARLY, TierScheduler, is_exclusive
 from tests.tiers import AREAS, NOT_SYSTEM, SMOKE, SYSTEM
@@ -238,19 +237,6 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     speed.in_timed_test = any(map(item.get_closest_marker, ("timed", "benchmark")))
     if os.geteuid() != 0 and any(map(item.get_closest_marker, ("root", "lab"))):
         pinned.unavailable("needs root")
-
-
-_released_names_used: list[str] = []
-members.observer = _released_names_used.append
-
-
-@pytest.fixture(autouse=True)
-def only_current_names(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fail a test outside tests/compat if it, or the code that it runs, uses a name of the compatibility layer."""
-    _released_names_used.clear()
-    yield
-    if tier_of(request.path) != "compat" and _released_names_used:
-        pytest.fail(f"use the current names (fsm/_compat) of {sorted(set(_released_names_used))}", pytrace=False)
 
 
 @pytest.fixture(scope="session", autouse=True)

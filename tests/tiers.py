@@ -156,8 +156,6 @@ AREAS = {
     "upgrades": (*_labs("upgrade"), *_files("packages", "upgrade")),
     "upgrade-command": _files("packages", "upgrade_one_server upgrade_separate_hosts upgrade_three_servers"),
     "etcd-alias": _files("packages", "etcd_alias"),
-    "releases": _files("compat", "released_suite shards"),
-    "older-releases": _files("compat", "older_suites"),
     "tooling": (*_folders("docs style"), *_labs("cli demos evidence itself rivals soak tutorial")),
 }
 """Every system and chaos test is in exactly one area. Split one whose system tests take ten minutes on two cores."""

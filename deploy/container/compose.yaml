@@ -2,7 +2,7 @@
 # Set BGPLB_SERVER, and for the first start BGPLB_TOKEN, in a file named .env beside this one.
 services:
   gateway:
-    image: ${BGPLB_IMAGE:-bgplb:0.7.0.dev0}
+    image: ${BGPLB_IMAGE:-bgplb:0.8.0.dev0}
     container_name: bgplb-gateway
     command: [container, "${BGPLB_SERVER:?set it to the address of the server}", --open-firewall]
     environment:

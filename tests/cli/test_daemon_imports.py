@@ -21,7 +21,7 @@ app(sys.argv[1:], obj=Environment(is_root=lambda: True))
 
 UNUSED = {
     *("aiohttp", "apprise", "attr", "bgplb_lab", "kubernetes", "pygments", "pyroute2", "requests", "rich", "sqlite3"),
-    *("unittest", "dataplane._compat", "orchestrator._compat", "orchestrator.doctor", "orchestrator.kube"),
+    *("unittest", "orchestrator.doctor", "orchestrator.kube"),
     *("dns", "orchestrator.pki", "orchestrator.site", "orchestrator.verify"),
 }
 LEADER = {"orchestrator.leader.loop", "orchestrator.intent", "orchestrator.notify", "transitions"}

@@ -22,7 +22,7 @@ PROBLEMS = REASONS | CONDITIONS | FAULTS
 
 @cache
 def product():
-    return [source for source in sources("fsm", "orchestrator") if "/_compat/" not in source.path]
+    return list(sources("fsm", "orchestrator"))
 
 
 def codes(table):

@@ -19,6 +19,7 @@ RELEASES = {
     "0.4.0": "29697f2",
     "0.5.0": "62a39db",
     "0.6.0": "6b086b7",
+    "0.7.0": "db88a5c",
 }
 """The commit of each release, oldest first."""
 PREVIOUS = os.environ.get("BGPLB_FROM", list(RELEASES)[-1])

@@ -1,11 +1,10 @@
-"""Print the public surface of the bgplb that this interpreter imports, one item a line. Runs on every release.
+"""Print the public surface of the bgplb that this interpreter imports, one item a line. Runs on the latest release too.
 
     python surface.py SOURCE ETCD_ENDPOINT HTTP_PORT PREFIX...
 
 Each PREFIX holds a recorded site, which the commands read to produce their JSON.
 """
 
-import dataclasses
 import json
 import re
 import runpy
@@ -15,16 +14,19 @@ import sys
 import tempfile
 import time
 from http.client import HTTPConnection
-from importlib import import_module
 from pathlib import Path
 
 import typer.main
 import yaml
-from orchestrator.cli.config import model_of
 from typer.testing import CliRunner
 
-from orchestrator.cli.environment import Environment, Exit
 from orchestrator.cli.main import app
+from orchestrator.cli.operate.config import config_model
+from orchestrator.client.environment import Environment
+from orchestrator.client.errors import ExitCode
+from orchestrator.intent.manifests import KINDS
+from orchestrator.site.description import Site
+from orchestrator.site.host_bundle import HostBundle
 
 OF_SITE = ("status", "fsm dump --history 200", "history", "history check --live", "egress status")
 ROUTES = ("/metrics", "/healthz", "/readyz", "/", "/status.json")
@@ -77,15 +79,13 @@ def json_keys(value, path):
             yield from json_keys(inner, f"{path}[]")
 
 
-def files(source):
+def files():
     for role in ("orchestrator", "edge-agent", "node-agent", "cli"):
-        yield from fields(model_of(role).model_json_schema(), f"config {role}")
-    package = "intent" if (source / "orchestrator/intent").exists() else "config"
-    for kind, model in import_module(f"orchestrator.{package}.manifests").KINDS.items():
+        yield from fields(config_model(role).model_json_schema(), f"config {role}")
+    for kind, model in KINDS.items():
         yield from fields(model.model_json_schema(), f"manifest {kind}")
-    if (source / "orchestrator/site").exists():
-        yield from fields(import_module("orchestrator.site.description").Site.model_json_schema(), "config site")
-        yield from fields(import_module("orchestrator.site.machine").Machine.model_json_schema(), "config bundle")
+    yield from fields(Site.model_json_schema(), "config site")
+    yield from fields(HostBundle.model_json_schema(), "config bundle")
 
 
 def kubernetes(chart):
@@ -97,9 +97,8 @@ def kubernetes(chart):
             for name in (names["plural"], *names.get("shortNames", ())):
                 yield f"{kind} is {name}.{spec['group']}, {spec['scope']}"
             yield from fields(version["schema"]["openAPIV3Schema"], kind)
-    if chart.exists():
-        yield from json_keys(yaml.safe_load((chart / "values.yaml").read_text()), "chart values")
-        yield from fields(json.loads((chart / "values.schema.json").read_text()), "chart values")
+    yield from json_keys(yaml.safe_load((chart / "values.yaml").read_text()), "chart values")
+    yield from fields(json.loads((chart / "values.schema.json").read_text()), "chart values")
 
 
 def metrics(source):
@@ -111,14 +110,12 @@ def metrics(source):
 
 
 def outputs(folder, endpoint, prefixes):
-    known = {field.name for field in dataclasses.fields(Environment)}
-    environment = Environment(**dict.fromkeys(known & {"etc", "run"}, folder))
+    environment = Environment(etc=folder, run=folder)
 
     def keys_of(line, *more):
         result = CliRunner().invoke(app, [*line.split(), *more, "-o", "json"], obj=environment)
-        if result.exit_code != 2:  # 2: this release has no such command
-            assert result.stdout, (line, result.stderr, result.exception)
-            yield from json_keys(json.loads(result.stdout), f"json {line.partition(' --')[0]}")
+        assert result.stdout, (line, result.stderr, result.exception)
+        yield from json_keys(json.loads(result.stdout), f"json {line.partition(' --')[0]}")
 
     for prefix in prefixes:
         (folder / "cli.yaml").write_text(json.dumps({"etcd": {"endpoints": [endpoint], "prefix": prefix}}))
@@ -145,9 +142,10 @@ def get(port, route):
 def served(folder, endpoint, port):
     """Yield the HTTP routes and admin socket commands of a running orchestrator."""
     config = {"name": "orch", "state_dir": str(folder), "run_dir": str(folder)}
-    config |= {"etcd": {"endpoints": [endpoint], "prefix": "/empty/"}, "http": {"listen": f"127.0.0.1:{port}"}}
-    if "page" in model_of("orchestrator").model_fields["http"].annotation.model_fields:
-        config["http"]["page"] = True
+    config |= {
+        "etcd": {"endpoints": [endpoint], "prefix": "/empty/"},
+        "http": {"listen": f"127.0.0.1:{port}", "page": True},
+    }
     (folder / "daemon.yaml").write_text(json.dumps(config))
     argv = [Path(sys.executable).with_name("bgplb"), "orchestrator", "--config", folder / "daemon.yaml"]
     with subprocess.Popen(argv) as daemon, socket.socket(socket.AF_UNIX) as admin:
@@ -170,8 +168,8 @@ def served(folder, endpoint, port):
 
 def surface(source, endpoint, port, *prefixes):
     yield from commands(typer.main.get_command(app), "bgplb")
-    yield from (f"exit {code.name} = {code.value}" for code in Exit)
-    yield from files(Path(source))
+    yield from (f"exit {code.name} = {code.value}" for code in ExitCode)
+    yield from files()
     yield from kubernetes(Path(source) / "deploy/kubernetes/chart")
     yield from metrics(Path(source))
     with tempfile.TemporaryDirectory() as folder:

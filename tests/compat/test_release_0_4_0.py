@@ -1,28 +1,17 @@
 """What 0.4.0 added, beside the release itself: the notifier's files, the planning of exposures, and a patch."""
 
-import asyncio
-import json
-import sys
-from contextlib import ExitStack
+import subprocess
 from dataclasses import replace
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
-from dataplane.probe.service import run_check
-from fsm.records import HealthCheck
-from orchestrator.agents.node import service_checks
 from orchestrator.daemon import state_file
 from orchestrator.notify import receivers
 from orchestrator.notify.state import Recipient, State
 from orchestrator.status.mute import Mute
-from tests.agents.test_service_checks import NoWait
 from tests.compat.releases import install
-from tests.compat.stored import SITES
-from tests.compat.test_released_programs import output
 from tests.compat.test_stored_data import assert_whole
-from tests.contract.store.cluster import free_ports
 
 WRITE_FILES = """
 import sys
@@ -49,18 +38,9 @@ from orchestrator.notify.state import State
 print(*(event.id for event in state_file.load(Path(sys.argv[1]), State, None).waiting_for("mail")))
 """
 
-PLAN = """
-import json, sys
-from pathlib import Path
-from orchestrator.intent import exposures
-from orchestrator.site.expose import adding, folder
 
-manifests, ranges = folder.Folder(Path(sys.argv[1])), exposures.parse_port_list("53/tcp+udp")
-requests = adding.build_exposures(ranges, exposures.parse_targets("192.168.7.5", ranges), {}, None, {})
-(group,) = manifests.intent.edge_gateways
-for change in adding.plan(manifests, group, requests, adding.Addresses(4, "", ""), set(), list):
-    print(json.dumps([change.summary, change.document], sort_keys=True))
-"""
+def output(*command):
+    return subprocess.check_output(command, text=True).splitlines()
 
 
 @pytest.fixture(scope="module")
@@ -78,27 +58,3 @@ def test_receivers_and_an_undelivered_message_survive_an_upgrade_and_a_rollback(
     assert [event.id for event in state.pending_for(Recipient("mail", 1, 2))] == ["e1"]
     state_file.save(file, replace(state, mute=Mute(1, 7, 8)))
     assert output(released, "-I", "-c", READ_QUEUE, file) == ["e1"]
-
-
-def test_planning_exposures_gives_the_same_manifests_as_under_the_release(released, tmp_path):
-    SITES["0.3.0"].unpack(tmp_path)
-    expected = output(released, "-I", "-c", PLAN, tmp_path / "manifests")
-    assert [json.loads(line)[0] for line in expected] == ["created", "created"]
-    assert output(sys.executable, "-I", "-c", PLAN, tmp_path / "manifests") == expected
-
-
-@pytest.mark.parametrize("patcher", ["mock", "pytest"])
-async def test_a_patch_of_attempt_decides_the_health_checks_until_it_ends(patcher):
-    changed, attempt = asyncio.Event(), mock.AsyncMock(return_value="scripted")
-    with ExitStack() as stack:
-        if patcher == "mock":
-            stack.enter_context(mock.patch.object(service_checks, "attempt", attempt))
-        else:
-            stack.enter_context(pytest.MonkeyPatch.context()).setattr(service_checks, "attempt", attempt)
-        checks = service_checks.ServiceChecks(NoWait(), None, lambda _: changed.set())
-        checks.configure({"web": HealthCheck("127.0.0.1", free_ports(1)[0])})
-        await changed.wait()
-        result = checks.result("web")
-        await checks.close()
-    assert result == ("failing", "scripted")
-    assert service_checks.run_check is run_check

@@ -136,10 +136,6 @@ WRONG_IMPORTS = (
     ("orchestrator.leader", "orchestrator.agents"),
     ("orchestrator.leader", "orchestrator.wiring"),
     ("orchestrator", "bgplb_lab"),
-    ("bgplb_lab", "fsm._compat"),
-    ("fsm", "fsm._compat"),
-    ("orchestrator.leader", "dataplane._compat"),
-    ("orchestrator.cli", "orchestrator._compat"),
 )
 
 
@@ -153,7 +149,7 @@ def import_lint_output(tmp_path_factory: pytest.TempPathFactory) -> str:
     parts = [found.name for found in pkgutil.iter_modules([REPOSITORY / "orchestrator"])]
     parts += ["agents.edge", "agents.node"]
     roots = ("fsm", "birdctl", "dataplane", "orchestrator", "bgplb_lab")
-    for name in (*roots, "fsm._compat", "dataplane._compat", *(f"orchestrator.{p}" for p in parts)):
+    for name in (*roots, *(f"orchestrator.{p}" for p in parts)):
         package = folder / name.replace(".", "/")
         package.mkdir(parents=True)
         (package / "__init__.py").write_text("")

@@ -113,7 +113,6 @@ def test_nothing_is_recorded_for_files_that_are_not_committed(run, record):
         ("tests/packages/test_reboot.py", {"reboot"}, {"restore"}),
         ("tests/egress/upgrading.py", {"egress"}, {"etcd"}),
         ("tests/name_server.py", {"servers"}, {"chart"}),
-        ("tests/compat/expected_failures/0.3.0.toml", {"older-releases"}, {"simulation", "homes"}),
         ("CHANGELOG.md", {"tooling"}, {"homes"}),
         ("README.md", {"packages", "tooling"}, {"etcd"}),
         ("docs/egress.md", {"egress", "tooling"}, {"etcd"}),

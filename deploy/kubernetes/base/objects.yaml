@@ -3091,7 +3091,7 @@ spec:
         seLinuxOptions: {type: spc_t}  # Kubernetes does not relabel a hostPath
       containers:
         - name: enrolment
-          image: "bgplb:0.7.0.dev0"
+          image: "bgplb:0.8.0.dev0"
           command: [bgplb, node-agent, enrol]
           env:
             - {name: BGPLB_API_GROUP, value: networking.example.net}
@@ -3141,7 +3141,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: enroller
-          image: "bgplb:0.7.0.dev0"
+          image: "bgplb:0.8.0.dev0"
           command: [bgplb, etcd, enroller, --ca-key, /etc/bgplb/ca.key]
           env:
             - {name: BGPLB_API_GROUP, value: networking.example.net}
@@ -3201,7 +3201,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: bgplb-orchestrator}
       containers:
         - name: orchestrator
-          image: "bgplb:0.7.0.dev0"
+          image: "bgplb:0.8.0.dev0"
           command: [bgplb, orchestrator, --config, /etc/bgplb/$(NAME).yaml]
           env:
             - name: NAME

@@ -1,1 +1,0 @@
-"""The released module `orchestrator.cli.etcd_site`. Its names are in `fsm._compat.tables.cli`."""
