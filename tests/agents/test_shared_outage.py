@@ -3,6 +3,7 @@
 import pytest
 
 from dataplane.probe.window import ProbeStats
+from orchestrator.agents.edge._site_outages import SiteOutages
 from orchestrator.agents.edge.shared_outage import MAX_GRACE_S, SharedOutage
 
 INTERVAL = 0.05
@@ -87,3 +88,11 @@ def test_a_short_silence_at_the_onset_of_shared_loss_is_no_failure(standby_losse
     outage, standby = SharedOutage(), stats(0, 10.4, losses=standby_losses, recent_loss=0.3 * bool(standby_losses))
     outage.update({"a": stats(missed, 10.0, losses=1), "b": standby}, INTERVAL, 10.41)
     assert bool(outage.undecided) == waits
+
+
+@pytest.mark.parametrize("congested", "abcd")
+def test_a_gateway_fails_alone_whichever_line_of_the_site_is_congested(congested):
+    outages, results = SiteOutages(), {"a": stats(3, 10.0)} | dict.fromkeys("bcd", stats(0, 10.19))
+    outages.set_lans(["ab", "cd"])
+    assert outages.update(results, INTERVAL, 10.2, dict.fromkeys(results, 1.0), {congested}) is None
+    assert not outages.undecided and not outages.in_grace

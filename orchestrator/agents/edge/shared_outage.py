@@ -45,7 +45,7 @@ class SharedOutage:
 
         `interrupted_s` is when each gateway last lost its session. That reveals a pause of the edge, which misses no
         probe because it sends none, and whose clock may have stood still too. On the `congested` paths, lost sessions
-        and probes are normal.
+        and probes are normal. Both may also name gateways outside `results`, such as those of another LAN.
 
         Returns the time at which to call again even if no result changes, or None if that is not needed.
         """
@@ -65,7 +65,7 @@ class SharedOutage:
         lost_s = {
             name: at_s
             for name, at_s in (interrupted_s or {}).items()
-            if name not in congested or at_s < results[name].stall_s[1] + COLD_GRACE_S
+            if name in results and (name not in congested or at_s < results[name].stall_s[1] + COLD_GRACE_S)
         }
         self._update_grace(results, failing, lost_s, interval_s, now)
 
