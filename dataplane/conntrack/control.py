@@ -13,9 +13,7 @@ from fsm.records import SyncPeer
 
 T = TypeVar("T")
 PORT = 3780
-"""TCP for TLS; UDP for the legacy transport."""
-GROUP = "239.192.0.77"
-"""The multicast group of the legacy transport."""
+"""TCP."""
 CONFIG_FILE, STATUS_FILE = "sharing.json", "status.json"
 """The process reads the first and writes the second once a second."""
 HEARTBEAT_FILE = "heartbeat"
@@ -66,7 +64,7 @@ class SyncConfig:
     """The `floating_address` prefixes that this gateway serves now. Its table is authoritative for their flows."""
     peers: tuple[SyncPeer, ...] = ()
     key_file: str = ""
-    """The WireGuard key, from which the TLS identity is derived. Only an agent from before TLS leaves it empty."""
+    """The WireGuard key, from which the TLS identity is derived."""
     certificate: str = ""
     """The certificate that the agent has published; it changes with the key."""
     outbound: tuple[str, ...] = ()
@@ -130,11 +128,7 @@ class FlowFilter:
             return (flow.target, flow.answering) in self._direct and flow.source not in self._ignored
         if flow.answered in self._sessions:
             return flow.source not in self._ignored
-        # An agent from before TLS lists no session addresses, and its host's own addresses as `ignored`.
-        unlisted = bool(self._ignored) and not self._sessions
-        if self.is_tenant_flow(flow):
-            return True
-        return unlisted and self._ignored.isdisjoint((flow.source, flow.answering, flow.answered))
+        return self.is_tenant_flow(flow)
 
     def is_tenant_flow(self, flow: Connection) -> bool:
         """Return whether the flow is a tenant network's outbound traffic, judged by its source address."""
@@ -151,7 +145,6 @@ class PeerStatus:
     address: str
     state: str
     lag_s: float = 0.0
-    encrypted: bool = True
     error: str = ""
 
 
@@ -164,11 +157,11 @@ class SyncStatus:
     taken: int = 0
     """Entries received."""
     lost: int = 0
-    """Lost connections to peers, and gaps in a legacy peer's datagrams."""
+    """Lost connections to peers."""
     overruns: int = 0
     """Overflows of the kernel's event queue."""
     strange: int = 0
-    """Rejected connections and datagrams: unknown sender, failed handshake or malformed."""
+    """Rejected connections: an unknown sender or a failed handshake."""
     refused: Mapping[str, int] = field(default_factory=dict)
     """Entries that the kernel rejected, by errno name."""
     others: tuple[str, ...] = ()
@@ -205,7 +198,7 @@ def read_status(folder: Path) -> SyncStatus | None:
 
 
 def read_heartbeat(folder: Path) -> float | None:
-    """Read the time of the agent's last heartbeat. Returns None if there is none, as with an older agent."""
+    """Read the time of the agent's last heartbeat. Returns None if there is none."""
     return _decoded(folder / HEARTBEAT_FILE, float)
 
 

@@ -41,16 +41,15 @@ class _Peer:
 class Mesh:
     """Manages the TLS listener and the conntrack sync connections to peer gateways.
 
-    It opens no socket if `config.key_file` is empty, and counts failures in `status`.
+    It counts failures in `status`.
     """
 
     def __init__(self, config: SyncConfig, replicator: Replicator, status: SyncStatus, clock: Clock) -> None:
         self._config, self._replicator, self._status, self._clock = config, replicator, status, clock
         self._peers: dict[SyncPeer, _Peer] = {}
-        self._identity = TlsIdentity(read_private_key(Path(config.key_file))) if config.key_file else None
-        self._listener = self._socket(PORT) if self._identity else None
-        if self._listener is not None:
-            self._listener.listen()
+        self._identity = TlsIdentity(read_private_key(Path(config.key_file)))
+        self._listener = self._socket(PORT)
+        self._listener.listen()
 
     @property
     def sessions(self) -> list[Session]:
@@ -58,16 +57,14 @@ class Mesh:
 
     def configure(self, peers: Iterable[SyncPeer]) -> None:
         """Set the gateways to sync with, disconnecting any that was removed or changed its address or certificate."""
-        before, secured = self._peers, dict.fromkeys(spec for spec in peers if spec.certificate)
-        self._peers = {spec: before.pop(spec) if spec in before else self._new_peer(spec) for spec in secured}
+        before, specs = self._peers, dict.fromkeys(peers)
+        self._peers = {spec: before.pop(spec) if spec in before else self._new_peer(spec) for spec in specs}
         for peer in before.values():
             self._disconnect(peer, "removed")
             for channel in peer.handshakes:
                 channel.socket.close()
 
     def _new_peer(self, peer: SyncPeer) -> _Peer:
-        if self._identity is None:
-            return _Peer(error="this gateway has no key")
         try:
             ours, theirs = ip_address(self._config.address), ip_address(peer.address)
             if ours.version != theirs.version:
@@ -105,7 +102,7 @@ class Mesh:
                     self._disconnect(peer, str(error))
 
     def peers(self, now: float) -> dict[str, PeerStatus]:
-        """Return the sync status of each peer gateway that uses TLS, by name."""
+        """Return the sync status of each peer gateway, by name."""
         return {
             spec.name: PeerStatus(spec.address, peer.session.state(now), round(peer.session.lag_s(now), 4))
             if peer.session is not None
@@ -121,8 +118,7 @@ class Mesh:
                 yield channel.socket, channel.events, partial(self._exchange, peer, peer.session)
             for channel in peer.handshakes:
                 yield channel.socket, channel.events, partial(self._handshake, peer, channel)
-        if self._listener is not None:
-            yield self._listener, select.POLLIN, partial(self._accept, self._listener)
+        yield self._listener, select.POLLIN, self._accept
 
     def _socket(self, port: int) -> socket.socket:
         address = self._config.address
@@ -148,9 +144,9 @@ class Mesh:
             raise OSError(code, os.strerror(code))
         peer.handshakes.append(Channel(connection, peer.context, self._clock.now()))
 
-    def _accept(self, listener: socket.socket) -> None:
+    def _accept(self) -> None:
         try:
-            connection, (address, *_) = listener.accept()
+            connection, (address, *_) = self._listener.accept()
         except (BlockingIOError, ConnectionError):
             return
         peer = next((peer for spec, peer in self._peers.items() if spec.address == address), None)

@@ -13,10 +13,9 @@ from dataplane.conntrack._log_recorder import OVERRUN, STALLED, Recorder
 from dataplane.conntrack.channel import PollEntry
 from dataplane.conntrack.control import STATUS_FILE, SyncConfig, SyncStatus, read
 from dataplane.conntrack.fence import AddressFence
-from dataplane.conntrack.legacy import LegacyTransport
 from dataplane.conntrack.mesh import Mesh
 from dataplane.conntrack.replication import FULL_RESYNC_INTERVAL_S, SCAN_INTERVAL_S, Replicator
-from dataplane.conntrack.session import LAGGING_S, PEER_TIMEOUT_S, Frame
+from dataplane.conntrack.session import LAGGING_S, Frame
 from dataplane.conntrack.table import Table
 from dataplane.host import atomic_file
 from fsm.ports import Clock
@@ -56,11 +55,8 @@ class Sync:
             self._recorder = self._replicator.recorder = Recorder(config, config.log, clock, wall_ms)
             self._table.on_unsupported = self._recorder.other_protocols
         self._mesh = Mesh(config, self._replicator, self.status, clock)
-        self._legacy = LegacyTransport(self._replicator, self.status, clock)
         self._mesh.configure(config.peers)
-        self._legacy.configure(config)
         self._fence = AddressFence(folder, clock)
-        self._started_s = clock.now()
         self._next_tick_s = self._next_events_s = self._next_full_s = self._scanned_s = self._failing_until_s = 0.0
         self._refetch_s = math.inf
         self._full_scan = False
@@ -129,7 +125,6 @@ class Sync:
             if all(session.channel.backlog < _SCAN_BACKLOG_BYTES for session in healthy):
                 yield self._table.dump_socket, select.POLLIN, self._send_scanned
         yield from self._mesh.watches()
-        yield from self._legacy.watches()
 
     def _recover_from_stall(self) -> None:
         """Discard the conntrack updates queued while this process was stalled, and disconnect all peers.
@@ -138,13 +133,11 @@ class Sync:
         """
         self._table.discard_events()
         self._mesh.reset("this process was stalled")
-        self._legacy.close()
         if self._replicator.scanning:
             self._replicator.continue_scan()  # the part that the kernel prepared before the stall
         self._full_scan, self._next_full_s = False, 0.0
         if self._recorder is not None:
             self._recorder.missed(STALLED)
-        self._legacy.configure(self._config)
 
     def _reload(self, now: float) -> bool:
         """Reread and apply the conntrack sync configuration. Returns False if it is gone or needs a process restart."""
@@ -155,7 +148,6 @@ class Sync:
             self._config = config
             self._replicator.configure(config)
             self._mesh.configure(config.peers)
-            self._legacy.configure(config)
             if self._recorder is not None and config.log is not None:
                 self._recorder.configure(config, config.log)
             if replace(config, peers=before.peers, active=before.active, log=before.log) != before:
@@ -169,12 +161,10 @@ class Sync:
             self._replicator.lost_replicas, self._refetch_s = False, min(self._refetch_s, now + _REFETCH_AFTER_S)
         if now >= self._refetch_s:
             self._refetch_s = math.inf
-            self._legacy.request_resync(now)
             for session in self._mesh.sessions:
                 session.request_resync(now)
         self._fence.ensure(self._config)
         self._mesh.tick(now)
-        self._legacy.tick(now)
         if not self._replicator.scanning:
             self._scan_if_due(now)
         self._write_status(now)
@@ -184,11 +174,10 @@ class Sync:
     def _scan_if_due(self, now: float) -> None:
         self._table.read_timeouts()
         sessions = self._mesh.sessions
-        requested = self._legacy.resync_requested or any(session.resync_request is not None for session in sessions)
+        requested = any(session.resync_request is not None for session in sessions)
         self._full_scan = requested or self._scans_behind > 0 or now >= self._next_full_s
         if self._full_scan:
             self._next_full_s = now + FULL_RESYNC_INTERVAL_S
-            self._legacy.begin_resync()
             for session in sessions:
                 session.begin_resync()
         elif now < self._scanned_s + min(SCAN_INTERVAL_S, self._table.shortest_timeout_s * 2 / 3) - _TICK_S:
@@ -219,13 +208,11 @@ class Sync:
         self._send(self._replicator.continue_scan())
         if self._full_scan and not self._replicator.scanning:
             self._scans_behind = max(0, self._scans_behind - 1)
-            self._legacy.end_resync()
             for session in self._mesh.sessions:
                 session.end_resync()
 
     def _send(self, entries: Sequence[bytes], deletions: Sequence[bytes] = ()) -> None:
         self.status.told += len(entries)
-        self._legacy.send(entries)
         for session in self._mesh.sessions:
             session.send(Frame.DELETIONS, deletions)
             session.send(Frame.ENTRIES, entries)
@@ -239,13 +226,12 @@ class Sync:
         best = SyncState.LAGGING if self._scans_behind else SyncState.OK
         if now < self._failing_until_s:
             best = SyncState.FAILING
-        peers = self._mesh.peers(now) | self._legacy.peers()
+        peers = self._mesh.peers(now)
         self._in_sync = sum(session.state(now) is SyncState.OK for session in self._mesh.sessions)
         status.peers = {
             name: replace(peer, state=best) if peer.state == SyncState.OK else peer for name, peer in peers.items()
         }
         status.others = tuple(sorted(peer.address for peer in peers.values() if peer.state != SyncState.SILENT))
-        peers_known = bool(self._config.key_file) or now - self._started_s > PEER_TIMEOUT_S
-        status.whole = peers_known and all(peer.state == SyncState.OK for peer in status.peers.values())
+        status.whole = all(peer.state == SyncState.OK for peer in status.peers.values())
         status.refused, status.updated_s, status.fenced = refused, now, self._fence.removed
         atomic_file.write(self._folder / STATUS_FILE, msgspec.json.encode(status), mode=0o644, durable=False)

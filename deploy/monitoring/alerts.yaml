@@ -179,12 +179,6 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "Conntrack sync between {{ $labels.instance }} and {{ $labels.peer }} is down or lagging"
-      - alert: BgplbSyncUnencrypted
-        expr: bgplb_conntrack_peer_encrypted == 0
-        for: 4h
-        labels: {severity: ticket}
-        annotations:
-          summary: "{{ $labels.instance }} accepts unauthenticated conntrack sync until {{ $labels.peer }} is upgraded"
       - alert: BgplbPortsRunOut
         expr: bgplb_egress_ports_used > 0.8 * 64512
         for: 1m

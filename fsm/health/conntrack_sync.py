@@ -1,17 +1,17 @@
-"""Lists a gateway's conntrack sync peers, and checks whether a pool's connections would survive a move."""
+"""Checks whether a pool's connections would survive a move."""
 
 from collections.abc import Mapping
 
 from fsm.health.features import requirements_of
 from fsm.health.gateway import GatewayView
-from fsm.records import Condition, PoolSpec, SyncPeer, TunnelConfig
+from fsm.records import Condition, PoolSpec
 from fsm.types import SyncState
 
 FLOWS_UNPROTECTED = "FlowsUnprotected"
 _FAULTS: Mapping[str, tuple[str, str]] = {
     SyncState.STOPPED: ("SyncStopped", "conntrack sync is not running on {gateway}"),
     SyncState.FAILING: ("ReplicasRejected", "the kernel of {gateway} rejects replicas (check nf_conntrack_max)"),
-    SyncState.SILENT: ("PeerSilent", "{gateway} receives no conntrack sync from {peer} (check {protocol} port 3780)"),
+    SyncState.SILENT: ("PeerSilent", "{gateway} receives no conntrack sync from {peer} (check TCP port 3780)"),
     SyncState.LAGGING: ("PeerLagging", "conntrack sync between {gateway} and {peer} is lagging"),
     SyncState.SYNCING: ("PeerSyncing", "{gateway} is still receiving the conntrack table of {peer}"),
 }
@@ -20,16 +20,6 @@ _IPVS = (
     "a move would break connections: IPVS serves them on {gateway}, and its connection table is not replicated; "
     "run kube-proxy in nftables or iptables mode, or remove sessionAddresses"
 )
-
-
-def sync_peers(tunnel_config: TunnelConfig) -> tuple[SyncPeer, ...]:
-    """Return the conntrack sync peers from a gateway's desired configuration.
-
-    A leader that predates TLS sync lists only LAN addresses, so the peers then have no certificate.
-    """
-    if tunnel_config.sync_peers is None:
-        return tuple(SyncPeer(address, address) for address in tunnel_config.lan_peers)
-    return tunnel_config.sync_peers
 
 
 def sync_conditions(spec: PoolSpec, owner: GatewayView, gateways: Mapping[str, GatewayView]) -> list[Condition]:
@@ -55,6 +45,5 @@ def _fault(owner: GatewayView, standby: GatewayView) -> tuple[str, str] | None:
     for state, (reason, text) in _FAULTS.items():
         for gateway, peer in ((standby, owner.name), (owner, standby.name)):
             if gateway.sync is not None and gateway.sync.peers.get(peer, SyncState.SILENT) == state:
-                protocol = "multicast on UDP" if peer in gateway.sync.unencrypted else "TCP"
-                return reason, text.format(gateway=gateway.name, peer=peer, protocol=protocol)
+                return reason, text.format(gateway=gateway.name, peer=peer)
     return None

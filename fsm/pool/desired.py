@@ -264,7 +264,9 @@ def tunnel_configs(
         peers = tuple(peer for peer in on_lan if peer.name != name and peer.name not in apart)
         config = _tunnel_config(group, tunnels, accept, tuple(sorted(peer.address for peer in peers)))
         config = replace(config, pods=group.pods, host_backends=group.host_backends.get(name, ()), lans=lans)
-        configs[NODE, name] = replace(config, sync_peers=peers if synced else (), lan=lan.name if lan else "")
+        # A restore with new keys leaves a gateway without a certificate until it registers again.
+        sync_peers = tuple(peer for peer in peers if synced and peer.certificate)
+        configs[NODE, name] = replace(config, sync_peers=sync_peers, lan=lan.name if lan else "")
     return configs
 
 

@@ -72,7 +72,7 @@ class TunnelConfig:
     lan_peers: tuple[str, ...] = ()
     schema: int = SCHEMA
     sync_peers: tuple[SyncPeer, ...] | None = None
-    """A gateway's peers for conntrack sync: empty if no pool needs it, None from a leader from before TLS."""
+    """A gateway's peers for conntrack sync: empty if no pool needs it, None on an edge."""
     pods: tuple[PodTarget, ...] | None = None
     """The pods that a gateway probes; None unless it is a Kubernetes Node."""
     host_backends: tuple[Backend, ...] = ()

@@ -8,21 +8,17 @@ MAX_IPVS_POOLS = 1024
 
 @dataclass(frozen=True, slots=True)
 class SyncPeer:
-    """Another gateway of the group, with its LAN address and the TLS certificate to expect (DER in base64).
-
-    A peer without a certificate runs a version from before TLS, and needs the legacy transport.
-    """
+    """Another gateway of the group, with its LAN address and the TLS certificate to expect (DER in base64)."""
 
     name: str
     address: str
-    certificate: str = ""
+    certificate: str
 
 
 @dataclass(frozen=True, slots=True)
 class SyncReport:
-    """A gateway's `SyncState` with each expected peer, by name, and the peers that use the legacy transport."""
+    """A gateway's `SyncState` with each expected peer, by name."""
 
     peers: Mapping[str, str] = field(default_factory=dict)
-    unencrypted: tuple[str, ...] = ()
     ipvs: tuple[str, ...] = ()
     """The pools with session addresses that IPVS serves on this gateway, up to `MAX_IPVS_POOLS`."""

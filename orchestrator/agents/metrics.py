@@ -326,19 +326,11 @@ def _conntrack_sync_metrics(status: SyncStatus | None) -> Iterator[Metric]:
     )
     yield per_peer(
         "conntrack_peer_lag_seconds",
-        "Time until a peer that is connected by TLS confirms a conntrack update",
-        lambda peer: peer.lag_s if peer.encrypted and not peer.error else None,
+        "Time until a connected peer confirms a conntrack update",
+        lambda peer: peer.lag_s if not peer.error else None,
     )
-    yield per_peer(
-        "conntrack_peer_encrypted",
-        "1 if conntrack sync with the peer uses TLS, 0 if the peer's version needs the legacy transport",
-        lambda peer: peer.encrypted,
-    )
-    yield counter(
-        "conntrack_rejected",
-        "Conntrack sync connections that failed to authenticate, and malformed legacy datagrams",
-        value=sync.strange,
-    )
+    yield per_peer("conntrack_peer_encrypted", "Always 1: conntrack sync with the peer uses TLS", lambda _: 1)
+    yield counter("conntrack_rejected", "Conntrack sync connections that failed to authenticate", value=sync.strange)
     yield gauge(
         "tenant_connections",
         "Connections of each tenant, by its inner address ('bgplb egress status -o json' has the tenant's name)",

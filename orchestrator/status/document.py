@@ -251,6 +251,7 @@ class SyncStatus(TypedDict):
 
     peers: dict[str, str]
     unencrypted: list[str]
+    """Always empty."""
 
 
 class GatewayStatus(HostStatus):

@@ -175,7 +175,7 @@ def _summary(status: RawStatus, level: Level) -> tuple[Level, str]:
         text = f"{text}, {who} {short_names(lost, labels)}"
     down = unseen | set(unconfirmed) | {pool["name"] for pool in pools if has_blocking_fault(pool)}
     outlook = _failover_outlook([pool for pool in pools if pool["name"] not in down], status)
-    return level, ". ".join([text, *outlook, *_legacy_sync(status)]) + "."
+    return level, ". ".join([text, *outlook]) + "."
 
 
 def pool_notes(status: RawStatus) -> list[str]:
@@ -371,16 +371,6 @@ def _failover_outlook(pools: Sequence[PoolStatus], status: RawStatus) -> list[st
     if manual:
         messages.append(f"No failover of {name_list(set(map(pool_name, manual)))} except by 'bgplb pool move'")
     return messages
-
-
-def _legacy_sync(status: RawStatus) -> list[str]:
-    """Return a message naming the gateways whose older version needs unencrypted conntrack sync, if there are any.
-
-    This does not make the status DEGRADED, because a rolling upgrade waits for OK before it continues.
-    """
-    reports = filter(None, (gateway.get("conntrack_sync") for gateway in status["gateways"]))
-    peers = {peer for report in reports for peer in report["unencrypted"]}
-    return [f"Conntrack sync with {name_list(peers)} is unencrypted until the upgrade is complete"] if peers else []
 
 
 def _pool_reasons(status: RawStatus) -> Iterator[Reason]:

@@ -536,7 +536,7 @@ def _gateway(
         "drained": view.drained,
         "leaving": view.leaving,
         "faults": _faults(snapshot.node_reports.get(view.name)),
-        "conntrack_sync": {"peers": dict(sync.peers), "unencrypted": list(sync.unencrypted)} if sync else None,
+        "conntrack_sync": {"peers": dict(sync.peers), "unencrypted": []} if sync else None,
         "carries": sorted(name for name, record in records.items() if record.owner == view.name),
         "unproven": unproven,
     }

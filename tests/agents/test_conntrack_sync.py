@@ -88,17 +88,16 @@ async def test_stalled_conntrack_sync_process_is_reported_as_stopped():
     assert host.controller.report_sections() == [SyncReport({"gw-b": "stopped"})]
 
 
-async def test_conntrack_peers_use_the_legacy_transport_under_an_older_leader():
+async def test_a_lan_peer_that_is_not_listed_for_conntrack_sync_is_not_contacted():
     host = Host(replace(SAVED, base=replace(SAVED.base, sync_peers=None)))
     await host.ready_at(1)
-    assert host.wanted.peers == (SyncPeer(PEER.address, PEER.address),)
-    assert host.controller.report_sections()[0].unencrypted == (PEER.address,)
+    assert host.wanted.peers == ()
 
 
 def test_every_conntrack_peer_has_metrics():
     peers = {
         "gw-b": PeerStatus("10.10.0.12", "lagging", 2.5),
-        "gw-c": PeerStatus("10.10.0.13", "silent", encrypted=False, error="nothing received"),
+        "gw-c": PeerStatus("10.10.0.13", "silent", error="nothing received"),
     }
     samples = (sample for family in _conntrack_sync_metrics(SyncStatus(peers=peers)) for sample in family.samples)
     assert {(each.name, *each.labels.values()): each.value for each in samples if "peer" in each.labels} == {
@@ -106,7 +105,7 @@ def test_every_conntrack_peer_has_metrics():
         ("bgplb_conntrack_peer_state", "gw-c", "silent"): 1,
         ("bgplb_conntrack_peer_lag_seconds", "gw-b"): 2.5,
         ("bgplb_conntrack_peer_encrypted", "gw-b"): 1,
-        ("bgplb_conntrack_peer_encrypted", "gw-c"): 0,
+        ("bgplb_conntrack_peer_encrypted", "gw-c"): 1,
     }
 
 

@@ -240,7 +240,7 @@ def test_status_document_with_optional_sections_matches_its_declared_type(cli_si
     )
     cli_site.put(KEYS.spec("EIPPool", POOL), spec)
     cli_site.put(KEYS.machine("pool", "unreadable"), b"{")
-    cli_site.put(KEYS.host_report("node", "gw-a"), NodeReport("i", True, sync=SyncReport({"gw-b": "ok"}, ("gw-b",))))
+    cli_site.put(KEYS.host_report("node", "gw-a"), NodeReport("i", True, sync=SyncReport({"gw-b": "ok"})))
     cli_site.put(
         KEYS.tunnels("edge-1"), TunnelsReport({"gw-a": TunnelTelemetry(1.0, 2.0, 3.0, 4, "Established", "Up")})
     )

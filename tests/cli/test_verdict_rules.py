@@ -95,11 +95,6 @@ from tests.cli.documents import (
             "the TCP probe (port 443) does not pass through gw-a; 1 of 1 pools unconfirmed, "
             "cannot confirm that clients can connect to web.",
         ),
-        (
-            site(a=gateway("gw-a", conntrack_sync={"unencrypted": ["gw-b"]})),
-            "OK",
-            f"1 of 1 pools served. {TAKEOVER}. Conntrack sync with gw-b is unencrypted until the upgrade is complete.",
-        ),
     ],
 )
 def test_status_summary_states_how_many_pools_are_served_and_which_gateway_would_take_over(status, word, text):

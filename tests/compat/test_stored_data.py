@@ -35,8 +35,9 @@ each_site = pytest.mark.parametrize("site", SITES.values(), ids=SITES)
 
 
 def restricted(new, old):
-    """Return `new` without the fields that `old` lacks."""
+    """Return `new` without the fields that `old` lacks. A field that no record has any more must have been empty."""
     if isinstance(old, dict):
+        new = {"unencrypted": []} | new
         return {key: restricted(new[key], inner) for key, inner in old.items()}
     return [restricted(*pair) for pair in zip(new, old, strict=True)] if isinstance(old, list) else new
 

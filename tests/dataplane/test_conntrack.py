@@ -82,13 +82,10 @@ def test_malformed_conntrack_input_raises_only_value_error(data: bytes, one: Con
             continue
 
 
-def test_conntrack_filter_selects_configured_prefixes_and_ignores_own_addresses() -> None:
+def test_conntrack_filter_selects_configured_prefixes() -> None:
     of_tenants = FlowFilter(SyncConfig("lan0", "10.10.0.1", blocks=("10.0.0.0/24", "fd00::/64")))
     assert connection() in of_tenants
     assert connection("10.0.1.2") not in of_tenants
-    all_but_own = FlowFilter(SyncConfig("lan0", "10.10.0.1", ignored=("10.10.0.1",)))
-    assert connection() in all_but_own
-    assert connection("10.10.0.1") not in all_but_own
 
 
 def test_conntrack_sync_replicates_only_flows_whose_replies_can_reach_the_new_owner() -> None:

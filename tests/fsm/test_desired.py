@@ -16,7 +16,7 @@ from fsm.pool.desired import (
     tunnel_configs,
     tunnel_ipv6_addresses,
 )
-from fsm.records import EdgePool, Identity, NodePool, Plan, PoolRecord, Tunnel
+from fsm.records import EdgePool, Identity, NodePool, Plan, PoolRecord, SyncPeer, Tunnel
 from fsm.types import PoolState
 from orchestrator.agents.edge.state import probe_source, probe_source_ipv6
 from tests.fsm.test_table import record_in
@@ -262,6 +262,15 @@ def test_tunnel_configs_connect_every_edge_with_every_gateway() -> None:
     assert (mine.slot, mine.port, mine.edge_index) == (1, 51821, 1)
     assert edge.accept == gateway.accept == PREFIXES
     assert gateway.lan_peers == ("10.10.0.1", "10.10.0.3") and edge.lan_peers == ()
+
+
+def test_a_gateway_without_a_certificate_is_no_conntrack_sync_peer() -> None:
+    """A gateway of 0.7.0 would accept unauthenticated entries from its address, as it would if the list were None."""
+    known = agents()
+    known["node", "gw-a"] = replace(known["node", "gw-a"], sync_certificate="AAAA")
+    bases = tunnel_configs(GROUP, [replace(SPEC, session_addresses=("10.10.0.200",))], known)
+    assert bases["node", "gw-b"].sync_peers == (SyncPeer("gw-a", "10.10.0.1", "AAAA"),)
+    assert bases["node", "gw-a"].sync_peers == ()
 
 
 def test_tunnel_is_configured_only_when_both_public_keys_are_known() -> None:

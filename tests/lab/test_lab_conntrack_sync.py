@@ -1,21 +1,19 @@
-"""Conntrack sync in whole sites: diagnosis, a reboot without etcd, and the rolling upgrade to TLS."""
+"""Conntrack sync in whole sites: diagnosis, a reboot without etcd, and the rolling upgrade."""
 
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import pytest
 import yaml
-from bgplb_lab import control, demo, observe, standard
+from bgplb_lab import demo, observe, standard
 from bgplb_lab.addresses import POOL
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import LOCAL_PROGRAMS, Auth, Profile
 
-from orchestrator.status.verdict import verdict
 from tests.compat import releases
 from tests.lab.lifecycle import need_machine, running_lab
 from tests.lab.status import wait_verdict
@@ -47,13 +45,6 @@ def replicas(lab: Lab, gateway: str) -> int:
     return lab.run_on(gateway, "conntrack", "-L", "--reply-dst", SESSION_ADDRESSES[0]).count("ESTABLISHED")
 
 
-def uses_transport(lab, mixed, legacy):
-    """True once status warns only of mixed versions, and UDP is open only for the legacy transport; otherwise None."""
-    warns = "unencrypted" in verdict(wait_verdict(lab, "OK", within_s=40))["text"]
-    udp = {":3780" in lab.run_on(name, "ss", "-Huln") for name in lab.topology.gateways}
-    return (warns, udp) == (mixed, {legacy}) or None
-
-
 @pytest.mark.chaos
 def test_blocked_conntrack_sync_port_is_diagnosed_and_sync_resumes_after_restarts_without_etcd() -> None:
     with site(LOCAL_PROGRAMS.bgplb) as lab:
@@ -77,19 +68,19 @@ def test_blocked_conntrack_sync_port_is_diagnosed_and_sync_resumes_after_restart
 
 
 @pytest.mark.chaos
-def test_connections_survive_upgrading_conntrack_sync_to_tls_and_rolling_back(tmp_path: Path) -> None:
-    released = releases.install("0.2.0", tmp_path)
+def test_connections_survive_upgrading_conntrack_sync_and_rolling_back(tmp_path: Path) -> None:
+    released = releases.install(releases.PREVIOUS, tmp_path)
     with site(released) as lab:
 
         def replace_gateways(bgplb: str) -> None:
             """Each standby loses its table, so the move that follows depends on sync with its new version."""
-            for mixed in (True, False):
+            for _ in lab.topology.gateways:
                 standby = observe.pool(lab)["standby"]
                 lab.run_on(standby, "conntrack", "--delete", "--reply-dst", SESSION_ADDRESSES[0])
                 replace_daemon(lab, standby, bgplb)
                 until(lambda name=standby: replicas(lab, name) == 100, "replicas", 60.0)
-                settled = partial(uses_transport, lab, mixed, legacy=mixed or bgplb == released)
-                control.wait_for("the gateways to agree on a transport", settled, 20.0)
+                wait_verdict(lab, "OK", within_s=40)
+                assert not any(":3780" in lab.run_on(name, "ss", "-Huln") for name in lab.topology.gateways)
                 demo.move_pool(lab, standby, "upgrade")
                 held_by(lab, standby)
                 observe.wait_settled(lab, demo.READY_TIMEOUT_S)

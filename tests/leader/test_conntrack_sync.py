@@ -35,14 +35,6 @@ async def test_impaired_conntrack_sync_raises_a_condition_but_does_not_block_fai
     assert world.state() == ("ActiveHealthy", "gw-b") and conditions(world) == {"NoStandby"}
 
 
-async def test_unencrypted_conntrack_sync_is_noted_in_status_without_degrading_it():
-    world, leader = await settled_on_gw_a(SESSION_POOL)
-    world.lan["gw-b"] = NodeReport("i-gw-b", True, sync=SyncReport({"gw-a": "ok"}, ("gw-a",)))
-    await world.round(leader, ticks=4)
-    word, text = status_verdict(world)
-    assert word == "OK" and "Conntrack sync with gw-a is unencrypted" in text
-
-
 async def test_connections_that_ipvs_serves_are_unprotected_although_sync_works():
     world, leader = await settled_on_gw_a(SESSION_POOL)
     world.lan["gw-a"] = NodeReport("i-gw-a", True, sync=SyncReport({"gw-b": "ok"}, ipvs=("web",)))

@@ -14,9 +14,8 @@ SESSION_POOL = replace(WEB, lan="gw-a", session_addresses=("10.10.0.200",))
 
 def start(world, name, router, **evidence):
     address = f"10.10.0.{NAMES.index(name) + 1}"
-    world.put(
-        KEYS.agent("node", name), AgentRecord(name, "node", f"i-{name}", "1", key_of(name), address, (TELLS_LAN,))
-    )
+    record = AgentRecord(name, "node", f"i-{name}", "1", key_of(name), address, (TELLS_LAN,), sync_certificate="AAAA")
+    world.put(KEYS.agent("node", name), record)
     found = LanEvidence("1", ("10.10.0.0/24",), (f"02:00:00:00:00:0{router}",) if router else (), **evidence)
     world.lan[name] = NodeReport(f"i-{name}", True, (), 1, 1, lan_answering=(ROUTER,), standby_query="q", lan=found)
 

@@ -104,12 +104,6 @@ BgplbSyncPeerBehind:
     'bgplb_conntrack_peer_state{instance="gw-a",peer="gw-b",state="silent"}': '_x4 1x6'
   quiet:
     'bgplb_conntrack_peer_state{instance="gw-a",peer="gw-b",state="ok"}': '1x10'
-BgplbSyncUnencrypted:
-  at: 250m
-  fires:
-    'bgplb_conntrack_peer_encrypted{instance="gw-a",peer="gw-b"}': '0x260'
-  quiet:
-    'bgplb_conntrack_peer_encrypted{instance="gw-a",peer="gw-b"}': '0x60 1x200'
 BgplbPortsRunOut:
   at: 3m
   fires:

@@ -10,7 +10,6 @@ from dataplane.host.ipvs import virtual_addresses
 from dataplane.host.networks import host_networks, overlapping
 from dataplane.model import KernelState
 from dataplane.probe.responder import ProbeNamespace
-from fsm.health.conntrack_sync import sync_peers
 from fsm.keys import DesiredKey
 from fsm.overlap import PrefixIndex
 from fsm.records import GatewayEgress, NodePool, Precondition, SyncPeer, SyncReport, Tunnel, TunnelConfig
@@ -160,8 +159,11 @@ class ConntrackSyncController(Controller):
             log=self._translation_log(),
         )
 
+    def _listed_peers(self) -> tuple[SyncPeer, ...]:
+        return self._saved_state().base.sync_peers or ()
+
     def _admitted_peers(self, device: str) -> tuple[SyncPeer, ...]:
-        peers = sync_peers(self._saved_state().base)
+        peers = self._listed_peers()
         if not self._on_link_only:
             return peers
         lan = [each for each in host_networks(routes=False) if each.device == device]
@@ -180,8 +182,7 @@ class ConntrackSyncController(Controller):
         for name, peer in peers.items():
             if self._ready and self._report is not None and self._report.peers.get(name) != peer.state:
                 self.runtime.log("conntrack sync peer", peer=name, state=peer.state, error=peer.error)
-        unencrypted = tuple(name for name, peer in peers.items() if not peer.encrypted)
-        self._report = SyncReport({name: peer.state for name, peer in peers.items()}, unencrypted, ipvs)
+        self._report = SyncReport({name: peer.state for name, peer in peers.items()}, ipvs)
         self._ready = self._ready or self._is_wait_over(peers.values())
         self._restoring = self._restoring and not self._ready
         return (preconditions.conntrack_sync(self._ready),)
@@ -208,10 +209,7 @@ class ConntrackSyncController(Controller):
         status = self._sync.status()
         running = status is not None and self.runtime.clock.now() - status.updated_s < _STALE_S
         reported, missing = (status.peers, SyncState.SILENT) if status and running else ({}, SyncState.STOPPED)
-        return {
-            peer.name: reported.get(peer.name) or PeerStatus(peer.address, missing, encrypted=bool(peer.certificate))
-            for peer in sync_peers(self._saved_state().base)
-        }
+        return {x.name: reported.get(x.name) or PeerStatus(x.address, missing) for x in self._listed_peers()}
 
     def _is_wait_over(self, peers: Iterable[PeerStatus]) -> bool:
         waited_s = self.runtime.clock.now() - self._started_s

@@ -4,12 +4,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
-from dataplane.conntrack.control import GROUP as SYNC_GROUP
 from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.probe.responder import ProbeNamespace
 from fsm._numbers import Mark
 from fsm._problems import report_fault
-from fsm.health.conntrack_sync import sync_peers
 from fsm.overlap import PrefixIndex, span
 from fsm.records import PathFault
 from fsm.records.forwarding import Forward, PortMapping
@@ -153,8 +151,6 @@ def gateway_layout(
     if lan:
         address = lan_address or config.lan.address
         ports.append(Port("conntrack sync", "tcp", SYNC_PORT, lan, address, 6 if ":" in address else 4))
-        if not all(peer.certificate for peer in sync_peers(state.base)):
-            ports.append(Port("legacy conntrack sync", "udp", SYNC_PORT, lan, SYNC_GROUP))
     marks = {device: config.marks.value(tunnel.edge_index) for device, tunnel in tunnels.items()}
     prefixes = dict.fromkeys(node_state.prefixes(state.pools), "")
     prefix, mask = config.wireguard.interface_prefix, config.marks.mask

@@ -428,7 +428,6 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
     ReplacementReport: {"plugin": name, "attached": unchecked},
     SyncReport: {
         "peers": mapping_of(name, 255),
-        "unencrypted": tuple_of(name, 255),
         "ipvs": tuple_of(name, MAX_IPVS_POOLS),
     },
     Precondition: {"name": name, "ok": unchecked, "detail": text, "feature": name},

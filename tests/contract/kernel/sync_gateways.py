@@ -82,10 +82,10 @@ class Gateways:
     def identity(self, name: str) -> TlsIdentity:
         return TlsIdentity(ensure_private_key(self.folders[name] / "key"))
 
-    def configure(self, name: str, legacy_peer: bool = False, **changes: Any) -> None:
+    def configure(self, name: str, **changes: Any) -> None:
         """Write the configuration, as an agent would."""
         index, folder = self.names.index(name), self.folders[name]
-        certificate = "" if legacy_peer else self.identity(self.names[1 - index]).certificate
+        certificate = self.identity(self.names[1 - index]).certificate
         wanted = SyncConfig(
             "lan0",
             f"10.10.0.{index + 1}",

@@ -14,7 +14,7 @@ import pytest
 
 from dataplane.conntrack import wire
 from dataplane.conntrack.channel import FRAME
-from dataplane.conntrack.control import CONFIG_FILE, GROUP, STATUS_FILE
+from dataplane.conntrack.control import CONFIG_FILE, STATUS_FILE
 from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.conntrack.identity import TlsIdentity
 from dataplane.conntrack.session import Frame
@@ -22,6 +22,7 @@ from dataplane.conntrack.table import Table
 from dataplane.conntrack.wire import AGE_LIVE, pack
 from dataplane.host.namespace import in_namespace
 from dataplane.wireguard.keys import PrivateKey
+from fsm.records import SyncPeer
 from tests.compat import releases
 from tests.contract.kernel.conftest import inside, ip
 from tests.contract.kernel.sync_gateways import PORT, PUBLIC, Gateways, two_gateways
@@ -177,7 +178,6 @@ def test_only_own_writes_and_a_first_fin_raise_no_event(make_namespace):
 
 RECORD = pack(AGE_LIVE, connection(), 0)
 ENTRY = FRAME.pack(Frame.ENTRIES, len(RECORD)) + RECORD
-LEGACY_ENTRY = b"bgpc\1\0" + bytes(14) + RECORD
 
 
 def connect(gateways: Gateways, source: str = "10.10.0.1") -> socket.socket:
@@ -207,13 +207,6 @@ def wait_for_close(link: socket.socket) -> None:
             pass
 
 
-def multicast(gateways: Gateways, source: str, *datagrams: bytes) -> None:
-    with in_namespace(gateways.names[0]), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as lan:
-        lan.bind((source, 0))
-        for data in datagrams:
-            lan.sendto(data, (GROUP, SYNC_PORT))
-
-
 async def test_unauthenticated_or_replayed_sync_messages_install_no_conntrack_entry(gateways: Gateways) -> None:
     one, other = gateways.names
     gateways.power_off(one)
@@ -226,8 +219,7 @@ async def test_unauthenticated_or_replayed_sync_messages_install_no_conntrack_en
     assert socket.inet_aton(PUBLIC) + bytes(12) not in recorded
     assert inside(other, "conntrack", "-F").returncode == 0
 
-    multicast(gateways, "10.10.0.1", LEGACY_ENTRY)
-    for data in (recorded, ENTRY, LEGACY_ENTRY):
+    for data in (recorded, ENTRY):
         with connect(gateways) as link:
             link.sendall(data)
             wait_for_close(link)
@@ -241,7 +233,7 @@ async def test_unauthenticated_or_replayed_sync_messages_install_no_conntrack_en
     with connect(gateways) as link:
         send_over_tls(link, genuine, ENTRY[: FRAME.size] + b"\xff" * len(RECORD))
         wait_for_close(link)
-    await eventually(lambda: gateways.status(other)["strange"] >= 6, "every attempt is counted", 30)
+    await eventually(lambda: gateways.status(other)["strange"] >= 5, "every attempt is counted", 30)
     assert (gateways.table(other), gateways.status(other)["taken"]) == ({}, 1)
     assert str(SYNC_PORT) not in inside(other, "ss", "-Huln").stdout
 
@@ -259,41 +251,34 @@ async def test_conntrack_peer_with_the_wrong_key_receives_nothing(gateways: Gate
 
 
 @pytest.mark.system
-async def test_legacy_multicast_conntrack_sync_accepts_only_listed_peers(gateways: Gateways) -> None:
-    one, other = gateways.names
-    ip("-n", one, "address", "add", "10.10.0.9/24", "dev", "lan0")
-    gateways.configure(other, legacy_peer=True)
-    gateways.wait_for_peer(other, state="silent", encrypted=False)
-    malformed = (b"", b"bgpc", LEGACY_ENTRY[:-1], b"\xff" * 1400)
-    multicast(gateways, "10.10.0.9", LEGACY_ENTRY)
-    multicast(gateways, "10.10.0.1", *malformed, LEGACY_ENTRY[:20] + pack(AGE_LIVE, connection(port=1), 0))
-    await eventually(lambda: gateways.table(other), "the peer's entry is installed", 30)
-    assert list(gateways.table(other)) == [connection(port=1).key]
+async def test_a_peer_without_a_certificate_gets_no_connection_and_opens_no_other_port(gateways: Gateways) -> None:
+    _, other = gateways.names
+    gateways.configure(other, peers=(SyncPeer("peer", "10.10.0.1", ""),))
+    await eventually(lambda: "invalid address or certificate" in str(gateways.status(other)), "the refusal", 30)
+    assert gateways.status(other)["others"] == []
+    assert not inside(other, "ss", "-Huln").stdout
 
 
 @pytest.mark.system
 @pytest.mark.timeout(240)
 async def test_connections_survive_a_rolling_upgrade_and_the_rollback(gateways: Gateways, tmp_path: Path) -> None:
     """Each gateway comes back with an empty table, so every step depends on sync between the two versions."""
-    released = str(Path(releases.install("0.2.0", tmp_path / "released")).with_name("python"))
+    released = str(Path(releases.install(releases.PREVIOUS, tmp_path / "released")).with_name("python"))
     one, other = gateways.names
 
-    def reboot_and_take_over(name: str, peer: str, python: str) -> None:
+    def reboot_and_take_over(name: str, python: str) -> None:
         gateways.power_off(name)
-        gateways.configure(peer, legacy_peer=python == released)
         gateways.start(name, python)
         until(gateways.tables_match, "the table to arrive", 30.0)
-        assert ("peers" in gateways.status(name)) == (python != released)
         gateways.serve(name)
+        for each in gateways.names:
+            gateways.wait_for_peer(each, state="ok")
+            assert str(SYNC_PORT) not in inside(each, "ss", "-Huln").stdout
 
     def there_and_back() -> None:
         for python in (released, sys.executable):
-            reboot_and_take_over(other, one, python)
-            gateways.wait_for_peer(one if python == released else other, state="ok", encrypted=False)
-            reboot_and_take_over(one, other, python)
+            reboot_and_take_over(other, python)
+            reboot_and_take_over(one, python)
 
     found = await gateways.run_workload(50, there_and_back)
     assert (found["connections"], found["reset"], found["hung"]) == (100, 0, 0), found
-    for name in gateways.names:
-        gateways.wait_for_peer(name, state="ok", encrypted=True)
-        assert str(SYNC_PORT) not in inside(name, "ss", "-Huln").stdout

@@ -18,6 +18,7 @@ from dataplane.nft.sessions import SessionNat
 from dataplane.owner_notices import PORT, Channel, Notice, pool_id
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
+from dataplane.wireguard.keys import ensure_private_key
 from fsm.records import NodePool, Tunnel, TunnelConfig
 from orchestrator.agents.node import session_addresses, session_conflicts
 from orchestrator.agents.node.autodetection import ensure_holder
@@ -261,9 +262,9 @@ async def test_the_sync_process_releases_session_addresses_only_for_a_hung_agent
         ip("link", "add", device, "type", "bridge")
     for address in (*ADDRESSES, foreign):
         ip("address", "add", address, "dev", device, "nodad")
-    (tmp_path / CONFIG_FILE).write_bytes(
-        msgspec.json.encode(SyncConfig("lan0", "10.10.0.11", session_addresses=ADDRESSES))
-    )
+    ensure_private_key(key_file := tmp_path / "key")
+    config = SyncConfig("lan0", "10.10.0.11", session_addresses=ADDRESSES, key_file=str(key_file))
+    (tmp_path / CONFIG_FILE).write_bytes(msgspec.json.encode(config))
     inside(hosts[0], sys.executable, "-I", "-m", "orchestrator.daemon.sharing", str(tmp_path)).check_returncode()
     try:
         heartbeat(-1)
@@ -279,7 +280,7 @@ async def test_the_sync_process_releases_session_addresses_only_for_a_hung_agent
         assert foreign in ip("address")
     finally:
         await sync.ensure(None)
-    assert not list(tmp_path.iterdir())
+    assert list(tmp_path.iterdir()) == [key_file]
 
 
 async def test_a_node_with_strict_rp_filter_behind_an_overlay_answers_arp(hosts, gateway):
