@@ -205,7 +205,7 @@ def test_documented_commands_replace_debians_etcd_under_a_running_site(hosts: di
     (commands,) = re.findall(r"(?s)```sh\n(dpkg-divert.*?)```", (REPOSITORY / "docs/etcd.md").read_text())
     server.type(commands)
     server.wait(lambda: "OK: 1 of 1" in server.ask("bgplb", "status").stdout, "a served pool", 90)
-    assert "etcd 3.5.36 has the security fixes" in server.bgplb("doctor")
+    assert "etcd 3.5.37 has the security fixes" in server.bgplb("doctor")
     assert owner(server) == before
     assert "its access revoked" in server.bgplb(f"gateway remove {before}")
     assert hosts[before].type(ASK_ETCD).strip() == "refused"

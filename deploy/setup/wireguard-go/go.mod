@@ -2,7 +2,7 @@ module wireguard-go
 
 go 1.26.0
 
-toolchain go1.26.8
+toolchain go1.26.12
 
 tool golang.zx2c4.com/wireguard
 

@@ -1,4 +1,4 @@
-"""Judges an etcd version by the security advisories in etcd's changelogs, as of 2026-08."""
+"""Judges an etcd version by the security fixes that etcd has released, as of 2026-12."""
 
 import re
 from collections.abc import Mapping
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Advisory(NamedTuple):
-    """A published fault. `fixed` maps each minor version of etcd 3 to its first patch release without the fault."""
+    """A known fault. `fixed` maps each minor version of etcd 3 to its first patch release without the fault."""
 
     id: str
     effect: str
@@ -18,10 +18,11 @@ ADVISORIES = (
     Advisory("CVE-2026-33413", "several calls skip authorisation", {4: 42, 5: 28, 6: 9}),
     Advisory("CVE-2026-44283", "a transaction can read keys outside its role", {4: 44, 5: 30, 6: 11}),
     Advisory("GHSA-xg4h-6gfc-h4m8", "a watch can read keys outside its role", {5: 33, 6: 14, 7: 1}),
+    Advisory("empty range_end", "a read can return keys outside its role", {5: 37, 6: 18, 7: 5}),
     Advisory("GHSA-6vch-q96h-7gc3", "anyone can hold connections open", {5: 33, 6: 14, 7: 1}),
 )
 """The most serious first."""
-FIX = "run etcd 3.5.33, 3.6.14, 3.7.1 or a later patch release: see docs/etcd.md#run-a-fixed-etcd"
+FIX = "run etcd 3.5.37, 3.6.18, 3.7.5 or a later patch release: see docs/etcd.md#run-a-fixed-etcd"
 
 
 def open_advisories(version: str) -> list[Advisory]:

@@ -3,12 +3,17 @@
 import asyncio
 from contextlib import aclosing
 
+import grpc
 import pytest
 
+from orchestrator.store.etcd.advisories import open_advisories
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import CreatedAt, Delete, LeaseLost, Put, Refused
 from orchestrator.store.schema.keys import Keys
+from orchestrator.store.stubs import etcd_pb2 as pb
+from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 from tests.contract.auth.conftest import Client
+from tests.contract.auth.guarded import SecuredEtcd
 
 KEYS = Keys()
 EDGE, NODE = "bgplb-edge-edge-1", "bgplb-node-gw-a"
@@ -17,6 +22,8 @@ ORCHESTRATOR, OTHER_ORCHESTRATOR, OPERATOR = (
     "bgplb-orchestrator-orch-2",
     "bgplb-operator-alice",
 )
+EMPTY_RANGE_END = b"\x12\x00"
+"""Field 2 of a `RangeRequest`, with a length of zero."""
 
 FOREIGN_KEYS = (
     KEYS.agent("edge", "edge-2"),
@@ -111,6 +118,36 @@ async def test_agent_role_reads_only_its_own_desired_state(client: Client, prefi
     with pytest.raises(Refused, match="permission denied"):
         async with asyncio.timeout(10), aclosing(store.watch(prefix, 0)) as stream:
             await anext(stream)
+
+
+def keys_read_with_empty_range_end(etcd: SecuredEtcd, user: str, key: str) -> list[str]:
+    """Read one key as a client that sends the empty field, which Python's protobuf would leave out."""
+    suffixes = ("key", "pem") if etcd.login == "certificate" else ()
+    files = [(etcd.folder / name).read_bytes() for name in ("ca.pem", *(f"{user}.{each}" for each in suffixes))]
+    target, credentials = etcd.cluster.endpoints[0].removeprefix("https://"), grpc.ssl_channel_credentials(*files)
+    with grpc.secure_channel(target, credentials, [("grpc.enable_http_proxy", 0)]) as channel:
+        metadata = []
+        if etcd.login == "password":
+            login = pb.AuthenticateRequest(name=user, password=etcd.passwords[user])
+            metadata.append(("token", rpc.AuthStub(channel).Authenticate(login, timeout=10).token))
+        read = channel.unary_unary("/etcdserverpb.KV/Range", None, pb.RangeResponse.FromString)
+        request = pb.RangeRequest(key=key.encode()).SerializeToString() + EMPTY_RANGE_END
+        return [each.key.decode() for each in read(request, timeout=10, metadata=metadata).kvs]
+
+
+async def test_gateway_role_reads_only_its_own_key(client: Client, auth_enabled: SecuredEtcd) -> None:
+    """In proto3, an empty field means the same as a missing one. An etcd without the fix reads all later keys."""
+    gateway, leader = client(NODE), client(ORCHESTRATOR)
+    own, foreign = KEYS.agent("node", "gw-a"), KEYS.machine("pool", "foreign")
+    await gateway.put(own, b"{}")
+    await leader.put(foreign, b"{}")
+    keys = keys_read_with_empty_range_end(auth_enabled, NODE, own)
+    await gateway.delete(own)
+    await leader.delete(foreign)
+    if auth_enabled.program == "etcd":  # the distribution's, for which doctor must not vouch if it leaks
+        assert keys == [own] or open_advisories((await leader.status()).version)
+    else:
+        assert keys == [own]
 
 
 async def test_agent_role_cannot_probe_foreign_keys_with_txn_guards(client: Client) -> None:

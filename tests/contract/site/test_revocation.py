@@ -188,5 +188,5 @@ def test_fixed_etcd_takes_over_the_data_users_and_revocations_of_debians(site: R
     site.start(1, fixed)
     assert_gateway_is_confined(site, 1)
     assert asyncio.run(root(None)) == b"41"
-    assert site.doctor("etcd version") == ("ok", "etcd 3.5.36 has the security fixes that bgplb knows of")
+    assert site.doctor("etcd version") == ("ok", "etcd 3.5.37 has the security fixes that bgplb knows of")
     assert site.accepted("gw-b") == [False]
