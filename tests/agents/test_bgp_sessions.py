@@ -1,4 +1,4 @@
-"""The edge's word on each session: up only with BGP and BFD, down only if it was up and fell, else unknown."""
+"""The edge's word on each session: up only with BGP and BFD, down if it fell or is overdue, else unknown."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -8,7 +8,7 @@ import pytest
 from birdctl.errors import BirdUnreachable
 from dataplane.rtnetlink.events import RouteChange
 from fsm.types import Session
-from orchestrator.agents.edge.bgp_sessions import SIMULTANEOUS_S, BgpSessions
+from orchestrator.agents.edge.bgp_sessions import FIRST_SESSION_S, SIMULTANEOUS_S, BgpSessions
 from tests.agents.fakes import FakeMonitor, make_tunnel_config
 from tests.leader.model import ManualClock
 
@@ -87,8 +87,8 @@ def no_bfd(wire: Wire) -> None:
 @pytest.mark.parametrize(
     ("happens", "reason"),
     [
-        (never_up, "never up in this BIRD process"),
-        (new_process, "never up in this BIRD process"),
+        (never_up, "not seen since the agent connected to BIRD"),
+        (new_process, "not seen since the agent connected to BIRD"),
         (silent, "BIRD is not responding"),
         (no_bfd, "BFD is not up"),
     ],
@@ -143,3 +143,44 @@ async def test_unrelated_route_changes_do_not_affect_session_state(wire: Wire) -
     wire.changed.clear()
     wire.sessions.on_route(RouteChange("192.0.2.0/26", 10177, False, "bgplb-g0", None))
     assert (wire.changed, wire.state()) == ([], Session.UP)
+
+
+async def wait(wire, seconds):
+    await wire.sessions.poll()
+    wire.clock.seconds += seconds
+    wire.changed.clear()
+    await wire.sessions.poll()
+
+
+@pytest.mark.parametrize("restart", [never_up, new_process], ids=["agent", "BIRD"])
+async def test_session_of_a_gateway_that_died_before_a_restart_is_down_once_it_is_overdue(wire, restart):
+    wire.clock.seconds += 10 * FIRST_SESSION_S
+    restart(wire)
+    wire.route("gw-b", added=True)
+    wire.passing.remove("gw-a")
+    await wait(wire, FIRST_SESSION_S - 0.5)
+    assert wire.state() == Session.UNKNOWN
+    await wait(wire, 0.5)
+    assert (wire.state(), wire.changed) == (Session.DOWN, ["gw-a"])
+
+
+async def test_late_session_of_a_gateway_that_answers_stays_unknown(wire):
+    new_process(wire)
+    await wait(wire, 10 * FIRST_SESSION_S)
+    assert wire.state() == Session.UNKNOWN
+
+
+async def test_after_a_reboot_no_session_is_overdue_until_another_has_been_up_for_a_while(wire):
+    never_up(wire)
+    wire.passing.clear()
+    await wait(wire, 10 * FIRST_SESSION_S)
+    wire.route("gw-b", added=True)
+    await wait(wire, FIRST_SESSION_S - 0.5)
+    assert wire.state() == Session.UNKNOWN
+
+
+async def test_session_that_was_down_stays_down_when_bird_misses_a_poll(wire):
+    wire.route("gw-a", added=False)
+    for wire.monitor.silent in (SILENT, None):
+        await wire.sessions.poll()
+    assert wire.state() == Session.DOWN

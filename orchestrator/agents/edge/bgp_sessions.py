@@ -21,6 +21,8 @@ from orchestrator.store.idle import Pace
 POLL_S, IDLE_POLL_S = 0.2, 1.5
 SIMULTANEOUS_S = 0.05
 """Sessions that go down within this time of each other count as simultaneous."""
+FIRST_SESSION_S = 6.0
+"""How long after another gateway's session a silent gateway's may still come up: its tunnel is reset every 2.5 s."""
 
 
 @dataclass(slots=True)
@@ -30,9 +32,15 @@ class _Peer:
     has_route: bool = False
     bfd_up: bool = False
     was_up: bool = False
-    """Whether the session has been up since the current BIRD process started."""
+    """Whether this agent has seen the session up in the current BIRD process."""
+    expected_s: float = inf
+    """Until then: the time by which it should be up, because another session is."""
+    is_overdue: bool = False
     down_at_s: float | None = None
     last_down_s: float = -inf
+
+    def forget(self) -> None:
+        self.was_up, self.expected_s, self.is_overdue = False, inf, False
 
 
 class BgpSessions:
@@ -93,7 +101,10 @@ class BgpSessions:
         if peer.has_route:
             return (Session.UP, "") if peer.bfd_up else (Session.UNKNOWN, "BFD is not up")
         if not peer.was_up:
-            return Session.UNKNOWN, "never up in this BIRD process"
+            # The gateway may have died while the agent was away. One that answers is only waiting for BGP to connect.
+            if peer.is_overdue and not probes_pass(gateway):
+                return Session.DOWN, ""
+            return Session.UNKNOWN, "not seen since the agent connected to BIRD"
         if self._all_down_together(peer) and all(probes_pass(name) for name in self._peers):
             return Session.UNKNOWN, "all sessions went down at once while probes pass"
         return Session.DOWN, ""
@@ -120,22 +131,33 @@ class BgpSessions:
         process = self._bird.process
         if self._process is not None and process != self._process:
             for peer in self._peers.values():
-                peer.was_up = False
+                peer.forget()
         self._process, self.is_bird_up = process, True
         for peer in self._peers.values():
             peer.bfd_up = peer.neighbor in up
             peer.was_up = peer.was_up or (peer.has_route and peer.bfd_up)
+        self._expect_sessions()
         for name, peer in self._peers.items():
             if before[name] != self._key(peer):
                 self._on_change(name)
 
+    def _expect_sessions(self) -> None:
+        """Time the sessions that have not been seen yet. One that is up shows that the fault is not the edge's."""
+        now, is_any_up = self._clock.now(), any(peer.has_route and peer.bfd_up for peer in self._peers.values())
+        for peer in self._peers.values():
+            if is_any_up:
+                peer.expected_s = min(peer.expected_s, now + FIRST_SESSION_S)
+            peer.is_overdue = not peer.was_up and now >= peer.expected_s
+
     def _mark_bird_unreachable(self) -> None:
         changed, self.is_bird_up = self.is_bird_up, False
         for peer in self._peers.values():
-            peer.bfd_up = peer.was_up = False
+            peer.bfd_up = False
+            if peer.has_route:  # a stalled BIRD drops its sessions, but one that was down before still is
+                peer.forget()
         if changed:
             for name in self._peers:
                 self._on_change(name)
 
-    def _key(self, peer: _Peer) -> tuple[bool, bool, bool, bool]:
-        return (self.is_bird_up, peer.has_route, peer.bfd_up, peer.was_up)
+    def _key(self, peer: _Peer) -> tuple[bool, ...]:
+        return (self.is_bird_up, peer.has_route, peer.bfd_up, peer.was_up, peer.is_overdue)
