@@ -9,14 +9,12 @@ import sys
 import tempfile
 from pathlib import Path
 
-from packaging.version import Version
-
 from tests.compat.backup_samples import SAMPLES
 from tests.compat.releases import install
 
 HOSTS = Path(__file__).with_name("hosts")
-WRITERS = {"write_host_files.py": "0.5.0", "write_records.py": "0.6.0"}
-"""Each script, and the first release on which it runs."""
+WRITERS = ("write_host_files.py", "write_records.py", "write_homes.py")
+"""They use the Python names of the release that is being recorded. The fixtures of earlier ones never change."""
 
 
 def unpack_backup(folder):
@@ -40,7 +38,7 @@ def main(release):
         python = Path(install(release, Path(code))).with_name("python")
         unpack_backup(host)
         before = read_tree(Path(host))
-        for script in (name for name, first in WRITERS.items() if Version(release) >= Version(first)):
+        for script in WRITERS:
             subprocess.run([python, "-I", Path(__file__).with_name(script), host], check=True)
         written = dict(read_tree(Path(host)).items() - before.items())
     (HOSTS / f"{release}.json").write_text(json.dumps(written, indent=1, sort_keys=True) + "\n")

@@ -5,6 +5,8 @@
 Each PREFIX holds a recorded site, which the commands read to produce their JSON.
 """
 
+import enum
+import inspect
 import json
 import re
 import runpy
@@ -14,12 +16,14 @@ import sys
 import tempfile
 import time
 from http.client import HTTPConnection
+from importlib import import_module
 from pathlib import Path
 
 import typer.main
 import yaml
 from typer.testing import CliRunner
 
+from orchestrator import api
 from orchestrator.cli.main import app
 from orchestrator.cli.operate.config import config_model
 from orchestrator.client.environment import Environment
@@ -30,6 +34,14 @@ from orchestrator.site.host_bundle import HostBundle
 
 OF_SITE = ("status", "fsm dump --history 200", "history", "history check --live", "egress status")
 ROUTES = ("/metrics", "/healthz", "/readyz", "/", "/status.json")
+FOR_KINDS = {
+    "fsm.kinds": ("KINDS", "MachineType"),
+    "fsm.pool.desired": ("AgentId",),
+    "fsm.pool.view": ("PoolView",),
+    "fsm.records": ("EdgeGatewaySpec", "NodePool", "NodePoolReport", "PoolRecord", "PoolSpec"),
+    "fsm.types": ("Health", "PoolState"),
+}
+VIEW_METHODS = ("withdrawal_phases", "command_sent", "install_phases", "is_announced", "is_removed")
 HOST_NAME = re.compile(r"\b(gw|edge|node|orch)-\w+")
 
 
@@ -101,6 +113,28 @@ def kubernetes(chart):
     yield from fields(json.loads((chart / "values.schema.json").read_text()), "chart values")
 
 
+def parameters(function, path):
+    yield f"{path}: object"
+    for name, parameter in inspect.signature(function).parameters.items():
+        yield f"{path}.{name}: {parameter.kind.description}"
+        yield from [f"{path}.{name} required"] * (parameter.default is parameter.empty)
+
+
+def python_names():
+    """Yield the names of docs/reference/python.md, and those that its example of a new kind of resource uses."""
+    for name in api.__all__:
+        yield f"python api.{name}"
+        if isinstance(value := getattr(api, name), enum.EnumType):
+            yield from (f"python api.{name}.{member.name} = {member.value}" for member in value)
+    callables = {"api.Client": api.Client, "fsm.kinds.MachineType": import_module("fsm.kinds").MachineType}
+    callables |= {f"api.Client.{name}": value for name, value in vars(api.Client).items() if name[0] != "_"}
+    callables |= {f"PoolView.{name}": getattr(import_module("fsm.pool.view").PoolView, name) for name in VIEW_METHODS}
+    for name, function in callables.items():
+        yield from parameters(function, f"python {name}")
+    for module, names in FOR_KINDS.items():
+        yield from (f"python {module}.{name}" for name in names if hasattr(import_module(module), name))
+
+
 def metrics(source):
     generator = runpy.run_path(str(next(source.glob("docs/**/generate_metrics.py"))))
     (page,) = generator["generated"]().values()
@@ -170,6 +204,7 @@ def surface(source, endpoint, port, *prefixes):
     yield from commands(typer.main.get_command(app), "bgplb")
     yield from (f"exit {code.name} = {code.value}" for code in ExitCode)
     yield from files()
+    yield from python_names()
     yield from kubernetes(Path(source) / "deploy/kubernetes/chart")
     yield from metrics(Path(source))
     with tempfile.TemporaryDirectory() as folder:

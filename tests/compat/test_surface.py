@@ -1,4 +1,4 @@
-"""The commands, flags, JSON keys, fields, chart values, metrics and routes of all releases still exist.
+"""The released commands, flags, JSON keys, fields, chart values, metrics, routes and Python API still exist.
 
 surface.txt is what surface.py prints for the releases. To add one: `python -m tests.compat.test_surface VERSION`.
 """

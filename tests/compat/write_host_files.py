@@ -1,4 +1,4 @@
-"""Runs on a release: adds what several servers and a container store to a restored server's files.
+"""Runs on the latest release: adds what several servers and a container store to a restored server's files.
 
     python write_host_files.py FOLDER
 
@@ -6,7 +6,6 @@ The values of etcd keys go to `store`. All secrets are made up, and the CA is th
 """
 
 import asyncio
-import inspect
 import sys
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -60,10 +59,7 @@ def write_secrets(etc, ca_key):
     (etc / receivers.FILE).write_text(receivers.as_text([receivers.Receiver(name="hook", url="json://example.net/")]))
     inbox = Inbox(etc, ca_key)
     sharing = SecretSharing(etc, "server", inbox, None, None, print)
-    if inspect.signature(sharing._merge).parameters:  # 0.5.0 takes the time
-        sharing._merge(5)
-    else:
-        sharing._merge()
+    sharing._merge()
     inbox.put(inbox.seal(sharing._versions))
 
 

@@ -1,4 +1,4 @@
-"""Runs on a release since 0.6.0, after write_host_files.py: adds the records and files that a recorded lab lacks.
+"""Runs on the latest release, after write_host_files.py: adds the records and files that a recorded lab lacks.
 
     python write_records.py FOLDER
 
@@ -15,7 +15,7 @@ import msgspec
 
 import orchestrator
 from dataplane.conntrack import _log_files as log
-from fsm.records import EdgePoolReport, EdgeReport, _clients, _servers, _usage
+from fsm.records import EdgePoolReport, EdgeReport, _clients, _servers, _sources, _usage
 from fsm.records.host import HostWarning
 from orchestrator.daemon import state_file
 from orchestrator.intent._address_lists import StoredList
@@ -62,7 +62,9 @@ def server_records():
     busiest = _clients.PoolClients(1, 5, (_clients.Client("198.51.100.7", 2, 3, True),))
     ports, networks = (_usage.PortUse("tcp", 22, 22),), ("203.0.113.0/24",)
     observed = KEYS.observed_prefix("edge", "server")
-    return source_records() | {
+    source_change = _sources.SourceChange("gw-a", 5, "192.0.2.1", "192.0.2.2", True)
+    return {
+        KEYS.sources("server"): _sources.SourcesReport((source_change,)),
         KEYS.spec(_servers.STATE_KIND, "server"): state,
         KEYS.spec(_servers.DRAIN_KIND, "server"): _servers.ServerMark(state.drain),
         KEYS.spec(_servers.ACCEPTED_KIND, "server"): _servers.ServerMark("root: private port"),
@@ -72,14 +74,6 @@ def server_records():
         f"{observed}usage": _usage.UsageReport(ports, ports, ("203.0.113.10",), networks, networks),
         _turns.answer_key(KEYS, "edge", "server"): _turns.Answer("7", "second must be upgraded first", yields=True),
     }
-
-
-def source_records():
-    try:
-        from fsm.records._sources import SourceChange, SourcesReport
-    except ImportError:  # 0.6.0
-        return {}
-    return {KEYS.sources("server"): SourcesReport((SourceChange("gw-a", 5, "192.0.2.1", "192.0.2.2", True),))}
 
 
 def write_files(folder):
