@@ -17,7 +17,7 @@ def _is_module(name: str) -> bool:
 def private_imports(source: Source) -> list[Finding]:
     return [
         Finding(
-            source.path, node.lineno, f"imports {name} from {node.module}: give it a plain name in a private module"
+            source.path, node.lineno, f"imports {name} from {node.module}: give it a plain name"
         )
         for node in source.nodes
         if isinstance(node, ast.ImportFrom)
