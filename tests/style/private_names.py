@@ -16,9 +16,7 @@ def _is_module(name: str) -> bool:
 
 def private_imports(source: Source) -> list[Finding]:
     return [
-        Finding(
-            source.path, node.lineno, f"imports {name} from {node.module}: give it a plain name"
-        )
+        Finding(source.path, node.lineno, f"imports {name} from {node.module}: give it a plain name")
         for node in source.nodes
         if isinstance(node, ast.ImportFrom)
         for name in (each.name for each in node.names)
