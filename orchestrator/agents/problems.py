@@ -1,14 +1,21 @@
 """An agent's active problems: one message per component, logged once and reported until it is cleared."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from traceback import extract_tb
+from typing import TypeVar
 
 from birdctl.errors import BirdError
 from dataplane.errors import DataplaneError
+from dataplane.probe.timer import Timer
+from fsm.ports import Clock
 from orchestrator.daemon.state_file import StateFileError
 
 MAX_CHARS = 500
 """Length limit of a message. An error may name a thousand pools, and every problem is written to the store."""
+RESTART_S, RECOVERED_S = 1.0, 10.0
+"""The pause before a failed background task starts again, and how long it must then run to clear its problem."""
+
+T = TypeVar("T")
 
 
 class NoRetry(str):
@@ -35,6 +42,8 @@ _EXPECTED = (BirdError, DataplaneError, StateFileError, ValueError)
 
 def format_error(error: object) -> str:
     """Format an error, truncated to MAX_CHARS. An unexpected one also gets its type and source location."""
+    while isinstance(error, ExceptionGroup):
+        error = error.exceptions[0]
     text = str(error)
     if isinstance(error, Exception) and not isinstance(error, _EXPECTED) and error.__traceback__ is not None:
         frame = extract_tb(error.__traceback__)[-1]
@@ -80,6 +89,29 @@ class Problems:
         Exiting instead would not help: the daemon would hit the same error after its restart, and do no other work.
         """
         return ErrorCapture(self, component)
+
+    def attempt(self, component: str, work: Callable[[], T], otherwise: T) -> T:
+        """Return the result of `work`. If that fails, record the problem and return `otherwise`."""
+        with self.capture(NoRetry(component)):
+            return work()
+        return otherwise
+
+    async def keep_running(self, component: str, run: Callable[[], Awaitable[None]], clock: Clock) -> None:
+        """Run a background task until it returns. If it fails, record the problem and start it again."""
+        key = NoRetry(component)
+        recovery = Timer(clock, lambda: self.clear(key))
+        while True:
+            try:
+                await run()
+            except Exception as error:  # noqa: BLE001 - reported and retried
+                self.set(key, error)
+            else:
+                self.clear(key)
+                return
+            finally:
+                recovery.cancel()
+            await clock.sleep(RESTART_S)
+            recovery.schedule(clock.now() + RECOVERED_S)
 
     def clear(self, *where: str) -> None:
         for key in where:

@@ -71,12 +71,14 @@ class CohortIndex:
         """Return a few prefixes that hold the cohort's addresses, and no other that `gateway` does not own already."""
         return self._covers.get((key, gateway))
 
-    def due(self, observations: Mapping[str, GatewayObservation]) -> dict[CohortKey, str]:
-        """Return the cohorts that must fail over, each with the gateway that takes it."""
+    def due(
+        self, observations: Mapping[str, GatewayObservation], errors: dict[str, Exception] | None = None
+    ) -> dict[CohortKey, str]:
+        """Return the cohorts that must fail over, each with the gateway that takes it. See `due_plans`."""
         samples = dict(next(iter(cohort.pools.items())) for cohort in self.by_key.values())
         return {
             self._keys[name]: plan.target
-            for name, epoch in due_plans(samples, observations).items()
+            for name, epoch in due_plans(samples, observations, errors).items()
             for plan in next_plans(samples[name].command)
             if plan.epoch == epoch
         }

@@ -40,6 +40,7 @@ from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.edge.tasks import Tasks
 from orchestrator.agents.edge.tunnels import Tunnels
 from orchestrator.agents.persistence import PersistedState
+from orchestrator.agents.problems import NoRetry
 from orchestrator.agents.readings import EdgeReadings
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.validation import check_pool
@@ -50,6 +51,7 @@ from orchestrator.store.port import Change
 from orchestrator.store.schema.records import decode
 
 RETRY_S = 0.2
+HEALTH, FAILOVER = NoRetry("gateway health"), NoRetry("failovers")
 
 
 class EdgePoolController(Controller):
@@ -80,7 +82,7 @@ class EdgePoolController(Controller):
         steering = Steering(wireguard, netlink, clock, tables.main, state.parking_key, tables.of_shard)
         self.route_events = RouteEvents(config.tables.signal, self._on_route, self._report_all)
         self.sessions = BgpSessions(session_reader, clock, self._on_session, runtime.pace)
-        self.health = HealthMonitor(config, clock, self.sessions, self.observe, runtime.pace)
+        self.health = HealthMonitor(config, clock, self.sessions, self.observe, runtime.pace, runtime.problems)
         self.tunnels = Tunnels(config, wireguard, state.parking_key, state.endpoints)
         self.moves = PoolMover(
             steering=steering,
@@ -154,12 +156,18 @@ class EdgePoolController(Controller):
         self.runtime.pace.wake()
 
     def observe(self) -> None:
-        """Evaluate every gateway's health, fail over the pools of dead gateways, and publish the edge's report."""
-        observations = self.health.observations(self.tunnels.links)
-        if self._tasks.group is not None:
-            self.failovers.start_due(observations)
-        if not self.failovers.delays_report():
-            self.reporter.report_health(observations)
+        """Evaluate every gateway's health, fail over the pools of dead gateways, and publish the edge's report.
+
+        It never raises, because probes, timers and the netlink reader call it. After an error in the failovers the
+        report still goes out, so that the leader can act.
+        """
+        with self._problems.capture(HEALTH):
+            observations = self.health.observations(self.tunnels.links)
+            if self._tasks.group is not None:
+                with self._problems.capture(FAILOVER):
+                    self.failovers.start_due(observations)
+            if not self.failovers.delays_report():
+                self.reporter.report_health(observations)
 
     # ---- the leader commands ---------------------------------------------------------------------------------------
 
@@ -216,7 +224,8 @@ class EdgePoolController(Controller):
         pools, failed = await self.command_queue.apply()
         if changes_filters or spread_pools(self.state.fence) != before or self.state.new_ports:
             self.runtime.wake.set()
-        self.failovers.start_due(self.health.observations(self.tunnels.links))  # the new owner may be dead too
+        with self._problems.capture(FAILOVER):
+            self.failovers.start_due(self.health.observations(self.tunnels.links))  # the new owner may be dead too
         self._on_moved(pools, ok=not failed)
         return not failed and not self.persisted.error
 
@@ -283,9 +292,12 @@ class EdgePoolController(Controller):
         async with asyncio.TaskGroup() as group:
             self._tasks.group = group
             group.create_task(self._command_loop(), name="commands")
-            group.create_task(self.sessions.run(), name="sessions")
-            group.create_task(self.reporter.announcements.run(), name="announcements")
-            group.create_task(self.reporter.poller.run(), name="route polls")
+            for name, run in (
+                ("sessions", self.sessions.run),
+                ("announcements", self.reporter.announcements.run),
+                ("route polls", self.reporter.poller.run),
+            ):
+                group.create_task(self._problems.keep_running(name, run, self.runtime.clock), name=name)
             group.create_task(self.route_events.wait_failed(), name="route events")
 
     async def close(self) -> None:

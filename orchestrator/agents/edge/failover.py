@@ -26,6 +26,7 @@ from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.edge.tasks import Tasks
 from orchestrator.agents.edge.tunnels import Tunnels
 from orchestrator.agents.persistence import PersistedState
+from orchestrator.agents.problems import NoRetry, format_error
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
@@ -33,6 +34,8 @@ REPORT_DELAY_S, REPORT_DELAY_PER_POOL_S = 0.1, 0.0003
 """The longest that a health report is held back for running failovers, and how that grows with the pools."""
 MAX_OBSERVATION_AGE_S = 0.005
 """A failover decides on observations up to this old. New ones cost a millisecond of the outage, or more under load."""
+UNDECIDED = NoRetry("failover of")
+"""Category for a pool whose plans could not be judged. It stands for its cohort."""
 
 
 class FailoverExecutor:
@@ -81,7 +84,10 @@ class FailoverExecutor:
 
     def _due(self, observations: Mapping[str, GatewayObservation]) -> dict[CohortKey, str]:
         self._cohorts.update(self._pools)
-        return self._cohorts.due(observations)
+        errors: dict[str, Exception] = {}
+        due = self._cohorts.due(observations, errors)
+        self._runtime.problems.replace_all(UNDECIDED, {pool: format_error(error) for pool, error in errors.items()})
+        return due
 
     async def _execute(self, keys: set[CohortKey]) -> None:
         """Move the pools whose gateway is still dead. The plans are on disk already, so the result is saved last."""
@@ -94,7 +100,7 @@ class FailoverExecutor:
                 phases = await self._switch(due)
                 # Record each pool's new owner.
                 before = self._pools
-                plans = due_plans(before, observations)
+                plans = due_plans(before, observations, errors={})  # `_due` has reported them
                 moved = self.record_executed(plans, observations)
                 updates = [PoolUpdate(pool, self._pools[pool].command, before[pool].command) for pool in moved]
                 rerouted, rerouted_s = await self._reroute_shards(updates), self._runtime.clock.now()

@@ -18,6 +18,7 @@ from orchestrator.agents.edge._site_outages import SiteOutages
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.proof import unproven_targets
 from orchestrator.agents.edge.tcp_probe import TcpProbes
+from orchestrator.agents.problems import Problems
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.store.idle import Pace
 
@@ -120,7 +121,11 @@ def _with_families(both: GatewayObservation, ipv4: GatewayObservation, ipv6: Gat
 
 
 class HealthMonitor:
-    """Derives each gateway's health from tunnel probes and its BGP session. Calls `on_change` on a new result."""
+    """Derives each gateway's health from tunnel probes and its BGP session. Calls `on_change` on a new result.
+
+    Those two alone decide whether a gateway is dead. A judgement that refines them is left out if it fails, and an
+    error in one gateway's probes makes only that gateway unknown. `problems` gets both.
+    """
 
     def __init__(
         self,
@@ -128,9 +133,10 @@ class HealthMonitor:
         clock: Clock,
         sessions: BgpSessions,
         on_change: Callable[[], None],
-        pace: Pace | None = None,
+        pace: Pace,
+        problems: Problems,
     ) -> None:
-        self._pace = pace or Pace()
+        self._pace, self._problems = pace, problems
         self._config, self._clock, self.sessions, self._on_change = config, clock, sessions, on_change
         self._probers: dict[str, dict[_ProbeSpec, Prober]] = {}
         """Each gateway's probers, IPv4 first."""
@@ -225,7 +231,8 @@ class HealthMonitor:
 
     def _states(self, gateway: str | None) -> list[ProbeState]:
         """The gateway's probe state for each address family, IPv4 first."""
-        return [prober.evaluate() for prober in self._probers.get(gateway or "", {}).values()]
+        probers = self._probers.get(gateway or "", {}).values()
+        return self._problems.attempt(f"probes of {gateway}", lambda: [prober.evaluate() for prober in probers], [])
 
     def probes(self, gateways: Iterable[str]) -> dict[str, ProbeState | None]:
         return {gateway: self.probe(gateway) for gateway in gateways}
@@ -244,7 +251,7 @@ class HealthMonitor:
 
     def observations(self, gateways: Iterable[str]) -> dict[str, GatewayObservation]:
         """Return the BGP session state and probe results of each of `gateways`, all sampled at the same time."""
-        states = {gateway: self._states(gateway) for gateway in self._probers}
+        states = {gateway: per_family for gateway in self._probers if (per_family := self._states(gateway))}
         sessions = {gateway: self.sessions.status(gateway, self.passes) for gateway in gateways}
         self._recheck.cancel()
         if all(len(per_family) == 1 for per_family in states.values()):
@@ -255,9 +262,36 @@ class HealthMonitor:
     def _for_family(
         self, family: str, sessions: Mapping[str, tuple[str, str]], states: Mapping[str, list[ProbeState]]
     ) -> dict[str, GatewayObservation]:
-        counted, outage = _FAMILIES[family], self._outages[family]
+        counted, attempt, suffix = _FAMILIES[family], self._problems.attempt, family and f" over {family}"
         results = {gateway: combine_families(per_family[counted]) for gateway, per_family in states.items()}
-        windows = {gateway: state.stats for gateway, state in results.items()}
+        judge_outages = partial(self._judge_outages, family, results)
+        undecided, in_grace = attempt(f"shared outages{suffix}", judge_outages, (frozenset[str](), frozenset[str]()))
+        observations = {}
+        for gateway, (session, reason) in sessions.items():
+            if (state := results.get(gateway)) is None:
+                observations[gateway] = GatewayObservation(session, reason=reason)
+                continue
+            status = "doubtful" if gateway in undecided else state.status
+            if status == "doubtful" and state.stats.last_reply_s is None:
+                status = "unknown"  # a doubtful probe is reported as passing, which this one has never been
+            observations[gateway] = GatewayObservation(
+                session=session,
+                probe=status,
+                missed=min(state.stats.missed, 1 if gateway in undecided else PROBE_UNFIT_AFTER),
+                settled=state.stats.settled,
+                full_size=state.full_size,
+                reason=reason,
+                family=worst_family(states[gateway][counted]),
+                lossy=state.stats.lossy,
+                congested=state.congested,
+                awaited=gateway in in_grace,
+            )
+        judge_impairments = partial(self._with_impairments, observations, results, counted)
+        return attempt(f"impairments{suffix}", judge_impairments, observations)
+
+    def _judge_outages(self, family: str, results: Mapping[str, ProbeState]) -> tuple[frozenset[str], frozenset[str]]:
+        """Return the failing gateways that may not have failed alone, and those in the grace after a shared outage."""
+        outage, windows = self._outages[family], {gateway: state.stats for gateway, state in results.items()}
         now, congested = self._clock.now(), {gateway for gateway, state in results.items() if state.congested}
         interrupted_s = {name: self.sessions.interrupted_s(name, stats.stall_s[1]) for name, stats in windows.items()}
         if (recheck_s := outage.update(windows, self._interval_s, now, interrupted_s, congested)) is not None:
@@ -266,33 +300,22 @@ class HealthMonitor:
             for gateway, probers in self._probers.items():
                 for prober in probers.values():
                     prober.in_shared_outage = gateway in outage.in_grace
-        observations, tcp_missed = {}, self._tcp_probes.missed(counted)
-        for gateway, (session, reason) in sessions.items():
-            if (state := results.get(gateway)) is None:
-                observations[gateway] = GatewayObservation(session, reason=reason)
-                continue
-            undecided = gateway in outage.undecided
-            status = "doubtful" if undecided else state.status
-            if status == "doubtful" and state.stats.last_reply_s is None:
-                status = "unknown"  # a doubtful probe is reported as passing, which this one has never been
-            observations[gateway] = GatewayObservation(
-                session=session,
-                probe=status,
-                missed=min(state.stats.missed, 1 if undecided else PROBE_UNFIT_AFTER),
-                settled=state.stats.settled,
-                full_size=state.full_size,
-                # The TCP probe adds no information while the path is down or has only just recovered.
-                new_connections=self._tcp_probes.status(gateway, counted) if state.stats.settled else "unknown",
-                reason=reason,
-                family=worst_family(states[gateway][counted]),
-                lossy=state.stats.lossy,
-                congested=state.congested,
-                awaited=gateway in outage.in_grace,
-            )
-            if unproven := unproven_targets(gateway, observations[gateway], results, tcp_missed):
-                observations[gateway] = replace(observations[gateway], unproven=unproven)
-                self._recheck.schedule(now + PROOF_RECHECK_S)
-        return observations
+        return outage.undecided, outage.in_grace
+
+    def _with_impairments(
+        self, observations: Mapping[str, GatewayObservation], results: Mapping[str, ProbeState], counted: slice
+    ) -> dict[str, GatewayObservation]:
+        """Add the TCP probes' results, and the gateways that may share an impairment."""
+        refined, tcp_missed = {}, self._tcp_probes.missed(counted)
+        recheck_s = self._clock.now() + PROOF_RECHECK_S
+        for gateway, observed in observations.items():
+            if observed.settled:  # the TCP probe adds no information while the path is down or has only just recovered
+                observed = replace(observed, new_connections=self._tcp_probes.status(gateway, counted))
+            if unproven := unproven_targets(gateway, observed, results, tcp_missed):
+                observed = replace(observed, unproven=unproven)
+                self._recheck.schedule(recheck_s)
+            refined[gateway] = observed
+        return refined
 
     def close(self) -> None:
         self._tcp_probes.close()

@@ -25,11 +25,15 @@ def is_dead(gateway: GatewayObservation) -> bool:
     return assess(gateway, Heartbeat.FRESH) is Health.DEAD
 
 
-def due_plans(pools: Mapping[str, AcceptedCommand], observations: Mapping[str, GatewayObservation]) -> dict[str, int]:
+def due_plans(
+    pools: Mapping[str, AcceptedCommand],
+    observations: Mapping[str, GatewayObservation],
+    errors: dict[str, Exception] | None = None,
+) -> dict[str, int]:
     """Find the pools that must fail over because this edge sees their gateway as dead and a standby as usable.
 
     Maps each to the epoch of the chosen plan. An unknown state never counts as dead: nothing moves if BIRD is
-    unresponsive or all BGP sessions fail together.
+    unresponsive or all BGP sessions fail together. A pool that cannot be judged goes to `errors`, if that is given.
     """
     if not any(observed.session == Session.DOWN for observed in observations.values()):
         return {}
@@ -40,9 +44,14 @@ def due_plans(pools: Mapping[str, AcceptedCommand], observations: Mapping[str, G
     due = {}
     for pool, accepted in pools.items():
         command = accepted.command
-        family = family_of(command.prefixes) or dual
-        if command.owner in dead[family] and (plan := choose_plan(next_plans(command), by_family[family])) is not None:
-            due[pool] = plan.epoch
+        try:
+            family = family_of(command.prefixes) or dual
+            if command.owner in dead[family] and (plan := choose_plan(next_plans(command), by_family[family])):
+                due[pool] = plan.epoch
+        except Exception as error:
+            if errors is None:
+                raise
+            errors[pool] = error
     return due
 
 

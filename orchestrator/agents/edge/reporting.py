@@ -26,6 +26,7 @@ from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.tasks import Tasks
 from orchestrator.agents.edge.tunnels import Tunnels
 from orchestrator.agents.persistence import PersistedState
+from orchestrator.agents.problems import NoRetry
 from orchestrator.agents.runtime import MAX_FAULTS, AgentRuntime
 
 FAILOVER_PAUSE_S = 0.02
@@ -119,17 +120,22 @@ class Reporter:
             return [name for name in self.poller.announcers(prefix) if self.health.sessions.down_at_s(name) is None]
 
         for pool in pools:
-            accepted, entry = self._fence.pools.get(pool), self.moves.pools.get(pool)
-            if entry is None or (accepted is None and entry.refused is None):
-                continue
-            if accepted is not None and self.is_withheld(pool, accepted.command):
-                continue
-            report = entry.report(accepted, self._announcers(accepted.command, of_prefix) if accepted else ())
-            probe = self.service_probe(pool, accepted.command if accepted else None)
-            mapped, unfiltered = self._digests(pool_name(pool))
-            if mapped or probe:
-                report = replace(report, mapped=mapped, unfiltered=unfiltered, service_probe=probe)
-            self.runtime.publish(report, "pool", pool)
+            with self.runtime.problems.capture(NoRetry(f"report on {pool}")):
+                self._publish_pool(pool, of_prefix)
+
+    def _publish_pool(self, pool: str, of_prefix: Callable[[str], list[str]]) -> None:
+        accepted, entry = self._fence.pools.get(pool), self.moves.pools.get(pool)
+        if entry is None or (accepted is None and entry.refused is None):
+            return
+        if accepted is not None and self.is_withheld(pool, accepted.command):
+            return
+        report = entry.report(accepted, self._announcers(accepted.command, of_prefix) if accepted else ())
+        judge_service = partial(self.service_probe, pool, accepted.command if accepted else None)
+        probe = self.runtime.problems.attempt(f"Service probe of {pool}", judge_service, None)
+        mapped, unfiltered = self._digests(pool_name(pool))
+        if mapped or probe:
+            report = replace(report, mapped=mapped, unfiltered=unfiltered, service_probe=probe)
+        self.runtime.publish(report, "pool", pool)
 
     def _digests(self, pool: str) -> tuple[str, str]:
         """Return a report's `mapped` and `unfiltered`. Both keep their values until a new command is installed."""
