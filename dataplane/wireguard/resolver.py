@@ -11,6 +11,7 @@ from functools import lru_cache
 from ipaddress import ip_address
 
 from dataplane.errors import KernelRefused, KernelTimeout
+from dataplane.wireguard._lookup_errors import unmasked_dns_failure
 from dataplane.wireguard.port import PeerUpdate
 from fsm.ports import Clock
 
@@ -57,7 +58,8 @@ def _start_lookup(endpoint: str, family: int = socket.AF_UNSPEC) -> Future[tuple
 
     def look_up() -> None:
         try:
-            records = socket.getaddrinfo(host, int(port), family=family, type=socket.SOCK_DGRAM)
+            with unmasked_dns_failure():
+                records = socket.getaddrinfo(host, int(port), family=family, type=socket.SOCK_DGRAM)
         except (OSError, ValueError) as error:
             result.set_exception(error)
         else:

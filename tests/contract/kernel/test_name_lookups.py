@@ -19,10 +19,10 @@ pytestmark = pytest.mark.root
 
 FILES = {
     "resolv.conf": "search lan\nnameserver 127.0.0.1\noptions timeout:1 attempts:1\n",
-    "nsswitch.conf": "hosts: files dns\n",
     "hosts": "192.168.1.30 printer\n",
 }
 RECORDS = {"nas.lan.": {"A": "192.168.1.20", "AAAA": "fd00::20"}, "old_nas.lan.": {"A": "192.168.1.21"}}
+FAILURES = {"failing": dns.rcode.SERVFAIL, "refused": dns.rcode.REFUSED}
 EXPECTED = {
     "nas.lan 4": ["192.168.1.20"],
     "nas.lan. 6": ["fd00::20"],
@@ -31,16 +31,34 @@ EXPECTED = {
     "old_nas.lan 6": "not found",
     "gone.lan 4": "not found",
     "failing.lan 4": "no answer",
+    "refused.lan 6": "no answer",
     "silent.lan. 4": "no answer",
+    "gone.lan 6": "not found",
 }
 
 
-def test_a_missing_name_is_told_from_a_failure_of_dns(tmp_path):
-    for name, text in FILES.items():
-        (tmp_path / name).write_text(text)
-    script = f'ip link set lo up; for f in {" ".join(FILES)}; do mount --bind "$0/$f" /etc/$f; done; exec "$@"'
-    command = ["unshare", "--mount", "--net", "sh", "-ec", script, str(tmp_path), sys.executable, __file__]
-    assert json.loads(subprocess.run(command, stdout=subprocess.PIPE, timeout=60, check=True).stdout) == EXPECTED
+def look_up(folder, sources, **replaced):
+    files = FILES | {"nsswitch.conf": f"hosts: {sources}\n"} | replaced
+    for name, text in files.items():
+        (folder / name).write_text(text)
+    script = f'ip link set lo up; for f in {" ".join(files)}; do mount --bind "$0/$f" /etc/$f; done; exec "$@"'
+    command = ["unshare", "--mount", "--net", "sh", "-ec", script, str(folder), sys.executable, __file__]
+    return json.loads(subprocess.run(command, stdout=subprocess.PIPE, timeout=60, check=True).stdout)
+
+
+@pytest.mark.parametrize("sources", ["files dns", "dns files"])
+def test_a_missing_name_is_told_from_a_failure_of_dns(tmp_path, sources):
+    """After `dns`, `files` says "not found" as RHEL's `myhostname` does, and needs no module."""
+    assert look_up(tmp_path, sources) == EXPECTED
+
+
+@pytest.mark.parametrize(
+    ("sources", "result"), [("dns files", "no answer"), ("files [NOTFOUND=return] dns", "not found")]
+)
+def test_a_stopped_dns_server_counts_only_if_it_is_asked(tmp_path, sources, result):
+    """mDNS ends the search for a `.local` name in the same way."""
+    found = look_up(tmp_path, sources, **{"resolv.conf": "nameserver 127.0.0.2\n"})
+    assert found == dict.fromkeys(EXPECTED, result) | {"printer 4": ["192.168.1.30"]}
 
 
 def serve(server):
@@ -49,7 +67,7 @@ def serve(server):
         reply = dns.message.make_response(dns.message.from_wire(data), recursion_available=True)
         name, kind = str(reply.question[0].name), reply.question[0].rdtype.name
         if name not in RECORDS:
-            reply.set_rcode(dns.rcode.SERVFAIL if name.startswith("failing") else dns.rcode.NXDOMAIN)
+            reply.set_rcode(FAILURES.get(name.partition(".")[0], dns.rcode.NXDOMAIN))
         elif kind in RECORDS[name]:
             reply.answer.append(dns.rrset.from_text(name, 0, "IN", kind, RECORDS[name][kind]))
         if not name.startswith("silent"):
