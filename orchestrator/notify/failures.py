@@ -37,6 +37,16 @@ def http_failure(status: int) -> Failure:
     return Failure(f"HTTP status {status}", status in REJECTION_STATUSES)
 
 
+def _logged_failure(text: str) -> Failure | None:
+    """Find the HTTP status in a record. ntfy appends two digits to it; other services' long codes are no status."""
+    if status := re.search(r"\berror=(\d{3})\b", text):
+        return http_failure(int(status[1]))
+    if code := re.fullmatch(r"Failed to send ntfy .*error=((\d{3})\d\d)\.", text, re.DOTALL):
+        failure = http_failure(int(code[2]))
+        return failure._replace(error=f"{failure.error} (ntfy's code {code[1]})")
+    return None
+
+
 def _failure(error: BaseException) -> Failure:
     """Classify an exception. SMTP's 5xx is final, but a message waits for a login to be corrected."""
     if isinstance(error, smtplib.SMTPRecipientsRefused):
@@ -89,8 +99,8 @@ class _Collector(logging.Handler):
             return  # SMTP's errors are logged only at debug level
         if error is not None:
             log.failures.append(_failure(error))
-        elif status := re.search(r"\berror=(\d{3})\b", record.getMessage()):
-            log.failures.append(http_failure(int(status[1])))
+        elif failure := _logged_failure(record.getMessage()):
+            log.failures.append(failure)
 
 
 _COLLECTOR = _Collector()

@@ -113,6 +113,30 @@ def test_long_notification_is_truncated_to_the_discord_and_telegram_limits(chats
         assert text.startswith(long["title"]) and text.endswith("...")
 
 
+@pytest.mark.parametrize("text", ["x", "@x_", "\xe9", "\u65e5", "\U0001f600"], ids=ascii)
+@pytest.mark.parametrize("query", ["", "?format=markdown", "?overflow=truncate", "?overflow=split"])
+def test_long_notification_meets_the_limits_of_ntfy_in_bytes(web, text, query):
+    content = message(EVENT) | {"message": f"{'a' * 99}\n" * 20 + f"{text * 30}\n" * 100 + "end"}
+    assert sender.run(Job("send", "phone", f"ntfy://127.0.0.1:{web.port}/topic{query}", content)).error == ""
+    parts = [each.json["message"] for each in web.requests]  # an attachment would be no JSON
+    assert all(len(each.encode()) < 4096 for each in parts) and all(len(each.body) < 8192 for each in web.requests)
+    assert parts[0].startswith("a" * 99) and len(parts[0]) > 300
+    assert parts[-1].endswith("end") == (len(parts) > 1) == ("split" in query)
+
+
+def test_ntfy_gets_a_message_of_its_full_size_whole(web):
+    content = message(EVENT) | {"message": "x" * 4095}
+    assert sender.run(Job("send", "phone", f"ntfy://127.0.0.1:{web.port}/topic", content)).error == ""
+    assert web.requests[0].json["message"] == content["message"]
+
+
+@pytest.mark.parametrize(("code", "rejected"), [(40014, True), (41303, True), (40301, False), (42901, False)])
+def test_error_of_ntfy_is_shown_and_is_final_if_it_blames_the_message(web, code, rejected):
+    web.status, web.answer = code // 100, b'{"code": %d, "error": "hunter2"}' % code
+    result = sender.run(Job("send", "phone", f"ntfy://127.0.0.1:{web.port}/topic", message(EVENT)))
+    assert (result.error, result.rejected) == (f"HTTP status {web.status} (ntfy's code {code})", rejected)
+
+
 @pytest.mark.parametrize(("status", "rejected"), [(301, False), (400, True), (429, False)])
 async def test_notification_redirect_is_a_failure_and_only_bad_request_is_not_retried(web, status, rejected):
     web.status = status
