@@ -105,8 +105,19 @@ def open_store(etcd: Etcd, clock: Clock) -> EtcdStore:
     Raises OSError, with its file name, when a certificate, key or password can't be read, or when others may read a
     key or password too.
     """
-    credentials, reload = read_credentials(etcd), partial(read_credentials, etcd)
+    credentials, reload = read_credentials(etcd), partial(_read_as, os.geteuid(), etcd)
     return EtcdStore(etcd.endpoints, clock, credentials.tls, credentials.username, credentials.password, reload=reload)
+
+
+def _read_as(user_id: int, etcd: Etcd, previous: Credentials) -> Credentials:
+    """Reread the credentials as the user who first read them, whom root may have been only for `as_daemon`."""
+    if (current := os.geteuid()) == user_id:
+        return read_credentials(etcd, previous)
+    os.seteuid(user_id)
+    try:
+        return read_credentials(etcd, previous)
+    finally:
+        os.seteuid(current)
 
 
 def has_changed_since(store: Store, revision: int) -> bool:

@@ -30,7 +30,8 @@ def read_secret(path: Path, *, follow: bool = True, max_bytes: int = -1) -> byte
             text = f"others may read or change it (mode {mode:04o})"
             raise SecretFileError(path, text, "chmod 600 it, and treat the secret as leaked")
         if status.st_uid not in (0, os.geteuid()):
-            raise SecretFileError(path, f"it belongs to user {status.st_uid}, neither to us nor to root", "chown it")
+            fix = f"if that user's program needs it, run this as that user; otherwise give it to user {os.geteuid()}"
+            raise SecretFileError(path, f"it belongs to user {status.st_uid}, neither to us nor to root", fix)
         return file.read(max_bytes)
 
 

@@ -6,6 +6,7 @@ import stat
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -13,6 +14,7 @@ import pytest
 
 from dataplane.host import atomic_file
 from dataplane.wireguard.keys import KeyFileError, ensure_private_key
+from orchestrator.client.environment import open_etcd
 from orchestrator.daemon.admin import MAX_REQUEST_BYTES, AdminError, AdminServer
 from orchestrator.daemon.hardening import make_folder
 from orchestrator.notify.secret_file import SecretFile
@@ -24,6 +26,7 @@ from orchestrator.site.host_bundle import File, bundle_files
 from orchestrator.site.join.protocol import Denied, JoinReply, Token
 from orchestrator.site.servers import joining
 from orchestrator.site.setup import apply, server
+from orchestrator.store import connect
 from orchestrator.store.known_members import member_name
 from orchestrator.store.secret_files import SecretFileError, read_secret
 
@@ -225,6 +228,20 @@ def test_a_daemon_that_is_not_root_accepts_its_own_key_and_roots(tmp_path, monke
     for owner in (0, 901):
         os.chown(file, owner, 0)
         assert ensure_private_key(file).secret_base64() == read_secret(file).decode().strip()
+
+
+def test_root_rereads_the_orchestrators_secret_as_its_owner(monkeypatch):
+    monkeypatch.setattr("pwd.getpwall", lambda: [SimpleNamespace(pw_name="bgplb")])
+    monkeypatch.setattr(connect, "EtcdStore", lambda *_, reload: reload)
+    with NamedTemporaryFile() as file:  # that user cannot enter tmp_path
+        Path(file.name).write_text("old")
+        os.chown(file.name, *USERS["bgplb"])
+        etcd = SimpleNamespace(endpoints=["http://127.0.0.1:1"], username="user", password_file=Path(file.name))
+        reload = open_etcd(etcd, None)
+        os.pwrite(file.fileno(), b"new", 0)
+        assert (reload(None).password, os.geteuid()) == ("new", 0)
+        with pytest.raises(SecretFileError, match="run this as that user"):
+            read_secret(Path(file.name))
 
 
 @pytest.fixture
