@@ -25,7 +25,7 @@ from orchestrator.notify.receivers import Receiver
 from orchestrator.notify.secret_file import SecretFile
 from orchestrator.notify.state import MAX_AGE_MS, Delivery, Recipient, SharedState
 from orchestrator.status.document import Status
-from orchestrator.status.mute import Mute
+from orchestrator.status.mute import AcknowledgementAges, Mute
 from orchestrator.status.verdict import Level
 from orchestrator.store._main_loops import main_loop
 from orchestrator.store._periodic import Periodic
@@ -120,6 +120,7 @@ class Notifier:
         self._receivers: dict[Receiver, _Progress] = {}
         self._file = SecretFile(file, receivers.parse, "receivers refused")
         self._announcer = Announcer(name, clock, new_id)
+        self._acknowledgement_ages = AcknowledgementAges()
         self._leader_seen_s = self._next_poll_s = clock.now()
         self._healthy = self._stopping = self._is_as_reported = False
         self.pace: Callable[[], Pace] = Pace
@@ -213,7 +214,8 @@ class Notifier:
             self._is_as_reported = not observation.snapshot.differs_from(self._state.value.reported)
         now_ms = self._wall_ms()
         mute = self._state.value.mute
-        self._state.set_mute(mute.without(self._announcer.problems.over(mute), now_ms))
+        ended = self._announcer.problems.over(mute) | self._acknowledgement_ages.outlived(mute, self._clock.now())
+        self._state.set_mute(mute.without(ended, now_ms))
         state = replace(self._state.value, sender=self._name)
         names = tuple(receiver.name for receiver in self.message_receivers())
         if state.mute.is_active(now_ms) and state.before_mute is None:

@@ -46,11 +46,24 @@ class Mute:
 
     def without(self, ids: Collection[str], now_ms: int) -> "Mute":
         """Return it without the acknowledgements of `ids`, and without all whose time is up."""
-        current = (each for each in self.acknowledged if Mute(0, each.since_ms, each.until_ms).is_active(now_ms))
+        current = (each for each in self.acknowledged if now_ms < each.until_ms)
         kept = (replace(each, ids=tuple(id_ for id_ in each.ids if id_ not in ids)) for each in current)
         rest = Mute(self.serial) if 0 < self.until_ms <= now_ms else self
         rest = replace(rest, acknowledged=tuple(each for each in kept if each.ids))
         return self if rest == self else replace(rest, serial=self.serial + 1)
+
+
+class AcknowledgementAges:
+    """Ends acknowledgements by a monotonic clock too, so that a wall clock that was set back cannot extend them."""
+
+    def __init__(self) -> None:
+        self._first_seen_s: dict[Acknowledgement, float] = {}
+
+    def outlived(self, mute: Mute, now_s: float) -> set[str]:
+        """Return the IDs whose acknowledgement this process has known for longer than its duration."""
+        self._first_seen_s = {each: self._first_seen_s.get(each, now_s) for each in mute.acknowledged}
+        ages_ms = ((each, (now_s - seen_s) * 1000) for each, seen_s in self._first_seen_s.items())
+        return {id_ for each, age_ms in ages_ms if age_ms > each.until_ms - each.since_ms for id_ in each.ids}
 
 
 @dataclass(frozen=True, slots=True)

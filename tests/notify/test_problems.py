@@ -299,3 +299,18 @@ async def test_a_compute_nodes_problem_outlasts_a_shutdown_but_not_its_removal(s
     site.compute, site.warnings = [], {}
     assert "-disk/n1/var" not in await site.news(29 * DAY, DAY)
     assert "-disk/n1/var" in await site.news(3 * DAY, DAY)
+
+
+@pytest.mark.parametrize("is_corrected", [True, False])
+async def test_clock_that_is_set_back_neither_ends_nor_extends_an_acknowledgement(site, is_corrected):
+    notifier = site.running["orch-1"]
+    await site.acknowledge("gw-b", 300)
+    wall_ms = notifier._wall_ms
+    notifier._wall_ms = lambda: wall_ms() - DAY * 1000
+    await site.run(30, 5)
+    if is_corrected:
+        notifier._wall_ms = wall_ms
+    await site.run(240, 5)
+    assert site.status["acknowledged"]
+    await site.run(60, 5)
+    assert not site.status.get("acknowledged")
