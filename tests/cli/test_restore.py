@@ -6,6 +6,7 @@ import json
 import tarfile
 from datetime import timedelta
 from pathlib import Path
+from random import Random
 
 import pytest
 from typer.testing import CliRunner
@@ -125,6 +126,37 @@ def test_backup_decompression_is_bounded(restore, monkeypatch):
     monkeypatch.setattr(archive, "MAX_BYTES", 1 << 20)
     assert "too large" in restore(gzip.compress(bytes(2 << 20))).output
     assert "too large" in restore(GOOD + bytes(2 << 20)).output
+
+
+def large_tar(name, mode):
+    buffer, member = io.BytesIO(), tarfile.TarInfo(name)
+    member.size = 3 << 20
+    with tarfile.open(fileobj=buffer, mode=mode) as tar:
+        tar.addfile(member, io.BytesIO(Random(0).randbytes(member.size)))
+    return buffer.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("make", "said"),
+    [
+        (lambda: bytes(3 << 20), "no gzip file"),
+        (lambda: gzip.compress(Random(0).randbytes(3 << 20), 1), "no valid tar archive"),
+        (lambda: large_tar("photos/1.jpg", "w"), "begins with photos/1.jpg"),
+        (lambda: large_tar("photos/1.jpg", "w:gz"), "begins with photos/1.jpg"),
+    ],
+)
+def test_large_file_of_another_kind_is_refused_by_its_beginning(make, said):
+    stream = io.BytesIO(make())
+    with pytest.raises(archive.BadBackup, match=said):
+        archive.read_file(stream)
+    assert stream.tell() <= 1 << 20
+
+
+@pytest.mark.parametrize("mode", ["w", "w:gz"])
+@pytest.mark.parametrize("first", [HEADER, f"./{ETCD}", "etc/site.yaml"])
+def test_large_backup_is_read_whole(first, mode):
+    data = large_tar(first, mode)
+    assert archive.read_file(io.BytesIO(data)) == data
 
 
 def test_backup_that_was_gunzipped_or_got_a_newline_is_whole():

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from itertools import islice
 from pathlib import PurePosixPath
 from typing import Annotated, BinaryIO, TypeVar
 
@@ -50,6 +51,7 @@ _SMALL_BYTES, _MAX_RATIO = 256 << 20, 200
 """A larger archive that compresses better than this is no backup, and must not fill a small server's memory."""
 MAX_VALUE_BYTES = 1 << 20
 """The largest etcd value, and the size at which a restore starts another transaction. etcd allows 1.5 MiB."""
+_HEAD_BYTES = 1 << 20
 _MAX_NAME_BYTES, _MAX_PATH_BYTES = 250, 1024
 _SUFFIXES = (*SUFFIXES, ".json")
 _GZIP, _TAR, _TAR_AT = b"\x1f\x8b", b"ustar", 257
@@ -174,13 +176,39 @@ def unpack(data: bytes) -> Backup:
     return backup
 
 
-def read_bounded(stream: BinaryIO, limit: int) -> bytes:
-    """Read to the end, without reserving memory for `limit` bytes. Raises BadBackup if there are more."""
-    return b"".join(_chunks(stream, limit))
+def read_file(stream: BinaryIO) -> bytes:
+    """Read a backup file to its end. Raises BadBackup, before much is read if it begins as another kind of file."""
+    head = stream.read(_HEAD_BYTES)
+    if len(head) == _HEAD_BYTES:
+        _check_head(head)
+    try:
+        return b"".join([head, *_chunks(stream, MAX_BYTES, len(head))])
+    except MemoryError:
+        raise BadBackup("it does not fit into this host's memory") from None
 
 
-def _chunks(stream: BinaryIO | gzip.GzipFile, limit: int) -> Iterator[bytes]:
-    size = 0
+def _check_head(head: bytes) -> None:
+    """Require that the first bytes of a large file are those of a tar archive, with a member that a backup may have."""
+    _check_signature(head)
+    try:
+        with tarfile.open(fileobj=io.BytesIO(head), mode="r|*") as archive:
+            names = [PurePosixPath(member.name) for member in islice(archive, 1)]
+    except (tarfile.TarError, ValueError, RecursionError):
+        raise BadBackup("not a bgplb backup: it is no valid tar archive") from None
+    if any(name.parts and name.parts[0] not in (HEADER, ETCD, FILES, _HOST) for name in names):
+        raise BadBackup(f"not a bgplb backup: it begins with {printable(str(names[0]), 80)}")
+
+
+def _check_signature(data: bytes) -> None:
+    if data.startswith(_GZIP) or data.startswith(_TAR, _TAR_AT):
+        return
+    if (start := data.find(_GZIP + b"\x08", 0, 1 << 16)) > 0:
+        fix = f"remove them with 'tail -c +{start + 1}'"
+        raise BadBackup(f"{start} bytes precede its data, such as a login shell's greeting; {fix}")
+    raise BadBackup("not a bgplb backup: it is " + ("no gzip file" if data else "empty"))
+
+
+def _chunks(stream: BinaryIO | gzip.GzipFile, limit: int, size: int = 0) -> Iterator[bytes]:
     while chunk := stream.read(1 << 20):
         if (size := size + len(chunk)) > limit:
             raise BadBackup(f"too large: at most {limit >> 20} MiB are allowed, uncompressed")
@@ -189,13 +217,9 @@ def _chunks(stream: BinaryIO | gzip.GzipFile, limit: int) -> Iterator[bytes]:
 
 def _open_tar(data: bytes) -> BinaryIO | gzip.GzipFile:
     """Return the uncompressed archive. It is first read to the end, where gzip has its checksum and length."""
-    if not data.startswith(_GZIP):
-        if data.startswith(_TAR, _TAR_AT):  # as some browsers save it
-            return io.BytesIO(data)
-        if (start := data.find(_GZIP + b"\x08", 0, 1 << 16)) > 0:
-            fix = f"remove them with 'tail -c +{start + 1}'"
-            raise BadBackup(f"{start} bytes precede its data, such as a login shell's greeting; {fix}")
-        raise BadBackup("not a bgplb backup: it is " + ("no gzip file" if data else "empty"))
+    _check_signature(data)
+    if not data.startswith(_GZIP):  # as some browsers save it
+        return io.BytesIO(data)
     stream = gzip.GzipFile(fileobj=io.BytesIO(data))
     try:
         deque(_chunks(stream, min(MAX_BYTES, max(_SMALL_BYTES, _MAX_RATIO * len(data)))), maxlen=0)

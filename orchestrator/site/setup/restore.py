@@ -36,7 +36,7 @@ def read_backup(file: str, stream: BinaryIO | None) -> tuple[archive.Backup, str
     """Return the checked backup in `file`, or in `stream` if that is given, and its SHA-256. Raises BgplbError."""
     try:
         with stream or Path(file).open("rb") as source:
-            data = archive.read_bounded(source, archive.MAX_BYTES)
+            data = archive.read_file(source)
         return archive.unpack(data), sha256(data).hexdigest()
     except (OSError, archive.BadBackup) as error:
         reason = error.strerror if isinstance(error, OSError) else error
