@@ -48,6 +48,13 @@ def test_the_wide_status_has_traffic_and_tunnels(reporting: FakeSite, capsys: py
     } <= set(rows(status(reporting), capsys))
 
 
+def test_a_bgp_session_that_tries_to_connect_is_shown_as_down(
+    reporting: FakeSite, capsys: pytest.CaptureFixture[str]
+) -> None:
+    reporting.put(TUNNELS_KEY, TunnelsReport({"gw-a": replace(TUNNEL, bgp="Active")}))
+    assert any(row.startswith("edge-1 to gw-a Down (Active) Up") for row in rows(status(reporting), capsys))
+
+
 def test_stale_or_missing_telemetry_is_shown_as_unknown(
     reporting: FakeSite, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -32,12 +32,17 @@ def _tunnel(tunnel: TunnelStatus, edge: EdgeStatus, gateway: str) -> list[object
     numbers = (tunnel["rtt_ms"], "ms"), (tunnel["jitter_ms"], "ms"), (tunnel["loss_percent"], "%")
     age_s, seen = tunnel["handshake_age_s"], edge["gateways"].get(gateway)
     return [
-        tunnel["bgp"] or UNKNOWN,
+        _bgp_state(tunnel["bgp"]),
         tunnel["bfd"] or UNKNOWN,
         *(UNKNOWN if number is None else f"{number:.1f} {unit}" for number, unit in numbers),
         UNKNOWN if age_s is None else f"{duration(1000 * age_s) if age_s else '0 s'} ago",
         UNKNOWN if tunnel["rtt_ms"] is None else seen is not None and seen.get("congested", False),
     ]
+
+
+def _bgp_state(state: str | None) -> str:
+    """BGP's "Active" means that it is trying to connect."""
+    return state or UNKNOWN if state in (None, "Established", "Down") else f"Down ({state})"
 
 
 def show_traffic(status: RawStatus) -> None:
