@@ -34,7 +34,11 @@ Generated from the commands; do not edit. `bgplb COMMAND --help` shows the same.
 `bgplb lab --help`.
 
 - `-o json` has the field `"schema": 1`. Every view shows the age of its data.
-- A request waits 10 s for the leader's answer; then it is cancelled.
+- A request, such as a move, a drain or a hold, waits 10 s for the leader's answer. One that fails or is interrupted
+  does not take effect later; that of a killed command expires within 5 s. If etcd fails just as the leader acts, the
+  command says that the outcome is unknown.
+- What the leader has accepted stays in force if the wait for its result ends early, and so does what `expose` has
+  saved. The command says so.
 
 | exit | meaning |
 | --- | --- |

@@ -126,6 +126,10 @@ class Impairment(StrEnum):
 POOL_VERBS = ("drain", "move", "hold", "release", "accept")
 GATEWAY_VERBS = ("gateway-drain", "gateway-undrain", "gateway-silence")
 """The operator's requests whose subject is a pool, and those whose subject is a gateway."""
+PING_VERB = "ping"
+"""Precedes each request under the same key, and only shows that a leader is there."""
+REQUEST_LIFETIME_S = 5.0
+"""How long after it has answered the ping a leader may still carry out the request."""
 
 
 class Health(StrEnum):

@@ -3,7 +3,9 @@
 import os
 import sys
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from importlib import import_module
+from io import TextIOWrapper
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -272,6 +274,11 @@ class RootGroup(TyperGroup):
             for line in str(error).splitlines():
                 print(f"bgplb: {line}", file=sys.stderr)
             raise typer.Exit(error.code) from error
+        except (KeyboardInterrupt, SystemExit) as interrupt:
+            with suppress(OSError):  # after SIGHUP, the terminal is gone
+                for note in getattr(interrupt, "__notes__", ()):
+                    print(f"bgplb: interrupted: {note}", file=sys.stderr)
+            raise
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         """Look up a built-in command, then a plug-in."""
@@ -333,6 +340,8 @@ def _root(
 def main() -> None:
     """Run the CLI. Unexpected errors print one line, or a traceback with BGPLB_TRACEBACK=1."""
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")  # none are used, and discovery is slow
+    if isinstance(sys.stdout, TextIOWrapper) and sys.stdout.encoding != "utf-8":
+        sys.stdout.reconfigure(errors="backslashreplace")  # as stderr does with what the locale cannot encode
     if COMPLETE_VAR in os.environ:
         from typer.completion import get_completion_inspect_parameters
 

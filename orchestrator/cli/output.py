@@ -28,13 +28,14 @@ OutputOption = Annotated[Format, typer.Option("--output", "-o", metavar="FORMAT"
 
 def print_structured(data: Any, format_: str) -> bool:
     """Print `data` and return True if the format is JSON or YAML; otherwise return False."""
+    is_utf8 = sys.stdout.encoding == "utf-8"  # otherwise the format's own escapes keep the output valid
     if format_ == "json":
-        print(json.dumps(data, indent=2, ensure_ascii=False))
+        print(json.dumps(data, indent=2, ensure_ascii=not is_utf8))
         return True
     if format_ == "yaml":
         import yaml
 
-        print(yaml.safe_dump(data, sort_keys=False, allow_unicode=True, default_flow_style=False), end="")
+        print(yaml.safe_dump(data, sort_keys=False, allow_unicode=is_utf8, default_flow_style=False), end="")
         return True
     return False
 
@@ -81,7 +82,7 @@ COLOURS = {"OK": "green", "DEGRADED": "yellow", "UNKNOWN": "yellow", "OUTAGE": "
 def _style(value: object) -> str:
     if value is True or (isinstance(value, str) and value in HEALTHY_VALUES):
         return "green"
-    if isinstance(value, str) and value in UNHEALTHY_VALUES:
+    if isinstance(value, str) and value.partition(" (")[0] in UNHEALTHY_VALUES:
         return "red"
     return ""
 

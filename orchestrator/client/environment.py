@@ -122,21 +122,31 @@ def _ignore_late_grpc_events(loop: "AbstractEventLoop", context: dict[str, Any])
 def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a private event loop, leaving the caller's loop alone, whether or not it is running."""
     import asyncio
-    from concurrent.futures import ThreadPoolExecutor
+    from concurrent.futures import Future, ThreadPoolExecutor
 
-    def run() -> T:
+    async def interruptible() -> T:
+        task = asyncio.ensure_future(coroutine)
+        asyncio.wrap_future(interrupted).add_done_callback(lambda _: task.cancel())
+        return await task
+
+    def run(main: Coroutine[Any, Any, T]) -> T:
         with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:  # asyncio.run unsets the thread's loop
             runner.get_loop().set_exception_handler(_ignore_late_grpc_events)
-            return runner.run(coroutine)
+            return runner.run(main)
 
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
         loop = None
     if loop is None:
-        return run()
+        return run(coroutine)
+    interrupted = Future[None]()
     with ThreadPoolExecutor(1) as executor:  # a thread runs only one loop at a time
-        return executor.submit(run).result()
+        try:
+            return executor.submit(run, interruptible()).result()
+        except (KeyboardInterrupt, SystemExit):  # signals reach only the main thread
+            interrupted.set_result(None)
+            raise
 
 
 def with_store(

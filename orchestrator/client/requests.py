@@ -9,13 +9,12 @@ from fsm.text import name_list
 from fsm.types import GATEWAY_VERBS, POOL_VERBS
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.interrupts import INTERRUPTS, exit_on_signals
+from orchestrator.client.request_delivery import CANCELLED, Delivery
 from orchestrator.config.cli import CliConfig
-from orchestrator.store.port import CreatedAt, Delete, Indeterminate, ModifiedAt, Put, Store
+from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND, POOL_KIND, Keys
-from orchestrator.store.schema.records import decode, encode
-
-RESPONSE_TIMEOUT_S = 10.0
-POLL_S = 0.05
+from orchestrator.store.schema.records import decode
 
 
 def send_request(
@@ -30,12 +29,14 @@ def send_request(
     """Send an operator request, such as a pool move, to the leading orchestrator through etcd and return its reply.
 
     Raises BgplbError: NOT_FOUND for an unknown pool or gateway, REFUSED with the leader's reason, or TIMED_OUT after 10
-    s. A request that times out is deleted, so that it cannot take effect later.
+    s. A request that fails or is interrupted cannot take effect later; the error or a note says what became of it.
     """
     if not reason.strip():
         raise BgplbError(ExitCode.BAD_INPUT, "the reason is empty; say why, it is kept in the history")
+    delivery: Delivery | None = None
 
     async def run(store: Store, cli: CliConfig) -> Request:
+        nonlocal delivery
         keys = Keys(cli.etcd.prefix)
         await _check_names(store, keys, verb, subject, target)
         request = Request(
@@ -48,9 +49,15 @@ def send_request(
             at_ms=env.wall_ms(),
             alone=alone,
         )
-        return await _put_and_wait(env, store, keys, request)
+        delivery = Delivery(store, env.clock, keys.request(request.id), request)
+        return await delivery.run()
 
-    response = with_store(env, config, run)
+    try:
+        with exit_on_signals():
+            response = with_store(env, config, run)
+    except INTERRUPTS as interrupt:
+        interrupt.add_note(delivery.outcome if delivery else CANCELLED)
+        raise
     if not response.accepted:
         raise BgplbError(ExitCode.REFUSED, response.answer)
     return response.answer
@@ -81,29 +88,3 @@ async def _check_names(store: Store, keys: Keys, verb: str, subject: str, target
 def require_known(name: str, known: set[str], kind: str) -> None:
     if name not in known:
         raise BgplbError(ExitCode.NOT_FOUND, f"there is no {kind} '{name}'; known {kind}s: {name_list(known)}")
-
-
-async def _put_and_wait(env: Environment, store: Store, keys: Keys, request: Request) -> Request:
-    key = keys.request(request.id)
-    deadline = env.clock.now() + RESPONSE_TIMEOUT_S
-    try:
-        await store.txn([CreatedAt(key, 0)], [Put(key, encode(request))])
-    except Indeterminate:
-        if await store.get(key) is None:
-            raise
-    while True:
-        kv = await store.get(key)
-        if kv is None:
-            text = f"the request {request.id} was removed from the store before it was answered"
-            raise BgplbError(ExitCode.REFUSED, text)
-        response = decode(kv.value, Request, key)
-        if response.answer:
-            return response
-        if env.clock.now() >= deadline:
-            cancelled = await store.txn([ModifiedAt(key, kv.mod_revision)], [Delete(key)])
-            if cancelled.succeeded:
-                break
-            continue  # the response arrived just before the delete
-        await env.clock.sleep(POLL_S)
-    text = "no leader answered within 10 s, and the request was cancelled; is an orchestrator running ('bgplb status')?"
-    raise BgplbError(ExitCode.TIMED_OUT, text)

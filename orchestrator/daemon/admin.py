@@ -6,6 +6,7 @@ A request is `{"cmd": "dump", "history": 5}`; the answer is one line, `{"error":
 import asyncio
 import contextlib
 import json
+import select
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -61,7 +62,10 @@ class AdminServer:
         try:
             while True:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                    reply = await self._handle(await reader.readuntil(b"\n"))
+                    line = await reader.readuntil(b"\n")
+                    if _has_hung_up(writer):
+                        return  # it gave up while this daemon was stalled, and has reported a failure
+                    reply = await self._handle(line)
                     if writer.is_closing():
                         return  # the client is gone, and uvloop would raise RuntimeError on write
                     writer.write(reply + b"\n")
@@ -90,6 +94,15 @@ class AdminServer:
             return await asyncio.to_thread(msgspec.json.encode, await command(request))
         except CommandRefused as error:
             return _error(str(error))
+
+
+def _has_hung_up(writer: asyncio.StreamWriter) -> bool:
+    """Whether the client has closed its socket. One that has only finished sending still waits for the answer."""
+    if writer.is_closing():
+        return True
+    poll = select.poll()
+    poll.register(writer.get_extra_info("socket").fileno(), select.POLLHUP)
+    return bool(poll.poll(0))
 
 
 def requested_history(request: Mapping[str, Any], limit: int = 200) -> int:

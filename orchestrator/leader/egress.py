@@ -90,7 +90,7 @@ def with_policy_guards(batch: Batch, cache: StoreCache, keys: Keys) -> Batch:
         if isinstance(key_ref, SpecKey) and key_ref.kind in (EGRESS_POLICY_KIND, RECOVERY_KEY.kind):
             key = keys.path(key_ref)
             unchanged.append((key, cache.mod_revision(key)))
-    return replace(batch, unchanged=tuple(unchanged)) if unchanged else batch
+    return replace(batch, unchanged=(*batch.unchanged, *unchanged)) if unchanged else batch
 
 
 def log_fields(policy: EgressPolicySpec) -> Iterator[dict[str, object]]:

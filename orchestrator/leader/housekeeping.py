@@ -12,6 +12,7 @@ from fsm.pool.view import PoolView
 from fsm.records import EdgeReport, Request, TunnelConfig
 from fsm.records._claims import RELEASE_VERB
 from fsm.shards import machine_name, pool_name
+from fsm.types import PING_VERB
 from orchestrator.leader import deleted_pools, egress
 from orchestrator.leader._address_lists import ListDistributor
 from orchestrator.leader._claims import expire_claims, release_claim
@@ -27,15 +28,20 @@ from orchestrator.leader.intent import (
 )
 from orchestrator.leader.leader_status import status_writes
 from orchestrator.leader.reconciler import PoolReconciler
+from orchestrator.leader.request_expiry import RequestExpiry
 from orchestrator.leader.requests import PRUNE, decide, refuse
 from orchestrator.leader.shutdowns import ShutdownTracker
 from orchestrator.leader.writes import Batch
 from orchestrator.store._claims import ClaimBook
 from orchestrator.store.cache import StoreCache
+from orchestrator.store.schema.keys import Keys
 
 REQUEST_RETENTION_S = 3600.0
 MIN_RETAINED_REQUESTS = 200
 """This many of the newest requests never expire: they are the audit trail."""
+
+PING_RETENTION_S = 60.0
+"""An answered ping that is still there was left by a client that died."""
 
 REQUEST_BATCH_SIZE = 50
 """Requests handled per reconcile pass, so that a flood of them cannot delay a failover."""
@@ -52,6 +58,7 @@ class Housekeeping:
     def __init__(
         self,
         cache: StoreCache,
+        keys: Keys,
         intent: IntentReconciler,
         reconciler: PoolReconciler,
         backoff: Backoff,
@@ -61,6 +68,7 @@ class Housekeeping:
         self._cache, self._intent, self._reconciler, self._problems = cache, intent, reconciler, problems
         self._backoff, self._claims = backoff, claims or ClaimBook()
         self.shutdowns = ShutdownTracker(cache)
+        self._keys, self.expiry = keys, RequestExpiry()
         self._lists = ListDistributor(cache)
         self._answered_s: dict[str, float] = {}
         self._pool_inputs = Derived[str, object](tunnel_inputs)
@@ -137,33 +145,44 @@ class Housekeeping:
         batches: list[Batch] = []
         subjects: set[str] = set()
         counter = last_epoch(self._cache)
-        self._answered_s = {id_: since for id_, since in self._answered_s.items() if id_ in self._cache.requests}
-        requests = sorted(self._cache.requests.values(), key=lambda r: r.at_ms)
-        for newer, request in zip(range(len(requests) - 1, -1, -1), requests, strict=True):
-            if request.answer:
-                old = now - self._answered_s.setdefault(request.id, now) > REQUEST_RETENTION_S
-                if old and newer >= MIN_RETAINED_REQUESTS:
-                    batches.append(Batch((Write(RequestKey(request.id), None),)))
-                continue
+        self.expiry.retain(self._cache.requests)
+        for request in sorted((x for x in self._cache.requests.values() if not x.answer), key=lambda r: r.at_ms):
+            key = self._keys.request(request.id)
+            revision = self._cache.mod_revision(key)
+            self.expiry.observe(request, revision, now)
             if pool_name(request.subject) in subjects or len(subjects) == REQUEST_BATCH_SIZE:
                 waiting = True
                 continue
             subjects.add(pool_name(request.subject))
-            if request.verb == PRUNE:
-                pruned, more = self._prune(request)
-                batches.append(pruned)
+            if self.expiry.has_expired(request, now):  # a client that still waits sends it again
+                batch = Batch((Write(RequestKey(request.id), None),))
+            elif request.verb == PING_VERB:
+                batch = Batch((_reply_write(request, "a leader is running"),))
+            elif request.verb == PRUNE:
+                batch, more = self._prune(request)
                 waiting |= more
-                continue
-            try:
-                batch, counter = self._execute(request, views, now, counter)
-            except Exception as error:  # noqa: BLE001 - one failing request must not block the others
-                reason = f"{type(error).__name__}: {error}"
-                self._backoff.record_failure(f"request {request.id}", reason, now, internal=True)
-                text = f"the leader failed at it: {reason}; its log says where"
-                batch = Batch((_reply_write(request, text),))
-            batches.append(batch)
+            else:
+                try:
+                    batch, counter = self._execute(request, views, now, counter)
+                except Exception as error:  # noqa: BLE001 - one failing request must not block the others
+                    reason = f"{type(error).__name__}: {error}"
+                    self._backoff.record_failure(f"request {request.id}", reason, now, internal=True)
+                    text = f"the leader failed at it: {reason}; its log says where"
+                    batch = Batch((_reply_write(request, text),))
+            # Nothing is committed if the client has withdrawn the request in the meantime.
+            batches.append(replace(batch, unchanged=(*batch.unchanged, (key, revision))))
             waiting |= batch.more
-        return batches, waiting
+        return batches + self._delete_old_requests(now), waiting
+
+    def _delete_old_requests(self, now: float) -> list[Batch]:
+        answered = sorted((x for x in self._cache.requests.values() if x.answer), key=lambda r: r.at_ms)
+        self._answered_s = {each.id: self._answered_s.get(each.id, now) for each in answered}
+        pings = [each.id for each in answered if each.verb == PING_VERB]
+        others = [each.id for each in answered if each.verb != PING_VERB]
+        surplus = others[: max(len(others) - MIN_RETAINED_REQUESTS, 0)]
+        old = [id_ for id_ in pings if now - self._answered_s[id_] > PING_RETENTION_S]
+        old += [id_ for id_ in surplus if now - self._answered_s[id_] > REQUEST_RETENTION_S]
+        return [Batch((Write(RequestKey(id_), None),)) for id_ in old]
 
     def _execute(
         self, request: Request, views: Mapping[MachineId, PoolView], now: float, counter: int

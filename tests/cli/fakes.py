@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from math import inf
 from pathlib import Path
 
 from fsm.health.gateway import assess_gateway
@@ -25,10 +26,10 @@ from fsm.records import (
     PoolSpec,
     Request,
 )
-from fsm.types import Instant
+from fsm.types import PING_VERB, Instant
 from orchestrator.client.environment import Environment
 from orchestrator.status.view import cache_from_snapshots
-from orchestrator.store.port import Guard, Op, Put, Snapshot, TxnResult
+from orchestrator.store.port import Grant, Guard, Op, Put, Snapshot, TxnResult
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import decode, encode
 from tests.agents.fakes import key_of
@@ -79,11 +80,17 @@ class StoreWithLeader(FakeStore):
         for op in ops:
             if result.succeeded and isinstance(op, Put) and isinstance(KEYS.parse(op.key), RequestKey):
                 request = decode(op.value, Request, op.key)
-                self.leader.requests.append(request)
+                if request.verb != PING_VERB:
+                    self.leader.requests.append(request)
                 if self.leader.answer is not None:
                     answered = replace(request, answer=self.leader.answer, accepted=self.leader.accepted)
                     self.server.commit([Put(op.key, encode(answered))])
         return result
+
+    async def grant(self, ttl_s: int) -> Grant:
+        """Grant a lease that never expires: to sleep until then would advance the instant clock."""
+        self.server.leases[lease_id := len(self.server.leases) + 1000] = (ttl_s, inf)
+        return Grant(lease_id, ttl_s)
 
     async def list(self, prefix: str) -> Snapshot:
         """List the keys, and then renew the live agents' heartbeats."""

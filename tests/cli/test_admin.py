@@ -125,3 +125,19 @@ async def test_admin_request_times_out_when_the_daemon_hangs(tmp_path: Path) -> 
 async def test_missing_admin_socket_error_asks_whether_the_daemon_runs(tmp_path: Path) -> None:
     with pytest.raises(AdminError, match=r"none\.sock: No such file or directory; is the daemon running"):
         await asyncio.to_thread(query_admin, tmp_path / "none.sock", {"cmd": "dump"})
+
+
+async def test_command_of_a_client_that_gave_up_is_not_carried_out(tmp_path: Path) -> None:
+    done: list[object] = []
+
+    async def mute(request: Mapping[str, Any]) -> object:
+        done.append(request["n"])
+        return {}
+
+    server = AdminServer(path := tmp_path / "orch-1.sock", {"mute": mute})
+    await server.start()
+    with pytest.raises(AdminError, match="no answer"):
+        query_admin(path, {"cmd": "mute", "n": 1}, 0.05)  # blocks the server's loop, like a stall
+    assert await raw(path, b'{"cmd": "mute", "n": 2}\n') == [b"{}"]
+    await server.close()
+    assert done == [2]

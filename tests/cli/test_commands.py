@@ -85,32 +85,6 @@ def test_request_without_a_leader_exits_7_and_is_withdrawn(bgplb: Run, cli_site:
     assert not [key for key in cli_site.server.items if key.startswith(KEYS.requests_prefix)]
 
 
-def test_leader_reply_just_before_the_timeout_is_accepted(
-    bgplb: Run, cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cli_site.leader.answer = None
-    begin = cli_site.clock.now()
-    get = cli_site.store.get
-
-    async def late(key: str):  # type: ignore[no-untyped-def]
-        found = await get(key)
-        if found is not None and cli_site.clock.now() >= begin + 10 and b'"answer":""' in found.value:
-            cli_site.put(key, found.value.replace(b'"answer":""', b'"answer":"just so"').replace(b"false", b"true"))
-        return found
-
-    monkeypatch.setattr(cli_site.store, "get", late)
-    result = bgplb("pool", "hold", POOL, "--reason", "x")
-    assert (result.exit_code, result.stdout) == (0, "just so\n")
-
-
-@pytest.mark.parametrize("fate", ["applied", "not applied"])
-def test_request_write_with_a_lost_reply_is_read_back(bgplb: Run, cli_site: FakeSite, fate: str) -> None:
-    cli_site.store.lose_answer = fate  # type: ignore[assignment]
-    cli_site.leader.answer = None
-    result = bgplb("pool", "hold", POOL, "--reason", "x")
-    assert result.exit_code == (7 if fate == "applied" else 5)
-
-
 UNKNOWN = [
     (["pool", "drain", "nope"], "bgplb: there is no pool 'nope'; known pools: external-ip-pool-1\n"),
     (["pool", "move", POOL, "--to", "gw-z"], "bgplb: there is no gateway 'gw-z'; known gateways: gw-a, gw-b\n"),

@@ -54,6 +54,7 @@ async def test_reelected_leader_resumes_from_the_stored_state() -> None:
     await world.round(heir, first, ticks=16)
     world.elect(first)
     heir.leading = False
+    await first.run_pass()
     request = world.submit("move", "web", owner)
     await world.round(first, heir, ticks=4)
     assert world.answer(request).accepted

@@ -204,6 +204,7 @@ async def test_prune_is_refused_without_a_valid_manifest_folder(reading: Intent 
     heir = world.leader("orchestrator-2") if reading is None else leader
     if reading is not None:
         heir.loop.intent.submit(reading)
+    await heir.run_pass()
     name = world.submit("prune", "intent")
     await world.round(heir, ticks=4)
     assert not world.answer(name).accepted
@@ -215,6 +216,7 @@ async def test_large_prune_is_split_across_transactions() -> None:
     pools = [pool(f"pool-{n}", f"192.0.2.{n if n < 64 else n + 64}/32") for n in range(140)]
     world, _ = await settled(group(), *pools)
     heir = world.heir(group(), MAIL)
+    await heir.run_pass()
     name = world.submit("prune", "intent")
     await world.round(heir, ticks=4)
     assert world.answer(name).accepted

@@ -217,7 +217,7 @@ async def test_answered_request_is_not_repeated_by_the_next_leader() -> None:
     assert [e.to_state for e in world.history()].count("Draining") == 2, "one move: prepared, then switched"
 
 
-async def test_unanswered_request_is_handled_by_the_next_leader() -> None:
+async def test_unanswered_request_is_discarded_by_the_next_leader() -> None:
     world, leader = await settled()
     owner = world.machine().owner
     name = world.submit("drain", "web")
@@ -226,8 +226,8 @@ async def test_unanswered_request_is_handled_by_the_next_leader() -> None:
     assert world.answer(name).answer == ""
     heir = world.heir(group(), WEB)
     await world.round(heir, ticks=4)
-    assert world.answer(name).accepted
-    assert world.state() == ("ActiveHealthy", other(owner))
+    assert KEYS.request(name) not in world.server.items
+    assert world.state() == ("ActiveHealthy", owner)
 
 
 async def test_answered_requests_expire_after_an_hour_except_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:

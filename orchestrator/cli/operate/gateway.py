@@ -15,6 +15,7 @@ from orchestrator.cli.operate.drain_progress import DEFAULT_TIMEOUT_S, await_dra
 from orchestrator.cli.operate.pool import ReasonOption
 from orchestrator.cli.setup.common import as_root
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.interrupts import leaves_behind
 from orchestrator.client.requests import send_request
 
 app = command_group("Take a gateway out of service for maintenance, or remove it.")
@@ -64,7 +65,8 @@ def drain(
         return
     print(send_request(env, config, "gateway-drain", gateway, reason), flush=True)
     if wait:
-        await_drained(env, config, gateway, timeout_s)
+        with leaves_behind(f"{gateway} stays drained until 'bgplb gateway undrain {gateway} --reason TEXT'"):
+            await_drained(env, config, gateway, timeout_s)
         exception = f", except for what runs on it: {name_list(hosted)}" if hosted else ""
         print(f"{gateway} carries nothing: safe to reboot{exception}")
 

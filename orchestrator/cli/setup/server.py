@@ -14,6 +14,7 @@ from orchestrator.cli.output import Format, FormatOption, print_structured, tabl
 from orchestrator.cli.setup.common import as_root
 from orchestrator.client._server_drain import await_drained
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.interrupts import leaves_behind
 from orchestrator.client.requests import send_request
 from orchestrator.client.sources import ask_local_orchestrator
 from orchestrator.site.join.protocol import NAME_RULE, is_name
@@ -80,7 +81,8 @@ def _drain(
     env = environment(ctx)
     print(send_request(env, config, "server-drain", server, reason), flush=True)
     if wait:
-        await_drained(env, config, server, timeout_s, ttl_s, partial(print, flush=True))
+        with leaves_behind(f"{server} stays drained until 'bgplb server undrain {server} --reason TEXT'"):
+            await_drained(env, config, server, timeout_s, ttl_s, partial(print, flush=True))
         print(f"{server} gets no new clients: safe to reboot")
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from orchestrator.client.drain_progress import wait_until_drained
 from orchestrator.client.environment import with_store
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.interrupts import leaves_behind
 from orchestrator.client.requests import send_request
 from orchestrator.client.status import fetch_status
 from orchestrator.config.cli import CliConfig
@@ -111,7 +112,8 @@ class _GatewayRemoval:
         if pools:
             try:
                 send_request(env, self._login, "gateway-drain", gateway, "removed from the site")
-                with_store(env, self._login, await_empty)
+                with leaves_behind(f"{gateway} stays drained until 'bgplb gateway undrain {gateway} --reason TEXT'"):
+                    with_store(env, self._login, await_empty)
             except BgplbError as error:
                 raise BgplbError(error.code, f"{error}\n{fix}") from error
 
