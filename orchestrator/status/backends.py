@@ -63,7 +63,7 @@ def session_address_notes(specs: Iterable[PoolSpec]) -> Iterator[str]:
         if alone and len(pools) > 1:
             yield (
                 f"{name_list(alone)}: {host} sees its clients at another session address than on its other ports, "
-                f"{_EFFECT}; to put such ports in one pool, remove them and expose them with --share-pool"
+                f"{_EFFECT}; ports share a pool only if they are exposed anew with --share-pool"
             )
 
 

@@ -186,7 +186,7 @@ def exposed(folder):
 @pytest.fixture
 def served(monkeypatch):
     outcome = Outcome(State.SERVED, owner="gw-a")
-    monkeypatch.setattr(workflow, "await_outcomes", lambda _env, _config, specs, _wait: [outcome] * len(specs))
+    monkeypatch.setattr(workflow, "await_outcomes", lambda _env, _config, latest, _wait: [outcome] * len(latest()))
     monkeypatch.setattr(typer.testing, "_get_command", cache(typer.main.get_command))
 
 

@@ -84,7 +84,7 @@ def test_ports_of_one_host_share_a_pool_and_leave_it_one_by_one(folder):
     assert session_addresses(folder) == {shared: ("192.168.1.240",), "expose-host-192-168-1-21": ("192.168.1.241",)}
     assert [each.to_port for each in pools(folder)[shared].forwards] == [8080, 443, 443]
     assert "checks port 80 already" in expose(folder, f"443 --to {HOST} --http-path /", 3)
-    assert "remove this port from it first" in expose(folder, "443/tcp --to 192.168.1.21", 6)
+    assert "only if you close it and expose it anew" in expose(folder, "443/tcp --to 192.168.1.21", 6)
 
     expose(folder, "remove 80/tcp")
     pool = pools(folder)[shared]

@@ -56,7 +56,15 @@ class AddCommand:
             return
         print_route_hints(planned, partial(script_for, env, target.config), self.options.homes)
         if wait_s:
-            report(workflow.await_results(env, target, planned, wait_s), planned.group, planned.own, access)
+            latest, outcomes = workflow.await_results(env, target, planned, wait_s)
+            results = list(zip(latest.specs, outcomes, strict=True))
+            report(
+                results,
+                planned.group,
+                planned.own,
+                access if latest is planned else Access.after(latest),
+                planned.created,
+            )
 
     def _for_target(self, to: str) -> Planner:
         requested = self.build(self.ranges, exposures.parse_targets(to, self.ranges))

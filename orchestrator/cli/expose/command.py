@@ -22,13 +22,14 @@ from orchestrator.cli.expose.report import outbound_rows, print_list, rows
 from orchestrator.cli.output import Format, OutputOption, print_structured
 from orchestrator.cli.setup.common import OpenFirewallOption, reporting
 from orchestrator.client.errors import BgplbError
+from orchestrator.client.interrupts import noting_interrupt
 from orchestrator.client.status import fetch_status
 from orchestrator.intent import _client_options, exposures
 from orchestrator.intent.exposures import Ports
 from orchestrator.site.expose import adding, removal, selection, server, workflow
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose.folder import locate, locked
-from orchestrator.site.expose.progress import Outcome, State, outcome, poll_status
+from orchestrator.site.expose.progress import SAVED, Outcome, State, outcome, poll_status
 
 
 class _AddByDefault(TyperGroup):
@@ -229,7 +230,9 @@ def remove(
     selector = removal.Selector(ports if is_name else None, ranges, group, public, versions)
     done = removal.remove(env, config, path, selector, waits=bool(wait))
     if wait:
-        if dead := removal.await_removal(env, config, done, poll_status(env, config, wait), wait):
+        with noting_interrupt(SAVED):
+            dead = removal.await_removal(env, config, done, poll_status(env, config, wait), wait)
+        if dead:
             print(f"note: {name_list(dead)} is down, and closes the ports after its return", file=sys.stderr)
         print(f"{ports} is {'no longer' if done.deleted else 'not'} exposed")
     else:

@@ -14,6 +14,7 @@ from orchestrator.cli.expose._scripts import script_for
 from orchestrator.cli.expose.options import Address, DryRun, Group, Manifests, Wait, user_input
 from orchestrator.cli.expose.report import print_route_hints, report_outbound
 from orchestrator.cli.setup.common import reporting
+from orchestrator.client.interrupts import noting_interrupt
 from orchestrator.config.problems import quoted
 from orchestrator.intent import exposures
 from orchestrator.intent._spelling import typed_range
@@ -24,7 +25,7 @@ from orchestrator.site.expose._outbound_ports import port_warnings
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import locate, locked, render
 from orchestrator.site.expose.host_routes import host_routes
-from orchestrator.site.expose.progress import poll_status
+from orchestrator.site.expose.progress import SAVED, poll_status
 
 
 def range_(
@@ -146,7 +147,8 @@ def outbound_(
     if remove:
         done = removal.remove_source(env, locate(env, manifests), group, prefix)
         if wait and done.names:
-            removal.await_removal(env, config, done, poll_status(env, config, wait), wait)
+            with noting_interrupt(SAVED):
+                removal.await_removal(env, config, done, poll_status(env, config, wait), wait)
         print(f"{source} is not listed. If it has bgplb's route, run on it what 'bgplb expose routes' now prints.")
         return
     with user_input():
@@ -162,4 +164,5 @@ def outbound_(
         print(f"warning: {warning}", file=sys.stderr)
     print_route_hints(planned, partial(script_for, env, target.config), homes)
     if wait:
-        report_outbound(prefix, *workflow.await_results(env, target, planned, wait)[0], planned.group)
+        latest, outcomes = workflow.await_results(env, target, planned, wait)
+        report_outbound(prefix, latest.specs[0], outcomes[0], planned.group)

@@ -22,7 +22,7 @@ from orchestrator.site.expose import host_script
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._outbound_ports import port_warnings
 from orchestrator.site.expose.host_routes import host_routes
-from orchestrator.site.expose.progress import Outcome, State, check_text
+from orchestrator.site.expose.progress import SAVED, Outcome, State, check_text
 from orchestrator.site.expose.workflow import Planned
 from orchestrator.status._names import address_of, with_address
 from orchestrator.status.backends import uneven_spread_notes
@@ -45,10 +45,11 @@ def report(
     group: EdgeGatewaySpec,
     own: Collection[str],
     access: Access | None = None,
+    created: Collection[PoolSpec] = (),
 ) -> None:
     """Print whether port forwards work, and how to fix their faults. Raises BgplbError unless all of them work.
 
-    `own` are the edge's addresses, if they are known.
+    `own` are the edge's addresses, if they are known. `created` are the command's new pools, as it saved them.
     """
     access = access or Access([spec for spec, _ in results], own, {})
     for spec in (spec for spec, result in results if result.is_off):
@@ -74,7 +75,7 @@ def report(
         print(f"warning: {reason}", file=sys.stderr)
     if failed := [(spec, result) for spec, result in results if result.state is not State.SERVED]:
         down = any(result.state is State.DOWN or result.is_refused for _, result in failed)
-        lines = [line for spec, result in failed for line in _failure(spec, group, result)]
+        lines = [line for spec, result in failed for line in _failure(spec, group, result, is_new=spec in created)]
         raise BgplbError(ExitCode.CHECK_FAILED if down else ExitCode.TIMED_OUT, "\n".join(lines))
 
 
@@ -136,7 +137,9 @@ def report_outbound(source: str, spec: PoolSpec, result: Outcome, group: EdgeGat
     if result.state is not State.SERVED or unrouted:
         has_failed = unrouted or result.is_refused or result.state is State.DOWN
         code = ExitCode.CHECK_FAILED if has_failed else ExitCode.TIMED_OUT
-        raise BgplbError(code, "\n".join([f"{source} does not leave from the public address yet:", *result.reasons]))
+        raise BgplbError(
+            code, "\n".join([f"{source} does not leave from the public address yet:", *result.reasons, SAVED])
+        )
     (row,) = (row for row in outbound_rows(spec, result) if row["source"] == source)
     endpoint = next((x for x in group.edges if x.name not in result.left_out), group.edges[0]).endpoint
     own = endpoint if ":" not in source and ":" not in endpoint else "the server's address"
@@ -241,7 +244,7 @@ def _route(mapping: PortMapping, forward: Forward, group: EdgeGatewaySpec, left_
     return f"{', '.join(replace(mapping, address=each).label for each in addresses)} -> {forward.target}"
 
 
-def _failure(spec: PoolSpec, group: EdgeGatewaySpec, result: Outcome) -> Iterator[str]:
+def _failure(spec: PoolSpec, group: EdgeGatewaySpec, result: Outcome, *, is_new: bool) -> Iterator[str]:
     routes = [
         _route(mapping, forward, group) for mapping, forward in zip(spec.port_mappings, spec.forwards, strict=True)
     ]
@@ -254,7 +257,10 @@ def _failure(spec: PoolSpec, group: EdgeGatewaySpec, result: Outcome) -> Iterato
     yield from (*result.reasons, *result.notes)
     if result.service_failing and any(len(each.ports) > 1 and each.check != HOST for each in spec.forwards):
         yield "if the service opens its ports on demand, repeat with --check first-port or --check host"
-    yield f"it will be once that is fixed; to give up: bgplb expose remove {spec.name if len(routes) == 1 else 'PORTS'}"
+    if is_new:  # otherwise the removal would delete more than this command has added
+        yield f"it is saved, and will be served once that is fixed; to give up: bgplb expose remove {spec.name}"
+    else:
+        yield "it is saved, and will be served once that is fixed; to undo a change, expose it with the former options"
 
 
 def print_list(exposures: Sequence[Json], sources: Sequence[Json]) -> None:

@@ -12,6 +12,7 @@ from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
 from fsm.records.forwarding import PortMapping
 from fsm.records.return_routes import return_routes
+from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
 from orchestrator.intent._client_options import ClientOptions
@@ -185,7 +186,7 @@ def changes(folder: Folder, documents: Iterable[Json], homes: Homes | None = Non
     manifests = {document["metadata"]["name"]: document for document in documents}
     before, after = {pool.name: pool for pool in folder.intent.pools}, folder.preview_all(manifests)
     for name in (name for name in manifests if not exposures.is_editable(after[name])):
-        text = f"{name} has other ports of its present host; remove this port from it first"
+        text = f"{name} has other ports of its present host; this port can move only if you close it and expose it anew"
         raise BgplbError(ExitCode.REFUSED, text)
     for pools in (homes or Homes()).pools_by_lan((before | after).values()).values():
         _refuse_second_return_route([pool for pool in pools if pool.name in manifests], pools)
@@ -267,7 +268,7 @@ class Planner:
 
     def _check_change(self, pool: PoolSpec, mapping: PortMapping, host: str) -> None:
         """Raise BgplbError if the ports would have to leave their pool, which would end their connections."""
-        fix = f"remove {mapping.label}, and expose it again with all its options"
+        fix = _only_anew(mapping.label)
         is_retargeted = any(each.to != host for each in pool.forwards)
         if host and is_retargeted:
             _refuse_pool_on_lan("--to", host, pool.name, pool.port_mappings[0].to, mapping.label)
@@ -285,7 +286,7 @@ class Planner:
     def _document(self, pool: PoolSpec) -> Json:
         document = self.manifests.get(pool.name) or self.folder.document(pool)
         if self.addresses.pool not in ("", current := pool.port_mappings[0].to):
-            text = f"--pool-address: {pool.name} has {current}; to change that, remove the exposure first"
+            text = f"--pool-address: {pool.name} has {current}; {_only_anew(pool.port_mappings[0].label)}"
             raise BgplbError(ExitCode.REFUSED, text)
         return document
 
@@ -342,10 +343,14 @@ class Planner:
         return exposures.with_fields(document, {"sessionAddresses": [*present, address]})
 
 
+def _only_anew(ports: str) -> str:
+    return f"nothing was changed: {ports} would have to be closed, and exposed anew with all its options"
+
+
 def _refuse_pool_on_lan(option: str, host: str, pool: str, address: str, ports: str) -> None:
     lan = next(networks.likely_networks(host, "the target"), None)
     if lan and intersects(span(address), span(lan.prefix)):
-        fix = f"remove {ports}, and expose it again with all its options"
+        fix = _only_anew(ports)
         raise BgplbError(ExitCode.REFUSED, f"{option}: {pool} has the address {address} in {lan.what}; {fix}")
 
 
@@ -395,7 +400,7 @@ def _existing(folder: Folder, group: EdgeGatewaySpec, mapping: PortMapping) -> P
     for pool in folder.intent.pools_of(group):
         for other in filter(mapping.overlaps, pool.port_mappings):
             if other.ports != mapping.ports:
-                text = f"{mapping.label} overlaps {other.label} of {pool.name}; remove that first"
+                text = f"{mapping.label} overlaps {other.label} of {pool.name}; give other ports, or exactly those"
                 raise BgplbError(ExitCode.REFUSED, text)
             return pool
     return None
@@ -444,4 +449,7 @@ def undo_if_in_use(
             if [each.before for each in changes] == [None]
             else "all manifests are as before"
         )
+        skipped = {each.spec.name for each in changes if each.spec != each.before and each not in written}
+        if kept := skipped.intersection(pool.name for pool in folder.intent.pools):
+            undone = f"not undone, because another change has followed: {name_list(kept)}"
         raise BgplbError(ExitCode.REFUSED, "\n".join([*conflicts, undone]))

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 import yaml
@@ -92,9 +92,9 @@ def render(document: Json) -> str:
 class Folder:
     """A valid manifest folder. Every change is validated against the other files before it is written."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, cache: ParseCache | None = None) -> None:
         self.path, self._files = path, read_files(path)
-        self._skipped, self._cache = list(skipped.search(path, self._files)), ParseCache()
+        self._skipped, self._cache = list(skipped.search(path, self._files)), cache or ParseCache()
         self._offered: dict[str, bytes] = {}
         self.lists: dict[str, Ranges] = {}
         """By digest, the long lists of the folder and of its previews."""
@@ -106,6 +106,13 @@ class Folder:
             raise BgplbError(ExitCode.BAD_INPUT, "\n".join(map(str, intent.problems)))
         self.lists |= {each.digest: each for each in intent.address_lists.values()}
         return intent
+
+    def reread(self) -> "Folder":
+        """Return the folder as it is now, without a lock; or this one, if that is the same or not valid."""
+        with suppress(FolderUnreadable, BgplbError):
+            if read_files(self.path) != self._files:
+                return Folder(self.path, self._cache)
+        return self
 
     def offer_lists(self, files: Mapping[str, bytes]) -> None:
         """Let changed manifests name the lists in these files. Each is saved with the first pool that does."""

@@ -19,7 +19,9 @@ def listing_pool(folder: Folder, group: EdgeGatewaySpec, source: str) -> PoolSpe
     for pool in folder.intent.pools_of(group):
         for other in (each.source for each in pool.outbound_sources if intersects(span(each.source), span(source))):
             if other != source:
-                raise BgplbError(ExitCode.REFUSED, f"{source} overlaps the source {other} of {pool.name}; remove that")
+                raise BgplbError(
+                    ExitCode.REFUSED, f"{source} overlaps the source {other} of {pool.name}; give a source outside it"
+                )
             return pool
     return None
 

@@ -1,7 +1,7 @@
 """Polls the site's status until a port forward works or is removed, and reports what prevents that."""
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
@@ -28,6 +28,7 @@ from orchestrator.status.shards import by_shard, spread_notes
 from orchestrator.status.survival import reaches_a_gateway
 from orchestrator.status.verdict import UNCHECKED, UNPROVEN, Level, gateway_problem, verdict
 
+SAVED = "the change is saved in the manifest folder, and takes effect without this command; 'bgplb status' shows it"
 POLL_S = 0.5
 SETTLE_S = 6.0
 """How long an imperfect result must last to be final: standbys report later, and a fault takes time to clear."""
@@ -208,18 +209,19 @@ def poll_status(env: Environment, config: Path | None, wait_s: float) -> Iterato
             yield fetch_status(env, None, config, None)
         except BgplbError as error:
             if error.code != ExitCode.UNREACHABLE or env.clock.now() >= deadline_s:
-                text = "the manifest folder is up to date, but the result is unknown; 'bgplb status' will show it"
-                raise BgplbError(error.code, f"{error}\n{text}") from error
+                raise BgplbError(error.code, f"{error}\n{SAVED}") from error
         if env.clock.now() >= deadline_s:
             return
         asyncio.run(env.clock.sleep(POLL_S))
 
 
-def await_outcomes(env: Environment, config: Path | None, specs: Sequence[PoolSpec], wait_s: float) -> list[Outcome]:
-    """Wait until each of the pools is served or clearly down, or `wait_s` has passed."""
-    results, since_s = [Outcome(State.PENDING)] * len(specs), env.clock.now()
+def await_outcomes(
+    env: Environment, config: Path | None, latest: Callable[[], Sequence[PoolSpec]], wait_s: float
+) -> list[Outcome]:
+    """Wait until each of the pools, as `latest` returns them, is served or clearly down, or `wait_s` has passed."""
+    results, since_s = [Outcome(State.PENDING)] * len(latest()), env.clock.now()
     for status in poll_status(env, config, wait_s):
-        previous, results = results, [outcome(status, spec) for spec in specs]
+        previous, results = results, [outcome(status, spec) for spec in latest()]
         if any(map(_is_changing, previous, results)):
             since_s = env.clock.now()
         all_healthy = all(result.state is State.SERVED and not result.reasons for result in results)

@@ -194,6 +194,7 @@ def await_removal(
         reasons += [condition["message"] for condition in changed if condition["reason"] == NOT_MAPPED]
         if not remaining and not reasons:
             return _dead_edges(status)
+        _refuse_if_exposed_again(removal)
         if any(condition["type"] == "IntentMissing" for pool in remaining for condition in pool["conditions"]):
             missing = with_store(env, config, partial(_without_manifest, removal.path))
             if others := missing - {f"EIPPool/{name}" for name in names}:  # pruning deletes all that is missing
@@ -204,6 +205,15 @@ def await_removal(
         reasons += [f"the pool {pool['name']} remains" for pool in remaining] + status["verdict"]["reasons"]
     text = f"the manifest is deleted, but the ports may still be open after {wait_s} s"
     raise BgplbError(ExitCode.TIMED_OUT, "\n".join([text, *reasons]))
+
+
+def _refuse_if_exposed_again(removal: Removal) -> None:
+    pools, request = read_folder(removal.path).pools, removal.request
+    again = {pool.name for pool in pools} & removal.names
+    again |= {each.pool.name for each in open_ports(pools) if request is not None and request.is_served_by(each)}
+    if again:
+        text = f"another change has followed this one, and exposes it again: {name_list(again)}"
+        raise BgplbError(ExitCode.REFUSED, text)
 
 
 def _dead_edges(status: Status) -> set[str]:
