@@ -229,7 +229,7 @@ def test_share_pool_refuses_ports_that_are_in_separate_pools_and_its_advice_work
     expose(folder, "82 --to gateway --share-pool")
     before = files(folder)
     for ports in ("80,81", "80", "81", "82", "83,81"):
-        assert "and expose it again" in expose(folder, f"{ports} --to {HOST} --share-pool", ExitCode.REFUSED)
+        assert "and exposed anew" in expose(folder, f"{ports} --to {HOST} --share-pool", ExitCode.REFUSED)
     assert files(folder) == before
     expose(folder, "remove 80,82/tcp")
     expose(folder, f"80,81 --to {HOST} --share-pool")

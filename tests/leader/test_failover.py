@@ -237,6 +237,8 @@ async def test_new_leader_finishes_the_work_of_one_that_crashed_at_any_transacti
             # It died before the deletion was recorded, and a missing manifest alone deletes nothing.
             assert at == 1 and not applied
             assert world.state() == ("ActiveHealthy", owner)
+        elif (how, at, applied) == ("drain", 1, False):  # only a client that still waits repeats its request
+            assert world.state() == ("ActiveHealthy", owner)
         else:
             assert world.state() == ("ActiveHealthy", other(owner)), (how, at, applied, states(world))
             entries = world.history()
