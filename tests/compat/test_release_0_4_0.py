@@ -1,7 +1,6 @@
-"""What 0.4.0 added, beside the release itself: the notifier's files, the planning of exposures, and a patch."""
+"""The notifier's files, as 0.4.0 wrote them, open whole."""
 
 import subprocess
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -9,7 +8,6 @@ import pytest
 from orchestrator.daemon import state_file
 from orchestrator.notify import receivers
 from orchestrator.notify.state import Recipient, State
-from orchestrator.status.mute import Mute
 from tests.compat.releases import install
 from tests.compat.test_stored_data import assert_whole
 
@@ -29,15 +27,6 @@ queued = state.State(3, "orch-1", reported, (5,), (state.QueuedEvent(event, 5, (
 state_file.save(Path(sys.argv[1], state.FILE), queued.after_attempt("mail", "e1", "timed out", 6))
 """
 
-READ_QUEUE = """
-import sys
-from pathlib import Path
-from orchestrator.daemon import state_file
-from orchestrator.notify.state import State
-
-print(*(event.id for event in state_file.load(Path(sys.argv[1]), State, None).waiting_for("mail")))
-"""
-
 
 def output(*command):
     return subprocess.check_output(command, text=True).splitlines()
@@ -48,7 +37,7 @@ def released(tmp_path_factory):
     return Path(install("0.4.0", tmp_path_factory.mktemp("release"))).with_name("python")
 
 
-def test_receivers_and_an_undelivered_message_survive_an_upgrade_and_a_rollback(released, tmp_path):
+def test_receivers_and_an_undelivered_message_survive_an_upgrade(released, tmp_path):
     output(released, "-I", "-c", WRITE_FILES, tmp_path)
     config, file = tmp_path / "notifications.yaml", tmp_path / "notifications.json"
     assert receivers.as_text(receivers.parse(config.read_bytes(), config)) == config.read_text()
@@ -56,5 +45,3 @@ def test_receivers_and_an_undelivered_message_survive_an_upgrade_and_a_rollback(
 
     state = state.after_delivery(Recipient("mail", 0, 2), ["e1"], "", 7)
     assert [event.id for event in state.pending_for(Recipient("mail", 1, 2))] == ["e1"]
-    state_file.save(file, replace(state, mute=Mute(1, 7, 8)))
-    assert output(released, "-I", "-c", READ_QUEUE, file) == ["e1"]

@@ -1,4 +1,4 @@
-"""The formats that servers share keep a later release's fields, refuse its schema, and still open in 0.5.0."""
+"""The formats that servers share keep a later release's fields, refuse its schema, and survive a rollback."""
 
 import asyncio
 import hmac
@@ -26,7 +26,7 @@ from orchestrator.site.shared.replicator import Replicator, Signer
 from orchestrator.site.shared.secret_files import VERSIONS_FILE, Inbox, SecretSharing, Version
 from orchestrator.store.port import Refused
 from tests.compat.record_host import read_tree
-from tests.compat.releases import unpack
+from tests.compat.releases import PREVIOUS, unpack
 from tests.compat.test_host_files import ca_key, etc, store  # noqa: F401 - fixtures
 from tests.compat.write_host_files import TOKEN
 from tests.notify.sharing_site import RECEIVERS, Server, exchange
@@ -200,11 +200,12 @@ roster = StoredRoster(None, key)._verified(SimpleNamespace(value=(etc / "roster"
 assert roster.listed() == read_servers(etc) and "1" in roster.revoked
 assert Registry(etc / "join").read().tokens
 files = replicator.Replicator(etc, None, key)
+saved = files._signer.verified(files._saved())
 for folder in files.folders:
     before = folder.read()
-    folder.update(files._saved().folder(folder.name))
+    folder.update(saved.folder(folder.name))
     assert folder.read() == before and not list(folder.path.glob("*.orig"))
-assert files._saved().folder("manifests")["gateways.yaml"].count(b"# edited") == 1
+assert saved.folder("manifests")["gateways.yaml"].count(b"# edited") == 1
 inbox = secret_files.Inbox(etc, key)
 (message,) = inbox.take()
 assert message == secret_files.SecretSharing(etc, "server", inbox, None, None, print)._versions
@@ -213,17 +214,17 @@ assert message["notifications.yaml"].text == "receivers: []"
 
 
 @pytest.mark.many
-async def test_0_5_0_reads_all_that_this_version_has_rewritten(etc, store, ca_key, tmp_path):
+async def test_the_previous_release_reads_all_that_this_version_has_rewritten(etc, store, ca_key, tmp_path):
     roster = await StoredRoster(store, ca_key).change(lambda roster: roster.revoked.add("1"))
     (etc / "roster").write_bytes((await store.get(KEY)).value)
     write_servers(SimpleNamespace(etc=etc), roster.listed())
     (registry := Registry(etc / "join")).save(registry.read())
     edit_manifest(etc)
     await Replicator(etc, store, ca_key).exchange()
-    edit_manifest(etc)  # a conflict, unless 0.5.0 understands our digests
+    edit_manifest(etc)  # a conflict, unless that release understands our digests
     (etc / RECEIVERS).write_text("receivers: []")
     sharing = SecretSharing(etc, "server", inbox := Inbox(etc, ca_key), None, None, print)
     sharing._merge()
     inbox.put(inbox.seal(sharing._versions))
-    unpack("0.5.0", source := tmp_path / "source", "fsm", "birdctl", "dataplane", "orchestrator")
+    unpack(PREVIOUS, source := tmp_path / "source", "fsm", "birdctl", "dataplane", "orchestrator")
     await asyncio.to_thread(subprocess.run, [sys.executable, "-c", READ_ALL, etc], cwd=source, check=True)

@@ -1,4 +1,4 @@
-"""Servers that merge their files with secrets, and whose messages a test carries. Each clock is the test's too."""
+"""Servers that merge their files with secrets, and whose messages a test carries."""
 
 import yaml
 
@@ -22,7 +22,6 @@ class Server:
     def __init__(self, etc, module=secret_files, file=RECEIVERS):
         self.etc = etc
         self.file = etc / file
-        self.now_ms = 1_000_000
         (etc / "join").mkdir(parents=True)
         (etc / "servers.yaml").write_text("servers: [{name: a, address: 192.0.2.1, public: a}]")
         config = f"{{name: a, run_dir: {etc}, etcd: {{endpoints: ['http://192.0.2.1:2379']}}}}"
@@ -36,8 +35,7 @@ class Server:
         self.sharing = module.SecretSharing(self.etc, self.etc.name, self.inbox, None, None, self.reports.append)
 
     def run_pass(self):
-        self.now_ms += 2000
-        return self.sharing._merge() if self.module is secret_files else self.sharing._merge(self.now_ms)
+        return self.sharing._merge()
 
     def message(self):
         return self.inbox.seal(self.sharing._versions)

@@ -26,7 +26,6 @@ BASE_FILE = "..shared"
 
 It is within the folder, so that an old copy of the folder is recognised as old. The loader ignores names like it.
 """
-CONFLICTS = _conflicts.COPIES
 
 Files = Mapping[str, bytes]
 
@@ -108,7 +107,7 @@ class SharedFolder(ABC):
         """Record that the folder has received, or supplied, these files."""
         before = self.read_base() or {}
         base = {field: value for field, value in before.items() if not self._is_file_name(field)}
-        base[_schema.FIELD] = str(_schema.SCHEMA)  # as text: 0.5.0 takes it for the digest of a deleted file
+        base[_schema.FIELD] = str(_schema.SCHEMA)  # as text, like the digests beside it
         base |= {name: _digest(data) for name, data in agreed.items()}
         if base != before:
             self.write(BASE_FILE, msgspec.json.encode(base))

@@ -43,13 +43,13 @@ VERSIONS_FILE = "secret-files.json"
 INTERVAL_S, RETRY_S = 2.0, 5.0
 _PARSERS = {receivers.FILE: receivers.parse, settings.FILE: settings.parse}
 _HEADER = "header"
-"""Among the files, where 0.5.0 skips it. Its text is a `_Header` in JSON."""
+"""An entry among the files, whose text is a `_Header` in JSON."""
 
 
 class Version(NamedTuple):
-    """A file's text, which is empty if it does not exist. `changed_ms` is a time only if 0.5.0 has set it."""
+    """The number and text of a `_ledger.Copy`. The text is empty if the file does not exist."""
 
-    changed_ms: int = 0
+    number: int = 0
     text: str = ""
 
 
@@ -126,14 +126,9 @@ class Inbox:
                         messages[path] = self._open(atomic_file.read(path))
                         continue
                 path.unlink()
-        for path in sorted(messages, key=lambda path: _turn(messages[path])):
-            yield messages[path]
+        for path, message in messages.items():
+            yield message
             path.unlink()
-
-
-def _turn(message: Versions) -> tuple[bool, int]:
-    """The messages of 0.5.0 go last and oldest first, because each is compared with what came before."""
-    return _HEADER not in message, sum(each.changed_ms for each in message.values())
 
 
 class SecretSharing:
@@ -216,7 +211,7 @@ class SecretSharing:
                 copies[name] = max(copies.get(name, theirs), theirs, key=_ledger.rank)
             elif self._check(sender, name, theirs.text) and not self._problems[self._name, name]:
                 copies[name] = ours = self._install(name, copies[name], theirs)
-                is_behind |= ours != theirs if sender else ours.version != theirs.version
+                is_behind |= ours != theirs
         return is_behind
 
     def _install(self, name: str, ours: _ledger.Copy, theirs: _ledger.Copy) -> _ledger.Copy:

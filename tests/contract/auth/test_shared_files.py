@@ -30,9 +30,8 @@ from orchestrator.site.join.protocol import Denied, JoinRequest, Token, make_csr
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.setup.tokens import create_token, revoke_token
 from orchestrator.site.shared import history, replicator, service
-from orchestrator.site.shared._conflicts import lost_deletion
+from orchestrator.site.shared._conflicts import COPIES, lost_deletion
 from orchestrator.site.shared.daemon import SyncDaemon
-from orchestrator.site.shared.folders import CONFLICTS
 from orchestrator.site.shared.transaction import read_ca_key
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Indeterminate, Put, Store
@@ -88,7 +87,7 @@ class Server:
         return {each.name: int(each.addresses[0][8:-3]) for each in read_folder(self.manifests).pools}
 
     def conflicts(self) -> list[str]:
-        return [path.read_text() for path in sorted(self.manifests.glob(CONFLICTS))]
+        return [path.read_text() for path in sorted(self.manifests.glob(COPIES))]
 
     def files(self) -> dict[Path, bytes]:
         return {path: path.read_bytes() for path in self.etc.rglob("*") if path.is_file()}
@@ -246,7 +245,7 @@ def test_conflicting_edits_keep_both_versions(servers: Servers) -> None:
     (c.manifests / "web.yaml").unlink()
     assert settle(*servers) == {"web": 2}
     assert [each.conflicts() for each in servers] == [[], [pool("web", 3)], [lost_deletion("manifests/web.yaml")]]
-    next(c.manifests.glob(CONFLICTS)).unlink()
+    next(c.manifests.glob(COPIES)).unlink()
     (a.manifests / "web.yaml").unlink()
     c.edit("web", 4)
     assert settle(*servers) == {}
@@ -407,7 +406,7 @@ def test_the_service_shares_edits_and_warns_until_a_conflict_or_error_is_resolve
     b.edit("web", 3)
     with daemons(a, b) as run_until:
         run_until(lambda: "are kept in web.yaml.conflict-" in warnings())
-        next(b.manifests.glob(CONFLICTS)).rename(b.manifests / "web.yaml")
+        next(b.manifests.glob(COPIES)).rename(b.manifests / "web.yaml")
         run_until(lambda: a.pools() == {"web": 3} and not warnings())
         b.edit("mail", 3)
         run_until(lambda: "are not applied" in warnings())
