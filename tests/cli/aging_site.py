@@ -19,7 +19,7 @@ from orchestrator.client.errors import BgplbError
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.host_warnings import HostMonitor
-from orchestrator.pki.authority import CA_DAYS, LEAF_DAYS
+from orchestrator.pki.authority import CA, CA_DAYS, LEAF_DAYS, LIFETIME, Authority
 from orchestrator.pki.folder import Folder
 from orchestrator.pki.keys import new_key
 from orchestrator.site import install, renewal, systemd
@@ -32,7 +32,7 @@ from orchestrator.site.join.access import EtcdAccess
 from orchestrator.site.join.admission import Admission
 from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.membership import Membership
-from orchestrator.site.join.protocol import JoinReply, JoinRequest, Unreachable
+from orchestrator.site.join.protocol import JoinReply, JoinRequest, Unreachable, read_csr, user_of
 from orchestrator.site.server import GROUP_FILE, PKI, SITE_FILE, group_text, read_server, site_text
 from orchestrator.site.setup.apply import generate
 from orchestrator.site.setup.tokens import create_token
@@ -158,10 +158,13 @@ class AgingSite:
         server = self.server
         ca, key = server.read("ca").encode(), (server.etc / PKI / "ca.key").read_bytes()
         admission = Admission(server.etc, ca, key, BootClock(), server.now)
+        reply = await admission.process(request)
         if not self.is_released:
-            return await admission.process(request)
-        reply = await admission.process(msgspec.structs.replace(request, previous=None))
-        return msgspec.structs.replace(reply, ca="", time_s=None)
+            return reply
+        applicant = read_csr(request.csr)
+        authority = Authority(CA, server.now(), LIFETIME.days, (ca, key))
+        dated = authority.certify(user_of(applicant.name, applicant.key), applicant.public_key)
+        return msgspec.structs.replace(reply, certificate=dated)
 
     async def _systemctl(self, *words):
         if (words[0], words[-1]) == ("restart", "etcd"):

@@ -151,13 +151,6 @@ def test_a_site_that_was_set_up_under_a_wrong_clock_recovers(tmp_path, monkeypat
     assert site.works()
 
 
-def test_a_gateway_with_a_slow_clock_renews_at_a_server_of_an_earlier_release(old_site):
-    old_site.is_released, gateway = True, old_site.gateways[0]
-    gateway.offset = -40 * DAY
-    old_site.advance(46)
-    assert expiry_of(gateway.read(gateway.user)) == old_site.now + 90 * DAY
-
-
 def test_a_failing_renewal_is_urgent_within_two_days_and_names_its_cause(site):
     site.is_port_open, gateway = False, site.gateways[0]
     site.advance()

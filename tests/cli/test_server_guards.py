@@ -126,8 +126,9 @@ def test_a_join_is_refused_unless_the_host_may_keep_its_ports():
         ports_to_keep(EXPOSED, replace(ONE, networks=("10.0.0.0/8",)), said.append, keep=True)
     assert ports_to_keep(EXPOSED, replace(ONE, routes=("10.0.0.0/8",)), said.append, keep=False) == ()
     assert ports_to_keep(exposed, TWO, said.append, keep=True) == ("443/tcp", "50-55/udp")
-    assert ports_to_keep(None, TWO, said.append, keep=False) == ()
-    assert "no IPv6 address" in said[0] and "older version" in said[1]
+    assert "no IPv6 address" in said[0]
+    with pytest.raises(BgplbError, match="lacks the site's exposures"):
+        ports_to_keep(None, TWO, said.append, keep=True)
 
 
 @pytest.mark.parametrize("port", ["443", "0/tcp", "9-8/udp", "65536/tcp"])

@@ -140,7 +140,7 @@ class Admission:
             self._registry.save(records)
         joined = "compute node joined" if member.compute else "gateway joined"
         structlog.get_logger().info(joined if token else "certificate renewed", gateway=name)
-        certificate = self._authority().certify(user_of(name, member.key), applicant.public_key, request.previous)
+        certificate = self._authority().certify(user_of(name, member.key), applicant.public_key, request.previous or "")
         servers = [each.model_dump() for each in server.servers]
         return JoinReply(hosts, certificate, servers=servers, compute=member.compute)
 

@@ -25,6 +25,7 @@ from dataplane import _nesting
 from dataplane._watchdog.waits import may_wait
 from fsm.text import printable
 from orchestrator.intent.fields import Endpoint
+from orchestrator.migrations import join_messages
 from orchestrator.site.description import JOIN_PORT
 from orchestrator.site.join.protocol import (
     CA_PATH,
@@ -88,9 +89,12 @@ class JoinClient:
         """Send a join request over TLS, verifying the server against the CA certificate `ca`, and return the reply."""
         data = await self._request("POST", JOIN_PATH, msgspec.json.encode(request), _verifying(ca))
         try:
-            return _nesting.decode(data, JoinReply)
+            reply = _nesting.decode(data, JoinReply)
         except msgspec.DecodeError as error:
             raise Unreachable(f"{self} sent an unknown reply; install the server's version of bgplb") from error
+        if join_messages.is_outdated(data):
+            raise Denied(f"{self} {join_messages.OUTDATED_SERVER}")
+        return reply
 
     async def send_sealed(self, ca: str, sealed: bytes) -> None:
         """Give another server a message of `orchestrator.site.shared.secret_files`."""

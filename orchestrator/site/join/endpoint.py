@@ -18,6 +18,7 @@ from cryptography import x509
 from dataplane import _nesting
 from fsm.ports import Clock
 from orchestrator.config.problems import ConfigError
+from orchestrator.migrations import join_messages
 from orchestrator.pki.authority import CA, Authority
 from orchestrator.site.join.protocol import (
     CA_PATH,
@@ -39,13 +40,11 @@ MAX_OPEN, MAX_OPEN_PER_SOURCE, MAX_SOURCES = 128, 16, 4096
 HANDSHAKE_TIMEOUT_S, CONNECTION_TIMEOUT_S = 10.0, 45.0
 IDLE_TIMEOUT_S = WINDOW_S
 """Not below WINDOW_S, because the request counters end with the process."""
-CERTIFICATE_DAYS = TIMELESS_DAYS
-"""Gateways up to 0.6.0 check its dates, by a clock that may be wrong."""
 
 
 def server_context(ca: bytes, ca_key: bytes, now: datetime) -> ssl.SSLContext:
-    """Return TLS settings with a new certificate for the endpoint. Its key never reaches a disk."""
-    authority = Authority(CA, now, CERTIFICATE_DAYS, (ca, ca_key), backdate=True)
+    """Return TLS settings with a new certificate. Its key never reaches a disk, so it need not end."""
+    authority = Authority(CA, now, TIMELESS_DAYS, (ca, ca_key), backdate=True)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     with os.fdopen(os.memfd_create("join"), "w") as file:
@@ -141,12 +140,15 @@ class Endpoint:
         if (request.method, request.path) != ("POST", JOIN_PATH):
             return web.Response(status=404, text="not found")
         try:
-            message = _nesting.decode(await request.read(), JoinRequest)
+            body = await request.read()
+            message = _nesting.decode(body, JoinRequest)
         except web.HTTPRequestEntityTooLarge:
             return web.Response(status=413, text=f"the request is larger than {MAX_BODY_BYTES} bytes")
         except (msgspec.DecodeError, UnicodeError, OSError, web.RequestPayloadError):
             return web.Response(status=400, text="not a join request")
         try:
+            if join_messages.is_outdated(body):
+                raise Denied(join_messages.OUTDATED_HOST)
             return web.json_response(body=msgspec.json.encode(await self._process(message)))
         except Denied as error:
             self._log.warning("request denied", source=request.remote, reason=str(error))

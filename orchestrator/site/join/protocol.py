@@ -16,8 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from cryptography.x509.oid import NameOID
 
 from orchestrator.config.sections import NODE_NAME
-from orchestrator.pki.authority import LIFETIME
-from orchestrator.pki.keys import USER, expiry_of, node_csr
+from orchestrator.pki.keys import USER, node_csr
 from orchestrator.site.join._exposures import SiteExposures
 
 SERVER_NAME = "join.bgplb.invalid"
@@ -32,7 +31,7 @@ NAME_RULE = f"DNS labels of a-z, 0-9 and '-', joined by dots, {MAX_NAME_LENGTH} 
 CLUSTER = "bgplb-cluster"
 """The common name in the CSR by which a Kubernetes cluster proves its key."""
 SERVER = "bgplb-server"
-"""The same for a server. Releases without this role reject it, instead of admitting a gateway."""
+"""The same for a server."""
 ORCHESTRATORS = ("orch-1", "orch-2", "orch-3")
 """The names of a cluster's orchestrators."""
 
@@ -73,7 +72,7 @@ class LoginRequest(msgspec.Struct, frozen=True):
     name: str
     csr: str
     previous: str | None = None
-    """As in a `JoinRequest`."""
+    """The daemon's certificate, or "" if it has none. None asks for one that is not backdated."""
 
 
 class JoinRequest(msgspec.Struct, frozen=True):
@@ -91,11 +90,11 @@ class JoinRequest(msgspec.Struct, frozen=True):
     compute: bool = False
     """Whether a new host wants to be a compute node. The token must agree, and a member keeps its role."""
     etcd: str = ""
-    """From a new server of 0.6.0 or later: the version of its etcd."""
+    """From a new server: the version of its etcd."""
     wants_exposures: bool = False
-    """From a new server that can read a reply longer than MAX_BODY_BYTES."""
+    """From a new server, for a dry run: whether the reply lists the site's exposures."""
     previous: str | None = None
-    """The host's certificate, or "" if it has none. Hosts up to 0.6.0 omit it, and must get no backdated one."""
+    """From a gateway: its certificate, if it has one. The new one ends no earlier."""
     time_s: int | None = None
     """The host's Unix time, at which the CA in the reply must be valid. It has no effect on the host's certificate."""
 
@@ -118,17 +117,15 @@ class JoinReply(msgspec.Struct, frozen=True):
     ca_key: str = ""
     """For a server, unless the request was a dry run."""
     compute: bool = False
-    """Whether the host is a compute node. A server that does not know that role never sets it."""
+    """Whether the host is a compute node."""
     exposures: SiteExposures | None = None
-    """For a server's dry run that asks for them. None from a release before 0.6.0."""
+    """For a server's dry run that asks for them."""
     ca: str = ""
-    time_s: int | None = None
-    """The CA's certificate, which may have been extended, and the server's Unix time. Both are absent up to 0.6.0."""
+    time_s: int = 0
+    """The CA's certificate, which may have been extended, and the server's Unix time."""
 
     def server_time(self) -> datetime:
         """Return the time by which etcd judges the certificates in this reply."""
-        if self.time_s is None:
-            return expiry_of(self.certificate or self.certificates[0]) - LIFETIME
         return datetime.fromtimestamp(self.time_s, UTC)
 
 

@@ -13,9 +13,9 @@ from orchestrator.store.auth import NAME_PREFIX
 FILE = "registry.json"
 EXPIRED_RETENTION = timedelta(days=30)
 _SERVER_MARK = "server:"
-"""Precedes the digest of a server's token. 0.4.0 would drop a new field, but keeps this and never matches it."""
+"""Precedes the digest of a server's token, so that no loss of a field can turn it into a gateway's."""
 _COMPUTE_MARK = "compute:"
-"""The same for a compute node's token, which an earlier version must not take for a gateway's."""
+"""The same for a compute node's token."""
 NEW_TOKEN_HINT = "run 'bgplb token create' on the server for a new one"  # noqa: S105
 
 
@@ -53,9 +53,9 @@ class Member(msgspec.Struct):
     key: str
     listed: bool = False
     unlisted_until: datetime | None = None
-    """When the last certificate with a random serial number, from 0.4.0 or earlier, expires. None is unknown."""
+    """Until when it may have a certificate with a random serial number, which no CRL lists. None is unknown."""
     compute: bool = False
-    """Whether it is a compute node. That counts as `listed`, so that no version adds it to the manifest."""
+    """Whether it is a compute node. That counts as `listed`, so that nothing adds it to the manifest."""
 
 
 class Login(msgspec.Struct):

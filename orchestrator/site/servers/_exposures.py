@@ -41,8 +41,7 @@ def ports_to_keep(
 ) -> tuple[str, ...]:
     """Return the exposed ports that this host uses. Raises BgplbError if there are any, unless it may `keep` them."""
     if exposures is None:
-        report("warning: the server runs an older version, so its exposures were not compared with this host's ports")
-        return ()
+        raise BgplbError(ExitCode.REFUSED, "the server's reply lacks the site's exposures; nothing was changed")
     _check_networks(exposures, usage)
     if not usage.complete:
         raise BgplbError(ExitCode.PREREQUISITE, "cannot check this host's NAT rules; 'nft list ruleset' shows why")

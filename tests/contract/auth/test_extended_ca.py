@@ -1,4 +1,4 @@
-"""An extended CA with real TLS and etcd, and beside gateways of 0.6.0."""
+"""An extended CA with real TLS and etcd."""
 
 import asyncio
 import socket
@@ -12,14 +12,11 @@ import pytest
 
 from orchestrator.cli.setup.common import reporting
 from orchestrator.client.environment import Environment
-from orchestrator.pki._extension import extend_ca
 from orchestrator.pki.authority import Authority
 from orchestrator.site import install
 from orchestrator.site.etcd import _ca_reload
 from orchestrator.site.host_bundle import File
 from orchestrator.site.join.access import KEYS
-from orchestrator.store.etcd.ports import server_version, tls_context
-from tests.compat import releases
 from tests.contract.auth.joinable_site import HOST, JoinableSite
 from tests.contract.auth.test_join import server_files as server_files
 from tests.contract.auth.test_join import site as site
@@ -82,25 +79,3 @@ async def test_one_server_at_a_time_restarts_etcd_and_only_while_all_serve(site:
     for other, has_turn in ((f"https://{HOST}:{closed.getsockname()[1]}", False), (up, True), (up, False)):
         monkeypatch.setattr(_ca_reload, "root_access", lambda _, other=other: replace(access, endpoints=[up, other]))
         assert await _ca_reload.take_turn(env) == has_turn
-
-
-@pytest.mark.root
-async def test_a_gateway_that_is_rolled_back_to_0_6_0_renews_once_and_keeps_its_ca(
-    site: JoinableSite, tmp_path: Path
-) -> None:
-    for name in ("release", "etc"):
-        (tmp_path / name).mkdir()
-    python, etc = Path(releases.install("0.6.0", tmp_path / "release")).with_name("python"), tmp_path / "etc"
-    host = site.host("older")
-    backdated = (await host.request(await site.token())).certificate
-    assert extend_ca(site.etc / "site/pki", datetime.now(UTC) + timedelta(days=2000))
-    site.etcd.kill(0)
-    site.etcd.start(0)
-    async with JoinableSite(site.etc, site.etcd) as extended:
-        files = replace(host, server=extended.client).files() | {host.certificate_file: File(backdated)}
-        install.apply_change(etc, install.plan_change(etc, host.name, files))
-        for expected in (b"renewed until", b"no certificate is due"):
-            assert expected in await asyncio.to_thread(subprocess.check_output, [python, "-I", "-c", RENEW, etc])
-    assert (etc / "ca.pem").read_bytes() == site.ca != extended.ca
-    login = etc / "ca.pem", etc / host.certificate_file, (etc / host.certificate_file).with_suffix(".key")
-    assert server_version(site.etcd.endpoints[0], tls_context(*login))

@@ -4,7 +4,6 @@ import asyncio
 import socket
 from contextlib import aclosing
 from datetime import timedelta
-from hashlib import sha256
 from itertools import count
 from unittest.mock import AsyncMock, Mock
 
@@ -16,8 +15,7 @@ from orchestrator.client.errors import ExitCode
 from orchestrator.pki.keys import build_csr, new_key
 from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd.users import root_access
-from orchestrator.site.join.protocol import SERVER, Denied, JoinRequest, Unreachable, read_csr
-from orchestrator.site.join.registry import Registry
+from orchestrator.site.join.protocol import SERVER, Denied, JoinRequest, Unreachable
 from orchestrator.site.servers import joining
 from orchestrator.site.servers.roster import KEY, Entry, Roster, StoredRoster
 from orchestrator.site.setup.tokens import create_token
@@ -78,13 +76,6 @@ async def test_a_gateway_can_use_neither_a_server_token_nor_the_roster(site):
     assert not reply.ca_key
     with pytest.raises(Refused):
         await site.store(reply.certificate, host.key).put(KEY, b"{}")
-
-
-async def test_the_checks_of_earlier_releases_accept_neither_token_nor_request(site):
-    token = server_token(site)
-    assert Registry(site.etc / "join").read().tokens[token.id].digest != sha256(token.secret.encode()).hexdigest()
-    with pytest.raises(Denied):
-        read_csr(request(token).csr)
 
 
 async def test_a_join_waits_for_a_server_that_is_joining_too_but_not_forever(site, store, tmp_path, monkeypatch):
