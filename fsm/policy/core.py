@@ -123,9 +123,9 @@ def _no_report_message(nodes: set[str]) -> str:
 
 
 def _adoption_event(policy: EgressPolicySpec) -> Trigger | None:
-    """Return an Adopted event if an older release assigned the egress policy but stored no state for it, else None."""
+    """Return an Adopted event if the stored policy has an assignment but no state, else None."""
     if policy.state == S.PENDING and policy.gateway:
-        return Trigger(E.ADOPTED, "assigned by an older version", slots=policy.places)
+        return Trigger(E.ADOPTED, "its record has an assignment but no state", slots=policy.places)
     return None
 
 
@@ -167,7 +167,7 @@ def _is_removed(retired: RetiredRoute, policy: EgressPolicySpec, view: PolicyVie
     if view.attachments.reports[retired.node].flushing:
         return False
     attachment = view.attachments.of(retired.vpc, retired.attachment).get(retired.node)
-    if attachment is None or not belongs_to(attachment.route or "", policy.name):
+    if attachment is None or not belongs_to(attachment.route, policy.name):
         return True
     successor = view.route(policy, retired.node)
     return successor is not None and attachment.route == route_id(policy.name, successor)

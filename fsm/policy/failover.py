@@ -20,7 +20,7 @@ _PRECEDING = {
     E.MOVE_WANTED: E.OWNER_SERVING,
 }
 """For each step of a move, the one before it."""
-_ANY_POLICY, _EMPTY_VIEW = EgressPolicySpec("", "", ""), PolicyView({}, {}, Attachments({}), {}, {})
+_ANY_POLICY, _EMPTY_VIEW = EgressPolicySpec("", "", ""), PolicyView({}, {}, Attachments({}), {})
 
 
 class FailoverStep(NamedTuple):

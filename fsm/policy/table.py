@@ -229,8 +229,8 @@ _ASSIGN = (assign_gateway, bind_pool)
 ROWS: tuple[Row[PolicyDraft], ...] = (
     Row(E.GATEWAY_AVAILABLE, (S.PENDING,), S.UNATTACHED, "the only automatic assignment", None, _ASSIGN),
     Row(E.GATEWAY_AVAILABLE, (S.ORPHANED,), S.UNATTACHED, "its own NetworkGateway is back", None, (bind_pool,)),
-    Row(E.ADOPTED, (S.PENDING,), S.INSTALLING, "keep the routes that 0.2.0 stored", has_nodes, (bind_pool,)),
-    Row(E.ADOPTED, (S.PENDING,), S.UNATTACHED, "keep the assignment that 0.2.0 stored", None, (bind_pool,)),
+    Row(E.ADOPTED, (S.PENDING,), S.INSTALLING, "keep the stored routes", has_nodes, (bind_pool,)),
+    Row(E.ADOPTED, (S.PENDING,), S.UNATTACHED, "keep the stored assignment", None, (bind_pool,)),
     Row(E.REASSIGNED, LIVE, S.UNATTACHED, "an operator's request, or a restore", None, (remove_routes, *_ASSIGN)),
     Row(E.GATEWAY_DELETED, ASSIGNED, S.ORPHANED, "only an operator changes its address", None, (remove_routes,)),
     Row(E.SPEC_CHANGED, ASSIGNED, S.UNATTACHED, "the old network loses access", None, (remove_routes, update_spec)),

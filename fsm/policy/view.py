@@ -19,7 +19,6 @@ from fsm.records import (
     EgressRoute,
     GatewayEgress,
     NetworkGatewaySpec,
-    NodeReport,
     PoolRecord,
     TenantSlot,
 )
@@ -91,7 +90,6 @@ class PolicyView:
     pools: Mapping[str, PoolRecord]
     attachments: Attachments
     desired: Mapping[DesiredKey, object]
-    agent_reports: Mapping[tuple[str, str], object]
     recovery: EgressRecovery | None = None
 
     def route(self, policy: EgressPolicySpec, node: str) -> EgressRoute | None:
@@ -118,7 +116,7 @@ class PolicyView:
     def path(self, policy: EgressPolicySpec, node: str, owner: str) -> tuple[bool, str]:
         """Return (proven, failure) for the node's probes through `owner`.
 
-        A path that cannot be probed counts as proven, as while the node or the owner runs an older version.
+        A path that cannot be probed counts as proven.
         """
         route, paths = self.probe(node, policy.gateway), self.attachments.paths
         probed = route is not None and route.probe is not None and any(x.name == owner for x in route.probe.gateways)
@@ -145,7 +143,7 @@ class PolicyView:
     def current_report(self, host: str) -> EgressReport | None:
         """Return the host's report, unless it was made for the store that a restore has replaced."""
         report = self.attachments.reports.get(host)
-        return None if report and self.recovery and report.generation not in ("", self.recovery.generation) else report
+        return None if report and self.recovery and report.generation != self.recovery.generation else report
 
     def inherited_index(self, policy: EgressPolicySpec, node: str) -> int | None:
         """Return the index of the address that a lost store gave the policy, if `node` reports still using it."""
@@ -157,12 +155,12 @@ class PolicyView:
         return next((index for index in indices if address in _host_prefixes(gateway.inner, index)), None)
 
     def is_in_use(self, policy: EgressPolicySpec, node: str) -> bool:
-        """Return whether `node` has the address that the policy lists for it. An older agent takes it unchecked."""
+        """Return whether `node` has the address that the policy lists for it."""
         report, route = self.current_report(node), self.route(policy, node)
         attachment = self.attachments.of(policy.vpc, policy.attachment).get(node)
         if report is None or route is None or attachment is None:
             return False
-        if not report.generation or attachment.route == route_id(policy.name, route):
+        if attachment.route == route_id(policy.name, route):
             return True
         return self.inherited_index(policy, node) == policy.places[node].number
 
@@ -188,10 +186,6 @@ class PolicyView:
         route = self.route(policy, node)
         if attachment is None or route is None:
             return False, ""
-        if attachment.route is None:  # an older agent, which checks all of its routes in one precondition
-            report = self.agent_reports.get(("node", node))
-            checks = [p for p in report.preconditions if p.name == "egress"] if isinstance(report, NodeReport) else []
-            return (checks[0].ok and self.is_published(policy, node), checks[0].detail) if checks else (False, "")
         if error := attachment.error or self.attachments.reports[node].error:
             return False, error
         if attachment.route and not belongs_to(attachment.route, policy.name):
@@ -211,12 +205,12 @@ class InnerAddressAllocator:
     def __init__(
         self,
         policies: Iterable[EgressPolicySpec],
-        desired: Mapping[DesiredKey, object] | None = None,
-        recovery: EgressRecovery | None = None,
+        desired: Mapping[DesiredKey, object],
+        recovery: EgressRecovery | None,
     ) -> None:
         self._recovery, self._verified = recovery, frozenset(recovery.verified if recovery else ())
         self._held = PrefixIndex({prefix: {True} for prefix in recovery.held.prefixes} if recovery else {})
-        self._desired, self._retired = desired or {}, set[str]()
+        self._desired, self._retired = desired, set[str]()
         self._in_use: set[str] | None = None
         self._next_probe: dict[str, int] = {}
         self._holders: dict[tuple[str, int], tuple[str, str] | None] = {}

@@ -7,7 +7,7 @@ from fsm.records.schema import SCHEMA
 EGRESS_CHECKS = "egress-checks"
 """The capability of a node agent that deletes outdated translations, and sends or passes path probes."""
 NO_EGRESS = "no-egress"
-"""Declared instead by a node agent without the section `egress`. Older agents declare neither."""
+"""Declared instead by a node agent without the section `egress`."""
 
 DEFAULT_CONNECTION_LIMIT = 8192
 """Connections of one tenant on one compute node: an eighth of a public address's ports."""

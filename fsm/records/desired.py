@@ -207,7 +207,7 @@ class GatewayEgress:
     holders: Mapping[str, str] = field(default_factory=dict)
     """By inner address, `NAMESPACE/NAME VPC/ATTACHMENT NODE` of the policy that has it.
 
-    Empty from an older leader, and incomplete in a record that would otherwise be too large.
+    Incomplete in a record that would otherwise be too large.
     """
     probes: tuple[str, ...] = ()
     direct_probes: tuple[str, ...] = ()
@@ -220,7 +220,7 @@ class GatewayEgress:
     """The limit of each tenant's connections on one compute node, or 0."""
     limit_enforced: bool = False
     generation: str = ""
-    """The generation of the store for which the leader wrote this. Empty from an older leader."""
+    """The generation of the store for which the leader wrote this."""
     reserved: InnerClaim | None = None
     """For the gateway to remember: the site's addresses that await their removal, and all hosts that have any."""
     unverified: tuple[str, ...] = ()
@@ -234,7 +234,7 @@ class EgressRoute:
     `inner` holds the tenant's source addresses between that node and the gateway, one per address family.
 
     Stored in etcd under `desired/node/NAME/tenant/POLICY`. A route with `probe` belongs to no tenant: it has the name
-    of the NetworkGateway to probe, and no `vpc`, so that an older agent ignores it and an older leader deletes it.
+    of the NetworkGateway to probe, and no `vpc`.
     """
 
     vpc: str

@@ -16,7 +16,7 @@ class RetiredRoute:
     vpc: str
     attachment: str
     inner: tuple[str, ...] = ()
-    """The addresses themselves, which another NetworkGateway may have by now. Empty from an older leader."""
+    """The addresses themselves, which another NetworkGateway may have by now."""
 
 
 @dataclass(frozen=True, slots=True)

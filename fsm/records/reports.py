@@ -269,8 +269,8 @@ class Attachment:
     vpc: str
     name: str
     sid: str
-    route: str | None = None
-    """The `route_id` of the policy route in its VRF; empty if there is none, None from an older agent."""
+    route: str = ""
+    """The `route_id` of the policy route in its VRF; empty if there is none."""
     error: str = ""
     """Why the attachment cannot carry traffic. A route with an error is not confirmed."""
     limited: int = 0
@@ -293,7 +293,7 @@ class EgressReport:
     error: str = ""
     """A fault that affects all attachments of the node."""
     locator: str = ""
-    """The node's own locator. Empty from a version without path probes."""
+    """The node's own locator."""
     flushing: bool = False
     """Whether conntrack entries of removed routes have yet to be deleted."""
     flushed: Mapping[str, int] = field(default_factory=dict)
@@ -307,7 +307,7 @@ class EgressReport:
     unanswered: tuple[str, ...] = ()
     """On a compute node, the tenants' inner addresses that get no replies although its path probes' addresses do."""
     generation: str = ""
-    """The generation of the store that this report is for. Empty from an older agent."""
+    """The generation of the store that this report is for. Empty while the agent knows none."""
     outdated: bool = False
     """Whether the host still uses desired state of another generation."""
     inherited: InnerClaim | None = None

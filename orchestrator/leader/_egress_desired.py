@@ -14,7 +14,7 @@ from fsm.policy._recovery import UNVERIFIED, merge_claims
 from fsm.policy.srv6 import PROBE_REPLIES, sid
 from fsm.policy.view import InnerAddressAllocator, display_name
 from fsm.records import EdgeGatewaySpec, EgressRoute, GatewayEgress, NetworkGatewaySpec
-from fsm.records._egress import EGRESS_CHECKS, InnerClaim, PathProbe, ProbedGateway
+from fsm.records._egress import NO_EGRESS, InnerClaim, PathProbe, ProbedGateway
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.egress import policy_view
 from orchestrator.store.schema.records import encode
@@ -160,9 +160,9 @@ def _with_releases(cache: StoreCache, desired: Desired, keep: bool) -> Iterator[
 
 
 def _can_flush(cache: StoreCache, gateway: str) -> bool:
-    """Return False if the gateway will never confirm, because it runs an older version or has no egress."""
+    """Return False if the gateway will never confirm, because it has no egress."""
     agent = cache.agents.get(("node", gateway))
-    return agent is None or EGRESS_CHECKS in agent.capabilities
+    return agent is None or NO_EGRESS not in agent.capabilities
 
 
 def _has_flushed(cache: StoreCache, key: DesiredKey, stored: GatewayEgress) -> bool:

@@ -5,9 +5,8 @@ from dataclasses import replace
 
 from fsm.keys import SpecKey
 from fsm.policy._recovery import merge_claims
-from fsm.policy.view import PolicyView, route_id
 from fsm.pool.effects import Write
-from fsm.records import EgressReport, EgressRoute
+from fsm.records import EgressReport
 from fsm.records._egress import RECOVERY_KIND, InnerClaim
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.egress import policy_view
@@ -27,7 +26,7 @@ def recovery_writes(cache: StoreCache) -> Iterator[Write]:
     verified, forgotten = new.union(before.verified), set(before.forgotten) - reports.keys()
     gateways = {name for group in cache.groups().values() for name in group.gateways}
     held = merge_claims((before.held, *(reports[name].inherited for name in gateways & reports.keys())))
-    done = {x for x in held.hosts if x in verified and x in reports and _has_caught_up(view, x, reports[x])}
+    done = {x for x in held.hosts if x in verified and x in reports and _has_caught_up(reports[x])}
     after = replace(
         before,
         held=_without(held, done | forgotten),
@@ -52,11 +51,6 @@ def _without(claim: InnerClaim, hosts: set[str]) -> InnerClaim:
     return InnerClaim(claim.prefixes if remaining else (), remaining)
 
 
-def _has_caught_up(view: PolicyView, host: str, report: EgressReport) -> bool:
-    """Return whether the host has nothing left from the lost store. An older agent shows that only by its routes."""
-    if report.outdated or report.flushing:
-        return False
-    if report.generation:
-        return True
-    own = {route_id(key.name, x) for key, x in view.desired.items() if key.agent == host and isinstance(x, EgressRoute)}
-    return all(each.route in own for each in report.attachments if each.route)
+def _has_caught_up(report: EgressReport) -> bool:
+    """Return whether the host has nothing left from the lost store."""
+    return not (report.outdated or report.flushing)

@@ -132,7 +132,7 @@ def egress_notes(cache: StoreCache) -> Iterator[str]:
                 unprobed.setdefault(policy.gateway, set()).add(node)
     yield from (f"policy {name_list(names)}: {message}" for message, names in at_limit.items())
     for gateway, nodes in unprobed.items():
-        causes = "its spec.inner has no room for probes, or its gateways run an older version"
+        causes = "its spec.inner has no room for probes, or none of its gateways reports on egress"
         yield f"the path from {name_list(nodes)} through NetworkGateway {gateway} is not probed: {causes}"
     if hint := view.restore_hint():
         yield hint
@@ -147,8 +147,7 @@ def egress_notes(cache: StoreCache) -> Iterator[str]:
 
 def _lacks_names(snat: GatewayEgress) -> bool:
     probes = len(snat.probes) + len(snat.direct_probes)
-    is_current = bool(snat.holders or probes or snat.connection_limit)  # an older leader writes none of them
-    return is_current and len(snat.holders) + probes < len(snat.tenants)
+    return len(snat.holders) + probes < len(snat.tenants)
 
 
 def inner_addresses(cache: StoreCache) -> list[tuple[str, ...]]:

@@ -16,9 +16,7 @@ def policy_view(cache: StoreCache) -> PolicyView:
     index = _indexes.get(cache)
     if index is None or not _is_current(index, cache):
         index = _indexes[cache] = Attachments(cache.attachments)
-    return PolicyView(
-        cache.network_gateways(), cache.pools, index, cache.egress, cache.reports, cache.egress_recovery()
-    )
+    return PolicyView(cache.network_gateways(), cache.pools, index, cache.egress, cache.egress_recovery())
 
 
 def _is_current(index: Attachments, cache: StoreCache) -> bool:

@@ -388,6 +388,7 @@ class FakeStoreSession:
     writes: list[tuple[str, Any]] = field(default_factory=list)
     ready: asyncio.Event = field(default_factory=asyncio.Event)
     keys: set[str] = field(default_factory=set)
+    generation: str = ""
 
     @property
     def reports(self) -> "FakeStoreSession":

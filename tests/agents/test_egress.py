@@ -118,13 +118,6 @@ def test_fabric_mtu_too_small_for_srv6_headers_is_reported() -> None:
     assert mtu_warning(FABRIC, links) == "", "a gateway has no tenants of its own"
 
 
-def test_the_routes_that_a_rollback_must_delete_have_a_form_that_older_agents_know() -> None:
-    order = replace(ORDER, addresses=(*ORDER.addresses, "2001:db8:2::1/128"), inner=(*ORDER.inner, "fd64::/64"))
-    routes = kernel_state(FABRIC, EgressState({"internet": order}), Uplink(7700, ("bgplb-e0",))).routes
-    added = {route.encap for route in routes if route.prefix.startswith("2001:db8:500a:")}
-    assert added == {"seg6local End.DX4", "seg6local End.DX6"}
-
-
 def test_egress_without_its_rules_has_no_srv6_route() -> None:
     other = TenantNetwork(vpc="vpc-2", name="lan", interface="tenant2", vrf="vrf2", table=1002)
     networks = {"1": "vpc-1", "2": "vpc-1", "3": "vpc-2"}

@@ -76,7 +76,7 @@ def test_a_node_deletes_the_old_flows_before_it_routes_anything_new(config, tena
         ({"tenants": {}, "released": (f"{INNER}/32",)}, True),
         ({"holders": {}}, False),
     ],
-    ids=["it missed the deletion", "the same under an older leader", "released", "an older leader takes over"],
+    ids=["it missed the deletion", "the same without names", "released", "the names no longer fit"],
 )
 def test_a_gateway_serves_a_new_holder_only_after_deleting_the_old_flows(change, stale):
     state = replace(saved(FABRIC, gateways={"g": SNAT}), gateways={"g": (snat := replace(SNAT, **change))})

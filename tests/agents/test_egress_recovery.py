@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from fsm.policy._recovery import UNVERIFIED
 from fsm.records._egress import InnerClaim
 from orchestrator.agents.node import _egress_recovery as recovery
 from orchestrator.agents.node.egress_state import EgressState
@@ -12,18 +13,20 @@ from tests.agents.test_egress_flows import INNER, ROUTE, SNAT
 KEY, ADDRESS = ("tenant", "a.p"), f"{INNER}/32"
 
 
-@pytest.mark.parametrize(
-    ("saved", "received", "admitted"),
-    [("old", "new", True), ("old", "old", False), ("old", "", False), ("new", "", True), ("", "", True)],
-    ids=["rewritten", "a backup", "an older version's backup", "a rollback of the leader", "an older leader"],
-)
-def test_a_backups_records_wait_for_a_leader_but_not_for_ever(saved, received, admitted):
-    gate, record = recovery.RestoreGate(), replace(ROUTE, generation=received)
-    state = EgressState(tenants={"a.p": replace(ROUTE, generation=saved)})
-    assert gate.admits(KEY, record, state, "new") == admitted
-    assert not gate.due("new", 0) and not gate.due("new", recovery.OLDER_LEADER_AFTER_S - 1)
-    assert gate.due("new", recovery.OLDER_LEADER_AFTER_S) == ({} if admitted else {KEY: record})
-    assert gate.admits(KEY, record, state, "new")
+@pytest.mark.parametrize("written_for", ["old", "", UNVERIFIED])
+def test_a_backups_record_waits_until_a_leader_rewrites_it(written_for):
+    gate = recovery.RestoreGate()
+    assert not gate.admits(KEY, replace(ROUTE, generation=written_for), "new")
+    assert not gate.due("new")
+    assert gate.admits(KEY, replace(ROUTE, generation="new"), "new")
+    assert not gate.due(written_for), "the rewritten record has replaced it"
+
+
+def test_a_record_that_is_ahead_of_the_agent_is_applied_once_its_generation_is_accepted():
+    gate, record = recovery.RestoreGate(), replace(ROUTE, generation="new")
+    assert not gate.admits(KEY, record, "old")
+    assert gate.due("new") == {KEY: record}
+    assert not gate.due("new")
 
 
 def test_a_gateway_remembers_a_removed_record_until_the_new_leader_has_answered():

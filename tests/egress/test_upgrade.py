@@ -7,28 +7,20 @@ from pathlib import Path
 import pytest
 from bgplb_lab import usermode
 
-from tests.compat.releases import PREVIOUS, install
+from tests.compat.releases import PREVIOUS
 from tests.lab.versions import other_version
 from tests.pinned import pinned
 
 pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(1500)]
 WITHIN_S = 1200.0
-WITHOUT_PATH_PROBES = "0.5.0"
 
 
-@pytest.mark.parametrize("release", sorted({WITHOUT_PATH_PROBES, PREVIOUS}))
-def test_no_tenant_loses_a_packet_in_an_upgrade_or_downgrade(tmp_path: Path, release: str) -> None:
+def test_no_tenant_loses_a_packet_in_an_upgrade_or_downgrade(tmp_path: Path) -> None:
     pinned(usermode.KERNEL)
     record = tmp_path / "results" / "upgrade.json"
-    argv = (sys.executable, "-m", "tests.egress.upgrading", other_version(tmp_path / "other", release), str(record))
+    argv = (sys.executable, "-m", "tests.egress.upgrading", other_version(tmp_path / "other", PREVIOUS), str(record))
     assert usermode.run(argv, record.parent, print, WITHIN_S) == 0
     there, back = json.loads(record.read_text())
     for way in (there, back):
         assert way["probes"] > 1000
         assert (way["missed"], way["lost"], way["reset"], way["hung"]) == (0, 0, 0, 0), way
-
-
-def test_a_compute_node_that_reports_no_policy_state_keeps_its_routes(tmp_path: Path) -> None:
-    pinned(usermode.KERNEL)
-    argv = (sys.executable, "-m", "tests.egress.mixed_versions", install("0.2.0", tmp_path / "other"))
-    assert usermode.run(argv, tmp_path / "results", print, WITHIN_S) == 0

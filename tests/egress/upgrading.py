@@ -6,7 +6,6 @@ It may have to run on the lab's own kernel, where no test does.
 """
 
 import json
-import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -14,12 +13,11 @@ from pathlib import Path
 from bgplb_lab import observe
 from bgplb_lab.demo import running_lab
 from bgplb_lab.egress import demo as egress
-from bgplb_lab.egress import power_cut, tenants
+from bgplb_lab.egress import power_cut
 from bgplb_lab.egress.demo import FEW_CONNECTIONS, SETTLE_TIMEOUT_S
 from bgplb_lab.egress.workload import run_workload
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import LOCAL_PROGRAMS
-from packaging.version import Version
 
 from tests.lab.versions import change_all, in_order
 
@@ -29,19 +27,11 @@ def print_line(text: str) -> None:
     print(text, flush=True)
 
 
-def disable_rp_filter(lab: Lab) -> None:
-    """Do what the operator of a release up to 0.5.0 had to do for tenants' IPv4 on Debian 13."""
-    for each in tenants.ALL_TENANTS:
-        lab.run_on(each.node, "sysctl", "-w", f"net.ipv4.conf.vrf{each.number}.rp_filter=0")
-
-
 def main(other: str, record: Path) -> None:
     """Run the upgrade and the rollback, and record the tenants' probes, datagrams and connections for each."""
     lab = Lab("upgrade", print_line, egress.topology(replace(LOCAL_PROGRAMS, bgplb=other)))
     done = []
     with running_lab(lab):
-        if Version(subprocess.check_output([other, "--version"], text=True).split()[1]).release < (0, 6):
-            disable_rp_filter(lab)
         observe.wait_ready(lab, SETTLE_TIMEOUT_S)
         observe.wait_settled(lab, SETTLE_TIMEOUT_S)
         for bgplb, machines in ((LOCAL_PROGRAMS.bgplb, in_order(lab)), (other, in_order(lab)[::-1])):

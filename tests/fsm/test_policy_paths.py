@@ -96,7 +96,7 @@ def test_a_removed_route_keeps_its_addresses_until_the_node_has_flushed_their_co
     ids=["retired", "translated", "released", "routed", "probing"],
 )
 def test_an_address_that_any_record_lists_goes_to_no_other_tenant(policies, stored):
-    allocator = InnerAddressAllocator(policies, {SNAT_KEY: stored})
+    allocator = InnerAddressAllocator(policies, {SNAT_KEY: stored}, None)
     assert allocator.allocate_slots(replace(MANIFEST, gateway="net"), view(node(""))) == {"node-1": TenantSlot(1, SID)}
 
 
@@ -112,19 +112,19 @@ def pair(first, second):
 
 
 def test_probes_take_at_most_the_upper_half_of_the_addresses():
-    allocator = InnerAddressAllocator([])
+    allocator = InnerAddressAllocator([], {}, None)
     assert allocator.allocate_probe(ROOMY, None, []) is None
     found = [allocator.allocate_probe(ROOMY, None, V4) for _ in range(4)]
     assert found == [pair(14, 13), pair(12, 11), pair(10, 9), None]
 
 
 def test_probes_skip_a_tenants_address():
-    allocator = InnerAddressAllocator([replace(ACTIVE, places={"node-1": TenantSlot(12, SID)})])
+    allocator = InnerAddressAllocator([replace(ACTIVE, places={"node-1": TenantSlot(12, SID)})], {}, None)
     assert allocator.allocate_probe(ROOMY, None, V4) == pair(14, 12)
 
 
 def test_a_small_prefix_is_left_to_tenants():
-    assert InnerAddressAllocator([]).allocate_probe(GATEWAY, None, V4) is None
+    assert InnerAddressAllocator([], {}, None).allocate_probe(GATEWAY, None, V4) is None
 
 
 @pytest.mark.parametrize(
@@ -137,4 +137,4 @@ def test_a_small_prefix_is_left_to_tenants():
     ],
 )
 def test_probes_keep_their_addresses_while_prefixes_and_families_stay(before, families, expected):
-    assert InnerAddressAllocator([]).allocate_probe(ROOMY, before, families) == expected
+    assert InnerAddressAllocator([], {}, None).allocate_probe(ROOMY, before, families) == expected

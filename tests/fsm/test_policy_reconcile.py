@@ -16,10 +16,8 @@ from fsm.records import (
     EgressRoute,
     GatewayEgress,
     NetworkGatewaySpec,
-    NodeReport,
     PolicyTransition,
     PoolRecord,
-    Precondition,
     RetiredRoute,
     TenantSlot,
 )
@@ -41,19 +39,18 @@ def node(route=INSTALLED, error="", **fields):
     return EgressReport((Attachment("vpc", "lan", SID, route, error),), **fields)
 
 
-def view(*reports, gateway=GATEWAY, pool=POOL, published=ROUTE, checks=None):
+def view(*reports, gateway=GATEWAY, pool=POOL, published=ROUTE):
     """Return a view with the reports of node-1, node-2 and so on. None is a node that does not report."""
     return PolicyView(
         {gateway.name: gateway} if gateway else {},
         {pool.name: pool} if pool else {},
         Attachments({f"node-{number}": each for number, each in enumerate(reports, 1) if each}),
         {DesiredKey("node", "node-1", "tenant", "team.web"): published},
-        {} if checks is None else {("node", "node-1"): NodeReport("instance", True, checks)},
     )
 
 
 def settled(policy, seen, manifest=MANIFEST):
-    return settle(policy, manifest, seen, InnerAddressAllocator([policy]), NOW)
+    return settle(policy, manifest, seen, InnerAddressAllocator([policy], {}, None), NOW)
 
 
 def events(policy, seen, manifest=MANIFEST):
@@ -120,14 +117,13 @@ def test_egress_policy_moves_to_the_attachment_named_in_its_changed_manifest():
     ("seen", "removed"),
     [
         (view(node(""), published=None), True),
-        (view(node(None), published=None), True),
         (view(node(FOREIGN), published=None), True),
         (view(EgressReport(), published=None), True),
         (view(node(), published=None), False),
         (view(node("")), False),
         (view(published=None), False),
     ],
-    ids=["no route", "older agent", "another policy's", "detached", "still there", "still desired", "silent node"],
+    ids=["no route", "another policy's", "detached", "still there", "still desired", "silent node"],
 )
 def test_egress_policy_deletion_completes_once_the_node_has_removed_its_route(seen, removed):
     assert is_finished(settled(TERMINATING, seen, None)) == removed
@@ -142,7 +138,6 @@ def test_egress_policys_old_inner_address_stays_reserved_until_the_node_has_the_
 
 
 TWO_NODES = replace(ACTIVE, places={"node-1": TenantSlot(0, SID), "node-2": TenantSlot(1, SID)})
-EGRESS_OK, EGRESS_FAILS = Precondition("egress", True), Precondition("egress", False, "no SRv6")
 
 
 @pytest.mark.parametrize(
@@ -179,15 +174,13 @@ def test_egress_policy_state_includes_the_latest_reports_and_is_explained(policy
 @pytest.mark.parametrize(
     ("seen", "confirmation"),
     [
-        (view(node(None), checks=(Precondition("other", False), EGRESS_OK)), (True, "")),
-        (view(node(None), checks=(EGRESS_OK,), published=None), (False, "")),
-        (view(node(None), checks=(EGRESS_FAILS,)), (False, "no SRv6")),
-        (view(node(None)), (False, "")),
+        (view(node()), (True, "")),
+        (view(node(OUTDATED)), (False, "")),
         (view(node(error="no VRF")), (False, "no VRF")),
         (view(node(), gateway=None), (False, "")),
     ],
 )
-def test_node_confirms_an_egress_route_by_hash_or_by_an_older_agents_readiness_check(seen, confirmation):
+def test_node_confirms_an_egress_route_by_hash(seen, confirmation):
     assert seen.confirmation(ACTIVE, "node-1") == confirmation
 
 
@@ -209,36 +202,38 @@ def numbers(addresses, policy, seen):
 
 
 def test_egress_address_allocator_skips_addresses_in_use_or_awaiting_release():
-    addresses = InnerAddressAllocator([replace(ACTIVE, retired=(replace(RETIRED, number=1),))])
+    addresses = InnerAddressAllocator([replace(ACTIVE, retired=(replace(RETIRED, number=1),))], {}, None)
     mail, chat = (replace(UNATTACHED, name=name) for name in ("team.mail", "team.chat"))
     assert addresses.allocate_slots(mail, view(node())) == {"node-1": TenantSlot(2, SID)}
     assert numbers(addresses, chat, view(node(), node())) == {"node-1": 3, "node-2": 4}
 
 
 def test_egress_address_allocator_keeps_an_address_that_it_just_gave_to_a_policy():
-    addresses = InnerAddressAllocator([])
+    addresses = InnerAddressAllocator([], {}, None)
     placed = replace(UNATTACHED, places=addresses.allocate_slots(UNATTACHED, view(node())))
     assert addresses.allocate_slots(placed, view(node())) == placed.places == {"node-1": TenantSlot(0, SID)}
 
 
 def test_compute_node_keeps_its_egress_address_without_a_report_or_with_a_new_srv6_sid():
     policy = replace(ACTIVE, places={"node-1": TenantSlot(2, SID), "node-2": TenantSlot(3, "2001:db8:c2::")})
-    assert InnerAddressAllocator([policy]).allocate_slots(policy, view(None, node())) == {
+    assert InnerAddressAllocator([policy], {}, None).allocate_slots(policy, view(None, node())) == {
         "node-1": TenantSlot(2, SID),
         "node-2": TenantSlot(3, SID),
     }
 
 
 def test_egress_address_allocator_replaces_a_duplicate_or_out_of_range_address():
-    assert numbers(InnerAddressAllocator([ACTIVE, replace(ACTIVE, name="team.mail")]), ACTIVE, view(node())) == {
-        "node-1": 1
-    }
+    assert numbers(
+        InnerAddressAllocator([ACTIVE, replace(ACTIVE, name="team.mail")], {}, None), ACTIVE, view(node())
+    ) == {"node-1": 1}
     outside = replace(ACTIVE, places={"node-1": TenantSlot(99, SID)})
-    assert numbers(InnerAddressAllocator([outside]), outside, view(node())) == {"node-1": 0}
+    assert numbers(InnerAddressAllocator([outside], {}, None), outside, view(node())) == {"node-1": 0}
 
 
 def test_compute_nodes_get_no_egress_address_once_the_address_block_is_exhausted():
-    assert sorted(numbers(InnerAddressAllocator([]), UNATTACHED, view(*[node()] * 9)).values()) == list(range(6))
+    assert sorted(numbers(InnerAddressAllocator([], {}, None), UNATTACHED, view(*[node()] * 9)).values()) == list(
+        range(6)
+    )
 
 
 @pytest.mark.parametrize(("before_ms", "after_ms"), [(5, NOW), (9000, 9001)])
@@ -287,11 +282,11 @@ def allocated(seen):
     ("seen", "in_use"),
     [
         (view(node(generation="new")), True),
-        (view(node(OUTDATED)), True),
+        (view(node()), False),
         (view(node(OUTDATED, generation="new")), False),
         (view(node(generation="old")), False),
-        (view(EgressReport()), False),
-        (view(node(), gateway=None), False),
+        (view(EgressReport(generation="new")), False),
+        (view(node(generation="new"), gateway=None), False),
     ],
 )
 def test_whether_a_node_vouches_for_the_backups_address(seen, in_use):
@@ -299,7 +294,7 @@ def test_whether_a_node_vouches_for_the_backups_address(seen, in_use):
 
 
 def test_an_address_is_inherited_only_in_a_restored_store_from_a_report_on_an_existing_gateway():
-    seen = view(node(inherited_routes=INHERITED), published=None)
+    seen = view(node(generation="new", inherited_routes=INHERITED), published=None)
     assert (allocated(restored(seen)), allocated(seen)) == ([2], [0])
     for lacking in (view(), replace(seen, gateways={})):
         assert lacking.inherited_index(ACTIVE, "node-1") is None
@@ -307,14 +302,15 @@ def test_an_address_is_inherited_only_in_a_restored_store_from_a_report_on_an_ex
 
 def test_the_lowest_address_waits_for_the_last_gateway_which_the_policy_names():
     held = InnerClaim(("100.64.0.2/31", "100.64.0.4/30"))
-    waiting = restored(view(node()), held=held, verified=("gw-a", "node-1"))
+    seen = view(node(generation="new"))
+    waiting = restored(seen, held=held, verified=("gw-a", "node-1"))
     assert (allocated(waiting), waiting.awaited_hosts()) == ([], {"gw-b"})
     _, text = current_state(replace(ACTIVE, places={}), waiting)
     assert "no inner address yet" in text and "held for gw-b" in text
     done = replace(waiting, recovery=replace(waiting.recovery, forgotten=("gw-b",)))
     assert (allocated(done), done.restore_hint()) == ([0], "")
     only_gateways = {DesiredKey("node", "node-1", "egress", "net"): None}
-    assert allocated(replace(restored(view(node()), held=held, verified=("node-1",)), desired=only_gateways)) == [0]
+    assert allocated(replace(restored(seen, held=held, verified=("node-1",)), desired=only_gateways)) == [0]
 
 
 def test_a_network_gateway_without_inner_prefixes_allocates_nothing():

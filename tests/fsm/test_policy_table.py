@@ -36,7 +36,7 @@ NO_ROUTES = {"places": {}, "retired": RETIRED}
 
 def fire(state, event, policy=WEB, pool_state="ActiveHealthy", **arguments):
     """Return the state and the policy after the event, or None if it is ignored."""
-    view = PolicyView(GATEWAYS, {"old-pool": PoolRecord("old-pool", pool_state, "gw-a")}, Attachments({}), {}, {})
+    view = PolicyView(GATEWAYS, {"old-pool": PoolRecord("old-pool", pool_state, "gw-a")}, Attachments({}), {})
     draft = PolicyDraft(state, policy, Trigger(PolicyEvent(event), "cause", **arguments), view)
     return (draft.state, draft.policy) if POLICY.fire(draft, event) else None
 

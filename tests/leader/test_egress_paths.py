@@ -17,7 +17,7 @@ from fsm.records import (
     NetworkGatewaySpec,
     TenantSlot,
 )
-from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS, PathResult
+from fsm.records._egress import NO_EGRESS, PathResult
 from orchestrator.leader import _egress_desired
 from orchestrator.leader.transactions import chunks
 from orchestrator.leader.writes import Batch
@@ -38,8 +38,6 @@ class ProbingSite(PolicyWorld):
         super().__init__()
         self.lost, self.frozen, self.flushing, self.limited, self.results = set(), set(), False, 0, {}
         self.restarting, self.unanswered = set(), {}
-        for name in GATEWAYS:
-            self.declare("node", name, EGRESS_CHECKS)
 
     def snat(self, gateway="gw-a", name=ONE.name):
         return self.read(KEYS.desired("node", gateway, "egress", name), GatewayEgress)

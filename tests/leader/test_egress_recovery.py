@@ -1,7 +1,5 @@
 """Which inner addresses the leader of a restored store keeps, holds and allocates."""
 
-from dataclasses import replace
-
 import pytest
 
 from fsm.keys import ObservedKey
@@ -28,8 +26,8 @@ class Restored(Store):
         self.report("node-1", WEB, generation="old")
         self.cache.meta = Meta("new", accepts=("old",))
 
-    def report(self, host, *policies, generation="new", route="", **fields):
-        attachments = tuple(replace(attachment_on(int(host[-1]), each), route=route) for each in policies)
+    def report(self, host, *policies, generation="new", **fields):
+        attachments = tuple(attachment_on(int(host[-1]), each) for each in policies)
         report = EgressReport(attachments, generation=generation, **fields)
         self.write(Write(ObservedKey("node", host, "egress", "node"), report))
         self.settle((ONE,), WEB, MAIL)
@@ -63,11 +61,12 @@ def test_a_tenant_gets_the_address_that_its_node_uses_for_it_or_a_new_one(routes
     assert store.desired("node-1", "tenant", WEB.name).generation == "new"
 
 
-@pytest.mark.parametrize("generation", ["new", ""], ids=["current agents", "older agents"])
-def test_a_new_tenant_waits_for_one_gateway_only(generation):
-    (store := Restored()).report("node-2", MAIL, generation=generation)
+def test_a_new_tenant_waits_for_one_gateway_only():
+    (store := Restored()).report("node-2", MAIL)
     assert store.indices(MAIL) == []
-    store.report("gw-a", generation=generation)
+    store.report("gw-a", generation="")
+    assert store.indices(MAIL) == [], "a report that names no generation may be the backup's"
+    store.report("gw-a")
     assert store.indices(MAIL) == [FIRST]
 
 
@@ -89,12 +88,12 @@ def test_addresses_are_held_for_an_unknown_host_through_another_restore_until_it
     assert store.forget("node-9") and store.indices(MAIL)
 
 
-@pytest.mark.parametrize("behind", [{"outdated": True}, {"flushing": True}, {"generation": "", "route": "0" * 16}])
+@pytest.mark.parametrize("behind", [{"outdated": True}, {"flushing": True}])
 def test_a_returning_host_frees_the_addresses_once_its_old_routes_are_gone(behind):
     (store := Restored()).report("gw-a", inherited=EVERYTHING)
     store.report("node-9", MAIL, **behind)
     assert store.indices(MAIL) == []
-    store.report("node-9", MAIL, generation=behind.get("generation", "new"))
+    store.report("node-9", MAIL)
     assert store.indices(MAIL) == [FIRST]
 
 

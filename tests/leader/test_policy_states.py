@@ -7,8 +7,8 @@ import pytest
 
 from fsm.records import (
     EgressPolicySpec,
-    NodeReport,
-    Precondition,
+    EgressReport,
+    GatewayEgress,
 )
 from orchestrator.status.egress import policy_states
 from tests.leader.model import KEYS, other
@@ -137,6 +137,10 @@ async def test_an_inner_address_is_not_reused_until_its_route_is_removed(remaini
     assert site.route(MAIL, "node-2").inner != inner
     await site.report(WEB)
     assert (KEY in site.server.items) == bool(remaining)
+    for name in site.gateways:
+        release = site.read(KEYS.desired("node", name, "egress", ONE.name), GatewayEgress).release
+        site.put(KEYS.observed("node", name, "egress", "node"), EgressReport(flushed={ONE.name: release}))
+    await site.round(site.replica)
     await site.report(MAIL, node="node-3")
     assert site.route(MAIL, "node-3").inner == inner
 
@@ -162,16 +166,11 @@ async def test_egress_forget_request_detaches_a_dead_node_from_150_policies():
     assert site.keys_under("desired/node/node-1") == []
 
 
-async def test_egress_routes_are_kept_with_records_and_agents_of_the_previous_release():
+async def test_egress_routes_are_kept_for_a_stored_policy_without_a_state():
     site = await active(WEB)
     route = site.server.items[KEYS.desired("node", "node-1", "tenant", WEB.name)]
     record = json.loads(site.server.items[KEY].value)
     site.put(KEY, {field: record[field] for field in ("name", "vpc", "attachment", "gateway", "places", "schema")})
-    attachment = {"vpc": "web", "name": "lan", "sid": "2001:db8:c1:1::"}
-    site.put(KEYS.observed("node", "node-1", "egress", "node"), {"attachments": [attachment]})
-    for detail, state in (("", "ActiveHealthy"), ("missing: ::/0 in table 1001", "RouteFailed")):
-        check = Precondition("egress", not detail, detail)
-        site.put(KEYS.host_report("node", "node-1"), NodeReport("i", False, (check,)))
-        await site.apply((ONE, TWO), WEB)
-        assert site.transitions()[-1] == state
+    await site.apply((ONE, TWO), WEB)
+    assert site.transitions()[-1] == "ActiveHealthy"
     assert site.server.items[route.key] == route

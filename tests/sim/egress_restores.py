@@ -5,9 +5,7 @@ Tenant 3 stays on node-1. Tenant 2, on node-2, gets the address after the backup
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from unittest.mock import patch
 
-from orchestrator.agents.node import _egress_recovery
 from tests.sim import translations
 from tests.sim.egress import network_gateway, policy
 from tests.sim.faults import FaultContext
@@ -95,8 +93,7 @@ def reused_address(context: FaultContext) -> Story:
     _cut(world.orchestrators.values())  # the agents read the backup before a leader does
     restore()
     _set_policies(world, 1, 2, 3)
-    with patch.object(_egress_recovery, "OLDER_LEADER_AFTER_S", 2.0):  # stands for an absence of many minutes
-        yield 10.0
+    yield 10.0
     _cut(world.orchestrators.values(), False)
     yield 25.0
     _expect(world, "node-1", *((3,) if "node-1" in context.victim else (1, 3)))

@@ -197,8 +197,7 @@ def _node(name: str, number: int, programs: Programs) -> Host:
     )
     networks = Service("tenant-networks", ("ip", "-batch", "/etc/bgplb/tenants"), restart_after_s=None)
     isolation = Service("isolation", (programs.bgplb, "node-agent", "isolate"), restart_after_s=None, blocking=True)
-    at_boot = (isolation, networks) if programs.bgplb == LOCAL_PROGRAMS.bgplb else (networks,)  # older ones lack it
-    services = (*at_boot, agent("node-agent", programs))
+    services = (isolation, networks, agent("node-agent", programs))
     return Host(name, Role.COMPUTE, ports, (), DISTRIBUTION_SYSCTLS, services, files=files)
 
 

@@ -113,7 +113,7 @@ def everything(state: EgressState) -> tuple[PrefixSet, Callable[[Translation], b
 
 
 def _same(saved: str, current: str | None) -> bool:
-    """Return whether two holders on a gateway are the same. An older leader names only the SID."""
+    """Return whether two holders on a gateway are the same. A record that is too large names only the SID."""
     return current is not None and (
         saved == current or any(a.endswith(" ") and b.startswith(a) for a, b in ((saved, current), (current, saved)))
     )

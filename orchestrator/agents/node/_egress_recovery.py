@@ -4,7 +4,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
 
-from fsm._hold_down import HoldDown
 from fsm.overlap import PrefixIndex
 from fsm.policy._recovery import merge_claims, tenant_id
 from fsm.records import EgressRoute, GatewayEgress
@@ -13,49 +12,25 @@ from orchestrator.agents.node.egress_state import EgressState
 
 Record = GatewayEgress | EgressRoute
 
-OLDER_LEADER_AFTER_S = 300.0
-"""How long a backup's records wait for an active leader to rewrite them. One of an older version never does that."""
-
 
 class RestoreGate:
     """Keeps back desired state that came from a backup: its addresses may have gone to other tenants since."""
 
     def __init__(self) -> None:
         self._waiting: dict[tuple[str, str], Record] = {}
-        self._since = HoldDown[str]()
-        self._open_for = ""
-        """The generation in which the wait has timed out."""
-        self._state: EgressState | None = None
-        self._generations: set[str] = set()
-        """Those of the records in `_state`."""
 
-    @property
-    def is_waiting(self) -> bool:
-        return bool(self._waiting)
-
-    def admits(self, key: tuple[str, str], record: Record | None, state: EgressState, generation: str) -> bool:
+    def admits(self, key: tuple[str, str], record: Record | None, generation: str) -> bool:
         """Return whether an update may be applied now; otherwise keep it for `due`. None is a deletion."""
         self._waiting.pop(key, None)
-        if record is None or _is_probe(record) or generation in ("", record.generation, self._open_for):
+        if record is None or _is_probe(record) or generation in ("", record.generation):
             return True
-        if state is not self._state:
-            self._state, self._generations = state, {each.generation for each in _records(state)}
-        if not record.generation and self._generations <= {"", generation}:
-            return True  # an older leader, and no sign of a restore
         self._waiting[key] = record
         return False
 
-    def due(self, generation: str, now_s: float) -> dict[tuple[str, str], Record]:
-        """Remove and return the updates that need wait no longer. Call it regularly while etcd is in use."""
-        self._since.track([generation] if self._waiting else (), now_s)
-        if self._since.lasted(OLDER_LEADER_AFTER_S, now_s):
-            self._open_for = generation
-        keys = [key for key, record in self._waiting.items() if generation in (record.generation, self._open_for)]
+    def due(self, generation: str) -> dict[tuple[str, str], Record]:
+        """Remove and return the updates for `generation` that arrived before the agent had accepted it."""
+        keys = [key for key, record in self._waiting.items() if record.generation == generation]
         return {key: self._waiting.pop(key) for key in keys}
-
-    def pause(self) -> None:
-        """Restart the wait, because the agent cannot hear from a leader."""
-        self._since.clear()
 
 
 def is_outdated(state: EgressState, generation: str) -> bool:
@@ -79,14 +54,14 @@ def inherited_claim(state: EgressState, generation: str) -> InnerClaim | None:
     for spec in state.gateways.values():
         if generation not in ("", spec.generation):
             addresses = {*spec.tenants, *spec.released}.difference(spec.probes, spec.direct_probes)
-            nodes = {holder.rpartition(" ")[2] for holder in spec.holders.values()}  # all that an older leader names
+            nodes = {holder.rpartition(" ")[2] for holder in spec.holders.values()}  # for a record without `reserved`
             claims += [spec.reserved, InnerClaim(tuple(addresses), tuple(nodes))]
     return merge_claims(claims) if any(claims) else None
 
 
 def claim_to_keep(before: EgressState, gateways: Mapping[str, GatewayEgress], generation: str) -> InnerClaim | None:
     """Return what a gateway must remember when `gateways` replace those in `before`: nothing once the leader knows."""
-    if gateways and all(spec.generation in ("", generation) for spec in gateways.values()):
+    if gateways and all(spec.generation == generation for spec in gateways.values()):
         return None
     return inherited_claim(before, generation)
 

@@ -53,7 +53,7 @@ RESCAN_S = 30.0
 """How often a gateway deletes the replicas of released addresses that a slower peer may have sent since."""
 ROUTER_SILENT = "the fabric's router does not answer"
 NEVER_PASSED = (
-    "its probes have had no reply since the upgrade: let it forward from vrf-bgplb as from a tenant's VRF, and let the "
+    "its probes have never had a reply: let it forward from vrf-bgplb as from a tenant's VRF, and let the "
     "edge answer pings from its tunnels"
 )
 
@@ -103,7 +103,7 @@ class TenantEgress(Controller):
         self._inputs: tuple[object, ...] = ()
         self._desired = DesiredState(is_complete=False)
         self._broken_vrfs: frozenset[str] = frozenset()
-        self._attachments: tuple[Attachment, ...] = tuple(replace(a, route="") for a in project.attachments(config))
+        self._attachments: tuple[Attachment, ...] = project.attachments(config)
         self._error = ""
         self._verified_s = float("-inf")
         self._orphaned = HoldDown[tuple[str, str]]()
@@ -115,7 +115,8 @@ class TenantEgress(Controller):
 
     @property
     def _generation(self) -> str:
-        return getattr(self.runtime.store_session, "generation", "")
+        session = self.runtime.store_session
+        return session.generation if session is not None else ""
 
     def on_update(self, key: DesiredKey, change: Change) -> None:
         record: recovery.Record | None = None
@@ -123,7 +124,7 @@ class TenantEgress(Controller):
             project.check_gateway(record := decode(change.value, GatewayEgress, change.key))
         elif change.value is not None:
             project.check_egress_route(record := decode(change.value, EgressRoute, change.key))
-        if self._gate.admits((key.type, key.name), record, self.persisted.state, self._generation):
+        if self._gate.admits((key.type, key.name), record, self._generation):
             self._accept(key.type, key.name, record)
 
     def _accept(self, type_: str, name: str, record: recovery.Record | None) -> None:
@@ -206,9 +207,8 @@ class TenantEgress(Controller):
             self._save(release(self.persisted.state, addresses))
         if session is None or session.refusal or not session.mirror.ready.is_set():
             self._orphaned.clear()
-            self._gate.pause()
             return
-        self._follow_generation(session, now)
+        self._follow_generation(session)
         if not self._synced and self.persisted.state.tables and self._uplink() is None and self._config.address is None:
             runtime.on_desired(())  # a compute node without policies gets no update, but must still clean up
         keys = [*(("egress", name) for name in self._gateways), *(("tenant", name) for name in self._tenants)]
@@ -221,14 +221,12 @@ class TenantEgress(Controller):
         if expired:
             self.on_batch_end(None)
 
-    def _follow_generation(self, session: StoreSession, now: float) -> None:
-        """Report to a new generation of the store, and apply the records that need wait for its leader no longer."""
+    def _follow_generation(self, session: StoreSession) -> None:
+        """Report to a new generation of the store, and apply the records that were waiting for it."""
         runtime = self.runtime
         if session.generation != self._inheritance[1].generation:
             runtime.wake.set()
-        if session.lease_remaining_s() <= 0 or (self._gate.is_waiting and not session.has_heard_from_leader()):
-            self._gate.pause()
-        if due := self._gate.due(session.generation, now):
+        if due := self._gate.due(session.generation):
             for key, record in due.items():
                 if session.mirror.get(runtime.keys.desired("node", runtime.name, *key)) is not None:
                     self._accept(*key, record)

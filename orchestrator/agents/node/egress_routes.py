@@ -80,7 +80,7 @@ def verify_attachments(
         missing[route.table].append(route)
         missing[route.device].append(route)
     outdated = {route.table for route in actual.routes - desired.routes if route.device == DEVICE}
-    previous = {(entry.vpc, entry.name): entry.route or "" for entry in before}
+    previous = {(entry.vpc, entry.name): entry.route for entry in before}
     tokens = {(r.vpc, r.attachment): route_id(name, r) for name, r in sorted(state.tenants.items(), reverse=True)}
     results, routes, filtered = [], routes_by_table(config, state), _filtered_vrfs(config, actual, rp_filter)
     for network, attachment in zip(config.tenants, attachments(config), strict=True):
