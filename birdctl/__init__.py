@@ -3,5 +3,3 @@
 Reading order: `replies` (reply codes), `protocol` (parser, no I/O), `client` (socket and timeouts), `commands` (typed
 commands), `render` (configuration text), `apply` (write, load, read back).
 """
-
-import fsm  # noqa: F401  (installs the compatibility layer)

@@ -3,5 +3,3 @@
 Desired and actual state are plain values (:mod:`dataplane.model`); :mod:`dataplane.diff` compares them without IO; the
 other modules are adapters that read the kernel and perform what the comparison asks for.
 """
-
-import fsm  # noqa: F401  (installs the compatibility layer)

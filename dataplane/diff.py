@@ -193,7 +193,6 @@ def _link_ops(actual: KernelState, desired: KernelState) -> list[Op]:
 
 
 def _lacks_group(link: Link) -> bool:
-    """An earlier release's tunnel has none."""
     return link.wanted_group is not None and link.group not in (None, link.wanted_group)
 
 

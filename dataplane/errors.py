@@ -36,7 +36,7 @@ class KernelRefused(KernelError):
 class ProgramKilled(KernelRefused):
     """A program such as nft died from the signal with the number ``signal``."""
 
-    def __init__(self, op: object, signal: int, detail: str = "") -> None:
+    def __init__(self, op: object, signal: int, detail: str) -> None:
         super().__init__(0, op)
         self.args = (f"{op} died from signal {signal} ({strsignal(signal)}): {detail or 'see journalctl --dmesg'}",)
         self.signal = signal

@@ -47,7 +47,7 @@ class TunnelSocket(ABC):
         self._socket: socket.socket | None = None
         self._cleanup = ExitStack()
         self.refused = False
-        """The peer's port is closed: its agent is down or of an older release. The next notice resets this."""
+        """The peer's port is closed: its agent is down. The next notice resets this."""
 
     @abstractmethod
     def _receive(self, data: bytes) -> None:

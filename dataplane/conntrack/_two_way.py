@@ -55,7 +55,7 @@ def sweep_gateway(
     former: Translations,
     *,
     answered_too: bool,
-    rerouted: Collection[str] = (),
+    rerouted: Collection[str],
 ) -> None:
     """Delete the flows that lack a `required` translation, or have a `former` one that is no longer `allowed`.
 

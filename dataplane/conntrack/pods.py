@@ -26,7 +26,7 @@ def copy_to_pod_zone(groups: Sequence[PodGroup], namespace: str | None = None) -
             sock.batch([_in_pod_zone(plain)], wire.with_sequence)  # EEXIST if the pod has sent first
 
 
-def delete_stale(groups: Sequence[PodGroup], before: Sequence[PodGroup], namespace: str | None = None) -> None:
+def delete_stale(groups: Sequence[PodGroup], before: Sequence[PodGroup], namespace: str | None) -> None:
     """On a worker, delete the masqueraded flows of listed pods, and the plain flows of pods that no longer are."""
     listed = {ip_address(address).packed for group in groups for address in group.addresses}
     flows = _outbound((*before, *groups), namespace)

@@ -37,12 +37,10 @@ _RACES = frozenset({"EEXIST", "EBUSY", "ETIME"})
 class Sync:
     """Replicates the conntrack table of this network namespace. `folder` holds the configuration and the status.
 
-    `wall_ms` returns the Unix time for the translation log, which stays off without it.
+    `wall_ms` returns the Unix time for the translation log.
     """
 
-    def __init__(
-        self, folder: Path, config: SyncConfig, clock: Clock, wall_ms: Callable[[], int] | None = None
-    ) -> None:
+    def __init__(self, folder: Path, config: SyncConfig, clock: Clock, wall_ms: Callable[[], int]) -> None:
         self._folder, self._config, self._clock = folder, config, clock
         self.status = SyncStatus()
         self.on_tick: Callable[[], None] = lambda: None
@@ -51,7 +49,7 @@ class Sync:
         self._event_watch: PollEntry = self._table.event_socket, select.POLLIN, self._send_events
         self._replicator = Replicator(self._table, config, self.status, clock)
         self._recorder: Recorder | None = None
-        if config.log is not None and wall_ms is not None:
+        if config.log is not None:
             self._recorder = self._replicator.recorder = Recorder(config, config.log, clock, wall_ms)
             self._table.on_unsupported = self._recorder.other_protocols
         self._mesh = Mesh(config, self._replicator, self.status, clock)

@@ -8,7 +8,7 @@ from pathlib import Path
 _LISTENING = {"tcp": "0A", "udp": "07"}
 
 
-def is_taken(protocol: str, port: int, address: str = "", *, shared: bool = False) -> bool:
+def is_taken(protocol: str, port: int, address: str, *, shared: bool) -> bool:
     """Return whether a server could not bind the `tcp` or `udp` port on `address`, or on all addresses if that is "".
 
     `shared` is for a UDP server that sets SO_REUSEADDR. The test does not listen, so it accepts no connection.

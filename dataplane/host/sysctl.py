@@ -120,7 +120,7 @@ class Sysctls:
         restored: dict[str, str] = {}
         saved = self._store.values()
         if IPV4_FORWARDING in saved:
-            saved = self.read([_REDIRECTS]) | saved  # earlier releases did not save it
+            saved = self.read([_REDIRECTS]) | saved  # restoring forwarding resets it, saved or not
         for name, value in sorted(saved.items(), key=lambda item: item[0] == _REDIRECTS):
             if name != _IRREVERSIBLE and self.read([name]):
                 self._write(name, value)
@@ -128,7 +128,7 @@ class Sysctls:
         self._store.clear()
         return restored
 
-    def keep_forwarding(self, versions: Iterable[int] = (4, 6)) -> list[str]:
+    def keep_forwarding(self, versions: Iterable[int]) -> list[str]:
         """Make `restore` leave IP forwarding on, and the sysctls that depend on it. Returns the names concerned."""
         if self._store is None:
             return []

@@ -11,7 +11,7 @@ def set_name(digest: str, version: int) -> str:
 
 
 def hairpin_sources(
-    source_nat: Sequence[SourceNat], egress: Collection[str], two_way: Sequence[PublicPorts] = ()
+    source_nat: Sequence[SourceNat], egress: Collection[str], two_way: Sequence[PublicPorts]
 ) -> tuple[SourceNat, ...]:
     """Return who may reach the mappings through a tunnel. Tenants have their public address already."""
     services = dict.fromkeys(SourceNat(each.pool, each.public) for each in two_way)

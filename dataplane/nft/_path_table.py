@@ -176,7 +176,7 @@ def _table(declarations: Iterable[str]) -> str:
 class PathCounters:
     """Keeps the table in one network namespace. Methods raise DataplaneError."""
 
-    def __init__(self, namespace: str | None = None) -> None:
+    def __init__(self, namespace: str | None) -> None:
         self._owned = OwnedTable(TABLE, namespace)
         self._loaded: tuple[PathTable, object] | None = None
         self.attached: frozenset[Side] = frozenset()

@@ -1,7 +1,7 @@
 """How the counting tables recognise a tunnel."""
 
 
-def tunnel_match(side: str, pattern: str, group: int = 0, *, negated: bool = False) -> str:
+def tunnel_match(side: str, pattern: str, group: int, *, negated: bool = False) -> str:
     """Render the match of packets that arrive (`i`) or leave (`o`) by a tunnel, or with `negated` by another interface.
 
     The tunnels are those in the interface `group`, or if it is 0 those whose names match `pattern`. A name costs

@@ -97,7 +97,7 @@ def edge_choice_rules(
     avoided: Collection[str],
     mask: int,
     *,
-    with_output: bool = False,
+    with_output: bool,
 ) -> str | None:
     """Render the mirror image of a gateway's connection marks, for the flows that the services of `forwards` start.
 

@@ -55,7 +55,7 @@ def binding_of(drop: Drop) -> Binding | None:
     return None
 
 
-def outcomes(base: Chain, packets: Packets, devices: Sequence[str] = ()) -> Iterator[tuple[Binding, Outcome]]:
+def outcomes(base: Chain, packets: Packets, devices: Sequence[str]) -> Iterator[tuple[Binding, Outcome]]:
     """Evaluate the input chain `base` in each zone that `packets` may enter on their own interface or on `devices`.
 
     Zones of sources count too, because a gateway's address may be among them. Deny lists do not.

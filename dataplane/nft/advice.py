@@ -28,7 +28,7 @@ def allow_forwarding(drop: Drop, prefix: str) -> str:
     return one_line(forwarding_rules(drop, prefix)) if drop.base.hook == "forward" else _remove(drop)
 
 
-def allow_input(drop: Drop, protocol: str, port: int, interface: str = "", *, last: int = 0) -> str:
+def allow_input(drop: Drop, protocol: str, port: int, interface: str, *, last: int = 0) -> str:
     """Return a shell command that opens a port in the host firewall, only on `interface` (may end in `*`) if given.
 
     With `last`, it opens the range from `port` to `last`.

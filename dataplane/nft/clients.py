@@ -62,7 +62,7 @@ def declarations(prefix: str, last_rule: str = "", group: int = 0, other_rule: s
     ]
 
 
-def request_rule(prefix: str, group: int = 0) -> str:
+def request_rule(prefix: str, group: int) -> str:
     """Render the rule that must see SYNs and UDP datagrams on the prerouting hook, before the DNAT.
 
     It ends the base chain for a request that it records.

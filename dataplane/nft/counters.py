@@ -17,7 +17,7 @@ from ipaddress import ip_network
 from typing import NamedTuple
 
 from dataplane.errors import KernelError, KernelRefused
-from dataplane.nft import _netlink, program
+from dataplane.nft import _netlink
 from dataplane.nft._netlink import COUNTER, Attr
 from dataplane.nft._owned import OwnedTable
 from dataplane.nft._tunnel_match import tunnel_match
@@ -25,7 +25,6 @@ from dataplane.rtnetlink.wire import attributes
 from fsm._numbers import NftTable, Priority
 
 TABLE = NftTable.TRAFFIC
-REMOVAL = program.removal(f"inet {TABLE}")
 
 IN_SEEN, IN_PASSED, OUT_SEEN, OUT_PASSED = "in_seen", "in_passed", "out_seen", "out_passed"
 """The counting points: packets to (`in`) and from (`out`) a prefix, before and after routing and the firewall."""

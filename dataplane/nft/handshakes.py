@@ -3,40 +3,18 @@
 import errno
 import json
 import socket
-from collections.abc import Iterable
 from contextlib import suppress
-from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from dataplane.errors import suppress_errno
 from dataplane.host.namespace import in_namespace
-from dataplane.nft import _netlink, _path_table, clients, program, too_big
-from dataplane.nft._owned import OwnedTable
+from dataplane.nft import _netlink, clients, program, too_big
 from dataplane.nft._path_table import KNOWN_S
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from fsm._numbers import NftTable
 
 TABLE = NftTable.PATH
-REMOVAL = program.removal(f"inet {TABLE}")
-COUNTERS = _path_table.HANDSHAKES
-"""Each exists per IP version, as `replies_in6`. `known_in`: requests for a service that replied in the last hour."""
-
-
-def edge_table(prefix: str, *, tracked: bool = False) -> str:
-    """Render the table, with all chains attached, for an edge whose tunnel names start with `prefix`.
-
-    `tracked` means that the edge needs conntrack anyway, so that `dataplane.nft.too_big` may use it.
-    """
-    return _path_table.for_edge(prefix, tracked=tracked).script()
-
-
-def gateway_table(prefix: str, probe_device: str, mask: int, marks: Iterable[int]) -> str:
-    """Render the table, with all chains attached, for a gateway.
-
-    Probes and service checks, which cross `probe_device`, are not counted.
-    """
-    return _path_table.for_gateway(prefix, probe_device, mask, marks).script()
 
 
 def answered_addresses(namespace: str | None = None) -> dict[str, float]:
@@ -61,22 +39,13 @@ def answered_ports(namespace: str | None = None) -> dict[tuple[str, int], float]
 
 
 class Handshakes:
-    """Installs and reads the nft table that counts TCP handshakes, and lists the host's whole rule set.
+    """Reads the nft table that counts TCP handshakes, and lists the host's whole rule set.
 
     Methods raise DataplaneError. Only the async ones run the nft program.
     """
 
     def __init__(self, namespace: str | None = None) -> None:
         self._namespace, self._socket = namespace, NetlinkSocket(NETLINK_NETFILTER, namespace)
-
-    async def apply(self, table: str) -> None:
-        """Run the nft script `table`, which replaces the handshake counter table or, if it is `REMOVAL`, deletes it."""
-        await self._owned.load(table)
-
-    @cached_property
-    def _owned(self) -> OwnedTable:
-        """Created at the first load, because most users of this class only read."""
-        return OwnedTable(f"inet {TABLE}", self._namespace)
 
     async def listing(self) -> str:
         """The host's whole rule set, in the form that `dataplane.nft.listing` parses."""

@@ -21,7 +21,7 @@ def tables(namespace: str | None = None) -> list[str]:
         return [table for table, _ in _netlink.dump(sock, Message.GET_TABLE)]
 
 
-def incompatible_tables(namespace: str | None = None) -> set[str]:
+def incompatible_tables(namespace: str | None) -> set[str]:
     """Return the tables that have a set on which nft before 1.1.2 crashes."""
     with _netlink.connect(namespace) as sock:
         sets = _netlink.dump(sock, Message.GET_SET)

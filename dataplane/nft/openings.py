@@ -138,7 +138,7 @@ def blocking_rules(chain: Chain, traffic: Opening | Transit | Flow) -> list[Filt
     return found
 
 
-def last_deny_rule(chain: Chain, traffic: Opening | Transit | Flow, drop: Drop | None = None) -> FilterRule | None:
+def last_deny_rule(chain: Chain, traffic: Opening | Transit | Flow, drop: Drop | None) -> FilterRule | None:
     """Return the rule of `chain` that the rule for `traffic` must follow, or None if it can come first.
 
     It follows the operator's rules against certain clients, addresses or ports, and jumps to chains that may get

@@ -63,7 +63,7 @@ async def load(
     await _with_fallback(partial(nft, "-f", "-", stdin=script), confined, namespace)
 
 
-async def accepts(commands: str, namespace: str | None = None) -> bool:
+async def accepts(commands: str, namespace: str | None) -> bool:
     """Whether nft and the kernel accept these commands, which are text or JSON. Nothing is changed."""
     options = ["-j"] if commands.startswith("{") else []
     try:
@@ -78,7 +78,7 @@ async def accepts(commands: str, namespace: str | None = None) -> bool:
 
 
 async def list_object(
-    kind: str, table: str, *name: str, option: str = "-j", namespace: str | None = None, deadline_s: float = 5.0
+    kind: str, table: str, *name: str, option: str = "-j", namespace: str | None, deadline_s: float = 5.0
 ) -> str:
     """List a `table`, or the `chain` or `set` with this name in it."""
     nft = partial(run, "nft", option, "list", kind, *table.split(), *name, namespace=namespace, deadline_s=deadline_s)
@@ -104,7 +104,7 @@ async def list_ruleset(namespace: str | None = None, deadline_s: float = 30.0, *
     return await _with_fallback(partial(nft, "ruleset"), by_table, namespace)
 
 
-async def unreadable_tables(namespace: str | None = None) -> set[str]:
+async def unreadable_tables(namespace: str | None) -> set[str]:
     """Return the tables on which this host's nft crashes. Empty until this process has seen such a crash."""
     return await asyncio.to_thread(inventory.incompatible_tables, namespace) if _executable() in _outdated else set()
 

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
 from fsm._numbers import Priority, Snat, Zone
 
-TRANSIT_ZONE = Zone.TRANSIT
 _ACCEPT: Json = {"accept": None}
 
 
@@ -48,7 +47,7 @@ class SessionRules:
         unchanged = [[is_(_field(a, "daddr"), a), _snat(a, _field(a, "saddr"))] for a in addresses]
         not_from_edge = [[is_({"&": [{"ct": {"key": "mark"}}, self.mask]}, 0), _ACCEPT]] if self.mask else []
         skipped = [*not_from_edge, *([is_(_original(a, "daddr"), a), _ACCEPT] for a in self.direct)]
-        zone = _assign({"ct": {"key": "zone"}}, TRANSIT_ZONE)
+        zone = _assign({"ct": {"key": "zone"}}, Zone.TRANSIT)
         # Every packet passes these rules, so they use one set per IP version rather than one rule per address.
         families = [same for ipv6 in (False, True) if (same := [a for a in addresses if (":" in a) == ipv6])]
         requests = [[is_(_field(same[0], "saddr"), {"set": same}), zone] for same in families]

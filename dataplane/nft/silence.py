@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from dataplane.nft import inventory, program
+from dataplane.nft import program
 from dataplane.nft._owned import OwnedTable
 from fsm._numbers import NftTable, Priority
 
@@ -30,9 +30,3 @@ async def block(devices: Sequence[str], duration_ms: int) -> None:
 async def unblock() -> None:
     """End a failover drill's traffic block by deleting its nft table, if it exists. Raises DataplaneError."""
     await OwnedTable(f"inet {TABLE}").remove()
-
-
-async def remove_incompatible(namespace: str | None = None) -> None:
-    """Delete the table if an interrupted drill of release 0.4.0 or older left one that crashes an older nft."""
-    if f"inet {TABLE}" in inventory.incompatible_tables(namespace):
-        await OwnedTable(f"inet {TABLE}", namespace).remove()

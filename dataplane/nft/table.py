@@ -44,7 +44,7 @@ class Nft:
             return self._ruleset
         try:
             return await self._list() if (await self._owned.read()).exists else None
-        except program.UnreadableTable:  # left by an earlier release with a newer nft
+        except program.UnreadableTable:  # it then differs from any ruleset, and is replaced
             return ruleset_of((), ())
         except KernelRefused as error:
             if "No such file or directory" in str(error):

@@ -67,7 +67,7 @@ class Congestion:
         return now - max(self._window.delay.queued_at_s, self._saturated_at_s) < self._hold_s
 
     def shows_liveness(
-        self, counters: Traffic, last_reply_s: float, now: float, session_down_at_s: float | None = None
+        self, counters: Traffic, last_reply_s: float, now: float, session_down_at_s: float | None
     ) -> bool:
         """Return whether the tunnel's counters show that the gateway is alive although probe replies are overdue.
 

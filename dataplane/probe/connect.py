@@ -61,7 +61,7 @@ async def connect(sock: socket.socket, address: str, port: int) -> None:
     sock.setsockopt(*_RECVERR[sock.family], 0)
 
 
-def half_open_socket(address: str, namespace: str | None = None) -> socket.socket:
+def half_open_socket(address: str, namespace: str | None) -> socket.socket:
     """Return a non-blocking TCP socket of the family of `address`, whose connection the server never accepts.
 
     The kernel delays the handshake's last ACK by 200 ms. Closing the socket before that sends a reset instead, so the

@@ -24,7 +24,7 @@ class CachedLookup(RouteLookup):
     A new IPv6 address can show later than in a dump, because the kernel announces it from a worker.
     """
 
-    def __init__(self, clock: Clock, namespace: str | None = None) -> None:
+    def __init__(self, clock: Clock, namespace: str | None) -> None:
         super().__init__(namespace)
         self._clock = clock
         self._events: socket.socket | None = None

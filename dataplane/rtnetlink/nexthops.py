@@ -37,7 +37,7 @@ _ANY = _NHMSG.pack(0, 0, 0, 0, 0)
 class Nexthops:
     """The nexthop objects of one namespace. Every method raises KernelRefused, also on a kernel that has none."""
 
-    def __init__(self, namespace: str | None = None) -> None:
+    def __init__(self, namespace: str | None) -> None:
         self._namespace = namespace
         self._socket = NetlinkSocket(socket.NETLINK_ROUTE, namespace)
 

@@ -78,7 +78,7 @@ class DumpDone:
 Message = RouteMessage | LinkMessage | AddressRemoved | DumpDone
 
 
-def dump_request(what: int, family: int, sequence: int, table: int = 0, protocol: int = 0) -> bytes:
+def dump_request(what: int, family: int, sequence: int, table: int, protocol: int = 0) -> bytes:
     """Encode an RTM_GETLINK, GETADDR, GETRULE or GETROUTE dump request for a socket with strict checking.
 
     `table` and `protocol` filter routes; protocol 0 matches all.

@@ -53,7 +53,7 @@ async def has_userspace_tunnels(netlink: Netlink, wireguard: "KernelWireGuard", 
 class KernelWireGuard:
     """Implements :class:`~dataplane.wireguard.port.WireGuard` with the kernel module."""
 
-    def __init__(self, netlink: Netlink, namespace: str | None = None, deadline_s: float = _DEADLINE_S) -> None:
+    def __init__(self, netlink: Netlink, namespace: str | None, deadline_s: float = _DEADLINE_S) -> None:
         """Set up the kernel WireGuard backend for `namespace`, which `netlink` must use too."""
         self._netlink = netlink
         self._namespace = namespace

@@ -90,7 +90,7 @@ class _Control:
 class UserspaceWireGuard:
     """Implements :class:`~dataplane.wireguard.port.WireGuard` with wireguard-go."""
 
-    def __init__(self, netlink: Netlink, namespace: str | None = None, deadline_s: float = _DEADLINE_S) -> None:
+    def __init__(self, netlink: Netlink, namespace: str | None, deadline_s: float = _DEADLINE_S) -> None:
         """Set up the wireguard-go backend for `namespace`, which `netlink` must use too."""
         self._netlink = netlink
         self._namespace = namespace

@@ -6,5 +6,3 @@ by bridges in one more namespace, the *fabric*. Nothing is created in the caller
 In names and JSON keys, `floor` is the *baseline*: the time that BIRD and BFD alone need to withdraw a route after a
 fault. README.md lists the modules.
 """
-
-import fsm  # noqa: F401  (installs the compatibility layer)

@@ -25,31 +25,33 @@ from bgplb_lab.options import (
     FamilyOption,
     FirewallsOption,
     JitterOption,
-    JsonOption,
-    KeepOption,
     KubernetesOption,
     NetworkOption,
-    NewIdOption,
     PerEdgeOption,
-    PictureOption,
     PodsOption,
     ProxyModeOption,
     QueueOption,
     RateOption,
     RttOption,
     SharedNatOption,
-    check_writable,
     conditions_of,
     lab_errors,
     new_lab,
-    out,
-    print_progress,
-    write,
 )
 from bgplb_lab.standard import Family, Options
 from bgplb_lab.topology import Auth, Cni, ProxyMode
 from rich.table import Table
 
+from orchestrator.cli.verify.reports import (
+    JsonOption,
+    KeepOption,
+    NewIdOption,
+    PictureOption,
+    check_writable,
+    out,
+    print_progress,
+    write,
+)
 from orchestrator.verify.datapath import ResultRow
 
 app = typer.Typer(

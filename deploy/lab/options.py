@@ -13,15 +13,10 @@ from bgplb_lab.lab import Lab, new_lab_id
 from bgplb_lab.standard import DEFAULT_OPTIONS, Family, Options
 from bgplb_lab.topology import Auth, Cni, ProxyMode
 
-from orchestrator.cli.verify.reports import JsonOption as JsonOption
-from orchestrator.cli.verify.reports import KeepOption as KeepOption
-from orchestrator.cli.verify.reports import NewIdOption as NewIdOption
-from orchestrator.cli.verify.reports import PictureOption as PictureOption
-from orchestrator.cli.verify.reports import check_writable as check_writable
-from orchestrator.cli.verify.reports import err as err
-from orchestrator.cli.verify.reports import out as out
-from orchestrator.cli.verify.reports import print_progress as print_progress
-from orchestrator.cli.verify.reports import write as write
+from orchestrator.cli.verify.reports import (
+    err,
+    print_progress,
+)
 
 FamilyOption = Annotated[
     Family, typer.Option("--family", help="IP versions of the probes; with both, a probe needs a reply over each.")

@@ -19,13 +19,11 @@ The optional `network` is the name of a preset, or a mapping with `preset` and f
 `health_check: true` gives the pool a TCP health check.
 """
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import yaml
 from bgplb_lab import standard
 from bgplb_lab.conditions import RANGES, SWITCHES, Conditions, Preset
 from bgplb_lab.errors import BadInput
@@ -66,17 +64,6 @@ EXPECT_FIELDS = (
     "outage_s_min",
     "broken_max",
 )
-
-
-class Loader(yaml.SafeLoader):
-    """A PyYAML loader that reads the key `on` as a string. Unused here; kept for backward compatibility."""
-
-
-Loader.yaml_implicit_resolvers = {
-    first: [(tag, expression) for tag, expression in resolvers if tag != "tag:yaml.org,2002:bool"]
-    for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
-}
-Loader.add_implicit_resolver("tag:yaml.org,2002:bool", re.compile("^(?:true|false)$"), ["t", "f"])
 
 
 @dataclass(frozen=True)

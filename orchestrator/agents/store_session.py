@@ -85,10 +85,6 @@ class StoreSession:
         """The error from saving the etcd store's generation ID and revision to local disk; empty if there is none."""
         return self._store_identity.save_error
 
-    def has_heard_from_leader(self) -> bool:
-        """Whether any of the agent's desired state was written in this generation, as opposed to restored."""
-        return any(kv.mod_revision > self._store_identity.meta_revision for kv in self.mirror.items())
-
     def defer_to_registrant(self) -> None:
         """Make `run` raise NameTaken instead of replacing a registration that is being kept alive."""
         self._registration.waits_for_expiry = True

@@ -330,8 +330,7 @@ def _check_pod(pod: PodTarget) -> None:
 def validate_fence(fence: FenceState) -> tuple[FenceState, dict[str, str]]:
     """Validate the edge's saved pool routing commands. Returns the valid part, and an error for each rejected item.
 
-    A pool may have lost all its prefixes to other pools, and an older bgplb version may have left one prefix in several
-    pools.
+    A pool may have lost all its prefixes to other pools, and a saved prefix may be in several pools.
     """
     errors: dict[str, str] = {}
     pools = {}

@@ -87,6 +87,7 @@ class FakeConnectProbe:
 
     blocked: ClassVar[set[str]] = set()
     instances: ClassVar[list["FakeConnectProbe"]] = []
+    recovering = 0
 
     def __init__(
         self, device: str, source: str, destination: str, clock: object, on_change: Callable[[], None]

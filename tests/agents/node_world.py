@@ -31,6 +31,7 @@ class FakeLanProbe:
     on_change: Callable[[], None] = lambda: None
     is_running: bool = False
     source: str = ""
+    doubtful: bool = False
 
     def set_targets(self, targets: Iterable[str], interval_ms: int) -> None:
         self.watched, self.interval_ms = list(targets), interval_ms

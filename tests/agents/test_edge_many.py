@@ -293,7 +293,7 @@ async def test_edge_command_changing_only_epoch_and_failover_plans_makes_no_kern
         assert not counted.calls and all(world.report(pool).armed_plan == 5 for pool in FEW)
 
 
-async def test_a_stopping_agent_leaves_plain_routes_for_an_older_release(world):
+async def test_a_stopping_agent_leaves_plain_routes(world):
     async with serving_pools(world, POOLS) as agent:
         await stop_reconciling(agent, pytest.MonkeyPatch())
         assert world.kernel.nexthops.read()

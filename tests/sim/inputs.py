@@ -116,6 +116,8 @@ class Probe:
 class SimConnectProbe:
     """Replaces `ConnectProbe`. Connections succeed wherever packets pass."""
 
+    recovering = 0
+
     def __new__(cls, *settings):
         return ConnectProbe(*settings) if current_host().wires.packets else super().__new__(cls)
 

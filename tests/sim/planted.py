@@ -34,7 +34,6 @@ from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.node import _egress_recovery
 from orchestrator.agents.node.egress import TenantEgress
-from orchestrator.agents.store_session import StoreSession
 from orchestrator.leader import _egress_desired, gateway_health, shared_faults, transactions
 from orchestrator.leader._roll_call import RollCall
 from orchestrator.leader.idle import IdleCoordinator
@@ -410,10 +409,6 @@ PLANTED: dict[str, Planted] = {
     ),
     "agents apply a backup's inner addresses": Planted(
         _returns(_egress_recovery.RestoreGate, "admits", True), ("S8",), (Step("reused_address", victim="gw-a"),),
-        egress=True,
-    ),
-    "agents take an absent leader for an older one": Planted(
-        _returns(StoreSession, "has_heard_from_leader", True), ("S8",), (Step("reused_address", victim="gw-a"),),
         egress=True,
     ),
     "the leader trusts a backup's inner addresses": Planted(

@@ -17,9 +17,10 @@ from bgplb_lab.benchmarks import _by_hand, traffic
 from bgplb_lab.benchmarks.traffic import Json
 from bgplb_lab.checks import Check
 from bgplb_lab.lab import Lab, new_lab_id
-from bgplb_lab.options import JsonOption, NewIdOption, print_progress
 from bgplb_lab.probes import PROBE_HOST
 from rich.table import Table
+
+from orchestrator.cli.verify.reports import JsonOption, NewIdOption, print_progress
 
 TARGET = 1.15
 BASELINE, PRODUCT = "baseline", "bgplb"

@@ -33,10 +33,7 @@ from bgplb_lab.options import (
     FamilyOption,
     FirewallsOption,
     JitterOption,
-    JsonOption,
-    KeepOption,
     NetworkOption,
-    NewIdOption,
     PerEdgeOption,
     PodsOption,
     ProxyModeOption,
@@ -44,16 +41,22 @@ from bgplb_lab.options import (
     RateOption,
     RttOption,
     SharedNatOption,
-    check_writable,
     conditions_of,
     lab_errors,
     new_lab,
+)
+from bgplb_lab.standard import Family, Options
+from bgplb_lab.topology import Auth, Profile, ProxyMode
+
+from orchestrator.cli.verify.reports import (
+    JsonOption,
+    KeepOption,
+    NewIdOption,
+    check_writable,
     out,
     print_progress,
     write,
 )
-from bgplb_lab.standard import Family, Options
-from bgplb_lab.topology import Auth, Profile, ProxyMode
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None, help="Run benchmarks in a temporary lab.")
 

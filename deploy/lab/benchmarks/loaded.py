@@ -18,10 +18,11 @@ from bgplb_lab.errors import LabError
 from bgplb_lab.faults import catalog
 from bgplb_lab.faults.services import is_stopped
 from bgplb_lab.lab import Lab, new_lab_id
-from bgplb_lab.options import JsonOption, KeepOption, NewIdOption, print_progress
 from bgplb_lab.probes import PROBE_HOST, Prober, ProbeRun
 from bgplb_lab.recorders import OwnerRecorder
 from rich.table import Table
+
+from orchestrator.cli.verify.reports import JsonOption, KeepOption, NewIdOption, print_progress
 
 RATIO_TARGET, SURVIVAL_TARGET, RATE_TARGET = 1.2, 0.99, 0.95
 BEFORE_S, AFTER_S = 5, 3

@@ -27,7 +27,6 @@ from bgplb_lab.checks import Check
 from bgplb_lab.errors import LabError
 from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab, new_lab_id
-from bgplb_lab.options import JsonOption, KeepOption, NewIdOption, print_progress
 from bgplb_lab.topology import FABRIC, LAN, Host, Port, Role, Topology
 from rich.table import Table
 
@@ -35,6 +34,7 @@ from dataplane.conntrack.control import CONFIG_FILE, SYSCTLS, SyncConfig
 from dataplane.conntrack.identity import TlsIdentity
 from dataplane.wireguard.keys import ensure_private_key
 from fsm.records import SyncPeer
+from orchestrator.cli.verify.reports import JsonOption, KeepOption, NewIdOption, print_progress
 
 CPU_TARGET, RESYNC_TARGET_S, MIN_REPLICATED = 1.5, 5.0, 0.99
 OWNER, STANDBY, RIVAL = GATEWAYS

@@ -17,10 +17,11 @@ from bgplb_lab.benchmarks.traffic import Json
 from bgplb_lab.checks import Check
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab, new_lab_id
-from bgplb_lab.options import JsonOption, KeepOption, NewIdOption, print_progress
 from bgplb_lab.probes import PROBE_HOST
 from bgplb_lab.recorders import OwnerRecorder
 from rich.table import Table
+
+from orchestrator.cli.verify.reports import JsonOption, KeepOption, NewIdOption, print_progress
 
 TARGET = 0.95
 SYNC_TARGET = 0.85

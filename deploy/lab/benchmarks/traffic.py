@@ -14,12 +14,13 @@ from bgplb_lab.addresses import POD, POOL, SERVICE, TCP_PORT
 from bgplb_lab.checks import Check
 from bgplb_lab.errors import MissingPrerequisite
 from bgplb_lab.lab import Lab
-from bgplb_lab.options import check_writable, lab_errors, out, write
+from bgplb_lab.options import lab_errors
 from bgplb_lab.probes import PROBE_HOST
 from bgplb_lab.topology import LOCAL_PROGRAMS, Host, Service, Topology
 from rich.table import Table
 
 from dataplane.conntrack.control import SyncStatus, read_status
+from orchestrator.cli.verify.reports import check_writable, out, write
 
 Json = dict[str, Any]
 

@@ -21,9 +21,9 @@ from bgplb_lab.egress.workload import CONNECTIONS, WorkloadStats, run_workload, 
 from bgplb_lab.errors import LabError
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab, LogFn
-from bgplb_lab.options import write
 from bgplb_lab.topology import FABRIC, LOCAL_PROGRAMS, Profile, Programs, Topology
 
+from orchestrator.cli.verify.reports import write
 from orchestrator.verify import picture
 
 SCHEMA = 1

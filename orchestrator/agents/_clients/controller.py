@@ -46,7 +46,7 @@ class ClientGuard(Controller):
         wall_ms: Callable[[], int],
         *,
         mappings: Callable[[], Mapping[str, Sequence[PortMapping]]] = dict,
-        exempt: Callable[[], Collection[str]] = tuple,
+        exempt: Callable[[], Collection[str]],
     ) -> None:
         self._runtime = runtime
         self._table = table

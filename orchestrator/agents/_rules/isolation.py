@@ -81,7 +81,7 @@ class RuleIsolation:
             yield
         finally:
             if (self.refused, self.left_out) != before:
-                # What was not left out has an older version, or nothing, in the table that still stands.
+                # What was not left out has its previous rules, or none, in the table that still stands.
                 told = {x if x in self.left_out else _superseded(x): reason for x, reason in self.refused.items()}
                 self.faults = tuple(faults_of(told))
                 self._on_change()

@@ -206,7 +206,7 @@ class FailoverExecutor:
         return bool(self.running) or has_commands()
 
     async def close(self) -> None:
-        """Replace the nexthop objects by plain routes, which an earlier release can manage after a rollback."""
+        """Replace the nexthop objects by plain routes, which `ip route flush` can delete."""
         self.running.clear()  # their tasks were cancelled, perhaps before they began
         with suppress(DataplaneError):
             await self._steering.routes.assign_nexthops((), partial(self._should_yield, lambda: False))

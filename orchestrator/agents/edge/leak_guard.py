@@ -29,7 +29,7 @@ def leak_guard(
         return KernelState()
     rules, routes, merged = set[Rule](), set[Route](), aggregate(prefixes)
     for prefix, family in map(canonical, merged):
-        # The default bit always passes: after a rollback, the agent writes a table with it before it adds any rule.
+        # The default bit always passes: when the last spread pool goes, the table gets it before any rule changes.
         rules |= {Rule(family, _PASS, TABLE_MAIN, fwmark=each, fwmask=each) for each in (bit, TRANSLATING_MARK)}
         rules |= {Rule(family, _DIVERT, sink, source=prefix, iif=tunnel) for tunnel in tunnels}
         routes.add(Route("0.0.0.0/0" if family == "ipv4" else "::/0", sink, min(tunnels)))

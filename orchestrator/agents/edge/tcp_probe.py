@@ -61,8 +61,7 @@ class TcpProbes:
         """Return each gateway's misses in a row, for the worse of `families`; at least 1 until it has recovered."""
 
         def count(probe: ConnectProbe) -> int:
-            recovering = getattr(probe, "recovering", 0)  # a caller's own probe class may lack it
-            return probe.missed or int(recovering > 0 or not probe.has_replied)
+            return probe.missed or int(probe.recovering > 0 or not probe.has_replied)
 
         return {name: max(map(count, list(each.values())[families]), default=0) for name, each in self._probes.items()}
 

@@ -27,7 +27,7 @@ _SITE_LENGTH = {4: 24, 6: 48}
 class AddressGuard:
     """Refuses what cannot be a backend of a gateway in `state`. `servers` are the addresses of the edges' names."""
 
-    def __init__(self, state: NodeState, servers: Iterable[str] = ()) -> None:
+    def __init__(self, state: NodeState, servers: Iterable[str]) -> None:
         self._reserved = [(span(prefix), what) for prefix, what in _reserved(state, servers)]
 
     def refusal(self, address: str, version: int) -> str:

@@ -17,7 +17,7 @@ NEW_FOR_S = 6.0
 class NameTracker:
     """Keeps an address for as long as the name has it, and through failed lookups. `saved` is from an earlier run."""
 
-    def __init__(self, key: NameKey, saved: str = "") -> None:
+    def __init__(self, key: NameKey, saved: str) -> None:
         self.answer = NameAnswer(*key, saved)
         self.is_in_doubt = False
         """The last answer lacked the address in use, and the next one decides."""

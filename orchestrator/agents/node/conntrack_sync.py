@@ -77,7 +77,7 @@ class ConntrackSyncController(Controller):
         own_addresses: Callable[[], Sequence[str]],
         tenant_prefixes: Callable[[], Sequence[str]],
         sync: SyncSupervisor,
-        saved_state: Callable[[], NodeState] = NodeState,
+        saved_state: Callable[[], NodeState],
         lan_address: Callable[[], str] | None = None,
         *,
         on_link_only: bool = False,

@@ -10,12 +10,12 @@ from dataplane.host.sysctl import IPV6_FORWARDING
 from dataplane.model import FABRIC_RULE, TABLE_MAIN, KernelState, Link, Route, Rule, canonical
 from dataplane.nft.egress import PORTS, PROBE_ZONE, ComputeEgressRules, GatewayEgressRules, SnatMapping
 from dataplane.probe import _tenant as stand_in
+from fsm._numbers import RulePriority
 from fsm.policy import srv6
 from fsm.records import Attachment, EgressRoute, GatewayEgress
 from fsm.records._egress import InnerClaim
 from fsm.text import name_list
 from orchestrator.agents.controller import DesiredState, merge_desired
-from orchestrator.agents.node.state import SOURCE_RULE
 from orchestrator.config.egress import PRIVATE_RANGES, Egress
 
 DEVICE = "bgplb-egress"
@@ -44,7 +44,7 @@ class EgressState:
     tables: tuple[int, ...] = ()
     """VRF tables that may hold routes of ours, including those of attachments that were removed."""
     translated: Mapping[str, str] | None = None
-    """On a compute node, whose conntrack entries each inner address may have. None from an older version."""
+    """On a compute node, whose conntrack entries each inner address may have. If None, those of `tenants`."""
     forwarded: Mapping[str, str] = field(default_factory=dict)
     """The same on a gateway."""
     probes_count: bool | None = None
@@ -210,10 +210,10 @@ def _gateway_state(config: Egress, state: EgressState, uplink: Uplink) -> Kernel
             action, next_hop = _DECAPSULATION[version]
             served, probed = map(srv6.sid, (spec.locator, config.locator), functions[version])
             routes.add(Route(f"{served}/128", TABLE_MAIN, config.interface, encap=f"seg6local {action} {next_hop}"))
-            # After a rollback, an older agent can replace a route that has a next hop, but cannot delete it.
+            # Direct probes may reach only an edge, so they need no next hop.
             routes.add(Route(f"{probed}/128", TABLE_MAIN, config.interface, encap=f"seg6local {action}"))
             routes.add(Route(next_hop, TABLE_MAIN, kind="blackhole"))
-            rules.add(Rule(canonical(block)[1], SOURCE_RULE, uplink.table, source=block))
+            rules.add(Rule(canonical(block)[1], RulePriority.BY_SOURCE, uplink.table, source=block))
             exits.append(SnatMapping(block, addresses[version]))
         for address, sid in spec.tenants.items():
             routes.add(Route(address, TABLE_MAIN, config.interface, encap=f"seg6 {sid}"))

@@ -37,8 +37,8 @@ def node_report(
 ) -> NodeReport:
     """`target_count` is the number of probed LAN addresses: the other gateways and the configured targets."""
     reached = lan_probe.reached()
-    # These show the leader that the LAN works. A caller's own probe class may lack `doubtful`.
-    answering = frozenset() if getattr(lan_probe, "doubtful", False) else reached
+    # These show the leader that the LAN works.
+    answering = frozenset() if lan_probe.doubtful else reached
     checked = bool(runtime.preconditions) and RECONCILIATION not in runtime.problems
     impairments = [(text, c.feature) for c in runtime.controllers for text in c.impairments()]
     sections = [section for controller in runtime.controllers for section in controller.report_sections()]

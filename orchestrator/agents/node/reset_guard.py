@@ -15,8 +15,8 @@ from dataclasses import replace
 from itertools import islice
 
 from dataplane.model import UNMATCHABLE_PORT, Rule, canonical
+from fsm._numbers import RulePriority
 from fsm.records.forwarding import Forward
-from orchestrator.agents.node.state import MARK_RULE
 
 MAX_RULES = 128
 """The kernel scans them for every forwarded packet."""
@@ -49,7 +49,9 @@ def guard_rules(
 
 def _blackhole_rules(forward: Forward, session_addresses: Collection[str], ports: range) -> Iterator[Rule]:
     family, port = canonical(forward.to)[1], forward.to_port
-    rule = Rule(family, MARK_RULE, 0, to=forward.to, iif="lo", tcp=True, destination_port=port, blackhole=True)
+    rule = Rule(
+        family, RulePriority.BY_MARK, 0, to=forward.to, iif="lo", tcp=True, destination_port=port, blackhole=True
+    )
     for address in session_addresses:
         if canonical(address)[1] == family:
             yield replace(rule, source=address, source_ports=(1, UNMATCHABLE_PORT - 1))

@@ -410,7 +410,7 @@ class SessionAddresses(Controller):
             yield warning(
                 FaultKind.OWNER_NOTICES_MISSING,
                 "connections will not survive a failover without a leader: no owner notices arrive from the edge",
-                f"allow UDP port {PORT} inside the tunnel, and upgrade the edge and the orchestrators",
+                f"allow UDP port {PORT} inside the tunnel",
             )
         for address, user in sorted(self._taken.items())[:1]:
             detail = f"connections will not survive a failover: session address {address} belongs to {user}"

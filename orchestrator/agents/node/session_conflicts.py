@@ -1,7 +1,7 @@
 """Finds session addresses that another device on the LAN uses, from its answers to ARP and NDP probes. No I/O.
 
 A gateway that holds one answers too. It is recognised by its announcements, or by the MAC that answers for its LAN
-address: a hung agent, and that of an old release, do not keep announcing. Times are seconds on one clock.
+address: a hung agent does not keep announcing. Times are seconds on one clock.
 """
 
 from collections.abc import Collection

@@ -16,7 +16,6 @@ from zlib import crc32
 from dataplane.model import Family, Rule
 from fsm._numbers import RulePriority
 
-SOURCE_RULE = RulePriority.BY_SOURCE
 _INDEX, _SKIP, *_BUCKETS, _END = RulePriority.SOURCE_INDEX
 MAX_UNINDEXED, _GROUPS = 32, 16
 _WIDE = {4: 16, 6: 32}
@@ -44,7 +43,7 @@ def _rules(prefixes: tuple[str, ...], table: int) -> Iterator[Rule]:
     for family in families:
         of_family = [prefix for prefix in prefixes if (":" in prefix) == (family == "ipv6")]
         if len(of_family) <= MAX_UNINDEXED:
-            yield from (Rule(family, SOURCE_RULE, table, source=prefix) for prefix in of_family)
+            yield from (Rule(family, RulePriority.BY_SOURCE, table, source=prefix) for prefix in of_family)
             continue
         yield Rule(family, _SKIP, 0, goto=_END)
         yield Rule(family, _END, 0)

@@ -16,16 +16,11 @@ from fsm._numbers import RulePriority
 from fsm.overlap import aggregate
 from fsm.records import HealthCheck, NodePool, Tunnel, TunnelConfig
 from fsm.records._two_way import RoutedPort, covers
-from fsm.records.forwarding import Forward
 from fsm.records.outbound import INTERNAL_NETWORKS
 from orchestrator.agents.node.self_fencing import MIN_TTL_MS
-from orchestrator.agents.node.source_rules import SOURCE_RULE as SOURCE_RULE
 from orchestrator.agents.node.source_rules import hairpin_rules, source_rules
 from orchestrator.config.egress import Egress
 from orchestrator.config.node_agent import NodeAgentConfig
-
-MARK_RULE = RulePriority.BY_MARK
-
 
 NODE_STATE = "node.json"
 """The file of `NodeState` in the state directory."""
@@ -124,10 +119,6 @@ def health_checks(pools: Mapping[str, NodePool]) -> dict[str, HealthCheck]:
     return {name: pool.health_check for name, pool in pools.items() if pool.health_check is not None}
 
 
-def forwards(pools: Mapping[str, NodePool]) -> dict[str, tuple[Forward, ...]]:
-    return {name: pool.forwards for name, pool in pools.items() if pool.forwards}
-
-
 def without_ipv6(state: KernelState) -> KernelState:
     routes = frozenset(route for route in state.routes if ":" not in route.prefix)
     return replace(state, routes=routes, rules=frozenset(rule for rule in state.rules if rule.family != "ipv6"))
@@ -172,9 +163,7 @@ def tunnel_addresses(
     return frozenset(Address(device, f"{tunnel.gateway_ipv4}/31") for device, tunnel in tunnels.items())
 
 
-def leased_addresses(
-    config: NodeAgentConfig, tunnel_config: TunnelConfig, unnumbered: bool = False
-) -> frozenset[Address]:
+def leased_addresses(config: NodeAgentConfig, tunnel_config: TunnelConfig, unnumbered: bool) -> frozenset[Address]:
     """Return the tunnel addresses that must expire if the gateway loses etcd; none with `onStoreLoss: hold`."""
     addresses = tunnel_addresses(config, tunnel_config, unnumbered)
     return addresses if is_self_fencing(config, tunnel_config) else frozenset()
@@ -243,11 +232,11 @@ def kernel_state(
         mark = config.marks.value(tunnel.edge_index)
         links.add(Link(device, "wireguard", state.device_mtu, f"bgplb:{tunnel.name}"))
         routes.update(_tunnel_routes(config, state, tunnel))
-        rules.add(Rule("ipv4", MARK_RULE, table, fwmark=mark, fwmask=config.marks.mask))
-        rules.update(hairpin_rules("ipv4", MARK_RULE, device) if has_egress else ())
+        rules.add(Rule("ipv4", RulePriority.BY_MARK, table, fwmark=mark, fwmask=config.marks.mask))
+        rules.update(hairpin_rules("ipv4", RulePriority.BY_MARK, device) if has_egress else ())
         if tunnel.gateway_ipv6:
-            rules.update(hairpin_rules("ipv6", MARK_RULE, device) if has_egress else ())
-            rules.add(Rule("ipv6", MARK_RULE, table, fwmark=mark, fwmask=config.marks.mask))
+            rules.update(hairpin_rules("ipv6", RulePriority.BY_MARK, device) if has_egress else ())
+            rules.add(Rule("ipv6", RulePriority.BY_MARK, table, fwmark=mark, fwmask=config.marks.mask))
             sysctls[IPV6_FORWARDING] = "1"
         # Loose mode: the main table does not route clients through this tunnel (RFC 3704 section 2.4).
         sysctls[f"net.ipv4.conf.{device}.rp_filter"] = "2"

@@ -4,8 +4,8 @@ from collections.abc import Collection, Iterator
 
 from dataplane.model import TABLE_MAIN
 from dataplane.rtnetlink.lookup import CLIENTS
+from fsm._numbers import RulePriority
 from fsm.records import PathFault
-from orchestrator.agents.node.state import MARK_RULE
 from orchestrator.agents.path.layout import RESPONDER
 from orchestrator.agents.path.routes import Routes, gateway_faults
 
@@ -16,7 +16,8 @@ def foreign_mark_faults(routes: Routes, devices: Collection[str]) -> Iterator[Pa
     inside = routes.indexes.get(RESPONDER.host_device)
     for rule in routes.rules():
         # A rule that also compares our bits cannot match a reply that still has them.
-        if inside and rule.priority <= MARK_RULE and rule.fwmark and not (rule.fwmask or ~0) & routes.layout.mask:
+        comes_first = rule.priority <= RulePriority.BY_MARK
+        if inside and comes_first and rule.fwmark and not (rule.fwmask or ~0) & routes.layout.mask:
             hop = routes.lookup.route(source, CLIENTS[routes.version][0], inside, rule.fwmark)
             # Tailscale's rule leads its own packets to the main table, which is also where unmarked replies go.
             if hop and hop.table == rule.table != TABLE_MAIN and routes.device(hop) in devices:

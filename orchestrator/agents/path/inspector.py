@@ -10,7 +10,7 @@ from dataplane.host._distribution import shell_name
 from dataplane.host._uplinks import default_devices
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import Link
-from dataplane.nft import _path_table, handshakes, program, silence
+from dataplane.nft import _path_table, handshakes, program
 from dataplane.nft._erasers import Eraser, find_erasers
 from dataplane.nft._path_table import PathCounters, PathTable, Side
 from dataplane.nft._set_members import SetMembers
@@ -31,6 +31,7 @@ from orchestrator.agents.path._foreign_marks import foreign_mark_faults
 from orchestrator.agents.path.layout import MAX_PREFIXES, RESPONDER, Layout
 from orchestrator.agents.path.routes import EdgeRoutes, Routes
 from orchestrator.agents.path.traffic import Traffic
+from orchestrator.migrations import drill_table
 
 TOO_BIG = "too-big"
 """The kind of a finding that is reported as a note instead of a fault."""
@@ -178,7 +179,7 @@ class Inspector:
     async def _refresh(self, layout: Layout, table: PathTable | None) -> None:
         """Install the nftables table that counts TCP handshakes if needed, and reread the firewall if it changed."""
         if not self._has_started:
-            await silence.remove_incompatible(self._namespace)
+            await drill_table.remove_incompatible(self._namespace)
         if table is not None and not table.counts_arrivals and not self._counters.is_installed:
             self._attention.update(set(Side), self._clock.now())
         await self._counters.ensure(table, self._attention.sides, layout.mtu)  # drops under another MTU do not count

@@ -15,7 +15,7 @@ from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge._state_views import guard_mark
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.marks import with_mask
-from orchestrator.agents.tunnel_ends import BFD_PORT as BFD_PORT
+from orchestrator.agents.tunnel_ends import BFD_PORT
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 

@@ -9,13 +9,13 @@ from dataplane.host._distribution import shell_name
 from dataplane.host.sysctl import IPV4_FORWARDING, Sysctls
 from dataplane.model import TABLE_MAIN, Link, Rule
 from dataplane.rtnetlink.lookup import CLIENTS, Hop, RouteLookup
+from fsm._numbers import RulePriority
 from fsm._problems import FaultKind
 from fsm.overlap import intersects, span
 from fsm.records import PathFault
 from fsm.text import name_list
 from orchestrator.agents.edge.leak_guard import is_diverting
 from orchestrator.agents.edge.state import SHARD_RULE
-from orchestrator.agents.node.state import MARK_RULE
 from orchestrator.agents.path.layout import DEFAULT_PREFIX, MAX_PREFIXES, RESPONDER, Layout
 
 PREFIXES_PER_ROUND = 32
@@ -81,13 +81,14 @@ def gateway_faults(routes: Routes, foreign_mark: int = 0) -> Iterator[PathFault]
         addresses = routes.lookup.read_addresses(routes.links)
         if not any(a.device == tunnel and (":" in a.cidr) == (":" in source) for a in addresses):
             continue  # the family is disabled: a precondition names that cause
-        earlier = [rule.priority for rule in routes.rules() if misrouted[0] and rule.priority <= MARK_RULE]
+        earlier = [rule.priority for rule in routes.rules() if misrouted[0] and rule.priority <= RulePriority.BY_MARK]
         fix = f"{routes.ip} route get {CLIENTS[routes.version][0]} mark {mark:#x} must name {tunnel}"
         if misrouted[0] is None and routes.version == 4:
             # With src_valid_mark, a strict filter expects them from the tunnel.
             fix = f"sysctl net.ipv4.conf.{RESPONDER.host_device}.rp_filter=2  # and {fix}"
         if earlier:  # a goto reads no table of ours, and is harmless once bgplb is gone
-            fix = f"{routes.ip} rule add priority {earlier[0] - 1} fwmark {mark:#x}/{layout.mask:#x} goto {MARK_RULE}"
+            selector = f"priority {earlier[0] - 1} fwmark {mark:#x}/{layout.mask:#x}"
+            fix = f"{routes.ip} rule add {selector} goto {RulePriority.BY_MARK}"
         detail = f"replies to clients {routes.describe(misrouted[0])} instead of entering {tunnel}"
         certain = len(misrouted) == len(hops) and bool(earlier) and not foreign_mark
         yield routes.fault(FaultKind.MISROUTED, detail, fix, certain=certain, subject=tunnel)

@@ -1,6 +1,6 @@
 """Writes all tables and the edge's guards in a `forward_path` site, as agents do when they start.
 
-It runs with the current code and with that of 0.6.0: `python agent_start.py EDGE_NAMESPACE GATEWAY_NAMESPACE [GROUP]`.
+It runs with the current code and with the previous release's: `python agent_start.py EDGE_NAMESPACE GATEWAY_NAMESPACE`.
 """
 
 import asyncio
@@ -17,6 +17,7 @@ from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, joined
 from dataplane.nft.table import Nft
 from dataplane.nft.tunnel_filter import TunnelEnds, edge_filter, gateway_filter
 from dataplane.rtnetlink.netlink import Netlink
+from fsm._numbers import DeviceGroup
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.edge.leak_guard import leak_guard
 from orchestrator.agents.edge.reset_guard import ResetGuard
@@ -30,17 +31,19 @@ MARK, MASK = 0x0100_0000, 0xFF00_0000
 CLOCK = SimpleNamespace(now=time.monotonic, sleep=asyncio.sleep)
 
 
-async def count(namespace, layout, group):
+async def count(namespace, layout):
     edge = not layout.mask
-    inspector = Inspector(CLOCK, edge=edge, namespace=namespace, **group)
+    inspector = Inspector(CLOCK, edge=edge, namespace=namespace, group=DeviceGroup.TUNNELS)
     await inspector.inspect(layout)
     await inspector.close()
-    meter = Meter(PrefixCounters((edge_counts if edge else gateway_counts)("bgplb-", **group), namespace), CLOCK)
+    meter = Meter(
+        PrefixCounters((edge_counts if edge else gateway_counts)("bgplb-", group=DeviceGroup.TUNNELS), namespace), CLOCK
+    )
     await meter.set_pools([("web", POOLS)])
     await meter.read()
 
 
-async def start_edge(namespace, group):
+async def start_edge(namespace):
     mappings = tuple(PortMapping("", protocol, PORT, PORT, POOL) for protocol in ("tcp", "udp"))
     guard = leak_guard(POOLS, ["bgplb-g0"], 10077)
     tunnels = edge_filter(TunnelEnds(["bgplb-g0"], ["10.77.0.1"], 1179, [3784]), ["10.77.0.2", "10.78.0.1"], POOLS)
@@ -51,18 +54,17 @@ async def start_edge(namespace, group):
     ops = diff(await netlink.read(()), KernelState(rules=rules))
     await netlink.apply([op for op in ops if isinstance(op, AddRule | DeleteRule)])
     await netlink.close()
-    await count(namespace, Layout("bgplb-", {"bgplb-g0": 0}, {POOLS[0]: "bgplb-g0"}, mappings=mappings), group)
+    await count(namespace, Layout("bgplb-", {"bgplb-g0": 0}, {POOLS[0]: "bgplb-g0"}, mappings=mappings))
 
 
-async def start_gateway(namespace, group):
+async def start_gateway(namespace):
     forwards = [Forward(POOL, protocol, PORT, PORT, SERVICE, PORT) for protocol in ("tcp", "udp")]
     marks = GatewayRules((MarkedTunnel("bgplb-e0", MARK),), MASK, 1280).ruleset()
     tunnels = gateway_filter(TunnelEnds(["bgplb-e0"], ["10.77.0.2"], 1179, [3784]), POOLS)
     await Nft(namespace).ensure(joined(marks, forward_rules(forwards), tunnels))
-    await count(namespace, Layout("bgplb-", {"bgplb-e0": MARK}, {POOLS[0]: ""}, mask=MASK), group)
+    await count(namespace, Layout("bgplb-", {"bgplb-e0": MARK}, {POOLS[0]: ""}, mask=MASK))
 
 
 if __name__ == "__main__":
-    options = {"group": int(sys.argv[3])} if sys.argv[3:] else {}
-    asyncio.run(start_edge(sys.argv[1], options))
-    asyncio.run(start_gateway(sys.argv[2], options))
+    asyncio.run(start_edge(sys.argv[1]))
+    asyncio.run(start_gateway(sys.argv[2]))

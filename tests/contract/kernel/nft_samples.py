@@ -19,6 +19,8 @@ from dataplane.nft import (
 from dataplane.nft._allow_sets import set_name
 from dataplane.nft._client_limits import ClientLimits, budget_rules, limit_rules
 from dataplane.nft._list_table import ListTable
+from dataplane.nft._owned import OwnedTable
+from dataplane.nft._path_table import for_edge, for_gateway
 from dataplane.nft.allow_lists import allow_list_rules
 from dataplane.nft.outbound import OutboundPool, outbound_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
@@ -125,11 +127,8 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
             await Nft(namespace, table=table).apply(ruleset)
             assert await Nft(namespace, table=table).read()
             yield table
-    for script in (
-        handshakes.edge_table(PREFIX, tracked=True),
-        handshakes.gateway_table(PREFIX, PROBE, MASK, (0x10, 0x20)),
-    ):
-        await handshakes.Handshakes(namespace).apply(script)
+    for path_table in (for_edge(PREFIX, tracked=True), for_gateway(PREFIX, PROBE, MASK, (0x10, 0x20))):
+        await OwnedTable(f"inet {handshakes.TABLE}", namespace).load(path_table.script())
         yield handshakes.TABLE
     for counts in (counters.edge_counts(PREFIX), counters.gateway_counts(PREFIX)):
         meter = counters.PrefixCounters(counts, namespace)

@@ -22,6 +22,7 @@ from dataplane.nft.forwarding import forward_rules, mapping_rules
 from dataplane.nft.return_routes import return_route_rules
 from dataplane.nft.rules import GatewayRules, MarkedTunnel, joined
 from dataplane.nft.table import Nft
+from fsm._numbers import RulePriority
 from fsm.records import NodePool, PoolSpec, TunnelConfig
 from fsm.records._two_way import public_ports
 from fsm.records.forwarding import NO_CHECK, Forward, PortMapping
@@ -29,7 +30,7 @@ from fsm.records.outbound import Outbound, SourceNat
 from orchestrator.agents.node import _script_checks
 from orchestrator.agents.node._routed_ports import RoutedPorts
 from orchestrator.agents.node.outbound import OutboundSources
-from orchestrator.agents.node.state import MARK_RULE, NodeState, _loop_guard
+from orchestrator.agents.node.state import NodeState, _loop_guard
 from orchestrator.config.sections import Marks
 from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.host_script import script
@@ -200,7 +201,10 @@ class RoutedSite(ExitStack):
         marks = self.config.marks
         guard = _loop_guard(self.config, self.agent.state, ())
         parts = [each.desired_state().kernel for each in controllers]
-        by_mark = (Rule(f"ipv{self.version}", MARK_RULE, TABLE + n, None, marks.value(n), marks.mask) for n in (0, 1))
+        by_mark = (
+            Rule(f"ipv{self.version}", RulePriority.BY_MARK, TABLE + n, None, marks.value(n), marks.mask)
+            for n in (0, 1)
+        )
         nft = joined(
             GatewayRules(
                 tuple(MarkedTunnel(f"bgplb-e{n}", marks.value(n)) for n in (0, 1)), marks.mask, 1380

@@ -11,6 +11,8 @@ import pytest
 from dataplane import _fragmenter
 from dataplane.host import programs
 from dataplane.nft import counters, handshakes, inventory, program, silence
+from dataplane.nft._owned import OwnedTable
+from dataplane.nft._path_table import for_edge
 from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.forwarding import forward_rules
 from dataplane.nft.named_maps import has_maps
@@ -20,6 +22,7 @@ from dataplane.nft.table import Nft
 from dataplane.probe.responder import ProbeNamespace
 from fsm.records.forwarding import Forward
 from orchestrator.doctor.network import check_unreadable_rules
+from orchestrator.migrations import drill_table
 from orchestrator.site import firewall
 from tests.contract.kernel import nft_samples
 from tests.contract.kernel.conftest import inside
@@ -167,9 +170,9 @@ async def test_tables_that_a_release_wrote_with_the_new_nft_are_replaced(namespa
         nft(NEW, namespace, NEWER_SET.format(module.TABLE))
     assert len(inventory.incompatible_tables(namespace)) == 4
     assert await Nft(namespace).ensure(SHIFTED)
-    await handshakes.Handshakes(namespace).apply(handshakes.edge_table("bgplb-"))
+    await OwnedTable(f"inet {handshakes.TABLE}", namespace).load(for_edge("bgplb-", tracked=False).script())
     await counters.PrefixCounters((), namespace).remove()
-    await silence.remove_incompatible(namespace)
+    await drill_table.remove_incompatible(namespace)
     assert "5009 : 6009" in nft(OLD, namespace, "list ruleset")
 
 

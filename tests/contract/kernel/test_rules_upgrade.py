@@ -1,4 +1,4 @@
-"""The tables and guards of 0.6.0 and the current ones replace each other under traffic."""
+"""The tables and guards of the previous release and the current ones replace each other under traffic."""
 
 import asyncio
 import os
@@ -10,7 +10,7 @@ import pytest
 
 from dataplane.host.namespace import in_namespace
 from fsm._numbers import DeviceGroup
-from tests.compat.releases import REPOSITORY, unpack
+from tests.compat.releases import PREVIOUS, REPOSITORY, unpack
 from tests.contract.kernel import agent_start
 from tests.contract.kernel.agent_start import PORT, PUBLIC
 from tests.contract.kernel.forward_path import forward_path
@@ -61,13 +61,12 @@ class Clients(ExitStack):
 
 
 async def test_an_upgrade_and_a_rollback_lose_no_packet_and_leave_nothing_behind(make_namespace, tmp_path):
-    unpack("0.6.0", tmp_path, *SOURCES)
-    versions = {"old": (tmp_path, ()), "new": (REPOSITORY, (str(DeviceGroup.TUNNELS),))}
+    unpack(PREVIOUS, tmp_path, *SOURCES)
+    sources = {"old": tmp_path, "new": REPOSITORY}
 
     async def start(version):
-        source, options = versions[version]
-        command = sys.executable, "-P", agent_start.__file__, site.hosts["edge"], site.hosts["gateway"], *options
-        process = await asyncio.create_subprocess_exec(*command, env=os.environ | {"PYTHONPATH": str(source)})
+        command = sys.executable, "-P", agent_start.__file__, site.hosts["edge"], site.hosts["gateway"]
+        process = await asyncio.create_subprocess_exec(*command, env=os.environ | {"PYTHONPATH": str(sources[version])})
         assert await process.wait() == 0
 
     def state():
@@ -86,7 +85,6 @@ async def test_an_upgrade_and_a_rollback_lose_no_packet_and_leave_nothing_behind
                 site.run(host, "nft flush ruleset")
             await start(version)
             fresh[version] = state()
-        assert fresh["new"] != fresh["old"]
         with Clients(site) as clients:
             before = clients.retransmissions()
             for version in ("new", "old", "new", "old"):

@@ -12,7 +12,9 @@ from dataplane.host._socket_diag import LISTENING
 from dataplane.host.accept_queue import AcceptQueue
 from dataplane.host.namespace import in_namespace
 from dataplane.model import ROUTE_PROTOCOL, Address, KernelState
-from dataplane.nft import counters, handshakes
+from dataplane.nft import counters, handshakes, program
+from dataplane.nft._owned import OwnedTable
+from dataplane.nft._path_table import for_edge
 from dataplane.probe.kube_proxy import IPVS_DEVICE, KubeProxy
 from dataplane.rtnetlink import transport, wire
 from dataplane.rtnetlink.events import RouteEvents
@@ -190,7 +192,7 @@ async def listening_sockets(namespace):
 async def nft_counters(namespace):
     need("nft")
     with closing(handshakes.Handshakes(namespace)) as table:
-        await table.apply(handshakes.edge_table("bgplb-"))
+        await OwnedTable(f"inet {handshakes.TABLE}", namespace).load(for_edge("bgplb-", tracked=False).script())
         return table.counters()
 
 
@@ -207,8 +209,7 @@ async def nft_sets(namespace):
 
 async def nft_rules(namespace):
     need("nft")
-    with closing(handshakes.Handshakes(namespace)) as nft:
-        await nft.apply("table ip nat { chain KUBE-POSTROUTING { counter; }; }\n")
+    await program.load("ip nat", "table ip nat { chain KUBE-POSTROUTING { counter; }; }\n", namespace)
     return KubeProxy(namespace).synced_families(
         KernelState(addresses=frozenset({Address(IPVS_DEVICE, "192.0.2.1/32")}))
     )

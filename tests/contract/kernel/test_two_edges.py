@@ -12,9 +12,10 @@ from dataplane.host.namespace import in_namespace
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState
 from dataplane.probe.responder import ProbeNamespace
+from fsm._numbers import RulePriority
 from orchestrator.agents.node import marks
 from orchestrator.agents.node import state as node_state
-from orchestrator.agents.node.state import MARK_RULE, SOURCE_RULE, NodeState
+from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from tests.agents.fakes import EDGES, make_tunnel_config
 from tests.agents.node_world import node_pool
@@ -120,7 +121,7 @@ async def test_reply_leaves_by_the_requests_edge_even_after_an_edge_change(
 async def test_source_rule_before_mark_rule_sends_all_replies_to_the_first_edge(gateway: Gateway) -> None:
     """Why the rule by mark comes first."""
     wanted = gateway.desired()
-    turned = {MARK_RULE: SOURCE_RULE, SOURCE_RULE: MARK_RULE}
+    turned = {RulePriority.BY_MARK: RulePriority.BY_SOURCE, RulePriority.BY_SOURCE: RulePriority.BY_MARK}
     rules = frozenset(replace(rule, priority=turned.get(rule.priority, rule.priority)) for rule in wanted.rules)
     await gateway.make(replace(wanted, rules=rules))
     with gateway.service_and_clients() as (service, clients):
