@@ -32,6 +32,7 @@ from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.services.allocation import LOAD_BALANCER_SELECTOR
 from orchestrator.kube.services.service import Served, Service, read_service
 from orchestrator.kube.status._service_patches import for_served
+from orchestrator.kube.status.conditions import condition, stamped
 from orchestrator.kube.status.pools import UNCONFIRMED
 
 BINDINGS = Resource("rbac.authorization.k8s.io/v1", "ClusterRoleBinding", "clusterrolebindings")
@@ -143,7 +144,7 @@ def _final_status(obj: Object, now: str) -> Json:
     conditions = obj.status.get("conditions", ())
     if not conditions or any((each["type"], each["reason"]) == ("Ready", REASON) for each in conditions):
         return {}
-    ready = {"type": "Ready", "status": "Unknown", "reason": REASON, "message": MESSAGE, "lastTransitionTime": now}
+    ready = stamped(condition("Ready", None, REASON, MESSAGE), obj.metadata.generation, now)
     kept = [each for each in conditions if each["type"] not in LIVE_CONDITIONS]
     return dict.fromkeys(obj.status.keys() & LIVE_FIELDS) | {"conditions": [ready, *kept]}
 

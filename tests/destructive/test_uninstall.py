@@ -125,6 +125,7 @@ async def test_detaching_deletes_only_pure_status_objects_and_only_our_finalizer
     assert await Detacher(SimpleNamespace(call=call, group=GROUP), InstantClock(), "now").run() == {}
     released = {"metadata": {"finalizers": ["theirs"], "resourceVersion": "7"}}, "application/merge-patch+json"
     ready = {"type": "Ready", "status": "Unknown", "reason": REASON, "message": MESSAGE, "lastTransitionTime": "now"}
+    ready["observedGeneration"] = 0
     patches = {"a": released, "a/status": ({"status": {"owner": None, "conditions": [ready]}}, released[1])}
     kinds = POOLS, GROUPS, NETWORK_GATEWAYS, POLICIES
     assert writes == [

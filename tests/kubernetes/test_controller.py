@@ -118,6 +118,8 @@ async def test_applied_pool_is_served_and_reports_ready(operator: Operator) -> N
     assert route["status"]["activePeer"] == owner
     peer = await operator.until(PEERS, "gw-a", lambda found: ready(found) == "Healthy", "gateways have a status")
     assert peer["status"]["edges"][0]["bgp"] == "ESTABLISHED"
+    for found in (pool, route, peer):  # `kubectl wait` ignores any other
+        assert {each["observedGeneration"] for each in found["status"]["conditions"]} == {1}
 
 
 async def test_new_leader_keeps_ready_only_if_the_agents_still_report(

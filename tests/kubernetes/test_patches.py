@@ -1,6 +1,6 @@
 """API writes as a function of the state in etcd and the API: none in a steady state, and none to foreign objects."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
@@ -24,10 +24,11 @@ from fsm.records import (
     TunnelConfig,
 )
 from fsm.types import MANUAL
+from orchestrator.kube import _detach
 from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, BasicMetadata, Metadata, Object, Resource
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.services.in_use import AddressesInUse
-from orchestrator.kube.services.service import METALLB_ANNOTATION, Service
+from orchestrator.kube.services.service import METALLB_ANNOTATION, Served, Service, read_service
 from orchestrator.kube.status import _service_patches, patches, pools
 from orchestrator.kube.status.patches import MANAGED_LABELS, ClusterObjects, StatusContext, Write
 from orchestrator.store.cache import StoreCache
@@ -170,6 +171,57 @@ def test_tunnel_peer_object_has_all_fields() -> None:
     edge = {"name": "edge-1", "address": "10.77.0.1", "handshake": "Fresh", "bgp": "ESTABLISHED"}
     assert peer.status["edges"] == [edge]
     assert api.objects_of(GROUPS)["group"].status["gateways"] == 2
+
+
+@pytest.mark.parametrize(("processed", "expected"), [(4, 4), (3, 3)], ids=["processed", "still pending"])
+def test_every_condition_has_the_generation_that_its_status_describes(processed: int, expected: int) -> None:
+    api, found = started()
+    for resource, name in ((POOLS, "web"), (GROUPS, "group")):
+        obj = api.objects_of(resource)[name]
+        api.objects_of(resource)[name] = Object(msgspec.structs.replace(obj.metadata, generation=4), {}, obj.status)
+    apply_plan(api, found, processed_generation=processed, gateways=pools.gateway_views(found, 0.0))
+    for resource, generation in ((POOLS, expected), (GROUPS, expected), (PEERS, 3), (ROUTES, 3)):
+        (obj,) = api.objects_of(resource).values()
+        assert {each["observedGeneration"] for each in obj.status["conditions"]} == {generation}, resource.kind
+
+
+def test_an_uninstall_leaves_a_condition_of_the_current_generation() -> None:
+    api, _ = started()
+    status = _detach._final_status(api.objects_of(POOLS)["web"], LATER)
+    assert {(each["type"], each["observedGeneration"]) for each in status["conditions"]} == {
+        ("Ready", 3), ("Allocatable", 3),
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [
+        lambda service: _service_patches.for_waiting(service, ("PoolFull", "why"), NOW),
+        lambda service: _service_patches.for_address_change(service, ("AddressTaken", "why"), NOW, str),
+        lambda service: _service_patches.for_served(service, Served("PortTaken", "why"), NOW, str),
+    ],
+    ids=["Waiting", "AddressChanged", "Served"],
+)
+def test_a_services_condition_follows_its_generation_without_another_event(
+    plan: Callable[[Service], Iterable[Write]],
+) -> None:
+    def planned(generation: int, before: Write | None) -> list[Write]:
+        service = {"metadata": {"generation": generation}} | (before.body or {} if before else {})
+        return list(plan(read_service(msgspec.json.encode(service))))
+
+    (first,) = planned(1, None)
+    assert planned(1, first) == []
+    (second,) = planned(2, first)
+    written = [((each.body or {})["status"]["conditions"][0], len(each.events)) for each in (first, second)]
+    assert [(entry["observedGeneration"], count) for entry, count in written] == [(1, 1), (2, 0)]
+
+
+def test_a_message_that_the_api_server_would_refuse_is_cut() -> None:
+    api, found = started()
+    apply_plan(api, found, problems={("EIPPool", "web"): ("\N{EURO SIGN}" * 20_000,)})
+    (degraded,) = (x for x in api.objects_of(POOLS)["web"].status["conditions"] if x["type"] == "Degraded")
+    assert degraded["message"].endswith(" ...")
+    assert 32_000 < len(degraded["message"].encode()) <= 32_768
 
 
 def test_unchanged_state_plans_no_api_write() -> None:

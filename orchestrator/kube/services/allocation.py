@@ -25,6 +25,7 @@ from orchestrator.kube.services._rewrites import Rewrites
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.released_addresses import ReleasedAddresses
 from orchestrator.kube.services.service import ANNOTATION_MANAGER, Served, Service, read_service
+from orchestrator.kube.services.service import SERVED as SERVED_CONDITION
 from orchestrator.kube.services.service import WAITING as WAITING_CONDITION
 from orchestrator.kube.status import _service_patches, patches
 from orchestrator.store._claims import ClaimBook
@@ -154,7 +155,7 @@ class ServiceController:
             self._enqueue_dependents(address)
         if had != has or settled or (has and _requirements(old) != _requirements(new)):
             self._changed(had | has)
-        if new is None or old is None or old.served != new.served:
+        if new is None or old is None or (old.served, old.outdated) != (new.served, new.outdated):
             self._confirmed.pop(key, None)
         if new is None:
             return
@@ -214,7 +215,11 @@ class ServiceController:
         Called periodically, this skips the transient states of a move.
         """
         desired = ((service, served(service)) for service in self.informer.objects.values())
-        observed = {service.key: state for service, state in desired if state != service.served}
+        observed = {
+            service.key: state
+            for service, state in desired
+            if state != service.served or SERVED_CONDITION in service.outdated
+        }
         confirmed = {key: state for key, state in observed.items() if (key, state) in self._observed.items()}
         for key, _ in confirmed.items() - self._confirmed.items():
             self.queue.add((SERVED, key), 0.0)

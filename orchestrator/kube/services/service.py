@@ -124,6 +124,8 @@ class Service(msgspec.Struct, frozen=True):
     """It has the annotation `PINNED_ANNOTATION`."""
     restored: bool = False
     """bgplb's annotations were applied from an export, so another field manager owns them."""
+    outdated: frozenset[str] = frozenset()
+    """Those of bgplb's conditions that describe another generation, by their type in the default API group."""
 
     @property
     def probe_interval_s(self) -> int | None:
@@ -178,6 +180,7 @@ class _Condition(msgspec.Struct, frozen=True, gc=False):
     type: str = ""
     reason: str = ""
     message: str = ""
+    generation: int = msgspec.field(name="observedGeneration", default=0)
 
 
 class _Status(msgspec.Struct, rename="camel", frozen=True):
@@ -253,7 +256,7 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
     ranges = [each.strip() for each in ranges[:MAX_RANGES] if each.strip()]
     closed = spec.ports[:MAX_PORTS] if ranges else []
     return Service(
-        metadata=BasicMetadata(head.name, _shared(head.namespace), head.uid, head.resource_version),
+        metadata=BasicMetadata(head.name, _shared(head.namespace), head.uid, head.resource_version, head.generation),
         pool=_shared(annotations.pool[:MAX_NAME_LENGTH]),
         metallb_pool=annotations.metallb_pool[:MAX_NAME_LENGTH] if annotations.metallb_pool is not None else None,
         asked=tuple(valid_addresses(requested)),
@@ -285,6 +288,7 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
         allocated_from=_shared(annotations.allocated_from[:MAX_NAME_LENGTH]),
         marked=bool(annotations.pinned),
         restored=is_our_pin and (marker not in fields or managed.count(marker) > 1),
+        outdated=_shared(_outdated_conditions(raw, group)),
     )
 
 
@@ -304,6 +308,11 @@ def _first_equal(value: Hashable) -> Hashable:
 def _reason(status: _Status, kind: str) -> tuple[str, str] | None:
     found = next((each for each in status.conditions if each.type == kind), None)
     return (found.reason, found.message[:MAX_MESSAGE_LENGTH]) if found is not None else None
+
+
+def _outdated_conditions(raw: _RawService, group: str) -> frozenset[str]:
+    outdated = {each.type for each in raw.status.conditions if each.generation != raw.metadata.generation}
+    return frozenset(kind for kind in (WAITING, SERVED, ADDRESS_CHANGED) if kind.replace(GROUP, group) in outdated)
 
 
 def _sharing(annotations: _Annotations, spec: _Spec) -> int:

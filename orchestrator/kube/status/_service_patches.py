@@ -16,11 +16,10 @@ from orchestrator.kube.services.service import (
     Served,
     Service,
 )
+from orchestrator.kube.status.conditions import condition, stamped
 from orchestrator.kube.status.events import event
 from orchestrator.kube.status.patches import Write
-from orchestrator.kube.status.pools import (
-    UNCONFIRMED,
-)
+from orchestrator.kube.status.pools import UNCONFIRMED
 from orchestrator.kube.status.service_status import SERVED_REASON
 
 WAITING_MANAGER = "bgplb-reason"
@@ -75,9 +74,11 @@ def for_waiting(service: Service, cause: tuple[str, str] | None, now: str, type_
     before = service.waits
     if cause is None and before is not None:
         yield _service_write(service, {}, WAITING_MANAGER)
-    elif cause is not None and cause != before:
+    elif cause is not None and (cause != before or WAITING in service.outdated):
         events = (event(service, "Warning", *cause, SERVICES),) if before is None or before[0] != cause[0] else ()
-        yield _service_write(service, _true_condition(type_, cause, now), WAITING_MANAGER, events)
+        yield _service_write(
+            service, _with_condition(service, condition(type_, True, *cause), now), WAITING_MANAGER, events
+        )
 
 
 def for_address_change(
@@ -86,16 +87,14 @@ def for_address_change(
     """Yield the API write, if any, that sets or clears a Service's AddressChanged condition. Setting adds an Event."""
     if cause is None and service.address_changed is not None:
         yield _service_write(service, {}, CHANGE_MANAGER)
-    elif cause is not None and cause != service.address_changed:
-        body = _true_condition(in_group(ADDRESS_CHANGED), cause, now)
+    elif cause is not None and ((is_new := cause != service.address_changed) or ADDRESS_CHANGED in service.outdated):
+        body = _with_condition(service, condition(in_group(ADDRESS_CHANGED), True, *cause), now)
         warning = event(service, "Warning", "AddressChanged", cause[1], SERVICES)
-        yield _service_write(service, body, CHANGE_MANAGER, (warning,))
+        yield _service_write(service, body, CHANGE_MANAGER, (warning,) if is_new else ())
 
 
-def _true_condition(kind: str, cause: tuple[str, str], now: str) -> Json:
-    reason, message = cause
-    entry = {"type": kind, "status": "True", "reason": reason, "message": message, "lastTransitionTime": now}
-    return {"status": {"conditions": [entry]}}
+def _with_condition(service: Service, entry: Json, now: str) -> Json:
+    return {"status": {"conditions": [stamped(entry, service.metadata.generation, now)]}}
 
 
 def assignment(service: Service, *addresses: str) -> Write:
@@ -110,15 +109,14 @@ def for_served(service: Service, desired: Served | None, now: str, in_group: Cal
     A new reason or public address adds an Event. `in_group` moves a name to the installation's API group.
     """
     before = service.served
-    if desired == before:
+    if desired == before and SERVED not in service.outdated:
         return
     if desired is None:
         yield _service_write(service, {}, SERVED_MANAGER)
         return
     reached = desired.reason == SERVED_REASON
-    status = "Unknown" if desired.reason == UNCONFIRMED else str(reached)
-    entry = {"type": in_group(SERVED), "status": status, "reason": desired.reason, "message": desired.message}
-    body: Json = {"status": {"conditions": [entry | {"lastTransitionTime": now}]}}
+    holds = None if desired.reason == UNCONFIRMED else reached
+    body = _with_condition(service, condition(in_group(SERVED), holds, desired.reason, desired.message), now)
     if desired.address:
         body["metadata"] = {"annotations": {in_group(PUBLIC_ANNOTATION): desired.address}}
     changed = (desired.reason, desired.address) != ((before.reason, before.address) if before else (SERVED_REASON, ""))

@@ -10,8 +10,9 @@ from orchestrator.kube.api.resources import NETWORK_GATEWAYS, POLICIES, Json, No
 from orchestrator.kube.inputs.source import key_of
 from orchestrator.kube.status import patches
 from orchestrator.kube.status._assignments import assignment_fields, dated_assignment
+from orchestrator.kube.status.conditions import condition
 from orchestrator.kube.status.events import egress_events
-from orchestrator.kube.status.pools import condition, mark_unconfirmed
+from orchestrator.kube.status.pools import mark_unconfirmed
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.egress import policy_view
 
@@ -39,7 +40,7 @@ def for_network_gateway(
     status: Json = {"observedGeneration": generation}
     errors = problems.get((NETWORK_GATEWAYS.kind, name), ())
     if spec is None and not errors and not obj.spec.get("egressSID"):
-        status["conditions"] = [condition("Ready", True, "NoEgress", "this gateway offers no egress", generation)]
+        status["conditions"] = [condition("Ready", True, "NoEgress", "this gateway offers no egress")]
         yield from patches.status_write(NETWORK_GATEWAYS, obj, status, now)
         return
     served, _, message = availability_of(record)
@@ -56,8 +57,8 @@ def for_network_gateway(
     crowded = report.crowded if report is not None else ""
     if report is not None and report.srv6_address:
         status["srv6Address"] = report.srv6_address
-    ports = condition("PortsAvailable", not crowded, "PortsLow" if crowded else "Enough", crowded, generation)
-    status["conditions"] = [condition("Ready", served and not errors, reason, detail, generation), ports]
+    ports = condition("PortsAvailable", not crowded, "PortsLow" if crowded else "Enough", crowded)
+    status["conditions"] = [condition("Ready", served and not errors, reason, detail), ports]
     mark_unconfirmed(status, record, unconfirmed)
     events = tuple(egress_events(obj, status, NETWORK_GATEWAYS, ("Ready", "PortsAvailable")))
     yield from patches.status_write(NETWORK_GATEWAYS, obj, status, now, events)
@@ -102,10 +103,10 @@ def for_policy(
     else:
         accepted = True, "GatewayNodesRegistered", f"assigned to NetworkGateway {gateway.name}"
     ready = _readiness(state, message) if accepted[0] else (False, "NotServed", accepted[2])
-    status["conditions"] = [condition("Accepted", *accepted, generation), condition("Ready", *ready, generation)]
+    status["conditions"] = [condition("Accepted", *accepted), condition("Ready", *ready)]
     if spec is not None and gateway is not None and gateway.connection_limit:
         reason, at_limit = limit_condition(spec, policy_view(cache))
-        status["conditions"].append(condition("PortsAvailable", not reason, reason or "Enough", at_limit, generation))
+        status["conditions"].append(condition("PortsAvailable", not reason, reason or "Enough", at_limit))
     mark_unconfirmed(status, record, unconfirmed)
     events = tuple(egress_events(obj, status, POLICIES, ("Accepted", "PortsAvailable")))  # failovers go to the gateway
     yield from patches.status_write(POLICIES.in_namespace(obj.metadata.namespace), obj, status, now, events)

@@ -14,6 +14,7 @@ from orchestrator.kube.metallb._offers import Offer, listed_last
 from orchestrator.kube.metallb.address_ranges import free_count, free_text
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import worker_status
+from orchestrator.kube.status.conditions import condition, stamped
 from orchestrator.kube.status.events import move_events, pool_events
 from orchestrator.kube.status.pools import (
     HANDSHAKE_TIME,
@@ -21,7 +22,6 @@ from orchestrator.kube.status.pools import (
     RESERVED_SUFFIX,
     GatewayViews,
     address_pools,
-    condition,
     degrade,
     group_status,
     mark_unconfirmed,
@@ -141,7 +141,7 @@ def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
         if offer.message and spec is not None and context.used is not None:
             spec = replace(spec, excluded=(*spec.excluded, *sorted(offer.withheld)))
             status["addressesFree"] = min(sum(free_count(spec, context.used, each) for each in (4, 6)), MAX_FREE)
-            status["conditions"].append(condition("Claimed", True, "ObjectsVanished", offer.message, generation))
+            status["conditions"].append(condition("Claimed", True, "ObjectsVanished", offer.message))
         for shard in cache.shard_records(name):
             mark_unconfirmed(status, shard, context.unconfirmed)
         if context.free_by_family and spec and context.used is not None and (free := free_text(spec, context.used)):
@@ -296,11 +296,15 @@ def _derived_object(
 def status_write(
     resource: Resource, obj: Object, status: Json, now: str, events: tuple[Json, ...] = ()
 ) -> Iterator[Write]:
-    """Yield the API write that sets the status of the Kubernetes object `obj`, unless it already has that status."""
+    """Yield the API write that sets the status of the Kubernetes object `obj`, unless it already has that status.
+
+    All conditions get the status's `observedGeneration`, or the object's generation if its kind has no such field.
+    """
+    generation = status.get("observedGeneration", obj.metadata.generation)
     before = obj.status.get("conditions", ())
     since = {(each.get("type"), each.get("status")): each.get("lastTransitionTime") for each in before}
-    stamped = [c | {"lastTransitionTime": since.get((c["type"], c["status"])) or now} for c in status["conditions"]]
-    status = status | {"conditions": stamped}
+    conditions = [stamped(c, generation, since.get((c["type"], c["status"])) or now) for c in status["conditions"]]
+    status = status | {"conditions": conditions}
     if obj.status != status and _normalised(obj.status) != _normalised(status):
         yield Write(resource, obj.metadata.name, {"status": status}, "status", events=events)
 

@@ -28,6 +28,7 @@ from orchestrator.daemon.clock import iso
 from orchestrator.kube.api.resources import Json
 from orchestrator.kube.metallb.address_ranges import allocatable_ranges, free_count, reserved_prefixes
 from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.status.conditions import condition
 from orchestrator.kube.status.shards import combined_conditions, owners_text, pool_shard
 from orchestrator.store.cache import StoreCache
 
@@ -53,13 +54,7 @@ def gateway_views(cache: StoreCache, now_s: float) -> GatewayViews:
     return {name: assess_gateway(name, group, snapshot) for group in groups for name in group.gateways}
 
 
-def condition(type_: str, holds: bool, reason: str, message: str, generation: int = 0) -> Json:
-    """Build a Kubernetes condition, without `lastTransitionTime`."""
-    status = "True" if holds else "False"
-    return {"type": type_, "status": status, "reason": reason, "message": message, "observedGeneration": generation}
-
-
-def _pool_conditions(record: PoolRecord, generation: int) -> list[Json]:
+def _pool_conditions(record: PoolRecord) -> list[Json]:
     state, active = PoolState(record.state), record.conditions
     served, reason, message = availability_of(record)
     has_owner = served or reason in UNSERVED_CONDITIONS  # such a fault does not stop the owner's announcement
@@ -70,22 +65,22 @@ def _pool_conditions(record: PoolRecord, generation: int) -> list[Json]:
     faults = [c for c in active if c.type not in (NOT_ANNOUNCED, *INFORMATIONAL_CONDITIONS)]
     text = "; ".join(f"{c.type}: {c.message or c.reason}" for c in faults) or "no problems"
     return [
-        condition("Ready", served, reason, message, generation),
-        condition("Advertised", announced, *((pending.reason, pending.message) if pending else cause), generation),
-        condition("Progressing", state not in STEADY_STATES, str(state), record.cause or message, generation),
-        condition("Degraded", bool(faults), faults[0].type if faults else str(state), text, generation),
-        *(condition(c.type, True, c.reason, c.message, generation) for c in active if c.type == FRAGMENTS_DROPPED),
+        condition("Ready", served, reason, message),
+        condition("Advertised", announced, *((pending.reason, pending.message) if pending else cause)),
+        condition("Progressing", state not in STEADY_STATES, str(state), record.cause or message),
+        condition("Degraded", bool(faults), faults[0].type if faults else str(state), text),
+        *(condition(c.type, True, c.reason, c.message) for c in active if c.type == FRAGMENTS_DROPPED),
     ]
 
 
-def _conditions_of(shards: Sequence[PoolRecord], generation: int) -> list[Json]:
+def _conditions_of(shards: Sequence[PoolRecord]) -> list[Json]:
     if len(shards) == 1:
-        return _pool_conditions(shards[0], generation)
-    by_shard = {each.name: _pool_conditions(each, generation) for each in placed_shards(shards)}
+        return _pool_conditions(shards[0])
+    by_shard = {each.name: _pool_conditions(each) for each in placed_shards(shards)}
     return combined_conditions(by_shard, owners_text(shards))
 
 
-def _with_problems(conditions: list[Json], problems: Sequence[str], generation: int) -> list[Json]:
+def _with_problems(conditions: list[Json], problems: Sequence[str]) -> list[Json]:
     """Return `conditions` with the validation errors `problems`, if any, reported in the Degraded condition.
 
     If Degraded would be the only condition, Ready=False is added.
@@ -95,8 +90,8 @@ def _with_problems(conditions: list[Json], problems: Sequence[str], generation: 
     text = "; ".join(problems)
     retained = [each for each in conditions if each["type"] != "Degraded"]
     if not retained:
-        retained = [condition("Ready", False, "Refused", text, generation)]
-    return [*retained, condition("Degraded", True, "Refused", text, generation)]
+        retained = [condition("Ready", False, "Refused", text)]
+    return [*retained, condition("Degraded", True, "Refused", text)]
 
 
 def degrade(status: Json, reason: str, message: str) -> None:
@@ -122,9 +117,9 @@ def pool_status(
     record, spec = cache.pools.get(name), cache.pool_specs().get(name)
     shards = cache.shard_records(name)
     if record is None:
-        conditions = [] if problems else [condition("Ready", False, "Pending", "waiting for the leader", generation)]
+        conditions = [] if problems else [condition("Ready", False, "Pending", "waiting for the leader")]
     else:
-        conditions = _conditions_of(shards, generation)
+        conditions = _conditions_of(shards)
     status: Json = {"observedGeneration": generation}
     if record is not None and record.owner:
         status["owner"] = record.owner
@@ -134,17 +129,17 @@ def pool_status(
         status["addressesUsed"] = sum(used.count(span(prefix)) for prefix in spec.addresses)
         status["addressesFree"] = min(free_count(spec, used, 4) + free_count(spec, used, 6), MAX_FREE)
         if spec.leaving:
-            conditions.append(_shrinking(spec, used, generation))
+            conditions.append(_shrinking(spec, used))
     if metallb["status"] == "True":
         status["metallbPool"] = metallb["message"]
-    return status | {"conditions": [*_with_problems(conditions, problems, generation), metallb]}
+    return status | {"conditions": [*_with_problems(conditions, problems), metallb]}
 
 
-def _shrinking(spec: PoolSpec, used: AddressesInUse, generation: int) -> Json:
+def _shrinking(spec: PoolSpec, used: AddressesInUse) -> Json:
     """The Shrinking condition: the prefixes pending removal and the Services that still use them."""
     holders = {service for prefix in spec.leaving for _, held in used.holders(span(prefix)) for service in held}
     text = f"{name_list(spec.leaving)} will be removed once no Service uses it; used by: {name_list(holders)}"
-    return condition("Shrinking", True, "AddressesInUse", text, generation)
+    return condition("Shrinking", True, "AddressesInUse", text)
 
 
 def group_status(cache: StoreCache, name: str, generation: int, problems: Sequence[str], views: GatewayViews) -> Json:
@@ -152,7 +147,7 @@ def group_status(cache: StoreCache, name: str, generation: int, problems: Sequen
     named = group.gateways if group is not None else ()
     ready = [gateway for gateway in named if gateway in views and views[gateway].usable]
     if group is None:
-        conditions = [] if problems else [condition("Ready", False, "Pending", "waiting for the leader", generation)]
+        conditions = [] if problems else [condition("Ready", False, "Pending", "waiting for the leader")]
     else:
         not_ready = [gateway for gateway in named if gateway not in ready]
         text = f"not ready: {name_list(not_ready)}" if not_ready else "all gateways are ready"
@@ -160,11 +155,11 @@ def group_status(cache: StoreCache, name: str, generation: int, problems: Sequen
         single = len(named) == 1 == group.standbys and not any(pool and lost_node(pool, group) for pool in pools)
         few_left = len(ready) < (1 if single else 1 + group.standbys)
         conditions = [
-            condition("Ready", bool(ready), "GatewayReady" if ready else "NoGatewayReady", text, generation),
-            condition("Degraded", few_left, "FewGateways" if few_left else "GatewayReady", text, generation),
+            condition("Ready", bool(ready), "GatewayReady" if ready else "NoGatewayReady", text),
+            condition("Degraded", few_left, "FewGateways" if few_left else "GatewayReady", text),
         ]
     counts = {"gateways": len(named), "ready": len(ready)}
-    return {"observedGeneration": generation, **counts, "conditions": _with_problems(conditions, problems, generation)}
+    return {"observedGeneration": generation, **counts, "conditions": _with_problems(conditions, problems)}
 
 
 def tunnel_peer(
@@ -223,7 +218,7 @@ def route_advertisement(cache: StoreCache, record: PoolRecord, spec: PoolSpec) -
     """Return the `spec` and `status` of the RouteAdvertisement that shows a pool's gateways, prefixes and next hops."""
     group = cache.groups().get(spec.gateway_ref)
     shards = [record, *cache.shard_records(record.name)[1:]]
-    status = _route_of(cache, record, group) | {"conditions": _conditions_of(shards, 0)}
+    status = _route_of(cache, record, group) | {"conditions": _conditions_of(shards)}
     status["prefixes"] = list(record.addresses or spec.addresses)
     if group is not None:
         status["mtu"] = group.mtu
