@@ -15,13 +15,13 @@ def parse_range(text: str) -> Range:
     version = 6 if ":" in text else 4
     if "-" in text:
         start, _, end = text.partition("-")
-        first = _number(version, start)
-        last = _number(version, end)
+        first = address_number(version, start)
+        last = address_number(version, end)
         if last < first:
             raise ValueError("a range with its lower address first")
     else:
         start, slash, length = text.partition("/")
-        first = last = _number(version, start)
+        first = last = address_number(version, start)
         if slash:
             if not (length.isascii() and length.isdigit() and len(length) < 4) or int(length) > ADDRESS_BITS[version]:
                 raise ValueError(RANGE_RULE)
@@ -46,7 +46,8 @@ def format_ranges(ranges: Ranges, version: int) -> Iterator[str]:
             yield f"{_text(version, first)}/{ADDRESS_BITS[version] - host_mask.bit_length()}"
 
 
-def _number(version: int, address: str) -> int:
+def address_number(version: int, address: str) -> int:
+    """Parse an address of that IP version. Raises ValueError with what is allowed."""
     try:
         return int.from_bytes(inet_pton(_FAMILIES[version], address))
     except (OSError, ValueError):

@@ -12,6 +12,7 @@ from fsm.shards import MAX_SPREAD
 from orchestrator.config.problems import setting
 from orchestrator.config.sections import NAME_RULE, NODE_NAME_RULE
 from orchestrator.intent.fields import Keyed, Manifest, Name, NodeName
+from orchestrator.intent.limits import MAX_GROUP_PREFIXES
 
 Timestamp = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
 """An instant as RFC 3339 writes it, in UTC: 2026-03-04T05:06:07Z."""
@@ -287,7 +288,10 @@ class RouteAdvertisementStatus(_Route):
     """The pool's active gateway and next hops. With `spread` they are those of shard 0, and `state` is the worst."""
 
     prefixes: Annotated[tuple[Annotated[str, Field(max_length=43)], ...], Field(strict=False), Keyed()] = setting(
-        (), "Prefixes that the edges send to the active gateway", allowed="a list of prefixes", max_length=64
+        (),
+        "Prefixes that the edges send to the active gateway",
+        allowed="a list of prefixes",
+        max_length=MAX_GROUP_PREFIXES,  # more than in a manifest, as removed prefixes stay while they are in use
     )
     mtu: int | None = setting(None, "MTU of the path, in bytes", allowed="a number")
     active_peers: str | None = _OWNERS

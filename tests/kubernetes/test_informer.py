@@ -151,6 +151,14 @@ async def test_informer_skips_a_malformed_object(tmp_path: Path) -> None:
         await eventually(lambda: names(found) == {"b"}, "the good one")
 
 
+async def test_an_object_that_becomes_malformed_keeps_its_last_form(tmp_path: Path) -> None:
+    expired = ("ERROR", {"code": 410, "message": "too old resource version"})
+    server = Server(page(item("a", 1)), stream(expired), page(item("a", 2) | {"spec": 7}, item("b", 3), version=30))
+    async with running_informer(server, tmp_path) as (found, heard):
+        await eventually(lambda: "b" in names(found), "a new list")
+        assert (found.objects["", "a"].spec, heard) == ({"n": 1}, ["a", "b"])
+
+
 async def test_informer_reads_a_very_deeply_nested_object(tmp_path: Path) -> None:
     """A tenant can nest ten thousand levels in `managedFields`, which bgplb does not use."""
     written = '{"f:a":' * 10_000 + "{}" + "}" * 10_000

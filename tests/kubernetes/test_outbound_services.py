@@ -145,6 +145,13 @@ def test_source_ranges_move_the_health_check_to_the_node_port(ranges, node_port,
     assert ((check.address, check.port, check.host), leader.reasons()) == (target, reasons)
 
 
+def test_a_checked_port_beyond_those_that_are_read_is_reported():
+    leader = Leader(replace(WEB, health_check=HealthCheck("10.79.0.1", 443, "/")))
+    ports = [{"port": port, "nodePort": 30000 + port} for port in (*range(1, 65), 443)]
+    observe(leader, [service(value="false", ports=ports, loadBalancerSourceRanges=["198.51.100.0/24"])], None)
+    assert leader.reasons() == {"ns/mail": ["TooManyPorts"]}
+
+
 @pytest.mark.parametrize(("allowed", "node_port"), [("169.254.77.2/32", 30443), ("0.0.0.0/32", 0), ("0.0.0.0/1", 0)])
 def test_calicos_ebpf_applies_source_ranges_to_a_check_before_it_has_an_address(allowed, node_port):
     leader = Leader(replace(WEB, health_check=HealthCheck("10.79.0.1", 443)))

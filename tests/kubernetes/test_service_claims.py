@@ -11,7 +11,6 @@ from fsm.records import Reservation
 from fsm.records._claims import Claim
 from fsm.records.forwarding import PortMapping
 from fsm.records.services import PoolServices, PortClaim
-from orchestrator.kube.api.informer import MAX_OBJECT_BYTES
 from orchestrator.kube.api.resources import BasicMetadata, Metadata, Object
 from orchestrator.kube.services._handover import CONTEST_S, MAX_WAIT_S, QUIET_S
 from orchestrator.kube.services.allocation import ANNOTATE, PoolLookup, ServiceController
@@ -181,9 +180,9 @@ async def test_a_reported_change_outlasts_a_second_address_unless_that_is_the_lo
     assert (f"it has {NEW} and {second} {why}" in str(write.body), bool(write.body)) == (stays, stays)
 
 
-async def test_a_service_that_is_too_large_to_read_has_not_vanished():
+async def test_a_service_that_cannot_be_read_has_not_vanished():
     async def call(*_, **__):
-        head = {"name": "shop", "namespace": "shops", "annotations": {"note": "x" * MAX_OBJECT_BYTES}}
+        head = {"name": "shop", "namespace": "shops", "annotations": "malformed"}
         return json.dumps({"metadata": {"resourceVersion": "300"}, "items": [{"metadata": head}]}).encode()
 
     await (leader := Leader()).lists(shop("old", has=OLD, pin=OLD))

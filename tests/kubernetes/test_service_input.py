@@ -1,4 +1,4 @@
-"""Tenants' objects are cheap to process, even at and above the API server's size limit."""
+"""Tenants' objects are cheap to process, even at the API server's size limit."""
 
 import json
 import time
@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 
-from orchestrator.kube.api.informer import MAX_OBJECT_BYTES, LineSplitter
+from orchestrator.kube.api.informer import LineSplitter
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, POOL_ANNOTATION, WAITING, Service, read_service
 from orchestrator.kube.services.service_annotations import pending_reason
 
 HEAD = {"name": "shop", "namespace": "web", "uid": "u", "resourceVersion": "7"}
+MAX_OBJECT_BYTES = 3 * 2**19
+"""What a cluster stores by default."""
 
 
 def text(metadata: dict[str, Any], spec: dict[str, Any], status: dict[str, Any]) -> bytes:
@@ -64,8 +66,7 @@ def best_duration_s(data: bytes, times: int) -> float:
 @pytest.mark.benchmark
 @pytest.mark.parametrize("kind", HOSTILE)
 def test_parsing_a_hostile_service_costs_time_proportional_to_its_size(kind: str) -> None:
-    """The size is bounded too, because objects above `MAX_OBJECT_BYTES` are not parsed."""
-    usual, hostile = typical_service(), HOSTILE[kind](MAX_OBJECT_BYTES - 300)
+    usual, hostile = typical_service(), HOSTILE[kind](MAX_OBJECT_BYTES * 9 // 10)
     assert MAX_OBJECT_BYTES / 2 < len(hostile) <= MAX_OBJECT_BYTES
     longer, larger = best_duration_s(hostile, 1) / best_duration_s(usual, 50), len(hostile) / len(usual)
     assert longer < 3 * larger, f"it is {larger:.0f} times as large and takes {longer:.0f} times as long"
@@ -82,8 +83,35 @@ def test_overlong_pool_annotation_matches_no_pool() -> None:
     assert read_service(text({"annotations": {POOL_ANNOTATION: "x" * 64}}, {}, {})).pool != "x" * 63
 
 
-def test_oversized_watch_line_is_skipped_and_the_next_is_read() -> None:
-    lines, data = LineSplitter(), b"a\n" + b"x" * (MAX_OBJECT_BYTES + 1) + b"\nb" + b"y" * 10 + b"\nc"
+def test_a_watch_line_of_any_length_is_read() -> None:
+    wanted = [b"a", b"x" * 2 * MAX_OBJECT_BYTES, b"b"]
+    lines, data = LineSplitter(), b"\n".join((*wanted, b"unfinished"))
     pieces = [data[at : at + 1000] for at in range(0, len(data), 1000)]
-    assert [line for piece in pieces for line in lines.feed(piece)] == [b"a", b"b" + b"y" * 10]
-    assert lines.dropped
+    assert [line for piece in pieces for line in lines.feed(piece)] == wanted
+
+
+def with_ranges(*last: str) -> Service:
+    others = [f"10.{n >> 8}.{n & 255}.0/24" for n in range(5000)]
+    return read_service(text({}, {"ports": [{"port": 80}], "loadBalancerSourceRanges": [*others, *last]}, {}))
+
+
+@pytest.mark.parametrize(
+    ("last", "check", "unspecified", "everyone"),
+    [
+        ("169.254.77.2/32", (4,), (), ()),
+        (" 169.254.77.3/31 ", (4,), (), ()),
+        ("169.254.77.3/32", (), (), ()),
+        ("fd00::/8", (6,), (), ()),
+        ("0.0.0.0/32", (), (4,), ()),
+        ("::/0", (6,), (6,), (6,)),
+        ("0.0.0.0/-1", (), (), ()),
+        ("169.254.77.2/33", (), (), ()),
+        ("nonsense/0", (), (), ()),
+    ],
+)
+def test_the_last_of_many_source_ranges_counts(
+    last: str, check: tuple[int, ...], unspecified: tuple[int, ...], everyone: tuple[int, ...]
+) -> None:
+    found = with_ranges(last)
+    assert (found.admits_check, found.admits_unspecified, found.admits_all) == (check, unspecified, everyone)
+    assert found.ranges_checksum != with_ranges().ranges_checksum

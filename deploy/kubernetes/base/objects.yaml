@@ -2490,7 +2490,7 @@ spec:
               prefixes:
                 description: 'Prefixes that the edges send to the active gateway. Allowed: a list of prefixes.'
                 type: array
-                maxItems: 64
+                maxItems: 30000
                 x-kubernetes-list-type: set
                 items:
                   type: string

@@ -28,6 +28,7 @@ CHUNK_BYTES = 2**16
 """The read buffer size. Other tasks run between chunks of a response."""
 MANAGER = "bgplb"
 """The default field manager for server-side apply."""
+_TOO_LARGE_TEXTS = ("etcdserver: request is too large", "message larger than max")
 
 
 class ErrorBody(msgspec.Struct, frozen=True):
@@ -54,9 +55,17 @@ class ApiError(Exception):
         return match[1].strip(".") if match is not None else ""
 
     @property
+    def is_too_large(self) -> bool:
+        """Whether the write would make its object larger than the cluster stores.
+
+        The API server passes on the refusals of etcd and of its gRPC client with status 500, and only as text.
+        """
+        return self.code == 413 or any(text in str(self) for text in _TOO_LARGE_TEXTS)
+
+    @property
     def is_server_error(self) -> bool:
         """Whether the server is unreachable, failing or overloaded, as opposed to rejecting this request."""
-        rejected = self.unknown_field or "failed calling webhook" in str(self)
+        rejected = self.unknown_field or self.is_too_large or "failed calling webhook" in str(self)
         return (self.code in (0, 429) or self.code >= 500) and not rejected
 
 

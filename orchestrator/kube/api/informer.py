@@ -1,6 +1,6 @@
 """An informer: caches all Kubernetes objects of one kind with a paginated list followed by a resumable watch.
 
-Oversized objects are skipped, to limit the time spent parsing any object that a cluster user creates.
+It reads objects of any size. The API server limits that, by default to 1.5 MiB, and tells whoever sends a larger one.
 """
 
 from collections.abc import Callable, Iterator
@@ -23,10 +23,6 @@ PAGE_BYTES = 2**21
 """The maximum size of a page. A larger one is requested again with fewer objects."""
 NOTIFY_BATCH_SIZE = 50
 """Objects processed before yielding to the event loop."""
-MAX_OBJECT_BYTES = 2**18
-"""The size limit of an object in bytes, about 100 times a typical Service. The API server allows megabytes."""
-RELIST_INTERVAL_S = 60.0
-"""The minimum interval between relists caused by a skipped watch event, which may have been a deletion."""
 IDLE_TIMEOUT_S = 45.0
 """The idle timeout of a watch, which detects a server that was lost without closing its connections."""
 WATCH_TIMEOUT_S = 40
@@ -71,28 +67,18 @@ class _Bookmark(msgspec.Struct):
 
 
 class LineSplitter:
-    """Splits a byte stream into lines, dropping lines longer than `MAX_OBJECT_BYTES`."""
+    """Splits a byte stream into lines."""
 
     def __init__(self) -> None:
         self._partial: list[bytes] = []
-        self._size = 0
-        self.dropped = False
-        """Whether any line was dropped."""
 
     def feed(self, chunk: bytes) -> Iterator[bytes]:
         """Consume a chunk and yield the lines that it completes."""
         *ends, rest = chunk.split(b"\n")
         for end in ends:
-            if self._size + len(end) <= MAX_OBJECT_BYTES:
-                yield b"".join((*self._partial, end))
-            else:
-                self.dropped = True
-            self._partial, self._size = [], 0
-        self._size += len(rest)
-        if self._size <= MAX_OBJECT_BYTES:
-            self._partial.append(rest)
-        else:
-            self._partial.clear()
+            yield b"".join((*self._partial, end))
+            self._partial = []
+        self._partial.append(rest)
 
 
 class Informer(Generic[T]):
@@ -121,7 +107,7 @@ class Informer(Generic[T]):
         self._read = read
         self.objects: dict[ObjectKey, T] = {}
         self.skipped: set[ObjectKey] = set()
-        """The oversized or malformed objects of the last list. They exist, but are not in `objects`."""
+        """The malformed objects of the last list. They exist, but `objects` has at most their last readable form."""
         self.listed = False
         """Whether the initial list has completed."""
         self.synced = False
@@ -135,9 +121,7 @@ class Informer(Generic[T]):
         self.replacing = False
         """Whether `on_change` is being called for a list. A missing object then need not have been deleted."""
         self.lists = self.replacements = 0
-        self._listed_s = float("-inf")
         self._version = ""
-        self._skipped_event = False
         self._schedule = WatchSchedule(WATCH_TIMEOUT_S)
 
     @property
@@ -182,7 +166,6 @@ class Informer(Generic[T]):
     async def relist(self) -> None:
         """List all objects and replace the cache, treating missing objects as deleted. Raises ApiError."""
         self.lists += 1
-        self._listed_s, self._skipped_event = self._clock.now(), False
         objects: dict[ObjectKey, T] = {}
         skipped: set[ObjectKey] = set()
         query, limit = dict(self._selector), PAGE_SIZE
@@ -207,6 +190,7 @@ class Informer(Generic[T]):
                         skipped.add((head.namespace, head.name))
             if not page.metadata.continue_:
                 self.absent, self.skipped = False, skipped
+                objects |= {key: self.objects[key] for key in skipped if key in self.objects}
                 self._schedule.listed(self._clock.now())
                 await self._replace_cache(objects, page.metadata.resource_version)
                 return
@@ -224,7 +208,7 @@ class Informer(Generic[T]):
         self.replacements += 1
 
     async def _watch(self) -> None:
-        """Apply Kubernetes watch events to the cache until the stream ends or an oversized event forces a relist."""
+        """Apply Kubernetes watch events to the cache until the stream ends."""
         query = {
             "watch": "true",
             "allowWatchBookmarks": "true",
@@ -238,10 +222,6 @@ class Informer(Generic[T]):
                 async for chunk in response:
                     for line in lines.feed(chunk):
                         self._on_event(line)
-                    self._skipped_event |= lines.dropped
-                    if self._skipped_event and self._clock.now() - self._listed_s > RELIST_INTERVAL_S:
-                        self._version = ""
-                        return
             finally:
                 self._schedule.ended(self._clock.now())
 
@@ -276,9 +256,9 @@ class Informer(Generic[T]):
         self._on_change(old, obj)
 
     def _decode(self, data: bytes | msgspec.Raw) -> T | None:
-        """Decode an object; returns None if it is oversized or malformed, so that it does not block the others."""
+        """Decode an object; returns None if it is malformed, so that it does not block the others."""
         try:
-            return self._read(data) if len(data) <= MAX_OBJECT_BYTES else None
+            return self._read(data)
         except msgspec.MsgspecError as error:
             self.error = f"{self.resource.path}: skipped an invalid object: {error}"
             return None

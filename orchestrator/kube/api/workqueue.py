@@ -8,8 +8,9 @@ from typing import NoReturn
 from fsm.ports import Clock
 from orchestrator.daemon.clock import iso
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.api.resources import EVENTS, Json
+from orchestrator.kube.api.resources import EVENTS, Json, Metadata, Object
 from orchestrator.kube.status._leftovers import emptied_fields, removal_patch
+from orchestrator.kube.status.events import event
 from orchestrator.kube.status.patches import Write
 from orchestrator.store._main_loops import main_loop
 from orchestrator.store.tasks import wait_for_event
@@ -108,7 +109,7 @@ class WorkQueue:
             self._backoffs_s.pop(subject, None)
             self.error = ""
         except ApiError as error:
-            new = subject not in self._backoffs_s and str(error) != self.error
+            new = not self._is_retry(subject) and str(error) != self.error
             self.error = str(error)
             if new:
                 self._log("Kubernetes API write failed", object="/".join(subject), reason=self.error)
@@ -144,13 +145,24 @@ class WorkQueue:
                 self._on_response(write, error)
                 if error.is_server_error:
                     raise
+                if error.is_too_large and not self._is_retry(subject):
+                    await self._report_too_large(write)
                 if not (write.resource_version and error.code == 409):
                     refused = error
                 continue
-            for event in write.events:
-                await self._emit_event(event)
+            for each in write.events:
+                await self._emit_event(each)
         if refused is not None:
             raise refused
+
+    def _is_retry(self, subject: WorkItem) -> bool:
+        return subject in self._backoffs_s
+
+    async def _report_too_large(self, write: Write) -> None:
+        """Tell the object's owner by an Event, as the object has no room for a condition."""
+        note = "the object is at the cluster's size limit, so bgplb cannot write to it; make it smaller"
+        target = Object(Metadata(write.name, write.resource.namespace, write.uid))
+        await self._emit_event(event(target, "Warning", "TooLarge", note, write.resource))
 
     def _next_write(self, subject: WorkItem, done: set[tuple[str, str, str, str]]) -> Write | None:
         """Return the first API write that the Kubernetes object needs and that is not in `done`, or None.
@@ -194,21 +206,21 @@ class WorkQueue:
                     raise
         self._on_response(write, response)
 
-    async def _emit_event(self, event: Json) -> None:
+    async def _emit_event(self, content: Json) -> None:
         """Create an Event, best effort: the object's conditions carry the same information."""
         now_ms = self._wall_ms()
-        name = f"{event['regarding']['name'][:200]}.{now_ms:x}{self.writes % 4096:03x}"
-        events = EVENTS.in_namespace(event["regarding"].get("namespace", EVENTS.namespace))
+        name = f"{content['regarding']['name'][:200]}.{now_ms:x}{self.writes % 4096:03x}"
+        events = EVENTS.in_namespace(content["regarding"].get("namespace", EVENTS.namespace))
         head = {
             "apiVersion": EVENTS.api_version,
             "kind": EVENTS.kind,
             "metadata": {"name": name, "namespace": events.namespace},
             "eventTime": micro_time(now_ms),
             "reportingInstance": "bgplb",
-            "regarding": event["regarding"] | {"apiVersion": self._api.in_group(event["regarding"]["apiVersion"])},
+            "regarding": content["regarding"] | {"apiVersion": self._api.in_group(content["regarding"]["apiVersion"])},
         }
         try:
-            await self._api.call("POST", events.path, body=event | head)
+            await self._api.call("POST", events.path, body=content | head)
         except ApiError as error:
             self._log("failed to create a Kubernetes Event", reason=str(error))
 

@@ -22,7 +22,7 @@ from orchestrator.kube.services._kept_ports import KeptPorts
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import PodView, assign_sources
 from orchestrator.kube.services.port_claims import Assignment, PoolMember, assign, excess_port_reasons
-from orchestrator.kube.services.service import Service
+from orchestrator.kube.services.service import MAX_PORTS, Service
 from orchestrator.kube.services.service_annotations import Reason
 
 STARTING_S = 0.5
@@ -43,6 +43,7 @@ CHECK_BLOCKED = (
     "set allocateLoadBalancerNodePorts, or allow 169.254.77.2/32 and fd62:6770:6c62::2/128 "
     "(with Calico's eBPF data plane, 0.0.0.0/32 and ::/128)"
 )
+CHECK_UNREAD = f"with loadBalancerSourceRanges, the port of the pool's health check must be among its first {MAX_PORTS}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +153,8 @@ class ServiceTracker:
                 reasons += _invalid_annotations(member.service)
                 if _check_node_port(member, cluster) == 0:
                     reasons.append(("HealthCheckBlocked", CHECK_BLOCKED))
+                if _hides_checked_port(member, cluster):
+                    reasons.append(("TooManyPorts", CHECK_UNREAD))
                 if member.service.dsr and not member.service.local:
                     reasons.append(("DirectServerReturn", DIRECT_RETURN))
                 if pool.shared_ports:
@@ -225,13 +228,25 @@ def _concerns_any_pool(service: Service) -> bool:
     )
 
 
-def _check_node_port(member: PoolMember, cluster: Cluster) -> int | None:
-    """If the Service's source ranges apply to the pool's health check, return the checked port's node port, or 0."""
+def _blocked_check_port(member: PoolMember, cluster: Cluster) -> int | None:
+    """Return the port of the pool's health check, if the check goes to this Service and no source range admits it."""
     check = member.pool.health_check
     admitted = member.service.admits_unspecified if cluster.calico_ebpf else member.service.admits_check
     if check is None or check.address not in member.addresses or span(check.address)[0] in admitted:
         return None
-    return dict(member.service.restricted).get(check.port)
+    return check.port
+
+
+def _check_node_port(member: PoolMember, cluster: Cluster) -> int | None:
+    """If the Service's source ranges apply to the pool's health check, return the checked port's node port, or 0."""
+    port = _blocked_check_port(member, cluster)
+    return None if port is None else dict(member.service.restricted).get(port)
+
+
+def _hides_checked_port(member: PoolMember, cluster: Cluster) -> bool:
+    """Whether a blocked health check may go to one of the ports that were not read, and so gets no node port."""
+    service, port = member.service, _blocked_check_port(member, cluster)
+    return port is not None and service.more_ports and bool(service.restricted) and port not in dict(service.restricted)
 
 
 def _index(pools: Iterable[PoolSpec]) -> PrefixIndex[str] | None:

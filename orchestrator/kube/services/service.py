@@ -4,10 +4,8 @@ The API server allows 256 KiB of annotations and tens of thousands of ports, lab
 package sees Services only through `read_service`.
 """
 
-from collections.abc import Callable, Hashable, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Hashable
 from functools import cache, lru_cache
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import TypeVar, cast
 from zlib import crc32
 
@@ -17,6 +15,7 @@ from fsm.records.service_probes import INTERVAL_S, MAX_INTERVAL_S
 from orchestrator.intent.manifests import GROUP
 from orchestrator.kube.api.resources import BasicMetadata
 from orchestrator.kube.services._assigned import ADDRESS_CHANGED, valid_addresses
+from orchestrator.kube.services.source_ranges import CHECK_SOURCES, UNSPECIFIED, admitted_sources
 
 POOL_ANNOTATION, METALLB_ANNOTATION = f"{GROUP}/eip-pool", "metallb.io/address-pool"
 ADDRESSES_ANNOTATION = "metallb.io/loadBalancerIPs"
@@ -36,9 +35,7 @@ OUTBOUND_VALUES = {"true": (4, 6), "IPv4": (4,), "IPv6": (6,)}
 """The IP versions for which each value makes the Service's pods use its address as their source."""
 PROBE_ANNOTATION = f"{GROUP}/probe-interval"
 """The seconds between an edge's probes of the Service, or `off`."""
-MAX_SELECTOR_LABELS = MAX_RANGES = 64
-CHECK_SOURCES = (ip_address("169.254.77.2"), ip_address("fd62:6770:6c62::2"))
-_UNSPECIFIED = (IPv4Address(0), IPv6Address(0))
+MAX_SELECTOR_LABELS = 64
 
 MAX_NAME_LENGTH = 64
 """Pool names are cut to this length, one above the maximum, so that a truncated name never matches a real pool."""
@@ -252,8 +249,9 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
     served = next((each for each in raw.status.conditions if each.type == served_type), None)
     outbound = None if annotations.outbound == "false" else annotations.outbound[:MAX_NAME_LENGTH]
     selects = outbound is not None and len(spec.selector) <= MAX_SELECTOR_LABELS
-    ranges = spec.load_balancer_source_ranges or annotations.source_ranges.split(",", MAX_RANGES)
-    ranges = [each.strip() for each in ranges[:MAX_RANGES] if each.strip()]
+    stated = spec.load_balancer_source_ranges or annotations.source_ranges.split(",")
+    ranges = list(filter(None, map(str.strip, stated)))
+    admitted = admitted_sources(ranges)
     closed = spec.ports[:MAX_PORTS] if ranges else []
     return Service(
         metadata=BasicMetadata(head.name, _shared(head.namespace), head.uid, head.resource_version, head.generation),
@@ -273,8 +271,8 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
         more_ports=len(spec.ports) > MAX_PORTS,
         served=Served(served.reason, served.message[:MAX_MESSAGE_LENGTH], public) if served is not None else None,
         outbound=outbound,
-        admits_check=tuple(_versions_admitting(ranges, *CHECK_SOURCES)),
-        admits_unspecified=tuple(_versions_admitting(ranges, *_UNSPECIFIED)),
+        admits_check=tuple(each.version for each in CHECK_SOURCES if each in admitted),
+        admits_unspecified=tuple(each.version for each in UNSPECIFIED if each in admitted),
         admits_all=tuple(version for version, every in ((4, "0.0.0.0/0"), (6, "::/0")) if every in ranges),
         ranges_checksum=crc32(",".join(ranges).encode()),
         probe_interval=annotations.probe_interval[:MAX_NAME_LENGTH],
@@ -321,10 +319,3 @@ def _sharing(annotations: _Annotations, spec: _Spec) -> int:
     if not key:
         return 0
     return hash((key, frozenset(spec.selector.items() if spec.external_traffic_policy == "Local" else ())))
-
-
-def _versions_admitting(ranges: Iterable[str], *sources: IPv4Address | IPv6Address) -> Iterator[int]:
-    for text in ranges:
-        with suppress(ValueError):
-            network = ip_network(text, strict=False)
-            yield from (source.version for source in sources if source in network)

@@ -306,7 +306,7 @@ def status_write(
     conditions = [stamped(c, generation, since.get((c["type"], c["status"])) or now) for c in status["conditions"]]
     status = status | {"conditions": conditions}
     if obj.status != status and _normalised(obj.status) != _normalised(status):
-        yield Write(resource, obj.metadata.name, {"status": status}, "status", events=events)
+        yield Write(resource, obj.metadata.name, {"status": status}, "status", obj.metadata.uid, events=events)
 
 
 def _contains(actual: Json, desired: Json) -> bool:
