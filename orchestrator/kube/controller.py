@@ -192,6 +192,7 @@ class Term:
         errors += [*writer.address_pools.errors().values(), watched.endpoints.problem(), writer.queue.error]
         errors += [] if self._pods.informer.forbidden else [self._pods.informer.error]  # else shown on Services
         errors += address_problems(self._cache.groups().values(), self._cache.pool_specs().values(), watched.nodes.get)
+        errors += self._feed.exceeded_limits()
         return tuple(f"Kubernetes: {text}" for text in dict.fromkeys(errors) if text)
 
     def used(self) -> AddressesInUse | None:

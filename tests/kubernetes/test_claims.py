@@ -9,13 +9,14 @@ from fsm.records import EgressPolicySpec, NetworkGatewaySpec, PoolSpec
 from fsm.records._claims import CLAIMS_KIND, RELEASE_VERB, ClaimBucket
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.kube.api.resources import GROUPS, NAMESPACES, NETWORK_GATEWAYS, NODES, POLICIES, POOLS
+from orchestrator.kube.inputs import _closed
 from orchestrator.kube.status import egress_status
 from orchestrator.kube.status._assignments import assignment_fields
 from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Delete
 from tests.kubernetes import test_controller
 from tests.kubernetes.fake_api import refusal
-from tests.kubernetes.kubectl import GROUP, METALLB, WEB, ready
+from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, condition_of, query_orchestrator, ready
 from tests.leader.model import KEYS
 from tests.waiting import eventually
 
@@ -150,6 +151,38 @@ async def test_a_reassignment_outlasts_a_restore_although_the_crd_lacks_its_time
     await eventually(lambda: stored(operator).gateway == HASHED, "the cluster's assignment counts")
     assert (await request(operator, "egress-reassign", "team.web", OTHER)).accepted
     await operator.until(TEAM, "web", lambda found: assigned(found) == OTHER, "a later one counts again")
+
+
+async def test_status_names_claimed_addresses_that_stay_open_until_they_can_be_closed(
+    operator_on_fake_api, monkeypatch
+):
+    operator, server = operator_on_fake_api
+    world = operator.orchestrators.world
+    monkeypatch.setattr(_closed, "MAX_CLOSED", 1)
+
+    async def serve(number):
+        metadata = {"name": f"s{number}", "annotations": {"metallb.io/ip-allocated-from-pool": "web"}}
+        status = {"loadBalancer": {"ingress": [{"ip": f"192.0.2.{number}"}]}}
+        await operator.api.apply(f"{OURS.path}/s{number}", {"metadata": metadata})
+        await operator.api.apply(f"{OURS.path}/s{number}/status", {"status": status})
+
+    def claims():
+        return sum(len(world.read(key, ClaimBucket).claims) for key in world.keys_under(f"spec/{CLAIMS_KIND}/"))
+
+    await operator.serving()
+    for number in range(3):
+        await serve(number)
+    await eventually(lambda: claims() == 3, "all have a claim")
+    await operator.orchestrators.kill("orch-1")
+    await server.forget()
+    await serve(1)
+    await operator.serving()
+    await operator.until(POOLS, "web", lambda x: condition_of(x, "Degraded") == "True ClaimedAddressesOpen", "told")
+    status = await query_orchestrator(operator, {"cmd": "status"})
+    assert "EIPPool web: 1 of its claimed addresses stay open" in str(status["problems"])
+    await operator.delete(OURS, "s1")
+    await operator.until(POOLS, "web", lambda x: condition_of(x, "Degraded").startswith("False"), "it has recovered")
+    assert world.read(KEYS.spec(POOLS.kind, "web"), PoolSpec).closed == ("192.0.2.0/30",)
 
 
 async def test_metallb_is_not_given_the_narrower_pool_of_a_backup(operator_on_fake_api):

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from fsm.records import EdgeGatewaySpec
-from fsm.records.cluster import PodTarget
+from fsm.records.cluster import MAX_HOST_BACKENDS, Backend, PodTarget
 from orchestrator.intent.loader import Intent
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.inputs.node_addresses import address_problems
@@ -96,6 +96,15 @@ def test_pod_probe_sample_updates_are_rate_limited_and_skipped_while_endpoints_a
     assert changes == 4
     assert lifecycle.tick([stored], 100.0, True)
     assert marked(lifecycle, stored).pods == (PodTarget("10.244.1.99", "w-1"),)
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_a_gateway_with_more_host_network_ports_than_it_admits_is_named(excess: int) -> None:
+    node = msgspec.convert({"status": {"addresses": [{"address": "10.10.0.11"}]}}, ClusterNode)
+    backends = [Backend("10.10.0.11", "tcp", 1 + n) for n in range(MAX_HOST_BACKENDS + excess)]
+    lifecycle = NodeLifecycle({"gw-a": node}.get, list, backends=lambda _: backends)
+    lifecycle.tick([GROUP], 0.0, True)
+    assert lifecycle.crowded == ("gw-a",) * excess
 
 
 def test_gateways_that_are_not_kubernetes_nodes_get_no_pods_to_probe() -> None:

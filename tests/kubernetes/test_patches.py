@@ -256,6 +256,12 @@ def test_degradation_and_recovery_emit_one_event_each() -> None:
     assert events(apply_plan(api, found)) == [("Normal", "Recovered")]
 
 
+def test_claimed_addresses_that_stay_open_degrade_the_pool() -> None:
+    api, found = started()
+    assert events(apply_plan(api, found, left_open="9 stay open")) == [("Warning", "ClaimedAddressesOpen")]
+    assert conditions(api.objects_of(POOLS)["web"])["Degraded"] == ("True", "ClaimedAddressesOpen")
+
+
 def test_manual_failover_does_not_mark_a_pool_degraded() -> None:
     api, found = started()
     commit(found, (MachineKey("pool", "web"), replace(RECORD, conditions=(Condition(MANUAL, "ByOrderOnly", "so"),))))

@@ -98,7 +98,8 @@ def read_slice(data: bytes | msgspec.Raw) -> Slice:
         else:
             idle += each.addresses[:1]
     ports = [(x.protocol.lower(), x.port) for x in raw.ports or () if x.port and 0 < x.port < 65536]
-    details = msgspec.msgpack.encode((ports[:MAX_HOST_BACKENDS], sorted(idle)))
+    ports = ports[: MAX_HOST_BACKENDS + 1]  # one more than a gateway admits shows that there are too many
+    details = msgspec.msgpack.encode((ports, sorted(idle)))
     brief = BasicMetadata(head.name, head.namespace, head.uid, head.resource_version)
     return Slice(brief, head.labels.service, msgspec.msgpack.encode(sorted(endpoints)), details)
 

@@ -12,7 +12,7 @@ from fsm.health.replacement import plugin_of
 from fsm.overlap import span
 from fsm.ports import Clock
 from fsm.records import NodeReport, PoolSpec
-from fsm.records.cluster import Backend, PodTarget
+from fsm.records.cluster import MAX_HOST_BACKENDS, Backend, PodTarget
 from fsm.records.replacement import Replacement
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator.config.problems import Problem
@@ -21,7 +21,7 @@ from orchestrator.intent.loader import Intent
 from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.api.resources import GROUPS, POOLS, Object
 from orchestrator.kube.api.workqueue import WorkItem
-from orchestrator.kube.inputs._closed import ClosedAddresses
+from orchestrator.kube.inputs._closed import ClosedAddresses, left_open_text
 from orchestrator.kube.inputs._missed_pods import MissedPods
 from orchestrator.kube.inputs._pod_network import addresses_beside
 from orchestrator.kube.inputs._vanished import VanishedObjects
@@ -75,7 +75,9 @@ class IntentFeed:
         self._claims_revision = leader.claims.revision
         self._caught_up: set[str] = set()
         self._tracker = ServiceTracker()
-        self._closed = ClosedAddresses(watched.services.claim_sync.claims.outstanding)
+        self._closed = ClosedAddresses(
+            watched.services.claim_sync.claims.outstanding, lambda block: watched.services.used.count(block) > 0
+        )
         self.targets = TargetSelector()
         self._pods_changed_s = -inf
         self._calico_ebpf = False
@@ -278,7 +280,23 @@ class IntentFeed:
         vanished, stored = self._leader.claims.vanished, self._cache.pool_specs()
         self._tracker.kept_ports.update(vanished, stored.values())
         pools = {**stored, **{pool.name: pool for pool in intent.pools}} if vanished else {}
-        return self._closed.update(pools.values(), self._clock.now())
+        before = self._closed.left_open
+        closed = self._closed.update(pools.values(), self._clock.now())
+        for name, _ in before.items() ^ self._closed.left_open.items():
+            self._on_problems((POOLS.kind, name))
+        return closed
+
+    def left_open(self, pool: str) -> str:
+        """Explain why some of the pool's claimed addresses are not closed; "" if all are."""
+        return left_open_text(count) if (count := self._closed.left_open.get(pool)) else ""
+
+    def exceeded_limits(self) -> Iterator[str]:
+        """Describe each limit that keeps part of the cluster's state from the edges and gateways."""
+        for pool in self._closed.left_open:
+            yield f"EIPPool {pool}: {self.left_open(pool)}"
+        for node in self._lifecycle.crowded if self._no_kube_proxy else ():  # kube-proxy needs no such list
+            fix = "move some of those pods to the pod network"
+            yield f"{node} admits clients to only {MAX_HOST_BACKENDS} of its hostNetwork pods' ports; {fix}"
 
     def _candidates(self) -> Candidates | None:
         services, policies = self._watched.services, self._watched.policy_checksums()

@@ -92,6 +92,8 @@ class NodeLifecycle:
     _sample_stale: bool = True
     backends: Callable[[Collection[str]], Iterable[Backend]] = lambda _: ()
     """Returns the backends that the Services of pools have at these addresses."""
+    crowded: tuple[str, ...] = field(default=(), init=False)
+    """The gateways that have more ports of `hostNetwork` pods than they admit."""
     _host_backends: dict[str, tuple[Backend, ...]] = field(default_factory=dict)
     node_addresses: Callable[[PodTarget], Iterable[str]] = lambda _: ()
     """Returns the addresses that a pod's node has in the pod network."""
@@ -125,7 +127,9 @@ class NodeLifecycle:
         own = {name: {each.address for each in node.status.addresses} for name, node in nodes.items()}
         found = sorted(set(self.backends(set(filter(is_pod_address, set().union(*own.values()))))))
         before = self._host_backends
-        self._host_backends = {n: tuple(x for x in found if x.address in own[n])[:MAX_HOST_BACKENDS] for n in nodes}
+        by_node = {name: tuple(each for each in found if each.address in own[name]) for name in nodes}
+        self._host_backends = {name: backends[:MAX_HOST_BACKENDS] for name, backends in by_node.items()}
+        self.crowded = tuple(name for name, backends in by_node.items() if len(backends) > MAX_HOST_BACKENDS)
         return self._host_backends != before
 
     def _track_not_ready(self, groups: Iterable[EdgeGatewaySpec], now_s: float, connected: bool) -> bool:

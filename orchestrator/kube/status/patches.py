@@ -106,6 +106,8 @@ class StatusContext:
     """The pool's Services whose addresses bgplb keeps."""
     offer: Offer | None = field(default_factory=Offer)
     """The pool's claimed addresses; None while they are unknown."""
+    left_open: str = ""
+    """Why some of them are not closed to clients."""
 
     def observed_generation(self, obj: Object) -> int:
         """Return the generation that a status describes. `kubectl wait` trusts conditions with the current one."""
@@ -154,6 +156,8 @@ def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
             status["publicAddress"] = address
         if spec is not None and (outbound := worker_status(spec, group.gateways if group is not None else ())):
             status["outbound"] = outbound
+        if context.left_open and not problems:
+            degrade(status, "ClaimedAddressesOpen", context.left_open)
         if context.announced and not problems:
             degrade(status, "AlsoAnnouncedByMetalLB", f"{name_list(context.announced)} must exclude this pool")
         yield from status_write(POOLS, obj, status, context.now, tuple(pool_events(obj, status)))

@@ -172,7 +172,7 @@ class StatusWriter:
                 context = replace(context, assigned=assigned)
             error = self.address_pools.errors().get(name, "")
             context = replace(context, released=released, announced=announced, metallb_error=error)
-            context = replace(context, offer=self._watched.services.offer(name))
+            context = replace(context, offer=self._watched.services.offer(name), left_open=self._feed.left_open(name))
             if self._clock.now() < self._old_pool_crd_until_s:
                 context = replace(context, free_by_family=False)
         elif self._clock.now() < self._old_peer_crd_until_s:
