@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from ipaddress import ip_address, ip_network, summarize_address_range
 from typing import Annotated
 
-from orchestrator.intent.fields import Check, cel_text, is_subnet, network, prefix
+from orchestrator.intent.fields import Check, cel_message, is_subnet, network, prefix
 
 MAX_ENTRY_LENGTH = 81
 """Two full IPv6 addresses around ' - '."""
@@ -84,7 +84,7 @@ def _entry() -> Check:
         f"(self.contains(':') || {_cel_ipv4_number(first)} <= {_cel_ipv4_number(last)})"
     )
     rule = f"self.contains('-') ? ({is_range}) : (isIP(self) || ({cidr.rule}))"
-    message = f"self.contains('-') ? {cel_text(RANGE_RULE)} : {cidr.expression}"
+    message = f"self.contains('-') ? {cel_message(RANGE_RULE)} : {cidr.expression}"
     return Check(check, rule, ENTRY_RULE, message, MAX_ENTRY_LENGTH)
 
 
@@ -108,8 +108,8 @@ def _outside(blocks: Mapping[str, str]) -> Check:
         f"isIP({start}) && cidr('{block}').containsIP({start}))"
         for block in messages
     }
-    choices = "".join(f"{inside[block]} ? {cel_text(message)} : " for block, message in messages.items())
-    return Check(check, f"!({' || '.join(inside.values())})", "routable", f"{choices}'routable'")
+    choices = "".join(f"{inside[block]} ? {cel_message(message)} : " for block, message in messages.items())
+    return Check(check, f"!({' || '.join(inside.values())})", "routable", choices + cel_message("routable"))
 
 
 ROUTABLE = _outside(UNROUTABLE)

@@ -45,6 +45,11 @@ def cel_text(text: str) -> str:
     return "'" + text.replace("\\", "\\\\").replace("'", "\\'") + "'"
 
 
+def cel_message(allowed: str) -> str:
+    """Quote the error for a value that is not as `allowed` describes, for use in a CEL messageExpression."""
+    return cel_text(f"must be {allowed}")
+
+
 @dataclass(frozen=True)
 class Check:
     """Pydantic annotation that validates one value, in Python and in CEL.
@@ -128,9 +133,9 @@ def prefix(rule: str, lengths: dict[int, tuple[int, int]]) -> Check:
     message = (
         f"isCIDR(self) && !({is_masked}) ? "
         "'host bits are set; the prefix is %s'.format([string(cidr(self).masked())]) : "
-        f"isIP(self) ? {cel_text(rule + '; a single address is %s/%d')}"
+        f"isIP(self) ? {cel_message(rule + '; a single address is %s/%d')}"
         ".format([self, ip(self).family() == 4 ? 32 : 128]) : "
-        f"{cel_text(rule)}"
+        f"{cel_message(rule)}"
     )
     return Check(check, f"isCIDR(self) && {is_masked} && ({length_ok})", rule, message, MAX_PREFIX_LENGTH)
 

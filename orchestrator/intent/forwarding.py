@@ -125,7 +125,7 @@ _CLIENT_RELATIONS += [
     # The CRD has these fields only to refuse them. Dropping them as unknown would open the port.
     {
         "rule": "!has(self.allowLists) && !has(self.denyLists)",
-        "message": "allowLists and denyLists need a manifest folder; in Kubernetes, use sources and deny",
+        "message": "without allowLists and denyLists, which need a manifest folder; use sources and deny",
     },
 ]
 _FORWARD_RELATIONS: list[JsonValue] = [

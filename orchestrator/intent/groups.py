@@ -71,7 +71,7 @@ def _no_overlap_rules(family: str) -> Iterator[JsonValue]:
         overlap = f"cidr({one}).containsCIDR({other}) || cidr({other}).containsCIDR({one})"
         yield {
             "rule": f"!({guard} && isCIDR({one}) && isCIDR({other}) && ({overlap}))",
-            "messageExpression": f"'a prefix that does not overlap tunnel.{family}, ' + {one}",
+            "messageExpression": f"'must be a prefix that does not overlap tunnel.{family}, ' + {one}",
             "fieldPath": f".probe.{family}",
         }
 
@@ -202,7 +202,7 @@ RELATIONS: JsonValue = [
     },
     {
         "rule": "self.edges.all(e, e.asn != self.gatewayASN)",
-        "messageExpression": "'another number than gatewayASN, %d'.format([self.gatewayASN])",
+        "messageExpression": "'must be another number than gatewayASN, %d'.format([self.gatewayASN])",
         "fieldPath": ".edges",
     },
     {

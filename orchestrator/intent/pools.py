@@ -187,7 +187,7 @@ def _family(net: str) -> str:
 
 def _outside_message(supernet: str, *values: str) -> str:
     """Return a CEL expression for the message that a pool's prefix (CEL variable `a`) is not within `supernet`."""
-    return f"'a prefix within {supernet}, unlike %s'.format([{', '.join((*values, 'a'))}])"
+    return f"'must be a prefix within {supernet}, unlike %s'.format([{', '.join((*values, 'a'))}])"
 
 
 FAMILY_RULE = "an aggregate of its family"
@@ -249,7 +249,7 @@ RELATIONS: JsonValue = [
     },
     {
         "rule": f"!has(self.aggregate) || !({_CEL_VALID}) || !has(self.aggregateIPv6) || {_CEL_FAMILY} == 4",
-        "messageExpression": "'left out, as aggregate is an IPv6 prefix already, ' + self.aggregate",
+        "messageExpression": "'must be left out, as aggregate is an IPv6 prefix already, ' + self.aggregate",
         "fieldPath": ".aggregateIPv6",
     },
     {
@@ -267,7 +267,7 @@ RELATIONS: JsonValue = [
         "rule": f"!({_CEL_VALID}) || !self.addresses.exists(a, self.addresses.exists(b, {_CEL_OVERLAPS}))",
         "messageExpression": (
             f"self.addresses.filter(a, self.addresses.exists(b, {_CEL_OVERLAPS})).map(a, "
-            "'a prefix that does not overlap %s of the same pool'.format([a]))[0]"
+            "'must be a prefix that does not overlap %s of the same pool'.format([a]))[0]"
         ),
         "fieldPath": ".addresses",
     },
@@ -319,7 +319,9 @@ RELATIONS: JsonValue = [
     OUTBOUND_RELATION,
     {
         "rule": "self.gatewayRef == oldSelf.gatewayRef",
-        "messageExpression": ("'\\'' + oldSelf.gatewayRef + '\\' as before; to change it, delete the pool first'"),
+        "messageExpression": (
+            "'must be \\'' + oldSelf.gatewayRef + '\\' as before; to change it, delete the pool first'"
+        ),
         "fieldPath": ".gatewayRef",
     },
 ]

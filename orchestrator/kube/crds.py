@@ -35,8 +35,8 @@ Json = dict[str, Any]
 COPIED_KEYWORDS = ("type", "format", "maxLength", "maxItems", "maxProperties")
 """Schema keywords that are copied unchanged.
 
-`default` is omitted: the API server would write it into every object, and orchestrators of the previous version would
-reject them all for an unknown field.
+`default` is omitted: the API server would write it into every object, and during a rolling upgrade the orchestrators
+that do not know a new field yet would reject them all.
 """
 MAX_STRING_LENGTH, MAX_ITEMS, MAX_PROPERTIES = 253, 64, 64
 """Default size limits. The API server rejects CEL rules whose worst-case cost is too high."""
@@ -68,7 +68,7 @@ REASON = ("Reason", ".status.conditions[?(@.type=='Ready')].reason", "string")
 AGE = ("Age", ".metadata.creationTimestamp", "date")
 NAME_VALIDATION = {
     "rule": f"self.metadata.name.matches({cel_text(DNS_LABEL)})",
-    "message": f"metadata.name: {NAME_RULE}",
+    "message": f"metadata.name: must be {NAME_RULE}",
 }
 IMMUTABLE_SPEC = {"rule": "self.spec == oldSelf.spec", "message": "this object is managed by bgplb"}
 
@@ -209,7 +209,12 @@ def structural(schema: Json, defs: Mapping[str, Json]) -> Json:
         case "integer":
             result["format"] = "int64"
     rules = [*_rules(schema), *map(_portable, schema.get(RULES, ()))]
-    return result | ({RULES: rules} if rules else {})
+    return result | ({RULES: list(map(_as_demand, rules))} if rules else {})
+
+
+def _as_demand(rule: Json) -> Json:
+    """A model's message says what is allowed. The API server puts it after "Invalid value", where that is misread."""
+    return rule | {"message": f"must be {rule['message']}"} if "message" in rule else rule
 
 
 def _portable(rule: Json) -> Json:

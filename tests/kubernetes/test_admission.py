@@ -70,7 +70,7 @@ def refusal(api: ControlPlane, made: Any) -> str:
 
 def test_admission_rejects_a_prefix_that_overlaps_another_pool(guarded: ControlPlane) -> None:
     said = refusal(guarded, pool("adm-other", "192.0.2.64/26", "192.0.2.32/27"))
-    assert "spec.addresses: a prefix that does not overlap 192.0.2.0/26 of EIPPool/adm-pool" in said
+    assert "spec.addresses: must be a prefix that does not overlap 192.0.2.0/26 of EIPPool/adm-pool" in said
     assert refusal(guarded, pool("adm-other", "192.0.2.64/26")) == ""
     guarded.apply(pool("adm-pool", "192.0.2.0/26", "192.0.2.128/26", serviceAllocation={"namespaces": ["adm-web"]}))
     guarded.apply(pool("adm-pool", "192.0.2.0/26", serviceAllocation={"namespaces": ["adm-web"]}))

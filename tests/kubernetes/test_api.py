@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from orchestrator.config.problems import Problem, split_path
+from orchestrator.config.problems import VERBATIM_PREFIXES, Problem, split_path
 from orchestrator.intent.loader import read_intent, read_objects
 from orchestrator.kube.crds import KINDS, model_schema
 from tests.config.forms import ADDRESSES, FORMS, with_addresses
@@ -48,6 +48,8 @@ def is_same_error(message: str, problem: Problem) -> bool:
     problem = replace(problem, field=re.sub(r"\.matchLabels\..*", ".matchLabels", problem.field))
     field = re.sub(r"\.matchLabels\[.*", ".matchLabels", field)
     whole = problem.allowed.partition(", as number ")[0]
+    if not whole.startswith(VERBATIM_PREFIXES):
+        whole = f"must be {whole}"
     return (field == problem.field or field == re.sub(r"\[\d+].*", "", problem.field)) and whole in text
 
 
@@ -237,7 +239,10 @@ NOW = "2026-01-02T03:04:05Z"
 
 def test_pool_name_must_be_a_dns_label(api: ControlPlane) -> None:
     """The name becomes part of other objects' names."""
-    assert "metadata.name: a DNS label" in refusals(api, put(yaml.safe_load(POOL), "metadata.name", "a.example"))[0]
+    assert (
+        "metadata.name: must be a DNS label"
+        in refusals(api, put(yaml.safe_load(POOL), "metadata.name", "a.example"))[0]
+    )
 
 
 def test_kubectl_explain_shows_a_fields_meaning_and_allowed_values(api: ControlPlane) -> None:

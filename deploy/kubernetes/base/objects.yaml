@@ -61,7 +61,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                      - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                          1123)'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                     endpoint:
                       description: 'Public address at which gateways reach it. Allowed: an IP address or a host name, without
@@ -69,7 +70,7 @@ spec:
                       type: string
                       maxLength: 253
                       x-kubernetes-validations:
-                      - message: an IP address or a host name, without a port (ports follow from tunnel.portBase)
+                      - message: must be an IP address or a host name, without a port (ports follow from tunnel.portBase)
                         rule: isIP(self) || (self.matches('^[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?(\\.[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?)*$')
                           && !self.matches('^[0-9.]+$'))
                     asn:
@@ -78,7 +79,7 @@ spec:
                       type: integer
                       format: int64
                       x-kubernetes-validations:
-                      - message: 1 to 4294967294, but not 23456 or 65535 (RFC 6793, RFC 7300)
+                      - message: must be 1 to 4294967294, but not 23456 or 65535 (RFC 6793, RFC 7300)
                         rule: self >= 1 && self <= 4294967294 && self != 23456 && self != 65535
                   required:
                   - name
@@ -86,7 +87,7 @@ spec:
                   - asn
                 x-kubernetes-validations:
                 - rule: size(self) >= 1
-                  message: a list of 1 to 64 edges, each with name, endpoint and asn
+                  message: must be a list of 1 to 64 edges, each with name, endpoint and asn
               gateways:
                 description: 'Names of the gateways (`name` in their configuration) that may carry the pools. Allowed: a list
                   of up to 255 names.'
@@ -97,7 +98,7 @@ spec:
                   type: string
                   maxLength: 63
                   x-kubernetes-validations:
-                  - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                  - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                     rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               backupGateways:
                 description: 'Gateways that hold a pool only while no other can, such as one on a metered line. A pool''s
@@ -109,7 +110,7 @@ spec:
                   type: string
                   maxLength: 63
                   x-kubernetes-validations:
-                  - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                  - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                     rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               gatewayASN:
                 description: 'AS number of all gateways in the private BGP. Allowed: 1 to 4294967294, but not 23456 or 65535
@@ -117,7 +118,7 @@ spec:
                 type: integer
                 format: int64
                 x-kubernetes-validations:
-                - message: 1 to 4294967294, but not 23456 or 65535 (RFC 6793, RFC 7300)
+                - message: must be 1 to 4294967294, but not 23456 or 65535 (RFC 6793, RFC 7300)
                   rule: self >= 1 && self <= 4294967294 && self != 23456 && self != 65535
               nodeSelector:
                 description: 'In Kubernetes, instead of `gateways`: labels of the nodes that may carry the pools. Allowed:
@@ -128,13 +129,14 @@ spec:
                   type: string
                   maxLength: 63
                   x-kubernetes-validations:
-                  - message: 'a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with a letter or digit
-                      at both ends'
+                  - message: 'must be a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with a letter
+                      or digit at both ends'
                     rule: self.matches('^([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?$')
                 x-kubernetes-validations:
                 - rule: size(self) >= 1
-                  message: a mapping of 1 to 16 labels
-                - message: 'a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after a DNS name and ''/'''
+                  message: must be a mapping of 1 to 16 labels
+                - message: 'must be a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after a DNS name
+                    and ''/'''
                   rule: self.all(k, k.size() <= 253 && k.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
               tunnel:
                 description: 'The tunnels. Allowed: a mapping.'
@@ -146,7 +148,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1280 && self <= 1420
-                      message: 1280 to 1420 bytes
+                      message: must be 1280 to 1420 bytes
                   maxMtu:
                     description: 'If above `mtu`: the MTU for all but TCP, as far as probes prove that every path carries
                       it. Allowed: 1280 to 1420 bytes. Default: 1280.'
@@ -154,7 +156,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1280 && self <= 1420
-                      message: 1280 to 1420 bytes
+                      message: must be 1280 to 1420 bytes
                   keepaliveSeconds:
                     description: 'WireGuard''s persistent keepalive; it keeps the NAT mapping open. Allowed: 1 to 3600 seconds.
                       Default: 25.'
@@ -162,7 +164,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1 && self <= 3600
-                      message: 1 to 3600 seconds
+                      message: must be 1 to 3600 seconds
                   portBase:
                     description: 'UDP port on each edge for the first gateway; the others get the ports after it. Allowed:
                       1024 to 65280. Default: 51820.'
@@ -170,37 +172,37 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1024 && self <= 65280
-                      message: 1024 to 65280
+                      message: must be 1024 to 65280
                   ipv4:
                     description: 'IPv4 range for the tunnels: a /24 per gateway, with a /31 per edge. Allowed: an IPv4 prefix
                       such as 10.77.0.0/16. Default: 10.77.0.0/16.'
                     type: string
                     maxLength: 43
                     x-kubernetes-validations:
-                    - message: an IPv4 prefix of /16 or shorter without host bits, such as 10.77.0.0/16
+                    - message: must be an IPv4 prefix of /16 or shorter without host bits, such as 10.77.0.0/16
                       messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the
-                        prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4 prefix of /16 or shorter
-                        without host bits, such as 10.77.0.0/16; a single address is %s/%d''.format([self, ip(self).family()
-                        == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 or shorter without host bits, such as 10.77.0.0/16'''
+                        prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv4 prefix of /16
+                        or shorter without host bits, such as 10.77.0.0/16; a single address is %s/%d''.format([self, ip(self).family()
+                        == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /16 or shorter without host bits, such as 10.77.0.0/16'''
                       rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                         >= 0 && cidr(self).prefixLength() <= 16))
-                    - message: routable
+                    - message: must be routable
                       messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                         <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
-                        ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                        ]*''))) ? ''must be routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
                         && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                        && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not
-                        (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                        && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but 127.0.0.0/8
+                        is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
                         <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
-                        ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                        ]*''))) ? ''must be routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
                         && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
-                        cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback
-                        and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
-                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
-                        ]*''))) ? ''routable, but fe80::/10 is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip())
-                        && cidr(''ff00::/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                        && cidr(''ff00::/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ff00::/8 is not (multicast)''
-                        : ''routable'''
+                        cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but ::/32 is not (unspecified,
+                        loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) &&
+                        cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                        cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but fe80::/10 is not
+                        (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''must be routable, but ff00::/8 is not (multicast)'' : ''must be routable'''
                       rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                         <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
                         ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
@@ -220,30 +222,30 @@ spec:
                     type: string
                     maxLength: 43
                     x-kubernetes-validations:
-                    - message: an IPv6 prefix of /48 or shorter without host bits, such as fd77::/48
+                    - message: must be an IPv6 prefix of /48 or shorter without host bits, such as fd77::/48
                       messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the
-                        prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv6 prefix of /48 or shorter
-                        without host bits, such as fd77::/48; a single address is %s/%d''.format([self, ip(self).family()
-                        == 4 ? 32 : 128]) : ''an IPv6 prefix of /48 or shorter without host bits, such as fd77::/48'''
+                        prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv6 prefix of /48
+                        or shorter without host bits, such as fd77::/48; a single address is %s/%d''.format([self, ip(self).family()
+                        == 4 ? 32 : 128]) : ''must be an IPv6 prefix of /48 or shorter without host bits, such as fd77::/48'''
                       rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                         >= 0 && cidr(self).prefixLength() <= 48))
-                    - message: routable
+                    - message: must be routable
                       messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                         <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
-                        ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                        ]*''))) ? ''must be routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
                         && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                        && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not
-                        (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                        && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but 127.0.0.0/8
+                        is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
                         <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
-                        ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                        ]*''))) ? ''must be routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
                         && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
-                        cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback
-                        and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
-                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
-                        ]*''))) ? ''routable, but fe80::/10 is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip())
-                        && cidr(''ff00::/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                        && cidr(''ff00::/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ff00::/8 is not (multicast)''
-                        : ''routable'''
+                        cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but ::/32 is not (unspecified,
+                        loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) &&
+                        cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                        cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but fe80::/10 is not
+                        (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''must be routable, but ff00::/8 is not (multicast)'' : ''must be routable'''
                       rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                         <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
                         ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
@@ -267,31 +269,32 @@ spec:
                         type: string
                         maxLength: 43
                         x-kubernetes-validations:
-                        - message: an IPv4 prefix of /24 or shorter without host bits, such as 10.78.0.0/24
+                        - message: must be an IPv4 prefix of /24 or shorter without host bits, such as 10.78.0.0/24
                           messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set;
-                            the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4 prefix of /24
-                            or shorter without host bits, such as 10.78.0.0/24; a single address is %s/%d''.format([self,
-                            ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /24 or shorter without host bits, such
-                            as 10.78.0.0/24'''
+                            the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv4 prefix
+                            of /24 or shorter without host bits, such as 10.78.0.0/24; a single address is %s/%d''.format([self,
+                            ip(self).family() == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /24 or shorter without host
+                            bits, such as 10.78.0.0/24'''
                           rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                             >= 0 && cidr(self).prefixLength() <= 24))
-                        - message: routable
+                        - message: must be routable
                           messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                             <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
-                            ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                            ]*''))) ? ''must be routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
                             && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^-
-                            ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8
-                            is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
-                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
-                            ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                            ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but
+                            127.0.0.0/8 is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip())
+                            && cidr(''224.0.0.0/4'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^-
+                            ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but
+                            224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
                             && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                            && cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified,
-                            loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
+                            && cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but ::/32 is not
+                            (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
                             && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                            && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not
-                            (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                            && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but fe80::/10
+                            is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
                             <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
-                            ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : ''routable'''
+                            ]*''))) ? ''must be routable, but ff00::/8 is not (multicast)'' : ''must be routable'''
                           rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                             <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
                             ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
@@ -311,30 +314,32 @@ spec:
                         type: string
                         maxLength: 43
                         x-kubernetes-validations:
-                        - message: an IPv6 prefix of /64 or shorter without host bits, such as fd78::/64
+                        - message: must be an IPv6 prefix of /64 or shorter without host bits, such as fd78::/64
                           messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set;
-                            the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv6 prefix of /64
-                            or shorter without host bits, such as fd78::/64; a single address is %s/%d''.format([self, ip(self).family()
-                            == 4 ? 32 : 128]) : ''an IPv6 prefix of /64 or shorter without host bits, such as fd78::/64'''
+                            the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv6 prefix
+                            of /64 or shorter without host bits, such as fd78::/64; a single address is %s/%d''.format([self,
+                            ip(self).family() == 4 ? 32 : 128]) : ''must be an IPv6 prefix of /64 or shorter without host
+                            bits, such as fd78::/64'''
                           rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                             >= 0 && cidr(self).prefixLength() <= 64))
-                        - message: routable
+                        - message: must be routable
                           messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                             <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
-                            ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                            ]*''))) ? ''must be routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
                             && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^-
-                            ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8
-                            is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
-                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
-                            ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                            ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but
+                            127.0.0.0/8 is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip())
+                            && cidr(''224.0.0.0/4'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^-
+                            ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but
+                            224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
                             && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                            && cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified,
-                            loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
+                            && cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but ::/32 is not
+                            (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
                             && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                            && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not
-                            (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                            && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but fe80::/10
+                            is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
                             <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
-                            ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : ''routable'''
+                            ]*''))) ? ''must be routable, but ff00::/8 is not (multicast)'' : ''must be routable'''
                           rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                             <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
                             ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
@@ -350,36 +355,36 @@ spec:
                             ]*''))))'
                 x-kubernetes-validations:
                 - fieldPath: .probe.ipv4
-                  messageExpression: '''a prefix that does not overlap tunnel.ipv4, '' + self.ipv4'
+                  messageExpression: '''must be a prefix that does not overlap tunnel.ipv4, '' + self.ipv4'
                   rule: '!(has(self.ipv4) && has(self.probe) && has(self.probe.ipv4) && isCIDR(self.ipv4) && isCIDR(self.probe.ipv4)
                     && ((cidr(self.ipv4).containsIP(cidr(self.probe.ipv4).ip()) && cidr(self.ipv4).prefixLength() <= cidr(self.probe.ipv4).prefixLength())
                     || (cidr(self.probe.ipv4).containsIP(cidr(self.ipv4).ip()) && cidr(self.probe.ipv4).prefixLength() <=
                     cidr(self.ipv4).prefixLength())))'
                 - fieldPath: .probe.ipv4
-                  messageExpression: '''a prefix that does not overlap tunnel.ipv4, '' + self.ipv4'
+                  messageExpression: '''must be a prefix that does not overlap tunnel.ipv4, '' + self.ipv4'
                   rule: '!(has(self.ipv4) && !(has(self.probe) && has(self.probe.ipv4)) && isCIDR(self.ipv4) && isCIDR(''10.78.0.0/24'')
                     && ((cidr(self.ipv4).containsIP(cidr(''10.78.0.0/24'').ip()) && cidr(self.ipv4).prefixLength() <= cidr(''10.78.0.0/24'').prefixLength())
                     || (cidr(''10.78.0.0/24'').containsIP(cidr(self.ipv4).ip()) && cidr(''10.78.0.0/24'').prefixLength() <=
                     cidr(self.ipv4).prefixLength())))'
                 - fieldPath: .probe.ipv4
-                  messageExpression: '''a prefix that does not overlap tunnel.ipv4, '' + ''10.77.0.0/16'''
+                  messageExpression: '''must be a prefix that does not overlap tunnel.ipv4, '' + ''10.77.0.0/16'''
                   rule: '!(!has(self.ipv4) && has(self.probe) && has(self.probe.ipv4) && isCIDR(''10.77.0.0/16'') && isCIDR(self.probe.ipv4)
                     && ((cidr(''10.77.0.0/16'').containsIP(cidr(self.probe.ipv4).ip()) && cidr(''10.77.0.0/16'').prefixLength()
                     <= cidr(self.probe.ipv4).prefixLength()) || (cidr(self.probe.ipv4).containsIP(cidr(''10.77.0.0/16'').ip())
                     && cidr(self.probe.ipv4).prefixLength() <= cidr(''10.77.0.0/16'').prefixLength())))'
                 - fieldPath: .probe.ipv6
-                  messageExpression: '''a prefix that does not overlap tunnel.ipv6, '' + self.ipv6'
+                  messageExpression: '''must be a prefix that does not overlap tunnel.ipv6, '' + self.ipv6'
                   rule: '!(has(self.ipv6) && has(self.probe) && has(self.probe.ipv6) && isCIDR(self.ipv6) && isCIDR(self.probe.ipv6)
                     && ((cidr(self.ipv6).containsIP(cidr(self.probe.ipv6).ip()) && cidr(self.ipv6).prefixLength() <= cidr(self.probe.ipv6).prefixLength())
                     || (cidr(self.probe.ipv6).containsIP(cidr(self.ipv6).ip()) && cidr(self.probe.ipv6).prefixLength() <=
                     cidr(self.ipv6).prefixLength())))'
                 - fieldPath: .probe.ipv6
-                  messageExpression: '''a prefix that does not overlap tunnel.ipv6, '' + self.ipv6'
+                  messageExpression: '''must be a prefix that does not overlap tunnel.ipv6, '' + self.ipv6'
                   rule: '!(has(self.ipv6) && !(has(self.probe) && has(self.probe.ipv6)) && isCIDR(self.ipv6) && isCIDR(''fd78::/64'')
                     && ((cidr(self.ipv6).containsIP(cidr(''fd78::/64'').ip()) && cidr(self.ipv6).prefixLength() <= cidr(''fd78::/64'').prefixLength())
                     || (cidr(''fd78::/64'').containsIP(cidr(self.ipv6).ip()) && cidr(''fd78::/64'').prefixLength() <= cidr(self.ipv6).prefixLength())))'
                 - fieldPath: .probe.ipv6
-                  messageExpression: '''a prefix that does not overlap tunnel.ipv6, '' + ''fd77::/48'''
+                  messageExpression: '''must be a prefix that does not overlap tunnel.ipv6, '' + ''fd77::/48'''
                   rule: '!(!has(self.ipv6) && has(self.probe) && has(self.probe.ipv6) && isCIDR(''fd77::/48'') && isCIDR(self.probe.ipv6)
                     && ((cidr(''fd77::/48'').containsIP(cidr(self.probe.ipv6).ip()) && cidr(''fd77::/48'').prefixLength()
                     <= cidr(self.probe.ipv6).prefixLength()) || (cidr(self.probe.ipv6).containsIP(cidr(''fd77::/48'').ip())
@@ -395,7 +400,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 3 && self <= 3600
-                      message: 3 to 3600 seconds
+                      message: must be 3 to 3600 seconds
               failover:
                 description: 'When and how a pool moves. Allowed: a mapping.'
                 type: object
@@ -407,7 +412,7 @@ spec:
                     maxLength: 253
                     x-kubernetes-validations:
                     - rule: self in ['fast', 'lan', 'wan']
-                      message: fast, lan or wan
+                      message: must be fast, lan or wan
                   decidedBy:
                     description: 'Who fails `Automatic` pools over if there are several edges: the `leader`, or the `edges`,
                       each by itself and even without etcd. Allowed: leader or edges. Default: leader.'
@@ -415,7 +420,7 @@ spec:
                     maxLength: 253
                     x-kubernetes-validations:
                     - rule: self in ['leader', 'edges']
-                      message: leader or edges
+                      message: must be leader or edges
                   preempt:
                     description: 'Move each pool back to the gateway that a hash of the names picks. To choose it, see `backupGateways`.
                       Allowed: true or false. Default: false.'
@@ -427,7 +432,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 0 && self <= 86400
-                      message: 0 to 86400 seconds
+                      message: must be 0 to 86400 seconds
                   failbackDelaySeconds:
                     description: 'How long a preferred gateway must work before pools return to it from a backup, in seconds.
                       Four times that after its second recent failure, and ten times after its third. Allowed: 1 to 86400
@@ -436,7 +441,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1 && self <= 86400
-                      message: 1 to 86400 seconds
+                      message: must be 1 to 86400 seconds
                   onStoreLoss:
                     description: 'When a gateway can''t reach etcd: `hold` keeps serving; `withdraw` hands its pools over
                       before its lease expires (needs lease.ttl_ms of at least 6000). Allowed: hold or withdraw. Default:
@@ -445,7 +450,7 @@ spec:
                     maxLength: 253
                     x-kubernetes-validations:
                     - rule: self in ['hold', 'withdraw']
-                      message: hold or withdraw
+                      message: must be hold or withdraw
                   suspectAction:
                     description: 'When a gateway''s agent is silent but traffic flows: `none` leaves its pools there; `move`
                       moves them. Allowed: none or move. Default: none.'
@@ -453,7 +458,7 @@ spec:
                     maxLength: 253
                     x-kubernetes-validations:
                     - rule: self in ['none', 'move']
-                      message: none or move
+                      message: must be none or move
                   drainLingerMilliseconds:
                     description: 'In a planned move: how long the edge still accepts replies from the old gateway, beyond
                       one round trip. Allowed: 0 to 5000 milliseconds. Default: 500.'
@@ -461,14 +466,14 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 0 && self <= 5000
-                      message: 0 to 5000 milliseconds
+                      message: must be 0 to 5000 milliseconds
               standbys:
                 description: 'How many ready standbys you want; with fewer, status warns. Allowed: 0 to 255. Default: 1.'
                 type: integer
                 format: int64
                 x-kubernetes-validations:
                 - rule: self >= 0 && self <= 255
-                  message: 0 to 255
+                  message: must be 0 to 255
               sessionAddressRanges:
                 description: 'Unused addresses of the gateways'' LAN, from which `bgplb expose` takes session addresses. Allowed:
                   a list of up to 8 addresses, prefixes and ranges.'
@@ -479,15 +484,16 @@ spec:
                   type: string
                   maxLength: 81
                   x-kubernetes-validations:
-                  - message: an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
-                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
-                    messageExpression: 'self.contains(''-'') ? ''a range of two full addresses of one IP version, the lower
-                      one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked()) ?
-                      ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4
-                      prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64,
-                      a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is %s/%d''.format([self,
-                      ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128
-                      without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20'''
+                  - message: must be an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such
+                      as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
+                    messageExpression: 'self.contains(''-'') ? ''must be a range of two full addresses of one IP version,
+                      the lower one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked())
+                      ? ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must
+                      be an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
+                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is
+                      %s/%d''.format([self, ip(self).family() == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /16 to /32 or
+                      an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address,
+                      or a range such as 192.0.2.10-192.0.2.20'''
                     rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
                       + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
                       + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
@@ -517,7 +523,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                      - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                          at most'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                     gateways:
                       description: 'Its gateways; others join it if they are found to be next to one of them. Allowed: a list
@@ -529,11 +536,12 @@ spec:
                         type: string
                         maxLength: 63
                         x-kubernetes-validations:
-                        - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                        - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                            at most'
                           rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                       x-kubernetes-validations:
                       - rule: size(self) >= 1
-                        message: a list of 1 to 32 names
+                        message: must be a list of 1 to 32 names
                   required:
                   - name
                   - gateways
@@ -542,16 +550,16 @@ spec:
             - gatewayASN
             x-kubernetes-validations:
             - fieldPath: .gateways
-              message: either gateways or nodeSelector, not both and not none
+              message: must be either gateways or nodeSelector, not both and not none
               rule: has(self.gateways) != has(self.nodeSelector)
             - fieldPath: .edges
-              messageExpression: '''another number than gatewayASN, %d''.format([self.gatewayASN])'
+              messageExpression: '''must be another number than gatewayASN, %d''.format([self.gatewayASN])'
               rule: self.edges.all(e, e.asn != self.gatewayASN)
             - fieldPath: .edges
-              message: an endpoint that is not in the list already
+              message: must be an endpoint that is not in the list already
               rule: self.edges.all(e, self.edges.exists_one(o, o.endpoint == e.endpoint))
             - fieldPath: .lans
-              message: a gateway that is on no other LAN
+              message: must be a gateway that is on no other LAN
               rule: '!has(self.lans) || self.lans.all(l, l.gateways.all(g, self.lans.exists_one(o, g in o.gateways)))'
           status:
             description: Observed state of the edges and gateways.
@@ -597,7 +605,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['True', 'False', 'Unknown']
-                        message: True, False or Unknown
+                        message: must be True, False or Unknown
                     observedGeneration:
                       description: 'Generation of the object that this condition describes. Allowed: a number.'
                       type: integer
@@ -621,7 +629,8 @@ spec:
                   - reason
         x-kubernetes-validations:
         - rule: self.metadata.name.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
-          message: 'metadata.name: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+          message: 'metadata.name: must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+            (RFC 1123)'
     subresources:
       status: {}
     additionalPrinterColumns:
@@ -697,11 +706,11 @@ spec:
                 type: string
                 maxLength: 43
                 x-kubernetes-validations:
-                - message: an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24
+                - message: must be an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24
                   messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the prefix
-                    is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4 or IPv6 prefix without host bits,
-                    such as 192.0.2.0/24; a single address is %s/%d''.format([self, ip(self).family() == 4 ? 32 : 128]) :
-                    ''an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24'''
+                    is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv4 or IPv6 prefix without
+                    host bits, such as 192.0.2.0/24; a single address is %s/%d''.format([self, ip(self).family() == 4 ? 32
+                    : 128]) : ''must be an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24'''
                   rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                     >= 0 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                     >= 0 && cidr(self).prefixLength() <= 128))
@@ -710,11 +719,11 @@ spec:
                 type: string
                 maxLength: 43
                 x-kubernetes-validations:
-                - message: an IPv6 prefix of /128 or shorter without host bits, such as 2001:db8::/32
+                - message: must be an IPv6 prefix of /128 or shorter without host bits, such as 2001:db8::/32
                   messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the prefix
-                    is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv6 prefix of /128 or shorter without
-                    host bits, such as 2001:db8::/32; a single address is %s/%d''.format([self, ip(self).family() == 4 ? 32
-                    : 128]) : ''an IPv6 prefix of /128 or shorter without host bits, such as 2001:db8::/32'''
+                    is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv6 prefix of /128 or shorter
+                    without host bits, such as 2001:db8::/32; a single address is %s/%d''.format([self, ip(self).family()
+                    == 4 ? 32 : 128]) : ''must be an IPv6 prefix of /128 or shorter without host bits, such as 2001:db8::/32'''
                   rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                     >= 0 && cidr(self).prefixLength() <= 128))
               addresses:
@@ -728,15 +737,16 @@ spec:
                   type: string
                   maxLength: 81
                   x-kubernetes-validations:
-                  - message: an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
-                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
-                    messageExpression: 'self.contains(''-'') ? ''a range of two full addresses of one IP version, the lower
-                      one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked()) ?
-                      ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4
-                      prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64,
-                      a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is %s/%d''.format([self,
-                      ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128
-                      without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20'''
+                  - message: must be an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such
+                      as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
+                    messageExpression: 'self.contains(''-'') ? ''must be a range of two full addresses of one IP version,
+                      the lower one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked())
+                      ? ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must
+                      be an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
+                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is
+                      %s/%d''.format([self, ip(self).family() == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /16 to /32 or
+                      an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address,
+                      or a range such as 192.0.2.10-192.0.2.20'''
                     rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
                       + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
                       + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
@@ -748,27 +758,28 @@ spec:
                       && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                       >= 16 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                       >= 32 && cidr(self).prefixLength() <= 128))))'
-                  - message: routable
+                  - message: must be routable
                     messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                       <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                      ]*''))) ? ''must be routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
                       && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                      && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not (loopback)''
-                      : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                      && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but 127.0.0.0/8 is
+                      not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
                       <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                      ]*''))) ? ''must be routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
                       && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
-                      && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
-                      cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not (link-local)''
-                      : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
-                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : (isCIDR(self) ? (cidr(''169.254.0.0/16'').containsIP(cidr(self).ip())
-                      && cidr(''169.254.0.0/16'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                      && cidr(''169.254.0.0/16'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 169.254.0.0/16 is
-                      not (link-local)'' : (isCIDR(self) ? (cidr(''240.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''240.0.0.0/4'').prefixLength()
-                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''240.0.0.0/4'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but 240.0.0.0/4 is not (reserved)'' : ''routable'''
+                      ]*''))) ? ''must be routable, but ::/32 is not (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self)
+                      ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength())
+                      : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''must be
+                      routable, but fe80::/10 is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip())
+                      && cidr(''ff00::/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                      cidr(''ff00::/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but ff00::/8 is not (multicast)''
+                      : (isCIDR(self) ? (cidr(''169.254.0.0/16'').containsIP(cidr(self).ip()) && cidr(''169.254.0.0/16'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''169.254.0.0/16'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''must be routable, but 169.254.0.0/16 is not (link-local)'' : (isCIDR(self) ? (cidr(''240.0.0.0/4'').containsIP(cidr(self).ip())
+                      && cidr(''240.0.0.0/4'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                      && cidr(''240.0.0.0/4'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but 240.0.0.0/4 is
+                      not (reserved)'' : ''must be routable'''
                     rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                       <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
                       ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
@@ -788,14 +799,14 @@ spec:
                       ]*''))))'
                 x-kubernetes-validations:
                 - rule: size(self) >= 1
-                  message: a list of 1 to 64 prefixes within aggregate, IPv4 of /16 to /32 and IPv6 of /32 to /128
+                  message: must be a list of 1 to 64 prefixes within aggregate, IPv4 of /16 to /32 and IPv6 of /32 to /128
               gatewayRef:
                 description: 'Name of the EdgeGateway. Allowed: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning
                   or ending with ''-'' (RFC 1123).'
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
               gateways:
                 description: 'The only gateways that may hold the pool, on any LAN, most preferred first. The later ones are
@@ -807,7 +818,7 @@ spec:
                   type: string
                   maxLength: 63
                   x-kubernetes-validations:
-                  - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                  - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                     rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               lan:
                 description: 'A LAN or one of its gateways: only the gateways on that LAN may hold the pool. Not with `gateways`.
@@ -815,7 +826,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               label:
                 description: 'What status and notifications call the pool''s service. Allowed: up to 40 printable characters
@@ -823,7 +834,7 @@ spec:
                 type: string
                 maxLength: 40
                 x-kubernetes-validations:
-                - message: up to 40 printable characters without a space at either end, such as nextcloud
+                - message: must be up to 40 printable characters without a space at either end, such as nextcloud
                   rule: self.matches('^([\\pL\\pM\\pN\\pP\\pS]( *[\\pL\\pM\\pN\\pP\\pS])*)?$')
               optional:
                 description: 'The pool''s service may be off: status shows that, but stays OK. Allowed: true or false. Default:
@@ -845,15 +856,16 @@ spec:
                   type: string
                   maxLength: 81
                   x-kubernetes-validations:
-                  - message: an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
-                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
-                    messageExpression: 'self.contains(''-'') ? ''a range of two full addresses of one IP version, the lower
-                      one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked()) ?
-                      ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4
-                      prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64,
-                      a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is %s/%d''.format([self,
-                      ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128
-                      without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20'''
+                  - message: must be an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such
+                      as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
+                    messageExpression: 'self.contains(''-'') ? ''must be a range of two full addresses of one IP version,
+                      the lower one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked())
+                      ? ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must
+                      be an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
+                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is
+                      %s/%d''.format([self, ip(self).family() == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /16 to /32 or
+                      an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address,
+                      or a range such as 192.0.2.10-192.0.2.20'''
                     rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
                       + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
                       + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
@@ -882,7 +894,7 @@ spec:
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: an IP address, such as 192.0.2.10
+                      - message: must be an IP address, such as 192.0.2.10
                         rule: isIP(self)
                     namespace:
                       description: 'Namespace of the Service. Allowed: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning
@@ -890,7 +902,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                      - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                          1123)'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                     name:
                       description: 'Name of the Service. Allowed: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning
@@ -898,7 +911,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                      - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                          1123)'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                   required:
                   - address
@@ -914,7 +928,7 @@ spec:
                   type: string
                   maxLength: 43
                   x-kubernetes-validations:
-                  - message: an IP address, such as 192.0.2.10
+                  - message: must be an IP address, such as 192.0.2.10
                     rule: isIP(self)
               healthCheck:
                 description: 'A service check. The pool moves if it fails on the owner and passes on a standby. Allowed: a
@@ -927,7 +941,7 @@ spec:
                     type: string
                     maxLength: 43
                     x-kubernetes-validations:
-                    - message: an IP address, such as 192.0.2.10
+                    - message: must be an IP address, such as 192.0.2.10
                       rule: isIP(self)
                   port:
                     description: 'TCP port of the service. Allowed: 1 to 65535.'
@@ -935,14 +949,14 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1 && self <= 65535
-                      message: 1 to 65535
+                      message: must be 1 to 65535
                   path:
                     description: 'Path for a GET, which passes with status 200 to 399. Without it the check is a TCP handshake.
                       Allowed: up to 256 ASCII characters without spaces that begin with /, such as /healthz.'
                     type: string
                     maxLength: 256
                     x-kubernetes-validations:
-                    - message: up to 256 ASCII characters without spaces that begin with /, such as /healthz
+                    - message: must be up to 256 ASCII characters without spaces that begin with /, such as /healthz
                       rule: self.matches('^/[!-~]*$')
                   host:
                     description: 'Host header of the GET, and the server name (SNI) with HTTPS; by default the address and
@@ -950,7 +964,7 @@ spec:
                     type: string
                     maxLength: 256
                     x-kubernetes-validations:
-                    - message: a host name or IP address with an optional port, such as example.com or [2001:db8::1]:8080
+                    - message: must be a host name or IP address with an optional port, such as example.com or [2001:db8::1]:8080
                       rule: self.matches('^([A-Za-z0-9._-]+|\\[[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*\\])(:[0-9]+)?$')
                   scheme:
                     description: 'Protocol of the GET. Allowed: HTTP or HTTPS. Default: HTTP.'
@@ -958,7 +972,7 @@ spec:
                     maxLength: 253
                     x-kubernetes-validations:
                     - rule: self in ['HTTP', 'HTTPS']
-                      message: HTTP or HTTPS
+                      message: must be HTTP or HTTPS
                   verifyCertificate:
                     description: 'With HTTPS, fail unless the certificate is valid for `host` and signed by a CA that the
                       gateway trusts. Allowed: true or false. Default: false.'
@@ -970,7 +984,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1 && self <= 60
-                      message: 1 to 60 seconds
+                      message: must be 1 to 60 seconds
                 required:
                 - address
                 - port
@@ -990,35 +1004,35 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['TCP', 'UDP']
-                        message: TCP or UDP
+                        message: must be TCP or UDP
                     port:
                       description: 'The port, or the first of a range. Allowed: 1 to 65535.'
                       type: integer
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                     endPort:
                       description: 'The last port of a range. Allowed: 1 to 65535.'
                       type: integer
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                     address:
                       description: 'Address that clients connect to: the edge''s own, on its link or routed to it. Default:
                         all its own addresses. Allowed: an IP address.'
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                      - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
                         rule: isIP(self) && ip(self).isGlobalUnicast()
                     to:
                       description: 'Where the edges send these ports. Allowed: an address of the pool.'
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                      - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
                         rule: isIP(self) && ip(self).isGlobalUnicast()
                     sources:
                       description: 'The clients that may connect; the edges drop all others. Default: everyone. Allowed: a
@@ -1029,11 +1043,11 @@ spec:
                         type: string
                         maxLength: 43
                         x-kubernetes-validations:
-                        - message: an address, or a prefix without host bits, such as 198.51.100.7 or 203.0.113.0/24
+                        - message: must be an address, or a prefix without host bits, such as 198.51.100.7 or 203.0.113.0/24
                           rule: isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())
                       x-kubernetes-validations:
                       - rule: size(self) >= 1
-                        message: a list of 1 to 1024 addresses and prefixes; leave it out to allow everyone
+                        message: must be a list of 1 to 1024 addresses and prefixes; leave it out to allow everyone
                     deny:
                       description: 'The clients that the edges drop, even if they are allowed. Allowed: a list of up to 1024
                         addresses and prefixes.'
@@ -1043,7 +1057,7 @@ spec:
                         type: string
                         maxLength: 43
                         x-kubernetes-validations:
-                        - message: an address, or a prefix without host bits, such as 198.51.100.7 or 203.0.113.0/24
+                        - message: must be an address, or a prefix without host bits, such as 198.51.100.7 or 203.0.113.0/24
                           rule: isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())
                     allowLists:
                       description: 'Long lists that add to `sources`. Not in Kubernetes. Allowed: a list of 1 to 4 names of
@@ -1054,11 +1068,12 @@ spec:
                         type: string
                         maxLength: 63
                         x-kubernetes-validations:
-                        - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                        - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+                            (RFC 1123)'
                           rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                       x-kubernetes-validations:
                       - rule: size(self) >= 1
-                        message: a list of 1 to 4 names of AddressLists
+                        message: must be a list of 1 to 4 names of AddressLists
                     denyLists:
                       description: 'Long lists that add to `deny`. Not in Kubernetes. Allowed: a list of 1 to 4 names of AddressLists.'
                       type: array
@@ -1067,11 +1082,12 @@ spec:
                         type: string
                         maxLength: 63
                         x-kubernetes-validations:
-                        - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                        - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+                            (RFC 1123)'
                           rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                       x-kubernetes-validations:
                       - rule: size(self) >= 1
-                        message: a list of 1 to 4 names of AddressLists
+                        message: must be a list of 1 to 4 names of AddressLists
                     limit:
                       description: 'What one client may use. An IPv6 client is a /64. Allowed: a mapping with connections,
                         rate or both.'
@@ -1083,14 +1099,14 @@ spec:
                           format: int64
                           x-kubernetes-validations:
                           - rule: self >= 1 && self <= 999999
-                            message: 1 to 999999
+                            message: must be 1 to 999999
                         rate:
                           description: 'New connections of one client. Default: no limit. Allowed: 1 to 999999 per s, m or
                             h, such as 20/s.'
                           type: string
                           maxLength: 16
                           x-kubernetes-validations:
-                          - message: 1 to 999999 per s, m or h, such as 20/s
+                          - message: must be 1 to 999999 per s, m or h, such as 20/s
                             rule: self.matches('^[1-9][0-9]{0,5}/[smh]$')
                   required:
                   - protocol
@@ -1098,23 +1114,23 @@ spec:
                   - to
                   x-kubernetes-validations:
                   - fieldPath: .endPort
-                    message: at least port
+                    message: must be at least port
                     rule: '!has(self.endPort) || self.endPort >= self.port'
                   - fieldPath: .to
-                    message: of the same IP version as address
+                    message: must be of the same IP version as address
                     rule: '!has(self.address) || !has(self.to) || !isIP(self.to) || self.address.contains('':'') == self.to.contains('':'')'
                   - fieldPath: .sources
-                    message: of the same IP version as to
+                    message: must be of the same IP version as to
                     rule: '!has(self.sources) || self.sources.all(s, s.contains('':'') == self.to.contains('':''))'
                   - fieldPath: .deny
-                    message: of the same IP version as to
+                    message: must be of the same IP version as to
                     rule: '!has(self.deny) || self.deny.all(s, s.contains('':'') == self.to.contains('':''))'
-                  - message: allowLists and denyLists need a manifest folder; in Kubernetes, use sources and deny
+                  - message: must be without allowLists and denyLists, which need a manifest folder; use sources and deny
                     rule: '!has(self.allowLists) && !has(self.denyLists)'
                 x-kubernetes-validations:
-                - message: mappings with at most 4096 sources in total
+                - message: must be mappings with at most 4096 sources in total
                   rule: 'self.map(m, has(m.sources) ? size(m.sources) : 0).sum() <= 4096'
-                - message: mappings with at most 4096 deny entries in total
+                - message: must be mappings with at most 4096 deny entries in total
                   rule: 'self.map(m, has(m.deny) ? size(m.deny) : 0).sum() <= 4096'
               sharedPorts:
                 description: 'Ports of the edges'' own addresses that the pool''s Kubernetes Services may claim. A Service
@@ -1132,27 +1148,27 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['TCP', 'UDP']
-                        message: TCP or UDP
+                        message: must be TCP or UDP
                     port:
                       description: 'The port, or the first of a range. Allowed: 1 to 65535.'
                       type: integer
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                     endPort:
                       description: 'The last port of a range. Allowed: 1 to 65535.'
                       type: integer
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                   required:
                   - protocol
                   - port
                   x-kubernetes-validations:
                   - fieldPath: .endPort
-                    message: at least port
+                    message: must be at least port
                     rule: '!has(self.endPort) || self.endPort >= self.port'
               forwards:
                 description: 'Ports of the pool that the gateways send to a service. Each is checked like a healthCheck. Allowed:
@@ -1169,27 +1185,27 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['TCP', 'UDP']
-                        message: TCP or UDP
+                        message: must be TCP or UDP
                     port:
                       description: 'The port, or the first of a range. Allowed: 1 to 65535.'
                       type: integer
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                     endPort:
                       description: 'The last port of a range. Allowed: 1 to 65535.'
                       type: integer
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                     address:
                       description: 'Address at which the traffic arrives. Allowed: an address of the pool.'
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                      - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
                         rule: isIP(self) && ip(self).isGlobalUnicast()
                     to:
                       description: 'Address of the service, or a name that each gateway resolves. Default: each gateway itself.
@@ -1197,8 +1213,8 @@ spec:
                       type: string
                       maxLength: 253
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20, or a
-                          host name such as nas.lan
+                      - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20,
+                          or a host name such as nas.lan
                         rule: 'isIP(self) ? ip(self).isGlobalUnicast() : self.matches(''^[A-Za-z0-9]([-_A-Za-z0-9]{0,61}[A-Za-z0-9])?(\\.[A-Za-z0-9]([-_A-Za-z0-9]{0,61}[A-Za-z0-9])?)*\\.?$'')
                           && !self.matches(''(?i)((^|\\.)([0-9]+|0x[0-9a-f]*|localhost)|^gateway|^([0-9]+\\.){3}[^.]+)\\.?$'')'
                     toPort:
@@ -1207,7 +1223,7 @@ spec:
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                     masquerade:
                       description: 'Use the gateway''s address as the source, so that a service on another host replies to
                         the gateway. Allowed: true or false. Default: true.'
@@ -1220,7 +1236,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['EveryPort', 'FirstPort', 'Connect', 'Host', 'None']
-                        message: EveryPort, FirstPort, Connect, Host or None
+                        message: must be EveryPort, FirstPort, Connect, Host or None
                     checkIntervalSeconds:
                       description: 'Time between two attempts of the check, in seconds. Three equal results in a row count.
                         Allowed: 1 to 60 seconds. Default: 2.'
@@ -1228,14 +1244,14 @@ spec:
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 60
-                        message: 1 to 60 seconds
+                        message: must be 1 to 60 seconds
                     udpRequest:
                       description: 'Datagram to which a UDP service must reply. Without it, a silent port is not proven. Allowed:
                         1 to 512 bytes in hexadecimal, such as 70696e67.'
                       type: string
                       maxLength: 1024
                       x-kubernetes-validations:
-                      - message: 1 to 512 bytes in hexadecimal, such as 70696e67
+                      - message: must be 1 to 512 bytes in hexadecimal, such as 70696e67
                         rule: self.matches('^([0-9A-Fa-f]{2})+$')
                     backup:
                       description: 'The service that gets new connections while this one fails its check. A pool''s forwards
@@ -1248,8 +1264,8 @@ spec:
                           type: string
                           maxLength: 253
                           x-kubernetes-validations:
-                          - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20, or
-                              a host name such as nas.lan
+                          - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20,
+                              or a host name such as nas.lan
                             rule: 'isIP(self) ? ip(self).isGlobalUnicast() : self.matches(''^[A-Za-z0-9]([-_A-Za-z0-9]{0,61}[A-Za-z0-9])?(\\.[A-Za-z0-9]([-_A-Za-z0-9]{0,61}[A-Za-z0-9])?)*\\.?$'')
                               && !self.matches(''(?i)((^|\\.)([0-9]+|0x[0-9a-f]*|localhost)|^gateway|^([0-9]+\\.){3}[^.]+)\\.?$'')'
                         toPort:
@@ -1259,50 +1275,50 @@ spec:
                           format: int64
                           x-kubernetes-validations:
                           - rule: self >= 1 && self <= 65535
-                            message: 1 to 65535
+                            message: must be 1 to 65535
                   required:
                   - protocol
                   - port
                   - address
                   x-kubernetes-validations:
                   - fieldPath: .endPort
-                    message: at least port
+                    message: must be at least port
                     rule: '!has(self.endPort) || self.endPort >= self.port'
                   - fieldPath: .to
-                    message: of the same IP version as address
+                    message: must be of the same IP version as address
                     rule: '!has(self.address) || !has(self.to) || !isIP(self.to) || self.address.contains('':'') == self.to.contains('':'')'
                   - fieldPath: .toPort
-                    message: equal to port, or the start of at most 1024 ports that end at or below 65535
+                    message: must be equal to port, or the start of at most 1024 ports that end at or below 65535
                     rule: '!has(self.toPort) || !has(self.endPort) || self.toPort == self.port || (self.endPort - self.port
                       < 1024 && self.toPort + self.endPort - self.port <= 65535)'
                   - fieldPath: .udpRequest
-                    message: left out unless protocol is UDP and check is neither Host nor None
+                    message: must be left out unless protocol is UDP and check is neither Host nor None
                     rule: '!has(self.udpRequest) || (self.protocol == ''UDP'' && (!has(self.check) || !(self.check in [''Host'',
                       ''None''])))'
                   - fieldPath: .masquerade
-                    message: 'true if to is a name: the route of the replies needs the host''s fixed address'
+                    message: 'must be true if to is a name: the route of the replies needs the host''s fixed address'
                     rule: '!has(self.to) || isIP(self.to) || !has(self.masquerade) || self.masquerade'
                   - fieldPath: .backup
-                    message: another host or port than to and toPort
+                    message: must be another host or port than to and toPort
                     rule: '!has(self.backup) || has(self.to) != has(self.backup.to) || (has(self.to) && self.to != self.backup.to)
                       || (has(self.backup.toPort) && self.backup.toPort != (has(self.toPort) ? self.toPort : self.port))'
                   - fieldPath: .backup
-                    message: 'left out if check is None: only a check can switch to the backup'
+                    message: 'must be left out if check is None: only a check can switch to the backup'
                     rule: '!has(self.backup) || !has(self.check) || self.check != ''None'''
                   - fieldPath: .backup
-                    message: 'left out for UDP without masquerade: that port maps both ways, and only one host can send from
-                      it'
+                    message: 'must be left out for UDP without masquerade: that port maps both ways, and only one host can
+                      send from it'
                     rule: '!has(self.backup) || self.protocol != ''UDP'' || !has(self.masquerade) || self.masquerade'
                   - fieldPath: .backup.to
-                    message: of the same IP version as address
+                    message: must be of the same IP version as address
                     rule: '!has(self.backup) || !has(self.backup.to) || !isIP(self.backup.to) || self.address.contains('':'')
                       == self.backup.to.contains('':'')'
                   - fieldPath: .backup.toPort
-                    message: equal to port, or the start of at most 1024 ports that end at or below 65535
+                    message: must be equal to port, or the start of at most 1024 ports that end at or below 65535
                     rule: '!has(self.backup) || !has(self.backup.toPort) || !has(self.endPort) || self.backup.toPort == self.port
                       || (self.endPort - self.port < 1024 && self.backup.toPort + self.endPort - self.port <= 65535)'
                   - fieldPath: .masquerade
-                    message: 'true if to is a name: the route of the replies needs the host''s fixed address'
+                    message: 'must be true if to is a name: the route of the replies needs the host''s fixed address'
                     rule: '!has(self.backup) || !has(self.backup.to) || isIP(self.backup.to) || !has(self.masquerade) || self.masquerade'
               outbound:
                 description: 'Hosts and pods that reach the internet from the pool''s address. Needs `sessionAddresses`, their
@@ -1318,7 +1334,8 @@ spec:
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: an address, or a prefix of /8 or longer without host bits, such as 192.168.1.20 or 192.168.1.64/28
+                      - message: must be an address, or a prefix of /8 or longer without host bits, such as 192.168.1.20 or
+                          192.168.1.64/28
                         rule: 'isIP(self) ? ip(self).isGlobalUnicast() : isCIDR(self) && cidr(self) == cidr(self).masked()
                           && cidr(self).prefixLength() >= 8 && cidr(self).ip().isGlobalUnicast()'
                   allowServices:
@@ -1335,7 +1352,7 @@ spec:
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                      - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
                         rule: isIP(self) && ip(self).isGlobalUnicast()
                   masquerade:
                     description: 'The edges replace the pool''s address with their own. Default: true if the pool has portMappings
@@ -1351,7 +1368,7 @@ spec:
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                      - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
                         rule: isIP(self) && ip(self).isGlobalUnicast()
                   excluded:
                     description: 'Destinations that keep their usual route, as private addresses always do. Allowed: a list
@@ -1363,7 +1380,8 @@ spec:
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: an address, or a prefix of /8 or longer without host bits, such as 192.168.1.20 or 192.168.1.64/28
+                      - message: must be an address, or a prefix of /8 or longer without host bits, such as 192.168.1.20 or
+                          192.168.1.64/28
                         rule: 'isIP(self) ? ip(self).isGlobalUnicast() : isCIDR(self) && cidr(self) == cidr(self).masked()
                           && cidr(self).prefixLength() >= 8 && cidr(self).ip().isGlobalUnicast()'
               proxyNeighbors:
@@ -1391,7 +1409,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                      - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                          1123)'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                   namespaceSelectors:
                     description: 'Labels of the namespaces whose services may use the pool. Allowed: a list of label selectors.'
@@ -1409,12 +1428,12 @@ spec:
                             type: string
                             maxLength: 63
                             x-kubernetes-validations:
-                            - message: 'a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with a letter
-                                or digit at both ends'
+                            - message: 'must be a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with
+                                a letter or digit at both ends'
                               rule: self.matches('^([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?$')
                           x-kubernetes-validations:
-                          - message: 'a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after a DNS
-                              name and ''/'''
+                          - message: 'must be a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after
+                              a DNS name and ''/'''
                             rule: self.all(k, k.size() <= 253 && k.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                         matchExpressions:
                           description: 'Further requirements. Allowed: a list of mappings with key, operator and values.'
@@ -1429,8 +1448,8 @@ spec:
                                 type: string
                                 maxLength: 253
                                 x-kubernetes-validations:
-                                - message: 'a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after
-                                    a DNS name and ''/'''
+                                - message: 'must be a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe
+                                    after a DNS name and ''/'''
                                   rule: self.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$')
                               operator:
                                 description: 'How the label must compare with `values`. Allowed: In, NotIn, Exists or DoesNotExist.'
@@ -1438,7 +1457,7 @@ spec:
                                 maxLength: 253
                                 x-kubernetes-validations:
                                 - rule: self in ['In', 'NotIn', 'Exists', 'DoesNotExist']
-                                  message: In, NotIn, Exists or DoesNotExist
+                                  message: must be In, NotIn, Exists or DoesNotExist
                               values:
                                 description: 'Its values, for In and NotIn. Allowed: a list of strings.'
                                 type: array
@@ -1447,15 +1466,15 @@ spec:
                                   type: string
                                   maxLength: 63
                                   x-kubernetes-validations:
-                                  - message: 'a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with
-                                      a letter or digit at both ends'
+                                  - message: 'must be a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'',
+                                      with a letter or digit at both ends'
                                     rule: self.matches('^([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?$')
                             required:
                             - key
                             - operator
                             x-kubernetes-validations:
                             - fieldPath: .values
-                              message: at least one value with In and NotIn, and none with Exists and DoesNotExist
+                              message: must be at least one value with In and NotIn, and none with Exists and DoesNotExist
                               rule: '!(self.operator in [''In'', ''NotIn'', ''Exists'', ''DoesNotExist'']) || (self.operator
                                 in [''In'', ''NotIn'']) == (has(self.values) && size(self.values) > 0)'
                   serviceSelectors:
@@ -1474,12 +1493,12 @@ spec:
                             type: string
                             maxLength: 63
                             x-kubernetes-validations:
-                            - message: 'a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with a letter
-                                or digit at both ends'
+                            - message: 'must be a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with
+                                a letter or digit at both ends'
                               rule: self.matches('^([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?$')
                           x-kubernetes-validations:
-                          - message: 'a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after a DNS
-                              name and ''/'''
+                          - message: 'must be a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after
+                              a DNS name and ''/'''
                             rule: self.all(k, k.size() <= 253 && k.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                         matchExpressions:
                           description: 'Further requirements. Allowed: a list of mappings with key, operator and values.'
@@ -1494,8 +1513,8 @@ spec:
                                 type: string
                                 maxLength: 253
                                 x-kubernetes-validations:
-                                - message: 'a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after
-                                    a DNS name and ''/'''
+                                - message: 'must be a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe
+                                    after a DNS name and ''/'''
                                   rule: self.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$')
                               operator:
                                 description: 'How the label must compare with `values`. Allowed: In, NotIn, Exists or DoesNotExist.'
@@ -1503,7 +1522,7 @@ spec:
                                 maxLength: 253
                                 x-kubernetes-validations:
                                 - rule: self in ['In', 'NotIn', 'Exists', 'DoesNotExist']
-                                  message: In, NotIn, Exists or DoesNotExist
+                                  message: must be In, NotIn, Exists or DoesNotExist
                               values:
                                 description: 'Its values, for In and NotIn. Allowed: a list of strings.'
                                 type: array
@@ -1512,15 +1531,15 @@ spec:
                                   type: string
                                   maxLength: 63
                                   x-kubernetes-validations:
-                                  - message: 'a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with
-                                      a letter or digit at both ends'
+                                  - message: 'must be a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'',
+                                      with a letter or digit at both ends'
                                     rule: self.matches('^([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?$')
                             required:
                             - key
                             - operator
                             x-kubernetes-validations:
                             - fieldPath: .values
-                              message: at least one value with In and NotIn, and none with Exists and DoesNotExist
+                              message: must be at least one value with In and NotIn, and none with Exists and DoesNotExist
                               rule: '!(self.operator in [''In'', ''NotIn'', ''Exists'', ''DoesNotExist'']) || (self.operator
                                 in [''In'', ''NotIn'']) == (has(self.values) && size(self.values) > 0)'
                   priority:
@@ -1530,7 +1549,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 0 && self <= 2147483647
-                      message: 0 to 2147483647
+                      message: must be 0 to 2147483647
               failover:
                 description: 'PerEdge: each of several edges fails over by itself, even without etcd, so they may use different
                   gateways; not with sessionAddresses or egress. Manual: only `bgplb pool move`, a drain or its gateway''s
@@ -1539,7 +1558,7 @@ spec:
                 maxLength: 253
                 x-kubernetes-validations:
                 - rule: self in ['Automatic', 'PerEdge', 'Manual']
-                  message: Automatic, PerEdge or Manual
+                  message: must be Automatic, PerEdge or Manual
               hold:
                 description: 'Keep the pool where it is, also if its gateway dies; moves and drains are refused, too. Allowed:
                   true or false. Default: false.'
@@ -1555,13 +1574,13 @@ spec:
                 format: int64
                 x-kubernetes-validations:
                 - rule: self >= 1 && self <= 16
-                  message: 1 to 16
+                  message: must be 1 to 16
             required:
             - addresses
             - gatewayRef
             x-kubernetes-validations:
             - fieldPath: .addresses
-              message: within aggregate or aggregateIPv6
+              message: must be within aggregate or aggregateIPv6
               rule: '!has(self.aggregate) || !isCIDR(self.aggregate) || self.addresses.all(a, a.contains(''-'') ? (!isIP(a.substring(0,
                 a.indexOf(''-'')).trim()) || cidr(self.aggregate).containsIP(a.substring(0, a.indexOf(''-'')).trim()) || (has(self.aggregateIPv6)
                 && (!isCIDR(self.aggregateIPv6) || cidr(self.aggregateIPv6).containsIP(a.substring(0, a.indexOf(''-'')).trim()))))
@@ -1570,10 +1589,10 @@ spec:
                 + 1).trim())))) : (!isIP(a) || cidr(self.aggregate).containsIP(a) || (has(self.aggregateIPv6) && (!isCIDR(self.aggregateIPv6)
                 || cidr(self.aggregateIPv6).containsIP(a)))))'
             - fieldPath: .aggregateIPv6
-              message: given together with aggregate; an IPv6-only pool has its prefix there
+              message: must be given together with aggregate; an IPv6-only pool has its prefix there
               rule: has(self.aggregate) || !has(self.aggregateIPv6)
             - fieldPath: .aggregateIPv6
-              messageExpression: '''left out, as aggregate is an IPv6 prefix already, '' + self.aggregate'
+              messageExpression: '''must be left out, as aggregate is an IPv6 prefix already, '' + self.aggregate'
               rule: '!has(self.aggregate) || !((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a))
                 && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6)))
                 || !has(self.aggregateIPv6) || cidr(self.aggregate).ip().family() == 4'
@@ -1581,10 +1600,10 @@ spec:
               messageExpression: 'self.addresses.filter(a, !((cidr(self.aggregate).containsIP(cidr(a).ip()) && cidr(self.aggregate).prefixLength()
                 <= cidr(a).prefixLength()) || (has(self.aggregateIPv6) && (cidr(self.aggregateIPv6).containsIP(cidr(a).ip())
                 && cidr(self.aggregateIPv6).prefixLength() <= cidr(a).prefixLength())))).map(a, cidr(a).ip().family() == cidr(self.aggregate).ip().family()
-                ? ''a prefix within the aggregate %s, unlike %s''.format([self.aggregate, a]) : cidr(a).ip().family() == 4
-                ? ''a prefix within an aggregate of its family: the aggregate is %s, unlike %s''.format([self.aggregate, a])
-                : has(self.aggregateIPv6) ? ''a prefix within the aggregate %s, unlike %s''.format([self.aggregateIPv6, a])
-                : ''a prefix within an aggregate of its family: give aggregateIPv6 as well, unlike %s''.format([a]))[0]'
+                ? ''must be a prefix within the aggregate %s, unlike %s''.format([self.aggregate, a]) : cidr(a).ip().family()
+                == 4 ? ''must be a prefix within an aggregate of its family: the aggregate is %s, unlike %s''.format([self.aggregate,
+                a]) : has(self.aggregateIPv6) ? ''must be a prefix within the aggregate %s, unlike %s''.format([self.aggregateIPv6,
+                a]) : ''must be a prefix within an aggregate of its family: give aggregateIPv6 as well, unlike %s''.format([a]))[0]'
               rule: '!has(self.aggregate) || !((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a))
                 && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6)))
                 || self.addresses.all(a, ((cidr(self.aggregate).containsIP(cidr(a).ip()) && cidr(self.aggregate).prefixLength()
@@ -1593,63 +1612,63 @@ spec:
             - fieldPath: .addresses
               messageExpression: self.addresses.filter(a, self.addresses.exists(b, (a != b && ((cidr(a).containsIP(cidr(b).ip())
                 && cidr(a).prefixLength() <= cidr(b).prefixLength()) || (cidr(b).containsIP(cidr(a).ip()) && cidr(b).prefixLength()
-                <= cidr(a).prefixLength()))))).map(a, 'a prefix that does not overlap %s of the same pool'.format([a]))[0]
+                <= cidr(a).prefixLength()))))).map(a, 'must be a prefix that does not overlap %s of the same pool'.format([a]))[0]
               rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
                 || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !self.addresses.exists(a,
                 self.addresses.exists(b, (a != b && ((cidr(a).containsIP(cidr(b).ip()) && cidr(a).prefixLength() <= cidr(b).prefixLength())
                 || (cidr(b).containsIP(cidr(a).ip()) && cidr(b).prefixLength() <= cidr(a).prefixLength())))))'
             - fieldPath: .reservations
-              message: an address within spec.addresses
+              message: must be an address within spec.addresses
               rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
                 || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.reservations)
                 || self.reservations.all(e, !isIP(e.address) || self.addresses.exists(a, cidr(a).containsIP(e.address)))'
             - fieldPath: .portMappings
-              message: an address within spec.addresses
+              message: must be an address within spec.addresses
               rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
                 || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.portMappings)
                 || self.portMappings.all(e, !isIP(e.to) || self.addresses.exists(a, cidr(a).containsIP(e.to)))'
             - fieldPath: .forwards
-              message: an address within spec.addresses
+              message: must be an address within spec.addresses
               rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
                 || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.forwards) ||
                 self.forwards.all(e, !isIP(e.address) || self.addresses.exists(a, cidr(a).containsIP(e.address)))'
             - fieldPath: .excluded
-              message: an address within spec.addresses
+              message: must be an address within spec.addresses
               rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
                 || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.excluded) ||
                 self.excluded.all(e, !(isIP(e) || isCIDR(e)) || self.addresses.exists(a, isIP(e) ? cidr(a).containsIP(e) :
                 (cidr(a).containsIP(cidr(e).ip()) && cidr(a).prefixLength() <= cidr(e).prefixLength())))'
             - fieldPath: .healthCheck.address
-              message: an address within spec.addresses
+              message: must be an address within spec.addresses
               rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
                 || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.healthCheck)
                 || !isIP(self.healthCheck.address) || self.addresses.exists(a, cidr(a).containsIP(self.healthCheck.address))'
             - fieldPath: .healthCheck.host
-              message: 'given together with path: a TCP check sends no Host header'
+              message: 'must be given together with path: a TCP check sends no Host header'
               rule: '!has(self.healthCheck) || !has(self.healthCheck.host) || has(self.healthCheck.path)'
             - fieldPath: .healthCheck.scheme
-              message: 'HTTP unless path is given: a TCP check does not use TLS'
+              message: 'must be HTTP unless path is given: a TCP check does not use TLS'
               rule: '!has(self.healthCheck) || !has(self.healthCheck.scheme) || self.healthCheck.scheme == ''HTTP'' || has(self.healthCheck.path)'
             - fieldPath: .healthCheck.verifyCertificate
-              message: false unless scheme is HTTPS and host names the certificate's subject
+              message: must be false unless scheme is HTTPS and host names the certificate's subject
               rule: '!has(self.healthCheck) || !has(self.healthCheck.verifyCertificate) || !self.healthCheck.verifyCertificate
                 || (has(self.healthCheck.host) && has(self.healthCheck.scheme) && self.healthCheck.scheme == ''HTTPS'')'
             - fieldPath: .failover
-              message: Automatic or Manual in a pool with sessionAddresses, which need all edges to use the same gateway
+              message: must be Automatic or Manual in a pool with sessionAddresses, which need all edges to use the same gateway
               rule: '!has(self.failover) || self.failover != ''PerEdge'' || !has(self.sessionAddresses) || size(self.sessionAddresses)
                 == 0'
             - fieldPath: .spread
-              message: 1 in a pool with sessionAddresses, which only one gateway can hold
+              message: must be 1 in a pool with sessionAddresses, which only one gateway can hold
               rule: '!has(self.spread) || self.spread <= 1 || !has(self.sessionAddresses) || size(self.sessionAddresses) ==
                 0'
             - fieldPath: .lan
-              message: left out in a pool that names its gateways
+              message: must be left out in a pool that names its gateways
               rule: '!has(self.lan) || !has(self.gateways) || size(self.gateways) == 0'
             - fieldPath: .outbound
-              message: left out unless the pool has sessionAddresses, through which the sources are routed
+              message: must be left out unless the pool has sessionAddresses, through which the sources are routed
               rule: '!has(self.outbound) || (has(self.sessionAddresses) && size(self.sessionAddresses) > 0)'
             - fieldPath: .gatewayRef
-              messageExpression: '''\'''' + oldSelf.gatewayRef + ''\'' as before; to change it, delete the pool first'''
+              messageExpression: '''must be \'''' + oldSelf.gatewayRef + ''\'' as before; to change it, delete the pool first'''
               rule: self.gatewayRef == oldSelf.gatewayRef
           status:
             description: Observed state of the pool.
@@ -1665,7 +1684,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               owners:
                 description: 'With `spread`: the gateways of all shards. Allowed: names, separated by commas.'
@@ -1696,7 +1715,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                      - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                          at most'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                   required:
                   - name
@@ -1812,7 +1832,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['True', 'False', 'Unknown']
-                        message: True, False or Unknown
+                        message: must be True, False or Unknown
                     observedGeneration:
                       description: 'Generation of the object that this condition describes. Allowed: a number.'
                       type: integer
@@ -1859,7 +1879,8 @@ spec:
                   - addresses
         x-kubernetes-validations:
         - rule: self.metadata.name.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
-          message: 'metadata.name: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+          message: 'metadata.name: must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+            (RFC 1123)'
     subresources:
       status: {}
     additionalPrinterColumns:
@@ -1948,7 +1969,8 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a case-sensitive id: 1 to 63 of A-Z, a-z, 0-9 and ''-'', not beginning or ending with ''-'''
+                - message: 'must be a case-sensitive id: 1 to 63 of A-Z, a-z, 0-9 and ''-'', not beginning or ending with
+                    ''-'''
                   rule: self.matches('^[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?$')
               vpcAttachmentRef:
                 description: 'Name of the tenant''s network on its compute nodes. Allowed: a case-sensitive id: 1 to 63 of
@@ -1956,7 +1978,8 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a case-sensitive id: 1 to 63 of A-Z, a-z, 0-9 and ''-'', not beginning or ending with ''-'''
+                - message: 'must be a case-sensitive id: 1 to 63 of A-Z, a-z, 0-9 and ''-'', not beginning or ending with
+                    ''-'''
                   rule: self.matches('^[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?$')
             required:
             - vpcRef
@@ -1979,7 +2002,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
               assignedTime:
                 description: 'When it was assigned; after a restore, the later one counts. Allowed: an RFC 3339 time.'
@@ -1991,7 +2014,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               conditions:
                 description: 'Conditions of the object. Allowed: a list with type and status.'
@@ -2020,7 +2043,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['True', 'False', 'Unknown']
-                        message: True, False or Unknown
+                        message: must be True, False or Unknown
                     observedGeneration:
                       description: 'Generation of the object that this condition describes. Allowed: a number.'
                       type: integer
@@ -2044,7 +2067,8 @@ spec:
                   - reason
         x-kubernetes-validations:
         - rule: self.metadata.name.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
-          message: 'metadata.name: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+          message: 'metadata.name: must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+            (RFC 1123)'
     subresources:
       status: {}
     additionalPrinterColumns:
@@ -2129,7 +2153,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
               egressSID:
                 description: 'IPv6 prefix (locator) of the SRv6 segments that tenants'' packets are sent to. Set together
@@ -2137,11 +2161,11 @@ spec:
                 type: string
                 maxLength: 43
                 x-kubernetes-validations:
-                - message: an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48
+                - message: must be an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48
                   messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the prefix
-                    is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv6 prefix of /32 to /112 without host
-                    bits, such as 2001:db8:5000::/48; a single address is %s/%d''.format([self, ip(self).family() == 4 ? 32
-                    : 128]) : ''an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48'''
+                    is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv6 prefix of /32 to /112 without
+                    host bits, such as 2001:db8:5000::/48; a single address is %s/%d''.format([self, ip(self).family() ==
+                    4 ? 32 : 128]) : ''must be an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48'''
                   rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                     >= 32 && cidr(self).prefixLength() <= 112)) && !cidr('::/8').containsIP(cidr(self).ip()) && !cidr('fe80::/10').containsIP(cidr(self).ip())
                     && !cidr('ff00::/8').containsIP(cidr(self).ip()) && !cidr('2002::/16').containsIP(cidr(self).ip())
@@ -2154,30 +2178,32 @@ spec:
                   type: string
                   maxLength: 43
                   x-kubernetes-validations:
-                  - message: an IPv4 prefix of /10 to /30 or an IPv6 prefix of /32 to /112 without host bits
+                  - message: must be an IPv4 prefix of /10 to /30 or an IPv6 prefix of /32 to /112 without host bits
                     messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the prefix
-                      is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4 prefix of /10 to /30 or an IPv6
-                      prefix of /32 to /112 without host bits; a single address is %s/%d''.format([self, ip(self).family()
-                      == 4 ? 32 : 128]) : ''an IPv4 prefix of /10 to /30 or an IPv6 prefix of /32 to /112 without host bits'''
+                      is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv4 prefix of /10 to /30
+                      or an IPv6 prefix of /32 to /112 without host bits; a single address is %s/%d''.format([self, ip(self).family()
+                      == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /10 to /30 or an IPv6 prefix of /32 to /112 without
+                      host bits'''
                     rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                       >= 10 && cidr(self).prefixLength() <= 30) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                       >= 32 && cidr(self).prefixLength() <= 112))
-                  - message: routable
+                  - message: must be routable
                     messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                       <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                      ]*''))) ? ''must be routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
                       && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                      && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not (loopback)''
-                      : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                      && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but 127.0.0.0/8 is
+                      not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
                       <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                      ]*''))) ? ''must be routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
                       && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
-                      && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
-                      cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not (link-local)''
-                      : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
-                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : ''routable'''
+                      ]*''))) ? ''must be routable, but ::/32 is not (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self)
+                      ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength())
+                      : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''must be
+                      routable, but fe80::/10 is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip())
+                      && cidr(''ff00::/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                      cidr(''ff00::/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but ff00::/8 is not (multicast)''
+                      : ''must be routable'''
                     rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                       <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
                       ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
@@ -2193,7 +2219,7 @@ spec:
                       ]*''))))'
                 x-kubernetes-validations:
                 - rule: size(self) >= 1
-                  message: a list of one or two prefixes, of different families
+                  message: must be a list of one or two prefixes, of different families
               maxConnectionsPerTenant:
                 description: 'Connections that a policy may have on each of its compute nodes. Default: 8192, which only warns
                   if a version without limits accepted this object. Allowed: 1 to 1000000, or 0 for no limit.'
@@ -2201,9 +2227,9 @@ spec:
                 format: int64
                 x-kubernetes-validations:
                 - rule: self >= 0 && self <= 1000000
-                  message: 1 to 1000000, or 0 for no limit
+                  message: must be 1 to 1000000, or 0 for no limit
             x-kubernetes-validations:
-            - message: poolRef and egressSID together, or neither for a gateway without egress
+            - message: must be poolRef and egressSID together, or neither for a gateway without egress
               rule: has(self.poolRef) == has(self.egressSID)
           status:
             description: Observed state of the egress gateway. Address and locator are both set or both absent.
@@ -2235,7 +2261,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               standbyGatewayNode:
                 description: 'Gateway that would take over. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined
@@ -2243,7 +2269,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               policies:
                 description: 'Number of policies that use this NetworkGateway. Allowed: a number.'
@@ -2276,7 +2302,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['True', 'False', 'Unknown']
-                        message: True, False or Unknown
+                        message: must be True, False or Unknown
                     observedGeneration:
                       description: 'Generation of the object that this condition describes. Allowed: a number.'
                       type: integer
@@ -2300,7 +2326,8 @@ spec:
                   - reason
         x-kubernetes-validations:
         - rule: self.metadata.name.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
-          message: 'metadata.name: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+          message: 'metadata.name: must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+            (RFC 1123)'
     subresources:
       status: {}
     additionalPrinterColumns:
@@ -2384,7 +2411,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
               gatewayRef:
                 description: 'Name of the pool''s EdgeGateway. Allowed: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning
@@ -2392,7 +2419,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
             required:
             - poolRef
@@ -2412,7 +2439,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               standbyPeer:
                 description: 'Gateway that would take over. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined
@@ -2420,7 +2447,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               epoch:
                 description: 'Epoch of the last change of owner. Allowed: a number.'
@@ -2443,7 +2470,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                      - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                          1123)'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                     address:
                       description: 'The active gateway''s address in the tunnel. Allowed: an address.'
@@ -2462,7 +2490,8 @@ spec:
                     type: string
                     maxLength: 63
                     x-kubernetes-validations:
-                    - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                    - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at
+                        most'
                       rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                   to:
                     description: 'New gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots,
@@ -2470,7 +2499,8 @@ spec:
                     type: string
                     maxLength: 63
                     x-kubernetes-validations:
-                    - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                    - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at
+                        most'
                       rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                   at:
                     description: 'Time at which the move finished. Allowed: a date and time.'
@@ -2524,7 +2554,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                      - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                          at most'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                     standbyPeer:
                       description: 'Gateway that would take over. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'',
@@ -2532,7 +2563,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                      - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                          at most'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                     epoch:
                       description: 'Epoch of the last change of owner. Allowed: a number.'
@@ -2555,8 +2587,8 @@ spec:
                             type: string
                             maxLength: 63
                             x-kubernetes-validations:
-                            - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
-                                1123)'
+                            - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+                                (RFC 1123)'
                               rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                           address:
                             description: 'The active gateway''s address in the tunnel. Allowed: an address.'
@@ -2575,7 +2607,8 @@ spec:
                           type: string
                           maxLength: 63
                           x-kubernetes-validations:
-                          - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                          - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                              at most'
                             rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                         to:
                           description: 'New gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by
@@ -2583,7 +2616,8 @@ spec:
                           type: string
                           maxLength: 63
                           x-kubernetes-validations:
-                          - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                          - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                              at most'
                             rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                         at:
                           description: 'Time at which the move finished. Allowed: a date and time.'
@@ -2633,7 +2667,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['True', 'False', 'Unknown']
-                        message: True, False or Unknown
+                        message: must be True, False or Unknown
                     observedGeneration:
                       description: 'Generation of the object that this condition describes. Allowed: a number.'
                       type: integer
@@ -2746,7 +2780,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
               nodeName:
                 description: 'Node that is the gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined
@@ -2754,7 +2788,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
             required:
             - gatewayRef
@@ -2784,7 +2818,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                      - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                          1123)'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                     address:
                       description: 'The gateway''s address in the tunnel. Allowed: an address.'
@@ -2797,7 +2832,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['Fresh', 'Stale', 'Never']
-                        message: Fresh, Stale or Never
+                        message: must be Fresh, Stale or Never
                     lastHandshakeTime:
                       description: 'WireGuard''s last handshake, by the gateway''s clock. Allowed: an RFC 3339 time.'
                       type: string
@@ -2835,7 +2870,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['True', 'False', 'Unknown']
-                        message: True, False or Unknown
+                        message: must be True, False or Unknown
                     observedGeneration:
                       description: 'Generation of the object that this condition describes. Allowed: a number.'
                       type: integer
@@ -3300,7 +3335,7 @@ spec:
       expression: "params.metadata.name == object.metadata.name ? [] : variables.theirs.filter(b, variables.ours.exists(a, (size(a[2]) == size(b[2]) && a[2] <= b[2] && (b[2] <= a[3] || a[0].contains('/') && cidr(a[0]).containsIP(b[1]))) || (size(b[2]) == size(a[2]) && b[2] <= a[2] && (a[2] <= b[3] || b[0].contains('/') && cidr(b[0]).containsIP(a[1]))))).map(b, b[0])"
   validations:
     - expression: "size(variables.taken) == 0"
-      messageExpression: "'spec.addresses: a prefix that does not overlap ' + variables.taken[0] + ' of EIPPool/' + params.metadata.name"
+      messageExpression: "'spec.addresses: must be a prefix that does not overlap ' + variables.taken[0] + ' of EIPPool/' + params.metadata.name"
       reason: Invalid
 ---
 # Source: bgplb/templates/admission/pools.yaml

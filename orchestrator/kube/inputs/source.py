@@ -104,7 +104,8 @@ def apply_usage(intent: Intent, used: AddressesInUse | None, accepted: Mapping[s
         if conflict is None:
             eligible.append(pool)
             continue
-        text = f"a prefix that does not overlap {conflict[0]}, which EIPPool/{conflict[2]} has until no Service uses it"
+        prefix, _, holder = conflict
+        text = f"must not overlap {prefix}, which EIPPool/{holder} has until no Service uses it"
         refused[POOLS.kind, pool.name] = (Problem("", f"{POOLS.kind}/{pool.name}", "spec.addresses", "", text),)
         eligible += [accepted[pool.name]] if pool.name in accepted else []
     return replace(intent, pools=tuple(eligible), refused=refused)

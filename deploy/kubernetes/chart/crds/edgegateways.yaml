@@ -59,7 +59,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                      - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                          1123)'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                     endpoint:
                       description: 'Public address at which gateways reach it. Allowed: an IP address or a host name, without
@@ -67,7 +68,7 @@ spec:
                       type: string
                       maxLength: 253
                       x-kubernetes-validations:
-                      - message: an IP address or a host name, without a port (ports follow from tunnel.portBase)
+                      - message: must be an IP address or a host name, without a port (ports follow from tunnel.portBase)
                         rule: isIP(self) || (self.matches('^[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?(\\.[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?)*$')
                           && !self.matches('^[0-9.]+$'))
                     asn:
@@ -76,7 +77,7 @@ spec:
                       type: integer
                       format: int64
                       x-kubernetes-validations:
-                      - message: 1 to 4294967294, but not 23456 or 65535 (RFC 6793, RFC 7300)
+                      - message: must be 1 to 4294967294, but not 23456 or 65535 (RFC 6793, RFC 7300)
                         rule: self >= 1 && self <= 4294967294 && self != 23456 && self != 65535
                   required:
                   - name
@@ -84,7 +85,7 @@ spec:
                   - asn
                 x-kubernetes-validations:
                 - rule: size(self) >= 1
-                  message: a list of 1 to 64 edges, each with name, endpoint and asn
+                  message: must be a list of 1 to 64 edges, each with name, endpoint and asn
               gateways:
                 description: 'Names of the gateways (`name` in their configuration) that may carry the pools. Allowed: a list
                   of up to 255 names.'
@@ -95,7 +96,7 @@ spec:
                   type: string
                   maxLength: 63
                   x-kubernetes-validations:
-                  - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                  - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                     rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               backupGateways:
                 description: 'Gateways that hold a pool only while no other can, such as one on a metered line. A pool''s
@@ -107,7 +108,7 @@ spec:
                   type: string
                   maxLength: 63
                   x-kubernetes-validations:
-                  - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                  - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                     rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               gatewayASN:
                 description: 'AS number of all gateways in the private BGP. Allowed: 1 to 4294967294, but not 23456 or 65535
@@ -115,7 +116,7 @@ spec:
                 type: integer
                 format: int64
                 x-kubernetes-validations:
-                - message: 1 to 4294967294, but not 23456 or 65535 (RFC 6793, RFC 7300)
+                - message: must be 1 to 4294967294, but not 23456 or 65535 (RFC 6793, RFC 7300)
                   rule: self >= 1 && self <= 4294967294 && self != 23456 && self != 65535
               nodeSelector:
                 description: 'In Kubernetes, instead of `gateways`: labels of the nodes that may carry the pools. Allowed:
@@ -126,13 +127,14 @@ spec:
                   type: string
                   maxLength: 63
                   x-kubernetes-validations:
-                  - message: 'a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with a letter or digit
-                      at both ends'
+                  - message: 'must be a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with a letter
+                      or digit at both ends'
                     rule: self.matches('^([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?$')
                 x-kubernetes-validations:
                 - rule: size(self) >= 1
-                  message: a mapping of 1 to 16 labels
-                - message: 'a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after a DNS name and ''/'''
+                  message: must be a mapping of 1 to 16 labels
+                - message: 'must be a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after a DNS name
+                    and ''/'''
                   rule: self.all(k, k.size() <= 253 && k.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
               tunnel:
                 description: 'The tunnels. Allowed: a mapping.'
@@ -144,7 +146,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1280 && self <= 1420
-                      message: 1280 to 1420 bytes
+                      message: must be 1280 to 1420 bytes
                   maxMtu:
                     description: 'If above `mtu`: the MTU for all but TCP, as far as probes prove that every path carries
                       it. Allowed: 1280 to 1420 bytes. Default: 1280.'
@@ -152,7 +154,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1280 && self <= 1420
-                      message: 1280 to 1420 bytes
+                      message: must be 1280 to 1420 bytes
                   keepaliveSeconds:
                     description: 'WireGuard''s persistent keepalive; it keeps the NAT mapping open. Allowed: 1 to 3600 seconds.
                       Default: 25.'
@@ -160,7 +162,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1 && self <= 3600
-                      message: 1 to 3600 seconds
+                      message: must be 1 to 3600 seconds
                   portBase:
                     description: 'UDP port on each edge for the first gateway; the others get the ports after it. Allowed:
                       1024 to 65280. Default: 51820.'
@@ -168,37 +170,37 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1024 && self <= 65280
-                      message: 1024 to 65280
+                      message: must be 1024 to 65280
                   ipv4:
                     description: 'IPv4 range for the tunnels: a /24 per gateway, with a /31 per edge. Allowed: an IPv4 prefix
                       such as 10.77.0.0/16. Default: 10.77.0.0/16.'
                     type: string
                     maxLength: 43
                     x-kubernetes-validations:
-                    - message: an IPv4 prefix of /16 or shorter without host bits, such as 10.77.0.0/16
+                    - message: must be an IPv4 prefix of /16 or shorter without host bits, such as 10.77.0.0/16
                       messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the
-                        prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4 prefix of /16 or shorter
-                        without host bits, such as 10.77.0.0/16; a single address is %s/%d''.format([self, ip(self).family()
-                        == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 or shorter without host bits, such as 10.77.0.0/16'''
+                        prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv4 prefix of /16
+                        or shorter without host bits, such as 10.77.0.0/16; a single address is %s/%d''.format([self, ip(self).family()
+                        == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /16 or shorter without host bits, such as 10.77.0.0/16'''
                       rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                         >= 0 && cidr(self).prefixLength() <= 16))
-                    - message: routable
+                    - message: must be routable
                       messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                         <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
-                        ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                        ]*''))) ? ''must be routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
                         && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                        && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not
-                        (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                        && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but 127.0.0.0/8
+                        is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
                         <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
-                        ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                        ]*''))) ? ''must be routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
                         && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
-                        cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback
-                        and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
-                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
-                        ]*''))) ? ''routable, but fe80::/10 is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip())
-                        && cidr(''ff00::/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                        && cidr(''ff00::/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ff00::/8 is not (multicast)''
-                        : ''routable'''
+                        cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but ::/32 is not (unspecified,
+                        loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) &&
+                        cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                        cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but fe80::/10 is not
+                        (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''must be routable, but ff00::/8 is not (multicast)'' : ''must be routable'''
                       rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                         <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
                         ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
@@ -218,30 +220,30 @@ spec:
                     type: string
                     maxLength: 43
                     x-kubernetes-validations:
-                    - message: an IPv6 prefix of /48 or shorter without host bits, such as fd77::/48
+                    - message: must be an IPv6 prefix of /48 or shorter without host bits, such as fd77::/48
                       messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the
-                        prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv6 prefix of /48 or shorter
-                        without host bits, such as fd77::/48; a single address is %s/%d''.format([self, ip(self).family()
-                        == 4 ? 32 : 128]) : ''an IPv6 prefix of /48 or shorter without host bits, such as fd77::/48'''
+                        prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv6 prefix of /48
+                        or shorter without host bits, such as fd77::/48; a single address is %s/%d''.format([self, ip(self).family()
+                        == 4 ? 32 : 128]) : ''must be an IPv6 prefix of /48 or shorter without host bits, such as fd77::/48'''
                       rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                         >= 0 && cidr(self).prefixLength() <= 48))
-                    - message: routable
+                    - message: must be routable
                       messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                         <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
-                        ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                        ]*''))) ? ''must be routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
                         && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                        && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not
-                        (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                        && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but 127.0.0.0/8
+                        is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
                         <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
-                        ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                        ]*''))) ? ''must be routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
                         && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
-                        cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback
-                        and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength()
-                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^-
-                        ]*''))) ? ''routable, but fe80::/10 is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip())
-                        && cidr(''ff00::/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                        && cidr(''ff00::/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ff00::/8 is not (multicast)''
-                        : ''routable'''
+                        cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but ::/32 is not (unspecified,
+                        loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) &&
+                        cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                        cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but fe80::/10 is not
+                        (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                        <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
+                        ]*''))) ? ''must be routable, but ff00::/8 is not (multicast)'' : ''must be routable'''
                       rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                         <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
                         ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
@@ -265,31 +267,32 @@ spec:
                         type: string
                         maxLength: 43
                         x-kubernetes-validations:
-                        - message: an IPv4 prefix of /24 or shorter without host bits, such as 10.78.0.0/24
+                        - message: must be an IPv4 prefix of /24 or shorter without host bits, such as 10.78.0.0/24
                           messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set;
-                            the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4 prefix of /24
-                            or shorter without host bits, such as 10.78.0.0/24; a single address is %s/%d''.format([self,
-                            ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /24 or shorter without host bits, such
-                            as 10.78.0.0/24'''
+                            the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv4 prefix
+                            of /24 or shorter without host bits, such as 10.78.0.0/24; a single address is %s/%d''.format([self,
+                            ip(self).family() == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /24 or shorter without host
+                            bits, such as 10.78.0.0/24'''
                           rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                             >= 0 && cidr(self).prefixLength() <= 24))
-                        - message: routable
+                        - message: must be routable
                           messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                             <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
-                            ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                            ]*''))) ? ''must be routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
                             && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^-
-                            ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8
-                            is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
-                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
-                            ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                            ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but
+                            127.0.0.0/8 is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip())
+                            && cidr(''224.0.0.0/4'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^-
+                            ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but
+                            224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
                             && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                            && cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified,
-                            loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
+                            && cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but ::/32 is not
+                            (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
                             && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                            && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not
-                            (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                            && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but fe80::/10
+                            is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
                             <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
-                            ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : ''routable'''
+                            ]*''))) ? ''must be routable, but ff00::/8 is not (multicast)'' : ''must be routable'''
                           rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                             <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
                             ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
@@ -309,30 +312,32 @@ spec:
                         type: string
                         maxLength: 43
                         x-kubernetes-validations:
-                        - message: an IPv6 prefix of /64 or shorter without host bits, such as fd78::/64
+                        - message: must be an IPv6 prefix of /64 or shorter without host bits, such as fd78::/64
                           messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set;
-                            the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv6 prefix of /64
-                            or shorter without host bits, such as fd78::/64; a single address is %s/%d''.format([self, ip(self).family()
-                            == 4 ? 32 : 128]) : ''an IPv6 prefix of /64 or shorter without host bits, such as fd78::/64'''
+                            the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv6 prefix
+                            of /64 or shorter without host bits, such as fd78::/64; a single address is %s/%d''.format([self,
+                            ip(self).family() == 4 ? 32 : 128]) : ''must be an IPv6 prefix of /64 or shorter without host
+                            bits, such as fd78::/64'''
                           rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                             >= 0 && cidr(self).prefixLength() <= 64))
-                        - message: routable
+                        - message: must be routable
                           messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                             <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
-                            ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                            ]*''))) ? ''must be routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
                             && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^-
-                            ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8
-                            is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
-                            <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
-                            ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                            ]*'')) && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but
+                            127.0.0.0/8 is not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip())
+                            && cidr(''224.0.0.0/4'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^-
+                            ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but
+                            224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
                             && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                            && cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but ::/32 is not (unspecified,
-                            loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
+                            && cidr(''::/32'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but ::/32 is not
+                            (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
                             && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                            && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not
-                            (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
+                            && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but fe80::/10
+                            is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
                             <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
-                            ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : ''routable'''
+                            ]*''))) ? ''must be routable, but ff00::/8 is not (multicast)'' : ''must be routable'''
                           rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                             <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
                             ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
@@ -348,36 +353,36 @@ spec:
                             ]*''))))'
                 x-kubernetes-validations:
                 - fieldPath: .probe.ipv4
-                  messageExpression: '''a prefix that does not overlap tunnel.ipv4, '' + self.ipv4'
+                  messageExpression: '''must be a prefix that does not overlap tunnel.ipv4, '' + self.ipv4'
                   rule: '!(has(self.ipv4) && has(self.probe) && has(self.probe.ipv4) && isCIDR(self.ipv4) && isCIDR(self.probe.ipv4)
                     && ((cidr(self.ipv4).containsIP(cidr(self.probe.ipv4).ip()) && cidr(self.ipv4).prefixLength() <= cidr(self.probe.ipv4).prefixLength())
                     || (cidr(self.probe.ipv4).containsIP(cidr(self.ipv4).ip()) && cidr(self.probe.ipv4).prefixLength() <=
                     cidr(self.ipv4).prefixLength())))'
                 - fieldPath: .probe.ipv4
-                  messageExpression: '''a prefix that does not overlap tunnel.ipv4, '' + self.ipv4'
+                  messageExpression: '''must be a prefix that does not overlap tunnel.ipv4, '' + self.ipv4'
                   rule: '!(has(self.ipv4) && !(has(self.probe) && has(self.probe.ipv4)) && isCIDR(self.ipv4) && isCIDR(''10.78.0.0/24'')
                     && ((cidr(self.ipv4).containsIP(cidr(''10.78.0.0/24'').ip()) && cidr(self.ipv4).prefixLength() <= cidr(''10.78.0.0/24'').prefixLength())
                     || (cidr(''10.78.0.0/24'').containsIP(cidr(self.ipv4).ip()) && cidr(''10.78.0.0/24'').prefixLength() <=
                     cidr(self.ipv4).prefixLength())))'
                 - fieldPath: .probe.ipv4
-                  messageExpression: '''a prefix that does not overlap tunnel.ipv4, '' + ''10.77.0.0/16'''
+                  messageExpression: '''must be a prefix that does not overlap tunnel.ipv4, '' + ''10.77.0.0/16'''
                   rule: '!(!has(self.ipv4) && has(self.probe) && has(self.probe.ipv4) && isCIDR(''10.77.0.0/16'') && isCIDR(self.probe.ipv4)
                     && ((cidr(''10.77.0.0/16'').containsIP(cidr(self.probe.ipv4).ip()) && cidr(''10.77.0.0/16'').prefixLength()
                     <= cidr(self.probe.ipv4).prefixLength()) || (cidr(self.probe.ipv4).containsIP(cidr(''10.77.0.0/16'').ip())
                     && cidr(self.probe.ipv4).prefixLength() <= cidr(''10.77.0.0/16'').prefixLength())))'
                 - fieldPath: .probe.ipv6
-                  messageExpression: '''a prefix that does not overlap tunnel.ipv6, '' + self.ipv6'
+                  messageExpression: '''must be a prefix that does not overlap tunnel.ipv6, '' + self.ipv6'
                   rule: '!(has(self.ipv6) && has(self.probe) && has(self.probe.ipv6) && isCIDR(self.ipv6) && isCIDR(self.probe.ipv6)
                     && ((cidr(self.ipv6).containsIP(cidr(self.probe.ipv6).ip()) && cidr(self.ipv6).prefixLength() <= cidr(self.probe.ipv6).prefixLength())
                     || (cidr(self.probe.ipv6).containsIP(cidr(self.ipv6).ip()) && cidr(self.probe.ipv6).prefixLength() <=
                     cidr(self.ipv6).prefixLength())))'
                 - fieldPath: .probe.ipv6
-                  messageExpression: '''a prefix that does not overlap tunnel.ipv6, '' + self.ipv6'
+                  messageExpression: '''must be a prefix that does not overlap tunnel.ipv6, '' + self.ipv6'
                   rule: '!(has(self.ipv6) && !(has(self.probe) && has(self.probe.ipv6)) && isCIDR(self.ipv6) && isCIDR(''fd78::/64'')
                     && ((cidr(self.ipv6).containsIP(cidr(''fd78::/64'').ip()) && cidr(self.ipv6).prefixLength() <= cidr(''fd78::/64'').prefixLength())
                     || (cidr(''fd78::/64'').containsIP(cidr(self.ipv6).ip()) && cidr(''fd78::/64'').prefixLength() <= cidr(self.ipv6).prefixLength())))'
                 - fieldPath: .probe.ipv6
-                  messageExpression: '''a prefix that does not overlap tunnel.ipv6, '' + ''fd77::/48'''
+                  messageExpression: '''must be a prefix that does not overlap tunnel.ipv6, '' + ''fd77::/48'''
                   rule: '!(!has(self.ipv6) && has(self.probe) && has(self.probe.ipv6) && isCIDR(''fd77::/48'') && isCIDR(self.probe.ipv6)
                     && ((cidr(''fd77::/48'').containsIP(cidr(self.probe.ipv6).ip()) && cidr(''fd77::/48'').prefixLength()
                     <= cidr(self.probe.ipv6).prefixLength()) || (cidr(self.probe.ipv6).containsIP(cidr(''fd77::/48'').ip())
@@ -393,7 +398,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 3 && self <= 3600
-                      message: 3 to 3600 seconds
+                      message: must be 3 to 3600 seconds
               failover:
                 description: 'When and how a pool moves. Allowed: a mapping.'
                 type: object
@@ -405,7 +410,7 @@ spec:
                     maxLength: 253
                     x-kubernetes-validations:
                     - rule: self in ['fast', 'lan', 'wan']
-                      message: fast, lan or wan
+                      message: must be fast, lan or wan
                   decidedBy:
                     description: 'Who fails `Automatic` pools over if there are several edges: the `leader`, or the `edges`,
                       each by itself and even without etcd. Allowed: leader or edges. Default: leader.'
@@ -413,7 +418,7 @@ spec:
                     maxLength: 253
                     x-kubernetes-validations:
                     - rule: self in ['leader', 'edges']
-                      message: leader or edges
+                      message: must be leader or edges
                   preempt:
                     description: 'Move each pool back to the gateway that a hash of the names picks. To choose it, see `backupGateways`.
                       Allowed: true or false. Default: false.'
@@ -425,7 +430,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 0 && self <= 86400
-                      message: 0 to 86400 seconds
+                      message: must be 0 to 86400 seconds
                   failbackDelaySeconds:
                     description: 'How long a preferred gateway must work before pools return to it from a backup, in seconds.
                       Four times that after its second recent failure, and ten times after its third. Allowed: 1 to 86400
@@ -434,7 +439,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1 && self <= 86400
-                      message: 1 to 86400 seconds
+                      message: must be 1 to 86400 seconds
                   onStoreLoss:
                     description: 'When a gateway can''t reach etcd: `hold` keeps serving; `withdraw` hands its pools over
                       before its lease expires (needs lease.ttl_ms of at least 6000). Allowed: hold or withdraw. Default:
@@ -443,7 +448,7 @@ spec:
                     maxLength: 253
                     x-kubernetes-validations:
                     - rule: self in ['hold', 'withdraw']
-                      message: hold or withdraw
+                      message: must be hold or withdraw
                   suspectAction:
                     description: 'When a gateway''s agent is silent but traffic flows: `none` leaves its pools there; `move`
                       moves them. Allowed: none or move. Default: none.'
@@ -451,7 +456,7 @@ spec:
                     maxLength: 253
                     x-kubernetes-validations:
                     - rule: self in ['none', 'move']
-                      message: none or move
+                      message: must be none or move
                   drainLingerMilliseconds:
                     description: 'In a planned move: how long the edge still accepts replies from the old gateway, beyond
                       one round trip. Allowed: 0 to 5000 milliseconds. Default: 500.'
@@ -459,14 +464,14 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 0 && self <= 5000
-                      message: 0 to 5000 milliseconds
+                      message: must be 0 to 5000 milliseconds
               standbys:
                 description: 'How many ready standbys you want; with fewer, status warns. Allowed: 0 to 255. Default: 1.'
                 type: integer
                 format: int64
                 x-kubernetes-validations:
                 - rule: self >= 0 && self <= 255
-                  message: 0 to 255
+                  message: must be 0 to 255
               sessionAddressRanges:
                 description: 'Unused addresses of the gateways'' LAN, from which `bgplb expose` takes session addresses. Allowed:
                   a list of up to 8 addresses, prefixes and ranges.'
@@ -477,15 +482,16 @@ spec:
                   type: string
                   maxLength: 81
                   x-kubernetes-validations:
-                  - message: an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
-                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
-                    messageExpression: 'self.contains(''-'') ? ''a range of two full addresses of one IP version, the lower
-                      one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked()) ?
-                      ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4
-                      prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64,
-                      a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is %s/%d''.format([self,
-                      ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128
-                      without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20'''
+                  - message: must be an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such
+                      as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
+                    messageExpression: 'self.contains(''-'') ? ''must be a range of two full addresses of one IP version,
+                      the lower one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked())
+                      ? ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must
+                      be an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
+                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is
+                      %s/%d''.format([self, ip(self).family() == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /16 to /32 or
+                      an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address,
+                      or a range such as 192.0.2.10-192.0.2.20'''
                     rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
                       + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
                       + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
@@ -515,7 +521,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                      - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                          at most'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                     gateways:
                       description: 'Its gateways; others join it if they are found to be next to one of them. Allowed: a list
@@ -527,11 +534,12 @@ spec:
                         type: string
                         maxLength: 63
                         x-kubernetes-validations:
-                        - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                        - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                            at most'
                           rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                       x-kubernetes-validations:
                       - rule: size(self) >= 1
-                        message: a list of 1 to 32 names
+                        message: must be a list of 1 to 32 names
                   required:
                   - name
                   - gateways
@@ -540,16 +548,16 @@ spec:
             - gatewayASN
             x-kubernetes-validations:
             - fieldPath: .gateways
-              message: either gateways or nodeSelector, not both and not none
+              message: must be either gateways or nodeSelector, not both and not none
               rule: has(self.gateways) != has(self.nodeSelector)
             - fieldPath: .edges
-              messageExpression: '''another number than gatewayASN, %d''.format([self.gatewayASN])'
+              messageExpression: '''must be another number than gatewayASN, %d''.format([self.gatewayASN])'
               rule: self.edges.all(e, e.asn != self.gatewayASN)
             - fieldPath: .edges
-              message: an endpoint that is not in the list already
+              message: must be an endpoint that is not in the list already
               rule: self.edges.all(e, self.edges.exists_one(o, o.endpoint == e.endpoint))
             - fieldPath: .lans
-              message: a gateway that is on no other LAN
+              message: must be a gateway that is on no other LAN
               rule: '!has(self.lans) || self.lans.all(l, l.gateways.all(g, self.lans.exists_one(o, g in o.gateways)))'
           status:
             description: Observed state of the edges and gateways.
@@ -595,7 +603,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['True', 'False', 'Unknown']
-                        message: True, False or Unknown
+                        message: must be True, False or Unknown
                     observedGeneration:
                       description: 'Generation of the object that this condition describes. Allowed: a number.'
                       type: integer
@@ -619,7 +627,8 @@ spec:
                   - reason
         x-kubernetes-validations:
         - rule: self.metadata.name.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
-          message: 'metadata.name: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+          message: 'metadata.name: must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+            (RFC 1123)'
     subresources:
       status: {}
     additionalPrinterColumns:

@@ -47,11 +47,11 @@ spec:
                 type: string
                 maxLength: 43
                 x-kubernetes-validations:
-                - message: an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24
+                - message: must be an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24
                   messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the prefix
-                    is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4 or IPv6 prefix without host bits,
-                    such as 192.0.2.0/24; a single address is %s/%d''.format([self, ip(self).family() == 4 ? 32 : 128]) :
-                    ''an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24'''
+                    is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv4 or IPv6 prefix without
+                    host bits, such as 192.0.2.0/24; a single address is %s/%d''.format([self, ip(self).family() == 4 ? 32
+                    : 128]) : ''must be an IPv4 or IPv6 prefix without host bits, such as 192.0.2.0/24'''
                   rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                     >= 0 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                     >= 0 && cidr(self).prefixLength() <= 128))
@@ -60,11 +60,11 @@ spec:
                 type: string
                 maxLength: 43
                 x-kubernetes-validations:
-                - message: an IPv6 prefix of /128 or shorter without host bits, such as 2001:db8::/32
+                - message: must be an IPv6 prefix of /128 or shorter without host bits, such as 2001:db8::/32
                   messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the prefix
-                    is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv6 prefix of /128 or shorter without
-                    host bits, such as 2001:db8::/32; a single address is %s/%d''.format([self, ip(self).family() == 4 ? 32
-                    : 128]) : ''an IPv6 prefix of /128 or shorter without host bits, such as 2001:db8::/32'''
+                    is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv6 prefix of /128 or shorter
+                    without host bits, such as 2001:db8::/32; a single address is %s/%d''.format([self, ip(self).family()
+                    == 4 ? 32 : 128]) : ''must be an IPv6 prefix of /128 or shorter without host bits, such as 2001:db8::/32'''
                   rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                     >= 0 && cidr(self).prefixLength() <= 128))
               addresses:
@@ -78,15 +78,16 @@ spec:
                   type: string
                   maxLength: 81
                   x-kubernetes-validations:
-                  - message: an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
-                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
-                    messageExpression: 'self.contains(''-'') ? ''a range of two full addresses of one IP version, the lower
-                      one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked()) ?
-                      ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4
-                      prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64,
-                      a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is %s/%d''.format([self,
-                      ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128
-                      without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20'''
+                  - message: must be an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such
+                      as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
+                    messageExpression: 'self.contains(''-'') ? ''must be a range of two full addresses of one IP version,
+                      the lower one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked())
+                      ? ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must
+                      be an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
+                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is
+                      %s/%d''.format([self, ip(self).family() == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /16 to /32 or
+                      an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address,
+                      or a range such as 192.0.2.10-192.0.2.20'''
                     rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
                       + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
                       + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
@@ -98,27 +99,28 @@ spec:
                       && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                       >= 16 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                       >= 32 && cidr(self).prefixLength() <= 128))))'
-                  - message: routable
+                  - message: must be routable
                     messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                       <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                      ]*''))) ? ''must be routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
                       && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                      && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not (loopback)''
-                      : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                      && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but 127.0.0.0/8 is
+                      not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
                       <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                      ]*''))) ? ''must be routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
                       && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
-                      && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
-                      cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not (link-local)''
-                      : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
-                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : (isCIDR(self) ? (cidr(''169.254.0.0/16'').containsIP(cidr(self).ip())
-                      && cidr(''169.254.0.0/16'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                      && cidr(''169.254.0.0/16'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 169.254.0.0/16 is
-                      not (link-local)'' : (isCIDR(self) ? (cidr(''240.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''240.0.0.0/4'').prefixLength()
-                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''240.0.0.0/4'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but 240.0.0.0/4 is not (reserved)'' : ''routable'''
+                      ]*''))) ? ''must be routable, but ::/32 is not (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self)
+                      ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength())
+                      : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''must be
+                      routable, but fe80::/10 is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip())
+                      && cidr(''ff00::/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                      cidr(''ff00::/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but ff00::/8 is not (multicast)''
+                      : (isCIDR(self) ? (cidr(''169.254.0.0/16'').containsIP(cidr(self).ip()) && cidr(''169.254.0.0/16'').prefixLength()
+                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''169.254.0.0/16'').containsIP(self.find(''^[^-
+                      ]*''))) ? ''must be routable, but 169.254.0.0/16 is not (link-local)'' : (isCIDR(self) ? (cidr(''240.0.0.0/4'').containsIP(cidr(self).ip())
+                      && cidr(''240.0.0.0/4'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
+                      && cidr(''240.0.0.0/4'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but 240.0.0.0/4 is
+                      not (reserved)'' : ''must be routable'''
                     rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                       <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
                       ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
@@ -138,14 +140,14 @@ spec:
                       ]*''))))'
                 x-kubernetes-validations:
                 - rule: size(self) >= 1
-                  message: a list of 1 to 64 prefixes within aggregate, IPv4 of /16 to /32 and IPv6 of /32 to /128
+                  message: must be a list of 1 to 64 prefixes within aggregate, IPv4 of /16 to /32 and IPv6 of /32 to /128
               gatewayRef:
                 description: 'Name of the EdgeGateway. Allowed: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning
                   or ending with ''-'' (RFC 1123).'
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
               gateways:
                 description: 'The only gateways that may hold the pool, on any LAN, most preferred first. The later ones are
@@ -157,7 +159,7 @@ spec:
                   type: string
                   maxLength: 63
                   x-kubernetes-validations:
-                  - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                  - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                     rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               lan:
                 description: 'A LAN or one of its gateways: only the gateways on that LAN may hold the pool. Not with `gateways`.
@@ -165,7 +167,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               label:
                 description: 'What status and notifications call the pool''s service. Allowed: up to 40 printable characters
@@ -173,7 +175,7 @@ spec:
                 type: string
                 maxLength: 40
                 x-kubernetes-validations:
-                - message: up to 40 printable characters without a space at either end, such as nextcloud
+                - message: must be up to 40 printable characters without a space at either end, such as nextcloud
                   rule: self.matches('^([\\pL\\pM\\pN\\pP\\pS]( *[\\pL\\pM\\pN\\pP\\pS])*)?$')
               optional:
                 description: 'The pool''s service may be off: status shows that, but stays OK. Allowed: true or false. Default:
@@ -195,15 +197,16 @@ spec:
                   type: string
                   maxLength: 81
                   x-kubernetes-validations:
-                  - message: an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
-                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
-                    messageExpression: 'self.contains(''-'') ? ''a range of two full addresses of one IP version, the lower
-                      one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked()) ?
-                      ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4
-                      prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64,
-                      a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is %s/%d''.format([self,
-                      ip(self).family() == 4 ? 32 : 128]) : ''an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128
-                      without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20'''
+                  - message: must be an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such
+                      as 192.0.2.0/26 or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20
+                    messageExpression: 'self.contains(''-'') ? ''must be a range of two full addresses of one IP version,
+                      the lower one first, such as 192.0.2.10-192.0.2.20'' : isCIDR(self) && !(cidr(self) == cidr(self).masked())
+                      ? ''host bits are set; the prefix is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must
+                      be an IPv4 prefix of /16 to /32 or an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26
+                      or 2001:db8:2::/64, a single address, or a range such as 192.0.2.10-192.0.2.20; a single address is
+                      %s/%d''.format([self, ip(self).family() == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /16 to /32 or
+                      an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address,
+                      or a range such as 192.0.2.10-192.0.2.20'''
                     rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
                       + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
                       + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
@@ -232,7 +235,7 @@ spec:
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: an IP address, such as 192.0.2.10
+                      - message: must be an IP address, such as 192.0.2.10
                         rule: isIP(self)
                     namespace:
                       description: 'Namespace of the Service. Allowed: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning
@@ -240,7 +243,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                      - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                          1123)'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                     name:
                       description: 'Name of the Service. Allowed: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning
@@ -248,7 +252,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                      - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                          1123)'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                   required:
                   - address
@@ -264,7 +269,7 @@ spec:
                   type: string
                   maxLength: 43
                   x-kubernetes-validations:
-                  - message: an IP address, such as 192.0.2.10
+                  - message: must be an IP address, such as 192.0.2.10
                     rule: isIP(self)
               healthCheck:
                 description: 'A service check. The pool moves if it fails on the owner and passes on a standby. Allowed: a
@@ -277,7 +282,7 @@ spec:
                     type: string
                     maxLength: 43
                     x-kubernetes-validations:
-                    - message: an IP address, such as 192.0.2.10
+                    - message: must be an IP address, such as 192.0.2.10
                       rule: isIP(self)
                   port:
                     description: 'TCP port of the service. Allowed: 1 to 65535.'
@@ -285,14 +290,14 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1 && self <= 65535
-                      message: 1 to 65535
+                      message: must be 1 to 65535
                   path:
                     description: 'Path for a GET, which passes with status 200 to 399. Without it the check is a TCP handshake.
                       Allowed: up to 256 ASCII characters without spaces that begin with /, such as /healthz.'
                     type: string
                     maxLength: 256
                     x-kubernetes-validations:
-                    - message: up to 256 ASCII characters without spaces that begin with /, such as /healthz
+                    - message: must be up to 256 ASCII characters without spaces that begin with /, such as /healthz
                       rule: self.matches('^/[!-~]*$')
                   host:
                     description: 'Host header of the GET, and the server name (SNI) with HTTPS; by default the address and
@@ -300,7 +305,7 @@ spec:
                     type: string
                     maxLength: 256
                     x-kubernetes-validations:
-                    - message: a host name or IP address with an optional port, such as example.com or [2001:db8::1]:8080
+                    - message: must be a host name or IP address with an optional port, such as example.com or [2001:db8::1]:8080
                       rule: self.matches('^([A-Za-z0-9._-]+|\\[[0-9A-Fa-f]*:[0-9A-Fa-f]*:[0-9A-Fa-f:.]*\\])(:[0-9]+)?$')
                   scheme:
                     description: 'Protocol of the GET. Allowed: HTTP or HTTPS. Default: HTTP.'
@@ -308,7 +313,7 @@ spec:
                     maxLength: 253
                     x-kubernetes-validations:
                     - rule: self in ['HTTP', 'HTTPS']
-                      message: HTTP or HTTPS
+                      message: must be HTTP or HTTPS
                   verifyCertificate:
                     description: 'With HTTPS, fail unless the certificate is valid for `host` and signed by a CA that the
                       gateway trusts. Allowed: true or false. Default: false.'
@@ -320,7 +325,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 1 && self <= 60
-                      message: 1 to 60 seconds
+                      message: must be 1 to 60 seconds
                 required:
                 - address
                 - port
@@ -340,35 +345,35 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['TCP', 'UDP']
-                        message: TCP or UDP
+                        message: must be TCP or UDP
                     port:
                       description: 'The port, or the first of a range. Allowed: 1 to 65535.'
                       type: integer
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                     endPort:
                       description: 'The last port of a range. Allowed: 1 to 65535.'
                       type: integer
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                     address:
                       description: 'Address that clients connect to: the edge''s own, on its link or routed to it. Default:
                         all its own addresses. Allowed: an IP address.'
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                      - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
                         rule: isIP(self) && ip(self).isGlobalUnicast()
                     to:
                       description: 'Where the edges send these ports. Allowed: an address of the pool.'
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                      - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
                         rule: isIP(self) && ip(self).isGlobalUnicast()
                     sources:
                       description: 'The clients that may connect; the edges drop all others. Default: everyone. Allowed: a
@@ -379,11 +384,11 @@ spec:
                         type: string
                         maxLength: 43
                         x-kubernetes-validations:
-                        - message: an address, or a prefix without host bits, such as 198.51.100.7 or 203.0.113.0/24
+                        - message: must be an address, or a prefix without host bits, such as 198.51.100.7 or 203.0.113.0/24
                           rule: isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())
                       x-kubernetes-validations:
                       - rule: size(self) >= 1
-                        message: a list of 1 to 1024 addresses and prefixes; leave it out to allow everyone
+                        message: must be a list of 1 to 1024 addresses and prefixes; leave it out to allow everyone
                     deny:
                       description: 'The clients that the edges drop, even if they are allowed. Allowed: a list of up to 1024
                         addresses and prefixes.'
@@ -393,7 +398,7 @@ spec:
                         type: string
                         maxLength: 43
                         x-kubernetes-validations:
-                        - message: an address, or a prefix without host bits, such as 198.51.100.7 or 203.0.113.0/24
+                        - message: must be an address, or a prefix without host bits, such as 198.51.100.7 or 203.0.113.0/24
                           rule: isIP(self) || (isCIDR(self) && cidr(self) == cidr(self).masked())
                     allowLists:
                       description: 'Long lists that add to `sources`. Not in Kubernetes. Allowed: a list of 1 to 4 names of
@@ -404,11 +409,12 @@ spec:
                         type: string
                         maxLength: 63
                         x-kubernetes-validations:
-                        - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                        - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+                            (RFC 1123)'
                           rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                       x-kubernetes-validations:
                       - rule: size(self) >= 1
-                        message: a list of 1 to 4 names of AddressLists
+                        message: must be a list of 1 to 4 names of AddressLists
                     denyLists:
                       description: 'Long lists that add to `deny`. Not in Kubernetes. Allowed: a list of 1 to 4 names of AddressLists.'
                       type: array
@@ -417,11 +423,12 @@ spec:
                         type: string
                         maxLength: 63
                         x-kubernetes-validations:
-                        - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                        - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+                            (RFC 1123)'
                           rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                       x-kubernetes-validations:
                       - rule: size(self) >= 1
-                        message: a list of 1 to 4 names of AddressLists
+                        message: must be a list of 1 to 4 names of AddressLists
                     limit:
                       description: 'What one client may use. An IPv6 client is a /64. Allowed: a mapping with connections,
                         rate or both.'
@@ -433,14 +440,14 @@ spec:
                           format: int64
                           x-kubernetes-validations:
                           - rule: self >= 1 && self <= 999999
-                            message: 1 to 999999
+                            message: must be 1 to 999999
                         rate:
                           description: 'New connections of one client. Default: no limit. Allowed: 1 to 999999 per s, m or
                             h, such as 20/s.'
                           type: string
                           maxLength: 16
                           x-kubernetes-validations:
-                          - message: 1 to 999999 per s, m or h, such as 20/s
+                          - message: must be 1 to 999999 per s, m or h, such as 20/s
                             rule: self.matches('^[1-9][0-9]{0,5}/[smh]$')
                   required:
                   - protocol
@@ -448,23 +455,23 @@ spec:
                   - to
                   x-kubernetes-validations:
                   - fieldPath: .endPort
-                    message: at least port
+                    message: must be at least port
                     rule: '!has(self.endPort) || self.endPort >= self.port'
                   - fieldPath: .to
-                    message: of the same IP version as address
+                    message: must be of the same IP version as address
                     rule: '!has(self.address) || !has(self.to) || !isIP(self.to) || self.address.contains('':'') == self.to.contains('':'')'
                   - fieldPath: .sources
-                    message: of the same IP version as to
+                    message: must be of the same IP version as to
                     rule: '!has(self.sources) || self.sources.all(s, s.contains('':'') == self.to.contains('':''))'
                   - fieldPath: .deny
-                    message: of the same IP version as to
+                    message: must be of the same IP version as to
                     rule: '!has(self.deny) || self.deny.all(s, s.contains('':'') == self.to.contains('':''))'
-                  - message: allowLists and denyLists need a manifest folder; in Kubernetes, use sources and deny
+                  - message: must be without allowLists and denyLists, which need a manifest folder; use sources and deny
                     rule: '!has(self.allowLists) && !has(self.denyLists)'
                 x-kubernetes-validations:
-                - message: mappings with at most 4096 sources in total
+                - message: must be mappings with at most 4096 sources in total
                   rule: 'self.map(m, has(m.sources) ? size(m.sources) : 0).sum() <= 4096'
-                - message: mappings with at most 4096 deny entries in total
+                - message: must be mappings with at most 4096 deny entries in total
                   rule: 'self.map(m, has(m.deny) ? size(m.deny) : 0).sum() <= 4096'
               sharedPorts:
                 description: 'Ports of the edges'' own addresses that the pool''s Kubernetes Services may claim. A Service
@@ -482,27 +489,27 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['TCP', 'UDP']
-                        message: TCP or UDP
+                        message: must be TCP or UDP
                     port:
                       description: 'The port, or the first of a range. Allowed: 1 to 65535.'
                       type: integer
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                     endPort:
                       description: 'The last port of a range. Allowed: 1 to 65535.'
                       type: integer
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                   required:
                   - protocol
                   - port
                   x-kubernetes-validations:
                   - fieldPath: .endPort
-                    message: at least port
+                    message: must be at least port
                     rule: '!has(self.endPort) || self.endPort >= self.port'
               forwards:
                 description: 'Ports of the pool that the gateways send to a service. Each is checked like a healthCheck. Allowed:
@@ -519,27 +526,27 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['TCP', 'UDP']
-                        message: TCP or UDP
+                        message: must be TCP or UDP
                     port:
                       description: 'The port, or the first of a range. Allowed: 1 to 65535.'
                       type: integer
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                     endPort:
                       description: 'The last port of a range. Allowed: 1 to 65535.'
                       type: integer
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                     address:
                       description: 'Address at which the traffic arrives. Allowed: an address of the pool.'
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                      - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
                         rule: isIP(self) && ip(self).isGlobalUnicast()
                     to:
                       description: 'Address of the service, or a name that each gateway resolves. Default: each gateway itself.
@@ -547,8 +554,8 @@ spec:
                       type: string
                       maxLength: 253
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20, or a
-                          host name such as nas.lan
+                      - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20,
+                          or a host name such as nas.lan
                         rule: 'isIP(self) ? ip(self).isGlobalUnicast() : self.matches(''^[A-Za-z0-9]([-_A-Za-z0-9]{0,61}[A-Za-z0-9])?(\\.[A-Za-z0-9]([-_A-Za-z0-9]{0,61}[A-Za-z0-9])?)*\\.?$'')
                           && !self.matches(''(?i)((^|\\.)([0-9]+|0x[0-9a-f]*|localhost)|^gateway|^([0-9]+\\.){3}[^.]+)\\.?$'')'
                     toPort:
@@ -557,7 +564,7 @@ spec:
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 65535
-                        message: 1 to 65535
+                        message: must be 1 to 65535
                     masquerade:
                       description: 'Use the gateway''s address as the source, so that a service on another host replies to
                         the gateway. Allowed: true or false. Default: true.'
@@ -570,7 +577,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['EveryPort', 'FirstPort', 'Connect', 'Host', 'None']
-                        message: EveryPort, FirstPort, Connect, Host or None
+                        message: must be EveryPort, FirstPort, Connect, Host or None
                     checkIntervalSeconds:
                       description: 'Time between two attempts of the check, in seconds. Three equal results in a row count.
                         Allowed: 1 to 60 seconds. Default: 2.'
@@ -578,14 +585,14 @@ spec:
                       format: int64
                       x-kubernetes-validations:
                       - rule: self >= 1 && self <= 60
-                        message: 1 to 60 seconds
+                        message: must be 1 to 60 seconds
                     udpRequest:
                       description: 'Datagram to which a UDP service must reply. Without it, a silent port is not proven. Allowed:
                         1 to 512 bytes in hexadecimal, such as 70696e67.'
                       type: string
                       maxLength: 1024
                       x-kubernetes-validations:
-                      - message: 1 to 512 bytes in hexadecimal, such as 70696e67
+                      - message: must be 1 to 512 bytes in hexadecimal, such as 70696e67
                         rule: self.matches('^([0-9A-Fa-f]{2})+$')
                     backup:
                       description: 'The service that gets new connections while this one fails its check. A pool''s forwards
@@ -598,8 +605,8 @@ spec:
                           type: string
                           maxLength: 253
                           x-kubernetes-validations:
-                          - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20, or
-                              a host name such as nas.lan
+                          - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20,
+                              or a host name such as nas.lan
                             rule: 'isIP(self) ? ip(self).isGlobalUnicast() : self.matches(''^[A-Za-z0-9]([-_A-Za-z0-9]{0,61}[A-Za-z0-9])?(\\.[A-Za-z0-9]([-_A-Za-z0-9]{0,61}[A-Za-z0-9])?)*\\.?$'')
                               && !self.matches(''(?i)((^|\\.)([0-9]+|0x[0-9a-f]*|localhost)|^gateway|^([0-9]+\\.){3}[^.]+)\\.?$'')'
                         toPort:
@@ -609,50 +616,50 @@ spec:
                           format: int64
                           x-kubernetes-validations:
                           - rule: self >= 1 && self <= 65535
-                            message: 1 to 65535
+                            message: must be 1 to 65535
                   required:
                   - protocol
                   - port
                   - address
                   x-kubernetes-validations:
                   - fieldPath: .endPort
-                    message: at least port
+                    message: must be at least port
                     rule: '!has(self.endPort) || self.endPort >= self.port'
                   - fieldPath: .to
-                    message: of the same IP version as address
+                    message: must be of the same IP version as address
                     rule: '!has(self.address) || !has(self.to) || !isIP(self.to) || self.address.contains('':'') == self.to.contains('':'')'
                   - fieldPath: .toPort
-                    message: equal to port, or the start of at most 1024 ports that end at or below 65535
+                    message: must be equal to port, or the start of at most 1024 ports that end at or below 65535
                     rule: '!has(self.toPort) || !has(self.endPort) || self.toPort == self.port || (self.endPort - self.port
                       < 1024 && self.toPort + self.endPort - self.port <= 65535)'
                   - fieldPath: .udpRequest
-                    message: left out unless protocol is UDP and check is neither Host nor None
+                    message: must be left out unless protocol is UDP and check is neither Host nor None
                     rule: '!has(self.udpRequest) || (self.protocol == ''UDP'' && (!has(self.check) || !(self.check in [''Host'',
                       ''None''])))'
                   - fieldPath: .masquerade
-                    message: 'true if to is a name: the route of the replies needs the host''s fixed address'
+                    message: 'must be true if to is a name: the route of the replies needs the host''s fixed address'
                     rule: '!has(self.to) || isIP(self.to) || !has(self.masquerade) || self.masquerade'
                   - fieldPath: .backup
-                    message: another host or port than to and toPort
+                    message: must be another host or port than to and toPort
                     rule: '!has(self.backup) || has(self.to) != has(self.backup.to) || (has(self.to) && self.to != self.backup.to)
                       || (has(self.backup.toPort) && self.backup.toPort != (has(self.toPort) ? self.toPort : self.port))'
                   - fieldPath: .backup
-                    message: 'left out if check is None: only a check can switch to the backup'
+                    message: 'must be left out if check is None: only a check can switch to the backup'
                     rule: '!has(self.backup) || !has(self.check) || self.check != ''None'''
                   - fieldPath: .backup
-                    message: 'left out for UDP without masquerade: that port maps both ways, and only one host can send from
-                      it'
+                    message: 'must be left out for UDP without masquerade: that port maps both ways, and only one host can
+                      send from it'
                     rule: '!has(self.backup) || self.protocol != ''UDP'' || !has(self.masquerade) || self.masquerade'
                   - fieldPath: .backup.to
-                    message: of the same IP version as address
+                    message: must be of the same IP version as address
                     rule: '!has(self.backup) || !has(self.backup.to) || !isIP(self.backup.to) || self.address.contains('':'')
                       == self.backup.to.contains('':'')'
                   - fieldPath: .backup.toPort
-                    message: equal to port, or the start of at most 1024 ports that end at or below 65535
+                    message: must be equal to port, or the start of at most 1024 ports that end at or below 65535
                     rule: '!has(self.backup) || !has(self.backup.toPort) || !has(self.endPort) || self.backup.toPort == self.port
                       || (self.endPort - self.port < 1024 && self.backup.toPort + self.endPort - self.port <= 65535)'
                   - fieldPath: .masquerade
-                    message: 'true if to is a name: the route of the replies needs the host''s fixed address'
+                    message: 'must be true if to is a name: the route of the replies needs the host''s fixed address'
                     rule: '!has(self.backup) || !has(self.backup.to) || isIP(self.backup.to) || !has(self.masquerade) || self.masquerade'
               outbound:
                 description: 'Hosts and pods that reach the internet from the pool''s address. Needs `sessionAddresses`, their
@@ -668,7 +675,8 @@ spec:
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: an address, or a prefix of /8 or longer without host bits, such as 192.168.1.20 or 192.168.1.64/28
+                      - message: must be an address, or a prefix of /8 or longer without host bits, such as 192.168.1.20 or
+                          192.168.1.64/28
                         rule: 'isIP(self) ? ip(self).isGlobalUnicast() : isCIDR(self) && cidr(self) == cidr(self).masked()
                           && cidr(self).prefixLength() >= 8 && cidr(self).ip().isGlobalUnicast()'
                   allowServices:
@@ -685,7 +693,7 @@ spec:
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                      - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
                         rule: isIP(self) && ip(self).isGlobalUnicast()
                   masquerade:
                     description: 'The edges replace the pool''s address with their own. Default: true if the pool has portMappings
@@ -701,7 +709,7 @@ spec:
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
+                      - message: must be a unicast IP address that is neither loopback nor link-local, such as 192.168.1.20
                         rule: isIP(self) && ip(self).isGlobalUnicast()
                   excluded:
                     description: 'Destinations that keep their usual route, as private addresses always do. Allowed: a list
@@ -713,7 +721,8 @@ spec:
                       type: string
                       maxLength: 43
                       x-kubernetes-validations:
-                      - message: an address, or a prefix of /8 or longer without host bits, such as 192.168.1.20 or 192.168.1.64/28
+                      - message: must be an address, or a prefix of /8 or longer without host bits, such as 192.168.1.20 or
+                          192.168.1.64/28
                         rule: 'isIP(self) ? ip(self).isGlobalUnicast() : isCIDR(self) && cidr(self) == cidr(self).masked()
                           && cidr(self).prefixLength() >= 8 && cidr(self).ip().isGlobalUnicast()'
               proxyNeighbors:
@@ -741,7 +750,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                      - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                          1123)'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                   namespaceSelectors:
                     description: 'Labels of the namespaces whose services may use the pool. Allowed: a list of label selectors.'
@@ -759,12 +769,12 @@ spec:
                             type: string
                             maxLength: 63
                             x-kubernetes-validations:
-                            - message: 'a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with a letter
-                                or digit at both ends'
+                            - message: 'must be a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with
+                                a letter or digit at both ends'
                               rule: self.matches('^([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?$')
                           x-kubernetes-validations:
-                          - message: 'a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after a DNS
-                              name and ''/'''
+                          - message: 'must be a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after
+                              a DNS name and ''/'''
                             rule: self.all(k, k.size() <= 253 && k.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                         matchExpressions:
                           description: 'Further requirements. Allowed: a list of mappings with key, operator and values.'
@@ -779,8 +789,8 @@ spec:
                                 type: string
                                 maxLength: 253
                                 x-kubernetes-validations:
-                                - message: 'a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after
-                                    a DNS name and ''/'''
+                                - message: 'must be a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe
+                                    after a DNS name and ''/'''
                                   rule: self.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$')
                               operator:
                                 description: 'How the label must compare with `values`. Allowed: In, NotIn, Exists or DoesNotExist.'
@@ -788,7 +798,7 @@ spec:
                                 maxLength: 253
                                 x-kubernetes-validations:
                                 - rule: self in ['In', 'NotIn', 'Exists', 'DoesNotExist']
-                                  message: In, NotIn, Exists or DoesNotExist
+                                  message: must be In, NotIn, Exists or DoesNotExist
                               values:
                                 description: 'Its values, for In and NotIn. Allowed: a list of strings.'
                                 type: array
@@ -797,15 +807,15 @@ spec:
                                   type: string
                                   maxLength: 63
                                   x-kubernetes-validations:
-                                  - message: 'a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with
-                                      a letter or digit at both ends'
+                                  - message: 'must be a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'',
+                                      with a letter or digit at both ends'
                                     rule: self.matches('^([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?$')
                             required:
                             - key
                             - operator
                             x-kubernetes-validations:
                             - fieldPath: .values
-                              message: at least one value with In and NotIn, and none with Exists and DoesNotExist
+                              message: must be at least one value with In and NotIn, and none with Exists and DoesNotExist
                               rule: '!(self.operator in [''In'', ''NotIn'', ''Exists'', ''DoesNotExist'']) || (self.operator
                                 in [''In'', ''NotIn'']) == (has(self.values) && size(self.values) > 0)'
                   serviceSelectors:
@@ -824,12 +834,12 @@ spec:
                             type: string
                             maxLength: 63
                             x-kubernetes-validations:
-                            - message: 'a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with a letter
-                                or digit at both ends'
+                            - message: 'must be a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with
+                                a letter or digit at both ends'
                               rule: self.matches('^([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?$')
                           x-kubernetes-validations:
-                          - message: 'a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after a DNS
-                              name and ''/'''
+                          - message: 'must be a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after
+                              a DNS name and ''/'''
                             rule: self.all(k, k.size() <= 253 && k.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$'))
                         matchExpressions:
                           description: 'Further requirements. Allowed: a list of mappings with key, operator and values.'
@@ -844,8 +854,8 @@ spec:
                                 type: string
                                 maxLength: 253
                                 x-kubernetes-validations:
-                                - message: 'a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe after
-                                    a DNS name and ''/'''
+                                - message: 'must be a label''s key: 1 to 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', maybe
+                                    after a DNS name and ''/'''
                                   rule: self.matches('^([a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?$')
                               operator:
                                 description: 'How the label must compare with `values`. Allowed: In, NotIn, Exists or DoesNotExist.'
@@ -853,7 +863,7 @@ spec:
                                 maxLength: 253
                                 x-kubernetes-validations:
                                 - rule: self in ['In', 'NotIn', 'Exists', 'DoesNotExist']
-                                  message: In, NotIn, Exists or DoesNotExist
+                                  message: must be In, NotIn, Exists or DoesNotExist
                               values:
                                 description: 'Its values, for In and NotIn. Allowed: a list of strings.'
                                 type: array
@@ -862,15 +872,15 @@ spec:
                                   type: string
                                   maxLength: 63
                                   x-kubernetes-validations:
-                                  - message: 'a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'', with
-                                      a letter or digit at both ends'
+                                  - message: 'must be a label''s value: at most 63 of A-Z, a-z, 0-9, ''-'', ''_'' and ''.'',
+                                      with a letter or digit at both ends'
                                     rule: self.matches('^([A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?)?$')
                             required:
                             - key
                             - operator
                             x-kubernetes-validations:
                             - fieldPath: .values
-                              message: at least one value with In and NotIn, and none with Exists and DoesNotExist
+                              message: must be at least one value with In and NotIn, and none with Exists and DoesNotExist
                               rule: '!(self.operator in [''In'', ''NotIn'', ''Exists'', ''DoesNotExist'']) || (self.operator
                                 in [''In'', ''NotIn'']) == (has(self.values) && size(self.values) > 0)'
                   priority:
@@ -880,7 +890,7 @@ spec:
                     format: int64
                     x-kubernetes-validations:
                     - rule: self >= 0 && self <= 2147483647
-                      message: 0 to 2147483647
+                      message: must be 0 to 2147483647
               failover:
                 description: 'PerEdge: each of several edges fails over by itself, even without etcd, so they may use different
                   gateways; not with sessionAddresses or egress. Manual: only `bgplb pool move`, a drain or its gateway''s
@@ -889,7 +899,7 @@ spec:
                 maxLength: 253
                 x-kubernetes-validations:
                 - rule: self in ['Automatic', 'PerEdge', 'Manual']
-                  message: Automatic, PerEdge or Manual
+                  message: must be Automatic, PerEdge or Manual
               hold:
                 description: 'Keep the pool where it is, also if its gateway dies; moves and drains are refused, too. Allowed:
                   true or false. Default: false.'
@@ -905,13 +915,13 @@ spec:
                 format: int64
                 x-kubernetes-validations:
                 - rule: self >= 1 && self <= 16
-                  message: 1 to 16
+                  message: must be 1 to 16
             required:
             - addresses
             - gatewayRef
             x-kubernetes-validations:
             - fieldPath: .addresses
-              message: within aggregate or aggregateIPv6
+              message: must be within aggregate or aggregateIPv6
               rule: '!has(self.aggregate) || !isCIDR(self.aggregate) || self.addresses.all(a, a.contains(''-'') ? (!isIP(a.substring(0,
                 a.indexOf(''-'')).trim()) || cidr(self.aggregate).containsIP(a.substring(0, a.indexOf(''-'')).trim()) || (has(self.aggregateIPv6)
                 && (!isCIDR(self.aggregateIPv6) || cidr(self.aggregateIPv6).containsIP(a.substring(0, a.indexOf(''-'')).trim()))))
@@ -920,10 +930,10 @@ spec:
                 + 1).trim())))) : (!isIP(a) || cidr(self.aggregate).containsIP(a) || (has(self.aggregateIPv6) && (!isCIDR(self.aggregateIPv6)
                 || cidr(self.aggregateIPv6).containsIP(a)))))'
             - fieldPath: .aggregateIPv6
-              message: given together with aggregate; an IPv6-only pool has its prefix there
+              message: must be given together with aggregate; an IPv6-only pool has its prefix there
               rule: has(self.aggregate) || !has(self.aggregateIPv6)
             - fieldPath: .aggregateIPv6
-              messageExpression: '''left out, as aggregate is an IPv6 prefix already, '' + self.aggregate'
+              messageExpression: '''must be left out, as aggregate is an IPv6 prefix already, '' + self.aggregate'
               rule: '!has(self.aggregate) || !((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a))
                 && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6)))
                 || !has(self.aggregateIPv6) || cidr(self.aggregate).ip().family() == 4'
@@ -931,10 +941,10 @@ spec:
               messageExpression: 'self.addresses.filter(a, !((cidr(self.aggregate).containsIP(cidr(a).ip()) && cidr(self.aggregate).prefixLength()
                 <= cidr(a).prefixLength()) || (has(self.aggregateIPv6) && (cidr(self.aggregateIPv6).containsIP(cidr(a).ip())
                 && cidr(self.aggregateIPv6).prefixLength() <= cidr(a).prefixLength())))).map(a, cidr(a).ip().family() == cidr(self.aggregate).ip().family()
-                ? ''a prefix within the aggregate %s, unlike %s''.format([self.aggregate, a]) : cidr(a).ip().family() == 4
-                ? ''a prefix within an aggregate of its family: the aggregate is %s, unlike %s''.format([self.aggregate, a])
-                : has(self.aggregateIPv6) ? ''a prefix within the aggregate %s, unlike %s''.format([self.aggregateIPv6, a])
-                : ''a prefix within an aggregate of its family: give aggregateIPv6 as well, unlike %s''.format([a]))[0]'
+                ? ''must be a prefix within the aggregate %s, unlike %s''.format([self.aggregate, a]) : cidr(a).ip().family()
+                == 4 ? ''must be a prefix within an aggregate of its family: the aggregate is %s, unlike %s''.format([self.aggregate,
+                a]) : has(self.aggregateIPv6) ? ''must be a prefix within the aggregate %s, unlike %s''.format([self.aggregateIPv6,
+                a]) : ''must be a prefix within an aggregate of its family: give aggregateIPv6 as well, unlike %s''.format([a]))[0]'
               rule: '!has(self.aggregate) || !((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a))
                 && (!has(self.aggregateIPv6) || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6)))
                 || self.addresses.all(a, ((cidr(self.aggregate).containsIP(cidr(a).ip()) && cidr(self.aggregate).prefixLength()
@@ -943,63 +953,63 @@ spec:
             - fieldPath: .addresses
               messageExpression: self.addresses.filter(a, self.addresses.exists(b, (a != b && ((cidr(a).containsIP(cidr(b).ip())
                 && cidr(a).prefixLength() <= cidr(b).prefixLength()) || (cidr(b).containsIP(cidr(a).ip()) && cidr(b).prefixLength()
-                <= cidr(a).prefixLength()))))).map(a, 'a prefix that does not overlap %s of the same pool'.format([a]))[0]
+                <= cidr(a).prefixLength()))))).map(a, 'must be a prefix that does not overlap %s of the same pool'.format([a]))[0]
               rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
                 || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !self.addresses.exists(a,
                 self.addresses.exists(b, (a != b && ((cidr(a).containsIP(cidr(b).ip()) && cidr(a).prefixLength() <= cidr(b).prefixLength())
                 || (cidr(b).containsIP(cidr(a).ip()) && cidr(b).prefixLength() <= cidr(a).prefixLength())))))'
             - fieldPath: .reservations
-              message: an address within spec.addresses
+              message: must be an address within spec.addresses
               rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
                 || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.reservations)
                 || self.reservations.all(e, !isIP(e.address) || self.addresses.exists(a, cidr(a).containsIP(e.address)))'
             - fieldPath: .portMappings
-              message: an address within spec.addresses
+              message: must be an address within spec.addresses
               rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
                 || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.portMappings)
                 || self.portMappings.all(e, !isIP(e.to) || self.addresses.exists(a, cidr(a).containsIP(e.to)))'
             - fieldPath: .forwards
-              message: an address within spec.addresses
+              message: must be an address within spec.addresses
               rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
                 || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.forwards) ||
                 self.forwards.all(e, !isIP(e.address) || self.addresses.exists(a, cidr(a).containsIP(e.address)))'
             - fieldPath: .excluded
-              message: an address within spec.addresses
+              message: must be an address within spec.addresses
               rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
                 || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.excluded) ||
                 self.excluded.all(e, !(isIP(e) || isCIDR(e)) || self.addresses.exists(a, isIP(e) ? cidr(a).containsIP(e) :
                 (cidr(a).containsIP(cidr(e).ip()) && cidr(a).prefixLength() <= cidr(e).prefixLength())))'
             - fieldPath: .healthCheck.address
-              message: an address within spec.addresses
+              message: must be an address within spec.addresses
               rule: '!((!has(self.aggregate) || isCIDR(self.aggregate)) && self.addresses.all(a, isCIDR(a)) && (!has(self.aggregateIPv6)
                 || (isCIDR(self.aggregateIPv6) && cidr(self.aggregateIPv6).ip().family() == 6))) || !has(self.healthCheck)
                 || !isIP(self.healthCheck.address) || self.addresses.exists(a, cidr(a).containsIP(self.healthCheck.address))'
             - fieldPath: .healthCheck.host
-              message: 'given together with path: a TCP check sends no Host header'
+              message: 'must be given together with path: a TCP check sends no Host header'
               rule: '!has(self.healthCheck) || !has(self.healthCheck.host) || has(self.healthCheck.path)'
             - fieldPath: .healthCheck.scheme
-              message: 'HTTP unless path is given: a TCP check does not use TLS'
+              message: 'must be HTTP unless path is given: a TCP check does not use TLS'
               rule: '!has(self.healthCheck) || !has(self.healthCheck.scheme) || self.healthCheck.scheme == ''HTTP'' || has(self.healthCheck.path)'
             - fieldPath: .healthCheck.verifyCertificate
-              message: false unless scheme is HTTPS and host names the certificate's subject
+              message: must be false unless scheme is HTTPS and host names the certificate's subject
               rule: '!has(self.healthCheck) || !has(self.healthCheck.verifyCertificate) || !self.healthCheck.verifyCertificate
                 || (has(self.healthCheck.host) && has(self.healthCheck.scheme) && self.healthCheck.scheme == ''HTTPS'')'
             - fieldPath: .failover
-              message: Automatic or Manual in a pool with sessionAddresses, which need all edges to use the same gateway
+              message: must be Automatic or Manual in a pool with sessionAddresses, which need all edges to use the same gateway
               rule: '!has(self.failover) || self.failover != ''PerEdge'' || !has(self.sessionAddresses) || size(self.sessionAddresses)
                 == 0'
             - fieldPath: .spread
-              message: 1 in a pool with sessionAddresses, which only one gateway can hold
+              message: must be 1 in a pool with sessionAddresses, which only one gateway can hold
               rule: '!has(self.spread) || self.spread <= 1 || !has(self.sessionAddresses) || size(self.sessionAddresses) ==
                 0'
             - fieldPath: .lan
-              message: left out in a pool that names its gateways
+              message: must be left out in a pool that names its gateways
               rule: '!has(self.lan) || !has(self.gateways) || size(self.gateways) == 0'
             - fieldPath: .outbound
-              message: left out unless the pool has sessionAddresses, through which the sources are routed
+              message: must be left out unless the pool has sessionAddresses, through which the sources are routed
               rule: '!has(self.outbound) || (has(self.sessionAddresses) && size(self.sessionAddresses) > 0)'
             - fieldPath: .gatewayRef
-              messageExpression: '''\'''' + oldSelf.gatewayRef + ''\'' as before; to change it, delete the pool first'''
+              messageExpression: '''must be \'''' + oldSelf.gatewayRef + ''\'' as before; to change it, delete the pool first'''
               rule: self.gatewayRef == oldSelf.gatewayRef
           status:
             description: Observed state of the pool.
@@ -1015,7 +1025,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               owners:
                 description: 'With `spread`: the gateways of all shards. Allowed: names, separated by commas.'
@@ -1046,7 +1056,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                      - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                          at most'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                   required:
                   - name
@@ -1162,7 +1173,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['True', 'False', 'Unknown']
-                        message: True, False or Unknown
+                        message: must be True, False or Unknown
                     observedGeneration:
                       description: 'Generation of the object that this condition describes. Allowed: a number.'
                       type: integer
@@ -1209,7 +1220,8 @@ spec:
                   - addresses
         x-kubernetes-validations:
         - rule: self.metadata.name.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
-          message: 'metadata.name: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+          message: 'metadata.name: must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+            (RFC 1123)'
     subresources:
       status: {}
     additionalPrinterColumns:

@@ -47,7 +47,8 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a case-sensitive id: 1 to 63 of A-Z, a-z, 0-9 and ''-'', not beginning or ending with ''-'''
+                - message: 'must be a case-sensitive id: 1 to 63 of A-Z, a-z, 0-9 and ''-'', not beginning or ending with
+                    ''-'''
                   rule: self.matches('^[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?$')
               vpcAttachmentRef:
                 description: 'Name of the tenant''s network on its compute nodes. Allowed: a case-sensitive id: 1 to 63 of
@@ -55,7 +56,8 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a case-sensitive id: 1 to 63 of A-Z, a-z, 0-9 and ''-'', not beginning or ending with ''-'''
+                - message: 'must be a case-sensitive id: 1 to 63 of A-Z, a-z, 0-9 and ''-'', not beginning or ending with
+                    ''-'''
                   rule: self.matches('^[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?$')
             required:
             - vpcRef
@@ -78,7 +80,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
               assignedTime:
                 description: 'When it was assigned; after a restore, the later one counts. Allowed: an RFC 3339 time.'
@@ -90,7 +92,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               conditions:
                 description: 'Conditions of the object. Allowed: a list with type and status.'
@@ -119,7 +121,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['True', 'False', 'Unknown']
-                        message: True, False or Unknown
+                        message: must be True, False or Unknown
                     observedGeneration:
                       description: 'Generation of the object that this condition describes. Allowed: a number.'
                       type: integer
@@ -143,7 +145,8 @@ spec:
                   - reason
         x-kubernetes-validations:
         - rule: self.metadata.name.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
-          message: 'metadata.name: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+          message: 'metadata.name: must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+            (RFC 1123)'
     subresources:
       status: {}
     additionalPrinterColumns:

@@ -48,7 +48,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
               egressSID:
                 description: 'IPv6 prefix (locator) of the SRv6 segments that tenants'' packets are sent to. Set together
@@ -56,11 +56,11 @@ spec:
                 type: string
                 maxLength: 43
                 x-kubernetes-validations:
-                - message: an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48
+                - message: must be an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48
                   messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the prefix
-                    is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv6 prefix of /32 to /112 without host
-                    bits, such as 2001:db8:5000::/48; a single address is %s/%d''.format([self, ip(self).family() == 4 ? 32
-                    : 128]) : ''an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48'''
+                    is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv6 prefix of /32 to /112 without
+                    host bits, such as 2001:db8:5000::/48; a single address is %s/%d''.format([self, ip(self).family() ==
+                    4 ? 32 : 128]) : ''must be an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:5000::/48'''
                   rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                     >= 32 && cidr(self).prefixLength() <= 112)) && !cidr('::/8').containsIP(cidr(self).ip()) && !cidr('fe80::/10').containsIP(cidr(self).ip())
                     && !cidr('ff00::/8').containsIP(cidr(self).ip()) && !cidr('2002::/16').containsIP(cidr(self).ip())
@@ -73,30 +73,32 @@ spec:
                   type: string
                   maxLength: 43
                   x-kubernetes-validations:
-                  - message: an IPv4 prefix of /10 to /30 or an IPv6 prefix of /32 to /112 without host bits
+                  - message: must be an IPv4 prefix of /10 to /30 or an IPv6 prefix of /32 to /112 without host bits
                     messageExpression: 'isCIDR(self) && !(cidr(self) == cidr(self).masked()) ? ''host bits are set; the prefix
-                      is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''an IPv4 prefix of /10 to /30 or an IPv6
-                      prefix of /32 to /112 without host bits; a single address is %s/%d''.format([self, ip(self).family()
-                      == 4 ? 32 : 128]) : ''an IPv4 prefix of /10 to /30 or an IPv6 prefix of /32 to /112 without host bits'''
+                      is %s''.format([string(cidr(self).masked())]) : isIP(self) ? ''must be an IPv4 prefix of /10 to /30
+                      or an IPv6 prefix of /32 to /112 without host bits; a single address is %s/%d''.format([self, ip(self).family()
+                      == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /10 to /30 or an IPv6 prefix of /32 to /112 without
+                      host bits'''
                     rule: isCIDR(self) && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                       >= 10 && cidr(self).prefixLength() <= 30) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
                       >= 32 && cidr(self).prefixLength() <= 112))
-                  - message: routable
+                  - message: must be routable
                     messageExpression: '(isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                       <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
+                      ]*''))) ? ''must be routable, but 0.0.0.0/8 is not (this network)'' : (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip())
                       && cidr(''127.0.0.0/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*''))
-                      && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but 127.0.0.0/8 is not (loopback)''
-                      : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
+                      && cidr(''127.0.0.0/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but 127.0.0.0/8 is
+                      not (loopback)'' : (isCIDR(self) ? (cidr(''224.0.0.0/4'').containsIP(cidr(self).ip()) && cidr(''224.0.0.0/4'').prefixLength()
                       <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''224.0.0.0/4'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
+                      ]*''))) ? ''must be routable, but 224.0.0.0/4 is not (multicast)'' : (isCIDR(self) ? (cidr(''::/32'').containsIP(cidr(self).ip())
                       && cidr(''::/32'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''::/32'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but ::/32 is not (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self) ? (cidr(''fe80::/10'').containsIP(cidr(self).ip())
-                      && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
-                      cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''routable, but fe80::/10 is not (link-local)''
-                      : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip()) && cidr(''ff00::/8'').prefixLength()
-                      <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''ff00::/8'').containsIP(self.find(''^[^-
-                      ]*''))) ? ''routable, but ff00::/8 is not (multicast)'' : ''routable'''
+                      ]*''))) ? ''must be routable, but ::/32 is not (unspecified, loopback and IPv4-mapped)'' : (isCIDR(self)
+                      ? (cidr(''fe80::/10'').containsIP(cidr(self).ip()) && cidr(''fe80::/10'').prefixLength() <= cidr(self).prefixLength())
+                      : isIP(self.find(''^[^- ]*'')) && cidr(''fe80::/10'').containsIP(self.find(''^[^- ]*''))) ? ''must be
+                      routable, but fe80::/10 is not (link-local)'' : (isCIDR(self) ? (cidr(''ff00::/8'').containsIP(cidr(self).ip())
+                      && cidr(''ff00::/8'').prefixLength() <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) &&
+                      cidr(''ff00::/8'').containsIP(self.find(''^[^- ]*''))) ? ''must be routable, but ff00::/8 is not (multicast)''
+                      : ''must be routable'''
                     rule: '!((isCIDR(self) ? (cidr(''0.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''0.0.0.0/8'').prefixLength()
                       <= cidr(self).prefixLength()) : isIP(self.find(''^[^- ]*'')) && cidr(''0.0.0.0/8'').containsIP(self.find(''^[^-
                       ]*''))) || (isCIDR(self) ? (cidr(''127.0.0.0/8'').containsIP(cidr(self).ip()) && cidr(''127.0.0.0/8'').prefixLength()
@@ -112,7 +114,7 @@ spec:
                       ]*''))))'
                 x-kubernetes-validations:
                 - rule: size(self) >= 1
-                  message: a list of one or two prefixes, of different families
+                  message: must be a list of one or two prefixes, of different families
               maxConnectionsPerTenant:
                 description: 'Connections that a policy may have on each of its compute nodes. Default: 8192, which only warns
                   if a version without limits accepted this object. Allowed: 1 to 1000000, or 0 for no limit.'
@@ -120,9 +122,9 @@ spec:
                 format: int64
                 x-kubernetes-validations:
                 - rule: self >= 0 && self <= 1000000
-                  message: 1 to 1000000, or 0 for no limit
+                  message: must be 1 to 1000000, or 0 for no limit
             x-kubernetes-validations:
-            - message: poolRef and egressSID together, or neither for a gateway without egress
+            - message: must be poolRef and egressSID together, or neither for a gateway without egress
               rule: has(self.poolRef) == has(self.egressSID)
           status:
             description: Observed state of the egress gateway. Address and locator are both set or both absent.
@@ -154,7 +156,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               standbyGatewayNode:
                 description: 'Gateway that would take over. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined
@@ -162,7 +164,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               policies:
                 description: 'Number of policies that use this NetworkGateway. Allowed: a number.'
@@ -195,7 +197,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['True', 'False', 'Unknown']
-                        message: True, False or Unknown
+                        message: must be True, False or Unknown
                     observedGeneration:
                       description: 'Generation of the object that this condition describes. Allowed: a number.'
                       type: integer
@@ -219,7 +221,8 @@ spec:
                   - reason
         x-kubernetes-validations:
         - rule: self.metadata.name.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
-          message: 'metadata.name: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+          message: 'metadata.name: must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+            (RFC 1123)'
     subresources:
       status: {}
     additionalPrinterColumns:

@@ -47,7 +47,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
               gatewayRef:
                 description: 'Name of the pool''s EdgeGateway. Allowed: a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning
@@ -55,7 +55,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
             required:
             - poolRef
@@ -75,7 +75,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               standbyPeer:
                 description: 'Gateway that would take over. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined
@@ -83,7 +83,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
               epoch:
                 description: 'Epoch of the last change of owner. Allowed: a number.'
@@ -106,7 +106,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                      - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                          1123)'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                     address:
                       description: 'The active gateway''s address in the tunnel. Allowed: an address.'
@@ -125,7 +126,8 @@ spec:
                     type: string
                     maxLength: 63
                     x-kubernetes-validations:
-                    - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                    - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at
+                        most'
                       rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                   to:
                     description: 'New gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots,
@@ -133,7 +135,8 @@ spec:
                     type: string
                     maxLength: 63
                     x-kubernetes-validations:
-                    - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                    - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at
+                        most'
                       rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                   at:
                     description: 'Time at which the move finished. Allowed: a date and time.'
@@ -187,7 +190,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                      - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                          at most'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                     standbyPeer:
                       description: 'Gateway that would take over. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'',
@@ -195,7 +199,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                      - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                          at most'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                     epoch:
                       description: 'Epoch of the last change of owner. Allowed: a number.'
@@ -218,8 +223,8 @@ spec:
                             type: string
                             maxLength: 63
                             x-kubernetes-validations:
-                            - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
-                                1123)'
+                            - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-''
+                                (RFC 1123)'
                               rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                           address:
                             description: 'The active gateway''s address in the tunnel. Allowed: an address.'
@@ -238,7 +243,8 @@ spec:
                           type: string
                           maxLength: 63
                           x-kubernetes-validations:
-                          - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                          - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                              at most'
                             rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                         to:
                           description: 'New gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by
@@ -246,7 +252,8 @@ spec:
                           type: string
                           maxLength: 63
                           x-kubernetes-validations:
-                          - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                          - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                              at most'
                             rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                         at:
                           description: 'Time at which the move finished. Allowed: a date and time.'
@@ -296,7 +303,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['True', 'False', 'Unknown']
-                        message: True, False or Unknown
+                        message: must be True, False or Unknown
                     observedGeneration:
                       description: 'Generation of the object that this condition describes. Allowed: a number.'
                       type: integer

@@ -47,7 +47,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
               nodeName:
                 description: 'Node that is the gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined
@@ -55,7 +55,7 @@ spec:
                 type: string
                 maxLength: 63
                 x-kubernetes-validations:
-                - message: 'a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
+                - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters at most'
                   rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
             required:
             - gatewayRef
@@ -85,7 +85,8 @@ spec:
                       type: string
                       maxLength: 63
                       x-kubernetes-validations:
-                      - message: 'a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC 1123)'
+                      - message: 'must be a DNS label: 1 to 63 of a-z, 0-9 and ''-'', not beginning or ending with ''-'' (RFC
+                          1123)'
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$')
                     address:
                       description: 'The gateway''s address in the tunnel. Allowed: an address.'
@@ -98,7 +99,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['Fresh', 'Stale', 'Never']
-                        message: Fresh, Stale or Never
+                        message: must be Fresh, Stale or Never
                     lastHandshakeTime:
                       description: 'WireGuard''s last handshake, by the gateway''s clock. Allowed: an RFC 3339 time.'
                       type: string
@@ -136,7 +137,7 @@ spec:
                       maxLength: 253
                       x-kubernetes-validations:
                       - rule: self in ['True', 'False', 'Unknown']
-                        message: True, False or Unknown
+                        message: must be True, False or Unknown
                     observedGeneration:
                       description: 'Generation of the object that this condition describes. Allowed: a number.'
                       type: integer

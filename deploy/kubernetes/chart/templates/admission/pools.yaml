@@ -24,7 +24,7 @@ spec:
       expression: "params.metadata.name == object.metadata.name ? [] : variables.theirs.filter(b, variables.ours.exists(a, {{ include "bgplb.spanContains" (list "a" "b") }} || {{ include "bgplb.spanContains" (list "b" "a") }})).map(b, b[0])"
   validations:
     - expression: "size(variables.taken) == 0"
-      messageExpression: "'spec.addresses: a prefix that does not overlap ' + variables.taken[0] + ' of EIPPool/' + params.metadata.name"
+      messageExpression: "'spec.addresses: must be a prefix that does not overlap ' + variables.taken[0] + ' of EIPPool/' + params.metadata.name"
       reason: Invalid
 ---
 apiVersion: admissionregistration.k8s.io/v1
