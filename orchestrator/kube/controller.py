@@ -35,6 +35,7 @@ from orchestrator.kube.services.allocation import LOAD_BALANCER_SELECTOR, PoolLo
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.occupancy import occupancy
 from orchestrator.kube.services.service import read_service
+from orchestrator.kube.status.patches import assigns_foreign_addresses
 from orchestrator.kube.status.pools import RESERVED_SUFFIX
 from orchestrator.kube.status.status_writer import StatusWriter
 from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
@@ -160,6 +161,7 @@ class Term:
             lambda name: (self._watched.metallb.get(name) or Object()).spec.get("addresses", ()),
             lambda name: self._feed.has_caught_up(name),
             lambda: self._cache.pool_specs().values(),
+            lambda: any(map(assigns_foreign_addresses, self._watched.metallb.objects.values())),
         )
         return Informers(
             objects,

@@ -326,3 +326,24 @@ async def state(operator: Operator) -> dict[str, str]:
     assert len(found) > 100
     assert calls, "it counts no writes at all"
     return found | dict(calls)
+
+
+async def test_events_explain_metallbs_warning_of_no_available_ips(operator: Operator) -> None:
+    async def note(service: Any, reason: str) -> str:
+        query = {"fieldSelector": f"regarding.uid={service['metadata']['uid']},reason={reason}"}
+        async with asyncio.timeout(30):
+            while not (found := json.loads(await operator.api.call("GET", EVENTS.path, query))["items"]):
+                await asyncio.sleep(0.2)
+        (only,) = found
+        return str(only["note"])
+
+    await operator.apply(GROUPS, "group", GROUP)
+    await operator.apply(POOLS, "web", pool_of("192.0.2.0/29"))
+    await operator.until(POOLS, "web", lambda found: reason(found, "Allocatable") == "PoolWritten", "it is offered")
+    await serve(operator, "shop", "")
+    before = await operator.get(OURS, "shop")
+    assert (await note(before, "NoPoolNamed")).endswith(f"the annotation {POOL_ANNOTATION}; available: web")
+    assert await operator.get(OURS, "shop") == before
+    await serve(operator, "shop", "web")
+    await wait_for_address(operator, "shop", "192.0.2.0")
+    assert "EIPPool web; an earlier 'no available IPs' no longer applies" in await note(before, "PoolSelected")

@@ -246,6 +246,21 @@ def test_pool_move_emits_an_event_but_pool_creation_does_not() -> None:
     assert events(apply_plan(api, found)) == [("Normal", "Moved")]
 
 
+@pytest.mark.parametrize("is_late", [False, True], ids=["measured in time", "measured later"])
+def test_the_event_of_a_move_gives_its_cause_and_outage(is_late: bool) -> None:
+    api, found = started()
+    move = MOVE | {"from": "gw-a", "to": "gw-b", "started_ms": 1_900_000_009_000, "event": "PlanExecuted"}
+    move |= {"cause": "the edge failed over", "evidence": {"bfd": "down", "edge": "edge-1"}}
+    measured = move | {"outage_estimate_ms": 902.3}
+    notes: list[tuple[str, str]] = []
+    for step in (move, measured, measured) if is_late else (measured, measured):
+        commit(found, (MachineKey("pool", "web"), replace(RECORD, owner="gw-b", epoch=8, last_move=step)))
+        notes += ((each["reason"], each["note"]) for write in apply_plan(api, found) for each in write.events)
+    why, outage = "bfd down, seen by edge-1 (the edge failed over)", "from gw-a to gw-b, outage about 902 ms"
+    late = [("Moved", f"from gw-a to gw-b: {why}"), ("OutageMeasured", f"traffic has resumed after the move {outage}")]
+    assert notes == (late if is_late else [("Moved", f"{outage}: {why}")])
+
+
 def test_degradation_and_recovery_emit_one_event_each() -> None:
     api, found = started()
     damped = Condition("Damped", "TooManyMoves", "4 moves within a minute")

@@ -178,8 +178,11 @@ class WorkQueue:
         return None
 
     async def _send(self, write: Write) -> None:
-        """Send one apply or delete request. Raises ApiError."""
+        """Send one apply or delete request, or an Event. Raises ApiError."""
         self.writes += 1
+        if write.resource == EVENTS and write.body is not None:
+            await self._emit_event(write.body)
+            return
         path = "/".join(part for part in (write.resource.path, write.name, write.subresource) if part)
         if write.body is None:
             body = {"preconditions": {"uid": write.uid}} if write.uid else None

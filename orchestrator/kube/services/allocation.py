@@ -13,7 +13,7 @@ from fsm.records import PoolSpec
 from orchestrator.daemon.clock import iso
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
-from orchestrator.kube.api.resources import SERVICES, Json, Object
+from orchestrator.kube.api.resources import EVENTS, SERVICES, Json, Object
 from orchestrator.kube.api.workqueue import WorkItem, WorkQueue
 from orchestrator.kube.metallb._classes import with_class_advice
 from orchestrator.kube.metallb._offers import Offer
@@ -23,11 +23,13 @@ from orchestrator.kube.services._address_keeper import AddressKeeper
 from orchestrator.kube.services._claim_sync import ClaimSync
 from orchestrator.kube.services._rewrites import Rewrites
 from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.pool_hint import asks_for_nothing, may_be_metallbs, pool_hint
 from orchestrator.kube.services.released_addresses import ReleasedAddresses
-from orchestrator.kube.services.service import ANNOTATION_MANAGER, Served, Service, read_service
+from orchestrator.kube.services.service import ANNOTATION_MANAGER, POOL_ANNOTATION, Served, Service, read_service
 from orchestrator.kube.services.service import SERVED as SERVED_CONDITION
 from orchestrator.kube.services.service import WAITING as WAITING_CONDITION
 from orchestrator.kube.status import _service_patches, patches
+from orchestrator.kube.status.events import event
 from orchestrator.store._claims import ClaimBook
 
 WAIT_S = 3.0
@@ -36,6 +38,8 @@ LOAD_BALANCER_SELECTOR = "spec.type=LoadBalancer"
 """The field selector for the Services to watch."""
 ANNOTATE, WAITING, SERVED = "Service", "waiting Service", "served Service"
 """The kinds of work item: update a Service's MetalLB annotations, its Waiting condition, or its Served condition."""
+_HINT = "Service without a pool"
+"""The kind of work item that tells a pending Service of the pools."""
 _PARTNER = "sharing Service"
 """The kind of work item that ends a Service's wait for its partners."""
 _PARTNER_WAIT_S = 60.0
@@ -61,6 +65,8 @@ class PoolLookup:
     """The addresses in an EIPPool's IPAddressPool."""
     has_caught_up: Callable[[str], bool] = lambda name: True
     all_accepted: Callable[[], Iterable[PoolSpec]] = tuple
+    has_foreign_pools: Callable[[], bool] = bool
+    """Whether MetalLB gives Services that name no pool the addresses of an IPAddressPool that is not bgplb's."""
 
 
 class ServiceController:
@@ -116,6 +122,8 @@ class ServiceController:
         )
         self._marker_sent: set[str] = set()
         """By UID. The pin marker alone is not written twice, as another controller may keep removing it."""
+        self._hinted: set[str] = set()
+        """The pending Services that were told of the pools."""
         self._loaded: set[str] = set()
         self._dependents: dict[str, dict[str, None]] = {}
         """Services indexed by the pool they name; pending Services also by each address they request."""
@@ -157,6 +165,10 @@ class ServiceController:
             self._changed(had | has)
         if new is None or old is None or (old.served, old.outdated) != (new.served, new.outdated):
             self._confirmed.pop(key, None)
+        if new is None or not asks_for_nothing(new):
+            self._hinted.discard(key)
+        elif key not in self._hinted:
+            self.queue.add((_HINT, key), WAIT_S)
         if new is None:
             return
         if delays_s := [self._rewrites.delay_s(write, self._clock.now()) for write in self._address_writes(new)]:
@@ -266,6 +278,8 @@ class ServiceController:
         writes = list(self._keeper.writes(service, iso(self._wall_ms()) or "", self._in_group))
         if not writes and service.metadata.uid not in self._marker_sent:
             writes += _service_patches.for_marker(service)
+        if self._pools.accepted(service.pool) is not None:
+            writes = [_service_patches.with_pool_event(service, write) for write in writes]
         return [_service_patches.with_pin_marker(service, write, self._in_group) for write in writes]
 
     def _plan(self, subject: WorkItem) -> Iterable[patches.Write]:
@@ -278,6 +292,8 @@ class ServiceController:
             return ()
         if kind == ANNOTATE:
             return self._address_writes(service)
+        if kind == _HINT:
+            return self._hint(service)
         if kind == SERVED:
             desired = self._confirmed.get(key, service.served)
             return _service_patches.for_served(service, desired, iso(self._wall_ms()) or "", self._in_group)
@@ -300,6 +316,17 @@ class ServiceController:
         return _service_patches.for_waiting(
             service, reason, iso(self._wall_ms()) or "", self._in_group(WAITING_CONDITION)
         )
+
+    def _hint(self, service: Service) -> Iterable[patches.Write]:
+        """Return an Event, once. Nothing is written to a Service that has not asked for bgplb."""
+        if service.key in self._hinted or not asks_for_nothing(service) or self._pools.has_foreign_pools():
+            return ()
+        if not may_be_metallbs(service, self._served_class(service), self.informer.objects.values()):
+            return ()
+        if not (hint := pool_hint(service, self._pools.all_accepted(), self._in_group(POOL_ANNOTATION))):
+            return ()
+        self._hinted.add(service.key)
+        return [patches.Write(EVENTS, service.key, event(service, "Normal", "NoPoolNamed", hint, SERVICES))]
 
     def _is_served(self, service: Service) -> bool:
         if service.allocated and self._keeper.is_assigned(service):

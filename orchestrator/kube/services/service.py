@@ -123,6 +123,8 @@ class Service(msgspec.Struct, frozen=True):
     """bgplb's annotations were applied from an export, so another field manager owns them."""
     outdated: frozenset[str] = frozenset()
     """Those of bgplb's conditions that describe another generation, by their type in the default API group."""
+    has_ingress: bool = False
+    """Some load balancer has given it an address or a host name."""
 
     @property
     def probe_interval_s(self) -> int | None:
@@ -286,6 +288,7 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
         allocated_from=_shared(annotations.allocated_from[:MAX_NAME_LENGTH]),
         marked=bool(annotations.pinned),
         restored=is_our_pin and (marker not in fields or managed.count(marker) > 1),
+        has_ingress=bool(assigned),
         outdated=_shared(_outdated_conditions(raw, group)),
     )
 

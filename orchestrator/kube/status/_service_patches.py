@@ -69,6 +69,18 @@ def for_marker(service: Service) -> Iterator[Write]:
         yield replace(write, resource_version=service.metadata.resource_version)
 
 
+def with_pool_event(service: Service, write: Write) -> Write:
+    """Add an Event to the write that first gives MetalLB a pending Service's pool.
+
+    Without the admission policy for that, MetalLB sees the Service earlier, and leaves a warning on it.
+    """
+    is_first = service.metallb_pool is None and not (service.has_ingress or service.asked)
+    if write.manager != ANNOTATION_MANAGER or not is_first:
+        return write
+    note = f"asked MetalLB for an address of EIPPool {service.pool}; an earlier 'no available IPs' no longer applies"
+    return replace(write, events=(event(service, "Normal", "PoolSelected", note, SERVICES),))
+
+
 def for_waiting(service: Service, cause: tuple[str, str] | None, now: str, type_: str = WAITING) -> Iterator[Write]:
     """Yield the API write, if any, that sets or clears a Service's Waiting condition. A new reason adds an Event."""
     before = service.waits

@@ -1,9 +1,12 @@
 """Builds the Kubernetes Events for a pool that moves to another gateway, or a resource that degrades or recovers."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from fsm.records import PoolRecord
 from orchestrator.kube.api.resources import POOLS, Json, Object, Resource
 from orchestrator.kube.services.service import Service
+from orchestrator.status.history import format_reason
+from orchestrator.status.units import duration
 
 MAX_NOTE_BYTES = 1000
 """The maximum size of an Event's note in bytes; the API's limit is 1024."""
@@ -35,21 +38,40 @@ def egress_events(obj: Object, status: Json, resource: Resource, types: Collecti
             yield event(obj, "Normal", new["reason"], new["message"] or f"resolved: {old.get('message')}", resource)
 
 
-def move_events(pool: Object | None, route: Object | None, status: Json) -> Iterator[Json]:
-    """Yield a Moved Event for each move of the pool or a shard that its RouteAdvertisement does not show yet.
+def move_events(
+    pool: Object | None, route: Object | None, status: Json, records: Sequence[PoolRecord]
+) -> Iterator[Json]:
+    """Yield an Event for each move of the pool or a shard that its RouteAdvertisement does not show yet.
 
-    The pool's first assignment to a gateway is not a move.
+    `records` are the shards in the route's new `status`. The pool's first assignment to a gateway is not a move. An
+    outage is known only once traffic has resumed, so it gets an Event of its own if that is after the move's.
     """
     if pool is None or route is None or not route.status.get("state"):
         return
     shown = {each.get("name"): each for each in route.status.get("shards", ())}
-    for index, shard in enumerate(status.get("shards", [status])):
-        move, before = shard.get("lastMove", {}), shown.get(shard["name"], {}) if index else route.status
-        if "from" in move and move["from"] != move.get("to") and before.get("lastMove", {}).get("at") != move.get("at"):
-            subject = f"{shard['name']} " if "name" in shard else ""
-            yield event(
-                pool, "Normal", "Moved", f"{subject}from {move['from']} to {move.get('to')}: {move.get('cause')}"
-            )
+    for index, (shard, record) in enumerate(zip(status.get("shards", [status]), records, strict=True)):
+        move = shard.get("lastMove", {})
+        if "from" not in move or move["from"] == move.get("to"):
+            continue
+        before = (shown.get(shard["name"], {}) if index else route.status).get("lastMove", {})
+        subject = f"{shard['name']} " if "name" in shard else ""
+        summary = f"{subject}from {move['from']} to {move.get('to')}"
+        if outage_ms := _outage_ms(move):
+            summary += f", outage about {duration(outage_ms)}"
+        if before.get("at") != move.get("at"):
+            yield event(pool, "Normal", "Moved", f"{summary}: {_move_reason(record)}")
+        elif outage_ms > _outage_ms(before):
+            yield event(pool, "Normal", "OutageMeasured", f"traffic has resumed after the move {summary}")
+
+
+def _outage_ms(move: Json) -> int:
+    return int(move.get("phasesMilliseconds", {}).get("outage_estimate", 0))
+
+
+def _move_reason(record: PoolRecord) -> str:
+    move = record.last_move
+    evidence = move.get("evidence")
+    return format_reason(str(move.get("cause") or move.get("event")), evidence if isinstance(evidence, Mapping) else {})
 
 
 def event(obj: Object | Service, kind: str, reason: str, note: str, resource: Resource = POOLS) -> Json:

@@ -51,7 +51,8 @@ class Lister(Protocol):
 class Write:
     """One API write: a server-side apply of `body`, or a deletion if `body` is None.
 
-    `uid` prevents a late write from recreating a deleted object. `events` are emitted after the write succeeds.
+    For `EVENTS`, `body` is a new Event. `uid` prevents a late write from recreating a deleted object. `events` are
+    emitted after the write succeeds.
     """
 
     resource: Resource
@@ -234,6 +235,11 @@ def _is_managed(pool: Object) -> bool:
     return all(pool.metadata.labels.get(name) == value for name, value in MANAGED_LABELS.items())
 
 
+def assigns_foreign_addresses(pool: Object) -> bool:
+    """Whether an IPAddressPool is somebody else's, and serves Services that do not name it."""
+    return not _is_managed(pool) and bool(pool.spec.get("autoAssign", True))
+
+
 def _route(name: str, cache: StoreCache, cluster: ClusterObjects, context: StatusContext) -> Iterator[Write]:
     obj, record, spec = cluster.routes.get(name), cache.pools.get(name), cache.pool_specs().get(name)
     if record is None or spec is None:
@@ -241,9 +247,10 @@ def _route(name: str, cache: StoreCache, cluster: ClusterObjects, context: Statu
             yield Write(ROUTES, name, None, uid=obj.metadata.uid)
         return
     desired, status = route_advertisement(cache, record, spec)
-    for shard in cache.shard_records(name):
+    shards = cache.shard_records(name)
+    for shard in shards:
         mark_unconfirmed(status, shard, context.unconfirmed)
-    events = tuple(move_events(cluster.pools.get(name), obj, status))
+    events = tuple(move_events(cluster.pools.get(name), obj, status, shards))
     yield from _derived_object(ROUTES, name, obj, desired, status, context.now, events)
 
 
