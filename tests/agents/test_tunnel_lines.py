@@ -171,7 +171,7 @@ async def test_the_note_ends_if_the_router_itself_takes_the_tunnel_back() -> Non
 @pytest.mark.parametrize(
     "lines",
     [[MAIN, BACKUP], [f"192.0.2.{n}" for n in range(8)], [MAIN, None, None], [None]],
-    ids=["balanced", "address pool", "lossy", "dead, or an older gateway"],
+    ids=["balanced", "address pool", "lossy", "dead or filtered"],
 )
 async def test_a_tunnel_stays_unless_all_new_flows_take_one_working_line(lines: list[str | None]) -> None:
     site, chance = await started(), random.Random(1)
@@ -224,7 +224,7 @@ async def test_a_tunnel_that_followed_its_router_to_the_backup_line_returns_as_q
     assert await site.returns_after_s(MAIN) <= 72
 
 
-async def test_an_older_gateway_is_rarely_asked() -> None:
+async def test_a_gateway_that_never_answers_is_rarely_asked() -> None:
     site = TwoLineTunnel()
     site.line = lambda: None
     await site.run(60)

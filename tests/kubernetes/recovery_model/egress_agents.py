@@ -5,6 +5,7 @@ from contextlib import suppress
 
 from fsm.policy.view import route_id
 from fsm.records import AgentRecord, Attachment, EgressReport, EgressRoute, GatewayEgress
+from orchestrator.store.identity.generation import Meta
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import Indeterminate, Put, Unavailable
 from orchestrator.store.schema.records import decode, encode
@@ -37,25 +38,27 @@ class EgressAgents:
                     if self.mirror.ready.is_set() and (before is None or before.locator != route.locator):
                         self._on_route(ref, route)
 
-    def _reports(self):
+    def _reports(self, generation):
         attachments = []
         for number in range(TENANTS):
             route = self.routes.get(f"policy/p{number}")
             installed = route_id(f"default.p{number}", route) if route else ""
             attachments.append(Attachment(VPC, f"p{number}", f"2001:db8:50c1:{number + 1}::", installed))
-        reports = {NODE: EgressReport(tuple(attachments))}
+        reports = {NODE: EgressReport(tuple(attachments), generation=generation)}
         for gateway in GATEWAYS:
             flushed = {name: each.release for (node, name), each in self.translations.items() if node == gateway}
-            reports[gateway] = EgressReport(flushed=flushed)
+            reports[gateway] = EgressReport(flushed=flushed, generation=generation)
         return [Put(KEYS.observed("node", node, "egress", "node"), encode(each)) for node, each in reports.items()]
 
     async def run(self):
         await self._store.put(KEYS.agent("node", NODE), encode(AgentRecord(NODE, "node", NODE, "1", key_of(NODE))))
         published, beats = [], 0
         while True:
-            reports, beats = self._reports(), beats + 1
+            beats += 1
             beat = Put(KEYS.heartbeat("node", NODE), encode({"seq": beats}))
             with suppress(Unavailable, Indeterminate):
+                meta = await self._store.get(KEYS.meta)
+                reports = self._reports(decode(meta.value, Meta).generation if meta else "")
                 await self._store.txn([], [beat, *(each for each in reports if each not in published)])
                 published = reports
             await asyncio.sleep(0.25)
