@@ -16,7 +16,7 @@ from fsm._access import count_outside, union
 from fsm.records import PoolSpec
 from fsm.records._address_lists import ADDRESS_BITS, MAX_SITE_RANGES, ListRef, Ranges
 from orchestrator.config.problems import setting
-from orchestrator.intent._list_files import IF_COMPLETE, TYPED_LINES, ListFile, parse_list
+from orchestrator.intent._list_files import IF_COMPLETE, ListFile, parse_list
 from orchestrator.intent.fields import Manifest
 from orchestrator.intent.manifests import API_VERSION, ApiVersion, EIPPool, Metadata, Object
 from orchestrator.intent.rules import Violation
@@ -24,6 +24,8 @@ from orchestrator.intent.rules import Violation
 LIST_KIND = "AddressList"
 UNKNOWN_RULE = "the name of an AddressList in the manifest folder"
 _HEADER = "# Written by 'bgplb expose', which deletes this file once no port uses it.\n"
+TYPED_LINES = 100
+"""A longer list was written by a program."""
 
 ByName = Mapping[str, Ranges]
 _parsed = WeakValueDictionary[str, Ranges]()

@@ -63,7 +63,11 @@ _AZURE = _Layout(
 _GOOGLE = _Layout(
     r"\.prefixes\[]\.ipv[46]Prefix", "service", ".prefixes[] | select(.service == NAME) | .ipv4Prefix // .ipv6Prefix"
 )
-_ORACLE = _Layout(r"\.regions\[]\.cidrs\[]\.cidr", "tags", ".regions[].cidrs[] | select(.tags | index(NAME)) | .cidr")
+_ORACLE = _Layout(
+    r"\.regions\[]\.(?:ipv6_)?cidrs\[]\.cidr",
+    "tags",
+    ".regions[] | (.cidrs + .ipv6_cidrs)[] | select(.tags | index(NAME)) | .cidr",
+)
 _CLOUDFLARE = _Layout(r"\.result\.(?:ipv4|ipv6|jdcloud)_cidrs\[]")
 _FASTLY = _Layout(r"\.(?:ipv6_)?addresses\[]")
 _ZSCALER_HUBS = _Layout(r"\.(?:hubPrefixes|prefixes)\[]")

@@ -1,10 +1,12 @@
 """Reads lists of addresses as people download or type them. Functions raise ValueError with a message for the user."""
 
+import csv
 import os
 import re
 import stat
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, summarize_address_range
 from pathlib import Path
@@ -17,8 +19,6 @@ from orchestrator.intent._json_lists import MANUAL, json_entries
 from orchestrator.intent._spelling import listed_range, typed_ranges
 
 MAX_FILE_BYTES = 8 << 20
-TYPED_LINES = 100
-"""A longer list was written by a program."""
 IF_COMPLETE = "if it is complete, add the last line '# EOF'"
 _LINE_END = re.compile(r"\r\n?")
 _COMMENT = re.compile(r"[#;].*")
@@ -26,15 +26,11 @@ _COLUMN = re.compile(r";(?<=[0-9a-fA-F:];)(?=\d+\.\d+\.\d+\.\d|[0-9a-fA-F]{4}:)"
 """A semicolon directly between two addresses comes from a spreadsheet, and starts no comment."""
 _LENGTH_COLUMN = re.compile(r'"?[0-9.]+\.0"?;"?/?([89]|[12][0-9]|3[01])"?;*')
 """Likewise between a network and its prefix length, if all lines are like that."""
-_PLACE = re.compile(r"([A-Z]{2})?,([A-Z]{2}-[A-Z0-9]{1,3})?", re.IGNORECASE)
-"""The country and the region in a geofeed (RFC 8805). They follow the prefix, and precede city and postal code."""
+_PLACE = re.compile(r"([A-Z]{2}|None)?,([A-Z]{2}-[A-Z0-9]{1,3}|None)?|None", re.IGNORECASE)
+"""The country and the region, which follow the prefix in a geofeed (RFC 8805). DigitalOcean writes None if unknown."""
 _GEOFEED_HEADER = re.compile("ip[ _]prefix", re.IGNORECASE)
 _ADDRESS = re.compile(r"\d\.\d+\.\d+\.\d|[0-9a-fA-F]{4}:")
 _END_MARK = re.compile(r"[#;]\s*EOF")
-_CUT_LENGTH = re.compile(r"(?!224\.)[\d.]+/[1-3]|[23][0-9a-fA-F:]*/([1-9]|1[0-2])")
-"""A prefix that would cover much of the internet. Lists of reserved ranges do end with 224.0.0.0/3 or ff00::/8."""
-_BLOCK_BYTES = 4096
-"""A buffered writer, or a full disk, leaves a multiple of this."""
 _STATED_COUNT = re.compile(r"^# Entries +: (\d{1,9}) (?:subnets|unique IPs)", re.MULTILINE)
 """In the header of FireHOL's lists."""
 
@@ -99,10 +95,10 @@ def parse_list(source: str, data: bytes) -> ListFile:
         raise ValueError("is a web page; download the list itself, as plain text, CSV or JSON")
     if ";" in text and all(map(_LENGTH_COLUMN.fullmatch, text.split())):
         raise ValueError("has prefix lengths after ';', which starts a comment; write them as in 203.0.113.0/24")
-    entries = list(_entries(text, _listed, is_file=True))
+    entries = _entries(text, _listed, is_file=True)
     ranges = _within_limits(Ranges.merging(entries))
     has_end_mark = _has_end_mark(text)
-    if not has_end_mark and (sign := _sign_of_truncation(text, entries, len(data))):
+    if not has_end_mark and (sign := _missing_entries(text, len(entries))):
         raise ValueError(f"{sign}, as after a failed download; {IF_COMPLETE}")
     return ListFile(source, ranges, has_end_mark)
 
@@ -121,66 +117,58 @@ def _has_end_mark(text: str) -> bool:
     return _END_MARK.fullmatch(text.rstrip().rpartition("\n")[2].strip()) is not None
 
 
-def _sign_of_truncation(text: str, entries: Sequence[Range], size: int) -> str:
-    if not entries:
+def _missing_entries(text: str, count: int) -> str:
+    if not count:
         return "has no address"
-    before, _, last_line = text.rpartition("\n")
-    if last_line.strip() and (size % _BLOCK_BYTES == 0 or _looks_cut(last_line.lstrip(), before, entries)):
-        return f"ends within the line {printable(last_line, 60)!r}"
     stated = sum(map(int, _STATED_COUNT.findall(text)))
-    return f"has {len(entries):,} of the {stated:,} entries that its header states" if len(entries) < stated else ""
+    return f"has {count:,} of the {stated:,} entries that its header states" if count < stated else ""
 
 
-def _looks_cut(last_line: str, before: str, entries: Sequence[Range]) -> bool:
-    """Whether a valid last line without a line end seems to be the start of a longer one."""
-    if _CUT_LENGTH.fullmatch(last_line):
-        return True
-    if len(entries) <= TYPED_LINES:
-        return False
-    if _is_geofeed(previous := _columns(before.rpartition("\n")[2])) and not _COMMENT.match(last_line):
-        return len(_columns(last_line)) < min(len(previous), 5)
-    if not re.fullmatch("[0-9a-fA-F:.]+", last_line):
-        return False
-    *others, last = entries
-    lacks_length = _COMMENT.sub("", before).count("/") == len(others)
-    lacks_digit = last < others[-1] and last[1] >> 8 == others[-1][1] >> 8 and others == sorted(others)
-    return lacks_length or lacks_digit
-
-
-def _entries(text: str, split: Callable[[str], list[str]], *, is_file: bool = False) -> Iterator[Range]:
+def _entries(text: str, split: Callable[[str], list[str]], *, is_file: bool = False) -> list[Range]:
     """`split` returns the entries of a line, or raises ValueError with what is allowed."""
     if ";" in text:
         text = _COLUMN.sub(",", text)
-    for number, line in enumerate(map(str.strip, _COMMENT.sub("", text).split("\n")), 1):
-        if is_file and line:
+    lines = _COMMENT.sub("", text).split("\n")
+    entries: list[Range] = []
+    # Equal lines are parsed once: a file may have millions of empty ones.
+    for line, repeats in Counter(lines).items():
+        word = line.strip()
+        if is_file:
             try:  # nearly all lines of a long list are plain
-                yield parse_range(line)
+                entries += [parse_range(word)] * repeats
                 continue
             except ValueError:
                 pass
-        word = line
         try:
-            for word in split(line):
-                yield parse_range(word)
+            for word in split(line.strip()):
+                entries += [parse_range(word)] * repeats
         except ValueError as error:
-            place = f"line {number}: " if "\n" in text else ""
+            place = f"line {lines.index(line) + 1}: " if len(lines) > 1 else ""
             raise ValueError(f"{place}{printable(word, 90)!r} must be {error}") from None
+    return entries
 
 
 def _listed(line: str) -> list[str]:
     """Return the entry of a file's line, if it has one."""
-    if _GEOFEED_HEADER.fullmatch((columns := _columns(line))[0]):
+    columns = _columns(line)
+    if not any(columns) or _GEOFEED_HEADER.fullmatch(columns[0]):
         return []
     if _is_geofeed(columns):
-        line = columns[0]
-    words = listed_range(re.sub(r'"([^"]*)"', r"\1", line)).replace(",", " ").split()
+        columns = columns[:1]
+    elif line.count('"') % 2:
+        raise ValueError("closed with a second quote")
+    words = listed_range(" ".join(columns)).replace(",", " ").split()
     if len(words) > 1:  # two columns may be FIRST,LAST or an address and its netmask
         raise ValueError(f"just {RANGE_RULE}; {MANUAL} shows how to select a column")
     return words
 
 
 def _columns(line: str) -> list[str]:
-    return [each.strip(' "') for each in re.split("[,\t]", line)]
+    """Each line gets a reader of its own, so that a stray quote cannot hide the lines after it."""
+    try:
+        return [each.strip() for each in next(csv.reader([line.replace("\t", ",")], skipinitialspace=True))]
+    except csv.Error:  # a field of over 128 KiB
+        raise ValueError(RANGE_RULE) from None
 
 
 def _is_geofeed(columns: Sequence[str]) -> bool:

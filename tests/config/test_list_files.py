@@ -5,6 +5,7 @@ import random
 import zlib
 from dataclasses import replace
 from ipaddress import ip_address
+from unittest.mock import Mock
 
 import pytest
 
@@ -69,12 +70,10 @@ def test_every_spelling_gives_the_same_merged_ranges(encoding, line_end):
         (b"\n<!DOCTYPE html>\n192.0.2.1\n", "is a web page"),
         (b"404: Not Found", "'404: Not Found' must be"),
         (gzip.compress(b"192.0.2.1\n", mtime=0), "is compressed"),
-        (b"10.0.0.0/8\n192.0.0.0/2", "ends within the line '192.0.0.0/2'"),
-        (hosts(200)[:-2], "ends within the line '10.0.1.14'"),
-        (hosts(200).replace(b"\n", b"/32\n")[:-4], "ends within the line '10.0.1.142'"),
-        (hosts(200)[:-1].rjust(4096), "ends within the line '10.0.1.142'"),
         (hosts(200)[:-5], "line 200: '10.0.1' must be"),
-        (b"2000::/4", "ends within the line"),
+        (b"\n\n192.0.2.1\n192.0.2.1\nx\n\nx\n", "line 5: 'x' must be"),
+        (b'"192.0.2.1\n"192.0.2.2"\n', "line 1: .* must be closed with a second quote"),
+        (b"1" * 200_000, "must be an address"),
         (b"# Entries         : 9 subnets, 99 unique IPs\n" + hosts(8), "has 8 of the 9 entries"),
         (
             b"10.0.0.1\n192.0.2.1/24\n",
@@ -97,10 +96,21 @@ def test_a_failed_download_or_an_ambiguous_line_is_refused(tmp_path, data, error
 
 
 @pytest.mark.parametrize(
-    "last", [b"10.0.1.144", b"10.0.0.1", b"192.0.2.0/24", b"192.0.2.1 ; SBL1", b"# end", b"224.0.0.0/3", b"ff00::/8"]
+    "last", [b"10.0.1.14", b"10.0.0.1", b"192.0.2.0/24", b"192.0.2.1 ; SBL1", b"# end", b"2000::/3", b"ff00::/8"]
 )
 def test_a_long_list_needs_no_final_line_end(last):
     assert parse_list("", hosts(200) + last) == parse_list("", hosts(200) + last + b"\n")
+
+
+@pytest.mark.parametrize("empty", [b"\n", b" \r\n", b",,,\n", b'""\n', b"# a comment\n"])
+def test_a_file_of_empty_lines_costs_no_work_for_each(empty, monkeypatch):
+    monkeypatch.setattr(_list_files, "parse_range", parse := Mock(wraps=_list_files.parse_range))
+    assert parse_list("", empty * 10_000 + b"192.0.2.1\n").ranges.total == 1
+    assert parse.call_count < 5
+
+
+def test_entries_that_joined_lists_share_count_for_each_header():
+    assert parse_list("", (b"# Entries         : 8 unique IPs\n" + hosts(8)) * 2).ranges.total == 8
 
 
 def test_a_file_that_grows_while_it_is_read_is_refused(tmp_path, monkeypatch):

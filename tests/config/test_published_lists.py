@@ -30,7 +30,11 @@ SEVERAL_SERVICES = {
         "last_updated_timestamp": "2027-01-01T07:13:25.457838",
         "regions": [
             {"region": "xx-1", "cidrs": [{"cidr": TWO, "tags": ["OCI"]}]},
-            {"region": "xx-2", "cidrs": [{"cidr": x, "tags": ["OSN", "OBJECT_STORAGE"]} for x in (ONE, SIX)]},
+            {
+                "region": "xx-2",
+                "cidrs": [{"cidr": ONE, "tags": ["OSN", "OBJECT_STORAGE"]}],
+                "ipv6_cidrs": [{"cidr": SIX, "tags": ["OSN", "OBJECT_STORAGE"]}],
+            },
         ],
     },
 }
@@ -77,6 +81,8 @@ def test_several_services_may_be_denied_but_not_allowed_together(read, provider)
     [
         GEOFEED,
         GEOFEED.rstrip(),
+        f"{ONE},None\n{TWO},None,None,None,None\n{SIX},FR,None,None,\n",
+        f'"{ONE}","NL","NL-NH","A ""B"", C",""\n{TWO},US,,"No. #1",\n"{SIX}"\n',
         f"# a geofeed\nip_prefix,alpha2code,region,city,postal_code\n{GEOFEED}",
         *(GEOFEED.replace(",", separator) for separator in (" , ", "\t", ";")),
         "\n".join(DROP),
@@ -93,8 +99,7 @@ def test_geofeeds_and_json_lines_are_read(read, text):
     [
         (json.dumps(SEVERAL_SERVICES["AWS"])[:-20], "line 1: is invalid JSON"),
         ("\n".join(DROP[:-1]), "lacks its last line"),
-        (GEOFEED * 40 + f"{ONE},NL,NL-N", "ends within the line"),
-        (GEOFEED * 40 + "192.0.2.12", "ends within the line"),
+        (f"{ONE},None,{TWO}\n", "how to select a column"),
         ([], "has no address"),
         ({"success": False, "result": None}, "without a list of addresses"),
         ({"error": "too many requests", "ip": "192.0.2.7"}, r"unknown layout, with addresses at \.ip;"),
