@@ -126,8 +126,8 @@ lint: setup ## ruff with its security rules, mypy --strict on the source, import
 	$(BIN)/lint-imports
 	$(BIN)/python -m tests.style.private_names
 
-audit: image ## look for known vulnerabilities in the lock file and the image; fails without a database
-	$(BIN)/python deploy/setup/audit.py --image $(BUILD)/image.tar
+audit: image ## look for known vulnerabilities in the lock file and the image, and for newer patch releases; fails without a database
+	$(BIN)/python deploy/setup/audit.py --patches --image $(BUILD)/image.tar
 
 docs: setup ## regenerate the reference pages and diagrams in docs/
 	@for script in docs/generate_*.py; do echo "docs: $$script"; $(BIN)/python "$$script" || exit 1; done

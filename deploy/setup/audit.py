@@ -1,17 +1,18 @@
 """Look for known vulnerabilities in the locked Python packages with pip-audit, and in the image with Grype.
 
-    python deploy/setup/audit.py [--image FILE] [OPTION OF PIP-AUDIT...]
+    python deploy/setup/audit.py [--image FILE] [--patches] [OPTION OF PIP-AUDIT...]
 
 Each package in requirements.lock is looked up at its exact version. Other options are passed to pip-audit, for example
 for another database: `--vulnerability-service osv --osv-url URL`. Grype takes its settings from GRYPE_* variables.
 
-Exit codes: 0 passed; 1 a package is vulnerable; 8 the lock file or the image could not be checked.
+Exit codes: 0 passed; 1 a package is vulnerable, or a pin is outdated; 8 something could not be checked.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -20,10 +21,12 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 
 import image_scan
+import patch_releases
 from steps import SetupError
 
 ROOT = Path(__file__).resolve().parents[2]
 LOCK = ROOT / "requirements.lock"
+SHIPPED_LOCK = ROOT / "requirements-run.lock"
 LIMIT_S = 60
 NOT_CHECKED = 8
 MAX_LISTED = 5
@@ -95,14 +98,35 @@ def audit_image(image: Path) -> int:
     return 1 if failing else 0
 
 
+def audit_patch_releases() -> int:
+    """Compare the pins with their newest patch releases, print the findings and return the exit code."""
+    try:
+        outdated = [
+            *patch_releases.outdated_go(patch_releases.go_pins()),
+            *patch_releases.outdated_python(SHIPPED_LOCK),
+        ]
+    except SetupError as problem:
+        print(f"audit: patch releases: not checked: {problem}")
+        return NOT_CHECKED
+    for pin, newest in outdated:
+        print(f"audit: {os.path.relpath(pin.file, ROOT)}: {pin.name} {pin.version}: {newest} is out", file=sys.stderr)
+    print(f"audit: {len(outdated) or 'no'} pins have a newer patch release")
+    return 1 if outdated else 0
+
+
 def main(options: list[str], lock: Path = LOCK) -> int:
     """Run the audits, and return the highest exit code."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter, allow_abbrev=False
     )
     parser.add_argument("--image", metavar="FILE", type=Path, help="also scan this archive from `make image`")
+    parser.add_argument("--patches", action="store_true", help="also look for newer patch releases of pinned parts")
     arguments, others = parser.parse_known_args(options)
-    return max(audit_lock(others, lock), audit_image(arguments.image) if arguments.image else 0)
+    return max(
+        audit_lock(others, lock),
+        audit_image(arguments.image) if arguments.image else 0,
+        audit_patch_releases() if arguments.patches else 0,
+    )
 
 
 if __name__ == "__main__":

@@ -133,7 +133,7 @@ def build_go_program(program: Program, go: str, folder: Path) -> Path:
     return made
 
 
-def _bootstrap_go(go: str, folder: Path) -> str:
+def bootstrap_go(go: str, folder: Path) -> str:
     """Return `go` if it can fetch the toolchain that a go.mod names, as Go 1.21 can. Otherwise unpack Debian 13's."""
     if go and subprocess.run([go, "env", "GOTOOLCHAIN"], capture_output=True, check=False).stdout.strip():
         return go
@@ -144,7 +144,7 @@ def _bootstrap_go(go: str, folder: Path) -> str:
 def _go_command(program: Program, go: str, folder: Path) -> list[str]:
     """Return the command that runs the toolchain that go.mod needs, whichever Go the host has. It needs no C."""
     settings = ["GOTOOLCHAIN=auto", "GOWORK=off", "CGO_ENABLED=0", "GOGC=400", f"GOARCH={program.arch}"]
-    return ["env", *settings, _bootstrap_go(go, folder)]
+    return ["env", *settings, bootstrap_go(go, folder)]
 
 
 def build_shipped_program(program: Program, go: str, folder: Path) -> Path:

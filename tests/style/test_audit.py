@@ -100,4 +100,4 @@ def test_dependency_audit_fails_if_pip_audit_skipped_every_package(
 @pytest.mark.parametrize(("target", "audits"), [("audit", True), ("lint", False)])
 def test_makefile_runs_the_vulnerability_audit_only_on_demand(target: str, audits: bool) -> None:
     commands = subprocess.check_output(["make", "--dry-run", target], cwd=REPOSITORY, text=True)
-    assert ("deploy/setup/audit.py" in commands) == audits
+    assert ("deploy/setup/audit.py --patches" in commands) == audits
