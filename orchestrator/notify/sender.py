@@ -109,7 +109,7 @@ def _limit_ntfy(plugin: "Plugin", body: str) -> None:
     from apprise.conversion import convert_between
 
     def sizes(text: str) -> tuple[int, int]:
-        sent = convert_between(NotifyFormat.TEXT, plugin.notify_format, text)
+        sent = convert_between(NotifyFormat.TEXT, plugin.notify_format, text)  # type: ignore[no-untyped-call]
         return len(sent.encode()), len(json.dumps(sent))
 
     def is_too_long(text: str) -> bool:
