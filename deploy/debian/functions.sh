@@ -70,14 +70,6 @@ open_firewall() {
     [ ! -e /etc/bgplb/firewall.closed.json ] || bgplb firewall open || echo "run 'bgplb firewall open' again" >&2
 }
 
-# For prerm, which dpkg does not let refuse a downgrade. Releases before 0.6.0 have no bgplb-etcd.service.
-revert_etcd_for_downgrade() {
-    [ "$1" = upgrade ] && etcd_is_bundled && dpkg --compare-versions "$2" lt 0.6.0~ || return 0
-    bgplb upgrade --revert-etcd --force && return 0
-    echo "warning: bgplb $2 cannot start this host's etcd, whose data stays in /var/lib/bgplb-etcd." >&2
-    echo "Install the newer packages again before a reboot, and see docs/etcd.md#the-way-back" >&2
-}
-
 has_etcd_alias() { [ "$(readlink $ETCD_ALIAS)" = $BUNDLED_ETCD_UNIT ]; }
 
 suspend_etcd_alias() {

@@ -19,12 +19,8 @@ SCRIPTLETS = {
 """rpm's name for each script, and the lines that give it dpkg's arguments.
 
 In %post, the old version's files would still be there.
-The other scripts are not needed: rpm has no purge, and preinst serves releases that had no .rpm.
+The other scripts are not needed: rpm has no purge, and preinst migrates only what a .deb has left.
 """
-AFTER_REPLACEMENT = """if [ "$1" != 0 ] && [ ! -e /usr/lib/systemd/system/bgplb-watchdog.service ]; then
-    systemctl stop bgplb-watchdog.service 2>/dev/null || true
-fi"""
-"""rpm does not tell a script the new version, so a downgrade shows only in the files that have gone."""
 REQUIRED = {"netbase": "/etc/protocols, findutils, grep", "systemd | systemd-sysusers": "systemd"}
 MACROS = {
     "_binary_payload": "w6.gzdio",
@@ -71,8 +67,6 @@ def pack(root: Path, stanza: str, version: str, scripts: dict[str, str], out: Pa
     for script, (section, arguments) in SCRIPTLETS.items():
         if script in scripts:
             lines += [f"%{section}", arguments, scripts[script].replace("%", "%%")]
-    if name == "bgplb":
-        lines += ["%postun", AFTER_REPLACEMENT]
     lines += ["%files", *_owned(root / "usr", root)]
     lines += sorted(f"%config(noreplace) /{path.relative_to(root)}" for path in root.glob("etc/**/*") if path.is_file())
     (spec := root.with_suffix(".spec")).write_text("\n".join([*lines, ""]))

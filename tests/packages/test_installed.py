@@ -102,12 +102,6 @@ def test_the_sbom_names_the_parts_that_the_build_changes(machine: SystemdMachine
     assert "/usr/lib/bgplb/package/xtables" in changed["libxtables12"]
 
 
-def test_a_released_tuple_unpacks_at_both_lengths_on_the_packaged_python(machine: SystemdMachine) -> None:
-    """That depends on the interpreter's bytecode, which it specialises in a loop."""
-    loop = "for _ in range(999):\n  a, b, c, d = File('')\n  a, b, c, d, e = File('')"
-    machine.run("/usr/lib/bgplb/bin/python3", "-c", f"from orchestrator.site.host_bundle import File\n{loop}")
-
-
 def test_the_kubernetes_client_loads_without_its_generated_models(machine: SystemdMachine) -> None:
     assert machine.run("find", "/usr/lib/bgplb", "-name", "v1_pod.*", "-o", "-name", "core_v1_api.*") == ""
     machine.run("/usr/lib/bgplb/bin/python3", "-c", "from orchestrator.kube.api import client, credentials")

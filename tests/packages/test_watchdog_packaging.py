@@ -1,6 +1,5 @@
-"""What the packages add for the watchdog: etcd's health socket, and a scriptlet for rpm."""
+"""What the packages add for the watchdog: etcd's health socket."""
 
-import importlib
 import json
 import subprocess
 from contextlib import closing
@@ -8,15 +7,10 @@ from urllib.request import urlopen
 
 import pytest
 
-from dataplane._watchdog import host, probes
+from dataplane._watchdog import probes
 from tests.contract.store.cluster import free_ports
-from tests.packages.built import debian
-from tests.packages.home_site import download
 from tests.pinned import bundled_etcd
-from tests.style.sources import REPOSITORY
-from tests.trust.systemd_machine import SystemdMachine
 from tests.waiting import until
-from tests.wiring.box import need
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(300)]
 
@@ -45,22 +39,3 @@ def test_etcd_answers_the_watchdog_beside_a_users_metrics_url(way, tmp_path, mon
                     until(probe.has_progressed, "a reply", 20)
         finally:
             etcd.kill()
-
-
-def test_rpm_stops_the_watchdog_only_for_a_release_without_one(tmp_path, monkeypatch):
-    need("rpmbuild")
-    for name in ("setup", "image", "debian"):
-        monkeypatch.syspath_prepend(REPOSITORY / "deploy" / name)
-    stanza = "Package: bgplb\nArchitecture: all\nDepends: netbase\nDescription: only a unit\n for the scriptlet"
-    for version, unit in enumerate(("bgplb-bird.service", host.UNIT, host.UNIT), 1):
-        (folder := tmp_path / f"{version}/usr/lib/systemd/system").mkdir(parents=True)
-        (folder / unit).write_text("[Service]\nExecStart=sleep infinity\n")
-        importlib.import_module("rpm_package").pack(tmp_path / str(version), stanza, f"{version}-1", {}, tmp_path)
-    with closing(SystemdMachine(tmp_path, "host", debian())) as machine:
-        machine.receive(download(debian(), tmp_path / "archives", "rpm"), "/var/cache/apt/archives")
-        machine.receive(tmp_path.glob("*.rpm"), "/root")
-        machine.type("apt-get install --no-install-recommends rpm; rpm --install --nodeps bgplb-2-*")
-        machine.run("systemctl", "start", host.UNIT)
-        for version, state in ((3, "active"), (1, "inactive")):
-            machine.type(f"rpm --upgrade --oldpackage --nodeps bgplb-{version}-*")
-            assert machine.property(host.UNIT, "ActiveState") == state
