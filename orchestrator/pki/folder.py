@@ -92,7 +92,7 @@ class Folder:
             yield Issued(path.stem, tuple(addresses), certificate.not_valid_after_utc)
 
     def outdated_members(self) -> list[Issued]:
-        """Return the etcd members whose certificates, issued by an earlier version, lack the members' common name."""
+        """Return the etcd members whose certificates lack the members' common name."""
         members = (each for each in self.issued() if _names_a_member(each.name, each.addresses))
         return [each for each in members if not is_member(atomic_file.read(self.path / f"{each.name}.pem").decode())]
 

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dataplane.host._birth_time import birth_time_ns
+from orchestrator.migrations import etcd_unit
 from orchestrator.site import systemd
 from orchestrator.site._upgrade import etcd_move, etcd_name, etcd_plan
 from orchestrator.site.etcd import _alias
@@ -93,7 +94,7 @@ def test_a_move_is_recognised_without_its_snapshot(host, monkeypatch, ca_ns, mov
     (ca := host.etc / "ca.pem").touch()
     os.utime(ca, ns=(ca_ns, ca_ns))
     (host.etc / "etcd.env").write_text(f"ETCD_TRUSTED_CA_FILE={ca}")
-    monkeypatch.setattr(etcd_name, "birth_time_ns", lambda path: 10 if path == host.etc else 20)
+    monkeypatch.setattr(etcd_unit, "birth_time_ns", lambda path: 10 if path == host.etc else 20)
     assert etcd_name.was_moved(host.etc) is moved
 
 

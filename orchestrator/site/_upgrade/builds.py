@@ -11,11 +11,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from orchestrator._build import read_build
+from orchestrator.migrations import virtual_environment
 
 HOME, PROC = Path("/usr/lib/bgplb"), Path("/proc")
 PROGRAMS = ("bird", "birdc", "ip", "nft", "kubectl-bgplb", "bgplb")
-_VENV = ("lib", "bin/python3", "pyvenv.cfg")
-"""Up to 0.5.0, HOME itself was a virtual environment for the host's Python."""
 
 
 def installed() -> Path:
@@ -46,11 +45,7 @@ def build_of(pid: int) -> Path | None:
 def activate(build: Path) -> None:
     """Make `build` the one that commands and services start from."""
     (HOME / "bin").mkdir(exist_ok=True)
-    if (saved := HOME / "saved").exists():  # by preinst
-        for name in (name for name in _VENV if os.path.lexists(saved / name)):
-            shutil.rmtree(HOME / name, ignore_errors=True)
-            (saved / name).replace(HOME / name)
-        shutil.rmtree(saved)
+    virtual_environment.put_back(HOME)
     previous = installed()
     _link(HOME / "libexec/wireguard-go", build)
     for name in PROGRAMS:
@@ -61,10 +56,9 @@ def activate(build: Path) -> None:
 def prune(*kept: Path) -> list[Path]:
     """Delete the builds that nothing runs from, and return the other outdated ones."""
     running = [(build_of(pid), command[0]) for pid, command in processes()]
-    if (None, str(HOME / "bin/python3")) not in running:
-        shutil.rmtree(HOME / "lib", ignore_errors=True)
-        (HOME / "pyvenv.cfg").unlink(missing_ok=True)
-        _link(HOME / "bin/python3", installed())
+    if (None, str(python := HOME / virtual_environment.PYTHON)) not in running:
+        virtual_environment.remove(HOME)
+        _link(python, installed())
     outdated = {each for each in HOME.glob("builds/*") if not is_unpacked(each)} - {installed(), *kept}
     for build in (unused := outdated - {build for build, _ in running}):
         shutil.rmtree(build)

@@ -5,9 +5,9 @@ import os
 from pathlib import Path
 
 from dataplane.errors import DataplaneError
-from dataplane.host._birth_time import birth_time_ns
 from dataplane.host.programs import run
 from orchestrator.config._etcd_service import BUNDLED, HOST
+from orchestrator.migrations.etcd_unit import site_predates_data
 from orchestrator.site import preflight, systemd
 from orchestrator.site._upgrade.etcd_move import snapshot_path
 from orchestrator.site.environment import SetupEnv
@@ -21,16 +21,11 @@ DEBIAN = Path("/etc/debian_version")
 
 
 def was_moved(etc: Path) -> bool:
-    """Whether the member came from etcd.service.
-
-    0.6.0 left only the snapshot, which the operator may delete. Then it counts that this host got the site's CA before
-    it got the packages' etcd. A copy from another host is older than its folder.
-    """
+    """Whether the member came from etcd.service."""
     if _alias.DROP_IN.exists() or snapshot_path(BUNDLED).exists():
         return True
     ca = Path(read_settings(etc / ENV_FILE).get("ETCD_TRUSTED_CA_FILE", ""))
-    first_ns, bundled_ns = birth_time_ns(etc), birth_time_ns(BUNDLED.data_dir.parent)
-    return bool(first_ns and bundled_ns and ca.is_file() and first_ns <= ca.stat().st_mtime_ns < bundled_ns)
+    return site_predates_data(etc, ca, BUNDLED.data_dir.parent)
 
 
 async def obstacle(env: SetupEnv) -> str:
