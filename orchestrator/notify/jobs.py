@@ -45,10 +45,7 @@ class Result:
 
 
 Transport = Callable[[Sequence[Job], float], AsyncIterator[Result]]
-"""Runs jobs for different recipients in parallel, within a timeout in seconds, and yields results as they arrive.
-
-The notifier asks for no check until a result has counted `recipients`, unless the attribute `takes_checks` is true.
-"""
+"""Runs jobs for different recipients in parallel, within a timeout in seconds, and yields results as they arrive."""
 
 
 def describe_errors(errors: Sequence[str]) -> str:

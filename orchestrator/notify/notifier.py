@@ -16,7 +16,6 @@ from fsm.ports import Clock
 from fsm.text import name_list
 from orchestrator.daemon.clock import iso
 from orchestrator.notify import _acknowledging, events, receivers
-from orchestrator.notify._announcer import MUTE_ENDED_MESSAGE as MUTE_ENDED_MESSAGE
 from orchestrator.notify._announcer import Announcer
 from orchestrator.notify.backlog import combined_message
 from orchestrator.notify.changes import SETTLE_S, Observation, observe
@@ -86,7 +85,7 @@ class _Progress:
     defect: str = ""
     ping: Delivery = field(default_factory=Delivery)
     shared: _Schedule = field(default_factory=_Schedule)
-    """For the one job that serves all recipients until the transport has counted them."""
+    """For the one job that serves all recipients while no check can count them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +114,6 @@ class Notifier:
     ) -> None:
         self._name, self._site, self._state, self._transport = name, site, state, transport
         self._clock, self._wall_ms, self._new_id = clock, wall_ms, new_id
-        self._takes_checks: bool = getattr(transport, "takes_checks", False)
         self._log = structlog.get_logger()
         self._receivers: dict[Receiver, _Progress] = {}
         self._file = SecretFile(file, receivers.parse, "receivers refused")
@@ -236,10 +234,9 @@ class Notifier:
     def _due_attempts(self, is_reporter: bool) -> Iterator[_Attempt]:
         """Yield what is due. Followers only check URLs, so that they are ready to take over."""
         now_s = self._clock.now()
-        self._takes_checks |= any(each.done for each in self._state.value.queue)  # it has counted before a restart
         for receiver, progress in self._receivers.items():
             own, interval_s = progress.own, receiver.heartbeat_s
-            if progress.recipients or (interval_s is None and not self._takes_checks):
+            if progress.recipients:
                 yield from self._due_messages(receiver, progress) if is_reporter else ()
             elif own.busy or progress.shared.busy or now_s < own.due_s:
                 continue
@@ -250,8 +247,8 @@ class Notifier:
                 yield _Attempt(Job("ping", receiver.name, receiver.url), receiver, own)
 
     def _due_messages(self, receiver: Receiver, progress: _Progress) -> Iterator[_Attempt]:
-        for index, schedule in enumerate(progress.recipients or [progress.shared]):
-            waiting = self._state.value.pending_for(Recipient(receiver.name, index, len(progress.recipients) or 1))
+        for index, schedule in enumerate(progress.recipients):
+            waiting = self._state.value.pending_for(Recipient(receiver.name, index, len(progress.recipients)))
             if schedule.busy or not waiting:
                 continue
             if waiting[-1].id != schedule.event_id:
@@ -272,7 +269,7 @@ class Notifier:
         finally:
             for attempt in pending.values():
                 attempt.schedule.busy = False
-                if attempt.job.action == "check":  # a transport that cannot check may still be able to send
+                if attempt.job.action == "check":  # the sender has failed, and may still be able to send
                     self._record(attempt, Result(attempt.job.receiver))
 
     def _record(self, attempt: _Attempt, result: Result) -> None:
@@ -302,8 +299,8 @@ class Notifier:
             self._state.update(state.after_delivery(recipient, finished, error, now_ms))
             if schedule is progress.shared:
                 progress.defect = progress.defect if error else ""
-                if result.recipients:  # a transport that counts them also takes checks
-                    self._takes_checks, progress.recipients = True, []
+                if result.recipients:  # so a check would succeed now
+                    progress.recipients = []
 
     def _log_result(self, attempt: _Attempt, result: Result) -> None:
         job, failed_before = attempt.job, attempt.schedule.failures

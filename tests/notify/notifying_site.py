@@ -92,8 +92,6 @@ class NotifyingSite:
                 job.receiver, "HTTP status 500" if job.receiver in self.failing else "", recipient=job.recipient
             )
 
-    transport.takes_checks = True
-
     async def run(self, seconds, step_s=1):
         for _ in range(0, seconds, step_s):
             self.clock.seconds += step_s
