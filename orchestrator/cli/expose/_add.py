@@ -9,7 +9,6 @@ import typer
 
 from orchestrator.cli.expose._access import Access
 from orchestrator.cli.expose._list_changes import list_changes
-from orchestrator.cli.expose._scripts import script_for
 from orchestrator.cli.expose.options import user_input
 from orchestrator.cli.expose.report import print_route_hints, print_warnings, report
 from orchestrator.intent import exposures
@@ -48,13 +47,13 @@ class AddCommand:
                     servers=self.servers,
                     homes=self.options.homes,
                 )
-            except _changing.MissingTarget as error:  # a usage error, as in the releases that always need --to
+            except _changing.MissingTarget as error:  # a usage error
                 raise typer.BadParameter(str(error)) from None
         access = Access.after(planned)
         self._print_plan(planned, access, dry_run=dry_run)
         if dry_run:
             return
-        print_route_hints(planned, partial(script_for, env, target.config), self.options.homes)
+        print_route_hints(planned, self.options.homes)
         if wait_s:
             latest, outcomes = workflow.await_results(env, target, planned, wait_s)
             results = list(zip(latest.specs, outcomes, strict=True))

@@ -10,7 +10,6 @@ from fsm.records._host_names import is_name
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose import _flags
-from orchestrator.cli.expose._scripts import script_for
 from orchestrator.cli.expose.options import Address, DryRun, Group, Manifests, Wait, user_input
 from orchestrator.cli.expose.report import print_route_hints, report_outbound
 from orchestrator.cli.setup.common import reporting
@@ -25,6 +24,7 @@ from orchestrator.site.expose._outbound_ports import port_warnings
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import locate, locked, render
 from orchestrator.site.expose.host_routes import host_routes
+from orchestrator.site.expose.host_script import script
 from orchestrator.site.expose.progress import SAVED, poll_status
 
 
@@ -100,7 +100,7 @@ def routes(
         homes.ask(env, config, edges)
         with user_input():
             pools = homes.pools_at(edges, address, pools)
-    print(script_for(env, config, address, pools, edges), end="")
+    print(script(host_routes(address, pools, edges.device_mtu)), end="")
 
 
 def _refuse_name(host: str, rules: str) -> None:
@@ -162,7 +162,7 @@ def outbound_(
     print(f"warning: the host's IPv{other} and other addresses keep the home line unless listed too", file=sys.stderr)
     for warning in port_warnings(planned.pools, [prefix]):
         print(f"warning: {warning}", file=sys.stderr)
-    print_route_hints(planned, partial(script_for, env, target.config), homes)
+    print_route_hints(planned, homes)
     if wait:
         latest, outcomes = workflow.await_results(env, target, planned, wait)
         report_outbound(prefix, latest.specs[0], outcomes[0], planned.group)

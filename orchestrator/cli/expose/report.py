@@ -1,7 +1,7 @@
 """Prints whether port forwards work, for `bgplb expose add` and `bgplb expose list`."""
 
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict, replace
 from ipaddress import ip_network
 from itertools import product
@@ -150,13 +150,9 @@ def report_outbound(source: str, spec: PoolSpec, result: Outcome, group: EdgeGat
         print(f"warning: {reason}", file=sys.stderr)
 
 
-def print_route_hints(
-    planned: Planned,
-    script_for: Callable[[str, Sequence[PoolSpec], EdgeGatewaySpec], str] | None = None,
-    homes: Homes | None = None,
-) -> None:
+def print_route_hints(planned: Planned, homes: Homes) -> None:
     """Print the script for each LAN host whose routes the command has changed."""
-    homes, mtu = homes or Homes(), planned.group.device_mtu
+    mtu = planned.group.device_mtu
     before = homes.pools_by_lan(planned.folder.intent.pools_of(planned.group))
     specs = [*planned.specs, *(each.before for each in planned.changes if each.before)]
     hosts = {each.to for spec in specs for each in to_each_target(spec.forwards) if each.to and not is_name(each.to)}
@@ -167,10 +163,9 @@ def print_route_hints(
             print(f"On each host of {network}, run what 'bgplb expose routes HOST' prints.")
     for host, (lan, pools) in product(sorted(hosts), homes.pools_by_lan(planned.pools).items()):
         if (needed := host_routes(host, pools, mtu)) != host_routes(host, before[lan], mtu):
-            text = script_for(host, pools, planned.group) if script_for else host_script.script(needed)
             where, words = (f"{host} on the LAN of {lan}", f"{host} --lan {lan}") if lan else (host, host)
             print(f"\nOn {where}, run this script as root; 'bgplb expose routes {words}' prints it again:\n")
-            print(text, flush=True)
+            print(host_script.script(needed), flush=True)
 
 
 def print_warnings(planned: Planned, *, dry_run: bool) -> None:

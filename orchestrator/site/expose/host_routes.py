@@ -47,31 +47,27 @@ class HostRoutes:
     """Arguments of `ip route get`, each with the next hop that it must show."""
 
 
-def host_routes(host: str, pools: Iterable[PoolSpec], mtu: int, *, two_way: bool = True) -> HostRoutes:
-    """Return what the host with this address needs for `pools`, whose tunnels have that `mtu`.
-
-    Without `two_way`, it routes only the replies of exposed ports.
-    """
+def host_routes(host: str, pools: Iterable[PoolSpec], mtu: int) -> HostRoutes:
+    """Return what the host with this address needs for `pools`, whose tunnels have that `mtu`."""
     needed = [(route, pool) for pool in pools for route in _routes_of(host, pool)]
     tables = (x for route, pool in needed for x in _table(route, pool.outbound.excluded if pool.outbound else (), mtu))
     routes = [route for route, _ in needed]
     usable = [route for i, route in enumerate(routes) if not any(conflict(route, y) for y in routes[:i])]
     excluded = [x for route, pool in needed if pool.outbound and not route.forward for x in pool.outbound.excluded]
-    by_port = usable if two_way else []
-    udp = [(route, route.forward) for route in by_port if route.forward and route.forward.protocol == "udp"]
+    udp = [(route, route.forward) for route in usable if route.forward and route.forward.protocol == "udp"]
     commands = (
         *(f"route add {x} proto kernel" for x in tables),
         *(f"rule add {x} protocol kernel" for route, _ in needed for x in _rules(route)),
-        *(f"rule add {x} protocol kernel" for route in by_port for x in _port_rules(route, excluded)),
+        *(f"rule add {x} protocol kernel" for route in usable for x in _port_rules(route, excluded)),
     )
     return HostRoutes(
         host,
         tuple(route.next_hop for route in routes),
         tuple(dict.fromkeys(commands)),
-        tuple(dict.fromkeys(x for route in usable for x in _marks(route, two_way))),
+        tuple(dict.fromkeys(x for route in usable for x in _marks(route))),
         tuple(_containers(host, udp)),
         tuple(_ports(forward) for _, forward in udp if forward.port != forward.end_port),
-        tuple(dict.fromkeys((x, route.next_hop) for route in usable for x in _lookups(route, two_way))),
+        tuple(dict.fromkeys((x, route.next_hop) for route in usable for x in _lookups(route))),
     )
 
 
@@ -162,13 +158,13 @@ def _port_rules(route: ReturnRoute, excluded: Iterable[str]) -> Iterator[str]:
     yield f"nop pref {_PORTS_END}"
 
 
-def _lookups(route: ReturnRoute, two_way: bool) -> Iterator[str]:
+def _lookups(route: ReturnRoute) -> Iterator[str]:
     to_client = f"{ReturnRoute(route.host, route.next_hop).check_source} from {route.host}"
     if (forward := route.forward) is None:
         yield to_client
         return
     yield f"{to_client} mark {_mark(route)}"
-    if two_way and is_routed_by_port(forward) and _selector(forward):
+    if is_routed_by_port(forward) and _selector(forward):
         yield f"{to_client} ipproto {forward.protocol} sport {forward.to_port}"
 
 
@@ -180,7 +176,7 @@ def _ports(forward: Forward) -> str:
     return "-".join(map(str, dict.fromkeys((forward.to_port, host_ports(forward)[-1]))))
 
 
-def _marks(route: ReturnRoute, two_way: bool) -> Iterator[str]:
+def _marks(route: ReturnRoute) -> Iterator[str]:
     if (forward := route.forward) is None:
         return
     family = _family(route.host)
@@ -192,8 +188,6 @@ def _marks(route: ReturnRoute, two_way: bool) -> Iterator[str]:
     yield f"ct state related {reply} {protocol} ct original proto-dst {ports} {mark}"
     if route.checked_by_ping:
         yield f"{reply} {family} daddr {route.check_source} {mark}"
-    if not two_way:
-        return
     if forward.protocol == "udp":
         yield f"ct state related {protocol} {_started_from(forward)} {mark}"
         if host_ports(forward)[-1] > _MAX_RULE_PORT:

@@ -6,11 +6,17 @@ The gateway gets the rules of the agent's controllers, and the host runs its scr
 import asyncio
 import re
 import socket
+import subprocess
+import sys
+import tempfile
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
 from ipaddress import ip_network
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
+
+import msgspec
 
 from dataplane.conntrack._two_way import sweep_edge
 from dataplane.conntrack.edge_flows import FlowPolicy
@@ -34,6 +40,7 @@ from orchestrator.agents.node.state import NodeState, _loop_guard
 from orchestrator.config.sections import Marks
 from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.host_script import script
+from tests.compat.releases import unpack
 from tests.contract.kernel.conftest import converge, inside, socket_in
 
 SILENCE_S = 0.1
@@ -43,6 +50,20 @@ NETWORKS = {
     4: ("192.0.2.", "192.168.1.", "10.79.0.", "10.77.0.", "10.77.1.", "172.17.0.", "169.254.77."),
     6: ("2001:db8::", "fd00::", "fd79::", "fd77::", "fd77:1::", "fd17::", "fd62:6770:6c62::"),
 }
+PRINT_SCRIPT = """
+import sys, msgspec
+from fsm.records import PoolSpec
+from orchestrator.site.expose.host_routes import host_routes
+from orchestrator.site.expose.host_script import script
+print(script(host_routes(sys.argv[1], msgspec.json.decode(sys.argv[2], type=list[PoolSpec]), 1500)))
+"""
+
+
+def script_of_0_5_0(host, pools):
+    with tempfile.TemporaryDirectory() as source:
+        unpack("0.5.0", Path(source), "fsm", "birdctl", "dataplane", "orchestrator")
+        command = [sys.executable, "-c", PRINT_SCRIPT, host, msgspec.json.encode(pools)]
+        return subprocess.check_output(command, cwd=source, text=True)
 
 
 def prefix(address):
@@ -165,12 +186,13 @@ class RoutedSite(ExitStack):
         return (SourceNat(prefix(self.service), self.outbound_pool, on_lan=True),) if self.is_outbound else ()
 
     def install(self, *, outdated=False):
-        """Run the host's script. An `outdated` one routes only replies, as that of 0.5.0 does."""
+        """Run the host's script. An `outdated` one is that of 0.5.0, which routes only replies."""
         base = PoolSpec("pool", "", (self.pool,), "g")
         inbound = replace(base, forwards=tuple(self.forwards), session_addresses=(self.session,))
         outbound = replace(base, outbound=Outbound(self._listed()), session_addresses=(self.outbound_session,))
-        needed = host_routes(self.service, [inbound, outbound], 1500, two_way=not outdated)
-        text = script(needed).replace("/run/systemd/system", "/nonexistent").replace("/etc/systemd/system/", "/etc/")
+        pools = [inbound, outbound]
+        text = script_of_0_5_0(self.service, pools) if outdated else script(host_routes(self.service, pools, 1500))
+        text = text.replace("/run/systemd/system", "/nonexistent").replace("/etc/systemd/system/", "/etc/")
         output = self.run(self.host, "exec 2>&1\n" + text.replace("/etc/", f"{self._folder}/"))
         assert "warning" not in output, output
 
