@@ -11,7 +11,7 @@ import typer
 def is_typed() -> bool:
     """Whether this process is a terminal's foreground job. In a script it usually is not.
 
-    `ssh -t`, `docker exec -t` and sudo can make it one, so a released command must never wait for an answer for good.
+    `ssh -t`, `docker exec -t` and sudo can make it one, so a command must never wait for an answer for good.
     """
     try:
         return sys.stdout.isatty() and sys.stderr.isatty() and os.tcgetpgrp(sys.stdin.fileno()) == os.getpid()

@@ -183,7 +183,7 @@ def plugin_hook(plugin: str, hook: str) -> Any:
 def _command(name: str) -> Any:
     """Load a built-in command, which may be a function or a typer application."""
     loaded = _load(COMMANDS[name])
-    if name == "verify":  # released as a standalone application, with typer's completion options
+    if name == "verify":  # a standalone application, with typer's completion options
         return typer.main.get_command(loaded)
     parent = typer.Typer(rich_markup_mode=None)
     if isinstance(loaded, typer.Typer):

@@ -1,6 +1,6 @@
 """The version of the formats that servers share, and the fields that a later release adds to them.
 
-A document without `schema` is of version 1. A new field that earlier releases may ignore needs no new version.
+A document without `schema` is of version 1. A new field that readers may ignore needs no new version.
 """
 
 from collections.abc import Callable

@@ -63,7 +63,7 @@ def _servers_in(document: object, file: str) -> tuple[ListedServer, ...]:
 def next_content(etc: Path, servers: Sequence[ListedServer]) -> Any:
     """Return the file's content for `servers`, with its unknown fields. Raises ConfigError for a later schema.
 
-    Schema 1 is left unstated, because 0.5.0 refuses a file with any other field.
+    Schema 1 is the default, and is left unstated.
     """
     stored = None
     understood = None

@@ -27,7 +27,7 @@ class RenewalState(msgspec.Struct, omit_defaults=True):
     etcd_ca_s: tuple[int, int] | None = None
     """The validity, in Unix times, of an outdated CA certificate that this host's etcd has loaded."""
     certificate_ends_s: int = 0
-    """The end of the certificate that an enrolment pod's record is about. Pods up to 0.6.0 leave the file behind."""
+    """The end of the certificate that an enrolment pod's record is about. The file may outlast it."""
 
     @classmethod
     def read(cls, etc: Path) -> "RenewalState":

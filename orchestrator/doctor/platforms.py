@@ -10,10 +10,11 @@ import msgspec
 
 from dataplane.model import ADDRESS_HOLDER
 from fsm.health import platform_settings as settings
+from fsm.ranges import TUNNEL_RANGES
 from fsm.text import name_list, printable
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.doctor.platform_objects import Item, Platform
-from orchestrator.intent.groups import TUNNEL_RANGES, TunnelSettings
+from orchestrator.intent.groups import TunnelSettings
 from orchestrator.kube.inputs.node_addresses import published_addresses
 from orchestrator.kube.inputs.node_lifecycle import ClusterNode
 

@@ -1,4 +1,4 @@
-"""Hashes desired state so that all releases agree on manifests that use none of the newer fields."""
+"""Hashes desired state. Orchestrators compare the result, so a field with its default value must not change it."""
 
 from hashlib import sha256
 

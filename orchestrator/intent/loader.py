@@ -209,8 +209,8 @@ def _violations(states: Sequence[_ParseState], lease_ttl_ms: int) -> list[rules.
 def _unused_json(from_yaml: _ParseState, files: Mapping[str, bytes], lease_ttl_ms: int) -> dict[str, str]:
     """Return the JSON files of a manifest folder that must not be applied, each mapped to the reason.
 
-    Earlier versions ignored JSON, so a folder of YAML manifests may hold JSON exports and unrelated files. There, a
-    JSON file is applied only if it is valid and conflicts with nothing: it never overrides or invalidates the YAML.
+    A folder of YAML manifests may hold JSON exports and unrelated files. There, a JSON file is applied only if it is
+    valid and conflicts with nothing: it never overrides or invalidates the YAML.
     """
     unused = {file: "named like a backup" for file in files if _BACKUP_NAME.search(file)}
     if not from_yaml.seen:

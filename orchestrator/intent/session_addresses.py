@@ -1,6 +1,6 @@
 """Finds session addresses that something else in the same EdgeGateway uses. No I/O.
 
-Earlier versions accepted such manifests, so a conflict rejects neither the folder nor the pool. The leader serves the
+Such a manifest may be in service, so a conflict rejects neither the folder nor the pool. The leader serves the
 pool without that address and reports it, and `bgplb manifests check` fails.
 """
 

@@ -143,7 +143,7 @@ def as_text(receivers: Sequence[Receiver]) -> str:
 def content_after(before: bytes, receivers: Sequence[Receiver], file: Path) -> object:
     """Return the file's next content, with the schema and unknown fields of `before`. Raises ConfigError."""
     content: dict[str, object] = {"receivers": [receiver.model_dump(exclude_defaults=True) for receiver in receivers]}
-    if any(receiver.alive for receiver in receivers):  # with the schema, 0.6.0 skips that field
+    if any(receiver.alive for receiver in receivers):  # with the schema, a reader skips a field that it lacks
         content = {_schema.FIELD: _schema.SCHEMA, **content}
     stored = None
     understood = None

@@ -8,8 +8,8 @@ from cryptography.x509.oid import AttributeOID
 from orchestrator.store._certificate_dates import REQUESTED_LIFETIME, due_time
 
 BACKDATE = AttributeOID.UNSTRUCTURED_NAME, b"backdate"
-"""A Kubernetes node must ask for that, because up to 0.6.0 it would renew such a certificate in a loop. This is an
-attribute of the CSR, since enrollers deny extensions."""
+"""How a Kubernetes node asks for a certificate that starts in 1970. It is an attribute of the CSR, since enrollers
+deny extensions."""
 
 
 def asks_for_backdating(csr: x509.CertificateSigningRequest) -> bool:

@@ -22,7 +22,6 @@ CA_DAYS, LEAF_DAYS = 3650, FOLDER_LIFETIME.days
 """Default lifetimes of the CA, and of the certificates in its folder."""
 LIFETIME = REQUESTED_LIFETIME
 """The lifetime of a certificate that its holder requests, and renews by itself."""
-CLOCK_SKEW = SKEW
 CA_KEY_USAGE, LEAF_KEY_USAGE = (
     x509.KeyUsage(
         digital_signature=not authority,
@@ -155,7 +154,7 @@ class Authority:
         builder = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(self._name)
-            .last_update(self._now - CLOCK_SKEW)
+            .last_update(self._now - SKEW)
             .next_update(self._now + self._lifetime)
             .add_extension(x509.CRLNumber(number), critical=False)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
@@ -201,7 +200,7 @@ class Authority:
             .issuer_name(self._name)
             .public_key(key)
             .serial_number(serial or x509.random_serial_number())
-            .not_valid_before(EARLIEST if covers or self._backdate else now - CLOCK_SKEW)
+            .not_valid_before(EARLIEST if covers or self._backdate else now - SKEW)
             .not_valid_after(max(now + self._lifetime, covers) if covers else now + self._lifetime)
         )
         for extension, critical in extensions:

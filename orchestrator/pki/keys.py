@@ -11,7 +11,6 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import NameOID
 
 from orchestrator.pki._lifetimes import BACKDATE, is_due
-from orchestrator.store._certificate_dates import due_time
 
 MEMBER = "bgplb-etcd-member"
 """The common name of every etcd member's certificate, and of no user's. The peer port requires it, and etcd 3.4 can
@@ -64,13 +63,8 @@ def node_csr(node: str, key: bytes, *, backdate: bool = False) -> bytes:
     return build_csr(USER + node, key, backdate=backdate)
 
 
-def renewal_time(certificate: x509.Certificate) -> datetime:
-    """Return when a certificate is due for renewal: at half its lifetime."""
-    return due_time(certificate.not_valid_before_utc, certificate.not_valid_after_utc)
-
-
 def needs_renewal(certificate: bytes, key: bytes, now: datetime) -> bool:
-    """Whether the certificate is unreadable, does not match the key, is not valid yet, or is past `renewal_time`."""
+    """Whether the certificate is unreadable, does not match the key, is not valid yet, or is due."""
     try:
         parsed = x509.load_pem_x509_certificate(certificate)
         return parsed.public_key() != load_key(key).public_key() or is_due(parsed, now)

@@ -46,7 +46,7 @@ async def change(arguments: Sequence[str], namespace: str | None) -> None:
         needs_zone = arguments[0] == "--permanent" and not arguments[-1].startswith(("--remove-", "--delete-"))
         if needs_zone or not any(code in str(error) for code in ("INVALID_ZONE", "INVALID_POLICY")):
             raise
-    # Earlier releases recorded no zone and no runtime rule. After a reload, any permanent rule is a runtime one too.
+    # A record may list only the permanent rule. After a reload, that is a runtime one too.
     if arguments[0] == "--permanent" and (arguments[1].startswith("--add-") or arguments[-1].startswith("--remove-")):
         await change(arguments[1:], namespace)
 

@@ -37,7 +37,7 @@ async def list_ruleset(namespace: str | None = None) -> str:
     return await nft.list_ruleset(namespace, _TIMEOUT_S)
 
 
-def legacy_commands(openings: Sequence[Opening | Flow], *, forwarding: bool = True) -> list[str]:
+def legacy_commands(openings: Sequence[Opening | Flow], *, forwarding: bool) -> list[str]:
     """Return the commands that open each filter table of iptables-legacy, whose rules bgplb cannot read.
 
     They are left to the operator: each one rewrites the whole table, and a container does not share the host's lock.

@@ -54,7 +54,7 @@ def set_fields(folder: Path, group: str, fields: Mapping[str, Any]) -> None:
 def _with_fields(text: str, parent: yaml.Node, fields: Mapping[str, Any]) -> str:
     """Return `text` with `fields` merged into the mapping `parent`. New values are written as JSON, which is YAML.
 
-    A single field whose value is None is removed, so that an earlier release accepts the manifest again.
+    A single field whose value is None is removed.
     """
     present = {key.value: value for key, value in parent.value}
     key_ends = {key.value: key.end_mark.index for key, _ in parent.value}

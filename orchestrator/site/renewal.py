@@ -118,7 +118,7 @@ def _from_own_ca(env: SetupEnv, force: bool) -> None:
 
 
 def _widen_member(env: SetupEnv) -> None:
-    """Do what `init` does for a new server, on one that 0.6.0 or earlier has set up."""
+    """Make the certificate of this server's etcd member valid at any time, as `init` does, unless it is."""
     with folder_errors(pki := env.etc / PKI), Folder(pki).lock():
         for path in env.etc.glob(member_name("*.pem")):
             if (pki / path.name).exists() and make_timeless(pki, path.stem):

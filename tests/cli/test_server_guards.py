@@ -83,7 +83,7 @@ def test_a_port_that_another_server_uses_is_refused(expose, words, text):
         ("443/tcp --ipv6", {}, "two has no IPv6 address, and skips 443/tcp"),
         ("443/tcp", {"two": replace(TWO, kept=TWO.ports)}, "two keeps 443/tcp"),
         ("443/tcp", {"key": KEYS.usage("other")}, "two was not checked, because it is down"),
-        ("443/tcp", {"key": KEYS.agent("edge", "two")}, "two was not checked, because it runs an older version"),
+        ("443/tcp", {"key": KEYS.agent("edge", "two")}, "two was not checked, because it has only just started"),
         ("80/tcp", {"two": replace(TWO, ports=TWO.ports * MAX_USES).truncated()}, "is incomplete"),
         ("80/tcp", {"two": replace(TWO, networks=("nonsense",))}, "is incomplete"),
     ],

@@ -46,7 +46,7 @@ class LocalOrchestrator:
                 return None
             raise BgplbError(ExitCode.UNREACHABLE, str(error)) from error
         except CommandRefused as error:
-            text = "an earlier version of the orchestrator is running: systemctl restart bgplb-orchestrator"
+            text = f"the orchestrator refuses the request: {error}; after an installation, run 'bgplb upgrade'"
             raise BgplbError(ExitCode.REFUSED, text) from error
 
     def note_other_hosts(self) -> None:

@@ -61,7 +61,7 @@ class Evidence:
     """Observes the tunnels in `layout`, which follows etcd. `local_edge` is needed only with several edges."""
 
     def __init__(
-        self, layout: Layout, local_edge: Callable[[], LocalEdge], clock: Clock, direct: _Witness | None = None
+        self, layout: Layout, local_edge: Callable[[], LocalEdge], clock: Clock, direct: _Witness | None
     ) -> None:
         self._direct = direct
         self.layout, self._local_edge, self._clock = layout, local_edge, clock

@@ -32,7 +32,7 @@ _MAYBE_SECRET = re.compile(r"[-\w+/]{20,}=*|[-\w+/]+(?=\.\.\.)")
 _PORTS_RULE = "exposed ports such as 443/tcp, 5000-5010/udp or 53/tcp+udp"
 _SERVER_RULE = "an IP address or a host name; give its port with --port, or as 'port' in dns.yaml"
 _SCHEMA = 1
-"""Raise it for a field that earlier versions must not ignore. It is written only if given, because 0.5.0 refuses it."""
+"""Raise it for a field that no reader may ignore. It is written only if given."""
 _UNQUOTED_WILDCARD = re.compile(r"[^#]*\bname:\s+\*\.")
 _HEADER = "# Changed by 'bgplb dns'. Edits apply at once. The keys are secrets.\n"
 

@@ -43,7 +43,7 @@ LOCAL_FILES = (
     firewall.CLOSED_FILE,
     "suspended",
     PROGRESS,
-    HOST_FOLDER,  # left by an earlier release's restore
+    HOST_FOLDER,  # the archive keeps other files under this name
     _renewal_state.FILE,
 )
 """Within the configuration directory."""

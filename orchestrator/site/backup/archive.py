@@ -40,11 +40,11 @@ from orchestrator.version import RELEASE
 T = TypeVar("T")
 
 FORMAT = 1
-"""The version of the archive's layout. Raise it if an earlier release would restore a new backup incorrectly."""
+"""The version of the archive's layout. Raise it if a reader of this one would restore a new backup incorrectly."""
 HEADER, ETCD, FILES = "bgplb-backup.json", "etcd.json", "etc"
 """The archive's top-level members."""
 _HOST = "host"
-"""Where development builds of 0.7.0 put the files from outside the configuration directory."""
+"""A top-level folder that is read like HOST_FOLDER, but never written."""
 MAX_BYTES = 2 << 30
 """The largest archive, uncompressed. A pool with a full history takes about 65 KiB, and a site has up to 15,000."""
 _SMALL_BYTES, _MAX_RATIO = 256 << 20, 200

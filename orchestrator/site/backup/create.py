@@ -32,7 +32,6 @@ from orchestrator.store.identity.revisions import entry_revision
 from orchestrator.store.port import KeyValue, Refused
 from orchestrator.version import build_version
 
-HOST_FILES = LOCAL_FILES
 MAX_DEPTH = 16
 READ_TIMEOUT_S = 60.0
 """For one page. etcd counts all keys of the range for it, and a site at the pool limit has millions."""
@@ -120,7 +119,7 @@ def _walk(folder: int, etc: Path, parents: tuple[str, ...], warn: Warn) -> Itera
         raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(etc.joinpath(*parents)))
     for name in sorted(os.listdir(folder)):
         path = "/".join((*parents, name))
-        if path in HOST_FILES or (name.startswith(".") and name.endswith(".new")):  # an atomic write in progress
+        if path in LOCAL_FILES or (name.startswith(".") and name.endswith(".new")):  # an atomic write in progress
             continue
         if (descriptor := _open(folder, name)) is None:
             warn(f"{printable(str(etc / path))} is skipped: it is no file or directory, or root's link to one")

@@ -79,7 +79,7 @@ class Homes:
             raise ValueError(f"{text}; add {choices}, or name the gateways with --via")
         return {"gateways": None, "lan": lans[0].name}
 
-    def lan_name(self, spec: Mapping[str, object], before: PoolSpec | None = None) -> str:
+    def lan_name(self, spec: Mapping[str, object], before: PoolSpec | None) -> str:
         """Return the LAN of a manifest's `spec`, or else that of the pool `before`; "" if there is only one LAN."""
         if self._learned is None:
             return ""

@@ -42,7 +42,7 @@ class Servers:
             stored = await store.get(keys.usage(name))
             if stored is None:
                 is_up = await store.get(keys.agent("edge", name)) is not None
-                self._unchecked[name] = "it runs an older version, or has only just started" if is_up else "it is down"
+                self._unchecked[name] = "it has only just started" if is_up else "it is down"
                 continue
             self._unchecked[name] = "its list of ports and networks is incomplete"
             with suppress(RecordError):

@@ -33,16 +33,16 @@ def plan(
     group: EdgeGatewaySpec,
     own: set[str],
     site_networks: Callable[[], Sequence[networks.Network]],
-    servers: Servers | None = None,
-    homes: Homes | None = None,
+    servers: Servers,
+    homes: Homes,
 ) -> list[Change]:
     """Return the change that has the prefix `source` leave from `public`, or from the edge's own address if empty."""
     version = ip_network(source).version
     if group.independent_edges and public in {edge.endpoint for edge in group.edges[1:]}:
         text = f"outbound traffic leaves through the first server, {group.edges[0].name}, which does not have {public}"
         raise BgplbError(ExitCode.REFUSED, f"{text}; leave --address out")
-    public = (servers or Servers()).mapping_address(public, group, own)
-    homes, listed = homes or Homes(), listing_pool(folder, group, source)
+    public = servers.mapping_address(public, group, own)
+    listed = listing_pool(folder, group, source)
     where = homes.fields(group, [source], listed)
     lan = homes.lan_name(where, listed)
     pools = [each for each in folder.intent.pools_of(group) if homes.may_join(each, where)]

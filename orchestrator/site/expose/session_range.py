@@ -61,7 +61,7 @@ def has_range(group: EdgeGatewaySpec, version: int) -> bool:
     return any(span(prefix)[0] == version for entry in group.session_ranges for prefix in prefixes_of(entry))
 
 
-def free_addresses(intent: Intent, group: EdgeGatewaySpec, reserved: Collection[str] = ()) -> Iterator[str]:
+def free_addresses(intent: Intent, group: EdgeGatewaySpec, reserved: Collection[str]) -> Iterator[str]:
     """Yield the addresses of the group's ranges that no manifest names, and that are not `reserved`."""
     used = set(reserved)
     for pool in intent.pools_of(group):

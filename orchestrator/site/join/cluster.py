@@ -238,7 +238,6 @@ class ClusterMember:
             if error.code != 404:
                 raise
             labels = {self._api.in_group(name): value for name, value in manifest["spec"]["nodeSelector"].items()}
-            # The server leaves maxMtu out, because the CRD of an older chart would reject it.
             tunnel = {"maxMtu": NEW_SITE_MAX_MTU, **manifest["spec"].get("tunnel", {})}
             spec = manifest["spec"] | {"nodeSelector": labels, "tunnel": tunnel}
             body = manifest | {"apiVersion": self._api.in_group(GROUPS.api_version), "spec": spec}

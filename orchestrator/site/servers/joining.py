@@ -50,7 +50,7 @@ KEY_FILE = "joining.key"
 
 @expected_errors()
 def join_as_server(
-    env: SetupEnv, client: JoinClient, token: Token | None, options: ServerOptions, keep_used_ports: bool = False
+    env: SetupEnv, client: JoinClient, token: Token | None, options: ServerOptions, keep_used_ports: bool
 ) -> RunningServer:
     """Get the site's CA, start this host's etcd member and daemons, and only then make it an edge."""
     if (server := read_server(env.etc)) is None:

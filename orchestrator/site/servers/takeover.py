@@ -28,8 +28,6 @@ from orchestrator.store.known_members import member_name
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
 
-RESTORE_TIMEOUT_S = _restore.RESTORE_TIMEOUT_S
-
 
 async def rebuild_member(server: Server, generation: str) -> None:
     """Replace this server's member with the only member of a new cluster, which has the same keys and users."""

@@ -163,7 +163,7 @@ async def _identity(env: SetupEnv, server: JoinClient, token: Token | None, name
     return Membership(server, name, await server.fetch_ca(token.pin), new_key().decode()), server_ip
 
 
-async def _check_with_server(env: SetupEnv, member: Membership, token: Token | None, compute: bool = False) -> str:
+async def _check_with_server(env: SetupEnv, member: Membership, token: Token | None, compute: bool) -> str:
     """Check the token, the name and the path to etcd without changing anything on either host.
 
     Returns the IPv4 tunnel range, or "" if the server does not tell it.

@@ -132,7 +132,7 @@ def _write_files(env: SetupEnv, backup: archive.Backup, digest: str) -> None:
     Progress(digest, "services").save(env.etc)
 
 
-def notes_after_restore(env: SetupEnv, server: Server, new_keys: bool = False) -> list[str]:
+def notes_after_restore(env: SetupEnv, server: Server, new_keys: bool) -> list[str]:
     """Return what the operator should check: the gateways that have access, and exposures on other addresses."""
     records = Registry(env.etc / REGISTRY_DIR).read()
     compute = {name for name, member in records.gateways.items() if member.compute}

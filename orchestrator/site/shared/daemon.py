@@ -23,7 +23,6 @@ from orchestrator.store.port import CreatedAt, Indeterminate, ModifiedAt, StoreE
 
 RECONNECT_S = 300.0
 """A new connection has a new certificate and the current members, and begins with a full comparison."""
-KIND = str(WarningKind.SYNC_FAILING)
 
 
 class SyncDaemon:
