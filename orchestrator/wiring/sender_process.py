@@ -98,9 +98,6 @@ async def run_jobs(jobs: Sequence[Job], timeout_s: float) -> AsyncIterator[Resul
         yield Result(name, error, recipient=recipient)
 
 
-run_jobs.takes_checks = True  # type: ignore[attr-defined]
-
-
 async def _start(jobs: Sequence[Job]) -> asyncio.subprocess.Process:
     """Start the sender. Its standard error is discarded, because a library's warning or traceback may show a URL."""
     environment = {name: value for name, value in os.environ.items() if name.lower() in _INHERITED}

@@ -89,11 +89,11 @@ def test_the_settings_of_debians_etcd_count_only_if_it_is_the_sites(tmp_path, mo
     assert len(backup_of(host(tmp_path, {"/etc/default/etcd": text})).host_files) == held
 
 
-def test_an_earlier_release_reads_a_backup_with_such_files_and_passes_them_on(tmp_path):
-    releases.unpack("0.6.0", tmp_path, "orchestrator", "dataplane", "birdctl", "fsm")
+def test_the_previous_release_reads_a_backup_with_such_files_and_passes_them_on(tmp_path):
+    releases.unpack(releases.PREVIOUS, tmp_path, "orchestrator", "dataplane", "birdctl", "fsm")
     backup = replace(SAMPLE, host_files={HOOK: Entry(b"hook", 0o755), DROP_IN: Entry(b"[Service]", 0o644)})
-    code = """import sys, orchestrator.site.backup.archive as old
-assert not hasattr(old, "_HOST")
+    code = """import os, sys, orchestrator.site.backup.archive as old
+assert old.__file__.startswith(os.getcwd())
 sys.stdout.buffer.write(old.pack(old.unpack(sys.stdin.buffer.read())))"""
     assert unpack(subprocess.check_output([sys.executable, "-c", code], input=pack(backup), cwd=tmp_path)) == backup
 
