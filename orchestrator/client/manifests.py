@@ -1,13 +1,17 @@
 """Compares manifests with the specs in etcd, and waits until the leader has applied them."""
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import asdict, dataclass
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import product
 from typing import TypeVar
 
+from fsm.keys import DesiredKey
 from fsm.policy.table import PolicyState
 from fsm.records import EdgeGatewaySpec, EgressPolicySpec, Identity, NetworkGatewaySpec, PoolRecord, PoolSpec
-from fsm.text import printable
+from fsm.records._address_lists import LIST_TYPE, Lists, PackedList, Ranges
 from orchestrator.client.environment import Environment
+from orchestrator.client.spec_changes import spec_changes
 from orchestrator.config.cli import CliConfig
 from orchestrator.config.problems import cap_problems
 from orchestrator.config.yaml_text import escaped
@@ -17,7 +21,7 @@ from orchestrator.intent.skipped import RETAINED_MESSAGE
 from orchestrator.store.cache import ManifestSpec
 from orchestrator.store.port import Store
 from orchestrator.store.schema import keys
-from orchestrator.store.schema.records import decode
+from orchestrator.store.schema.records import RecordError, decode
 
 T = TypeVar("T")
 ACCEPT_TIMEOUT_S = 10.0
@@ -91,10 +95,13 @@ async def compare(store: Store, cli: CliConfig, intent: Intent) -> ManifestDiff:
     remaining_pools = {name: pool for name, pool in pools.items() if f"{keys.POOL_KIND}/{name}" in surviving}
     identities = specs(keys.IDENTITY_KIND, Identity)
     records = await _pool_records(store, cli) if any(len(group.lans) > 1 for group in stored_groups) else {}
+    lists = {each.digest: each for each in intent.address_lists.values()}
+    in_force = {ref.digest for pool in pools.values() for each in pool.port_mappings for ref in each.lists}
+    lists |= await _stored_lists(store, cli, stored_groups, in_force - lists.keys())
     return ManifestDiff(
         new=tuple(sorted(set(desired) - set(accepted))),
         changed={
-            name: _field_changes(accepted[name], desired[name])
+            name: spec_changes(accepted[name], desired[name], lists)
             for name in sorted(set(desired) & set(accepted))
             if desired[name] != accepted[name]
         },
@@ -109,14 +116,15 @@ async def _pool_records(store: Store, cli: CliConfig) -> dict[str, PoolRecord]:
     return {record.name: record for record in (decode(kv.value, PoolRecord, kv.key) for kv in listed.items)}
 
 
-def _field_changes(before: object, after: object) -> tuple[str, ...]:
-    """Return a `field: old -> new` line for each field that differs between two versions of a spec."""
-    current, desired = asdict(before), asdict(after)  # type: ignore[call-overload]
-    return tuple(
-        f"{name}: {printable(str(current[name]), 60)} -> {printable(str(value), 60)}"
-        for name, value in desired.items()
-        if current[name] != value
-    )
+async def _stored_lists(store: Store, cli: CliConfig, groups: Iterable[EdgeGatewaySpec], wanted: set[str]) -> Lists:
+    """Return those of the AddressLists with the digests `wanted` that an edge has a readable copy of."""
+    found: dict[str, Ranges] = {}
+    for digest, edge in product(wanted, (edge for group in groups for edge in group.edges)):
+        key = keys.Keys(cli.etcd.prefix).path(DesiredKey("edge", edge.name, LIST_TYPE, digest))
+        if digest not in found and (kv := await store.get(key)):
+            with suppress(RecordError, ValueError):
+                found[digest] = decode(kv.value, PackedList, key).unpack(digest)
+    return found
 
 
 async def wait_until_applied(
