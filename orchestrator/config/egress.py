@@ -11,7 +11,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from fsm.policy import srv6 as segments
 from orchestrator.config.problems import raise_if_invalid, ranged, setting
-from orchestrator.config.sections import RESERVED_TABLES, Interface, Ipv6Address, Section
+from orchestrator.config.sections import MAX_RULES, RESERVED_TABLES, Interface, Ipv6Address, Section
 
 LOCATOR_RULE = "an IPv6 prefix of /32 to /112 without host bits, such as 2001:db8:c1::/48"
 
@@ -76,7 +76,8 @@ class Egress(Section):
     closed: Annotated[tuple[Prefix, ...], Field(strict=False)] = setting(
         PRIVATE_RANGES,
         "On a gateway: networks that tenants must not reach. Default: all that are not part of the internet",
-        allowed="a list of IPv4 and IPv6 prefixes",
+        allowed=f"a list of IPv4 and IPv6 prefixes, at most {MAX_RULES}",
+        max_length=MAX_RULES,
     )
     log_size_mb: int = ranged(
         0, "On a gateway: disk space for the log that `bgplb egress lookup` reads. 0 keeps no log", 0, 1_000_000, "MiB"

@@ -8,12 +8,23 @@ from pydantic import AfterValidator, Field, model_validator
 from fsm.targets import TARGET_RULE, Target
 from orchestrator.config.egress import Egress
 from orchestrator.config.problems import raise_if_invalid, ranged, setting
-from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE, AbsolutePath, AgentConfig, IpAddress, Section
+from orchestrator.config.sections import (
+    MAX_RULES,
+    NODE_NAME,
+    NODE_NAME_RULE,
+    AbsolutePath,
+    AgentConfig,
+    IpAddress,
+    Section,
+)
 
 
 def _target(text: str) -> str:
     Target.parse(text)
     return text
+
+
+MAX_LAN_TARGETS = 256
 
 
 class Lan(Section):
@@ -32,7 +43,8 @@ class Lan(Section):
         (),
         "Addresses of LAN nodes that are always up and are not gateways; must be the same on all gateways. They show "
         "which gateway has lost the LAN",
-        allowed="a list of IPv4 or IPv6 addresses",
+        allowed=f"a list of IPv4 or IPv6 addresses, at most {MAX_LAN_TARGETS}",
+        max_length=MAX_LAN_TARGETS,
         example=["10.10.0.21"],
     )
 
@@ -60,7 +72,8 @@ class NodeAgentConfig(AgentConfig):
     allowed_targets: Annotated[tuple[Annotated[str, AfterValidator(_target)], ...], Field(strict=False)] = setting(
         (),
         "The only services that traffic from the tunnels and health checks may reach, whatever etcd says. Empty: all",
-        allowed=f"a list, each {TARGET_RULE}",
+        allowed=f"a list of at most {MAX_RULES}, each {TARGET_RULE}",
+        max_length=MAX_RULES,
     )
     shutdown: Literal["drain", "leave"] = setting(
         "drain",

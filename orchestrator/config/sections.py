@@ -85,13 +85,19 @@ EtcdEndpoint = Annotated[str, AfterValidator(_etcd_endpoint)]
 ListenAddress = Annotated[str, AfterValidator(_listen_address)]
 
 
+MAX_ENDPOINTS = 64
+MAX_RULES = 4096
+"""Entries of a list from which an agent makes firewall rules."""
+
+
 class Etcd(Section):
     """Where etcd is and how we log in."""
 
     endpoints: Annotated[tuple[EtcdEndpoint, ...], Field(strict=False)] = setting(
         ...,
         "Members of the etcd cluster. Name them all: a dead one is skipped",
-        allowed="a list of at least one http://HOST:PORT or https://HOST:PORT",
+        allowed=f"a list of at least one http://HOST:PORT or https://HOST:PORT, and at most {MAX_ENDPOINTS}",
+        max_length=MAX_ENDPOINTS,
         example=["http://127.0.0.1:2379"],
         min_length=1,
     )
@@ -376,7 +382,8 @@ class TunnelFilter(Section):
     allow: Annotated[tuple[IpPrefix, ...], Field(strict=False)] = setting(
         (),
         "Further destinations that the peer may reach through a tunnel",
-        allowed="a list of IPv4 or IPv6 addresses or prefixes",
+        allowed=f"a list of IPv4 or IPv6 addresses or prefixes, at most {MAX_RULES}",
+        max_length=MAX_RULES,
     )
 
 

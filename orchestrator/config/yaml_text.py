@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from ipaddress import IPv6Address
+from itertools import islice
 from typing import Any
 
 import yaml
@@ -16,6 +17,8 @@ import yaml
 MAX_BYTES = 1_048_576
 """A longer file is refused. Manifests have a higher limit."""
 MAX_DEPTH = 100
+MAX_ENTRIES = 50_000
+"""In one list or mapping, and documents in one file. A million take seconds and half a gigabyte to build."""
 MAX_ALIAS_NODES = 100_000
 """Nodes that aliases may add to a file. Without a limit, a few lines can expand to gigabytes."""
 MAX_NUMBER_LENGTH = 100
@@ -101,10 +104,13 @@ def documents(
     text = decode(data)
     if text.lstrip().startswith("{"):
         with suppress(ValueError):  # YAML in flow style, or an error that the YAML parser locates
-            return _take_until(list(_json_documents(text)), until)
+            if len(found := list(islice(_json_documents(text), MAX_ENTRIES + 1))) > MAX_ENTRIES:
+                raise _plain_error(found[-1].line, f"the file has more than {MAX_ENTRIES:,} documents")
+            return _take_until(found, until)
     if control := yaml.reader.Reader.NON_PRINTABLE.search(text):
         line = text.count("\n", 0, control.start()) + 1
         raise _plain_error(line, f"not valid YAML: control character {control[0]}")
+    _check_entries(text)
     try:
         return _take_until(_Builder(text, keep_ambiguous, yes_no).documents(), until)
     except yaml.MarkedYAMLError as error:
@@ -113,6 +119,27 @@ def documents(
         raise YamlError(1, f"not valid YAML: {error}") from error
     except RecursionError as error:
         raise _plain_error(1, "nested too deeply") from error
+
+
+def _check_entries(text: str) -> None:
+    """Raise YamlError at the first entry beyond MAX_ENTRIES. Unlike the nodes, the parser's events take no memory."""
+    if len(text) <= 2 * MAX_ENTRIES:
+        return
+    outer: list[tuple[int, Any]] = []
+    room, start = MAX_ENTRIES, None
+    with suppress(yaml.YAMLError, ValueError):  # `documents` explains it
+        for event in yaml.parse(text, _Loader):
+            if isinstance(event, yaml.CollectionEndEvent):
+                room, start = outer.pop()
+            elif isinstance(event, yaml.NodeEvent) and (room := room - 1) < 0:
+                mark: Any = start or event.start_mark
+                whole, parts = ("this list or mapping", "entries") if outer else ("the file", "documents")
+                raise _plain_error(mark.line + 1, f"{whole} has more than {MAX_ENTRIES:,} {parts}")
+            elif isinstance(event, yaml.CollectionStartEvent):
+                if len(outer) > MAX_DEPTH:
+                    return
+                outer.append((room, start))
+                room, start = MAX_ENTRIES * (2 if isinstance(event, yaml.MappingStartEvent) else 1), event.start_mark
 
 
 def _take_until(parsed: Iterable[Document], until: Callable[[Document], bool] | None) -> list[Document]:
@@ -171,6 +198,8 @@ def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     mapping = dict(pairs)
     if len(mapping) < len(pairs):
         raise ValueError("duplicate key")
+    if len(pairs) > MAX_ENTRIES or any(isinstance(each, list) and len(each) > MAX_ENTRIES for _, each in pairs):
+        raise ValueError("too many entries")
     return mapping
 
 

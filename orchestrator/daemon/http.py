@@ -27,6 +27,7 @@ class Reply(NamedTuple):
 
 
 BAD_REQUEST = Reply(400, TEXT, b"expected an HTTP/1.1 request\n")
+HEAD_TOO_LARGE = Reply(431, TEXT, b"the request's headers, with its cookies, exceed %d bytes\n" % MAX_HEAD_BYTES)
 
 RouteHandler = Callable[[str, Mapping[str, str]], Awaitable[Reply | None]]
 """Handler for additional routes. Takes the path and the headers (lower-case names); returns None for a 404."""
@@ -113,7 +114,9 @@ class HttpServer:
         """Read one request. Returns the response, and whether the method was HEAD."""
         try:
             request_line, *header_lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
-        except (asyncio.LimitOverrunError, asyncio.IncompleteReadError):
+        except asyncio.LimitOverrunError:
+            return HEAD_TOO_LARGE, False
+        except asyncio.IncompleteReadError:
             return BAD_REQUEST, False
         parts = request_line.split(" ")
         if len(parts) != 3 or not parts[2].startswith("HTTP/1."):

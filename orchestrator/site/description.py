@@ -16,6 +16,8 @@ Name = Annotated[str, Field(pattern=DNS_LABEL)]
 JOIN_PORT = 7443
 MAX_MEMBERS = 7
 """Maximum size of the etcd cluster. More members make it slower without a useful gain in availability."""
+MAX_HOSTS = 1024
+"""Edges, and gateways. That fills four EdgeGateways."""
 
 
 class ControlHost(Section):
@@ -93,12 +95,17 @@ class Site(Section):
         max_length=MAX_MEMBERS,
     )
     edges: Annotated[tuple[Name, ...], Field(strict=False)] = setting(
-        ..., "Edges, named as in the manifests", allowed=f"a list of names, each {NAME_RULE}", example=["edge-1"]
+        ...,
+        "Edges, named as in the manifests",
+        allowed=f"a list of names, each {NAME_RULE}; at most {MAX_HOSTS}",
+        example=["edge-1"],
+        max_length=MAX_HOSTS,
     )
     gateways: Annotated[tuple[Gateway, ...], Field(strict=False)] = setting(
         ...,
         "Gateways, named as in the manifests",
-        allowed="a list of machines with name, address and targets",
+        allowed=f"a list of at most {MAX_HOSTS} machines with name, address and targets",
+        max_length=MAX_HOSTS,
         example=[
             {"name": f"gw-{letter}", "address": f"10.10.0.1{number}", "targets": ["10.10.0.21"]}
             for number, letter in enumerate("ab", 1)

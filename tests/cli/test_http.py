@@ -65,7 +65,7 @@ async def test_metrics_endpoint_serves_the_registry(served: RunningServer) -> No
         (b"POST /metrics HTTP/1.1\r\n\r\n", 405),
         (b"hello\r\n\r\n", 400),
         (b"GET / HTTP/9\r\n\r\n", 400),
-        (b"GET /" + b"x" * (MAX_HEAD_BYTES * 2) + b" HTTP/1.1\r\n\r\n", 400),
+        (b"GET /" + b"x" * (MAX_HEAD_BYTES * 2) + b" HTTP/1.1\r\n\r\n", 431),
     ],
 )
 async def test_http_server_rejects_other_requests_and_keeps_serving(

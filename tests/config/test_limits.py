@@ -1,17 +1,23 @@
 """The limits on pools, prefixes and file size, and the cost of reading a large folder again."""
 
+import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
-from orchestrator.config.problems import MAX_PROBLEMS
+from orchestrator.config import yaml_text
+from orchestrator.config.cli import CliConfig
+from orchestrator.config.files import parse
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.problems import MAX_PROBLEMS, ConfigError
 from orchestrator.config.yaml_text import MAX_BYTES, documents
 from orchestrator.intent import limits, loader
 from orchestrator.intent.folder import read_folder
 from orchestrator.intent.loader import ParseCache, read_intent, read_objects
 from orchestrator.intent.manifests import API_VERSION, EIPPool
+from orchestrator.site.description import Site
 from tests.config.texts import EDGE_GATEWAY
 
 GROUP = yaml.safe_load(EDGE_GATEWAY)
@@ -104,3 +110,57 @@ def test_each_pool_with_a_conflicting_port_mapping_gives_one_error_and_errors_ar
     from_cluster = read_objects([("", each) for each in (GROUP, *pools)])
     assert [spec.name for spec in from_cluster.pools] == ["pool-2"]
     assert len(from_cluster.refused["EIPPool", "pool-1"]) == MAX_PROBLEMS + 1
+
+
+ENTRIES = {
+    "block list": (lambda n: "# x\na:\n  b:\n" + "  - x\n" * n, "line 4: this list or mapping"),
+    "flow list": (lambda n: f"a: [{'x,' * n}]", "line 1: this list or mapping"),
+    "mapping": (lambda n: "".join(f"k{i}: []\n" for i in range(n)), "line 1: this list or mapping"),
+    "documents": (lambda n: "---\na: b\n" * n, "line 42: the file"),
+    "JSON list": (lambda n: json.dumps({"a": ["x"] * n}), "line 1: this list or mapping"),
+    "JSON documents": (lambda n: '{"a": 1}\n' * n, "line 21: the file"),
+}
+
+
+@pytest.mark.parametrize("form", ENTRIES)
+def test_too_many_entries_are_refused_before_any_is_built(monkeypatch: pytest.MonkeyPatch, form: str) -> None:
+    text, error = ENTRIES[form]
+    monkeypatch.setattr(yaml_text, "MAX_ENTRIES", 20)
+    assert documents(text(20).encode())
+    monkeypatch.setattr(yaml_text, "_Builder", None)
+    with pytest.raises(yaml_text.YamlError, match=f"{error} has more than 20 "):
+        documents(text(21).encode())
+
+
+def addresses(count: int) -> list[str]:
+    return [f"10.0.{n // 250}.{n % 250 + 1}" for n in range(count)]
+
+
+SITE = {"orchestrators": [{"name": "orch", "address": "192.0.2.1"}], "edges": ["edge"], "gateways": []}
+NODE = {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:2379"]}, "lan": {"address": "10.9.0.1"}}
+LISTS = {
+    "etcd.endpoints": (64, lambda n: (CliConfig, {"etcd": {"endpoints": [f"http://{x}:2379" for x in addresses(n)]}})),
+    "lan.targets": (256, lambda n: (NodeAgentConfig, NODE | {"lan": {"address": "10.9.0.1", "targets": addresses(n)}})),
+    "allowed_targets": (4096, lambda n: (NodeAgentConfig, NODE | {"allowed_targets": addresses(n)})),
+    "tunnel_filter.allow": (4096, lambda n: (NodeAgentConfig, NODE | {"tunnel_filter": {"allow": addresses(n)}})),
+    "edges": (1024, lambda n: (Site, SITE | {"edges": [f"edge-{i}" for i in range(n)]})),
+    "gateways": (
+        1024,
+        lambda n: (Site, SITE | {"gateways": [{"name": f"gw-{i}", "address": x} for i, x in enumerate(addresses(n))]}),
+    ),
+}
+
+
+@pytest.mark.parametrize("field", LISTS)
+def test_lists_of_a_configuration_have_their_documented_limit(field: str) -> None:
+    limit, make = LISTS[field]
+
+    def read(count: int) -> None:
+        model, content = make(count)
+        parse(json.dumps(content).encode(), model, "file.yaml")
+
+    read(limit)
+    with pytest.raises(ConfigError, match=rf"file.yaml: {field}: .*at most {limit}"):
+        read(limit + 1)
+    page = (Path(__file__).parents[2] / "docs/input.md").read_text()
+    assert any(f"`{field}`" in line and f"| {limit:,}" in line for line in page.splitlines())

@@ -13,6 +13,8 @@ from orchestrator.cli.setup.common import OpenFirewallOption, Role, as_root
 from orchestrator.cli.setup.init import LocalAddressOption, parse_endpoint, running_message
 from orchestrator.cli.show.doctor import failed_checks
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config.node_agent import MAX_LAN_TARGETS
+from orchestrator.config.sections import MAX_RULES
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import Token
@@ -220,6 +222,12 @@ def parse_options(
 
     client, secret = parse_server(server), None if token is None else _parse_token(token)
     address = lan_address and parse_unicast("--lan-address", lan_address, local=True)
+    for option, given, limit in (
+        ("--target", targets, MAX_LAN_TARGETS),
+        ("--allow-target", allowed_targets, MAX_RULES),
+    ):
+        if given and len(given) > limit:
+            raise BgplbError(ExitCode.BAD_INPUT, f"{option} is given {len(given)} times; at most {limit} are allowed")
     ping_targets = tuple(parse_unicast("--target", each) for each in targets or ())
     allowed = tuple(map(_check_target, allowed_targets or ()))
     return GatewayOptions(client, secret, name, address, ping_targets, open_firewall, allowed)
