@@ -14,7 +14,7 @@ from fsm.table import Table
 from fsm.types import SETTLED, PoolState
 from orchestrator.client.environment import Environment, run_blocking
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.history import whole_history
+from orchestrator.client.history import pool_in_history, whole_history
 from orchestrator.client.requests import send_request
 from orchestrator.client.status import fetch_status, wait_for_pool
 from orchestrator.status.document import EdgeStatus, GatewayStatus, PoolStatus, ReasonCode, Status, Transition, Verdict
@@ -48,7 +48,7 @@ class PoolTransition(Transition):
 class Client:
     """A site, reached through the etcd settings in `config`, by default the first file that the CLI would use.
 
-    Each call opens its own connection, and raises BgplbError if it fails.
+    Each call opens its own connection, and raises BgplbError if it fails. A pool's label or port serves as its name.
     """
 
     def __init__(self, config: str | Path | None = None) -> None:
@@ -91,6 +91,8 @@ class Client:
     def _read_history(self, pool: str | None, after: int) -> tuple[list[PoolTransition], int]:
         """Return the transitions after the site revision `after`, and the revision up to which that is complete."""
         dump = whole_history(self._env, self._config, pool)
+        if pool is not None and (name := self._pool_name(dump, pool)) != pool:
+            pool, dump = name, whole_history(self._env, self._config, name)
         found: list[PoolTransition] = [
             entry | (shard_keys(machine["name"]) if "shard" in machine else {"pool": machine["name"]})
             for machine in (*dump.get("deleted", ()), *dump["machines"])
@@ -99,6 +101,15 @@ class Client:
             if after < entry["revision"] <= dump["revision"]
         ]
         return sorted(found, key=_order), max(after, dump["revision"])
+
+    def _pool_name(self, dump: dict[str, Any], given: str) -> str:
+        """An unknown pool has an empty history, and may be watched before it is created."""
+        try:
+            return pool_in_history(self._env, dump, given, self._config)
+        except BgplbError as error:
+            if error.code != ExitCode.NOT_FOUND:
+                raise
+            return given
 
 
 def _order(entry: PoolTransition) -> tuple[int, str]:

@@ -3,10 +3,12 @@
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fsm.shards import selects
+from fsm.shards import pool_name, selects
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.pool_names import KnownPool, resolve_pool
 from orchestrator.client.sources import fetch_document, read_keys
+from orchestrator.client.status import fetch_status
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig
@@ -33,6 +35,15 @@ def whole_history(env: Environment, config: Path | None, pool: str | None = None
     if "machine" in dump:
         raise BgplbError(ExitCode.UNREACHABLE, f"{dump['instead']}; only etcd has the history")
     return dump
+
+
+def pool_in_history(
+    env: Environment, dump: dict[str, Any], given: str, config: Path | None, socket: Path | None = None
+) -> str:
+    """Return the pool that `given` means. The name of a deleted pool in `dump` counts too. Raises BgplbError."""
+    if any(pool_name(each["name"]) == pool_name(given) for each in (*dump["machines"], *dump.get("deleted", ()))):
+        return given
+    return resolve_pool(given, map(KnownPool.of_status, fetch_status(env, None, config, socket)["pools"]))
 
 
 async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | None, history: int) -> dict[str, Any]:

@@ -3,13 +3,14 @@
 import uuid
 from pathlib import Path
 
-from fsm.records import EdgeGatewaySpec, Request
+from fsm.records import EdgeGatewaySpec, PoolSpec, Request
 from fsm.shards import pool_name
 from fsm.text import name_list
 from fsm.types import GATEWAY_VERBS, POOL_VERBS
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.interrupts import INTERRUPTS, exit_on_signals
+from orchestrator.client.pool_names import KnownPool, resolve_pool
 from orchestrator.client.request_delivery import CANCELLED, Delivery
 from orchestrator.config.cli import CliConfig
 from orchestrator.store.port import Store
@@ -38,11 +39,11 @@ def send_request(
     async def run(store: Store, cli: CliConfig) -> Request:
         nonlocal delivery
         keys = Keys(cli.etcd.prefix)
-        await _check_names(store, keys, verb, subject, target)
+        name = await _checked_subject(store, keys, verb, subject, target)
         request = Request(
             id=uuid.uuid4().hex,
             verb=verb,
-            subject=subject,
+            subject=name,
             target=target,
             reason=reason.strip(),
             by=cli.name or env.user(),
@@ -63,26 +64,33 @@ def send_request(
     return response.answer
 
 
-async def _check_names(store: Store, keys: Keys, verb: str, subject: str, target: str | None) -> None:
-    """Raise BgplbError if an operator request names a pool or host that is not in etcd. Needs no leader."""
+async def _checked_subject(store: Store, keys: Keys, verb: str, subject: str, target: str | None) -> str:
+    """Return the subject's name. Raises BgplbError if it or the target is not in etcd. Needs no leader."""
     if verb.startswith("server-"):
         stored = (await store.list(f"{keys.specs_prefix}{EDGE_GATEWAY_KIND}/")).items
         require_known(
             subject, {x.name for kv in stored for x in decode(kv.value, EdgeGatewaySpec, kv.key).edges}, "server"
         )
     if verb not in (*POOL_VERBS, *GATEWAY_VERBS):
-        return  # validated by the leader
+        return subject  # validated by the leader
     gateways: set[str] = set()
     for kv in (await store.list(f"{keys.specs_prefix}{EDGE_GATEWAY_KIND}/")).items:
         gateways |= set(decode(kv.value, EdgeGatewaySpec, kv.key).gateways)
-    pools_prefix = f"{keys.specs_prefix}{POOL_KIND}/"
-    pools = {kv.key.removeprefix(pools_prefix) for kv in (await store.list(pools_prefix)).items}
     if verb in GATEWAY_VERBS:
         require_known(subject, gateways, "gateway")
     else:
-        require_known(pool_name(subject), pools, "pool")
+        subject = await _pool_of(store, keys, subject)
     if target is not None:
         require_known(target, gateways, "gateway")
+    return subject
+
+
+async def _pool_of(store: Store, keys: Keys, given: str) -> str:
+    prefix = f"{keys.specs_prefix}{POOL_KIND}/"
+    stored = {kv.key.removeprefix(prefix): kv for kv in (await store.list(prefix)).items}
+    if pool_name(given) in stored:  # even if a spec cannot be read
+        return given
+    return resolve_pool(given, (KnownPool.of_spec(decode(kv.value, PoolSpec, kv.key)) for kv in stored.values()))
 
 
 def require_known(name: str, known: set[str], kind: str) -> None:

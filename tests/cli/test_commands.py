@@ -251,7 +251,7 @@ def test_history_lists_every_operator_request_with_its_reason(bgplb: Run, cli_si
 def test_fsm_dump_selects_one_pool_and_rejects_an_unknown_one(bgplb: Run) -> None:
     assert json.loads(bgplb("fsm", "dump", POOL, "-o", "json").stdout)["machines"][0]["name"] == POOL
     result = bgplb("fsm", "dump", "nope")
-    assert (result.exit_code, result.stderr) == (4, "bgplb: there is no pool 'nope'; 'bgplb fsm dump' lists all\n")
+    assert (result.exit_code, result.stderr) == (4, "bgplb: there is no pool 'nope'; known pools: external-ip-pool-1\n")
 
 
 def test_history_entries_carry_their_etcd_revision(bgplb: Run, cli_site: FakeSite) -> None:

@@ -99,7 +99,10 @@ def test_history_lists_events_and_explains_the_last_move(bgplb: Run) -> None:
     assert "detect 120.0 ms" in output[3]
     assert output[4] == "Now    OK: 1 of 1 pools served. If gw-a fails, gw-b takes over."
     nobody = bgplb("history", "explain", "other")
-    assert (nobody.exit_code, nobody.stderr) == (4, "bgplb: pool 'other' has not moved yet\n")
+    assert (nobody.exit_code, nobody.stderr) == (
+        4,
+        "bgplb: there is no pool 'other'; known pools: external-ip-pool-1\n",
+    )
 
 
 def test_history_and_page_show_outages_and_availability(bgplb: Run, cli_site: FakeSite) -> None:

@@ -198,7 +198,9 @@ def list_(
 @app.command()
 def remove(
     ctx: typer.Context,
-    ports: Annotated[str, typer.Argument(metavar="PORTS", help="The ports as they were exposed, or the pool's name.")],
+    ports: Annotated[
+        str, typer.Argument(metavar="PORTS", help="The ports as they were exposed, or the pool's name or label.")
+    ],
     *,
     address: Address = None,
     ipv6: Annotated[
@@ -224,7 +226,12 @@ def remove(
     path = locate(env, manifests)
     with user_input():
         is_name = re.fullmatch(r"(?=.*[a-z])[-a-z0-9]+", ports) is not None
-        ranges = [] if is_name else exposures.parse_port_list(ports)
+        try:
+            ranges = [] if is_name else exposures.parse_port_list(ports)
+        except ValueError:
+            if not removal.labelled_pool(path, ports):
+                raise
+            is_name, ranges = True, []
         public = exposures.parse_address("--address", address)
         versions = [exposures.ip_version([public], ipv6=ipv6)] if public or ipv6 else [4, 6]
     selector = removal.Selector(ports if is_name else None, ranges, group, public, versions)

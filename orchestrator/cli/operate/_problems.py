@@ -13,6 +13,7 @@ from orchestrator.cli.environment import ConfigOption, command_group, environmen
 from orchestrator.cli.operate.local_orchestrator import OrchestratorOption, local_orchestrator
 from orchestrator.cli.output import Format, OutputOption, print_structured
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.pool_names import name_if_known
 from orchestrator.client.status import fetch_status
 from orchestrator.notify._acknowledging import MAX_DURATION_S, MAX_REASON
 from orchestrator.status._problem_list import acknowledged_notes
@@ -87,7 +88,12 @@ def unack(ctx: typer.Context, names: Names, config: OrchestratorOption = None) -
 
 def _send(ctx: typer.Context, config: Path | None, names: Sequence[str], seconds: int, reason: str) -> list[str]:
     with local_orchestrator(environment(ctx), config, "run it in an orchestrator's pod, with kubectl exec") as local:
-        reply = local.query({"cmd": "acknowledge", "names": names, "seconds": seconds, "reason": reason})
+        request: dict[str, object] = {"cmd": "acknowledge", "names": names, "seconds": seconds, "reason": reason}
+        reply = local.query(request)
+        if reply is not None and "not_found" in reply and (status := local.query({"cmd": "status"})):
+            hosts = {each["name"] for each in (*status["gateways"], *status["edges"], *status["agents"])}
+            names = [each if each in hosts else name_if_known(each, status["pools"]) for each in names]
+            reply = local.query(request | {"names": names})
     if reply is None:
         raise BgplbError(ExitCode.UNREACHABLE, "the orchestrator is not running, so nothing was changed")
     for key, code in (("not_found", ExitCode.NOT_FOUND), ("refused", ExitCode.REFUSED)):

@@ -15,6 +15,7 @@ from orchestrator.cli._terminal import is_typed
 from orchestrator.client._resets import read_site
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.pool_names import KnownPool, resolve_pool
 from orchestrator.client.requests import require_known
 from orchestrator.status._resets import MAX_PORTS, Reset, Site, describe
 
@@ -50,10 +51,10 @@ def before_move(
     """Say what the move of a pool or shard resets, including the pools that follow it."""
     if (site := _read(env, config, dry_run=dry_run)) is None:
         return
-    if dry_run:
-        require_known(pool_name(name), {pool_name(each["name"]) for each in site.pools}, "pool")
-        if target is not None:
-            require_known(target, {each["name"] for each in site.gateways}, "gateway")
+    named_only = [KnownPool(pool_name(each["name"])) for each in site.pools]  # their specs may be unreadable
+    name = resolve_pool(name, [*named_only, *map(KnownPool.of_spec, site.specs.values())])
+    if dry_run and target is not None:
+        require_known(target, {each["name"] for each in site.gateways}, "gateway")
     shards = [each for each in site.pools if pool_name(each["name"]) == pool_name(name)]
     named = (each for each in shards if name == each["name"] or (len(shards) == 1 and _is_first(name, each["name"])))
     pool = next(named, None)

@@ -1,5 +1,7 @@
 """`bgplb pool`: move, hold and release pools, accept the loss of a standby, and list their addresses."""
 
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -10,15 +12,17 @@ from orchestrator.cli.operate._resets import DryRun, Yes
 from orchestrator.cli.output import Format, print_structured, table
 from orchestrator.client.environment import Environment, query_daemon
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.pool_names import name_if_known
 from orchestrator.client.requests import send_request
+from orchestrator.status.document import PoolStatus
 
 app = command_group(
     "Move a pool to another gateway, pause its failover, or list its addresses.\n\n"
     "Every request needs a reason; 'bgplb history' shows it."
 )
 
-Pool = Annotated[str, typer.Argument(metavar="POOL", help="Name of the EIPPool.")]
-Movable = Annotated[str, typer.Argument(metavar="POOL", help="Name of the EIPPool, or POOL.N for a shard.")]
+Pool = Annotated[str, typer.Argument(metavar="POOL", help="The pool's name, label or port.")]
+Movable = Annotated[str, typer.Argument(metavar="POOL", help="The pool's name, label or port; POOL.N for a shard.")]
 ReasonOption = Annotated[str, typer.Option("--reason", metavar="TEXT", help="Reason; kept in the history.")]
 AloneOption = Annotated[bool, typer.Option("--alone", help="Leave the other pools of the same backend where they are.")]
 
@@ -147,7 +151,16 @@ def addresses(
       bgplb pool addresses external-ip-pool-1
       kubectl exec -n bgplb-system orch-1 -- bgplb pool addresses external-ip-pool-1 -o json
     """
-    found = _query_orchestrator(environment(ctx), socket, {"cmd": "addresses", "pool": pool})
+    ask = partial(_query_orchestrator, environment(ctx), socket)
+    try:
+        found = ask({"cmd": "addresses", "pool": pool})
+    except BgplbError as error:
+        pools: list[PoolStatus] = []
+        with suppress(BgplbError):
+            pools = ask({"cmd": "status"}).get("pools", []) if error.code == ExitCode.REFUSED else []
+        if (name := name_if_known(pool, pools)) == pool:
+            raise
+        found = ask({"cmd": "addresses", "pool": name})
     if print_structured(found, output):
         return
     counts = ", ".join(f"{free} of {found['of'][kind]} {kind} addresses free" for kind, free in found["free"].items())

@@ -11,7 +11,7 @@ from fsm._backend.table import BACKEND
 from fsm._server.table import SERVER
 from fsm.policy.table import POLICY
 from fsm.pool.table import POOL
-from fsm.shards import selects, shard_label
+from fsm.shards import pool_name, selects, shard_label
 from fsm.table import Table
 from orchestrator.cli.environment import ConfigOption, SocketOption, command_group, environment
 from orchestrator.cli.operate import egress
@@ -19,7 +19,8 @@ from orchestrator.cli.output import edge_texts, format_age, print_structured, ta
 from orchestrator.cli.show._servers import show_servers
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.history import MAX_HISTORY, fetch_dump
+from orchestrator.client.history import MAX_HISTORY, fetch_dump, pool_in_history
+from orchestrator.client.pool_names import is_ports
 from orchestrator.client.sources import require_readable
 from orchestrator.status.egress_history import merged_history
 from orchestrator.status.history import format_history, format_request, format_time, summaries
@@ -84,10 +85,12 @@ def dump(
       bgplb fsm dump --socket /run/bgplb/orch-2.sock
     """
     env = environment(ctx)
-    if pool is not None and "/" in pool:
+    if pool is not None and "/" in pool and not is_ports(pool_name(pool)):
         _dump_policy(read_policy(env, pool, history, config, socket), output)
         return
     document = require_readable(fetch_dump(env, history, pool, config, socket), pool)
+    if pool is not None and (name := pool_in_history(env, document, pool, config, socket)) != pool:
+        pool, document = name, fetch_dump(env, history, name, config, socket)
     machines: list[dict[str, Any]] = document["machines"]
     if pool is not None:
         document.pop("servers", None)

@@ -10,13 +10,14 @@ from pydantic import ValidationError
 
 from dataplane import _nesting
 from fsm.health.uptime import WINDOW_DAYS
-from fsm.shards import selects
+from fsm.shards import pool_name, selects
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.operate.egress import show_history
 from orchestrator.cli.output import Format, OutputOption, print_structured, table
 from orchestrator.cli.show.fsm import read_policy
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.history import MAX_HISTORY, fetch_dump, whole_history
+from orchestrator.client.history import MAX_HISTORY, fetch_dump, pool_in_history, whole_history
+from orchestrator.client.sources import require_readable
 from orchestrator.client.status import fetch_status
 from orchestrator.config.problems import problems_of
 from orchestrator.status import history_check
@@ -124,11 +125,15 @@ def explain(
       bgplb history explain external-ip-pool-1
     """
     dump = whole_history(environment(ctx), config)
+    if pool is not None:
+        pool = pool_in_history(environment(ctx), require_readable(dump, pool), pool, config)
     moves = [each for each in _summaries(dump) if each["moved"] and selects(pool, each["machine"])]
     existing = [each["name"] for each in dump["machines"] if selects(pool, each["name"])]
     names = (*existing, "") if existing else (pool,)
     outages = [x for x in dump.get("outages", ()) if x["observed"] and (pool is None or outage_machine(x) in names)]
     if not moves and not outages:
+        if pool is not None and not existing and pool != pool_name(pool):
+            raise BgplbError(ExitCode.NOT_FOUND, f"there is no shard {pool!r}")
         subject = "no pool has" if pool is None else f"pool {pool!r} has not"
         raise BgplbError(ExitCode.NOT_FOUND, f"{subject} moved yet")
     if moves:

@@ -14,6 +14,7 @@ from fsm.text import name_list
 from fsm.types import NOT_MAPPED
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.pool_names import KnownPool, resolve_pool
 from orchestrator.client.requests import send_request
 from orchestrator.client.status import fetch_status
 from orchestrator.config.cli import CliConfig
@@ -72,9 +73,21 @@ def remove(env: SetupEnv, config: Path | None, path: Path, selector: Selector, *
     try:
         return delete_manifests(env, path, selector, running)
     except BgplbError as error:
-        if error.code != ExitCode.NOT_FOUND or not selector.name or not _is_known(env, config, selector.name):
+        if error.code != ExitCode.NOT_FOUND or not (given := selector.name):
             raise
-    return delete_manifests(env, path, replace(selector, was_deleted=True), running)
+        if _is_known(env, config, given):  # a repeated command must not hit a pool with that label
+            selector = replace(selector, was_deleted=True)
+        elif name := labelled_pool(path, given):
+            selector = replace(selector, name=name)
+        else:
+            raise
+    return delete_manifests(env, path, selector, running)
+
+
+def labelled_pool(path: Path, label: str) -> str | None:
+    """Return the pool of the folder `path` with this label, if any. Raises BgplbError if there are several."""
+    pools = [KnownPool(each.name, each.label) for each in read_folder(path).pools if each.label == label]
+    return resolve_pool(label, pools) if label and pools else None
 
 
 def _is_known(env: Environment, config: Path | None, name: str) -> bool:
