@@ -31,7 +31,7 @@ def _joins(deployment: Object) -> bool:
 async def _check(api: Api, namespace: str) -> Finding:
     for warning in await _report.published(api, namespace):
         return (fail if warning.urgent else warn)(PART, warning.detail, warning.fix)
-    fix = f"a running enroller of 0.6.0 or later restores it; {_report.logs_hint(namespace)}"
+    fix = f"a running enroller restores it; {_report.logs_hint(namespace)}"
     for layout in (IDENTITY, LOGINS):
         stored = await KeptSecret(api, namespace, layout).read()
         intact = [name for name, secret in stored.items() if layout.is_intact(secret.data)]
@@ -42,6 +42,5 @@ async def _check(api: Api, namespace: str) -> Finding:
         if layout.name not in intact:
             return warn(PART, f"the Secret {layout.name} has no keys; only the chart's Secret {layout.spare} does", fix)
         if len(intact) < len(stored):
-            text = f"the Secret {layout.spare}, which 0.5.0 and earlier need, has no keys"
-            return warn(PART, text, f"copy them from {layout.name}: see 'Rolling back' in docs/gitops.md")
+            return warn(PART, f"the Secret {layout.spare}, the spare of {layout.name}, has no keys", fix)
     return ok(PART, f"the Secrets {IDENTITY.name} and {LOGINS.name} are intact")

@@ -15,15 +15,13 @@ from orchestrator.kube.api.resources import NAMESPACES, NETWORK_GATEWAYS, POLICI
 from orchestrator.kube.api.workqueue import WorkItem
 from orchestrator.kube.inputs.source import key_of
 from orchestrator.kube.status import egress_status, patches
-from orchestrator.kube.status._assignments import GATEWAY_FIELD, TIME_FIELD
+from orchestrator.kube.status._assignments import GATEWAY_FIELD
 from orchestrator.kube.status.pools import STEADY_STATES
 from orchestrator.store.cache import StoreCache
 
 KINDS = (NETWORK_GATEWAYS.kind, POLICIES.kind)
 POLICIES_WAIT_S = 2.0
 """The longest time for which policies wait for a move to finish and for their NetworkGateway's status."""
-OLD_CRD_S = 60.0
-"""How long a policy's status field is left out after the API server rejected it as unknown."""
 
 
 class EgressController:
@@ -45,7 +43,6 @@ class EgressController:
         self._cache, self._vpc_label, self._changed, self._enqueue = cache, vpc_label, changed, enqueue
         self._enqueue_now = enqueue_now or enqueue
         self._clock = clock
-        self._unknown_until_s = dict.fromkeys(("state", TIME_FIELD), float("-inf"))
         self.deleted: set[WorkItem] = set()
         """The objects that were seen being deleted, as opposed to missing from a list."""
         self._waiting = HoldDown[str]()
@@ -62,7 +59,7 @@ class EgressController:
 
     @property
     def listed(self) -> bool:
-        """Whether all informers have synced. A missing CRD counts as synced: Helm does not upgrade CRDs."""
+        """Whether all informers have synced. A missing CRD counts as synced, as only egress needs these."""
         return self._namespaces.listed and all(each.listed or each.absent for each in self._informers.values())
 
     def is_absent(self, informer: Informer[Any]) -> bool:
@@ -86,10 +83,6 @@ class EgressController:
         specs = self._cache.accepted_specs()
         self.deleted = {(kind, name) for kind, name in self.deleted if name in specs[kind]}
 
-    def crd_outdated(self, field: str = "state") -> None:
-        """Stop writing a field of the policies' status for `OLD_CRD_S` seconds, as the installed CRD rejected it."""
-        self._unknown_until_s[field] = self._clock.now() + OLD_CRD_S
-
     def plan(
         self,
         subject: WorkItem,
@@ -109,10 +102,7 @@ class EgressController:
         if self._waits_for_gateway(name):
             self._enqueue(subject)
             return ()
-        with_state, with_time = (self._clock.now() >= self._unknown_until_s[each] for each in ("state", TIME_FIELD))
-        return egress_status.for_policy(
-            policy, self._cache, self._owns(policy), problems, now, with_state, unconfirmed, with_time
-        )
+        return egress_status.for_policy(policy, self._cache, self._owns(policy), problems, now, unconfirmed)
 
     def _waits_for_gateway(self, name: str) -> bool:
         """Return whether to postpone a NetworkEgressPolicy's status write because its egress address is failing over.

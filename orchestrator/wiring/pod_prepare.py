@@ -6,13 +6,9 @@ A mount of only /etc/bgplb would make the runtime create that folder, which fail
 import fcntl
 import os
 
-import structlog
-from cryptography import x509
-
-from orchestrator.config.pod import CERTIFICATES, NodeFiles
-from orchestrator.daemon import state_file
+from orchestrator.config.pod import NodeFiles
 from orchestrator.daemon.instance import InstanceError
-from orchestrator.pki.keys import USER
+from orchestrator.migrations.pod_keys import copy_login
 
 
 def prepare(node: NodeFiles) -> None:
@@ -24,26 +20,6 @@ def prepare(node: NodeFiles) -> None:
     folder = os.open(node.pod_certificates, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(folder, fcntl.LOCK_EX)  # both pods may start at once
-        _copy_login(node)
+        copy_login(node)
     finally:
         os.close(folder)
-
-
-def _copy_login(node: NodeFiles) -> None:
-    """Copy a gateway's login from /etc/bgplb, where charts up to 0.4.0 keep it, unless the pods have a key.
-
-    A new key would make the server revoke the login of the agent that still runs. The originals stay for that agent,
-    and for a rollback.
-    """
-    if (node.pod_certificates / "etcd.key").exists():
-        return
-    try:
-        ca, certificate, key = ((node.certificates / file).read_bytes() for file in CERTIFICATES)
-        users = x509.load_pem_x509_certificate(certificate).subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-    except (OSError, ValueError):  # enrolment will request one
-        return
-    if not any(str(user.value).startswith(USER) for user in users):  # an orchestrator's, or an operator's
-        return
-    for file, data in zip(CERTIFICATES, (ca, certificate, key), strict=True):  # the key is last, and marks completion
-        state_file.write(node.pod_certificates / file, data)
-    structlog.get_logger().info("key and certificates copied", source=str(node.certificates))

@@ -220,11 +220,11 @@ async def test_the_enroller_creates_only_its_own_secret():
     empty = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": OWN, "labels": LABELS}, "type": "Opaque"}
     assert secrets.apply.mock_calls == [call(f"/api/v1/namespaces/ns/secrets/{OWN}", empty, MANAGER)]
     assert secrets.data[OWN] == OLD
-    for secrets in (Secrets(OLD, 404), Secrets(403, OLD)):
-        assert (await secrets.kept.restore(), secrets.written, secrets.apply.called) == ([OLD], [], False)
+    secrets = Secrets(OLD, 404)
+    assert (await secrets.kept.restore(), secrets.written, secrets.apply.called) == ([OLD], [], False)
 
 
-@pytest.mark.parametrize("copies", [(500, OLD), (OLD, 500), (OLD, 403), (403, 404)], ids=range(4))
+@pytest.mark.parametrize("copies", [(500, OLD), (OLD, 500), (OLD, 403), (403, OLD)], ids=range(4))
 async def test_a_secret_that_cannot_be_read_does_not_count_as_lost(copies):
     with pytest.raises(ApiError):
         await Secrets(*copies).kept.restore()

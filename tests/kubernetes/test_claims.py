@@ -10,8 +10,6 @@ from fsm.records._claims import CLAIMS_KIND, RELEASE_VERB, ClaimBucket
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.kube.api.resources import GROUPS, NAMESPACES, NETWORK_GATEWAYS, NODES, POLICIES, POOLS
 from orchestrator.kube.inputs import _closed
-from orchestrator.kube.status import egress_status
-from orchestrator.kube.status._assignments import assignment_fields
 from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Delete
 from tests.kubernetes import test_controller
@@ -137,14 +135,14 @@ async def test_the_cluster_remembers_what_an_older_backup_lacks(site):
     await eventually(lambda: stored(operator).gateway == HASHED, "the later assignment counts")
 
 
-async def test_a_reassignment_outlasts_a_restore_although_the_crd_lacks_its_time(site, monkeypatch):
+async def test_a_reassignment_outlasts_a_restore_although_the_status_lacks_its_time(site):
     operator, _ = site
     orchestrators, world, backup = operator.orchestrators, operator.orchestrators.world, stored(operator)
-    monkeypatch.setattr(egress_status, "assignment_fields", lambda x, spec, _: assignment_fields(x, spec, False))
     assert (await request(operator, "egress-reassign", "team.web", HASHED)).accepted
     found = await operator.until(TEAM, "web", lambda found: assigned(found) == HASHED, "it is published")
-    assert "assignedTime" not in found["status"]
     await orchestrators.kill("orch-1")
+    del found["status"]["assignedTime"]
+    await operator.api.apply(f"{TEAM.path}/web/status", {"status": found["status"]})
     world.put(KEY, backup)
     world.put(KEYS.meta, replace(world.read(KEYS.meta, Meta), restored_ms=wall_ms()))
     await operator.start("orch-2")

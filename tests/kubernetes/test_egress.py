@@ -93,5 +93,3 @@ def test_egress_policy_status_waits_for_the_network_gateways_status_until_a_time
         clock.seconds += POLICIES_WAIT_S
     status, *_ = published(controller.plan(subject, {}, "now"))
     assert (status["servingGatewayNode"], status["state"]) == ("gw-a", "Unattached")
-    controller.crd_outdated()
-    assert published(controller.plan(subject, {}, "now"))[0].keys() == status.keys() - {"state"}

@@ -14,6 +14,7 @@ from orchestrator.daemon.clock import BootClock
 from orchestrator.doctor.cluster import check_cluster
 from orchestrator.kube.api.client import ApiError
 from orchestrator.kube.api.resources import EVENTS, GROUPS, NODES, PEERS, POOLS, ROUTES
+from orchestrator.kube.api.workqueue import OUTDATED_CRD
 from orchestrator.kube.crds import KINDS, definition
 from orchestrator.kube.inputs import node_lifecycle
 from orchestrator.kube.services.service import METALLB_ANNOTATION
@@ -216,25 +217,25 @@ async def test_a_service_with_an_address_outside_its_pool_is_explained_until_it_
     await operator.delete(OURS, "shop")
 
 
-@pytest.mark.parametrize("shown", ["64+2^64", None])
-async def test_a_dual_stack_pool_gets_its_status_even_if_the_crd_lacks_the_free_count(
-    api: ControlPlane, operator: Operator, shown: str | None
+async def test_an_outdated_crd_is_reported_and_the_status_follows_once_it_is_applied(
+    api: ControlPlane, operator: Operator
 ) -> None:
     field = "/spec/versions/0/schema/openAPIV3Schema/properties/status/properties/freeByFamily"
-    if shown is None:
-        patch = json.dumps([{"op": "remove", "path": field}])
-        await asyncio.to_thread(api.kubectl, "patch", "crd/eippools.networking.example.net", "--type=json", "-p", patch)
+    patch = json.dumps([{"op": "remove", "path": field}])
+    await asyncio.to_thread(api.kubectl, "patch", "crd/eippools.networking.example.net", "--type=json", "-p", patch)
     try:
         await operator.apply(GROUPS, "group", GROUP)
         await operator.apply(
             POOLS, "web", WEB | {"aggregateIPv6": "2001:db8::/48", "addresses": ["192.0.2.0/26", "2001:db8::/64"]}
         )
         await operator.start()
-        found = await operator.until(
-            POOLS, "web", lambda found: ready(found) and "addressesFree" in found["status"], "counted"
-        )
-        assert (found["status"]["addressesFree"], found["status"].get("freeByFamily")) == (2**53, shown)
+        await operator.until(ROUTES, "web", ready, "the pool is served all the same")
+        async with asyncio.timeout(30):
+            while OUTDATED_CRD not in str(await query_orchestrator(operator, {"cmd": "status"})):
+                await asyncio.sleep(0.2)
     finally:
         await asyncio.to_thread(
             api.kubectl, "apply", "--server-side", "--force-conflicts", "-f", str(CHART / "crds/eippools.yaml")
         )
+    found = await operator.until(POOLS, "web", lambda x: "addressesFree" in x.get("status", {}), "it is counted")
+    assert (found["status"]["addressesFree"], found["status"]["freeByFamily"]) == (2**53, "64+2^64")

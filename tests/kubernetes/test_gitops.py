@@ -21,7 +21,7 @@ from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.cluster import ClusterMember
 from orchestrator.site.join.protocol import Token
 from orchestrator.wiring.enrolment import utc_now
-from tests.compat.releases import unpack
+from tests.compat.releases import PREVIOUS, unpack
 from tests.contract.auth.joinable_site import HOST, JoinableSite
 from tests.contract.auth.server import server as server
 from tests.contract.auth.test_cluster_join import new_token
@@ -107,6 +107,15 @@ class Deployed(JoinableSite):
         assert len(keys) == 4
         return keys
 
+    async def join_with_spares_only(self) -> dict[str, str]:
+        """Leave the Secrets as 0.5.0 and earlier do, whose Role does not allow this enroller's own."""
+        api = self.connect(self.cluster.kubeconfig())
+        await ClusterMember(api, SYSTEM, self.client, self.joining_token, BootClock(), utc_now).refresh()
+        self.delete(*OWN)
+        keys = self.keys(SPARES)
+        assert len(keys) == 4
+        return keys
+
     async def readmit(self) -> None:
         await self.run("cluster remove")
         self.joining_token = await new_token(self)
@@ -151,11 +160,27 @@ async def site(cluster: ControlPlane, server: tuple[Path, EtcdCluster]) -> Async
     made.remove_node_namespace()
 
 
+@pytest.mark.parametrize("options", [(), FORCE], ids=["plain", "forced"])
+async def test_keys_survive_an_upgrade_from_the_previous_release_and_a_rollback(
+    site: Deployed, tmp_path: Path, options: tuple[str, ...]
+) -> None:
+    keys = await site.install(released(PREVIOUS, tmp_path))
+    site.cluster.kubectl("delete", "eg", "default")
+    for command in (("upgrade", CHART), ("rollback", 1), ("upgrade", CHART)):
+        site.helm(*command, *options)
+        assert site.keys() == keys, command
+        assert (await site.doctor()).word is (Severity.WARN if options else Severity.OK), "forcing empties the spares"
+        await site.enroller().refresh()
+        assert site.keys() == site.keys(SPARES) == keys, command
+    assert site.cluster.get("eg")["items"] == [], "the operator has deleted it"
+
+
 @pytest.mark.parametrize(("version", "options"), [("0.4.0", FORCE), ("0.5.0", FORCE), ("0.5.0", ())])
-async def test_keys_survive_an_upgrade_from_a_release_and_a_rollback(
+async def test_keys_that_only_the_spares_have_survive_an_upgrade(
     site: Deployed, tmp_path: Path, version: str, options: tuple[str, ...]
 ) -> None:
-    keys = await site.install(released(version, tmp_path))
+    site.helm("install", released(version, tmp_path), "--skip-crds")
+    keys = await site.join_with_spares_only()
     assert (site.keys(), (await site.doctor()).word) == ({}, Severity.WARN)
     site.cluster.kubectl("delete", "eg", "default")
     for _ in range(2):
@@ -164,21 +189,16 @@ async def test_keys_survive_an_upgrade_from_a_release_and_a_rollback(
     await site.enroller().refresh()
     assert (await site.doctor()).word is Severity.OK
     assert site.cluster.get("eg")["items"] == [], "the operator has deleted it"
-    site.helm("rollback", 1)
-    assert site.keys(SPARES) == keys
 
 
-async def test_the_manual_repairs_a_forced_rollback_and_a_later_key_wins(site: Deployed, tmp_path: Path) -> None:
-    first = await site.install(released("0.5.0", tmp_path))
-    site.helm("upgrade", CHART)
-    site.helm("rollback", 1, *FORCE)
-    assert "Rolling back" in (await site.doctor()).cure
-    (commands,) = read_page("docs/gitops.md").section("Rolling back").blocks("sh")
-    GuideRunner(site.cluster, tmp_path / "clone").type(commands)
-    assert site.keys(SPARES) == first
-
+async def test_a_forced_upgrade_keeps_a_later_key_that_only_the_spare_has(site: Deployed) -> None:
+    """That is what a cluster has that returned to 0.5.0 and then joined again."""
+    first = await site.install()
+    outdated = {name: site.data(name) for name in OWN}
     await site.readmit()
     await site.enroller().refresh()
+    for name, data in outdated.items():
+        site.overwrite(name, data)
     second = site.keys(SPARES)
     assert second != first == site.keys()
     site.helm("upgrade", CHART, *FORCE)
@@ -195,12 +215,14 @@ async def test_a_reinstallation_has_the_same_keys_and_an_edge_gateway(site: Depl
 
 
 async def test_rendered_manifests_migrate_while_pruning(site: Deployed, tmp_path: Path) -> None:
-    found = []
-    for chart, names in ((released("0.5.0", tmp_path), SPARES), (CHART, OWN)):
+    def apply(chart: Path) -> None:
         site.cluster.kubectl("apply", "--prune", LABEL, "--filename=-", given=site.helm("template", chart))
-        await site.enroller().refresh()
-        found.append(site.keys(names))
-    assert found[0] == found[1] != {}
+
+    apply(released("0.5.0", tmp_path))
+    keys = await site.join_with_spares_only()
+    apply(CHART)
+    await site.enroller().refresh()
+    assert site.keys() == keys
 
 
 def altered(wanted: Any, live: Any, path: str) -> Iterator[str]:

@@ -19,7 +19,6 @@ from orchestrator.kube.services.service import (
 )
 from orchestrator.kube.services.service_annotations import pending_reason
 from tests.kubernetes import test_metallb
-from tests.kubernetes.cluster import CRDS
 from tests.kubernetes.generated_services import POOL_SPECS, addresses_of, generate, manifest
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, address, annotations, reason
 
@@ -179,15 +178,3 @@ async def test_a_change_of_the_family_policy_keeps_the_address(operator):
         found = await operator.until(OURS, "shop", pinned, policy)
         assert "192.0.2.65" in address(found).split()
         assert not reason(found, CHANGED)
-
-
-async def test_an_outdated_crd_still_gets_the_rest_of_the_status(operator, cluster):
-    field = "/spec/versions/0/schema/openAPIV3Schema/properties/status/properties/assigned"
-    patch = json.dumps([{"op": "remove", "path": field}])
-    await asyncio.to_thread(cluster.kubectl, "patch", "crd/eippools.networking.example.net", "--type=json", "-p", patch)
-    try:
-        await apply(operator, manifest("shop", "four"))
-        found = await operator.until(POOLS, "four", test_metallb.reports_addresses_used(1), "it is counted")
-        assert "assigned" not in found["status"]
-    finally:
-        await asyncio.to_thread(cluster.kubectl, "apply", "--server-side", "--force-conflicts", "-f", str(CRDS))

@@ -19,7 +19,7 @@ OWN, SPARES = ("cluster-key", "orchestrator-keys"), ("cluster", "orchestrator-lo
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReleasedChartLab]:
-    with ReleasedChartLab.running("podgit", tmp_path_factory.mktemp("pods"), "0.5.0") as lab:
+    with ReleasedChartLab.running("podgit", tmp_path_factory.mktemp("pods")) as lab:
         yield lab
 
 
@@ -40,7 +40,7 @@ def force_upgrade(lab: ReleasedChartLab) -> None:
 
 
 def test_a_forced_upgrade_from_the_release_keeps_the_keys(lab: ReleasedChartLab) -> None:
-    before = keys(lab, SPARES)
+    before = keys(lab, OWN)
     assert len(before) == 4
     kubectl.kubectl(lab, "apply", "--server-side", "--force-conflicts", f"--filename={chart.CHART / 'crds'}")
     force_upgrade(lab)

@@ -1,4 +1,4 @@
-"""The chart on real nodes: an upgrade from 0.4.0, a rollback, and rendered manifests on a read-only /etc. In order."""
+"""The chart on real nodes: an upgrade, a rollback, and rendered manifests on a read-only /etc. In order."""
 
 import os
 import shlex
@@ -14,30 +14,27 @@ from bgplb_lab.pods import chart, events
 from bgplb_lab.probes import Prober
 from bgplb_lab.topology import ProxyMode
 
-from tests.compat.releases import unpack
+from tests.compat.releases import PREVIOUS, unpack
 from tests.docs.pages import read_page
 from tests.lab.rented_server import RentedServerLab
 from tests.packages.built import packages
-from tests.packages.upgrading import WITH_HOST_ETCD, released_packages
+from tests.packages.upgrading import released_packages
 from tests.pinned import outside_time_limit
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 
-OLD_FOLDER, NEW_FOLDER = "/etc/bgplb", "/var/lib/bgplb/pki"
+ETC_FOLDER, KEY_FOLDER = "/etc/bgplb", "/var/lib/bgplb/pki"
 SMALL = "--set=orchestrators=1"
 
 
 class ReleasedChartLab(RentedServerLab):
-    """Starts with the chart and the image of a release, by default the last one to keep certificates in /etc.
+    """Starts with the chart and the image of the previous release, and with its packages on the server."""
 
-    The server starts with the distribution's etcd.
-    """
-
-    def __init__(self, lab_id: str, folder: Path, version: str = "0.4.0") -> None:
+    def __init__(self, lab_id: str, folder: Path) -> None:
         super().__init__(lab_id, folder, ProxyMode.IPTABLES)
-        self.debs = sorted((released_packages(WITH_HOST_ETCD, folder) / "server").glob("*.deb"))
+        self.debs = sorted((released_packages(PREVIOUS, folder) / "server").glob("*.deb"))
         self.release = folder / "release"
-        unpack(version, self.release)
+        unpack(PREVIOUS, self.release)
         with outside_time_limit():
             build = [sys.executable, self.release / "deploy/image/build.py"]
             subprocess.run(build, env=os.environ | {"PYTHONPATH": str(self.release)}, check=True)
@@ -65,8 +62,8 @@ def wait_ok(lab: RentedServerLab) -> None:
     assert kubectl.wait_reachable(lab, *addresses.SERVICES)
 
 
-def keys(lab: RentedServerLab, folder: str) -> list[str]:
-    paths = (f"{folder}/etcd.key", "/var/lib/bgplb/wireguard.key")
+def keys(lab: RentedServerLab) -> list[str]:
+    paths = (f"{KEY_FOLDER}/etcd.key", "/var/lib/bgplb/wireguard.key")
     return [
         sha256(lab.path_in(node, path).read_bytes()).hexdigest() for node in lab.topology.gateways for path in paths
     ]
@@ -74,16 +71,16 @@ def keys(lab: RentedServerLab, folder: str) -> list[str]:
 
 def test_gateways_keep_their_keys_through_an_upgrade_and_a_rollback(lab: RentedServerLab) -> None:
     wait_ok(lab)
-    before = keys(lab, OLD_FOLDER)
+    before = keys(lab)
     kubectl.kubectl(lab, "apply", "--server-side", "--force-conflicts", f"--filename={chart.CHART / 'crds'}")
     upgrade = ("upgrade", "bgplb", str(chart.CHART), *lab.values, SMALL)
-    for command, folder in ((upgrade, NEW_FOLDER), (("rollback", "bgplb"), OLD_FOLDER), (upgrade, NEW_FOLDER)):
+    for command in (upgrade, ("rollback", "bgplb"), upgrade):
         chart.helm(lab, *command)
         wait_ok(lab)
-        assert keys(lab, folder) == before, command[0]
+        assert keys(lab) == before, command[0]
 
 
-def test_upgrading_the_server_moves_etcd_and_loses_no_packet(lab: RentedServerLab) -> None:
+def test_upgrading_the_server_loses_no_packet(lab: RentedServerLab) -> None:
     lab.server.receive((packages()[0].parent / "server").glob("*.deb"), "/root/new")
     lab.server.type("apt-get install ./new/*.deb")
     wait_ok(lab)
@@ -95,21 +92,20 @@ def test_upgrading_the_server_moves_etcd_and_loses_no_packet(lab: RentedServerLa
     assert done.returncode == 0
     assert prober.stop().counts.lost == 0
     assert observe.pool(lab)["epoch"] == epoch
-    assert lab.server.main_pid("etcd") == lab.server.main_pid("bgplb-etcd") != 0, "etcd.service is a second name"
 
 
-def test_helm_uninstall_removes_the_keys_of_both_releases(lab: RentedServerLab) -> None:
+def test_helm_uninstall_leaves_nothing_after_an_upgrade(lab: RentedServerLab) -> None:
     assert events.uninstall(lab) == []
 
 
 def test_rendered_manifests_serve_on_nodes_with_a_read_only_etc(lab: RentedServerLab) -> None:
     for node in lab.topology.gateways:  # each has its own mount namespace, with a tmpfs as /etc
-        if lab.path_in(node, OLD_FOLDER).exists():
-            lab.run_on(node, "umount", OLD_FOLDER)
-            lab.run_on(node, "rmdir", OLD_FOLDER)
+        if lab.path_in(node, ETC_FOLDER).exists():
+            lab.run_on(node, "umount", ETC_FOLDER)
+            lab.run_on(node, "rmdir", ETC_FOLDER)
         lab.run_on(node, "mount", "-o", "remount,bind,ro", "/etc")
         with pytest.raises(OSError, match="Read-only"):
-            lab.path_in(node, OLD_FOLDER).mkdir()
+            lab.path_in(node, ETC_FOLDER).mkdir()
     kubectl.apply(lab, chart.helm(lab, "template", "bgplb", str(chart.CHART), *lab.values, SMALL))
     chart.wait_for_rollout(lab, chart.NAMESPACE, chart.ORCHESTRATORS)
     kubectl.apply_services(lab)

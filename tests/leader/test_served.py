@@ -148,7 +148,7 @@ async def test_conditions_and_the_metric_say_served_only_if_the_owner_is_confirm
     service = Service(BasicMetadata("shop", "team"), outbound="")
     served = service_status.served_condition(service, POOL, (), known, unconfirmed)
     (gateway,) = egress_status.for_network_gateway(Object(Metadata(ONE.name)), known, {}, "now", unconfirmed)
-    (policy,) = egress_status.for_policy(Object(Metadata("web", "team")), known, True, {}, "now", True, unconfirmed)
+    (policy,) = egress_status.for_policy(Object(Metadata("web", "team")), known, True, {}, "now", unconfirmed)
     (write,) = _service_patches.for_served(service, served, "now", lambda _: "Ready")
     assert {condition(each.body["status"])["status"] for each in (gateway, policy, write)} == {expected}
     metrics = replica_metrics(ReplicaSnapshot(pools=known.pools, confirmed_gateways=set(site.gateways) - unconfirmed))

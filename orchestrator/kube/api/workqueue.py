@@ -23,6 +23,7 @@ CONFLICT_BACKOFF_S = 2.0
 """The maximum retry delay after a 409 Conflict, which is transient."""
 DOWN_PAUSE_S = 1.0
 """The minimum pause of the whole queue when the API server is unreachable or failing."""
+OUTDATED_CRD = "apply the current CRD of that kind, as Helm does not upgrade CRDs"
 
 WorkItem = tuple[str, str]
 """(kind, name)"""
@@ -109,8 +110,9 @@ class WorkQueue:
             self._backoffs_s.pop(subject, None)
             self.error = ""
         except ApiError as error:
-            new = not self._is_retry(subject) and str(error) != self.error
-            self.error = str(error)
+            text = f"{error}; {OUTDATED_CRD}" if error.unknown_field else str(error)
+            new = not self._is_retry(subject) and text != self.error
+            self.error = text
             if new:
                 self._log("Kubernetes API write failed", object="/".join(subject), reason=self.error)
             if error.is_server_error:  # pause the whole queue instead of retrying every object

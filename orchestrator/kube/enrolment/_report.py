@@ -46,7 +46,7 @@ async def publish(api: Api, namespace: str, warning: HostWarning | None) -> None
                 _path(namespace), head | {"data": {ENTRY: msgspec.json.encode([warning]).decode()}}, MANAGER
             )
     except ApiError as error:
-        if error.code not in (403, 404):  # an earlier chart's Role, or nothing to clear
+        if error.code != 404:  # there was nothing to clear
             raise
 
 

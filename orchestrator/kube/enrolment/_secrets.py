@@ -1,7 +1,7 @@
 """Keeps the enroller's keys where a deployment tool cannot destroy them.
 
 The enroller creates its own Secrets, which no tool tracks. It also fills a spare of each, which the chart declares
-empty. 0.5.0 and earlier have only the spares, so these carry the keys through an upgrade and a rollback.
+empty. Each is repaired from the other.
 """
 
 import base64
@@ -92,16 +92,14 @@ class KeptSecret:
             try:
                 found[name] = _decode(await self._api.call("GET", f"{self._resource.path}/{name}"))
             except ApiError as error:
-                if error.code == 403 and name == own:
-                    continue  # an earlier chart's Role
-                if error.code == 404 and name == own:
-                    found[name] = Secret()
-                elif error.code != 404 or not found:
+                if error.code != 404:
                     raise
+                if name == own:
+                    found[name] = Secret()
         return found
 
     def versions(self, stored: Mapping[str, Secret]) -> list[Entries]:
-        """Return the distinct intact copies. The spare precedes its original, as it is the newer after a rollback."""
+        """Return the distinct intact copies. The spare precedes its original, as it is written last."""
         distinct: list[Entries] = []
         for data in (self._remembered, *(stored[name].data for name in reversed(list(stored)))):
             if data not in distinct and self._layout.is_intact(data):

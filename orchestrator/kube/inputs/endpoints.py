@@ -19,7 +19,7 @@ WITH_CLUSTER_IP = f"{SERVICE_LABEL},!service.kubernetes.io/headless"
 VERSIONS = {"IPv4": 4, "IPv6": 6}
 NOT_PERMITTED = (
     "may not list and watch endpointslices.discovery.k8s.io, so pools do not follow the endpoints of Services;"
-    " upgrade the ClusterRole bgplb-orchestrator"
+    " apply the chart's ClusterRole bgplb-orchestrator"
 )
 
 

@@ -14,7 +14,6 @@ from fsm.ports import Clock
 from fsm.records import NodeReport, PoolSpec
 from fsm.records.cluster import MAX_HOST_BACKENDS, Backend, PodTarget
 from fsm.records.replacement import Replacement
-from fsm.records.services import OUTBOUND_PODS
 from orchestrator.config.problems import Problem
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.intent.loader import Intent
@@ -168,11 +167,7 @@ class IntentFeed:
             pods.needed.set()
         if pods.informer.forbidden or not pods.informer.synced:
             return PodView(error=NOT_ENABLED if pods.informer.forbidden else "")
-        return PodView(pods.index, steers=self._steers_pods)
-
-    def _steers_pods(self, gateway: str) -> bool:
-        agent = self._cache.agents.get(("node", gateway))
-        return agent is not None and OUTBOUND_PODS in agent.capabilities
+        return PodView(pods.index, steers=lambda gateway: ("node", gateway) in self._cache.agents)
 
     def _ready_endpoints(self) -> list[Endpoint] | None:
         """Return the ready endpoints of the Services that have an address of a pool, sorted; None while unknown."""

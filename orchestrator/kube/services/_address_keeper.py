@@ -52,7 +52,7 @@ class AddressKeeper:
         self.handover = Handover(self.claims, self._is_annotated, self.metallb_ranges)
 
     def load(self, pool: str, status: Json) -> None:
-        """Load an earlier leader's records. `assigned` reveals the Services that were deleted while there was none."""
+        """Load the last leader's records. `assigned` reveals the Services that were deleted while there was none."""
         self.released.load_status(pool, status.get("released", ()))
         for key, addresses in read_entries(status.get("assigned", ())).items():
             service = self.service(key)

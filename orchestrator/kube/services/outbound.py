@@ -66,7 +66,7 @@ def assign_sources(
         own = gateways.get(pool.gateway_ref, ())
         reasons += first_of.items()
         if unsteered := [node for node in nodes if node in own and not pods.steers(node)]:
-            text = f"pods are on {name_list(unsteered)}, whose node agent is not running or too old for outbound pods"
+            text = f"pods are on {name_list(unsteered)}, whose node agent is not running"
             reasons.append(("OutboundAgentMissing", text))
         if unsteered := [node for node in nodes if node not in own and node not in agents]:
             text = f"pods are on {name_list(unsteered)}, where the DaemonSet {AGENT_NAMESPACE}/{AGENT_SET}"

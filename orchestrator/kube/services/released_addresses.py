@@ -47,7 +47,7 @@ class ReleasedAddresses:
         return [{"service": service, "addresses": list(addresses)} for service, addresses in released.items()]
 
     def load_status(self, pool: str, entries: Sequence[Json]) -> None:
-        """Load an earlier leader's `status.released` of the EIPPool. Entries already in memory take precedence."""
+        """Load the last leader's `status.released` of the EIPPool. Entries already in memory take precedence."""
         self._by_pool[pool] = read_entries(entries) | self._by_pool.get(pool, {})
         self._evict(self._by_pool[pool])
 

@@ -8,6 +8,7 @@ from fsm.policy.table import PolicyState
 from fsm.records import EgressPolicySpec
 from orchestrator.daemon.clock import iso
 from orchestrator.kube.api.resources import Json, Object
+from orchestrator.migrations.kube_objects import missing_assignment_time_ms
 
 GATEWAY_FIELD, TIME_FIELD = "assignedGatewayNode", "assignedTime"
 _NAME = re.compile(r"[a-z0-9][-a-z0-9]{0,62}")
@@ -36,21 +37,18 @@ def _time_ms(text: str) -> int:
 
 
 def dated_assignment(policy: Object, restored_ms: int, now: str) -> Assignment:
-    """Return the published assignment. Without a time, as under an older CRD, it is as recent as etcd's restore.
-
-    That holds only for an object that existed then. A restore with a future date would undo every reassignment.
-    """
+    """Return the published assignment, with a time even if the status has none."""
     at_ms, gateway = published_assignment(policy)
-    if gateway and not at_ms and _time_ms(policy.metadata.creation_timestamp) < restored_ms <= _time_ms(now):
-        at_ms = restored_ms
+    if gateway and not at_ms:
+        at_ms = missing_assignment_time_ms(_time_ms(policy.metadata.creation_timestamp), restored_ms, _time_ms(now))
     return Assignment(at_ms, gateway)
 
 
-def assignment_fields(published: Assignment, stored: EgressPolicySpec | None, with_time: bool) -> Json:
+def assignment_fields(published: Assignment, stored: EgressPolicySpec | None) -> Json:
     """Return the status fields. A published assignment that etcd has yet to adopt stays, as it is the only copy."""
     at_ms, gateway = published
     is_live = stored is not None and stored.gateway and stored.state != PolicyState.TERMINATING
     if stored is not None and is_live and stored.assigned_ms >= at_ms:
         at_ms, gateway = stored.assigned_ms, stored.gateway
-    fields = {GATEWAY_FIELD: gateway, TIME_FIELD: iso(at_ms) if with_time else None}
+    fields = {GATEWAY_FIELD: gateway, TIME_FIELD: iso(at_ms)}
     return {name: value for name, value in fields.items() if value}

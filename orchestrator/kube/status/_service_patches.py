@@ -21,6 +21,7 @@ from orchestrator.kube.status.events import event
 from orchestrator.kube.status.patches import Write
 from orchestrator.kube.status.pools import UNCONFIRMED
 from orchestrator.kube.status.service_status import SERVED_REASON
+from orchestrator.migrations.kube_objects import has_unmarked_pin
 
 WAITING_MANAGER = "bgplb-reason"
 """The field manager of a Service's Waiting condition."""
@@ -60,9 +61,9 @@ def with_pin_marker(service: Service, write: Write, in_group: Callable[[str], st
 
 
 def for_marker(service: Service) -> Iterator[Write]:
-    """Yield the API write, if any, that marks an earlier release's pin, or unmarks one that the user has replaced."""
-    is_our_pin = ADDRESSES_ANNOTATION in service.ours
-    if service.ours and service.addresses and service.marked != is_our_pin:
+    """Yield the API write, if any, that marks a pin of ours, or unmarks one that the user has replaced."""
+    is_replaced = service.marked and ADDRESSES_ANNOTATION not in service.ours
+    if service.ours and service.addresses and (is_replaced or has_unmarked_pin(service)):
         current = {METALLB_ANNOTATION: service.metallb_pool, ADDRESSES_ANNOTATION: ",".join(sorted(service.asked))}
         body = {"metadata": {"annotations": {name: current[name] for name in service.ours}}}
         write = _service_write(service, body, ANNOTATION_MANAGER)

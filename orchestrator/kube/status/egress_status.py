@@ -70,14 +70,11 @@ def for_policy(
     owned: bool,
     problems: Mapping[tuple[str, str], tuple[str, ...]],
     now: str,
-    with_state: bool = True,
     unconfirmed: Collection[str] = (),
-    with_time: bool = True,
 ) -> Iterator[patches.Write]:
     """Yield the API write, if any, that updates a NetworkEgressPolicy's status.
 
-    `owned` says whether its namespace owns its VPC. `with_state` is False if the installed CRD lacks `status.state`,
-    and `with_time` if it lacks `status.assignedTime`.
+    `owned` says whether its namespace owns its VPC.
     """
     key, generation, vpc = key_of(obj), obj.metadata.generation, obj.spec.get("vpcRef")
     spec = cache.egress_policies().get(key) if owned else None
@@ -85,13 +82,12 @@ def for_policy(
     record = cache.pools.get(gateway.pool) if gateway is not None else None
     status: Json = {"observedGeneration": generation}
     if owned:
-        status |= assignment_fields(dated_assignment(obj, cache.meta.restored_ms, now), spec, with_time)
+        status |= assignment_fields(dated_assignment(obj, cache.meta.restored_ms, now), spec)
     if record is not None and record.owner:
         status["servingGatewayNode"] = record.owner
     errors = problems.get((POLICIES.kind, key), ())
     state, message = current_state(spec, policy_view(cache)) if spec else (str(PolicyState.PENDING), "not accepted yet")
-    if with_state:
-        status["state"] = state
+    status["state"] = state
     if not owned:
         accepted = False, "OwnershipDenied", f"namespace {obj.metadata.namespace} does not own VPC {vpc}"
     elif errors:

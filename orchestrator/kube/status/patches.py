@@ -17,7 +17,6 @@ from orchestrator.kube.services.outbound import worker_status
 from orchestrator.kube.status.conditions import condition, stamped
 from orchestrator.kube.status.events import move_events, pool_events
 from orchestrator.kube.status.pools import (
-    HANDSHAKE_TIME,
     MAX_FREE,
     RESERVED_SUFFIX,
     GatewayViews,
@@ -32,7 +31,6 @@ from orchestrator.kube.status.pools import (
 from orchestrator.kube.status.service_status import public_address
 from orchestrator.store.cache import StoreCache
 
-FREE_BY_FAMILY = "freeByFamily"
 WRITE_FAILED = "WriteFailed"
 MANAGED_LABELS = {"app.kubernetes.io/managed-by": "bgplb"}
 """The label on the IPAddressPools that bgplb manages."""
@@ -95,14 +93,10 @@ class StatusContext:
     """MetalLB advertisements that also select the pool."""
     metallb_error: str = ""
     """Why the pool's IPAddressPool cannot be written, for example because MetalLB's webhook is down."""
-    handshake_times: bool = True
-    """False if the installed TunnelPeer CRD lacks the field for them."""
     processed_generation: int | None = None
     """The object's generation that the leader has accepted or refused; None stands for the current one."""
     unconfirmed: Collection[str] = ()
     """The gateways that are not observed to work."""
-    free_by_family: bool = True
-    """False if the installed EIPPool CRD lacks the field for it."""
     assigned: Sequence[Json] = ()
     """The pool's Services whose addresses bgplb keeps."""
     offer: Offer | None = field(default_factory=Offer)
@@ -147,8 +141,8 @@ def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
             status["conditions"].append(condition("Claimed", True, "ObjectsVanished", offer.message))
         for shard in cache.shard_records(name):
             mark_unconfirmed(status, shard, context.unconfirmed)
-        if context.free_by_family and spec and context.used is not None and (free := free_text(spec, context.used)):
-            status[FREE_BY_FAMILY] = free
+        if spec and context.used is not None and (free := free_text(spec, context.used)):
+            status["freeByFamily"] = free
         status["released"] = list(context.released)
         if context.assigned:
             status["assigned"] = list(context.assigned)
@@ -275,9 +269,6 @@ def for_peer(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
             yield Write(PEERS, name, None, uid=obj.metadata.uid)
     elif view is not None:
         spec, status = tunnel_peer(cache, group, view, obj.status.get("edges", ()) if obj is not None else ())
-        if not context.handshake_times:
-            for edge in status["edges"]:
-                edge.pop(HANDSHAKE_TIME, None)
         yield from _derived_object(PEERS, name, obj, spec, status, context.now)
 
 

@@ -19,7 +19,6 @@ from orchestrator.kube.metallb import advertisements
 from orchestrator.kube.metallb.metallb_queue import MetalLBQueue
 from orchestrator.kube.status import patches
 from orchestrator.kube.status import pools as status
-from orchestrator.kube.status._assignments import TIME_FIELD
 from orchestrator.kube.status.pools import RESERVED_SUFFIX
 from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
 from orchestrator.status.confirmation import confirmed_gateways
@@ -29,11 +28,8 @@ GATEWAY_INTERVAL_S = 1.0
 """The interval at which gateway health is evaluated for status updates."""
 CONFIRMED_FOR_S = 5.0
 """How long a gateway counts as working after it was last observed to, so that a failover needs no extra writes."""
-OLD_PEER_CRD_S = 600.0
-"""How long an optional status field is left out after an outdated CRD rejected it."""
 OLD_METALLB_PAUSE_S = 60.0
 """How long writes to MetalLB pause after it rejects an unknown field. They then resume, in case it was upgraded."""
-_NEWER_POLICY_FIELDS = ("status.state", f"status.{TIME_FIELD}")
 
 
 class StatusWriter:
@@ -61,7 +57,6 @@ class StatusWriter:
         self._postponed: set[WorkItem] = set()
         self._old_metallb = float("-inf"), ""
         """Until when MetalLB counts as too old, and the field that it did not know."""
-        self._old_peer_crd_until_s = self._old_pool_crd_until_s = self._no_assigned_until_s = float("-inf")
         self.address_pools = MetalLBQueue(api, self._plan, self._on_metallb_response, clock, wall_ms, log)
         self.queue = WorkQueue(api, self._status_writes, self._on_response, clock, wall_ms, log)
 
@@ -168,15 +163,9 @@ class StatusWriter:
             by_kind = {each.resource.kind: each.objects.values() for each in self._watched.advertisements}
             announced = advertisements.selecting(name, by_kind)
             released, assigned = self._watched.services.address_records(name)
-            if self._clock.now() >= self._no_assigned_until_s:
-                context = replace(context, assigned=assigned)
             error = self.address_pools.errors().get(name, "")
-            context = replace(context, released=released, announced=announced, metallb_error=error)
+            context = replace(context, released=released, assigned=assigned, announced=announced, metallb_error=error)
             context = replace(context, offer=self._watched.services.offer(name), left_open=self._feed.left_open(name))
-            if self._clock.now() < self._old_pool_crd_until_s:
-                context = replace(context, free_by_family=False)
-        elif self._clock.now() < self._old_peer_crd_until_s:
-            context = replace(context, handshake_times=False)
         return planner(name, self._cache, cluster, context)
 
     def _on_metallb_response(self, write: patches.Write, response: bytes | ApiError) -> None:
@@ -187,19 +176,11 @@ class StatusWriter:
         self._on_response(write, response)
 
     def _on_response(self, write: patches.Write, response: bytes | ApiError) -> None:
-        """Cache the object that a Kubernetes write returned, or note an outdated CRD if a field was unknown."""
+        """Cache the object that a Kubernetes write returned, or note that MetalLB does not know a field."""
         metallb = self._watched.metallb
         if isinstance(response, bytes):
             if not self._watched.egress.on_response(write.resource, response):
                 self._watched.objects.get(write.resource, metallb).update(response)
-        elif response.unknown_field in _NEWER_POLICY_FIELDS and write.resource.kind in egress_controller.KINDS:
-            self._watched.egress.crd_outdated(response.unknown_field.removeprefix("status."))
-        elif response.unknown_field.endswith(status.HANDSHAKE_TIME):
-            self._old_peer_crd_until_s = self._clock.now() + OLD_PEER_CRD_S
-        elif response.unknown_field.endswith(patches.FREE_BY_FAMILY):
-            self._old_pool_crd_until_s = self._clock.now() + OLD_PEER_CRD_S
-        elif response.unknown_field == "status.assigned":
-            self._no_assigned_until_s = self._clock.now() + OLD_PEER_CRD_S
         elif write.resource == metallb.resource:
             if response.unknown_field:
                 self._old_metallb = self._clock.now() + OLD_METALLB_PAUSE_S, response.unknown_field

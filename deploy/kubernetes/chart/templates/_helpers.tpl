@@ -5,26 +5,9 @@
 {{- end }}
 {{- end }}
 
-{{- /* `helm upgrade --reuse-values` from a chart without these values leaves them unset. Keep what that chart used. */}}
-{{- define "bgplb.earlierDefaults" }}
-priorityClassName: system-cluster-critical
-resources: {requests: {cpu: 100m, memory: 200Mi}, limits: {memory: 500Mi}}
-enrolmentResources: {requests: {cpu: 10m, memory: 80Mi}, limits: {memory: 200Mi}}
-gateways:
-  etcdEndpoints: []
-  config: {}
-  resources: {requests: {cpu: 250m, memory: 150Mi}}
-  tolerations: [{operator: Exists}]
-  priorityClassName: system-node-critical
-compute:
-  config: {}
-  resources: {requests: {cpu: 50m, memory: 120Mi}}
-  tolerations: [{operator: Exists}]
-  priorityClassName: system-node-critical
-{{- end }}
-
+{{- /* The values, with defaults for those that a stored release lacks. */}}
 {{- define "bgplb.values" }}
-{{- $values := include "bgplb.earlierDefaults" . | fromYaml }}
+{{- $values := include "bgplb.missingValues" . | fromYaml }}
 {{- $sections := pick $values "gateways" "compute" }}
 {{- range $name, $value := .Values }}{{ $_ := set $values $name $value }}{{ end }}
 {{- range $role, $section := $sections }}

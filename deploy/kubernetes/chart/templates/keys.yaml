@@ -1,7 +1,7 @@
 {{- if .Values.server }}
 {{- $namespace := .Release.Namespace }}
-# The enroller keeps its keys in Secrets that it creates itself, and fills these two as spares. 0.5.0 and earlier have only
-# these, so they must stay in the chart: an upgrade would prune them before the new enroller has read them.
+# The enroller keeps its keys in Secrets that it creates itself, and fills these two as spares. They may be the only
+# copies, so they must stay in the chart: an upgrade would prune them before the new enroller has read them.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -21,26 +21,6 @@ metadata:
   namespace: {{ $namespace }}
   labels: {app.kubernetes.io/part-of: bgplb}
 type: Opaque
-{{- /* A forced upgrade empties the spares before any new pod runs. So if only a spare has the keys, or those of the
-current token, a hook first copies it. Helm neither updates nor deletes what a hook has created. */}}
-{{- $tokenID := .Values.token | default "" | trunc 8 | b64enc }}
-{{- range $name, $spareName := dict "cluster-key" "cluster" "orchestrator-keys" "orchestrator-logins" }}
-{{- $own := (lookup "v1" "Secret" $namespace $name).data | default dict }}
-{{- $spare := (lookup "v1" "Secret" $namespace $spareName).data | default dict }}
-{{- $rejoined := and $tokenID (eq (get $spare "token-id") $tokenID) (ne (get $own "token-id") $tokenID) }}
-{{- if and $spare (or (not $own) $rejoined) }}
----
-apiVersion: v1
-kind: Secret
-metadata:
-  name: {{ $name }}
-  namespace: {{ $namespace }}
-  labels: {app.kubernetes.io/managed-by: bgplb-enroller}
-  annotations: {helm.sh/hook: "pre-install,pre-upgrade"}
-type: Opaque
-data: {{ toJson $spare }}
-{{- end }}
-{{- end }}
 ---
 # Kubernetes would fill a Secret of the type service-account-token with the token of any account in the namespace.
 apiVersion: admissionregistration.k8s.io/v1

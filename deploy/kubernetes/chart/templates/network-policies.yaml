@@ -1,9 +1,3 @@
-{{- /* `helm upgrade --reuse-values` from a chart without these values sets only those on its command line. */}}
-{{- define "bgplb.networkPolicyDefaults" }}
-apiServerPorts: [443, 6443]
-notificationPorts: [25, 80, 443, 465, 587]
-{{- end }}
-
 {{- /* An egress rule for TCP. Arguments: the ports and the CIDRs; an empty list allows all. Without CIDRs it has no
 `to`, because Cilium matches no node, and so no API server on one, against an ipBlock, not even 0.0.0.0/0. */}}
 {{- define "bgplb.tcpRule" }}

@@ -82,8 +82,6 @@ spec:
                     {{- range $file := list "orch-1.pem" "orch-1.key" "orch-2.pem" "orch-2.key" "orch-3.pem" "orch-3.key" }}
                     - {key: {{ $file }}, path: {{ $file }}}
                     {{- end }}
-              # The spare overrides it unless it is empty, because an older image renews only the spare.
-              - secret: {name: orchestrator-logins, optional: true}
               {{- with .Values.notificationsSecret }}
               - secret: {name: {{ quote . }}, optional: true, items: [{key: notifications.yaml, path: notifications.yaml}, {key: dns.yaml, path: dns.yaml}]}
               {{- end }}

@@ -82,7 +82,7 @@ spec:
           image: {{ $values.image | quote }}
           {{- include "bgplb.fields" (list 10 (dict "imagePullPolicy" $values.imagePullPolicy "resources" $values.enrolmentResources)) }}
           command: [bgplb, node-agent, pod, {{ $command }}{{ if and $compute (eq $command "stop-all") }}, --compute{{ end }}]
-          env:  # not options, which an older image would reject
+          env:
             - {name: BGPLB_API_GROUP, value: networking.example.net}
             - {name: {{ ternary "BGPLB_DETACH" "BGPLB_KEEP_CLEANUP" (eq $command "stop-all") }}, value: "true"}
           securityContext:
