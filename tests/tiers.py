@@ -109,7 +109,7 @@ AREAS = {
     "egress-tenants": _files("egress", "abuse_report boot_isolation compute_pod separation"),
     "kubernetes": (
         *_files("kubernetes", "controller existing_cluster informer local_and_shared metallb platform_settings plugin"),
-        *_files("kubernetes", "api pool_index service_input"),
+        *_files("kubernetes", "api large_objects pool_index service_input"),
         *_labs("kubernetes"),
     ),
     "addresses": (

@@ -29,7 +29,7 @@ def content(folder: Path) -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize("user", ["bgplb-node-gw-a", "bgplb-node-gw-a_1f2e3d4c", "bgplb-node-shortened+_1f2e3d4c"])
-def test_an_earlier_charts_login_is_copied_once_and_stays_for_a_rollback(tmp_path: Path, user: str) -> None:
+def test_an_earlier_charts_login_is_copied_once_and_stays_for_its_agent(tmp_path: Path, user: str) -> None:
     node = NodeFiles(tmp_path)
     login = issue(node.certificates, user)
     prepare(node)
