@@ -136,10 +136,23 @@ not loaded the EIPPools, as after its start, the policies that compare with them
 
 `bgplb-services` also copies a Service's annotation `networking.example.net/eip-pool` to `metallb.io/address-pool`, and
 keeps the copy up to date. Without that policy (Kubernetes below 1.36, or installed without Helm), the leader does it a
-moment later.
+moment later. MetalLB may warn of "no available IPs" meanwhile, which the event `PoolSelected` then supersedes.
 
 If a Service has no address after some seconds, `kubectl describe service` shows the reason: as an event, and in the
-condition `networking.example.net/Waiting`.
+condition `networking.example.net/Waiting`. A Service that names no pool is never changed. It only gets the event
+`NoPoolNamed`, if it is left to MetalLB and no pool assigns addresses automatically.
+
+## Sizes
+
+bgplb reads objects of any size, and all of a Service's source ranges. The API server refuses an object that its etcd
+does not store, by default one above 1.5 MiB. If an object has no room left for bgplb's status or annotations, it gets
+the event `TooLarge`. Use `kubectl apply --server-side` for a manifest above 256 KiB, which does not fit into the
+annotation that a plain `apply` adds.
+
+## Moves
+
+Each move of a pool gives it the event `Moved`, with the cause and the outage that `bgplb history` shows. If traffic
+resumes only after that event, the outage follows in `OutageMeasured`.
 
 ## Kept addresses
 
@@ -169,7 +182,8 @@ pool has `keepAddresses: false`. It also survives [the loss of the cluster](../c
 ## Conditions
 
 Every `status` has `conditions`; `kubectl wait --for=condition=Ready eip/NAME` waits for one. The kinds that you
-write also have `status.observedGeneration`, the generation of `spec` that the status describes.
+write also have `status.observedGeneration`, the generation of `spec` that the status describes. Every condition has
+it too, except on a Service without a generation, as is usual.
 
 """
 
