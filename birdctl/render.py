@@ -7,7 +7,7 @@ has BFD on the wildcard port (UDP 3784, RFC 5881 section 4).
 """
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -34,6 +34,8 @@ timeformat log "%FT%T.%3f";
 # timer that runs out wakes it.
 _DEVICE = f"protocol device {names.PREFIX}device {{\n\tscan time 1;\n}}\n"
 _GLOB_CHARS = "?*["
+_STANDARD_IDLE_INTERVAL_MS = 1000
+"""The least that RFC 5880 section 6.8.3 allows. It applies to the fabric's router, which may be of any make."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +43,7 @@ class Bfd:
     """BFD timers (RFC 5880), equal on both ends. A neighbour is down after multiplier x interval.
 
     `interval_ms` is 10..10000 and `multiplier` 2..255. `idle_interval_ms` applies while the session is down. It is
-    below the 1000 ms of RFC 5880 section 6.8.3 to detect recovery sooner, which is harmless on our own tunnels.
+    below the 1000 ms of RFC 5880 section 6.8.3 to detect recovery sooner, and so applies only on our own tunnels.
     """
 
     interval_ms: int = 50
@@ -240,7 +242,7 @@ def gateway_text(config: GatewayConfig) -> str:
     parts = [
         _HEADER + _PREAMBLE + f"router id {config.router_id};\n",
         _DEVICE,
-        _bfd(config.bfd, config.sessions, *([config.fabric.interface] if config.fabric else [])),
+        _bfd(config.bfd, config.sessions, config.fabric),
         *(_static(names.probe_protocol(v), v, config.probe_prefixes, disabled=False) for v in versions),
         f"filter {names.PREFIX}out {{\n"
         f'\tif proto ~ "{names.PREFIX}pool*" || proto ~ "{names.PREFIX}probe*" then accept;\n'
@@ -325,17 +327,22 @@ def _signal(version: int, config: EdgeConfig) -> str:
     )
 
 
-def _bfd(bfd: Bfd, sessions: Sequence[BgpSession], *others: str) -> str:
+def _bfd(bfd: Bfd, sessions: Sequence[BgpSession], fabric: Fabric | None = None) -> str:
+    interfaces = _bfd_interfaces([each.interface for each in sessions], bfd) if sessions else ""
+    if fabric is not None:
+        standard = replace(bfd, idle_interval_ms=max(bfd.idle_interval_ms, _STANDARD_IDLE_INTERVAL_MS))
+        interfaces += _bfd_interfaces([fabric.interface], standard)
+    return f"protocol bfd {names.PREFIX}bfd {{\n\taccept direct;\n\tstrict bind on;\n{interfaces}}}\n"
+
+
+def _bfd_interfaces(interfaces: Sequence[str], bfd: Bfd) -> str:
     # Named interfaces only: a pattern would also match tunnels that are not in this configuration.
-    patterns = ", ".join(f'"{_checked_interface(name)}"' for name in (*(s.interface for s in sessions), *others))
-    interfaces = (
+    patterns = ", ".join(f'"{_checked_interface(name)}"' for name in interfaces)
+    return (
         f"\tinterface {patterns} {{\n"
         f"\t\tinterval {bfd.interval_ms} ms;\n\t\tmultiplier {bfd.multiplier};\n"
         f"\t\tidle tx interval {bfd.idle_interval_ms} ms;\n\t}};\n"
-        if sessions
-        else ""
     )
-    return f"protocol bfd {names.PREFIX}bfd {{\n\taccept direct;\n\tstrict bind on;\n{interfaces}}}\n"
 
 
 def _filter(name: str, prefixes: Iterable[Network], version: int, config: EdgeConfig) -> str:

@@ -123,6 +123,12 @@ class WarningKind(Declaration):
         "its LAN is not known: {reason}",
         "correct that, or list the gateway under 'lans' in the EdgeGateway (docs/homes.md)",
     )
+    FABRIC_BFD = _warning(
+        "fabric-bfd",
+        "A gateway's BGP session with the fabric's router has no BFD, so egress fails over slowly (docs/egress.md).",
+        "its BGP session with the fabric's router {router} has no BFD, so the router needs seconds to notice its loss",
+        "turn on BFD for this neighbour on the router, and admit UDP port 3784 on both",
+    )
     REPLY_MTU = _warning(
         "reply-mtu",
         "A gateway cannot keep the tunnel's MTU for Cilium's replies.",

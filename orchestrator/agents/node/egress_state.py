@@ -8,6 +8,7 @@ from itertools import islice
 from dataplane.conntrack.control import SYSCTLS, SyncStatus
 from dataplane.host.sysctl import IPV6_FORWARDING
 from dataplane.model import FABRIC_RULE, TABLE_MAIN, KernelState, Link, Route, Rule, canonical
+from dataplane.nft.bfd import source_port_rules
 from dataplane.nft.egress import PORTS, PROBE_ZONE, ComputeEgressRules, GatewayEgressRules, SnatMapping
 from dataplane.probe import _tenant as stand_in
 from fsm._numbers import RulePriority
@@ -192,6 +193,8 @@ def kernel_state(config: Egress, state: EgressState, uplink: Uplink | None) -> K
     parts = {"fabric": KernelState(routes=frozenset(routes), sysctls=sysctls)}
     if config.tenants:
         parts["compute node"] = _compute_node_state(config, state)
+    if uplink is not None and config.address is not None:
+        parts["BFD"] = KernelState(nft=source_port_rules(config.address, config.router))
     if uplink is not None and any(spec.inner for spec in state.gateways.values()):
         parts["gateway"] = _gateway_state(config, state, uplink)
     return merge_desired({name: DesiredState(part) for name, part in parts.items()})[0].kernel

@@ -22,6 +22,7 @@ from dataplane.nft._list_table import ListTable
 from dataplane.nft._owned import OwnedTable
 from dataplane.nft._path_table import for_edge, for_gateway
 from dataplane.nft.allow_lists import allow_list_rules
+from dataplane.nft.bfd import source_port_rules
 from dataplane.nft.outbound import OutboundPool, outbound_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.return_routes import return_route_rules
@@ -92,6 +93,7 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield pod_rules(pods, MASK, prefixes)
     fabric, inner = ("fab0", TUNNELS, SEGMENTS, (egress.SnatMapping(prefixes[0], public),)), tuple(hosts)
     yield egress.GatewayEgressRules(*fabric, prefixes, inner, inner, inner, ((pool, session),)).ruleset()
+    yield source_port_rules("2001:db8::a", "2001:db8::1")
     zones, ports = ({"a": 1, "b": 2}, {1: hosts[:1], 2: hosts[1:]}), {1: 100, 2: 100}
     probes = {pool: session}, (public, pool)
     yield egress.ComputeEgressRules("fab0", SEGMENTS, *zones, PRIVATE_RANGES, ports, *probes).ruleset()

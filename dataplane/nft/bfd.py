@@ -1,0 +1,33 @@
+"""The chain of the table ``inet bgplb`` that gives BFD a source port which other routers accept. No I/O."""
+
+from ipaddress import ip_address
+
+from dataplane.nft.rules import Json, chain, is_, rules, ruleset_of
+from fsm._numbers import Priority
+
+CONTROL_PORT, LOWEST_SOURCE_PORT = 3784, 49152
+"""RFC 5881 section 4."""
+SOURCE_PORT = 63784
+"""Above Linux's default range for sockets without a port of their own, so that no other session has it."""
+
+
+def source_port_rules(address: str, router: str) -> str:
+    """Rewrite a source port that is too low, in the BFD packets from this host's IPv6 `address` to `router`.
+
+    BIRD lets the kernel choose the port, from a range that all programs share. The rewrite is stateless, because NAT
+    would miss a session that began before the rule. A router identifies a session by its discriminator, so one that is
+    up survives the change, and it answers to the control port.
+    """
+    port = _field("udp", "sport")
+    rule = [
+        is_(_field("ip6", "saddr"), str(ip_address(address))),
+        is_(_field("ip6", "daddr"), str(ip_address(router))),
+        is_(_field("udp", "dport"), CONTROL_PORT),
+        is_(port, LOWEST_SOURCE_PORT, "<"),
+        {"mangle": {"key": port, "value": SOURCE_PORT}},
+    ]
+    return ruleset_of([chain("fabric_bfd", "filter", "output", Priority.MANGLE)], rules("fabric_bfd", [rule]))
+
+
+def _field(protocol: str, name: str) -> Json:
+    return {"payload": {"protocol": protocol, "field": name}}
