@@ -1,8 +1,8 @@
 """The package list and the version, which pyproject.toml cannot express.
 
 `deploy/lab` is the package `bgplb_lab`; setuptools' automatic discovery cannot combine
-such a mapping with discovery of the others, so both are put together here. The units and monitoring
-files are installed as `bgplb_data`, where `orchestrator.resources` finds them.
+such a mapping with discovery of the others, so both are put together here. The units, monitoring
+files and fail2ban action are installed as `bgplb_data`, where `orchestrator.resources` finds them.
 """
 
 from runpy import run_path
@@ -11,7 +11,7 @@ from setuptools import find_packages, setup
 
 PRODUCT = ["fsm", "birdctl", "dataplane", "orchestrator"]
 LAB = "deploy/lab"
-DATA = {f"bgplb_data.{name}": f"deploy/{name}" for name in ("systemd", "monitoring")}
+DATA = {f"bgplb_data.{name}": f"deploy/{name}" for name in ("systemd", "monitoring", "fail2ban")}
 
 setup(
     version=run_path("orchestrator/version.py")["build_version"](),

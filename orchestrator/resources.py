@@ -1,4 +1,4 @@
-"""Locates the systemd units, alert rules and dashboard that every installation of bgplb carries."""
+"""Locates the systemd units, alert rules, dashboard and fail2ban action that every installation of bgplb carries."""
 
 from pathlib import Path
 from typing import Literal
@@ -6,7 +6,7 @@ from typing import Literal
 _ROOT = Path(__file__).resolve().parents[1]
 
 
-def resource_directory(name: Literal["systemd", "monitoring"]) -> Path:
+def resource_directory(name: Literal["systemd", "monitoring", "fail2ban"]) -> Path:
     """Return the directory with the files of `deploy/<name>`.
 
     Wheels and Debian packages install them under `bgplb_data` (see setup.py); a checkout uses them in place.

@@ -63,6 +63,7 @@ def install(root: Path, parts: Parts, version: str, etcd: list[Component]) -> li
     (root / "etc/bgplb").mkdir(parents=True)
     needrestart = ensure_parent(root / "etc/needrestart/conf.d/bgplb.conf")
     shutil.copyfile(Path(__file__).with_name("needrestart.conf"), needrestart)
+    shutil.copyfile(ROOT / "deploy/fail2ban/bgplb.py", ensure_parent(root / "usr/share/bgplb/fail2ban/bgplb.py"))
     _install_docs(root)
     return components
 

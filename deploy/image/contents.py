@@ -149,7 +149,7 @@ def libraries(place: Path, arch: str) -> None:
 
 def product_sources() -> dict[Path, bytes]:
     """Read the files that bgplb is built from, by their path in the repository."""
-    tops = (ROOT / name for name in (*SOURCES, "deploy/lab", "deploy/systemd", "deploy/monitoring"))
+    tops = (ROOT / name for name in (*SOURCES, "deploy/lab", "deploy/systemd", "deploy/monitoring", "deploy/fail2ban"))
     files = sorted(path for top in tops for path in (top.rglob("*") if top.is_dir() else [top]) if path.is_file())
     return {path.relative_to(ROOT): path.read_bytes() for path in files if "__pycache__" not in path.parts}
 

@@ -45,6 +45,11 @@ def test_go_programs_come_with_their_licences_and_etcd_with_its_fixes(unpacked: 
     assert version.startswith("3.5.") and not open_advisories(version)
 
 
+def test_packages_contain_the_fail2ban_action_where_the_manual_says(unpacked: Path) -> None:
+    (path,) = re.findall(r"`/(usr/share/\S+/bgplb\.py)`", (REPOSITORY / "docs/allow-lists.md").read_text())
+    assert (unpacked / path).read_text() == (REPOSITORY / "deploy/fail2ban/bgplb.py").read_text()
+
+
 def test_a_servers_packages_fit_in_80_mib() -> None:
     assert sum(package.stat().st_size for package in packages()) <= 80 * 2**20
 

@@ -1,4 +1,4 @@
-"""A wheel, built from the source distribution, carries the systemd units and the monitoring files."""
+"""A wheel, built from the source distribution, carries the systemd units, monitoring files and fail2ban action."""
 
 import shutil
 import subprocess
@@ -32,7 +32,8 @@ def test_a_wheel_has_the_same_resources_as_a_checkout(tmp_path: Path) -> None:
     (source,) = tmp_path.glob("bgplb-*")
     installed = tmp_path / "installed"
     shutil.unpack_archive(build("wheel", source), installed, "zip")
-    for name, example in (("systemd", "etcd.service.d/bgplb.conf"), ("monitoring", "dashboard.json")):
+    examples = {"systemd": "etcd.service.d/bgplb.conf", "monitoring": "dashboard.json", "fail2ban": "bgplb.py"}
+    for name, example in examples.items():
         found = Path(subprocess.check_output([sys.executable, "-Sc", LOCATE, name], cwd=installed, text=True).strip())
         assert found.is_relative_to(installed)
         assert (found / example).is_file()
