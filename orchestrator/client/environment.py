@@ -142,6 +142,7 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
         return run(coroutine)
     interrupted = Future[None]()
     with ThreadPoolExecutor(1) as executor:  # a thread runs only one loop at a time
+        executor.submit(lambda: None).result()  # a thread whose start is interrupted would not be waited for
         try:
             return executor.submit(run, interruptible()).result()
         except (KeyboardInterrupt, SystemExit):  # signals reach only the main thread

@@ -7,9 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from orchestrator.cli.operate import gateway
+from orchestrator.cli.operate import gateway, local_orchestrator
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import send_request
+from orchestrator.daemon.admin_client import AdminError
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, POOL, FakeSite
 
@@ -76,3 +77,15 @@ def test_drain_whose_wait_ends_says_that_it_stays(
 
     monkeypatch.setattr(gateway, "await_drained", wait)
     assert "gw-a stays drained until" in bgplb("gateway", "drain", "gw-a", "--reason", "x").stderr
+
+
+def test_unanswered_mute_says_that_its_outcome_is_unknown(
+    bgplb: Run, cli_site: FakeSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def no_answer(*_: object) -> None:
+        raise AdminError("no answer") from TimeoutError()
+
+    monkeypatch.setattr(local_orchestrator, "query_admin", no_answer)
+    config = "name: orch-1\nmanifests: /nowhere\netcd: {endpoints: ['http://127.0.0.1:1']}\n"
+    (cli_site.folder / "orchestrator.yaml").write_text(config)
+    assert "it is unknown whether" in bgplb("notify", "unmute").stderr

@@ -28,6 +28,8 @@ OrchestratorOption = Annotated[
     ),
 ]
 TIMEOUT_S = 10.0
+_CHANGES = ("mute", "acknowledge")
+_UNKNOWN = "\nit is unknown whether the orchestrator has made the change; 'bgplb status' shows it"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,8 @@ class LocalOrchestrator:
         except AdminError as error:
             if isinstance(error.__cause__, FileNotFoundError | ConnectionRefusedError):
                 return None
-            raise BgplbError(ExitCode.UNREACHABLE, str(error)) from error
+            may_be_done = request["cmd"] in _CHANGES and not isinstance(error.__cause__, PermissionError)
+            raise BgplbError(ExitCode.UNREACHABLE, f"{error}{_UNKNOWN if may_be_done else ''}") from error
         except CommandRefused as error:
             text = f"the orchestrator refuses the request: {error}; after an installation, run 'bgplb upgrade'"
             raise BgplbError(ExitCode.REFUSED, text) from error
