@@ -164,7 +164,7 @@ def _claim_prefixes(
 def resolve_overlaps(state: FenceState) -> FenceState:
     """Return the fencing state with overlapping prefixes kept only by the pool that has the highest epoch.
 
-    State saved by older versions may have such overlaps.
+    A state file may have such overlaps.
     """
     pools, holders = dict(state.pools), dict[str, str]()
     overlaps = overlapping((prefix for current in pools.values() for prefix in current.command.prefixes), ())

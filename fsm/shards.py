@@ -1,17 +1,17 @@
 """The shards of an active-active pool: one state machine for each share of its clients.
 
-Shard 0 is the pool's own state machine, so it serves all clients wherever the others are unknown, as in an earlier
-release. The others are named POOL.INDEX, which no manifest can be. Their specs are derived and never stored.
+Shard 0 is the pool's own state machine, so it serves all clients wherever the others are unknown. The others are
+named POOL.INDEX, which no manifest can be. Their specs are derived and never stored.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # `bgplb status` imports this module, and the records are slow to load
-    from fsm.records import EdgeGatewaySpec, Identity, PoolSpec
+    from fsm.records import PoolSpec
 
 MAX_SPREAD = 16
 SHARDS_CAPABILITY = "shards"
@@ -55,19 +55,10 @@ def shard_names(spec: PoolSpec) -> list[str]:
     return [shard_name(pool_name(spec.name), index) for index in range(spec.spread)]
 
 
-def outdated_edges(group: EdgeGatewaySpec | None, identities: Mapping[tuple[str, str], Identity]) -> list[str]:
-    """Return the group's edges whose agents could not divide clients when they were last seen."""
-    known = (identities.get(("edge", edge.name)) for edge in (group.edges if group else ()))
-    return [edge.name for edge in known if edge is not None and not edge.supports_shards]
-
-
-def shard_specs(pool: PoolSpec, existing: Iterable[str], *, supported: bool) -> Iterator[PoolSpec]:
-    """Yield a spec for each shard, with the `spread` that is in force. Surplus `existing` ones are marked as deleted.
-
-    A pool is not spread unless all its edges support that, since they must agree on each client's gateway.
-    """
+def shard_specs(pool: PoolSpec, existing: Iterable[str]) -> Iterator[PoolSpec]:
+    """Yield a spec for each shard, with the `spread` that is in force. Surplus `existing` ones are deleted."""
     needs_one_owner = pool.session_addresses or pool.locator
-    first = replace(pool, spread=min(pool.spread, MAX_SPREAD) if supported and not needs_one_owner else 1)
+    first = replace(pool, spread=1 if needs_one_owner else min(pool.spread, MAX_SPREAD))
     names = shard_names(first)
     yield from (replace(first, name=name) for name in names)
     for name in existing:

@@ -108,6 +108,7 @@ class NotReady(StrEnum):
     HEALTH_CHECK = "HealthCheckNotPassing"
     NOT_FORWARDING = "NotForwarding"
     NOT_ALLOWED = "NotAllowed"
+    UNSUPPORTED = "UnsupportedRelease"
 
 
 class Impairment(StrEnum):

@@ -4,15 +4,15 @@ from collections.abc import Iterable, Mapping
 
 from fsm._backend.comparison import backend_reports
 from fsm.health.gateway import GatewayView
-from fsm.records import AgentRecord, Condition, NodePoolReport, PoolSpec
-from fsm.records._backends import CHOOSES_BACKEND, BackendReport, BackendState
+from fsm.records import Condition, NodePoolReport, PoolSpec
+from fsm.records._backends import BackendReport, BackendState
 from fsm.records.forwarding import Forward
 from fsm.records.return_routes import gateway_digest
 from fsm.text import name_list
 from fsm.types import Probe
 
 ON_BACKUP_BACKEND, BACKUP_BACKEND_DOWN = "OnBackupBackend", "BackupBackendDown"
-_BACKUP_BACKEND_ABSENT, _BACKUP_BACKEND_UNSUPPORTED = "BackupBackendAbsent", "BackupBackendUnsupported"
+_BACKUP_BACKEND_ABSENT = "BackupBackendAbsent"
 _RESULTS: Mapping[str, str] = {
     Probe.FAILING: "fails its check",
     Probe.DOUBTFUL: "has an unstable check",
@@ -51,16 +51,6 @@ def backup_result(spec: PoolSpec, report: BackendReport) -> str:
 
 def _result(result: str, error: str) -> str:
     return _RESULTS.get(result, "passes its check") + (f" ({error})" if error else "")
-
-
-def older_gateway_conditions(spec: PoolSpec, agents: Iterable[AgentRecord | None]) -> list[Condition]:
-    """Return a condition if one of `agents` ignores the pool's backup."""
-    has_backup = any(each.backup_port for each in spec.forwards)
-    older = [each.name for each in agents if each and CHOOSES_BACKEND not in each.capabilities] if has_backup else []
-    if not older:
-        return []
-    text = f"the release on {name_list(older)} ignores the backup {backup_name(spec)}"
-    return [Condition(_BACKUP_BACKEND_UNSUPPORTED, "OlderGateway", text)]
 
 
 def backend_conditions(

@@ -33,11 +33,11 @@ class _Draft:
 
 
 def learn(
-    group: EdgeGatewaySpec, witnesses: Mapping[str, Witness], too_old: Collection[str], now_ms: int
+    group: EdgeGatewaySpec, witnesses: Mapping[str, Witness], untold: Collection[str], now_ms: int
 ) -> tuple[EdgeGatewaySpec, dict[str, LanSurvey]]:
     """Return `group` with its LANs brought up to date, and the survey in which each gateway is to take part.
 
-    `witnesses` are its running gateways, and `too_old` those whose agent reports no evidence. Such a gateway stays in
+    `witnesses` are its running gateways, and `untold` those last seen without evidence. Such a gateway stays in
     `lan_unknown` until it is decided, so that its upgrade takes no pool from it.
     """
     progress = survey.progress(witnesses, now_ms)
@@ -46,7 +46,7 @@ def learn(
         revision.place(linked)
     lans = revision.result()
     decided = {name for lan in lans for name in lan.gateways}
-    unknown = tuple(x for x in group.gateways if x not in decided and (x in too_old or x in group.lan_unknown))
+    unknown = tuple(x for x in group.gateways if x not in decided and (x in untold or x in group.lan_unknown))
     if (lans, unknown) != (group.lans, group.lan_unknown):
         group = replace(group, lans=lans, lan_unknown=unknown)
     return group, progress.requests(witnesses) if revision.has_questions() else {}

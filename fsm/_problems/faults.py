@@ -201,8 +201,8 @@ class FaultKind(Declaration):
     )
     OWNER_NOTICES_MISSING = _fault(
         "owner-notices-missing",
-        "A stateless filter drops owner notices, or an edge or leader runs 0.2.0.",
-        "let them pass inside the tunnel, and upgrade the edge and the orchestrators",
+        "A stateless filter drops owner notices.",
+        "let them pass inside the tunnel",
     )
     KUBE_PROXY = _fault(
         "kube-proxy",

@@ -50,6 +50,15 @@ _gateway = partial(
 REASONS = {
     "Problem": Problem("A daemon reports an error, such as a rejected manifest.", layer=Layer.CONFIGURATION),
     "HostWarning": Problem("A host is about to fail, for example because its disk is full.", layer=Layer.CONFIGURATION),
+    "UnsupportedRelease": Problem(
+        "A daemon is too old to run beside this version. Such a gateway gets no pool, such an edge counts as down and "
+        "gets no filtered port, and such an orchestrator rejects the store.",
+        "upgrade it; see docs/upgrades.md",
+        layer=Layer.CONFIGURATION,
+        text="{brief} ({version}) to run beside this version; {detail}",
+        brief="{role} {host} is too old",
+        breaks=(Part.LINE, Part.EDGE_AGENT),
+    ),
     "EdgeNotReporting": _silent_edge("An edge's agent sends no heartbeats.", text="edge {host}: its agent is {state}"),
     "EdgeNotReporting/dead": _silent_edge("A whole server is down.", text="server {host} is down: no gateway hears it"),
     "ServerDown": Problem(
@@ -226,12 +235,6 @@ CONDITIONS = {
         brief="a gateway has no address for the backend of {pool}",
         breaks=_CLIENTS,
     ),
-    "NameUnsupported": _name(
-        "A gateway's release cannot resolve a backend's name, so it cannot serve the pool.",
-        "upgrade that gateway, or give the backend's address",
-        brief="a gateway is too old for the named backend of {pool}",
-        breaks=_CLIENTS,
-    ),
     "NameOutdated": _name(
         "A backend's name has vanished, or has only refused addresses. Another device may take its last address.",
         "renew the host's DHCP lease, or correct its record; on a gateway, 'getent ahosts NAME' shows the answer",
@@ -247,13 +250,6 @@ CONDITIONS = {
         "The pool's primary backend has failed, so new connections go to its backup.",
         "start the primary service; connections return by themselves: docs/backup-backend.md",
         brief="{pool} is served by its backup backend",
-    ),
-    "BackupBackendUnsupported": Problem(
-        "A gateway's release ignores the pool's backup backend, so its check of the pool does not count.",
-        "upgrade that gateway, or remove the backup: bgplb expose add PORTS --backup none",
-        layer=Layer.PROBE,
-        brief="a gateway is too old for the backup backend of {pool}",
-        breaks=_CLIENTS,
     ),
     "BackupBackendDown": Problem(
         "The pool's backup backend does not pass its check, so it could not take over.",
@@ -370,6 +366,7 @@ NOT_READY = {
     "HealthCheckNotPassing": Problem("A pool's health check does not pass on it."),
     "NotAllowed": Problem("A pool's `gateways` or LAN exclude it."),
     "NotForwarding": Problem("A fault on it blocks a pool's traffic."),
+    "UnsupportedRelease": Problem("Its agent is too old to run beside this version, or was when it last ran."),
 }
 """Why a gateway cannot take a pool, by `NotReady`."""
 

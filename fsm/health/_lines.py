@@ -16,7 +16,7 @@ from fsm.records._sources import MAX_CHANGES, SourceChange, SourceHistory
 INTERVAL_S, UNCHANGED_INTERVAL_S = 30.0, 600.0
 """Between two probes of a tunnel that `may_be_stuck`, and of any other."""
 MAX_UNANSWERED = 10
-"""A gateway that has answered none of this many probes is taken for an older release, and rarely asked."""
+"""A gateway that has answered none of this many probes is rarely asked."""
 CONFIRM_INTERVAL_S = 6.0
 FLOWS, QUORUM = 4, 3
 """The flows of a probe that confirms another line, and how many of them must arrive, in each direction."""

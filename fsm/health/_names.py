@@ -5,13 +5,13 @@ No condition moves a pool. A gateway without an address fails the pool's health 
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from fsm._reasons import NAME_DISPUTED, NAME_OUTDATED, NAME_UNRESOLVED, NAME_UNSUPPORTED
+from fsm._reasons import NAME_DISPUTED, NAME_OUTDATED, NAME_UNRESOLVED
 from fsm.health.gateway import GatewayView
 from fsm.records import Condition, EdgeGatewaySpec, NodePoolReport, PoolSpec
-from fsm.records._host_names import NameAnswer, NameKey, NameProblem, is_name, named_targets
+from fsm.records._host_names import NameAnswer, NameKey, NameProblem, named_targets
 from fsm.text import name_list
 
-NAME_CONDITIONS = (NAME_UNSUPPORTED, NAME_UNRESOLVED, NAME_OUTDATED, NAME_DISPUTED)
+NAME_CONDITIONS = (NAME_UNRESOLVED, NAME_OUTDATED, NAME_DISPUTED)
 Answers = Mapping[NameKey, Mapping[str, NameAnswer]]
 """For each name, by gateway."""
 
@@ -56,23 +56,6 @@ def comparable_reports(reports: Mapping[str, NodePoolReport]) -> Mapping[str, No
         return answer.is_new and any(each.key == answer.key and each.address != answer.address for each in owners)
 
     return {name: x for name, x in reports.items() if x.announcing or not any(map(is_ahead, x.names))}
-
-
-def rejecting_gateways(spec: PoolSpec, gateways: Mapping[str, GatewayView]) -> list[str]:
-    """Return the gateways whose release rejects the pool for a name. They count as failing its health check.
-
-    A backup's name is no reason, because they ignore the backup.
-    """
-    if not any(is_name(each.to) for each in spec.forwards):
-        return []
-    return [name for name, view in gateways.items() if view.rejects_names]
-
-
-def older_gateway_conditions(spec: PoolSpec, gateways: Mapping[str, GatewayView]) -> list[Condition]:
-    if not (older := rejecting_gateways(spec, gateways)):
-        return []
-    names = name_list({each.to for each in spec.forwards if is_name(each.to)})
-    return [Condition(NAME_UNSUPPORTED, "OlderGateway", f"the release on {name_list(older)} cannot resolve {names}")]
 
 
 def _describe(pairs: Iterable[tuple[str, NameAnswer]]) -> str:

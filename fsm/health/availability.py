@@ -74,7 +74,7 @@ def path_conditions(
             fault for edge, fault in owner.edge_faults if edge in unmapped and fault.kind == FaultKind.RULES_REFUSED
         )
         refusal = next((each for each in refusals if blocks(replace(each, certain=True), spec.addresses)), None)
-        text = f"{', '.join(unmapped)} has not applied {_edge_settings(spec)}; if this lasts, upgrade its agent"
+        text = f"{', '.join(unmapped)} has not applied {_edge_settings(spec)}"
         text = f"{', '.join(unmapped)}: {refusal.detail}" if refusal else text
         conditions.append(Condition(PATH_BLOCKED, NOT_MAPPED, text))
     elif updating:
@@ -96,11 +96,9 @@ def _edges_behind(spec: PoolSpec, reports: Mapping[str, EdgePoolReport]) -> tupl
 
 
 def _edge_settings(spec: PoolSpec) -> str:
-    """Name the pool's settings that an edge is most likely too old for."""
-    if any((x.deny or x.deny_lists or x.is_limited) and not x.allow_lists for x in spec.port_mappings):
-        return "the deny list or limit, and an agent that is too old for them still serves those clients"
-    if any(mapping.sources or mapping.allow_lists for mapping in spec.port_mappings):
-        return "the allow-list, and an agent that is too old to filter keeps the port closed"
+    """Name the pool's settings that an edge must apply."""
+    if any(mapping.is_filtered or mapping.is_limited for mapping in spec.port_mappings):
+        return "portMappings with their lists and limits"
     return "the source NAT for outbound traffic" if spec.source_nat else "portMappings or proxyNeighbors"
 
 

@@ -9,9 +9,6 @@ from fsm.health.gateway import GatewayView, HealthSnapshot
 from fsm.records import NodeReport, PoolSpec
 from fsm.types import Feature, family_of
 
-PER_FAMILY_HEALTH = "per-family-health"
-"""The capability of an edge agent that reports each address family separately."""
-
 
 @dataclass(frozen=True, slots=True)
 class Requirements:

@@ -18,7 +18,6 @@ from fsm.records import (
     PathFault,
     SyncReport,
 )
-from fsm.records._host_names import RESOLVES_NAMES
 from fsm.types import PROBE_UNFIT_AFTER, Feature, Health, Heartbeat, Impairment, NotReady, Probe, Session
 
 NO_OBSERVATION = GatewayObservation()
@@ -58,6 +57,8 @@ class HealthSnapshot:
     """The gateways that cannot carry tenants' traffic."""
     abstaining: frozenset[str] = frozenset()
     """The edges that lack the address family in question."""
+    unsupported: frozenset[str] = frozenset()
+    """The gateways whose release is too old for this site."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,8 +117,11 @@ class GatewayView:
     """The CNI plugin that serves its Services instead of kube-proxy, if any."""
     on_backup_backend: bool = False
     """In a pool's view: it would send new connections to the pool's backup backend."""
-    rejects_names: bool = False
-    """Its release rejects a pool that forwards to a host name, and so reports nothing on it."""
+
+    @property
+    def unsupported(self) -> bool:
+        """Whether its release is too old for this site. It gets no pool, not even as a last resort."""
+        return NotReady.UNSUPPORTED in self.not_ready_codes
 
     @property
     def only_drained(self) -> bool:
@@ -267,8 +271,8 @@ def _kubernetes_impairments(name: str, group: EdgeGatewaySpec, snapshot: HealthS
 
 
 def _reported_impairments(report: NodeReport | None) -> dict[str, str]:
-    """Return what a node agent reports, message to feature. Version 0.2.0 names none, but reports only on egress."""
-    return {text: report.lacking_features.get(text, Feature.EGRESS) for text in report.lacking} if report else {}
+    """Return what a node agent reports, message to feature."""
+    return {text: report.lacking_features.get(text, "") for text in report.lacking} if report else {}
 
 
 def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> GatewayView:
@@ -300,6 +304,8 @@ def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) 
     drain_reason = f" by {drain.by}: {drain.reason}" if drain else f" by Kubernetes: {cordon}" if cordon else ""
     drained, leaving = bool(drain_reason) or name in group.leaving, bool(report and report.leaving)
     persistent = tuple(_persistent_reasons(report, seen, lan_lost, drained, leaving))
+    if name in snapshot.unsupported:
+        persistent = ((NotReady.UNSUPPORTED, "its release is too old"), *persistent)
     not_ready = (*_transient_reasons(liveness, seen), *persistent, *((NotReady.IMPAIRED, x) for x in impairments))
     forwarding = health in (Health.HEALTHY, Health.SUSPECT)
     edge_reports = {e: snapshot.edge_reports[e] for e in edge_observations if e in snapshot.edge_reports}
@@ -328,7 +334,6 @@ def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) 
         dead_edges=tuple(edge for edge in current.silent_edges if edge not in edge_observations) if current else (),
         sync=current.sync if current else None,
         replacement=replacement.plugin_of(report),
-        rejects_names=liveness.record is not None and RESOLVES_NAMES not in liveness.record.capabilities,
         faults=report.faults if report else (),
         edge_faults=tuple((edge, fault) for edge, r in edge_reports.items() for fault in r.faults),
     )

@@ -38,7 +38,7 @@ def expected_on(record: PoolRecord, spec: PoolSpec, gateways: Gateways) -> tuple
 def absent_on(record: PoolRecord, spec: PoolSpec, gateways: Gateways) -> tuple[str, ...]:
     """Return the gateways, other than the owner, on which the pool's service neither works nor is expected.
 
-    There are none until the service has worked somewhere, or while an older leader keeps no list.
+    There are none until the service has worked somewhere.
     """
     expected = expected_on(record, spec, gateways) if record.service_id and not spec.check_disabled else ()
     return tuple(name for name in _not_passing(record, gateways) if name not in expected) if expected else ()

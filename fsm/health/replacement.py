@@ -34,7 +34,7 @@ def needs_no_kube_proxy(report: NodeReport | None) -> bool:
 def find_impairments(own: NodeReport | None, others: Iterable[NodeReport]) -> dict[str, str]:
     """Return an impairment, message to code, if nothing translates a gateway's Services while another's plugin does.
 
-    An agent that cannot tell, or is too old to, is never impaired.
+    An agent that cannot tell is never impaired.
     """
     if own is None or own.replacement is None or own.replacement.attached is not False:
         return {}

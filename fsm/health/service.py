@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from fsm._backend.comparison import discounted_results, with_backends
-from fsm.health._names import comparable_reports, rejecting_gateways
+from fsm.health._names import comparable_reports
 from fsm.health.gateway import UNREACHABLE, GatewayView
 from fsm.records import Condition, NodePoolReport, PoolSpec
 from fsm.records.checks import CheckBasis
@@ -47,7 +47,6 @@ def with_service(
     for name, view in gateways.items():
         if name in reports and (view.heartbeat_fresh or reports[name].service == Probe.FAILING):
             results[name] = reports[name].service
-    results |= dict.fromkeys(rejecting_gateways(spec, gateways), Probe.FAILING)
     results |= dict.fromkeys(_premature(results, reports), Probe.DOUBTFUL)
     results |= discounted_results(results, gateways, reports)
     # Only the owner has clients, so they say nothing against a standby whose check fails like the owner's.

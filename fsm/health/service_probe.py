@@ -45,7 +45,7 @@ def unchecked_conditions(spec: PoolSpec, owner: str, results: Results) -> list[C
     """Return an informational condition if the pool has Services, but the path to them is not checked."""
     reason = spec.services.unprobed if spec.services is not None else ""
     if any(each.is_served_by(owner) for each in spec.service_targets) and pool_outcome(results) == Outcome.UNCHECKED:
-        reason = "they refuse the edge's probe" if results else "no edge reports a result; upgrade any older than 0.5.0"
+        reason = "they refuse the edge's probe" if results else "no edge reports a result"
     elif not spec.service_targets and pool_outcome(results) != Outcome.UNCHECKED:
         reason = ""  # one has answered without a ready endpoint
     return [Condition(SERVICE_UNPROVEN, "NotChecked", f"Services are not checked: {reason}")] if reason else []

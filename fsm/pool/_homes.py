@@ -72,7 +72,7 @@ def _named_home(name: str, group: EdgeGatewaySpec, before: Home) -> Home:
 def _present_home(group: EdgeGatewaySpec, before: Home, holder: str) -> Home:
     """Return the home of a pool that has one, or that has been placed without knowing its LAN.
 
-    An upgrade takes no standby away, and an older agent cannot tell where it is. The upgrade itself may hand the pool
+    An upgrade takes no standby away, even one that has never told where it is. The upgrade itself may hand the pool
     to another house, so the gateway that held it first decides.
     """
     remembered = _remembered(group, before)
@@ -90,7 +90,7 @@ def _remembered(group: EdgeGatewaySpec, home: Home) -> Lan | None:
 
 
 def allowed_gateways(spec: PoolSpec, group: EdgeGatewaySpec, home: Home | None) -> Sequence[str]:
-    """Return the gateways of `group` that may hold the pool. `home` is None in a record of an earlier release."""
+    """Return the gateways of `group` that may hold the pool. `home` is None in a record that was stored without one."""
     if spec.gateways:
         return [name for name in spec.gateways if name in group.gateways]
     if home is None or not (spec.lan or lan_hosts(spec)):

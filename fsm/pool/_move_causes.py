@@ -78,7 +78,9 @@ def _removal_move(pool: Pool) -> Event | None:
 
 
 def _exclusion_move(pool: Pool) -> Event | None:
-    """The pool's `gateways` or its LAN no longer include the owner."""
+    """The pool's `gateways` or its LAN no longer include the owner, or the owner's release is too old."""
+    if pool.owner is not None and pool.owner.unsupported:
+        return pool.leave("the gateway's release is too old", pool.evacuation_target())
     if pool.record.owner not in pool.view.placement.excluded:
         return None
     return pool.leave("the pool may no longer use this gateway", pool.evacuation_target())

@@ -50,7 +50,7 @@ class Placement:
 
 ANYWHERE = Placement()
 UNTRACKED = Placement(home=None)
-"""For a view whose builder knows no LANs. Its pool is treated like one that an earlier release has placed."""
+"""For a view whose builder knows no LANs. Its pool is treated like one that was stored without a home."""
 
 
 def placement_of(

@@ -155,7 +155,7 @@ def _was_requested(record: PoolRecord) -> bool:
 
 
 def with_placement(record: PoolRecord, spec: PoolSpec | None, affinity: Affinity | None) -> PoolRecord:
-    """Record that the pool is with the others of its backend. Until then, a split by an earlier release stays."""
+    """Record that the pool is with the others of its backend. Until then, a split that it was found in stays."""
     if spec is None or affinity is None:
         key, host = "", ""
     elif record.owner in (None, affinity.gateway):

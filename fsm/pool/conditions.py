@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from fsm._backend.conditions import backend_conditions
-from fsm.health._names import current_answers, name_conditions, older_gateway_conditions
+from fsm.health._names import current_answers, name_conditions
 from fsm.health._probe_results import latest_results
 from fsm.health.availability import kubernetes_conditions, path_conditions
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED, sync_conditions
@@ -129,7 +129,6 @@ def _traffic_conditions(
     conditions += service_conditions(record.owner, view.gateways, view.node_reports, absent)
     conditions += name_conditions(owner.name, current_answers(spec, view.gateways, view.node_reports), view.group)
     conditions += backend_conditions(spec, owner.name, view.gateways, view.node_reports)
-    conditions += older_gateway_conditions(spec, view.gateways)
     conditions += kubernetes_conditions(spec, owner, latest_results(owner.by_edge, view.edge_reports))
     probes = probe_results(owner.name, owner.by_edge, view.edge_reports)
     conditions += unreachable_conditions(owner.name, probes, owner.replacement)

@@ -24,7 +24,6 @@ from fsm.records import (
     TunnelConfig,
 )
 from fsm.records._host_names import named_targets
-from fsm.records.service_probes import ServiceTarget
 from fsm.shards import shard_index
 from fsm.types import PROFILES, PoolState
 
@@ -36,9 +35,6 @@ ARMED = (S.ACTIVE_HEALTHY, S.IDLE, S.STRANDED)
 EDGE, NODE = "edge", "node"
 AgentId = tuple[str, str]
 """(role, agent)"""
-
-_REWRITE_MARKER = ServiceTarget("", "", 0)
-"""Edges ignore this target. It makes a leader that knows no closed addresses rewrite the command, which opens them."""
 
 
 def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
@@ -65,10 +61,8 @@ def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
         port_mappings=spec.port_mappings,
         proxy_neighbors=spec.proxy_neighbors,
         source_nat=spec.source_nat,
-        service_targets=(*spec.service_targets, _REWRITE_MARKER) if spec.closed else spec.service_targets,
+        service_targets=spec.service_targets,
         spread=spec.spread,
-        # A leader that knows no shards cannot fail them over. This makes it rewrite the command, which ends them.
-        notify=spec.spread > 1,
         egress=bool(spec.locator),
         watched=watched,
         closed=spec.closed,

@@ -54,7 +54,7 @@ def track_outages(
         return record, []
     uptime, restart = record.uptime, coverage.restart
     if uptime is None:
-        if before.term != record.term and before.owner:  # an earlier version wrote it
+        if before.term != record.term and before.owner:  # it was stored without totals
             uptime = Uptime(instant.wall_ms, resumed_ms=_resumed_ms(restart, before))
         elif availability_of(record).served:
             uptime = Uptime(instant.wall_ms, resumed_ms=restart.end_ms if restart else 0)

@@ -116,7 +116,7 @@ def reachable_gateways(
         g.name: g
         for g in view.gateways.values()
         if (g.ready or g.reachable or (g.name in armed and g.health is Health.NONE))
-        and not g.leaving
+        and not (g.leaving or g.unsupported)
         and g.name not in excluded
     }
     return _endpoints_first(view, sorted(_ranked(record, view, reachable), key=lambda n: _degradation(reachable[n])))

@@ -1,6 +1,6 @@
 """Records when a pool's service goes down and comes up.
 
-These are no transitions of the pool's state machine. They are kept in its record, where earlier versions ignore them.
+These are no transitions of the pool's state machine. They are kept in its record.
 """
 
 from fsm.pool.view import PoolView

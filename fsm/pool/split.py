@@ -28,10 +28,11 @@ def reserve_targets(record: PoolRecord, view: PoolView, targets: tuple[str, ...]
     if view.group is None or not view.group.independent_edges or not may_split(view) or record.owner is None:
         return ()
     placement = view.placement
-    in_service = (name for name, each in view.gateways.items() if not each.drained and name not in placement.excluded)
+    barred = placement.excluded.union(name for name, each in view.gateways.items() if each.unsupported)
+    in_service = (name for name, each in view.gateways.items() if not each.drained and name not in barred)
     others = sorted(set(in_service) - {record.owner}, key=lambda name: (placement.tier(name), name))
     standbys = tuple(dict.fromkeys((*targets, *others)))[: RESERVE_GATEWAYS - 1]
-    rotation = (*standbys, record.owner) if record.owner not in placement.excluded else standbys
+    rotation = (*standbys, record.owner) if record.owner not in barred else standbys
     turns = cycle(rotation if standbys else ())
     return tuple(islice(turns, len(targets), len(targets) + RESERVE_PLANS))
 
@@ -49,6 +50,7 @@ def chosen_in_absence(record: PoolRecord, view: PoolView) -> GatewayView | None:
         None
         if gateway is None
         or gateway.drained
+        or gateway.unsupported
         or gateway.name in view.placement.excluded
         or loses_endpoints(view.spec, record.owner, gateway.name)
         else gateway

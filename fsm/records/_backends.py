@@ -5,9 +5,6 @@ from enum import StrEnum
 
 from fsm.types import Probe
 
-CHOOSES_BACKEND = "backup-backend"
-"""The capability of a node agent that knows `Forward.backup`."""
-
 
 class BackendState(StrEnum):
     PRIMARY = "Primary"

@@ -8,7 +8,7 @@ from fsm.records.schema import SCHEMA
 MAX_CLOSED = 4096
 """The most prefixes of one pool that the edges close for claims. This bounds the size of its spec."""
 CLAIMS_KIND = "Claims"
-"""The KIND of `spec/KIND/NAME`, where earlier versions ignore it and existing etcd roles allow it."""
+"""The KIND of `spec/KIND/NAME`, which existing etcd roles allow."""
 RETENTION_MS = 7 * 24 * 3600 * 1000
 RELEASE_VERB = "claim-release"
 EXPIRING_KINDS = ("Service", "NetworkEgressPolicy", "NetworkGateway")

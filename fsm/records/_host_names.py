@@ -1,8 +1,4 @@
-"""Host names as the targets of forwards.
-
-`Forward.to` holds the name itself. Earlier releases reject a pool that has one, whereas they would ignore a new field
-and forward to the gateway itself.
-"""
+"""Host names as the targets of forwards. `Forward.to` holds the name itself."""
 
 import re
 from collections.abc import Iterable
@@ -14,8 +10,6 @@ from ipaddress import ip_address
 from fsm.records._forwards import to_each_target
 from fsm.records.forwarding import Forward
 
-RESOLVES_NAMES = "backend-names"
-"""The capability of a gateway's agent that accepts them."""
 MAX_REPORTED_NAMES, MAX_ALTERNATIVES = 16, 8
 """Limits of a gateway's report on one pool."""
 MAX_NAME_LENGTH = 253

@@ -7,7 +7,7 @@ from fsm.records.schema import SCHEMA
 
 STATE_KIND, PROBES_KIND = "ServerState", "ServerProbes"
 DRAIN_KIND, ACCEPTED_KIND = "ServerDrain", "ServerAccepted"
-"""The KINDs of `spec/KIND/NAME`, where earlier versions ignore them and existing etcd roles allow them."""
+"""The KINDs of `spec/KIND/NAME`, which existing etcd roles allow."""
 CAPABILITY = "server-states"
 """In the registration of an orchestrator that runs the machines."""
 

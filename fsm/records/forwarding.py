@@ -1,7 +1,7 @@
 """Records for the two halves of port forwarding: from an edge's address to a pool, and from a pool to a service."""
 
 from bisect import bisect_right
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from hashlib import sha256
 from ipaddress import collapse_addresses, ip_address, ip_network
@@ -110,7 +110,7 @@ class PortMapping(PortRule):
         return not (self.sources or self.allow_lists) or _is_listed(client, self.sources, self.allow_lists, lists or {})
 
     def decline_message(self, reason: str) -> str:
-        """Return the text of the fault by which an edge declines this mapping. Released leaders match its beginning."""
+        """Return the text of the fault by which an edge declines this mapping."""
         return f"{self.label} is not forwarded: {reason}"
 
 
@@ -172,19 +172,40 @@ def _bounds(prefixes: tuple[str, ...]) -> tuple[int, ...]:
 def digest(rules: tuple[PortRule, ...], proxy_neighbors: bool = False, source_nat: tuple[SourceNat, ...] = ()) -> str:
     """Return the hash by which an agent confirms that it applies these settings; "" if there is nothing to apply.
 
-    An older agent ignores them and reports no hash, so it cannot seem to work.
+    This is wire format: the leader and the agent may be of different versions, and must get the same result.
     """
     if not (rules or proxy_neighbors or source_nat):
         return ""
-    settings = [_hashed_fields(rule) for rule in rules], proxy_neighbors, *map(astuple, source_nat)
+    translations = ((each.source, each.to, each.on_lan, each.node) for each in source_nat)
+    settings = [_hashed_fields(rule) for rule in rules], proxy_neighbors, *translations
     return sha256(repr(settings).encode()).hexdigest()[:16]
 
 
 def _hashed_fields(rule: PortRule) -> tuple[object, ...]:
-    """Return a rule's fields without the newer ones that it does not use, so that older releases agree."""
-    if isinstance(rule, PortMapping) and not (rule.deny or rule.lists or rule.is_limited):
-        ports = rule.address, rule.protocol, rule.port, rule.end_port, rule.to
-        return (*ports, rule.sources) if rule.sources else ports
-    if isinstance(rule, Forward) and not rule.backup_port:
-        return astuple(rule)[: -3 if rule.check_interval_s == CHECK_INTERVAL_S else -2]
-    return astuple(rule)
+    """Return a rule's fields in their fixed order. A new field goes last, and only where it is in use."""
+    ports = rule.address, rule.protocol, rule.port, rule.end_port, rule.to
+    if isinstance(rule, PortMapping):
+        return *ports, *_hashed_restrictions(rule)
+    if isinstance(rule, Forward):
+        return *ports, rule.to_port, rule.masquerade, rule.check, rule.udp_request, *_hashed_options(rule)
+    return ports
+
+
+def _hashed_restrictions(mapping: PortMapping) -> tuple[object, ...]:
+    if not (mapping.deny or mapping.lists or mapping.is_limited):
+        return (mapping.sources,) if mapping.sources else ()
+    return (
+        mapping.sources,
+        mapping.deny,
+        tuple((each.name, each.digest, each.ranges) for each in mapping.allow_lists),
+        tuple((each.name, each.digest, each.ranges) for each in mapping.deny_lists),
+        mapping.client_connections,
+        mapping.client_rate,
+        mapping.client_rate_period_s,
+    )
+
+
+def _hashed_options(forward: Forward) -> tuple[object, ...]:
+    if forward.backup_port:
+        return forward.check_interval_s, forward.backup, forward.backup_port
+    return () if forward.check_interval_s == CHECK_INTERVAL_S else (forward.check_interval_s,)

@@ -17,4 +17,4 @@ class HostWarning:
     fix: str
     urgent: bool = False
     subject: str = ""
-    """With `kind`, it identifies the warning on its host. Releases up to 0.6.0 leave it empty."""
+    """With `kind`, it identifies the warning on its host."""

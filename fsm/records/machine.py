@@ -28,6 +28,8 @@ class Identity:
     certificate_ends_ms: int = 0
     """As in its last registration."""
     tells_lan: bool = False
+    version: str = ""
+    """As in its last registration; empty if that is not known."""
 
 
 @dataclass(frozen=True, slots=True)

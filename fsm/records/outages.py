@@ -9,7 +9,7 @@ from fsm.types import RESTORED as RESTORED
 from fsm.types import SERVER_DOWN as SERVER_DOWN
 
 OUTAGE_TYPE = "outage"
-"""The TYPE in the history keys of outages. Earlier versions read only the histories of types that they know."""
+"""The TYPE in the history keys of outages."""
 MAX_OUTAGES = 100
 """Finished outages kept per pool. Its availability also counts those that were overwritten."""
 OVERDUE_MS = 30_000

@@ -45,7 +45,7 @@ class AgentRecord:
     manifests: str = ""
     schema: int = SCHEMA
     sync_certificate: str = ""
-    """A gateway's TLS certificate for conntrack sync, DER in base64; empty from versions without TLS."""
+    """A gateway's TLS certificate for conntrack sync, DER in base64."""
     warnings: tuple[HostWarning, ...] = ()
 
     @property
@@ -122,11 +122,6 @@ class PathFault:
     """The `label` of the port mapping that the edge declines, if that is the fault."""
     subject: str = ""
     """What is affected. With `kind`, it identifies a fault across firewall reloads, which change `detail`."""
-
-    def __post_init__(self) -> None:
-        label, declined, _ = self.detail.partition(" is not forwarded: ")
-        if declined and not self.mapping:  # older edges name the mapping only there
-            object.__setattr__(self, "mapping", label)
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,7 +55,7 @@ class EdgeGatewaySpec:
     edge_numbers: Mapping[str, int] = field(default_factory=dict)
     """Each edge's index, 0 to 63, which determines its tunnel address, fwmark and return table. Stable while listed."""
     ipv6: bool = False
-    """Its tunnels carry IPv6: a pool needs it, or once did and an edge's agent is too old to have it removed."""
+    """Its tunnels carry IPv6, because a pool needs it."""
     schema: int = SCHEMA
     cordoned: Mapping[str, str] = field(default_factory=dict)
     """Gateways that are drained because their Kubernetes Node is in maintenance, each with the reason."""
@@ -76,7 +76,7 @@ class EdgeGatewaySpec:
     lans: tuple[Lan, ...] = ()
     """The LANs that the leader has learned. A gateway is on at most one."""
     lan_unknown: tuple[str, ...] = ()
-    """Gateways whose agent is too old to tell. One that is neither here nor in `lans` is undecided."""
+    """Gateways that have never reported on their LAN. One that is neither here nor in `lans` is undecided."""
     declared_lans: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """The manifest's LANs with their gateways. They override what the leader learns."""
 

@@ -16,7 +16,6 @@ class GroupConfigs:
 
     def __init__(self, log: Callable[..., None]) -> None:
         self._configs: dict[str, TunnelConfig] = {}
-        self._legacy: TunnelConfig | None = None
         self._log = log
 
     def on_update(self, group: str, change: Change) -> None:
@@ -25,10 +24,6 @@ class GroupConfigs:
             self._configs[group] = decode(change.value, TunnelConfig, change.key)
         elif self._configs.pop(group, None) is not None and not self._configs:
             self._log("last group config deleted; keeping the tunnels", group=group)
-
-    def on_legacy_update(self, change: Change) -> None:
-        """Record the tunnel config of the older layout, one per agent. It counts only while no group has its own."""
-        self._legacy = None if change.value is None else decode(change.value, TunnelConfig, change.key)
 
     @property
     def joined(self) -> frozenset[str]:
@@ -42,7 +37,7 @@ class GroupConfigs:
         """
         configs = [config for _, config in sorted(self._configs.items())]
         if not configs:
-            return self._legacy
+            return None
         peer_lists = [config.sync_peers for config in configs if config.sync_peers is not None]
         pod_lists = [config.pods for config in configs if config.pods is not None]
         return replace(

@@ -27,7 +27,6 @@ from orchestrator.agents.store_session import StoreSession
 from orchestrator.agents.validation import validate_tunnel_config
 from orchestrator.store._main_loops import main_loop
 from orchestrator.store._periodic import ObservedClock, Periodic
-from orchestrator.store.identity.migrations import legacy_config_owner
 from orchestrator.store.idle import Pace
 from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
@@ -114,11 +113,8 @@ class AgentRuntime:
         for change in changes:
             (self._desired_keys.discard if change.value is None else self._desired_keys.add)(change.key)
             try:
-                key_ref = None if legacy_config_owner(self.keys, change.key) else self.keys.parse(change.key)
-                if key_ref is None:  # a tunnel config in the key layout of 0.1.0
-                    self.groups.on_legacy_update(change)
-                    groups_changed = True
-                elif isinstance(key_ref, DesiredKey) and key_ref.type == "group":
+                key_ref = self.keys.parse(change.key)
+                if isinstance(key_ref, DesiredKey) and key_ref.type == "group":
                     self.groups.on_update(key_ref.name, change)
                     groups_changed = True
                 elif isinstance(key_ref, DesiredKey):

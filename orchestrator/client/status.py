@@ -4,14 +4,14 @@ from collections.abc import Callable
 from functools import partial
 from itertools import compress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from fsm.shards import machine_name
 from orchestrator.client.environment import Environment, run_blocking
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.sources import fetch_document, read_keys, require_readable
+from orchestrator.migrations.releases import WAYS_OUT, is_outdated_status
 from orchestrator.status.document import PoolStatus, RawStatus, Status
-from orchestrator.status.legacy import upgraded
 from orchestrator.status.shards import by_shard
 from orchestrator.status.verdict import verdict, with_verdict
 
@@ -26,7 +26,9 @@ POLL_S = 0.05
 def fetch_status(env: Environment, pool: str | None, config: Path | None, socket: Path | None) -> Status:
     """Fetch the site's status from etcd or a daemon, and add its overall health as `verdict`. Raises BgplbError."""
     document = fetch_document(env, config, socket, {"cmd": "status"}, partial(_read, env), prefer_cache=True)
-    status = upgraded(require_readable(document, pool))
+    if is_outdated_status(document):
+        raise BgplbError(ExitCode.CHECK_FAILED, f"this host's daemon is too old for this version; {WAYS_OUT}")
+    status = cast(RawStatus, require_readable(document, pool))
     if pool is None:
         return with_verdict(status)
     _filter_to_pool(status, pool)

@@ -15,8 +15,8 @@ from orchestrator.daemon.container import log_of, start_advice
 from orchestrator.daemon.process import VERSION
 from orchestrator.doctor.finding import Finding, Severity, fail, ok, skipped, warn
 from orchestrator.doctor.network import path_faults, tunnel_advice
+from orchestrator.migrations.releases import WAYS_OUT, is_too_old
 from orchestrator.status.document import RawStatus, ReasonCode
-from orchestrator.status.legacy import upgraded
 from orchestrator.status.shards import by_shard
 from orchestrator.status.shared_faults import shared_reasons
 from orchestrator.status.verdict import problem_reasons
@@ -49,11 +49,13 @@ async def check_daemon(role: str, config: DaemonConfig) -> list[Finding]:
     path = config.agent_socket if isinstance(config, AgentConfig) else config.admin_socket
     unit = f"bgplb-{role}"
     try:
-        version, received = [await asyncio.to_thread(query_admin, path, {"cmd": cmd}) for cmd in ("version", "status")]
+        version, status = [await asyncio.to_thread(query_admin, path, {"cmd": cmd}) for cmd in ("version", "status")]
     except (AdminError, CommandRefused) as error:
         return [fail(role, str(error), f"{start_advice(unit, 'enable --now')}; {log_of(unit)} shows why it exited")]
+    if isinstance(version, dict) and is_too_old(running := str(version.get("version"))):
+        return [fail(role, f"{config.name} is too old ({running}) to run beside this version", WAYS_OUT)]
     try:
-        status, running = upgraded(received), version["version"]
+        running = version["version"]
         findings = [
             *_problem_findings(role, status),
             *_gateway_findings(role, status),

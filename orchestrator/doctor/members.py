@@ -2,25 +2,22 @@
 
 from collections import Counter
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 from fsm._problems import LAYER_FIXES as LAYER_FIXES
 from fsm._problems import PROBE_FIX as PROBE_FIX
 from fsm._problems import default_fix
 from fsm.text import name_list
-from orchestrator.doctor.files import EXPIRY_WARNING_DAYS
 from orchestrator.doctor.finding import Finding, Severity, fail, ok, warn
+from orchestrator.migrations.releases import is_too_old
 from orchestrator.status._problem_list import acknowledged_notes, acknowledgement, warning_id
 from orchestrator.status.document import DaemonStatus, ReasonCode, Status
 from orchestrator.status.incidents import Incident, Layer, Reason
-from orchestrator.status.units import count
 from orchestrator.status.verdict import incidents, pool_notes
 from orchestrator.store.session.election import ROLE
 
 UNITS = {ROLE: "bgplb-orchestrator", "edge": "bgplb-edge-agent", "node": "bgplb-node-agent"}
 RENEW_FIX = "run 'bgplb renew' on a host that joined by token; otherwise 'bgplb pki renew', and copy the files there"
-_WITHOUT_WARNINGS = ("0.1.", "0.2.", "0.3.")
-"""Later versions judge their own certificates, knowing their lifetime, and report a warning."""
 MIN_MTU = 1280
 WIREGUARD_OVERHEAD = {4: 60, 6: 80}
 """Bytes that a tunnel adds to a packet, by the IP version of the path."""
@@ -41,7 +38,7 @@ def check_all_hosts(status: Status, now_ms: int) -> Iterator[Finding]:
     yield from (ok("note", note) for note in acknowledged_notes(verdict.get("problems", ())))
     if status.get("pools"):
         yield from (ok("note", note) for note in pool_notes(status))
-    agents = status.get("agents", [])  # absent in the status of older daemons
+    agents = [each for each in status.get("agents", ()) if not is_too_old(each["version"])]  # those are listed above
     for agent in agents:
         if agent["role"] == "node" and agent["name"] in gone and agent["agent"] != "fresh":
             continue
@@ -90,12 +87,9 @@ def _check_agent(agent: DaemonStatus, now: datetime) -> Iterator[Finding]:
         yield fail(part, "is not reporting", fix)
         return
     expiry = agent["certificate_ends"]
-    notice = timedelta(days=EXPIRY_WARNING_DAYS if str(agent["version"]).startswith(_WITHOUT_WARNINGS) else 0)
-    if not expiry or (remaining := datetime.fromisoformat(expiry) - now) > notice:
+    if not expiry or datetime.fromisoformat(expiry) > now:  # the daemon itself warns before that
         until = f", certificate valid until {expiry[:10]}" if expiry else ""
         yield ok(part, f"version {agent['version']}{until}")
-    elif remaining > timedelta(0):
-        yield warn(part, f"its certificate expires in {count(remaining.days, 'day')}, on {expiry[:10]}", RENEW_FIX)
     else:
         yield fail(part, f"its certificate expired on {expiry[:10]}: it cannot reconnect to etcd", RENEW_FIX)
 

@@ -8,7 +8,7 @@ from fsm.keys import SpecKey
 from fsm.pool.desired import NODE, AgentId
 from fsm.pool.effects import Write
 from fsm.records import EdgeGatewaySpec, NodeReport
-from fsm.records._lans import TELLS_LAN, LanSurvey
+from fsm.records._lans import LanSurvey
 from fsm.types import SyncState
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND
@@ -29,7 +29,7 @@ def with_lans(
     specs, surveys = list[Write](), dict[tuple[str, AgentId], LanSurvey]()
     for name, group in groups.items():
         if not group.deleted:
-            group, requests = learn(group, _witnesses(cache, group), _too_old(cache, group), now_ms)
+            group, requests = learn(group, _witnesses(cache, group), _untold(cache), now_ms)
             surveys |= {(name, (NODE, gateway)): request for gateway, request in requests.items()}
         if group != cache.groups().get(name):
             specs.append(Write(SpecKey(EDGE_GATEWAY_KIND, name), group))
@@ -47,8 +47,6 @@ def _witnesses(cache: StoreCache, group: EdgeGatewaySpec) -> dict[str, Witness]:
     return witnesses
 
 
-def _too_old(cache: StoreCache, group: EdgeGatewaySpec) -> set[str]:
-    """Return the gateways whose agent reports no evidence, or did not when a leader last recorded it."""
-    old = {name for (role, name), identity in cache.identities().items() if role == NODE and not identity.tells_lan}
-    agents = filter(None, (cache.agents.get((NODE, name)) for name in group.gateways))
-    return old | {agent.name for agent in agents if TELLS_LAN not in agent.capabilities}
+def _untold(cache: StoreCache) -> set[str]:
+    """Return the gateways whose stored identity dates from before they reported on their LAN."""
+    return {name for (role, name), identity in cache.identities().items() if role == NODE and not identity.tells_lan}

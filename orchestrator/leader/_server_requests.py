@@ -4,10 +4,9 @@ from fsm._server.states import Phase
 from fsm.keys import SpecKey
 from fsm.pool.effects import Write
 from fsm.records import Request
-from fsm.records._servers import ACCEPTED_KIND, CAPABILITY, DRAIN_KIND, ServerMark, ServerRecord
+from fsm.records._servers import ACCEPTED_KIND, DRAIN_KIND, ServerMark, ServerRecord
 from fsm.text import name_list
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.session.election import ROLE
 
 VERBS = ("server-drain", "server-undrain", "server-accept")
 
@@ -33,8 +32,6 @@ def decide_server(request: Request, cause: str, cache: StoreCache) -> tuple[str,
 
 
 def _drain_obstacle(server: ServerRecord, cache: StoreCache) -> str:
-    if any(agent.role == ROLE and CAPABILITY not in agent.capabilities for agent in cache.agents.values()):
-        return "an orchestrator of an earlier release would put the server's records back, so finish the upgrade first"
     drained = {server.name, *cache.server_marks(DRAIN_KIND)}
     others = [each for each in cache.server_records().values() if each.group == server.group and each is not server]
     able = [each for each in others if each.state in (Phase.SERVING, Phase.FAULTY) and each.name not in drained]

@@ -56,7 +56,7 @@ def expire(cache: StoreCache, wall_ms: int) -> list[Batch]:
     key, oldest = min(tombstones.items(), key=lambda item: item[1].expires_ms)
     if oldest.expires_ms > wall_ms and len(tombstones) <= MAX_DELETED_POOLS:
         return []
-    # During a rollback, an earlier version may have recreated the pool and reused these numbers.
+    # The store may hold a later pool of this name that reuses these numbers.
     in_use = [other.seq for other in tombstones.values() if other.name == oldest.name and other is not oldest]
     if live := cache.pools.get(oldest.name):
         in_use.append(live.seq)

@@ -78,6 +78,7 @@ class HealthTracker:
             group,
             snapshot.drains,
             snapshot.egress_faults,
+            snapshot.unsupported,
             [snapshot.edges[name].heartbeat for name in edges],
             [snapshot.edge_reports.get(name) for name in edges],
             [(liveness.heartbeat, liveness.record) for liveness in nodes],

@@ -1,9 +1,9 @@
 """Decides when a site is idle, and permits its daemons to slow their heartbeats and rereads.
 
-A site is idle when it is stable, healthy or not. With a daemon of 0.6.0 or earlier it must also be healthy.
+A site is idle when it is stable, healthy or not.
 
 Leases keep their TTL, so they still show a dead or hung daemon. The permits are attached to the leader's lease,
-and so never pass to a successor, which may be of a version that does not know them.
+and so never pass to a successor.
 """
 
 import asyncio
@@ -16,7 +16,6 @@ from fsm.ports import Clock
 from fsm.records import EdgeGatewaySpec, EdgeReport, NodeReport, PoolRecord
 from fsm.types import SETTLED, Heartbeat, Session
 from orchestrator.leader._roll_call import ANSWER_S, RollCall
-from orchestrator.store._idle_capabilities import SEVERAL_EDGES_CAPABILITY, STABLE_CAPABILITY
 from orchestrator.store._periodic import IDLE_TICK_S, Periodic
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.idle import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
@@ -32,7 +31,7 @@ PASS_S = 0.05
 
 @dataclass(kw_only=True)
 class IdleCoordinator:
-    """Runs in every replica, and writes while it `leads`. `is_well` covers the gateways and the replica's etcd session.
+    """Runs in every replica, and writes while it `leads`.
 
     `pace` is the orchestrator's own. `health` returns a value that changes with the gateways' health, or None if
     the site must stay awake. A follower is idle while it `is_live`, and the leader is idle and answers its `roll_call`.
@@ -46,8 +45,7 @@ class IdleCoordinator:
     pace: Pace
     leads: Callable[[], bool]
     guard: Callable[[], Guard]
-    is_well: Callable[[], bool]
-    health: Callable[[], object | None] = lambda: None
+    health: Callable[[], object | None]
     is_live: Callable[[], bool] = lambda: False
     roll_call: RollCall | None = None
     on_wake: Callable[[], None] = lambda: None
@@ -111,11 +109,8 @@ class IdleCoordinator:
         self._calm_since_s = min(self._calm_since_s, now)
         if now - self._calm_since_s < IDLE_AFTER_S:
             return set()
-        permits = {self.keys.idle_permit(role, name) for role, name in self.cache.agents if role != ROLE}
-        is_alone = len(self.cache.agents) - len(permits) == 1 and not self._independent_groups()
-        if is_alone or self._all_have(STABLE_CAPABILITY):
-            self.pace.slow_down()
-        return permits
+        self.pace.slow_down()
+        return {self.keys.idle_permit(role, name) for role, name in self.cache.agents if role != ROLE}
 
     def _wake(self) -> None:
         self._calm_since_s = inf
@@ -127,19 +122,16 @@ class IdleCoordinator:
         is_led = self.roll_call is not None and self.roll_call.leader_is_idle()
         return is_led and self.session.late_in_s() > 0 and self.is_live()
 
-    def _all_have(self, capability: str) -> bool:
-        return all(capability in agent.capabilities for agent in self.cache.agents.values())
-
     def _is_calm(self, now: float) -> bool:
         cache = self.cache
         return (
             all(map(_may_idle, cache.groups().values()))
             and not cache.egress_policies()
-            and self._all_have(IDLE_CAPABILITY)
+            and all(IDLE_CAPABILITY in agent.capabilities for agent in cache.agents.values())
             and all(cache.liveness(role, name, now).heartbeat is Heartbeat.FRESH for role, name in cache.agents)
             and not any(_is_moving(record, now) for record in cache.timed.values())
             and self.session.late_in_s() > 0
-            and (self._is_unchanged() if self._all_have(STABLE_CAPABILITY) else self._is_healthy())
+            and self._is_unchanged()
         )
 
     def _is_unchanged(self) -> bool:
@@ -148,23 +140,8 @@ class IdleCoordinator:
         before, self._situation = self._situation, (health, tunnels)
         return health is not None and before == self._situation
 
-    def _is_healthy(self) -> bool:
-        return all(map(self._edges_are_calm, self._independent_groups())) and self.is_well()
-
     def _independent_groups(self) -> list[EdgeGatewaySpec]:
         return [group for group in self.cache.groups().values() if group.independent_edges]
-
-    def _edges_are_calm(self, group: EdgeGatewaySpec) -> bool:
-        """Whether every tunnel of the group works, as seen from both ends, and all daemons can idle with several edges.
-
-        `is_well` misses a dead or isolated edge, because the gateways stay ready through the others.
-        """
-        cache = self.cache
-        return (
-            self._all_have(SEVERAL_EDGES_CAPABILITY)
-            and all(_has_all_sessions(cache.reports.get(("edge", edge.name))) for edge in group.edges)
-            and all(_hears_all_edges(cache.reports.get(("node", gateway))) for gateway in group.gateways)
-        )
 
     async def _write(self, wanted: set[str]) -> None:
         ops: list[Op] = [Delete(key) for key in sorted(self._permits - wanted)]
@@ -193,11 +170,3 @@ def _broken_tunnels(report: EdgeReport | NodeReport) -> set[str]:
     if isinstance(report, NodeReport):
         return set(report.silent_edges)
     return {name for name, each in report.gateways.items() if each.session != Session.UP}
-
-
-def _has_all_sessions(report: EdgeReport | NodeReport | None) -> bool:
-    return isinstance(report, EdgeReport) and not _broken_tunnels(report)
-
-
-def _hears_all_edges(report: EdgeReport | NodeReport | None) -> bool:
-    return isinstance(report, NodeReport) and not report.silent_edges

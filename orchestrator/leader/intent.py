@@ -5,7 +5,6 @@ from dataclasses import replace
 from itertools import chain
 
 from fsm.derived import Derived
-from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.keys import DesiredKey, SpecKey
 from fsm.kinds import KINDS
 from fsm.overlap import PrefixIndex
@@ -242,7 +241,6 @@ class IntentReconciler:
             slots = allocate_indices(before.slots if before else {}, gateways, MAX_GATEWAYS)
             indices = allocate_indices(_edge_indices(before), (edge.name for edge in group.edges), MAX_EDGES)
             ipv6 = group.name in self._ipv6_groups.of(desired).values()
-            ipv6 = ipv6 or bool(before and before.ipv6 and not _can_drop_ipv6(group, cache))
             spec = replace(group, gateways=gateways, leaving=leaving, slots=slots, edge_numbers=indices, ipv6=ipv6)
             if (spec := spec.with_lans_of(before)) != before:
                 writes.append(Write(SpecKey(EDGE_GATEWAY_KIND, group.name), spec))
@@ -350,15 +348,6 @@ def _edge_indices(before: EdgeGatewaySpec | None) -> dict[str, int]:
     return {edge.name: before.edge_index(edge.name) for edge in before.edges} if before else {}
 
 
-def _can_drop_ipv6(group: EdgeGatewaySpec, cache: StoreCache) -> bool:
-    """Return whether IPv6 can be removed from the group's tunnels: every edge agent must report health per family.
-
-    An older edge agent would declare a gateway dead if it lost its IPv6 addresses a moment before the edge did.
-    """
-    agents = (cache.agents.get(("edge", edge.name)) for edge in group.edges)
-    return all(agent is not None and PER_FAMILY_HEALTH in agent.capabilities for agent in agents)
-
-
 def _still_serving(cache: StoreCache, before: EdgeGatewaySpec, listed: Collection[str]) -> tuple[str, ...]:
     """Return the gateways removed from the manifest that keep their tunnels because they carry or drain a pool."""
     removed = [gateway for gateway in before.gateways if gateway not in listed]
@@ -401,7 +390,7 @@ def identity_writes(cache: StoreCache) -> tuple[Write, ...]:
         identity = replace(identity, supports_shards=SHARDS_CAPABILITY in agent.capabilities)
         identity = replace(identity, lacks_egress=NO_EGRESS in agent.capabilities)
         identity = replace(identity, tells_lan=TELLS_LAN in agent.capabilities)
-        identity = replace(identity, certificate_ends_ms=agent.certificate_ends_ms)
+        identity = replace(identity, certificate_ends_ms=agent.certificate_ends_ms, version=agent.version)
         if agent.public_key and before.get((role, name)) != identity:
             writes.append(Write(SpecKey(IDENTITY_KIND, f"{role}.{name}"), identity))
     return tuple(writes)

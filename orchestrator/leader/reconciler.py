@@ -4,15 +4,14 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from fsm._backend.leader import with_backend_status
-from fsm.health._names import rejecting_gateways
 from fsm.health.causes import Shutdown
 from fsm.keys import DesiredKey, MachineId, MachineKey
 from fsm.kinds import KINDS
 from fsm.pool import core
 from fsm.pool._name_history import with_name_changes
-from fsm.pool._placement import Placement, restrict_desired
+from fsm.pool._placement import restrict_desired
 from fsm.pool.conditions import update_status, with_known_edges
-from fsm.pool.desired import with_shard_announcements
+from fsm.pool.desired import AgentId, with_shard_announcements
 from fsm.pool.effects import Write
 from fsm.pool.evaluate import next_event
 from fsm.pool.events import Event, PoolEvent
@@ -24,6 +23,7 @@ from fsm.shards import pool_name
 from fsm.types import Instant, PoolState
 from orchestrator.leader import deleted_pools
 from orchestrator.leader.writes import Batch
+from orchestrator.migrations.releases import is_too_old
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import Keys
 
@@ -129,13 +129,22 @@ class PoolReconciler:
         if view.siblings:
             desired = with_shard_announcements(desired, view.siblings)
         desired = restrict_desired(desired, view.placement)
-        if spec and (older := rejecting_gateways(spec, view.gateways)):
-            # They would reject the pool, and keep the last version that they accepted.
-            desired = restrict_desired(desired, Placement(excluded=frozenset(older)))
+        desired = {agent: self._safe_for(agent, value) for agent, value in desired.items()}
         changed = (agent for agent, value in desired.items() if stored.get(agent) != value)
         writes = [Write(DesiredKey(*agent, *machine), desired[agent]) for agent in changed]
         writes += [Write(DesiredKey(*agent, *machine), None) for agent in stored if agent not in desired]
         return writes if len(writes) <= MAX_DESIRED_WRITES else sorted(writes, key=_urgency)
+
+    def _safe_for(self, agent: AgentId, desired: EdgePool | NodePool) -> EdgePool | NodePool:
+        """Leave the filtered ports out unless the edge is known to be of a supported release.
+
+        Another might open them to everyone. An edge that has been off reads its commands before the leader sees it.
+        """
+        if not isinstance(desired, EdgePool) or not desired.port_mappings:
+            return desired
+        if (version := self._cache.version_of(*agent)) and not is_too_old(version):
+            return desired
+        return replace(desired, port_mappings=tuple(each for each in desired.port_mappings if not each.is_filtered))
 
 
 def _only_records_a_failover(step: core.Step, view: PoolView) -> bool:

@@ -81,10 +81,9 @@ def _op_count(write: Write) -> int:
         listed = len(snat.tenants) + len(snat.released) + len(snat.unverified) + reserved
         return 1 + (listed + 3 * len(snat.holders)) // PREFIXES_PER_OP
     if isinstance(write.value, EdgePool | PoolSpec):
-        return (
-            1
-            + sum(len(x.sources) + len(x.deny) + 3 * len(x.lists) for x in write.value.port_mappings) // PREFIXES_PER_OP
-        )
+        mappings = write.value.port_mappings  # without its lists, one is about as long as five prefixes
+        listed = sum(5 + len(each.sources) + len(each.deny) + 3 * len(each.lists) for each in mappings)
+        return 1 + listed // PREFIXES_PER_OP
     return 2 if _ends_history(write) else 1
 
 

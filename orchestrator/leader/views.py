@@ -101,11 +101,6 @@ class ViewBuilder:
                 affected |= _machines(self._cache, {group.name})
         return affected if self.flapping == before else affected | {Job.CONFIG}
 
-    def gateways_are_well(self) -> bool:
-        """Return whether the last pass found every gateway ready for all its pools, apart from drains."""
-        views = (view for tracker in self._all_trackers() for view in tracker.views.values())
-        return all((view.ready or view.only_drained) and not view.catching_up for view in views)
-
     def lasting_health(self) -> object | None:
         """Return a value that changes with any gateway's health, or None while the leader awaits news of one."""
         views = [view for tracker in self._all_trackers() for view in tracker.views.values()]

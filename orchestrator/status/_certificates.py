@@ -1,10 +1,9 @@
-"""What the status says about the certificates of hosts whose agents are absent or old. No I/O."""
+"""What the status says about the certificates of hosts whose agents are absent. No I/O."""
 
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from fsm._problems import Part, WarningKind
+from fsm._problems import Part
 from fsm.types import Probe, Session
 from orchestrator.daemon.clock import iso
 from orchestrator.status._reasons import reason_for
@@ -12,22 +11,7 @@ from orchestrator.status.document import RawStatus, ReasonCode
 from orchestrator.status.incidents import Reason
 
 if TYPE_CHECKING:  # `bgplb status` starts without loading the records
-    from fsm.records import AgentRecord, Identity
-    from fsm.records.host import HostWarning
-
-_WITHOUT_EXTENSION = ("0.4.", "0.5.", "0.6.")
-"""The releases that warn of the CA's end, but advise setting the site up again."""
-_UPGRADE_FIX = (
-    "if it is the CA's, first upgrade bgplb there, which then takes an extended one; "
-    "run 'bgplb renew' on a host from 'init' or 'join', and otherwise see docs/certificates.md"
-)
-
-
-def current_warnings(agent: "AgentRecord") -> Iterator["HostWarning"]:
-    """Yield a daemon's warnings without outdated advice. Those releases do not say which certificate they mean."""
-    is_old = agent.version.startswith(_WITHOUT_EXTENSION)
-    for each in agent.warnings:
-        yield replace(each, fix=_UPGRADE_FIX) if is_old and each.kind == WarningKind.CERTIFICATE else each
+    from fsm.records import Identity
 
 
 def add_remembered_dates(status: RawStatus, identities: Mapping[tuple[str, str], "Identity"], now_ms: int) -> None:

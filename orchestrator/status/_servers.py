@@ -65,7 +65,7 @@ def in_state(status: RawStatus, *states: str) -> list[str]:
 
 
 def is_down(status: RawStatus, edge: EdgeStatus) -> bool:
-    """Return whether a whole server is down. The status of an earlier release has no states, but the leader's view."""
+    """Return whether a whole server is down. Until a leader has stored their states, its own view counts."""
     return edge["name"] in in_state(status, Phase.DOWN) if "servers" in status else edge.get("dead", False)
 
 

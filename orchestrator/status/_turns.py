@@ -4,7 +4,6 @@ Each host keeps a leased ticket in etcd, and the oldest ticket has the turn. An 
 keys, so the leader answers its ticket. A host that fails after a restart leaves an `Unfinished` in its ticket's place.
 """
 
-import re
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -15,6 +14,7 @@ import msgspec
 from dataplane import _nesting
 from fsm.records import StandbyAnswer
 from fsm.text import name_list, printable
+from orchestrator.migrations.releases import release_of as release_of
 from orchestrator.status._upgrade_rules import SiteState, site_state
 from orchestrator.status.document import Status
 from orchestrator.store.port import KeyValue
@@ -36,7 +36,7 @@ class Unfinished:
 
 @dataclass(frozen=True, slots=True)
 class Answer(StandbyAnswer):
-    """`query` is the ticket's revision, and `missing` what its host waits for. Earlier releases accept this type."""
+    """`query` is the ticket's revision, and `missing` what its host waits for."""
 
     yields: bool = False
     """Whether the host must leave the queue, to let others go first."""
@@ -91,13 +91,9 @@ def read_unfinished(ticket: KeyValue | None, host: str) -> Unfinished | None:
 
 
 def _predecessors(role: str, name: str, version: bytes, waiting: Iterable[str], status: Status) -> set[str]:
-    """Those of earlier roles with an older release. A waiting standby precedes an owner too, which saves a move."""
+    """Those of earlier roles that are not upgraded yet. A waiting standby precedes an owner too, which saves a move."""
     release, earlier = release_of(version[:40].decode(errors="replace")), ORDER[: ORDER.index(role)]
     older = {x["name"] for x in status.get("agents", ()) if x["role"] in earlier and release_of(x["version"]) < release}
     owners = {each["name"] for each in status["gateways"] if each["carries"]}
     standbys = {each["name"] for each in status["gateways"]}.intersection(waiting) - owners
     return older or (standbys if role == "node" and name in owners else set())
-
-
-def release_of(version: str) -> list[int]:
-    return [int(each) for each in re.findall(r"\d{1,6}", version)[:2]]

@@ -7,7 +7,7 @@ from msgspec import to_builtins
 from fsm._backend import conditions as backends
 from fsm._reasons import FILTERS_PENDING
 from fsm.health._filtered_checks import with_edge_evidence
-from fsm.health._names import NAME_CONDITIONS, current_answers, name_conditions, older_gateway_conditions
+from fsm.health._names import NAME_CONDITIONS, current_answers, name_conditions
 from fsm.health._probe_results import latest_results
 from fsm.health.availability import blocks, health_for_pool, is_observed, kubernetes_conditions, path_conditions
 from fsm.health.features import Requirements, filter_snapshot, gateways_for, requirements_of
@@ -79,9 +79,7 @@ class Availability:
             *service_conditions(record.owner, gateways, reports, absent_on(record, spec, gateways)),
             *backends.backend_conditions(spec, owner.name, gateways, reports),
             *basis_conditions(basis),
-            *backends.older_gateway_conditions(spec, (self._cache.agents.get((NODE, name)) for name in gateways)),
             *name_conditions(owner.name, answers, group),
-            *older_gateway_conditions(spec, gateways),
             *kubernetes_conditions(spec, owner, latest_results(owner.by_edge, edge_reports)),
             *unreachable_conditions(owner.name, probes, owner.replacement),
             *unchecked_conditions(spec, owner.name, probes),

@@ -1,7 +1,7 @@
 """The types of the status document, which `bgplb status -o json` prints, and of the transitions in a pool's history.
 
-A key is `NotRequired` if it is left out when empty, or if an agent or an earlier release omits it. Messages are for
-people: programs decide on the codes beside them. A type that mirrors a record in `fsm.records` is documented there.
+A key is `NotRequired` if it is left out when empty, or if an agent omits it. Messages are for people: programs
+decide on the codes beside them. A type that mirrors a record in `fsm.records` is documented there.
 """
 
 from enum import StrEnum
@@ -17,6 +17,7 @@ class ReasonCode(StrEnum):
 
     PROBLEM = "Problem"
     HOST_WARNING = "HostWarning"
+    UNSUPPORTED_RELEASE = "UnsupportedRelease"
     EDGE_NOT_REPORTING = "EdgeNotReporting"
     SERVER_DOWN = "ServerDown"
     SERVER_FAULTY = "ServerFaulty"
@@ -190,8 +191,6 @@ class PoolHealth(TypedDict, total=False):
     spread: int
     """The number of shards that its manifest asks for, unless that is 1."""
     shards: list["PoolStatus"]
-    outdated_edges: list[str]
-    """The edges whose agents keep it from being spread."""
 
 
 class PoolStatus(PoolHealth):
@@ -374,7 +373,7 @@ class DaemonStatus(TypedDict):
     manifests: str | None
     refuses: NotRequired[str]
     certificate_renews: NotRequired[bool]
-    """Whether bgplb renews it. Daemons up to 0.6.0 do not tell."""
+    """Whether bgplb renews it."""
 
 
 class OrchestratorStatus(TypedDict):

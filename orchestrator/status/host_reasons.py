@@ -8,6 +8,7 @@ from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, Shutdown
 from fsm.overlap import intersects, span
 from fsm.types import EDGE_DOWN, PATH_BLOCKED, SERVICE_ABSENT, UNSERVED_CONDITIONS, Health, NotReady, PoolState
+from orchestrator.migrations.releases import WAYS_OUT, is_too_old
 from orchestrator.status._certificates import expired_reasons
 from orchestrator.status._reasons import SITE, Scope, gateway_scope, problem_id, reason_for, source_id
 from orchestrator.status._servers import is_down
@@ -26,7 +27,22 @@ _PORT_FAULTS = ("dropped", "no-route")
 def host_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> list[Reason]:
     """Return the faults of all hosts. `lost` are the unserved pools."""
     found = [*_daemon_reasons(status, lost), *_path_reasons(status, lost), *shared_reasons(status)]
-    return [*found, *expired_reasons(status), *_gateway_reasons(status, lost)]
+    return [*_release_reasons(status), *found, *expired_reasons(status), *_gateway_reasons(status, lost)]
+
+
+def _old_daemons(status: RawStatus) -> dict[tuple[str, str], str]:
+    """Return the version of each daemon that is too old, by role and name."""
+    agents = status.get("agents", ())
+    return {(each["role"], each["name"]): each["version"] for each in agents if is_too_old(each["version"])}
+
+
+def _release_reasons(status: RawStatus) -> Iterator[Reason]:
+    code = ReasonCode.UNSUPPORTED_RELEASE
+    for (role, name), version in _old_daemons(status).items():
+        groups = [edge["group"] for edge in status["edges"] if role == "edge" and edge["name"] == name]
+        scope: Scope = {Part.LINE: [name] if role == "node" else [], Part.EDGE_AGENT: groups}
+        id_ = problem_id(code, name, role)
+        yield reason_for(code, scope, id_=id_, role=role, host=name, version=version, detail=WAYS_OUT, fix=WAYS_OUT)
 
 
 def has_condition(pool: PoolStatus, condition: str) -> bool:
@@ -233,8 +249,8 @@ def _fault_scope(gateway: str, fault: FaultStatus, pools: Sequence[PoolStatus]) 
 
 def _daemon_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield edge problems, a missing leader, and edges and orchestrators that have stopped reporting."""
-    seen = Counter[str]()
-    for edge in status["edges"]:
+    seen, too_old = Counter[str](), _old_daemons(status)
+    for edge in (each for each in status["edges"] if ("edge", each["name"]) not in too_old):
         name = edge["name"]
         scope: Scope = {Part.ALL_TUNNELS: [name]} if edge.get("bird") != "up" else {}
         if edge["agent"] != "fresh":
@@ -247,7 +263,8 @@ def _daemon_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[R
             id_ = source_id(ReasonCode.EDGE_PROBLEM, f"{name}: {text}", seen)
             yield reason_for(ReasonCode.EDGE_PROBLEM, scope, id_=id_, host=name, detail=text)
     leader: Scope = {Part.LEADER: [None]} if status["leader"] is None and "machine" not in status else {}
-    for name in (each["name"] for each in status.get("orchestrators", []) if each["agent"] != "fresh"):
+    silent = (each["name"] for each in status.get("orchestrators", []) if each["agent"] != "fresh")
+    for name in (each for each in silent if ("orchestrator", each) not in too_old):
         dead = [edge["group"] for edge in status["edges"] if edge["name"] == name and is_down(status, edge)]
         scope = {Part.EDGE_AGENT: dead} if dead else {Part.HEARTBEATS: [None]}
         code = ReasonCode.ORCHESTRATOR_NOT_REPORTING

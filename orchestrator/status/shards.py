@@ -5,7 +5,6 @@ from typing import cast
 
 from fsm.health.served import is_unplaced, overall_state
 from fsm.shards import pool_name, shard_index, shard_label
-from fsm.text import name_list
 from fsm.types import PoolState
 from orchestrator.status.document import GatewayStatus, PoolStatus, RawStatus
 
@@ -68,8 +67,6 @@ def carried_by(gateway: GatewayStatus) -> list[str]:
 
 def spread_notes(pool: PoolStatus) -> Iterator[str]:
     """Yield why a pool uses fewer gateways than it asks for."""
-    if edges := pool.get("outdated_edges"):
-        yield f"not spread until the agent of edge {name_list(edges)} is upgraded"
     if "shards" not in pool or any(each["target"] for each in pool["shards"]):
         return
     shards = by_shard([pool])

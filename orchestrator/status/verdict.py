@@ -480,13 +480,8 @@ def _unexplained_outages(status: RawStatus, lost: Sequence[PoolStatus], known: S
 
 def _egress_reasons(tenants: EgressStatus) -> Iterator[Reason]:
     """Yield the reasons about the egress policies that have no working egress path."""
-    if "unconfirmed" in tenants:  # an older orchestrator reports no policy states
-        groups = {f"is {state}: {each['message']}": each["policies"] for state, each in tenants["unconfirmed"].items()}
-    else:
-        groups = {
-            "has no egress: there is no NetworkGateway for it": tenants["no_way_out"],
-            "has no egress: no node has its network": tenants["no_node"],
-        }
+    states = tenants.get("unconfirmed", {})
+    groups = {f"is {state}: {each['message']}": each["policies"] for state, each in states.items()}
     for text, policies in groups.items():
         if policies:
             reason = reason_for(ReasonCode.EGRESS_UNCONFIRMED, detail=f"policy {name_list(policies)} {text}")

@@ -28,12 +28,12 @@ from fsm.records import (
     PoolSpec,
     Request,
 )
-from fsm.records._servers import CAPABILITY, STATE_KIND, ServerRecord
-from fsm.shards import outdated_edges, pool_name, selects, shard_index
+from fsm.records._servers import STATE_KIND, ServerRecord
+from fsm.shards import pool_name, selects, shard_index
 from fsm.text import limit_problems, name_list
 from fsm.types import GATEWAY_VERBS, PROFILES, SETTLED, STALE_AFTER_MS, PoolState
 from orchestrator.daemon.clock import iso
-from orchestrator.status._certificates import add_remembered_dates, current_warnings
+from orchestrator.status._certificates import add_remembered_dates
 from orchestrator.status._clients import dump_overloads
 from orchestrator.status._lans import add_lans, lan_warnings, unknown_gateway_notes
 from orchestrator.status._mappings import mapping_status
@@ -231,7 +231,7 @@ def _deleted_pools(reader: Reader, pool: str | None, limit: int) -> Iterator[Jso
     for key, tombstone in reader.all(prefix, DeletedPool).items():
         if selects(pool, tombstone.name):
             entries = _history(reader, PoolRecord(tombstone.name, PoolState.TERMINATING, seq=tombstone.seq), limit)
-            # Later entries belong to a pool that an earlier version recreated during a rollback.
+            # Later entries belong to a pool that was recreated without regard to the tombstone.
             stored = (
                 (each, reader.items[reader.keys.history("pool", tombstone.name, each["seq"])]) for each in entries
             )
@@ -343,7 +343,7 @@ def status(
     if acknowledged := acknowledgements(items.get(keys.notifications)):
         document["acknowledged"] = acknowledged
     add_lans(document, cache)
-    reported = ((name, current_warnings(x)) for (_, name), x in sorted(cache.agents.items()))
+    reported = ((name, x.warnings) for (_, name), x in sorted(cache.agents.items()))
     return add_host_warnings(document, (*reported, *lan_warnings(cache)))
 
 
@@ -392,19 +392,16 @@ def _pool_notes(cache: StoreCache, records: Mapping[str, PoolRecord], snapshot: 
 
 
 def _servers(cache: StoreCache, leader: Mapping[str, str | None] | None) -> list[ServerStatus]:
-    """Return the stored states of the servers, if a leader keeps them current. One of an earlier release does not."""
-    agent = cache.agents.get((ROLE, leader["name"] or "")) if leader else None
-    records = cache.server_records() if agent and CAPABILITY in agent.capabilities else {}
+    """Return the stored states of the servers, if a leader keeps them current."""
+    records = cache.server_records() if leader and (ROLE, leader["name"]) in cache.agents else {}
     return [server_status(records[name]) for name in sorted(records)]
 
 
 def _add_spread(document: RawStatus, cache: StoreCache) -> None:
-    specs, identities = cache.pool_specs(), cache.identities()
+    specs = cache.pool_specs()
     for pool in document["pools"]:
         if (spec := specs.get(pool["name"])) and spec.spread > 1:
             pool["spread"] = spec.spread
-            if edges := outdated_edges(cache.groups().get(spec.gateway_ref), identities):
-                pool["outdated_edges"] = edges
 
 
 def _mark_unrenewed(document: RawStatus, cache: StoreCache, unrenewed: Sequence[str]) -> None:

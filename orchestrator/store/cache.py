@@ -56,11 +56,11 @@ from fsm.records import (
 )
 from fsm.records._address_lists import PackedList
 from fsm.records._claims import CLAIMS_KIND, ClaimBucket
-from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS, RECOVERY_KIND, EgressRecovery
-from fsm.records._host_names import RESOLVES_NAMES
+from fsm.records._egress import NO_EGRESS, RECOVERY_KIND, EgressRecovery
 from fsm.records._servers import PROBES_KIND, RECORD_TYPES, STATE_KIND, PortProbes, ServerMark, ServerRecord
-from fsm.shards import SHARDS_CAPABILITY, pool_name, shard_index, shard_names
+from fsm.shards import pool_name, shard_index, shard_names
 from fsm.types import Heartbeat
+from orchestrator.migrations.releases import is_too_old
 from orchestrator.store.identity.generation import Meta, read_meta
 from orchestrator.store.idle import IDLE_HEARTBEAT_S
 from orchestrator.store.port import Change
@@ -456,7 +456,7 @@ class StoreCache:
 
     def _shard_index(self) -> ShardIndex:
         if self._shards is None:
-            self._shards = index_shards(self.pool_specs(), self._recorded_shards, self.groups(), self.identities())
+            self._shards = index_shards(self.pool_specs(), self._recorded_shards, self.groups())
         return self._shards
 
     def shards_of(self, machines: Iterable[MachineId]) -> set[MachineId]:
@@ -537,14 +537,25 @@ class StoreCache:
             specs = self._specs_by_kind[kind] = MappingProxyType(named)
         return cast(Mapping[str, V], specs)
 
+    def version_of(self, role: str, name: str) -> str:
+        """Return the version with which a daemon is registered, or an agent last was; empty if that is not known."""
+        known = self.agents.get((role, name)) or self.specs.get((IDENTITY_KIND, f"{role}.{name}"))
+        return known.version if isinstance(known, AgentRecord | Identity) else ""
+
+    def is_unsupported(self, role: str, name: str) -> bool:
+        return is_too_old(self.version_of(role, name))
+
     def liveness(self, role: str, name: str, now_s: float) -> Liveness:
         """Return the age and state (fresh, stale or expired) of an agent's heartbeat, and its registration.
 
-        `now_s` is the time at which the cache was last known to be in sync with etcd.
+        `now_s` is the time at which the cache was last known to be in sync with etcd. An edge of an unsupported
+        release counts as expired, so that no decision rests on it or waits for it.
         """
         agent_id = (role, name)
         record, last_seen_s = self.agents.get(agent_id), self._last_seen_s.get(agent_id)
         if record is None or last_seen_s is None or agent_id in self._rejected_reports:
+            return Liveness(Heartbeat.EXPIRED, record=record)
+        if role == "edge" and is_too_old(record.version):
             return Liveness(Heartbeat.EXPIRED, record=record)
         age_s = max(0.0, now_s - last_seen_s)
         state = Heartbeat.FRESH if self._is_fresh(agent_id, now_s) else Heartbeat.STALE
@@ -575,6 +586,7 @@ class StoreCache:
             node_reports={n: r for (_, n), r in self.reports.items() if isinstance(r, NodeReport)},
             drains=self.drains(),
             egress_faults=self._egress_faults(),
+            unsupported=frozenset(name for name in names["node"] if self.is_unsupported("node", name)),
         )
 
     def _egress_faults(self) -> dict[str, EgressFault]:
@@ -646,8 +658,7 @@ def _significant_fields(agent: object | None) -> tuple[object, ...] | None:
     """Return the fields of an agent's registration whose change triggers reconciliation; None if unregistered."""
     if not isinstance(agent, AgentRecord):
         return None
-    capabilities = {SHARDS_CAPABILITY, EGRESS_CHECKS, NO_EGRESS, RESOLVES_NAMES}.intersection(agent.capabilities)
-    return agent.public_key, agent.lan_address, agent.incarnation, capabilities
+    return agent.public_key, agent.lan_address, agent.incarnation, agent.version, NO_EGRESS in agent.capabilities
 
 
 def _config_inputs(report: object | None) -> object:

@@ -5,7 +5,7 @@ import asyncio
 from orchestrator.store.tasks import wait_for_event
 
 IDLE_CAPABILITY = "idle"
-"""In a registration: the daemon understands idle heartbeats, and has the default timers."""
+"""In a registration: the daemon has the default timers, and so may slow down."""
 IDLE_AFTER_S = 30.0
 """How long nothing must have changed."""
 IDLE_HEARTBEAT_S = 30.0

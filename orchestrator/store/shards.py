@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 
 from fsm.keys import MachineId
-from fsm.records import EdgeGatewaySpec, Identity, PoolSpec
-from fsm.shards import outdated_edges, pool_name, shard_specs
+from fsm.records import EdgeGatewaySpec, PoolSpec
+from fsm.shards import pool_name, shard_specs
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +21,6 @@ def index_shards(
     pools: Mapping[str, PoolSpec],
     recorded: set[str],
     groups: Mapping[str, EdgeGatewaySpec],
-    identities: Mapping[tuple[str, str], Identity],
 ) -> ShardIndex:
     """Derive the shards of the stored `pools`. `recorded` names those, but for shard 0, that have a record."""
     existing: dict[str, list[str]] = {name: [] for name, pool in pools.items() if pool.spread > 1}
@@ -31,10 +30,9 @@ def index_shards(
         return ShardIndex(pools)
     specs, machines = dict(pools), {}
     for name, shards in existing.items():
-        # An earlier release deletes a pool without its shards. Any group will do to remove them.
+        # A store may hold shards whose pool is gone. Any group will do to remove them.
         pool = pools.get(name) or PoolSpec(name, "", (), min(groups, default=""), deleted=True)
-        supported = not outdated_edges(groups.get(pool.gateway_ref), identities)
-        derived = {spec.name: spec for spec in shard_specs(pool, shards, supported=supported)}
+        derived = {spec.name: spec for spec in shard_specs(pool, shards)}
         specs |= derived if name in pools else {shard: derived[shard] for shard in shards}
         machines[name] = frozenset(MachineId("pool", shard) for shard in derived)
     return ShardIndex(MappingProxyType(specs), machines)

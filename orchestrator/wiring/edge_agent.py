@@ -11,7 +11,6 @@ from dataplane.nft._list_table import ListTable
 from dataplane.nft.counters import PrefixCounters, edge_counts
 from dataplane.wireguard.keys import parking_key
 from fsm._numbers import DeviceGroup
-from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.records import AgentRecord
 from fsm.records.forwarding import PortMapping
 from fsm.shards import SHARDS_CAPABILITY
@@ -43,6 +42,7 @@ from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.daemon.log import log_event
 from orchestrator.daemon.process import DONE, VERSION, shutdown_event
 from orchestrator.daemon.registry import registry_of
+from orchestrator.migrations.releases import EDGE_CAPABILITIES
 from orchestrator.store.connect import certificate_expiry_ms, open_store
 from orchestrator.wiring._edge_snapshots import EdgeSnapshots
 from orchestrator.wiring.agents import (
@@ -106,7 +106,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         highest = pools.readings().fence.reserved_epoch
         record = AgentRecord(config.name, "edge", parts.instance.id, VERSION, parts.public_key, highest_epoch=highest)
         expiry_ms = certificate_expiry_ms(config.etcd)
-        return replace(record, capabilities=(PER_FAMILY_HEALTH, SHARDS_CAPABILITY), certificate_ends_ms=expiry_ms)
+        return replace(record, capabilities=(*EDGE_CAPABILITIES, SHARDS_CAPABILITY), certificate_ends_ms=expiry_ms)
 
     attach_store_session(
         config, store, clock, describe, runtime, lambda: not pools.state.fence.floor, host, runtime.pace

@@ -30,10 +30,8 @@ from dataplane.rtnetlink._surroundings import LanSurroundings
 from dataplane.wireguard.keys import read_private_key
 from fsm._numbers import DeviceGroup
 from fsm.records import AgentRecord, GatewayEgress
-from fsm.records._backends import CHOOSES_BACKEND
 from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
 from fsm.records._forwards import to_each_target
-from fsm.records._host_names import RESOLVES_NAMES
 from fsm.records._lans import TELLS_LAN
 from fsm.records.forwarding import Forward
 from fsm.records.services import OUTBOUND_PODS
@@ -90,6 +88,7 @@ from orchestrator.daemon.process import DONE, VERSION, new_id, shutdown_event
 from orchestrator.daemon.registry import registry_of
 from orchestrator.daemon.sharing import SyncSupervisor
 from orchestrator.daemon.state_file import load, save
+from orchestrator.migrations.releases import NODE_CAPABILITIES
 from orchestrator.store.connect import certificate_expiry_ms, open_store
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Store
@@ -156,7 +155,7 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     def describe() -> AgentRecord:
         record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, pools.lan_address)
         record = replace(record, capabilities=(OUTBOUND_PODS, NO_EGRESS if config.egress is None else EGRESS_CHECKS))
-        record = replace(record, capabilities=(*record.capabilities, RESOLVES_NAMES, CHOOSES_BACKEND, TELLS_LAN))
+        record = replace(record, capabilities=(*record.capabilities, *NODE_CAPABILITIES, TELLS_LAN))
         return replace(record, sync_certificate=certificate, certificate_ends_ms=certificate_expiry_ms(config.etcd))
 
     attach_store_session(config, store, clock, describe, runtime, host=host, pace=runtime.pace)

@@ -29,6 +29,7 @@ from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.loop import LeaderLoop
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.leader.transactions import TransactionWriter
+from orchestrator.migrations.store import Migrator
 from orchestrator.status import page, view
 from orchestrator.status._server_views import ServerViews
 from orchestrator.status._servers import dump_servers
@@ -42,7 +43,6 @@ from orchestrator.store.connect import certificate_expiry_ms, has_changed_since,
 from orchestrator.store.discovery import voter_names
 from orchestrator.store.identity.bootstrap import StoreInitialiser
 from orchestrator.store.identity.generation import FORMAT, REPLACED, Meta, StoreIdentity
-from orchestrator.store.identity.migrations import Migrator
 from orchestrator.store.identity.recovery import decode_registrations
 from orchestrator.store.idle import Pace
 from orchestrator.store.mirror import Mirror
@@ -198,7 +198,6 @@ class Replica:
             pace=self.pace,
             leads=self._is_leader,
             guard=self.election.guard,
-            is_well=lambda: self._is_live() and self.loop.is_well() and not self.gaps.is_overdue(),
             health=lambda: self.loop.lasting_health() if self._is_live() and not self.gaps.is_overdue() else None,
             is_live=self._is_live,
             roll_call=RollCall(self.keys, self.clock, self.heartbeat, self._is_leader),

@@ -1,13 +1,11 @@
-"""A release that knows no allow-lists must not see a restricted port mapping, wherever it is stored."""
+"""Port mappings with lists and limits: their validation, their size, and what an edge confirms."""
 
-import json
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from fsm._server.services import services_of, unproved
-from fsm.fence import AcceptedCommand, FenceState
 from fsm.health.availability import path_conditions
 from fsm.health.served import availability
 from fsm.records import EdgePool, EdgeReport, GatewayObservation, PoolSpec
@@ -18,7 +16,7 @@ from orchestrator.agents.validation import check_pool
 from orchestrator.intent.forwarding import PortMappingSpec
 from orchestrator.leader.transactions import chunks
 from orchestrator.notify.servers._port_probes import targets_of
-from orchestrator.store.schema.records import RecordError, decode, encode
+from orchestrator.store.schema.records import decode, encode
 from tests.agents.edge_world import EdgeWorld, serving
 from tests.agents.edge_world import command as pool_command
 from tests.fsm.test_availability import gateway
@@ -27,30 +25,6 @@ OPEN = PortMapping("", "tcp", 80, 80, "10.79.0.1")
 RESTRICTED = replace(OPEN, port=22, end_port=22, sources=("203.0.113.0/24",))
 MIXED = (RESTRICTED, OPEN, replace(RESTRICTED, protocol="udp"))
 COMMAND = EdgePool(("10.79.0.1/32",), "gw-a", 1, port_mappings=MIXED)
-
-
-@pytest.mark.parametrize(
-    ("record", "path"),
-    [
-        (COMMAND, ()),
-        (PoolSpec("web", "", ("10.79.0.1/32",), "home", port_mappings=MIXED), ()),
-        (FenceState({"web": AcceptedCommand(COMMAND, 1)}), ("pools", "web", "command")),
-    ],
-)
-def test_restricted_mappings_are_stored_apart_and_read_back_in_order(record, path):
-    stored = json.loads(encode(record))
-    for step in path:
-        stored = stored[step]
-    assert [each["port"] for each in stored["port_mappings"]] == [80]
-    assert decode(encode(record), type(record)) == record
-
-
-@pytest.mark.parametrize("entry", [1, {}, {"index": "0", "sources": ["10.0.0.0/8"]}, {"index": 0, "sources": []}])
-def test_malformed_restricted_mapping_is_an_invalid_record(entry):
-    stored = json.loads(encode(COMMAND))
-    stored["restricted_mappings"][0] = stored["port_mappings"][0] | entry if isinstance(entry, dict) else entry
-    with pytest.raises(RecordError):
-        decode(json.dumps(stored).encode(), EdgePool)
 
 
 def test_digest_is_that_of_release_0_3_0_until_a_list_or_source_nat_is_added():
@@ -70,11 +44,13 @@ def test_manifest_normalises_its_list_and_rejects_a_null_one():
         PortMappingSpec.model_validate(stated | {"sources": None})
 
 
-def test_failover_of_many_pools_with_long_lists_is_split_to_fit_etcd():
-    sources = tuple(f"2001:db8:1111:2222:3333:4444:5555:{0x1000 + n:x}/128" for n in range(1024))
-    command = replace(COMMAND, port_mappings=(replace(OPEN, to="fd79::1", sources=sources),))
+@pytest.mark.parametrize(("mappings", "listed"), [(1, 1024), (64, 0)])
+def test_failover_of_many_pools_with_long_lists_or_many_ports_is_split_to_fit_etcd(mappings, listed):
+    sources = tuple(f"2001:db8:1111:2222:3333:4444:5555:{0x1000 + n:x}/128" for n in range(listed))
+    mapping = PortMapping("2001:db8:1111:2222::1", "tcp", 80, 80, "fd79::1", sources)
+    command = replace(COMMAND, port_mappings=(mapping,) * mappings)
     batch = SimpleNamespace(writes=[SimpleNamespace(key=None, value=command)], unchanged=())
-    assert max(map(len, chunks([batch] * 100))) * len(encode(command)) < 1.5 * 2**20
+    assert max(map(len, chunks([batch] * 200))) * len(encode(command)) < 1.5 * 2**20
 
 
 REFS = (ListRef("spam", "ab" * 12, 7),)
@@ -87,20 +63,16 @@ NEWER_FIELDS = {
 }
 
 
-def test_a_mapping_without_newer_fields_keeps_the_bytes_and_digest_of_release_0_5_0():
-    assert encode(OPEN) == b'{"address":"","protocol":"tcp","port":80,"end_port":80,"to":"10.79.0.1","sources":[]}'
+def test_several_mappings_keep_their_digest():
     assert digest(MIXED) == "2bfe1bf043693674"
 
 
 @pytest.mark.parametrize("field", NEWER_FIELDS)
-def test_release_0_5_0_confirms_no_newer_field_and_opens_no_allow_listed_port(field):
+def test_each_restriction_is_stored_and_confirmed(field):
     newer = replace(OPEN, port=79, **{field: NEWER_FIELDS[field]})
     command = replace(COMMAND, port_mappings=(newer, *MIXED))
     check_pool(command)
     assert decode(encode(command), EdgePool) == command
-    stored = json.loads(encode(command))
-    known = [each["port"] for each in stored["port_mappings"] + stored["restricted_mappings"]]
-    assert (79 in known) == (field != "allow_lists")
     assert digest((newer,)) != digest((newer.unrestricted(),))
 
 

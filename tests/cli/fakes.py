@@ -161,7 +161,7 @@ def _intent(found: FakeSite) -> None:
 def _agents(found: FakeSite) -> None:
     up = GatewayObservation(session="up", probe="passing", settled=True, full_size="passing", new_connections="passing")
     for role, name in LIVE_AGENTS:
-        found.put(KEYS.agent(role, name), AgentRecord(name, role, "instance", "0.1.0", key_of(name)))
+        found.put(KEYS.agent(role, name), AgentRecord(name, role, "instance", "0.8.0", key_of(name)))
         found.put(KEYS.heartbeat(role, name), b"{}")
     found.put(
         KEYS.host_report("edge", "edge-1"),

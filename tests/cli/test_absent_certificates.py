@@ -5,7 +5,6 @@ import json
 import pytest
 
 from dataplane.wireguard.keys import parking_key
-from fsm.records.host import HostWarning
 from orchestrator.leader.intent import identity_writes
 from orchestrator.status._certificates import expired_reasons
 from orchestrator.status.view import cache_from_snapshots
@@ -51,11 +50,3 @@ def test_status_promises_no_renewal_where_one_daemon_has_none(cli_site, bgplb):
     register(cli_site, "edge", "edge-1", certificate_ends_ms=days(80), capabilities=(RENEWS,))
     register(cli_site, "node", "gw-a", certificate_ends_ms=days(800))
     assert "automatically" not in bgplb("status").stdout
-
-
-def test_a_gateway_that_takes_no_extended_ca_is_told_to_upgrade(cli_site, bgplb):
-    ends = HostWarning("certificate", "the certificate ca.pem expires on 2036-01-01", "set the site up again")
-    for name, version in (("gw-a", "0.6.0+s0123456789"), ("gw-b", "0.7.0")):
-        register(cli_site, "node", name, version=version, warnings=(ends, HostWarning("disk", "it is full", "free it")))
-    warnings = json.loads(bgplb("status", "-o", "json").stdout)["warnings"]
-    assert [(x["host"], x["kind"]) for x in warnings if "upgrade bgplb" in x["fix"]] == [("gw-a", "certificate")]

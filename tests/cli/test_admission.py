@@ -38,9 +38,9 @@ from tests.cli.fakes import KEYS
 POOL = PoolRecord("web", next(iter(PoolState)))
 VALID_RECORDS: dict[str, Any] = {
     KEYS.agent("edge", "edge-1"): AgentRecord(
-        "edge-1", "edge", "6f0c", "0.1.0", key_of("edge-1"), highest_epoch=7, incarnation="6f0c@0"
+        "edge-1", "edge", "6f0c", "0.8.0", key_of("edge-1"), highest_epoch=7, incarnation="6f0c@0"
     ),
-    KEYS.agent("node", "gw-a"): AgentRecord("gw-a", "node", "6f0c", "0.1.0", key_of("gw-a"), "2001:db8::1"),
+    KEYS.agent("node", "gw-a"): AgentRecord("gw-a", "node", "6f0c", "0.8.0", key_of("gw-a"), "2001:db8::1"),
     KEYS.host_report("edge", "edge-1"): EdgeReport(
         "6f0c", {"gw-a": GatewayObservation("up", "passing", 0, True, "passing")}, "up", 7, ("the disk is full",)
     ),

@@ -39,8 +39,8 @@ def test_doctor_all_shows_each_daemons_version_and_certificate_expiry(cli_site: 
     register(cli_site, "edge", "edge-1", certificate_ends_ms=days(-2))
     found = findings_by_part(bgplb)
     ends = {left: f"{datetime.fromtimestamp(days(left) / 1000, UTC):%Y-%m-%d}" for left in (400, 6, -2)}
-    assert found["node gw-a"] == ("ok", f"version 0.1.0, certificate valid until {ends[400]}")
-    assert found["node gw-b"] == ("warn", f"its certificate expires in 6 days, on {ends[6]}")
+    assert found["node gw-a"] == ("ok", f"version 0.8.0, certificate valid until {ends[400]}")
+    assert found["node gw-b"] == ("ok", f"version 0.8.0, certificate valid until {ends[6]}"), "it warns by itself"
     assert found["edge edge-1"][0] == "FAIL"
     assert f"expired on {ends[-2]}" in found["edge edge-1"][1]
 
@@ -55,8 +55,8 @@ def test_doctor_all_shows_an_edges_forwarding_fault_once_with_its_fix(cli_site: 
 
 def test_doctor_all_warns_of_mixed_versions(cli_site: FakeSite, bgplb: Run) -> None:
     assert "versions" not in findings_by_part(bgplb)
-    register(cli_site, "node", "gw-b", version="0.0.9")
-    assert findings_by_part(bgplb)["versions"] == ("warn", "gw-b: 0.0.9, most have 0.1.0")
+    register(cli_site, "node", "gw-b", version="0.7.0")
+    assert findings_by_part(bgplb)["versions"] == ("warn", "gw-b: 0.7.0, most have 0.8.0")
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_doctor_all_compares_the_orchestrators_manifests(
     for number, digest in enumerate(digests, 1):
         name = f"orch-{number}"
         cli_site.put(
-            KEYS.agent("orchestrator", name), AgentRecord(name, "orchestrator", "i", "0.1.0", manifests=digest)
+            KEYS.agent("orchestrator", name), AgentRecord(name, "orchestrator", "i", "0.8.0", manifests=digest)
         )
         cli_site.put(KEYS.heartbeat("orchestrator", name), b"{}")
         cli_site.store.heartbeat_keys = [*cli_site.store.heartbeat_keys, KEYS.heartbeat("orchestrator", name)]

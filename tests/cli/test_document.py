@@ -30,12 +30,14 @@ from fsm.records.sync import SyncReport
 from fsm.records.telemetry import FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
 from fsm.types import NotReady
 from orchestrator.agents import local_status
+from orchestrator.client.errors import BgplbError
 from orchestrator.client.status import fetch_status
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon.process import VERSION
 from orchestrator.doctor.daemons import FIXES, check_daemon
 from orchestrator.doctor.members import check_all_hosts
 from orchestrator.kube.status.pools import tunnel_peer
+from orchestrator.migrations.releases import WAYS_OUT
 from orchestrator.notify.changes import Snapshot, observe
 from orchestrator.site.expose.progress import outcome
 from orchestrator.status.document import RawStatus, Status
@@ -103,7 +105,7 @@ def blocked(fake_site: FakeSite) -> None:
 
 def warned(fake_site: FakeSite) -> None:
     warnings = DISK_FULL, HostWarning("conntrack", "the table is 80 % full", "enlarge it")
-    fake_site.put(KEYS.agent("node", "gw-b"), AgentRecord("gw-b", "node", "i", "0.1.0", warnings=warnings))
+    fake_site.put(KEYS.agent("node", "gw-b"), AgentRecord("gw-b", "node", "i", "0.8.0", warnings=warnings))
     fake_site.put(KEYS.host_report("node", "gw-b"), NodeReport("i", ready=True, problems=("bird: no answer",)))
 
 
@@ -157,13 +159,12 @@ def test_decisions_based_on_the_status_do_not_depend_on_its_message_texts(
     assert decisions(reworded(original), spec) == decisions(original, spec)
 
 
-@pytest.mark.parametrize("released", [False, True], ids=["current daemon", "released daemon"])
 @pytest.mark.parametrize(("situation", "waits"), [(settling, True), (dead_standby, False)])
 def test_expose_waits_for_a_gateway_with_pending_probe_results_but_not_for_a_dead_one(
-    cli_site: FakeSite, situation: Callable[[FakeSite], None], waits: bool, released: bool
+    cli_site: FakeSite, situation: Callable[[FakeSite], None], waits: bool
 ) -> None:
     situation(cli_site)
-    sent, socket = (without_codes if released else reworded)(status(cli_site)), cli_site.folder / "orch-1.sock"
+    sent, socket = reworded(status(cli_site)), cli_site.folder / "orch-1.sock"
     with serving(socket, replying(sent)):
         assert outcome(fetch_status(cli_site.environment, None, None, socket), pool_spec(cli_site)).settling == waits
 
@@ -176,12 +177,10 @@ def test_expose_waits_for_a_changed_list_although_the_pool_is_served(cli_site: F
     assert (found["verdict"]["word"], outcome(found, pool_spec(cli_site)).state) == ("DEGRADED", "pending")
 
 
-def test_status_of_one_pool_lists_its_gateways_when_an_older_daemon_omits_the_group(cli_site: FakeSite) -> None:
+def test_a_status_without_codes_is_refused_with_the_ways_out(cli_site: FakeSite) -> None:
     sent, socket = without_codes(status(cli_site)), cli_site.folder / "orch-1.sock"
-    del sent["pools"][0]["group"]
-    with serving(socket, replying(sent)):
-        found = fetch_status(cli_site.environment, POOL, None, socket)
-    assert [each["name"] for each in found["gateways"]] == ["gw-a", "gw-b"]
+    with serving(socket, replying(sent)), pytest.raises(BgplbError, match=r"too old.*--all-at-once"):
+        fetch_status(cli_site.environment, POOL, None, socket)
 
 
 def test_doctor_lists_a_host_warning_once(cli_site: FakeSite) -> None:
@@ -196,19 +195,23 @@ def local_gateway() -> RawStatus:
     return add_local_telemetry(local_status.gateway_status("gw-a", report, pools, []), {POOL: TRAFFIC}, TRAFFIC, {})
 
 
-@pytest.mark.parametrize("released", [False, True], ids=["current daemon", "released daemon"])
-def test_doctor_finds_the_fix_for_a_failed_precondition(cli_site: FakeSite, released: bool) -> None:
+@pytest.mark.parametrize(
+    ("running", "fixes"), [(VERSION, ["", FIXES["bird"], FAULT.fix]), ("0.6.0.dev0", [WAYS_OUT])], ids=["ours", "old"]
+)
+def test_doctor_finds_the_fix_for_a_failed_precondition_or_an_old_daemon(
+    cli_site: FakeSite, running: str, fixes: list[str]
+) -> None:
     settings = {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:1"]}, "lan": {"address": "10.10.0.11"}}
     config = NodeAgentConfig.model_validate(settings | {"run_dir": str(cli_site.folder)})
     warned_gateway = add_host_warnings(local_gateway(), [("gw-a", [DISK_FULL])])
-    sent = without_codes(local_gateway()) if released else reworded(warned_gateway)
+    sent = reworded(warned_gateway)
 
     async def version(_request: object) -> object:
-        return {"version": VERSION}
+        return {"version": running}
 
     with serving(config.agent_socket, replying(sent) | {"version": version}):
         findings = asyncio.run(check_daemon("node-agent", config))
-    assert [each.cure for each in findings] == ["", FIXES["bird"], FAULT.fix]
+    assert [each.cure for each in findings] == fixes
 
 
 def test_gateway_drain_is_recognised_by_its_reason_code_and_not_its_message(cli_site: FakeSite) -> None:
@@ -236,7 +239,7 @@ def test_status_document_with_optional_sections_matches_its_declared_type(cli_si
         port_mappings=(PortMapping("", *rule, "192.0.2.1"),),
         forwards=(Forward("192.0.2.1", *rule, "10.10.0.20", 8443),),
         health_check=HealthCheck("192.0.2.1", 443, "/"),
-        session_addresses=("10.10.0.99",),
+        session_addresses=("10.10.7.09",),
     )
     cli_site.put(KEYS.spec("EIPPool", POOL), spec)
     cli_site.put(KEYS.machine("pool", "unreadable"), b"{")

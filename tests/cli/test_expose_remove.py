@@ -133,7 +133,7 @@ def test_expose_remove_fails_until_the_edge_confirms(folder, cli_site, bgplb, fa
     if fault == "silent":
         cli_site.store.heartbeat_keys.remove(KEYS.heartbeat("edge", "edge-1"))
     else:
-        cli_site.put(KEYS.agent("edge", "edge-1"), AgentRecord("edge-1", "edge", "i", "0.1.0", refuses="emptied"))
+        cli_site.put(KEYS.agent("edge", "edge-1"), AgentRecord("edge-1", "edge", "i", "0.8.0", refuses="emptied"))
     result = bgplb("expose", "remove", "443/tcp", "--wait=2")
     assert result.exit_code == 7 and "the edge edge-1 has not confirmed it" in result.stderr
 

@@ -7,7 +7,7 @@ import pytest
 from msgspec import to_builtins
 
 from fsm.records import AgentRecord, Request
-from fsm.records._servers import CAPABILITY, DRAIN_KIND, STATE_KIND, ServerMark, ServerRecord, ServerTransition
+from fsm.records._servers import DRAIN_KIND, STATE_KIND, ServerMark, ServerRecord, ServerTransition
 from fsm.records.forwarding import PortMapping
 from orchestrator.client.errors import ExitCode
 from orchestrator.leader.requests import decide
@@ -15,6 +15,7 @@ from orchestrator.status._server_views import LocalView, ServerViews
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.verdict import verdict
 from orchestrator.status.view import cache_from_snapshots
+from orchestrator.store.port import Delete
 from tests.cli.documents import DEAD_A, ON_EDGE, edge, fault, pool, site
 from tests.cli.fakes import KEYS, NOON_MS
 
@@ -26,8 +27,8 @@ DRAIN = "server", "drain", "edge-1", "--reason", "new kernel"
 
 @pytest.fixture
 def store(cli_site):
-    def put(*records, capabilities=(CAPABILITY,)):
-        leader = AgentRecord("orch-1", "orchestrator", "i", "1", capabilities=capabilities)
+    def put(*records):
+        leader = AgentRecord("orch-1", "orchestrator", "i", "1")
         cli_site.put(KEYS.agent("orchestrator", "orch-1"), leader)
         for record in records:
             cli_site.put(KEYS.spec(STATE_KIND, record.name), record)
@@ -46,11 +47,11 @@ def store(cli_site):
         ({"closed": ("443/tcp",)}, "DEGRADED", "443/tcp does not answer at the address of server edge-2"),
     ],
 )
-def test_status_follows_a_servers_state_unless_the_leader_is_too_old_to_keep_it(bgplb, store, fields, word, text):
+def test_status_follows_a_servers_state_while_a_leader_keeps_it(bgplb, cli_site, store, fields, word, text):
     store(replace(SECOND, **fields))
     shown = " ".join(bgplb("status").output.split())
     assert shown.startswith(word) and text in shown
-    store(capabilities=())
+    cli_site.server.commit([Delete(KEYS.leader)])
     assert "edge-2" not in bgplb("status").output
 
 
@@ -150,9 +151,7 @@ def test_the_leader_drains_a_server_only_if_another_can_take_all_its_clients(cli
     store(replace(SECOND, closed=("443/tcp",)))
     assert "no other server serves 443/tcp" in answer(cli_site)
     assert "no port" in answer(cli_site, "server-accept") and not answer(cli_site, "server-accept", "edge-2")
-    store(SECOND, capabilities=())
-    assert "finish the upgrade" in answer(cli_site)
-    store()
+    store(SECOND)
     cli_site.put(KEYS.spec(DRAIN_KIND, "edge-2"), ServerMark("a moment ago"))
     assert "edge-2 is Drained" in answer(cli_site) and not answer(cli_site, "server-undrain", "edge-2")
 

@@ -157,6 +157,15 @@ async def test_an_orchestrators_host_needs_its_own_orchestrator():
             await turn.wait(1)
 
 
+async def test_an_old_host_that_returns_while_an_orchestrators_host_waits_ends_the_upgrade_at_once(monkeypatch):
+    clock = LeaderClock()
+    async with clock.turn("orch-1", "orchestrator") as turn:
+        monkeypatch.setattr(turn, "_read_status", lambda: status(node="0.6.0" if clock.now() >= 2 else "0.7.0"))
+        with pytest.raises(BgplbError, match=r"node node-1 \(0.6.0\); nothing was restarted"):
+            await turn.wait(600)
+    assert clock.now() == 2
+
+
 async def test_an_outage_of_etcd_is_printed_once(capsys, monkeypatch):
     clock, errors = LeaderClock(), (Unavailable(f"attempt {number}") for number in range(9))
     monkeypatch.setattr(type(clock.etcd.client()), "put", AsyncMock(side_effect=errors))

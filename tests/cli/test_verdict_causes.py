@@ -186,9 +186,9 @@ def test_one_unserved_shard_is_an_outage_of_its_pool():
     assert displayed_states(status) == {"web": "ServiceDown", "web.0": "ServiceDown", "web.1": "ActiveHealthy"}
 
 
-def test_an_active_active_pool_gets_its_own_notes_and_no_advice_to_move():
-    status = site(spread(pool(client_address_needs="gw-b"), pool(), outdated_edges=["edge-1"]))
-    assert verdict(status)["notes"] == ["web: not spread until the agent of edge edge-1 is upgraded"]
+def test_an_active_active_pool_gets_no_advice_to_move():
+    status = site(spread(pool(client_address_needs="gw-b"), pool()))
+    assert verdict(status)["notes"] == []
 
 
 @pytest.mark.parametrize(("age_ms", "survives"), [(0, "nothing"), (9000, "unknown")])

@@ -160,7 +160,10 @@ def test_a_dead_servers_etcd_member_and_orchestrator_are_its_consequences():
         (site(edges=BLOCKED_PROBE), ["TcpProbeFailing/web"]),
         (site(pool(state="Stranded")), ["PoolUnserved/web"]),
         (site(pool(observed=False)), ["PoolUnobserved/web"]),
-        (site(tenants={"no_way_out": ["shop/out"], "no_node": []}), ["EgressUnconfirmed/shop/out"]),
+        (
+            site(tenants={"unconfirmed": {"Pending": {"policies": ["shop/out"], "message": "why"}}}),
+            ["EgressUnconfirmed/shop/out"],
+        ),
     ],
 )
 def test_each_problem_has_an_id_and_a_fix(status, ids):

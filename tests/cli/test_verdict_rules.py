@@ -195,9 +195,9 @@ DRAINED_B = gateway("gw-b", ready=False, drained=True)
         ),
         (site(tenants=POLICIES), "EgressUnconfirmed", "policy ns/a is Orphaned: why", "", ""),
         (
-            site(tenants={"no_way_out": ["ns/a"], "no_node": []}),
+            site(tenants={"unconfirmed": {"Pending": {"policies": ["ns/a"], "message": "no gateway"}}}),
             "EgressUnconfirmed",
-            "policy ns/a has no egress",
+            "policy ns/a is Pending: no gateway",
             "",
             "",
         ),

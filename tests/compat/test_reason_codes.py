@@ -1,6 +1,5 @@
-"""Fields that replace markers in strings: the releases' records are understood, and ours are safe for the releases."""
+"""Fields that replace markers in strings: the releases' records are understood, and ours survive a rollback."""
 
-import json
 import subprocess
 from dataclasses import replace
 
@@ -9,21 +8,20 @@ import pytest
 from fsm.pool.core import resume
 from fsm.pool.evaluate import is_damped
 from fsm.pool.events import MoveReason
-from fsm.records import AgentRecord, EdgeView, PathFault, Plan, PoolRecord
-from fsm.records.forwarding import PortMapping
+from fsm.records import AgentRecord, EdgeView, Plan, PoolRecord
 from fsm.records.outages import Uptime
 from fsm.types import Instant
 from orchestrator.store.schema.records import decode, encode
-from tests.compat.releases import RELEASES, install
+from tests.compat.releases import PREVIOUS, install
 from tests.compat.stored import SITES
 from tests.leader.model import KEYS, other, settled
 
 TAKE_OVER = """
 import sys
-from fsm.core import resume
+from fsm.pool.core import resume
 from fsm.records import PoolRecord
 from fsm.types import Instant
-from orchestrator.store.records import decode, encode
+from orchestrator.store.schema.records import decode, encode
 
 record = decode(sys.stdin.buffer.read(), PoolRecord)
 sys.stdout.buffer.write(encode(resume(record, Instant(1.0, 0), "released", record.term + 1)))
@@ -54,30 +52,17 @@ async def test_any_incarnation_flag_is_never_stored_in_a_pool_record():
     assert not any(edge.any_incarnation for record in records for edge in record.edges.values())
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_leader_of_an_earlier_release_adopts_a_current_pool_record_and_restarts_flap_damping(release, tmp_path):
+def test_leader_of_the_previous_release_adopts_a_current_pool_record_and_restarts_flap_damping(tmp_path):
     edges = {"edge-1": EdgeView(1, "gw-a", "installed", "6f0c@0")}
     ours = PoolRecord("web", "ActiveHealthy", "gw-a", epoch=1, plan=(Plan("gw-b", 2, 1),), edges=edges)
     ours = replace(ours, move_reason=MoveReason.ENDPOINTS, moves_s=(1.0,), backoff_ms=4000, uptime=Uptime(1, {0: 5}))
-    install(release, tmp_path, precompile=False)
+    install(PREVIOUS, tmp_path, precompile=False)
     command = [tmp_path / "bin/python", "-I", "-c", TAKE_OVER]
     theirs = decode(subprocess.run(command, input=encode(ours), capture_output=True, check=True).stdout, PoolRecord)
     assert (theirs.owner, theirs.epoch, theirs.plan, theirs.edges) == (ours.owner, ours.epoch, ours.plan, edges)
-    knows_reasons = release not in ("0.1.0", "0.2.0", "0.3.0")
-    assert (theirs.move_reason, theirs.moves_s) == (ours.move_reason if knows_reasons else "", ())
+    assert (theirs.move_reason, theirs.moves_s) == (ours.move_reason, ())
 
 
 @pytest.mark.parametrize(("incarnation", "kept"), [("6f0c@0", True), ("6f0c@10", False), ("", False)])
 def test_edge_incarnation_id_shows_whether_its_saved_state_survived(incarnation, kept):
     assert AgentRecord("edge-1", "edge", "6f0c", "1", incarnation=incarnation).kept_state == kept
-
-
-def test_port_in_use_fault_from_an_older_edge_is_decoded_with_its_port_mapping():
-    released = {"kind": "in-use", "detail": "111/tcp is not forwarded: the edge itself listens on port 111"}
-    label = PortMapping("", "tcp", 111, 111, "192.0.2.12").label
-    assert decode(json.dumps(released).encode(), PathFault).mapping == label
-    assert decode(encode(PathFault("in-use", "any wording", mapping=label)), PathFault).mapping == label
-
-
-def test_fault_message_keeps_the_prefix_that_older_leaders_match():
-    assert PortMapping("", "tcp", 111, 111, "192.0.2.12").decline_message("why") == "111/tcp is not forwarded: why"

@@ -16,8 +16,9 @@ from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.validation import validate_fence, validate_pools
 from orchestrator.daemon.state_file import load
 from orchestrator.intent.folder import read_folder
+from orchestrator.migrations.records import migrated
+from orchestrator.migrations.store import NO_GROUP, legacy_config_owner
 from orchestrator.store.identity.generation import FORMAT, SavedIdentity
-from orchestrator.store.identity.migrations import FORMAT_1_VERSION, NO_GROUP, legacy_config_owner
 from orchestrator.store.port import DeletePrefix, Indeterminate, Put
 from orchestrator.store.schema.admission import admit, admit_as
 from orchestrator.store.schema.keys import Keys
@@ -43,7 +44,9 @@ def restricted(new, old):
 
 
 def assert_whole(record, text):
-    assert restricted(json.loads(encode(record)), json.loads(text)) == json.loads(text)
+    """test_previous_release.py checks the steps of `migrated` against the code that wrote the disguises."""
+    stored = json.loads(migrated(text if isinstance(text, bytes) else text.encode()))
+    assert restricted(json.loads(encode(record)), stored) == stored
 
 
 def stored_format(plane):
@@ -82,7 +85,7 @@ def test_every_release_has_a_stored_data_compatibility_fixture():
 
 @each_site
 def test_every_released_record_is_read_with_all_its_fields(site):
-    for key in site.store.keys() - LEGACY.keys():
+    for key in site.store.keys() - LEGACY.keys() - {KEYS.barrier}:
         telemetry = key.startswith(KEYS.observed_all_prefix) and TELEMETRY.get(key.rpartition("/")[2])
         if type_ := telemetry or {KEYS.checkpoint: Checkpoint, KEYS.gaps: Gaps}.get(key):
             assert_whole(admit_as(type_, key, site.store[key].encode()), site.store[key])
@@ -153,29 +156,18 @@ async def test_the_next_leader_finishes_a_migration_that_was_interrupted_at_any_
     assert after > len(LEGACY)
 
 
-async def test_leader_keeps_legacy_etcd_keys_updated_until_old_or_offline_agents_are_upgraded(plane):
+async def test_the_store_is_migrated_without_waiting_for_agents_that_are_old_or_offline(plane):
     plane.server.commit(OLDEST.puts())
-    plane.register("node", "gw-a", FORMAT_1_VERSION)
-    plane.register("node", "gw-b")
+    plane.register("node", "gw-a", "0.1.0.dev0")
     await plane.start()
     await plane.run(2)
-    group = KEYS.spec("EdgeGateway", "edge-gateway")
-    plane.server.commit([Put(group, encode(json.loads(OLDEST.store[group]) | {"mtu": 1333}))])
-    await plane.run(2)
-    left = {LEGACY[key][1]: json.loads(kv.value)["mtu"] for key, kv in plane.durable().items() if key in LEGACY}
-    assert (left, stored_format(plane)) == ({"edge-1": 1333, "gw-a": 1333, "gw-c": 1333}, None)
-    for agent in LEGACY.values():
-        plane.register(*agent)
-    await plane.run(2)
-    assert stored_format(plane) == FORMAT
+    assert_migrated(plane, OLDEST)
 
 
 async def test_a_gateway_that_was_removed_while_offline_still_has_its_tunnels_removed(plane):
     restore_with_upgraded_agents(plane, OLDEST)
     plane.server.commit([Put(f"{KEYS.desired_prefix('node', 'gw-x')}base", encode(TunnelConfig()))])
     await plane.start()
-    await plane.run(2)
-    plane.register("node", "gw-x")
     await plane.run(2)
     key = KEYS.desired("node", "gw-x", "group", NO_GROUP)
     assert plane.server.below(KEYS.desired_prefix("node", "gw-x")) == [key]

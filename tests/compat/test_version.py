@@ -9,7 +9,6 @@ from packaging.version import Version
 from typer.testing import CliRunner
 
 from orchestrator.cli.main import app
-from orchestrator.store.identity.migrations import FORMAT_1_VERSION
 from orchestrator.version import RELEASE, build_version
 from tests.compat.releases import RELEASES, REPOSITORY
 from tests.docs.pages import read_page
@@ -20,7 +19,6 @@ def test_cli_and_package_metadata_report_the_build_version():
     assert CliRunner().invoke(app, ["--version"]).stdout == f"bgplb {version}\n"
     assert CliRunner().invoke(app, ["version"]).stdout.startswith(f"bgplb {version},")
     assert subprocess.check_output([sys.executable, "setup.py", "-V"], cwd=REPOSITORY, text=True).strip() == version
-    assert Version(version) > Version(FORMAT_1_VERSION)
 
 
 def test_current_version_is_higher_than_every_released_version():

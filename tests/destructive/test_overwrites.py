@@ -10,6 +10,7 @@ from dataplane.errors import DataplaneError
 from fsm.keys import HistoryKey, MachineKey
 from fsm.records._servers import ACCEPTED_KIND, DRAIN_KIND, STATE_KIND, PortProbes, ServerRecord
 from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES, Write, operations
+from orchestrator.migrations.store import NO_GROUP, Migrator
 from orchestrator.notify.servers._stored import Publisher
 from orchestrator.pki.keys import new_key
 from orchestrator.site import install
@@ -21,7 +22,6 @@ from orchestrator.site.setup import bundle
 from orchestrator.site.shared import secret_files
 from orchestrator.site.shared.secret_files import Inbox, Version
 from orchestrator.store.identity.generation import Meta, read_meta
-from orchestrator.store.identity.migrations import NO_GROUP, Migrator
 from orchestrator.store.port import CreatedAt, Delete, DeletePrefix, ModifiedAt, Put
 from orchestrator.store.schema.records import encode
 from tests.compat.backup_samples import CURRENT
@@ -128,8 +128,7 @@ async def test_a_migration_deletes_an_old_key_only_as_the_leader_that_has_read_i
     old, new = f"{KEYS.prefix}desired/node/gw/base", KEYS.desired("node", "gw", "group", NO_GROUP)
     site.etcd.commit([Put(old, b"tunnels"), Put(KEYS.meta, encode(Meta("first")))])
     groups = {"default": SimpleNamespace(gateways=["gw" if change == "member" else "other"])}
-    agents = {("node", "gw"): SimpleNamespace(version="0.6.0")}
-    cache = SimpleNamespace(has_deferred=False, tunnel_configs={}, agents=agents, groups=lambda: groups)
+    cache = SimpleNamespace(has_deferred=False, tunnel_configs={}, groups=lambda: groups)
     migrator = Migrator(Client(site), KEYS, cache, lambda: change != "follows", lambda: CreatedAt("deposed", 0), print)
     migrator.on_changes(site.etcd.log[-1][1])
     if key := {"deposed": "deposed", "rewritten": old, "published": new}.get(change):

@@ -7,10 +7,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from fsm.records import AgentRecord
 from orchestrator._build import FILE
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.site._upgrade import builds, etcd_move, etcd_plan, services, workflow
+from orchestrator.site._upgrade import builds, etcd_move, etcd_plan, old_daemons, services, workflow
 from orchestrator.site._upgrade.services import Step
+from orchestrator.store.port import Put
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
+from tests.contract.store.fake import FakeEtcd
 from tests.destructive.host import refused, write
 
 OPTIONS = workflow.Options(timeout_s=7, dry_run=False, force=False, keep_etcd=False, revert_etcd=False)
@@ -99,8 +104,11 @@ def installed(host):
     add_build(builds.HOME / "builds/1", "1")
     host.patch(sys, "prefix", str(build))
     write(host.etc / "orchestrator.yaml")
-    store = SimpleNamespace(close=host.async_step("close etcd"))
+    host.etcd, host.running = FakeEtcd(host.clock), "0.7.0.dev0+s52fa1e70f9"
+    (store := host.etcd.client()).close = host.async_step("close etcd")
+    host.patch(old_daemons, "query_daemon", lambda socket, request: {"admin": {request["cmd"]: host.running}}[socket])
     config = SimpleNamespace(name="a", admin_socket="admin", etcd=SimpleNamespace(discover=False, prefix="/p/"))
+    host.config = config
     host.env = replace(host.env, open_store=host.step("open etcd", config.etcd, host.clock, result=store))
     model = workflow.DAEMON_MODELS["orchestrator"]
     host.patch(workflow, "load", host.step("check", host.etc / "orchestrator.yaml", model, result=config))
@@ -119,7 +127,7 @@ async def upgrade(host, **options):
 
 async def test_etcd_moves_between_the_control_plane_and_the_agent_and_old_builds_go_last(installed):
     assert await upgrade(installed) == [
-        *("lock /usr/lib/bgplb", "check", "open etcd"),
+        *("lock /usr/lib/bgplb", "check", "open etcd", "close etcd", "open etcd"),
         *("wait", "begin", "control", "wait", "begin", "upgrade", "wait", "begin", "agent", "wait"),
         *("leave the queue", "close etcd"),
         "rename /usr/lib/bgplb/bin/.python3 /usr/lib/bgplb/bin/python3",
@@ -134,18 +142,54 @@ async def test_etcd_moves_between_the_control_plane_and_the_agent_and_old_builds
         ({"force": True}, ["control", "upgrade", "agent"]),
         ({"force": True, "keep_etcd": True}, ["control", "upgrade kept", "agent"]),
         ({"revert_etcd": True}, ["wait", "revert", "wait"]),
+        ({"all_at_once": True}, ["control", "upgrade", "agent"]),
         ({"dry_run": True}, []),
     ],
 )
-async def test_only_force_skips_the_waits(installed, options, done):
+async def test_only_force_and_all_at_once_skip_the_waits(installed, options, done):
     await upgrade(installed, **options)
     assert installed.only("wait", "control", "upgrade", "agent", "revert") == done
+
+
+def register(host, role, name, version):
+    host.etcd.commit([Put(Keys("/p/").agent(role, name), encode(AgentRecord(name, role, "i", version)))])
+
+
+@pytest.mark.parametrize("options", [{}, {"dry_run": True}, {"force": True}], ids=str)
+@pytest.mark.parametrize("daemon", ["orchestrator a", "orchestrator b", "edge b", "node b"])
+async def test_nothing_is_touched_beside_a_daemon_that_is_too_old(installed, options, daemon):
+    write(installed.root / "etc/systemd/system/bgplb-etcd.service.d/bgplb-move.conf")
+    register(installed, "node", "c", "0.7.0.dev0+s52fa1e70f9")
+    if daemon == "orchestrator a":  # this host's own, which is not registered
+        installed.running = "0.6.0.dev0"
+    else:
+        register(installed, *daemon.split(), "0.6.0.dev0")
+    with refused(ExitCode.REFUSED, rf"version: {daemon} \(0.6.0.dev0\); nothing.*to 0.7.0 first.*--all-at-once"):
+        await upgrade(installed, **options)
+    assert installed.events == ["lock /usr/lib/bgplb", "check", "open etcd", "close etcd", "unlock /usr/lib/bgplb"]
+    await upgrade(installed, all_at_once=True)
+    assert installed.only("control", "upgrade", "agent") == ["control", "upgrade", "agent"]
+
+
+async def test_an_agents_host_finds_its_own_old_agent_in_etcd(installed):
+    """Those of 0.1.0 have no socket to ask."""
+    (installed.etc / "orchestrator.yaml").rename(installed.etc / "node-agent.yaml")
+    installed.patch(workflow, "load", lambda *_: installed.config)
+    installed.patch(old_daemons, "query_daemon", lambda *_: raising(BgplbError(ExitCode.UNREACHABLE, "no socket"))())
+    register(installed, "node", "a", "0.1.0.dev0")
+    with refused(ExitCode.REFUSED, r"node a \(0.1.0.dev0\)"):
+        await upgrade(installed)
+
+
+async def test_force_still_needs_no_etcd(installed):
+    installed.env.open_store(installed.config.etcd, installed.clock).reachable = False
+    assert "control" in await upgrade(installed, force=True)
 
 
 async def test_a_dry_run_only_names_the_steps_that_are_due(installed):
     write(installed.root / "etc/systemd/system/bgplb-etcd.service.d/bgplb-move.conf")
     await upgrade(installed, dry_run=True)
-    assert not installed.only("delete", "open") and installed.reports[0].startswith("would clean up")
+    assert not installed.only("delete", "wait", "finish") and installed.reports[0].startswith("would clean up")
     installed.events += "control", "upgrade", "agent"
     await upgrade(installed, dry_run=True)
     assert installed.reports[1::2] == ["would control\nwould upgrade\nwould agent", "nothing to restart"]
@@ -155,7 +199,7 @@ async def test_a_dry_run_only_names_the_steps_that_are_due(installed):
 @pytest.mark.parametrize("reverts", [False, True])
 async def test_only_an_agents_upgrade_changes_the_network_managers_and_restarts_none(installed, role, reverts):
     (installed.etc / "orchestrator.yaml").rename(installed.etc / f"{role}.yaml")
-    installed.patch(workflow, "load", lambda *_: None)
+    installed.patch(workflow, "load", lambda *_: installed.config)
     drop_ins = installed.async_step("drop-ins", installed.env.report, restart=False)
     installed.patch(workflow, "install_drop_ins", drop_ins)
     events = await upgrade(installed, force=True, revert_etcd=reverts)
@@ -175,7 +219,7 @@ async def test_the_old_build_stays_after_a_failure(installed):
     installed.before("agent", raising(BgplbError(ExitCode.TIMED_OUT, "worse")))
     with refused(ExitCode.TIMED_OUT, "worse"):
         await upgrade(installed)
-    assert not installed.only("delete") and installed.only("leave", "close") == ["leave the queue", "close etcd"]
+    assert not installed.only("delete") and installed.only("leave", "close")[1:] == ["leave the queue", "close etcd"]
 
 
 REFUSALS = {
@@ -210,7 +254,9 @@ async def test_an_interrupted_move_is_finished_first_unless_it_is_to_be_undone(i
     installed.run_member(getattr(installed, service))
     write(installed.root / "etc/systemd/system/bgplb-etcd.service.d/bgplb-move.conf")
     events = await upgrade(installed, **options)
-    assert events[2:5] == ["lock /etc/bgplb", "finish", "unlock /etc/bgplb"] if finishes else "finish" not in events
+    start = 2 if "revert_etcd" in options else 4  # after the look for old daemons
+    finish = ["lock /etc/bgplb", "finish", "unlock /etc/bgplb"]
+    assert events[start : start + 3] == finish if finishes else "finish" not in events
 
 
 def test_only_builds_that_are_neither_installed_nor_unpacked_nor_running_are_deleted(host):

@@ -18,7 +18,6 @@ from fsm.records import (
     PoolRecord,
     PoolSpec,
 )
-from fsm.records._address_lists import ListRef
 from fsm.records.forwarding import Forward, PortMapping, digest
 from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.service_probes import ServiceProbeResult
@@ -32,7 +31,7 @@ FILTERED = replace(SPEC, port_mappings=(replace(MAPPING, sources=("198.51.100.0/
 OUTBOUND = replace(SPEC, outbound=Outbound(edge=(SourceNat("192.0.2.0/26", ""),)))
 CLAIMED = replace(MAPPED, services=PoolServices(claims=(PortClaim("ns/shop", MAPPING),)))
 DROPS, ELSEWHERE = PathFault("dropped", "it drops"), PathFault("dropped", "it drops", ("198.51.100.0/24",))
-DECLINED = PathFault("in-use", MAPPING.decline_message("in use"), ("192.0.2.1/32",))
+DECLINED = PathFault("in-use", MAPPING.decline_message("in use"), ("192.0.2.1/32",), mapping=MAPPING.label)
 REFUSED = PathFault("rules-refused", "the kernel refuses the rules", ("192.0.2.1/32",), certain=False)
 EDGES = ("edge-1", "edge-2")
 
@@ -133,7 +132,13 @@ APPLIED, NOT_FORWARDED, NOT_MAPPED = (
         (MAPPED, gateway(), reports(APPLIED, ""), NOT_MAPPED, "edge-2 has not applied portMappings"),
         (replace(SPEC, proxy_neighbors=True), gateway(), reports("", ""), NOT_MAPPED, "edge-1, edge-2 has not"),
         (OUTBOUND, gateway(), reports("", ""), NOT_MAPPED, "edge-1, edge-2 has not applied the source NAT"),
-        (FILTERED, gateway(), reports(APPLIED, APPLIED), NOT_MAPPED, "edge-1, edge-2 has not applied the allow-list"),
+        (
+            FILTERED,
+            gateway(),
+            reports(APPLIED, APPLIED),
+            NOT_MAPPED,
+            "edge-1, edge-2 has not applied portMappings",
+        ),
         (replace(MAPPED, deleted=True), gateway(), reports("", ""), None, ""),
         (SPEC, gateway(), reports(APPLIED, APPLIED), None, ""),
         (SPEC, gateway(lost_family="IPv6"), None, ("FamilyDown", "NoGatewayServesIt"), "IPv6 is down on gw-a"),
@@ -158,21 +163,6 @@ def test_an_unmapped_port_is_blamed_only_on_that_edges_refusal_of_the_pools_rule
     (found,) = path_conditions(MAPPED, gateway(edge_faults=on_edges(fault, edge)), EDGES, reports(APPLIED, ""))
     assert (found.type, found.reason) == NOT_MAPPED
     assert found.message.startswith(text)
-
-
-@pytest.mark.parametrize(
-    ("fields", "effect"),
-    [
-        ({"deny": ("198.51.100.0/24",)}, "still serves those clients"),
-        ({"deny_lists": (ListRef("abusers"),)}, "still serves those clients"),
-        ({"client_rate": 20}, "still serves those clients"),
-        ({"client_rate": 20, "allow_lists": (ListRef("offices"),)}, "keeps the port closed"),
-    ],
-)
-def test_an_unapplied_filter_says_what_an_old_edge_does_with_the_port(fields, effect):
-    spec = replace(SPEC, port_mappings=(replace(MAPPING, **fields),))
-    (found,) = path_conditions(spec, gateway(), EDGES, reports("", ""))
-    assert effect in found.message
 
 
 def test_an_edge_that_lacks_only_the_new_filters_does_not_block_the_pool():

@@ -120,7 +120,7 @@ async def test_services_share_the_address_of_the_edge(site):
     assert found["metadata"]["annotations"][PUBLIC_ANNOTATION] == "203.0.113.1"
 
     busy = PortMapping("", "tcp", 111, 111, "192.0.2.12").decline_message("the edge itself listens on port 111")
-    edge.faults = (PathFault("in-use", busy, ("192.0.2.12/32",)),)
+    edge.faults = (PathFault("in-use", busy, ("192.0.2.12/32",), mapping="111/tcp"),)
     for name, address, ports in (("late", "11", (80, 443)), ("busy", "12", (111,)), ("ssh", "13", (22,))):
         await serve(operator, name, f"192.0.2.{address}", *ports)
     await wait_for_served(operator, "late", "False PortTaken")

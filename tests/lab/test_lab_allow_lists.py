@@ -1,6 +1,5 @@
-"""An allow-list from manifest to packet in the home lab, also with an edge that is too old to filter."""
+"""An allow-list from manifest to packet in the home lab, also with an edge of the previous release."""
 
-import json
 import sys
 
 import pytest
@@ -27,9 +26,8 @@ def set_sources(lab, sources):
     path.write_text(yaml.safe_dump(manifest))
 
 
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
-def test_allow_list_filters_and_stays_closed_on_an_edge_that_is_rolled_back(tmp_path, release):
-    old = other_version(tmp_path, release)
+def test_allow_list_filters_also_on_an_edge_that_is_rolled_back(tmp_path):
+    old = other_version(tmp_path)
     with home_lab("allow") as lab:
         assert lab.expose("443/tcp", "--to", ECHO).returncode == 0
         assert lab.ask()
@@ -44,10 +42,7 @@ def test_allow_list_filters_and_stays_closed_on_an_edge_that_is_rolled_back(tmp_
         until(lab.ask, "the client to be served")
 
         replace_daemon(lab, EDGE, old)
-        until(lambda: not lab.ask(), "the old edge to close the port")
-        until(lambda: "too old to filter" in json.dumps(lab.status()), "the status to name the edge")
-        assert lab.bgplb("status").returncode != 0
-
-        replace_daemon(lab, EDGE, lab.programs.bgplb)
-        until(lab.ask, "the client to be served again")
+        assert lab.ask()
+        set_sources(lab, OTHERS)
+        until(lambda: not lab.ask(), "the old edge to refuse the client")
         lab.wait_until_ok()

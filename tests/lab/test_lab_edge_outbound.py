@@ -12,7 +12,6 @@ from bgplb_lab.home import PUBLIC, SERVICE_HOST
 from bgplb_lab.topology import Service
 
 from tests.lab.home import ECHO, SERVICE, home_lab
-from tests.lab.versions import other_version, replace_daemon
 from tests.waiting import until
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(240)]
@@ -31,9 +30,7 @@ COUNT = f"""table ip seen {{ chain first {{ type filter hook prerouting priority
     udp dport 9 ip saddr {PUBLIC} counter; udp dport 9 ip saddr != {PUBLIC} counter; }}; }}"""
 
 
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"])
-def test_a_flushed_edge_leaks_nothing_and_its_guard_yields_to_strict_rp_filter_and_a_rollback(tmp_path, release):
-    old = other_version(tmp_path, release)
+def test_a_flushed_edge_leaks_nothing_and_its_guard_yields_to_strict_rp_filter():
     with home_lab("flush") as lab:
 
         def counts():
@@ -72,7 +69,3 @@ def test_a_flushed_edge_leaks_nothing_and_its_guard_yields_to_strict_rp_filter_a
             lab.run_on(EDGE, "sh", "-c", settings)
             until(lambda expected=expected: guarded() == expected, f"the guard to follow rp_filter={mode}")
             assert_served()
-
-        replace_daemon(lab, EDGE, old)
-        until(lambda: not guarded(), "the old agent to remove the guard")
-        until(lab.ask, "a reply to the client")

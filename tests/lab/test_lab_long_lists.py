@@ -23,7 +23,6 @@ from tests import speed
 from tests.docs.pages import read_page
 from tests.lab.home import ECHO, SERVICE, home_lab
 from tests.lab.routed_hosts import PORT, Connections, expose, install_routes, seen_as, with_ipv6
-from tests.lab.versions import other_version, replace_daemon
 from tests.unpacked import Unpacked
 from tests.waiting import until
 
@@ -154,23 +153,6 @@ def test_the_list_returns_without_etcd_after_a_flush_and_a_reboot(lab):
     assert served(lab) == []
     catalog.heal(lab, "etcd-stop", "all")
     lab.wait_until_ok()
-
-
-def test_release_0_5_0_opens_no_allow_list_and_claims_no_block(lab, tmp_path):
-    old = other_version(tmp_path, "0.5.0")
-    replace_daemon(lab, EDGE, old)
-    lab.run_on(EDGE, "nft", "delete table inet bgplb_lists")
-    until(lambda: "still serves those clients" in json.dumps(lab.status()), "the status to name the edge")
-    assert (lab.ask(), served(lab)) == ("", ["tcp", "udp"])
-    replace_daemon(lab, EDGE, lab.programs.bgplb)
-    lab.wait_until_ok()
-    assert served(lab) == []
-    replace_daemon(lab, "orch-1", old)
-    until(lambda: "AddressList" in json.dumps(lab.status()), "the old leader to refuse the manifests")
-    assert lab.bgplb("status").returncode != 0
-    replace_daemon(lab, "orch-1", lab.programs.bgplb)
-    lab.wait_until_ok()
-    assert lab.ask()
 
 
 def test_the_list_goes_with_its_last_user(lab):

@@ -218,25 +218,11 @@ def test_a_power_cut_touches_only_that_gateways_shard_which_later_returns(lab, c
 
 
 @pytest.mark.chaos
-def test_gateways_of_a_release_without_shards_serve_shards_and_take_over_without_loss(lab, tmp_path):
-    old, probers = other_version(tmp_path, "0.4.0"), start_probers(lab, ROUTED[0])
+def test_gateways_of_the_previous_release_serve_shards_and_take_over_without_loss(lab, tmp_path):
+    old, probers = other_version(tmp_path), start_probers(lab, ROUTED[0])
     for version in (old, lab.programs.bgplb):
         for gateway in sorted(GATEWAYS):
             replace_daemon(lab, gateway, version)
             wait_ok(lab)
         wait_for_gateways(lab, 3)
     assert [prober.stop().counts.lost for prober in probers.values()] == [0, 0, 0]
-
-
-@pytest.mark.chaos
-def test_an_edge_of_a_release_without_shards_sends_all_clients_to_one_gateway(lab, tmp_path):
-    replace_daemon(lab, EDGE, other_version(tmp_path, "0.4.0"))
-    try:
-        for target in (*ROUTED, *MAPPED):
-            with Crowd(lab, target) as crowd:
-                owner = {observe.pool(lab)["owner"]}
-                until(lambda c=crowd, o=owner: set(c.ask()) == o, "one gateway", 30)
-        assert accepted_from(lab) == owner
-    finally:
-        replace_daemon(lab, EDGE, lab.programs.bgplb)
-    wait_for_gateways(lab, 3)

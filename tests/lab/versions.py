@@ -9,7 +9,7 @@ from bgplb_lab.demo import MOVE_TIMEOUT_S, READY_TIMEOUT_S, move_pool
 from bgplb_lab.errors import LabError
 from bgplb_lab.faults.services import is_stopped
 from bgplb_lab.lab import Lab
-from bgplb_lab.topology import Role
+from bgplb_lab.topology import Role, Service
 
 from tests.compat.releases import PREVIOUS, install
 from tests.pinned import outside_time_limit
@@ -29,16 +29,31 @@ def registrations(lab: Lab, machine: str) -> int:
     return sum(log.read_bytes().count(b'"registered"') for log in lab.log_folder(machine).glob("*.log"))
 
 
-def replace_daemon(lab: Lab, machine: str, bgplb: str) -> None:
-    """Stop our daemon as an operator's `systemctl restart` does, and start that version of it."""
+def _daemon(lab: Lab, machine: str) -> Service:
     daemons = [each for each in lab.topology.machines[machine].services if not each.blocking]
     (service,) = [each for each in daemons if Path(each.argv[0]).name == "bgplb"]
-    lab.command(machine, {"cmd": "stop", "name": service.name})
-    control.wait_for(f"{service.name} on {machine} to end", partial(is_stopped, lab, machine, service.name), END_S)
-    before = registrations(lab, machine)
+    return service
+
+
+def stop_daemon(lab: Lab, machine: str) -> None:
+    """Stop our daemon as `systemctl stop` does."""
+    name = _daemon(lab, machine).name
+    lab.command(machine, {"cmd": "stop", "name": name})
+    control.wait_for(f"{name} on {machine} to end", partial(is_stopped, lab, machine, name), END_S)
+
+
+def start_daemon(lab: Lab, machine: str, bgplb: str) -> None:
+    """Start that version of our daemon, and wait until it has registered."""
+    service, before = _daemon(lab, machine), registrations(lab, machine)
     argv = [bgplb if Path(word).name == "bgplb" else word for word in service.command]
     lab.command(machine, {"cmd": "add", "service": {"name": service.name, "argv": argv, "restart_after_s": 1.0}})
     until(lambda: registrations(lab, machine) > before, f"{machine} to register", 2 * END_S)
+
+
+def replace_daemon(lab: Lab, machine: str, bgplb: str) -> None:
+    """Stop our daemon as an operator's `systemctl restart` does, and start that version of it."""
+    stop_daemon(lab, machine)
+    start_daemon(lab, machine, bgplb)
     observe.wait_settled(lab, 2 * MOVE_TIMEOUT_S)
 
 

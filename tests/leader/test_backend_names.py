@@ -1,24 +1,20 @@
 """What the leader and the status make of the gateways' answers for a backend's name."""
 
 from dataclasses import replace
-from ipaddress import ip_address
 
-import msgspec
 import pytest
 
 from fsm.health._names import name_conditions
 from fsm.pool._name_history import MAX_NAME_CHANGES
-from fsm.records import HealthCheck, NodePool, PoolSpec
-from fsm.records._host_names import RESOLVES_NAMES, NameAnswer, NameProblem
+from fsm.records import HealthCheck
+from fsm.records._host_names import NameAnswer, NameProblem
 from fsm.records._lans import Lan
 from fsm.records.forwarding import Forward, PortMapping, digest
-from orchestrator.agents.validation import check_pool
 from orchestrator.cli.expose.report import print_list, rows
 from orchestrator.cli.show.status_tables import show
 from orchestrator.site.expose.progress import outcome
 from orchestrator.status.exposures import exposures
 from orchestrator.status.history import summaries
-from orchestrator.store.schema.records import decode, encode
 from tests.leader.model import Gateway, World, group, pool, settled
 from tests.leader.status import conditions, status
 
@@ -31,8 +27,6 @@ NAS = pool("web", f"{ADDRESS}/32", forwards=(Forward(ADDRESS, "tcp", 443, 443, "
 
 class ResolvingWorld(World):
     """The gateways report `answers`. The check passes on those whose address is `live`."""
-
-    capabilities = (RESOLVES_NAMES,)
 
     def __init__(self):
         self.answers = dict.fromkeys(("gw-a", "gw-b"), KNOWN)
@@ -149,40 +143,11 @@ async def test_a_kept_address_moves_nothing(site, problem, word):
     assert verdict["reasons"] == [f"web: NameOutdated: nas.lan stays at {OLD} on gw-a: why"] * (word != "OK")
 
 
-async def test_an_older_gateway_is_named_and_gives_the_pool_up(site):
-    site.declare("node", "gw-a")
-    verdict = await site.hear(KNOWN, KNOWN)
-    assert verdict["reasons"][0] == "web: NameUnsupported: the release on gw-a cannot resolve nas.lan"
-    assert (site.machine().owner, site.machine().standby) == ("gw-b", None)
-    command = site.gateways["gw-a"].commands["web"]
-    assert not (command.forwards or command.announce), "it would reject a name, and keep announcing and forwarding"
-    site.declare("node", "gw-b")
-    assert (await site.hear(KNOWN, KNOWN))["word"] == "OUTAGE"
-    site.register_node("gw-a")
-    assert (await site.hear(KNOWN, KNOWN))["word"] == "DEGRADED" and site.machine().owner == "gw-a"
-
-
-async def test_an_older_gateway_keeps_a_pool_whose_backup_is_a_name(site):
-    forward = replace(NAS.forwards[0], to=OLD, backup="nas.lan", backup_port=443)
-    site.replica.offer(group(), replace(NAS, forwards=(forward,)))
-    site.declare("node", "gw-a")
-    assert "NameUnsupported" not in (await site.hear(KNOWN, KNOWN))["reason_codes"]
-    assert site.gateways["gw-a"].commands["web"].forwards
-
-
 async def test_gateways_learn_the_address_at_which_clients_connect(site):
     mapping = PortMapping("203.0.113.11", "tcp", 443, 443, ADDRESS)
     site.replica.offer(group(), replace(NAS, port_mappings=(mapping,)))
     await site.hear(KNOWN, KNOWN)
     assert site.gateways["gw-b"].commands["web"].public_addresses == ("203.0.113.11",)
-
-
-def test_an_older_leader_reads_an_address_that_no_gateway_accepts():
-    assert decode(encode(NAS), PoolSpec) == NAS
-    (forward,) = msgspec.json.decode(encode(NAS), type=PoolSpec).forwards
-    assert ip_address(forward.to).is_unspecified
-    with pytest.raises(ValueError, match="not an address of another host"):
-        check_pool(NodePool(NAS.addresses, True, 1, forwards=(forward,)))
 
 
 @pytest.mark.parametrize(

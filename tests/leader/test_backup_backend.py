@@ -4,23 +4,19 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records._backends import CHOOSES_BACKEND, BackendReport
+from fsm.records._backends import BackendReport
 from fsm.records.forwarding import Forward, digest
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.status.exposures import exposures
 from orchestrator.status.history import summaries
 from tests.fake_agents import FakeGateway
-from tests.leader.model import WEB, World, group, settled
+from tests.leader.model import WEB, group, settled
 from tests.leader.status import conditions, moves, status
 
 FORWARD = Forward("192.0.2.10", "tcp", 80, 80, "10.10.0.20", 80, backup="10.10.0.21", backup_port=80)
 POOL = replace(WEB, forwards=(FORWARD,))
 ON_PRIMARY = BackendReport("Primary", "passing", "", "passing")
 ON_BACKUP = BackendReport("Backup", "failing", "refused", "passing")
-
-
-class ChoosingWorld(World):
-    capabilities = (CHOOSES_BACKEND,)
 
 
 @pytest.fixture
@@ -35,7 +31,7 @@ def site(monkeypatch):
         return replace(report, forwarded=digest((FORWARD,)), service=choice.chosen[0], backends=choice)
 
     async def start(pool=POOL):
-        world, leader = await settled(group(), pool, world=ChoosingWorld())
+        world, leader = await settled(group(), pool)
         world.submit("move", "web", "gw-a")
 
         async def report(owner, standby):
@@ -74,12 +70,6 @@ async def test_a_dead_backup_is_reported_before_it_is_needed(site):
     assert (await report(dead, dead))["reason_codes"] == ["BackupBackendDown"]
     verdict = await report(ON_PRIMARY, dead)
     assert verdict["word"] == "OK" and "fails its check on gw-b" in verdict["notes"][0]
-
-
-async def test_a_gateway_of_an_earlier_release_is_named(site):
-    world, report = await site()
-    world.declare("node", "gw-b")
-    assert "the release on gw-b ignores the backup" in (await report(ON_PRIMARY, ON_PRIMARY))["reasons"][0]
 
 
 async def test_an_optional_pool_on_its_backup_is_a_note(site):

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-from fsm.health.features import PER_FAMILY_HEALTH
 from orchestrator.intent import skipped
 from orchestrator.intent.folder import fingerprint, read_folder
 from tests.config.texts import BOTH, EDGE_GATEWAY
@@ -53,7 +52,6 @@ class FolderLeader:
 @pytest.fixture
 async def site(tmp_path: Path) -> FolderLeader:
     world = World()
-    world.declare("edge", "edge-1", PER_FAMILY_HEALTH)  # with this capability, IPv6 tunnels go when no pool needs them
     made = FolderLeader(tmp_path, world, world.leader())
     assert await made.change({"gateway.yaml": EDGE_GATEWAY, "pool.yaml": WEB}) == ""
     assert world.state()[0] == "ActiveHealthy"

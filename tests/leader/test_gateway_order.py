@@ -2,14 +2,11 @@
 
 from dataclasses import replace
 
-import msgspec
 import pytest
 
 from fsm.placement import rank
-from fsm.records import NodePool, PoolSpec
+from fsm.records import NodePool
 from fsm.records.forwarding import Forward
-from fsm.shards import SHARDS_CAPABILITY
-from orchestrator.store.schema.records import decode, encode
 from tests.leader.model import KEYS, World, group, pool, settled
 from tests.leader.status import status
 from tests.leader.test_affinity import THREE, TWO, failing, port, request, wait  # noqa: F401 - a fixture
@@ -201,7 +198,6 @@ async def test_a_name_that_the_group_lacks_is_reported(names, word, kind):
 @pytest.mark.system
 async def test_shards_use_a_backup_only_while_no_other_gateway_is_left(spec, ordered):
     world = World(THREE)
-    world.declare("edge", "edge-1", SHARDS_CAPABILITY)
     world, leader = await settled(spec, replace(ordered, spread=2), world=world)
 
     def owners():
@@ -221,7 +217,6 @@ async def test_shards_use_a_backup_only_while_no_other_gateway_is_left(spec, ord
 
 async def test_an_excluded_gateway_keeps_the_pool_while_any_shard_is_on_it():
     world = World(THREE)
-    world.declare("edge", "edge-1", SHARDS_CAPABILITY)
     world, leader = await settled(site(*THREE), web(spread=2), world=world)
     await request(world, leader, "hold", "web")
     first, second = (each.owner for each in leader.cache.shard_records("web"))
@@ -251,13 +246,6 @@ async def test_the_other_ports_of_a_backend_follow_the_one_with_an_order(order, 
         assert {world.machine(each.name).owner for each in ports} == {order[0]}
         await request(world, leader, "move", "p1", order[1])
         assert preempt or {world.machine(each.name).owner for each in ports} == {order[1]}
-
-
-@pytest.mark.parametrize("fields", [{}, {"gateways": TWO}, {"lan": "gw-a"}, {"lan": "gw-a", "hold": True}])
-def test_an_earlier_release_reads_a_restricted_pool_as_held(fields):
-    spec = pool("web", "192.0.2.0/26", **fields)
-    stored = encode(spec)
-    assert (msgspec.json.decode(stored)["hold"], decode(stored, PoolSpec)) == (bool(fields), spec)
 
 
 async def test_a_misspelt_gateway_in_the_group_is_noted():

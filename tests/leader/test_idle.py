@@ -11,7 +11,6 @@ from fsm.types import Health, Heartbeat, NotReady, PoolState
 from orchestrator.config.sections import Lease
 from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.shared_faults import SharedFaults
-from orchestrator.store._idle_capabilities import SEVERAL_EDGES_CAPABILITY, STABLE_CAPABILITY
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.idle import IDLE_AFTER_S, IDLE_CAPABILITY, Pace
 from orchestrator.store.port import CreatedAt, Delete, Put
@@ -34,7 +33,7 @@ class CoordinatedSite:
         self.coordinator = IdleCoordinator(
             store=self.etcd.client(), keys=KEYS, cache=self.cache, clock=self.clock, pace=self.pace,
             session=SimpleNamespace(lease_id=LEASE, late_in_s=lambda: 1.0),
-            leads=lambda: True, guard=lambda: CreatedAt(KEYS.leader, 0), is_well=lambda: self.well,
+            leads=lambda: True, guard=lambda: CreatedAt(KEYS.leader, 0), health=lambda: "well" if self.well else None,
         )  # fmt: skip
         self.set_group()
         for role, name in (("orchestrator", "vps"), ("edge", "vps"), ("node", "gw-a")):
@@ -73,15 +72,15 @@ class CoordinatedSite:
 @pytest.fixture
 async def idle():
     site = CoordinatedSite()
-    assert await site.permits_after(IDLE_AFTER_S) == []
+    assert await site.permits_after(IDLE_AFTER_S + 1) == []
     assert (await site.permits_after(1), site.pace.is_idle) == ([LEASE, LEASE], True)
     return site
 
 
 OBSTACLES = {
-    "an older orchestrator": lambda site: site.register("orchestrator", "old"),
-    "an older gateway": lambda site: site.register("node", "gw-a"),
-    "a fault": lambda site: setattr(site, "well", False),
+    "an orchestrator with its own timers": lambda site: site.register("orchestrator", "second"),
+    "a gateway with its own timers": lambda site: site.register("node", "gw-a"),
+    "unsettled health": lambda site: setattr(site, "well", False),
     "the default profile": lambda site: site.set_group(profile="fast"),
     "moves on stale heartbeats": lambda site: site.set_group(suspect_action="move"),
     "two edges": lambda site: site.set_group(edges=(EDGE, EdgeSpec("other", "203.0.113.2", 64512))),
@@ -109,7 +108,6 @@ def report_silence(site, *edges):
 
 
 EDGE_OBSTACLES = {
-    "a daemon of 0.5.0": lambda site: site.register("node", "gw-a", IDLE_CAPABILITY),
     "a silent edge": lambda site: report_silence(site, "other"),
     "an isolated edge": lambda site: report_session(site, "other", "down"),
     "an edge without agent": lambda site: site.etcd.commit([Delete(KEYS.host_report("edge", "other"))]),
@@ -117,17 +115,17 @@ EDGE_OBSTACLES = {
 
 
 @pytest.mark.parametrize("obstacle", EDGE_OBSTACLES)
-async def test_agents_of_independent_edges_are_idle_until_there_is(obstacle):
+async def test_a_site_of_independent_edges_wakes_for(obstacle):
     site = CoordinatedSite()
     site.set_group(edges=(EDGE, EdgeSpec("other", "203.0.113.2", 64512)), decided_by="edges")
     for agent in (*site.cache.agents, ("edge", "other")):
-        site.register(*agent, IDLE_CAPABILITY, SEVERAL_EDGES_CAPABILITY)
+        site.register(*agent, IDLE_CAPABILITY)
     for edge in ("vps", "other"):
         report_session(site, edge, "up")
     report_silence(site)
-    assert (await site.permits_after(IDLE_AFTER_S + 1), site.pace.is_idle) == ([LEASE] * 3, False)
+    assert (await site.permits_after(IDLE_AFTER_S + 2), site.pace.is_idle) == ([LEASE] * 3, True)
     EDGE_OBSTACLES[obstacle](site)
-    assert (await site.permits_after(1), await site.permits_after(60)) == ([], [])
+    assert (await site.permits_after(1), await site.permits_after(60)) == ([], [LEASE] * 3)
 
 
 @pytest.mark.parametrize(
@@ -136,16 +134,14 @@ async def test_agents_of_independent_edges_are_idle_until_there_is(obstacle):
         (lambda site: setattr(site.coordinator, "health", lambda: "both are dead"), True),
         (lambda site: report_silence(site, "vps"), True),
         (lambda site: setattr(site.coordinator, "health", lambda: None), False),
-        (lambda site: site.register("orchestrator", "second", IDLE_CAPABILITY, SEVERAL_EDGES_CAPABILITY), False),
-        (lambda site: site.register("node", "gw-a", IDLE_CAPABILITY, SEVERAL_EDGES_CAPABILITY), False),
     ],
 )
-async def test_unhealthy_site_rests_while_it_is_stable_and_has_no_older_daemon(change, rests_again):
+async def test_unhealthy_site_rests_while_it_is_stable(change, rests_again):
     site = CoordinatedSite()
-    site.well, site.coordinator.health = False, lambda: "the standby is dead"
+    site.coordinator.health = lambda: "the standby is dead"
     report_silence(site)
     for agent in (*site.cache.agents, ("orchestrator", "second")):
-        site.register(*agent, IDLE_CAPABILITY, SEVERAL_EDGES_CAPABILITY, STABLE_CAPABILITY)
+        site.register(*agent, IDLE_CAPABILITY)
     assert (await site.permits_after(IDLE_AFTER_S + 2), site.pace.is_idle) == ([LEASE, LEASE], True)
     change(site)
     assert (await site.permits_after(1), site.pace.is_idle) == ([], False)
@@ -169,10 +165,10 @@ def test_contact_with_an_idle_agent_breaks_only_when_no_heartbeat_arrives_at_all
     assert contact_after(0, "orchestrator", "vps") == site.clock.now()
 
 
-async def test_leader_wakes_at_once_for_a_second_orchestrator_and_then_slows_only_the_agents(idle):
+async def test_leader_wakes_at_once_for_a_second_orchestrator_and_then_rests_again(idle):
     idle.register("orchestrator", "second", IDLE_CAPABILITY)
     assert not idle.pace.is_idle
-    assert (await idle.permits_after(60), idle.pace.is_idle) == ([LEASE, LEASE], False)
+    assert (await idle.permits_after(60), idle.pace.is_idle) == ([LEASE, LEASE], True)
 
 
 @pytest.mark.parametrize("key", [KEYS.checkpoint, KEYS.tunnels("vps"), KEYS.traffic("node", "gw-a")])

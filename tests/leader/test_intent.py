@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.records import EdgeGatewaySpec, EdgePool, PoolSpec, TunnelConfig
 from orchestrator.config.problems import Problem
 from orchestrator.intent.loader import Intent
@@ -72,10 +71,6 @@ async def test_tunnel_ipv6_is_enabled_only_while_a_pool_uses_it() -> None:
     await world.round(leader, ticks=4)
     assert world.read(spec, EdgeGatewaySpec).ipv6
     assert probe_ipv6(world) == {"fd78::1", "fd78::2"}
-    leader.offer(group(), WEB, MAIL)
-    await world.round(leader, ticks=4)
-    assert probe_ipv6(world) == {"fd78::1", "fd78::2"}, "an older edge agent would take their removal for a failure"
-    world.declare("edge", "edge-1", PER_FAMILY_HEALTH)
     leader.offer(group(), WEB, MAIL)
     await world.round(leader, ticks=4)
     assert not world.read(spec, EdgeGatewaySpec).ipv6

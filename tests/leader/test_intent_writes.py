@@ -4,7 +4,6 @@ from dataclasses import astuple, replace
 
 import pytest
 
-from fsm.health.features import PER_FAMILY_HEALTH
 from fsm.keys import AgentKey, DesiredKey, MachineKey, ObservedKey, ReportKey, SpecKey
 from fsm.pool.effects import Write
 from fsm.records import (
@@ -390,17 +389,9 @@ def test_tunnels_get_ipv6_for_a_pool_of_their_own_group():
         assert leader(manifests(GROUP, each)).writes(store(STORED_GROUP, each)) == writes
 
 
-@pytest.mark.parametrize(
-    ("edge", "removed"),
-    [
-        ((), False),
-        ((agent("edge", "edge-1"),), False),
-        ((agent("edge", "edge-1", capabilities=(PER_FAMILY_HEALTH,)),), True),
-    ],
-)
-def test_tunnels_lose_ipv6_only_if_every_edge_supports_its_removal(edge, removed):
-    writes = leader(manifests(GROUP)).writes(store(replace(STORED_GROUP, ipv6=True), *edge))
-    assert writes == (put(STORED_GROUP),) * removed
+def test_tunnels_lose_ipv6_that_no_pool_needs():
+    writes = leader(manifests(GROUP)).writes(store(replace(STORED_GROUP, ipv6=True)))
+    assert writes == (put(STORED_GROUP),)
 
 
 def report(owner, **fields):
@@ -453,7 +444,7 @@ def test_a_renewal_alone_makes_the_leader_store_the_new_date():
 
 def test_agent_identity_is_stored_only_when_its_key_address_or_certificate_changes():
     registered = agent("node", "gw-a", public_key="key", lan_address=SESSION, sync_certificate="certificate")
-    write = replace(GATEWAY, value=replace(GATEWAY.value, sync_certificate="certificate"))
+    write = replace(GATEWAY, value=replace(GATEWAY.value, sync_certificate="certificate", version="1"))
     assert identity_writes(store(registered, GATEWAY)) == (write,)
     assert identity_writes(store(registered, write)) == identity_writes(store(agent("node", "gw-a"))) == ()
 

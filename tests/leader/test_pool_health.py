@@ -170,13 +170,17 @@ async def test_pool_with_a_failing_service_moves_to_a_degraded_standby_where_the
 @pytest.mark.parametrize(
     ("fields", "word", "reason"),
     [
-        ({"port_mappings": (PortMapping("", "tcp", 80, 80, "192.0.2.10"),)}, "OUTAGE", "upgrade its agent"),
-        ({"proxy_neighbors": True}, "OUTAGE", "upgrade its agent"),
+        (
+            {"port_mappings": (PortMapping("", "tcp", 80, 80, "192.0.2.10"),)},
+            "OUTAGE",
+            "has not applied",
+        ),
+        ({"proxy_neighbors": True}, "OUTAGE", "has not applied"),
         ({"forwards": (Forward("192.0.2.10", "tcp", 80, 80, "", 80),)}, "DEGRADED", "has no result on gw-"),
     ],
 )
 async def test_status_reports_agents_that_ignore_port_forwarding(fields, word, reason):
-    """The model's agents know none of these fields, like older ones, and their `healthCheck` passes."""
+    """The model's agents apply none of these fields, and their `healthCheck` passes."""
     world, _ = await settled(group(), replace(CHECKED, **fields))
     found, text = status_verdict(world)
     assert found == word and reason in text

@@ -8,7 +8,7 @@ import pytest
 from fsm.pool import _move_causes, balance
 from fsm.records import StandbyAnswer
 from fsm.records.desired import HANDOVER
-from fsm.shards import SHARDS_CAPABILITY, pool_name
+from fsm.shards import pool_name
 from tests.leader.model import KEYS, WEB, World, group, settled
 from tests.leader.test_affinity import THREE, TWO, failing, port, request  # noqa: F401
 from tests.leader.test_local_services import with_shop
@@ -30,7 +30,6 @@ async def site(*pools, gateways=THREE, edges=("edge-1",), **fields):
     world = World(gateways, edges)
     for edge in world.edges.values():
         edge.autonomous = True
-        world.declare("edge", edge.name, SHARDS_CAPABILITY)
     return await settled(group(*gateways, edges=edges, **fields), *pools, world=world)
 
 
@@ -100,22 +99,6 @@ async def test_changing_the_spread_moves_no_remaining_shard_and_deletion_leaves_
     leader.offer(group(*THREE))
     await wait(world, leader, 3)
     assert world.leftovers() == []
-
-
-async def test_a_pool_is_spread_only_while_all_its_edges_support_it():
-    edges = "edge-1", "edge-2"
-    world, leader = await site(WEB, edges=edges)
-    world.declare("edge", "edge-2")
-    await wait(world, leader, 1)
-    leader.offer(group(*THREE, edges=edges), web(3))
-    for capabilities, count in (((), 1), ((SHARDS_CAPABILITY,), 3), ((), 1), ((SHARDS_CAPABILITY,), 3)):
-        world.declare("edge", "edge-2", *capabilities)
-        await wait(world, leader, 1)
-        assert (load(world), world.edges["edge-1"].fence.pools["web"].command.spread) == ([1] * count, count)
-    world.edges["edge-2"].reachable = False
-    world.expire("edge", "edge-2")
-    await wait(world, leader, 2)
-    assert load(world) == [1, 1, 1], "an absent edge is not an outdated one"
 
 
 async def test_a_held_pool_neither_fails_over_nor_gains_shards():

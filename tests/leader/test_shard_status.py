@@ -7,7 +7,6 @@ import pytest
 from fsm.fence import FenceState, accept_all
 from fsm.records import EdgePool, HealthCheck
 from fsm.records.forwarding import Forward, PortMapping
-from fsm.shards import SHARDS_CAPABILITY
 from orchestrator.agents import local_status
 from orchestrator.cli.expose import report
 from orchestrator.cli.show.status_tables import show
@@ -34,7 +33,6 @@ WEB = pool("web", "192.0.2.0/28", spread=3)
 class ShardedWorld(World):
     def __init__(self):
         super().__init__(GATEWAYS)
-        self.declare("edge", "edge-1", SHARDS_CAPABILITY)
         self.replica = self.leader()
         self.put(KEYS.leader, {"name": self.replica.name})
 
@@ -123,14 +121,6 @@ async def test_a_dead_service_is_reported_once():
     assert displayed_states(status)["web"] == "ServiceDown"
     rows = HistoryCache(KEYS).events(site.server.items, site.replica.cache.pools.values(), 0)
     assert [row["machine"] for row in rows if row["what"] == "service down"] == ["web"]
-
-
-async def test_an_outdated_edge_is_named(site):
-    site.declare("edge", "edge-1")
-    status = (await site.settle()).status()
-    assert "shards" not in status["pools"][0]
-    assert status["verdict"]["notes"] == ["web: not spread until the agent of edge edge-1 is upgraded"]
-    assert outcome(status, WEB).state is State.SERVED
 
 
 async def test_a_shard_that_waits_for_a_hold_to_end_is_no_outage(site):

@@ -13,20 +13,17 @@ REWORDED = "no reply from the fabric router"
 
 
 def impaired(gateway, text, feature):
-    """A node agent's report with one impairment. Version 0.2.0 names no feature."""
-    features = {} if feature is None else {text: feature}
-    return NodeReport(f"i-{gateway}", True, lacking=(text,), lacking_features=features)
+    """A node agent's report with one impairment."""
+    return NodeReport(f"i-{gateway}", True, lacking=(text,), lacking_features={text: feature})
 
 
 @pytest.mark.parametrize(
     ("owner", "standby", "shared"),
     [
         ((RELEASED, "egress"), (REWORDED, "egress"), True),
-        ((RELEASED, None), (REWORDED, "egress"), True),
-        ((RELEASED, None), (RELEASED, None), True),
         ((RELEASED, "egress"), (RELEASED, "conntrack-sync"), False),
     ],
-    ids=["reworded", "0.2.0 and reworded", "0.2.0", "same words for another feature"],
+    ids=["reworded", "same words for another feature"],
 )
 async def test_pool_owner_gets_a_grace_period_only_if_the_standby_had_the_same_feature_fault(owner, standby, shared):
     world, leader = await settled_on_gw_a(replace(WEB, locator="fc00:0:1::/48"))

@@ -364,7 +364,7 @@ GROUPS = {
             "orchestrator/site/shared/secret_files.py": ("Inbox.take",),
             "orchestrator/leader/transactions.py": ("operations", "_ends_history"),
             "orchestrator/notify/servers/_stored.py": ("Publisher._as_leader",),
-            "orchestrator/store/identity/migrations.py": ("Migrator._commit",),
+            "orchestrator/migrations/store.py": ("Migrator._commit",),
             "dataplane/conntrack/_log_files.py": ("remove_log",),
         },
         ("tests/destructive/test_overwrites.py",),

@@ -28,6 +28,9 @@ def upgrade(
     allow_interruption: Annotated[
         bool, typer.Option("--allow-interruption", help="Accept a short gap or broken connections.")
     ] = False,
+    all_at_once: Annotated[
+        bool, typer.Option("--all-at-once", help="Like --force, but also replace daemons that are too old.")
+    ] = False,
 ) -> None:
     """Put the version that apt or dnf has installed into service on this host. Safe to run again.
 
@@ -35,6 +38,9 @@ def upgrade(
     pools over first. A server's data moves from the distribution's etcd to the packages' own, after a snapshot.
 
     You can start it on all hosts at once: they take turns, the servers first. Exit code 7: the time is up.
+
+    It restarts nothing while a daemon is too old to run beside this version. Upgrade one release at a time, or run it
+    with --all-at-once on every host, the servers first. That interrupts traffic.
 
     \b
     Examples:
@@ -57,6 +63,7 @@ def upgrade(
             keep_etcd=keep_etcd,
             revert_etcd=revert_etcd,
             allow_interruption=allow_interruption,
+            all_at_once=all_at_once,
         )
         before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
         try:

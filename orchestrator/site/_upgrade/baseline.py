@@ -18,7 +18,7 @@ class Baseline:
         self._is_fixed = False
 
     def obstacle(self, answer: Answer, now_s: float, now_ms: int) -> str:
-        """Return what the host must wait for. A leader of 0.6.0 tells only whether the site is OK."""
+        """Return what the host must wait for. An answer has no `site` out of turn, or while a pool moves."""
         if answer.site is None:
             if not self._is_fixed:
                 self.faults, self._since_s = frozenset(), inf

@@ -14,6 +14,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.sources import read_keys
 from orchestrator.client.status import fetch_status
 from orchestrator.site._upgrade.baseline import Baseline
+from orchestrator.site._upgrade.old_daemons import Daemon, DaemonTooOld, refuse_old
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.waiting import wait_until
 from orchestrator.status._turns import Answer, Unfinished, answer, answer_key, read_unfinished, ticket_key
@@ -109,6 +110,8 @@ class Turn:
             if isinstance(error, LeaseLost):
                 self._lease = 0
             return Answer("", f"cannot use etcd: {error}")
+        except DaemonTooOld:
+            raise
         except BgplbError as error:
             return Answer("", f"this host's {self._role} daemon is not ready: {error}")
         return found
@@ -121,9 +124,11 @@ class Turn:
         self._is_new = False
 
     async def _decide(self) -> Answer:
-        """An orchestrator's host needs no answer, so it can go first while the leader is of an earlier release."""
+        """An orchestrator's host needs no answer, so it can go first whichever version the leader has."""
         stored = await read_keys(self._store, self._keys.specs_prefix, self._keys.observed_all_prefix)
         status = await asyncio.to_thread(self._read_status)
+        if not self._has_begun:  # a host may have returned while this one waited
+            refuse_old(Daemon(each["role"], each["name"], each["version"]) for each in status.get("agents", ()))
         if self._key not in stored:
             return Answer("", "this host's place in the queue has expired")
         return answer(self._keys, stored[self._key], stored.values(), status)

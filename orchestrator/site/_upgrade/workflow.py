@@ -15,12 +15,13 @@ from orchestrator.config.roles import DAEMON_MODELS
 from orchestrator.config.sections import AgentConfig, DaemonConfig
 from orchestrator.daemon._network_managers import install_drop_ins
 from orchestrator.site import systemd
-from orchestrator.site._upgrade import builds, etcd_move, etcd_plan, services
+from orchestrator.site._upgrade import builds, etcd_move, etcd_plan, old_daemons, services
 from orchestrator.site._upgrade.turn import Turn
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.host_bundle import USERS
 from orchestrator.site.setup.host import setup_lock
 from orchestrator.store.known_members import KnownMembers
+from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import Keys
 
 
@@ -34,6 +35,7 @@ class Options:
     keep_etcd: bool
     revert_etcd: bool
     allow_interruption: bool = False
+    all_at_once: bool = False
 
 
 async def upgrade_host(env: SetupEnv, options: Options) -> None:
@@ -50,12 +52,14 @@ async def upgrade_host(env: SetupEnv, options: Options) -> None:
         configs = {
             USERS[role]: load(x, DAEMON_MODELS[role]) for role in USERS if (x := env.etc / f"{role}.yaml").exists()
         }
+        if not (options.all_at_once or options.revert_etcd):
+            await _refuse_old_daemons(env, configs)
         await _resume(env, options)
         steps = await _plan(env, options)
         if options.dry_run:
             env.report("\n".join(f"would {step.text}" for step in steps) or "nothing to restart")
             return
-        async with _queue(env, {} if options.force else configs) as turn:
+        async with _queue(env, {} if options.force or options.all_at_once else configs) as turn:
             await run_steps(env, options, steps, turn)
         if configs.keys() - {"orchestrator"} and not options.revert_etcd:
             await install_drop_ins(env.report, restart=False)
@@ -100,11 +104,24 @@ async def _resume(env: SetupEnv, options: Options) -> None:
 
 
 async def _plan(env: SetupEnv, options: Options) -> list[services.Step]:
-    """Daemons of 0.5.0 know only etcd.service, so they restart before etcd moves."""
+    """The daemons restart before etcd moves, because the running ones may not know its new unit."""
     if options.revert_etcd:
         return await etcd_plan.revert_steps(env)
     etcd = await etcd_plan.upgrade_steps(env, keep_service=options.keep_etcd)
     return [*await services.control_steps(), *etcd, *await services.agent_steps()]
+
+
+async def _refuse_old_daemons(env: SetupEnv, configs: dict[str, DaemonConfig]) -> None:
+    """Raise DaemonTooOld for this host's daemons, and for the others that its first login can see."""
+    if not configs:
+        return
+    daemons = []
+    for role, config in configs.items():
+        daemons += await old_daemons.local_daemon(role, config.name, _socket_of(config))
+    role, config = next(iter(configs.items()))
+    async with _store_of(env, config) as store:
+        daemons += await old_daemons.registered_daemons(store, Keys(config.etcd.prefix), role, config.name)
+    old_daemons.refuse_old(daemons)
 
 
 @asynccontextmanager
@@ -114,12 +131,23 @@ async def _queue(env: SetupEnv, configs: dict[str, DaemonConfig]) -> AsyncIterat
         yield None
         return
     role, config = next(iter(configs.items()))
+    async with (
+        _store_of(env, config) as store,
+        aclosing(Turn(env, store, Keys(config.etcd.prefix), role, config.name, _socket_of(config))) as turn,
+    ):
+        yield turn
+
+
+@asynccontextmanager
+async def _store_of(env: SetupEnv, config: DaemonConfig) -> AsyncIterator[Store]:
     if (etcd := config.etcd).discover:
         etcd = etcd.model_copy(update={"endpoints": KnownMembers.read(config.state_dir).endpoints(etcd.endpoints)})
-    socket = config.agent_socket if isinstance(config, AgentConfig) else config.admin_socket
     store = env.open_store(etcd, env.clock)
     try:
-        async with aclosing(Turn(env, store, Keys(etcd.prefix), role, config.name, socket)) as turn:
-            yield turn
+        yield store
     finally:
         await store.close()
+
+
+def _socket_of(config: DaemonConfig) -> Path:
+    return config.agent_socket if isinstance(config, AgentConfig) else config.admin_socket

@@ -92,9 +92,8 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
     shards = by_shard([pool])
     results = [_shard_outcome(status, pool, shard, spec) for shard in shards]
     worst = max(results, key=lambda each: (each.state is State.DOWN, each.state is not State.SERVED, each.unproven))
-    expected = 1 if "outdated_edges" in pool else spec.spread
-    if worst.state is State.SERVED and len(shards) != expected and pool["state"] != PoolState.HELD:
-        worst = replace(worst, state=State.PENDING, reasons=(f"{len(shards)} of {expected} shards are placed",))
+    if worst.state is State.SERVED and len(shards) != spec.spread and pool["state"] != PoolState.HELD:
+        worst = replace(worst, state=State.PENDING, reasons=(f"{len(shards)} of {spec.spread} shards are placed",))
     if worst.state is State.SERVED:
         worst = replace(worst, reasons=(*worst.reasons, *_unaccepted(pool, spec)))
     owners = tuple(each["owner"] for each in shards if each["owner"]) if "shards" in pool else ()

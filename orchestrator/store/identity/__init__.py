@@ -1,1 +1,1 @@
-"""Detects and handles a store that is new, restored, replaced or in an older format."""
+"""Detects and handles a store that is new, restored or replaced."""

@@ -21,7 +21,7 @@ from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import RecordError, UnsupportedFormat, decode, require_supported
 
 FORMAT = 2
-"""The version of the key layout, as `SCHEMA` is of each record. See `orchestrator.store.identity.migrations`."""
+"""The version of the key layout, as `SCHEMA` is of each record. See `orchestrator.migrations.store`."""
 
 SAVE_INTERVAL_S = 10.0
 """Interval for saving the revision. After a restart, a restore of a backup younger than this goes unnoticed."""
@@ -42,7 +42,7 @@ class Meta:
     accepts: tuple[str, ...] = ()
     schema: int = SCHEMA
     format: int = 1
-    """The key layout. Releases without this field drop it when they rewrite `meta`, and the migration runs again."""
+    """The key layout."""
     restored_ms: int = 0
     """When `bgplb restore` last rebuilt the site, as Unix time; 0 if never. A later restore replaces all before it."""
     revision_offsets: tuple[tuple[int, int], ...] = ()

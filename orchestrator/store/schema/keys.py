@@ -28,6 +28,7 @@ from fsm.records._claims import CLAIMS_KIND, ClaimBucket
 from fsm.records._egress import RECOVERY_KIND, EgressRecovery
 from fsm.records._servers import RECORD_TYPES
 from fsm.records.outages import OUTAGE_TYPE, Outage
+from orchestrator.migrations.releases import BARRIER_NAME
 
 POOL_KIND = "EIPPool"
 EDGE_GATEWAY_KIND = "EdgeGateway"
@@ -42,7 +43,7 @@ address, and notes are the leader's status messages.
 """
 
 DELETED_POOL_KIND = "DeletedPool"
-"""Tombstones are under `spec/`, where earlier versions ignore them and existing etcd roles allow them."""
+"""Tombstones are under `spec/`, which existing etcd roles allow."""
 
 MAX_SEGMENT_LENGTH = 253
 """Maximum length of one key segment, the same as for a DNS name."""
@@ -293,6 +294,11 @@ class Keys:
     def overloads(self) -> str:
         """Key of the site's `Overloads`, placed like `notifications`."""
         return f"{self.specs_prefix}overloads"
+
+    @property
+    def barrier(self) -> str:
+        """Key that makes an orchestrator of an unsupported release reject the store, placed like `notifications`."""
+        return f"{self.specs_prefix}{BARRIER_NAME}"
 
     @property
     def shared_files(self) -> str:

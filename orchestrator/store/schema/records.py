@@ -1,17 +1,15 @@
 """JSON encoding and decoding of the dataclasses in `fsm.records`."""
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from functools import cache
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import msgspec
 
 from dataplane import _nesting
 from fsm import records
 from fsm.text import printable
-from orchestrator.store.schema._stored_names import hide_names, restore_names
-from orchestrator.store.schema.restricted import rejoin, set_apart
+from orchestrator.migrations.records import migrated
 
 T = TypeVar("T")
 
@@ -45,20 +43,9 @@ class _Schema(msgspec.Struct):
     schema: int | str | None = None
 
 
-class _Hold(msgspec.Struct):
-    held_for_older: bool = False
-
-
 def encode(value: object) -> bytes:
-    """Return a record as JSON.
-
-    Releases up to 0.6.0 would move a pool to a gateway that its `gateways` or `lan` exclude, so they read it as held.
-    """
-    if isinstance(value, records.PoolSpec) and (value.gateways or value.lan) and not value.hold:
-        data = _encoder.encode(replace(value, hold=True))[:-1] + b',"held_for_older":true}'
-    else:
-        data = _encoder.encode(value)
-    return set_apart(hide_names(value, data))
+    """Return a record as JSON."""
+    return _encoder.encode(value)
 
 
 def decode(data: bytes, type_: type[T], key: str = "") -> T:
@@ -67,9 +54,7 @@ def decode(data: bytes, type_: type[T], key: str = "") -> T:
     Raises RecordError for invalid JSON, a field of the wrong type, or an unsupported schema version.
     """
     try:
-        value: T = _decoder(type_).decode(restore_names(rejoin(_nesting.checked(data))))
-        if isinstance(value, records.PoolSpec) and value.hold and _decoder(_Hold).decode(data).held_for_older:
-            value = cast(T, replace(value, hold=False))
+        value: T = _decoder(type_).decode(migrated(_nesting.checked(data)))
     except msgspec.MsgspecError as error:
         _check_schema(data, key)
         raise RecordError(key, f"not a {type_.__name__}: {error}") from error

@@ -9,6 +9,7 @@ import msgspec
 
 from dataplane import _nesting
 from fsm.ports import Clock
+from orchestrator.migrations.releases import BARRIER
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import (
     CreatedAt,
@@ -67,6 +68,7 @@ class Election:
     - The takeover deletes the leader key only if that key and the leader's heartbeat are unchanged, so a lagging watch
       cannot depose a live leader. It then revokes the old leader's lease.
     - A leader key left by this orchestrator's previous process is deleted immediately.
+    - Each claim also writes `Keys.barrier`, so that it precedes all records that an unsupported release would misread.
 
     The caller must also run `session` and `heartbeat`, and reopen `session` when its lease is lost.
     """
@@ -202,7 +204,7 @@ class Election:
         record = Leader(SCHEMA, self._name, self._instance, self._timestamp())
         put = Put(self._key, msgspec.json.encode(record), lease_id)
         try:
-            result = await self._store.txn([CreatedAt(self._key, 0)], [put])
+            result = await self._store.txn([CreatedAt(self._key, 0)], [put, Put(self._keys.barrier, BARRIER)])
         except LeaseLost:
             self._session.report_lost(lease_id)
             return

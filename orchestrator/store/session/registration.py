@@ -7,7 +7,7 @@ from dataclasses import replace
 from fsm.ports import Clock
 from fsm.records import AgentRecord
 from fsm.records.host import HostWarning
-from orchestrator.store._idle_capabilities import SEVERAL_EDGES_CAPABILITY, STABLE_CAPABILITY
+from orchestrator.migrations.releases import IDLE_CAPABILITIES
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.identity.generation import StoreIdentity
 from orchestrator.store.idle import IDLE_CAPABILITY, IDLE_REREAD_S, Pace
@@ -81,7 +81,7 @@ class Registration:
 
     def _describe(self) -> AgentRecord:
         record = self._record()
-        idle = (IDLE_CAPABILITY, SEVERAL_EDGES_CAPABILITY, STABLE_CAPABILITY) if self._pace else ()
+        idle = (IDLE_CAPABILITY, *IDLE_CAPABILITIES) if self._pace else ()
         capabilities = (*record.capabilities, *idle, *self.configured())
         return replace(record, warnings=self.host_warnings(), capabilities=capabilities)
 

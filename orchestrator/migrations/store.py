@@ -1,8 +1,7 @@
-"""Migrates etcd's keys from the old layout (format 1) to the current one. The leader does this while in service.
+"""Migrates etcd's keys from format 1, that of 0.1.0, to the current layout. The leader does this once, in service.
 
-The old layout has one tunnel config per agent; the current one has one per agent and gateway group. An agent's old key
-is kept up to date until that agent is upgraded, and then removed. Once all are gone, the store's format version is
-raised.
+Format 1 has one tunnel config per agent; the current one has one per agent and gateway group. An old key is removed as
+soon as the leader has published its successor. Once all are gone, the store's format version is raised.
 
 Each step is derived from the store's current content and is one guarded transaction. The migration therefore has no
 state of its own: it can be interrupted anywhere, and any leader continues it.
@@ -21,8 +20,6 @@ from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import RecordError, encode
 
 STEP_INTERVAL_S = 0.5
-FORMAT_1_VERSION = "0.1.0.dev0"
-"""The version that format 1 agents register with. Release 0.3.0 adds a source digest, and later ones count up."""
 NO_GROUP = "removed"
 """The group name for the config of an agent that is in no group. The leader then has it remove its tunnels."""
 
@@ -88,7 +85,7 @@ class Migrator:
             await clock.sleep(STEP_INTERVAL_S)
 
     async def step(self) -> None:
-        """As leader, update or remove each old-format key, then raise the store's format. Raises StoreError."""
+        """As leader, remove each old-format key, then raise the store's format. Raises StoreError."""
         if not self._leads() or self._cache.has_deferred:
             return
         for agent, old in list(self._legacy.items()):
@@ -99,14 +96,7 @@ class Migrator:
                 self._log("store migrated", format=FORMAT)
 
     async def _migrate_config(self, agent: tuple[str, str], old: Change) -> None:
-        configs = {at.name: config for at, config in self._cache.tunnel_configs.items() if (at.role, at.agent) == agent}
-        registration = self._cache.agents.get(agent)
-        if registration is None or registration.version == FORMAT_1_VERSION:
-            if configs:  # a format 1 agent serves one group
-                value = encode(configs[min(configs, key=lambda group: (not configs[group].tunnels, group))])
-                if value != old.value:
-                    await self._commit(old, [Put(old.key, value)])
-        elif configs:
+        if any((key.role, key.agent) == agent for key in self._cache.tunnel_configs):
             await self._commit(old, [Delete(old.key)])
         elif old.value and not self._is_member(*agent):  # a member waits for the leader to publish its new key
             key = self._keys.desired(*agent, "group", NO_GROUP)
