@@ -8,9 +8,8 @@ import pytest
 
 from dataplane.host.namespace import in_namespace
 from tests import speed
-from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER, SERVICE, ip
+from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER, ip
 from tests.packages.quick_start import COMMANDS, QuickStart
-from tests.packages.upgrading import released_packages
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(600)]
 
@@ -188,22 +187,6 @@ def test_a_session_address_keeps_connections_to_a_name(site):
         site.wait_healthy()
         connection.settimeout(10)
         assert (site.owner(), ask(connection)) == (standby, address)
-
-
-def test_an_older_gateway_gives_up_only_the_named_pool(site, tmp_path):
-    older, address = site.owner(), site.answering()
-    site.enter(SERVER, f"bgplb expose 8443/tcp --to {SERVICE}:443 --no-keep-connections")
-    site[older].receive((released_packages("0.6.0", tmp_path) / "gateway").glob("*.deb"), "/root/older")
-    site[older].type("apt-get install -y --allow-downgrades ./older/*.deb; systemctl restart bgplb-node-agent")
-    assert older in site.wait_for_problem("NameUnsupported/expose-tcp-7")["text"]
-    site.wait(lambda: site.owner() != older and site.answering() == address, "the other gateway")
-    site.wait(lambda: older in map(site.status()["pools"][1].get, ("owner", "standby")), "the other pool")
-    if site.status()["pools"][1]["owner"] != older:
-        site.enter(SERVER, f"bgplb pool move expose-tcp-8443 --to {older} --reason test")
-    assert site.fetch(8443) == ["service", site.addresses[older]]
-    site.wait(lambda: "nas.lan" not in site[older].read("/var/lib/bgplb/node.json"), "the pool's withdrawal")
-    assert site.pool(POOL)["standby"] is None and "dport 7 " not in site[older].run("nft", "list", "ruleset")
-    site.enter(SERVER, "bgplb status", exit_code=1)
 
 
 def test_removal_forgets_the_name(site):

@@ -1,10 +1,9 @@
-"""A site with two houses from 0.6.0's packages is upgraded, gets a second server, and is restored. Run in order.
+"""A site of 0.6.0 with two houses is upgraded through 0.7.0, gets a second server, and is restored. Run in order.
 
 gw-a and gw-b are in the first house. gw-c is in the second, where another device has the service's address.
 """
 
 import json
-import time
 from contextlib import closing
 
 import pytest
@@ -12,7 +11,7 @@ import yaml
 
 from tests.notify.receivers import HttpReceiver, inside
 from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, SERVICE, fetch_from, ip
-from tests.packages.homes_site import OTHER_DEVICE, HomesSite
+from tests.packages.homes_site import HomesSite
 from tests.packages.quick_start import PRINTED_JOIN
 from tests.packages.several_servers import ADDRESSES, ECHO, SECOND, SeveralServers
 from tests.packages.upgrading import released_packages
@@ -60,8 +59,8 @@ def site(tmp_path_factory, released):
         yield site
 
 
-def test_the_upgrade_keeps_the_standby_and_returns_the_pool_to_its_house(site):
-    site.install_packages()
+def test_the_upgrade_keeps_the_standby_and_returns_the_pool_to_its_house(site, tmp_path_factory):
+    site.install_packages(released_packages("0.7.0", tmp_path_factory.getbasetemp()))
     site.enter(SERVER, "bgplb upgrade")
     site.enter(SERVER, "bgplb expose 444/tcp --via gw-a")
     for name in ("gw-c", "gw-a"):
@@ -69,6 +68,9 @@ def test_the_upgrade_keeps_the_standby_and_returns_the_pool_to_its_house(site):
     assert [each["machine"] for each in site.history()["stories"] if each["moved"]] == [OLD, OLD]
     site.enter(SERVER, "bgplb expose remove 444/tcp")
     site.wait(lambda: len(site.status().get("lans", ())) == 2, "both LANs")
+    site.install_packages()
+    for name in (SERVER, "gw-c", "gw-a"):
+        site.enter(name, "bgplb upgrade")
     site.wait(site.served, "the first house")
     assert "standby gw-c is not on the LAN of gw-a" in site.enter(SERVER, "bgplb status --wait 60")
     assert site.pool(OLD)["standby"] == "gw-c"
@@ -143,21 +145,3 @@ def test_a_restore_while_the_first_house_is_off_keeps_every_choice(site):
         site.await_answers(8443, "primary", gateway, [SERVER])
     site.wait_healthy()
     assert site.all_packets_at_second_house() == site.strays
-
-
-def test_a_leader_of_0_6_0_sends_no_client_to_an_excluded_gateway(site, released):
-    before = site.client_packets_at_second_house()
-    site[SERVER].receive((released / "server").glob("*.deb"), "/root/older")
-    site[SERVER].type("apt-get install -y --allow-downgrades ./older/*.deb; systemctl restart bgplb-orchestrator")
-    site.wait(lambda: site.pool(OLD)["state"] == "Held", "the hold")
-    assert site.served()
-    site.cut()
-    deadline_s = time.monotonic() + 15
-    while time.monotonic() < deadline_s:
-        assert OTHER_DEVICE not in site.fetch()
-    site.restore()
-    site.install_packages(names=[SERVER])
-    site[SERVER].type("systemctl restart bgplb-orchestrator")
-    site.await_answers(8443, "primary", "gw-a", [SERVER])
-    site.wait_healthy()
-    assert site.client_packets_at_second_house() == before

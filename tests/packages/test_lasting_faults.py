@@ -1,10 +1,11 @@
-"""A site of 0.6.0 whose standby and one service stay off: its upgrade, and its messages. The tests run in order."""
+"""A released site whose standby and one service stay off: its upgrade, and its messages. The tests run in order."""
 
 import time
 
 import pytest
 
 from orchestrator.client.errors import ExitCode
+from tests.compat.releases import PREVIOUS
 from tests.packages.home_site import GATEWAYS, SERVER, ip
 from tests.packages.upgrading import UpgradedSite, released_packages
 
@@ -15,7 +16,7 @@ GAME = "192.168.1.40"
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    released = released_packages("0.6.0", tmp_path_factory.getbasetemp())
+    released = released_packages(PREVIOUS, tmp_path_factory.getbasetemp())
     with UpgradedSite(tmp_path_factory.mktemp("lasting")) as site:
         site.install_packages(released)
         site.set_up_first()
