@@ -14,7 +14,7 @@ import msgspec
 from dataplane import _nesting
 from fsm.records import StandbyAnswer
 from fsm.text import name_list, printable
-from orchestrator.migrations.releases import release_of as release_of
+from orchestrator.migrations.releases import release_of
 from orchestrator.status._upgrade_rules import SiteState, site_state
 from orchestrator.status.document import Status
 from orchestrator.store.port import KeyValue
