@@ -18,7 +18,7 @@ from dataplane.nft.host_rules import NFT_COMMENT, with_reload
 from dataplane.nft.host_rules import Rule as Rule
 from dataplane.nft.host_rules import missing_rules as missing_rules
 from dataplane.nft.listing import Chain, base_chains
-from dataplane.nft.openings import Flow
+from dataplane.nft.openings import TUNNEL_PREFIX, Flow
 from dataplane.nft.openings import Opening as Opening
 from orchestrator.site import _firewalld
 
