@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 from fsm.shards import machine_name
 from orchestrator.client.environment import Environment, run_blocking
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.pool_names import KnownPool, resolve_pool
 from orchestrator.client.sources import fetch_document, read_keys, require_readable
 from orchestrator.migrations.releases import WAYS_OUT, is_outdated_status
 from orchestrator.status.document import PoolStatus, RawStatus, Status
@@ -31,7 +32,7 @@ def fetch_status(env: Environment, pool: str | None, config: Path | None, socket
     status = cast(RawStatus, require_readable(document, pool))
     if pool is None:
         return with_verdict(status)
-    _filter_to_pool(status, pool)
+    _filter_to_pool(status, resolve_pool(pool, map(KnownPool.of_status, status["pools"])))
     required = [each | {"optional": False} for each in status["pools"]]  # the question is whether this one is served
     return {**status, "verdict": verdict(status | {"pools": required})}
 
@@ -54,7 +55,7 @@ def _filter_to_pool(document: RawStatus, name: str) -> None:
     shards = [shard for shard in by_shard(document["pools"]) if shard["name"] == name]
     pools = shards or [pool for pool in document["pools"] if _has_name(pool, name)]
     if not pools:
-        raise BgplbError(ExitCode.NOT_FOUND, f"there is no pool '{name}'; 'bgplb status' lists all")
+        raise BgplbError(ExitCode.NOT_FOUND, f"there is no shard '{name}'; 'bgplb status' lists all")
     document["pools"] = pools
     document["gateways"] = [each for each in document["gateways"] if each["group"] == pools[0]["group"]]
     document["edges"] = [each for each in document["edges"] if each["group"] == pools[0]["group"]]

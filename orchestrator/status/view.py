@@ -31,7 +31,7 @@ from fsm.records import (
 from fsm.records._servers import STATE_KIND, ServerRecord
 from fsm.shards import pool_name, selects, shard_index
 from fsm.text import limit_problems, name_list
-from fsm.types import GATEWAY_VERBS, PROFILES, SETTLED, STALE_AFTER_MS, PoolState
+from fsm.types import GATEWAY_VERBS, PING_VERB, PROFILES, SETTLED, STALE_AFTER_MS, PoolState
 from orchestrator.daemon.clock import iso
 from orchestrator.status._certificates import add_remembered_dates
 from orchestrator.status._clients import dump_overloads
@@ -190,8 +190,8 @@ def _requests(reader: Reader, pool: str | None) -> list[Json]:
     If `pool` is given, the result has only the requests about that pool and all gateway requests, such as drains.
     """
     prefix = reader.keys.requests_prefix
-    requests = reader.all(prefix, Request)
-    ordered = sorted(requests.values(), key=lambda each: (reader.items[prefix + each.id].create_revision, each.at_ms))
+    requests = (each for each in reader.all(prefix, Request).values() if each.verb != PING_VERB)
+    ordered = sorted(requests, key=lambda each: (reader.items[prefix + each.id].create_revision, each.at_ms))
     return [
         {
             "at": iso(request.at_ms),

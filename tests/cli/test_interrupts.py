@@ -1,12 +1,15 @@
 """A signal withdraws a command's request, and the command says what it leaves behind."""
 
 import asyncio
+import json
 import os
 import signal
 from collections.abc import Iterator
 
 import pytest
 
+from fsm.records import Request
+from fsm.types import PING_VERB
 from orchestrator.cli.operate import gateway, local_orchestrator
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.requests import send_request
@@ -89,3 +92,10 @@ def test_unanswered_mute_says_that_its_outcome_is_unknown(
     config = "name: orch-1\nmanifests: /nowhere\netcd: {endpoints: ['http://127.0.0.1:1']}\n"
     (cli_site.folder / "orchestrator.yaml").write_text(config)
     assert "it is unknown whether" in bgplb("notify", "unmute").stderr
+
+
+def test_ping_of_a_killed_command_is_not_listed_as_a_request(bgplb: Run, cli_site: FakeSite) -> None:
+    cli_site.put(KEYS.request("a1"), Request("a1", PING_VERB, "a1", answer="a leader is running"))
+    cli_site.put(KEYS.request("a2"), Request("a2", "hold", POOL, answer="held"))
+    listed = json.loads(bgplb("fsm", "dump", "--history", "5", "-o", "json").stdout)["orders"]
+    assert [each["verb"] for each in listed] == ["hold"]

@@ -187,7 +187,7 @@ def test_status_verdict_merges_a_thousand_pools_with_the_same_cause_into_one_rea
 def test_status_selects_one_pool_and_rejects_an_unknown_one(bgplb: Run) -> None:
     assert bgplb("status", POOL).exit_code == 0
     result = bgplb("status", "nope")
-    assert (result.exit_code, result.stderr) == (4, "bgplb: there is no pool 'nope'; 'bgplb status' lists all\n")
+    assert (result.exit_code, result.stderr) == (4, "bgplb: there is no pool 'nope'; known pools: external-ip-pool-1\n")
 
 
 def test_status_output_fits_80_columns(bgplb: Run) -> None:

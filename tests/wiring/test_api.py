@@ -82,7 +82,7 @@ async def test_python_api_example_moves_a_pool_and_prints_the_documented_output(
     after = await asyncio.to_thread(api.Client(config).status)
     assert after["pools"][0]["owner"] == before["pools"][0]["standby"]
     assert_conforms(after, api.Status)
-    assert await run("mail") == (api.ExitCode.NOT_FOUND, "", "there is no pool 'mail'; 'bgplb status' lists all\n")
+    assert await run("mail") == (api.ExitCode.NOT_FOUND, "", "there is no pool 'mail'; known pools: web\n")
 
 
 EMBEDDING_PROGRAM = """
@@ -117,7 +117,7 @@ async def test_python_api_works_in_a_forked_worker_and_in_a_running_event_loop(c
     assert done.stdout.splitlines() == [
         "same loop: True",
         "forked: web",
-        "NOT_FOUND there is no pool 'mail'; 'bgplb status' lists all",
+        "NOT_FOUND there is no pool 'mail'; known pools: web",
         "moved: True Draining",
     ], done.stderr
     assert (done.returncode, done.stderr) == (0, "")
