@@ -157,8 +157,6 @@ class StoreIdentity:
         self.checks = 0
         """The number of completed identity checks."""
         self._successor = ""
-        self.meta_revision = 0
-        """Where `latest_generation` began, at the latest. A restore writes all other keys before it."""
 
     @property
     def current(self) -> SavedIdentity:
@@ -219,7 +217,6 @@ class StoreIdentity:
         else:
             verdict = replace(verdict, revision=max(verdict.revision, self.current.revision))
         self.current, self._successor = verdict, ""
-        self.meta_revision = kv.mod_revision if kv is not None else 0
         await self.persist()
         return True
 
@@ -275,7 +272,6 @@ class StoreIdentity:
             with suppress(RecordError):
                 meta = decode(kv.value, Meta, kv.key)
                 self._successor = meta.generation if self.generation in meta.accepts else ""
-                self.meta_revision = kv.mod_revision
 
     async def load_generation(self, store: Store) -> bool:
         """Read the store's generation UUID from the `meta` key if it is unknown. Returns whether it is known now."""
