@@ -14,8 +14,9 @@ from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.node.egress_state import EgressState
 from orchestrator.agents.node.state import NodeState
 from orchestrator.agents.validation import validate_fence, validate_pools
-from orchestrator.daemon.state_file import load
+from orchestrator.daemon.state_file import parse
 from orchestrator.intent.folder import read_folder
+from orchestrator.migrations.edge_journal import migrated_delta, migrated_snapshot
 from orchestrator.migrations.records import migrated
 from orchestrator.migrations.store import NO_GROUP, legacy_config_owner
 from orchestrator.store.identity.generation import FORMAT, SavedIdentity
@@ -38,7 +39,7 @@ each_site = pytest.mark.parametrize("site", SITES.values(), ids=SITES)
 def restricted(new, old):
     """Return `new` without the fields that `old` lacks. A field that no record has any more must have been empty."""
     if isinstance(old, dict):
-        new = {"unencrypted": []} | new
+        new = {"unencrypted": [], "saved_shards": {}, "shards": {}} | new
         return {key: restricted(new[key], inner) for key, inner in old.items()}
     return [restricted(*pair) for pair in zip(new, old, strict=True)] if isinstance(old, list) else new
 
@@ -101,12 +102,14 @@ def test_released_state_files_and_manifests_are_read_completely(site, tmp_path):
     assert not read_folder(tmp_path / "manifests").problems
     for name, type_ in STATE_FILES.items():
         for path in tmp_path.glob(f"*/{name}"):
-            assert_whole(state := load(path, type_, None), path.read_text())
+            data = migrated_snapshot(path.read_bytes()) if type_ is EdgeState else path.read_bytes()
+            assert_whole(state := parse(data, type_, name), data)
             assert type_ is not NodeState or validate_pools(state.pools) == (state.pools, {})
     for line in site.files["edge-1/edge.journal"].splitlines()[1:]:
-        assert_whole(decode(line[9:].encode(), Delta), line[9:])
+        assert_whole(decode(delta := migrated_delta(line[9:].encode()), Delta), delta)
     edge = EdgeJournal(tmp_path / "edge-1/edge.json").load(EdgeState(""))
     assert len(edge.base.tunnels) == 3 and edge.fence.pools and validate_fence(edge.fence) == (edge.fence, {})
+    assert edge.fence.pools.keys() >= edge.fence.shard_floor.keys()
     for pool, accepted in edge.fence.pools.items():
         record = json.loads(site.store[KEYS.machine("pool", pool)])
         assert (accepted.command.owner, accepted.command.epoch) == (record["owner"], record["epoch"])

@@ -17,6 +17,7 @@ from fsm.fence import AcceptedCommand
 from fsm.records import TunnelConfig
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.daemon.state_file import DamagedStateError, StateFileError, parse, read, write
+from orchestrator.migrations.edge_journal import migrated_delta, migrated_snapshot
 from orchestrator.store.schema.records import encode
 
 COMPACT_AFTER_BYTES = 1 << 18
@@ -36,8 +37,6 @@ class Delta:
     endpoints: Mapping[str, str] | None = None
     schema: int = 1
     shard_floor: Mapping[str, int] = field(default_factory=dict)
-    shards: Mapping[str, AcceptedCommand | None] = field(default_factory=dict)
-    """Apart from `pools`, for the same reason as `EdgeState.saved_shards`."""
 
 
 def delta_between(old: EdgeState, new: EdgeState) -> Delta | None:
@@ -56,10 +55,8 @@ def delta_between(old: EdgeState, new: EdgeState) -> Delta | None:
         name: now for name, now in accepted.items() if (was := known.get(name)) is not now and was != now
     }
     pools |= {name: None for name in known if name not in accepted}
-    shards = {name: pools.pop(name) for name in new.fence.shard_floor if name in pools}
     return Delta(
         pools=pools,
-        shards=shards,
         floor={prefix: epoch for prefix, epoch in floor.items() if before.get(prefix) != epoch},
         shard_floor=dict(new.fence.shard_floor.items() - old.fence.shard_floor.items()),
         base=new.base if new.base != old.base else None,
@@ -68,11 +65,11 @@ def delta_between(old: EdgeState, new: EdgeState) -> Delta | None:
 
 
 def apply_deltas(state: EdgeState, deltas: list[Delta]) -> EdgeState:
-    pools = {**state.fence.pools, **state.saved_shards}
+    pools = dict(state.fence.pools)
     floor, shard_floor = dict(state.fence.floor), dict(state.fence.shard_floor)
     tunnel_config, endpoints = state.base, state.endpoints
     for delta in deltas:
-        for name, accepted in (*delta.pools.items(), *delta.shards.items()):
+        for name, accepted in delta.pools.items():
             if accepted is None:
                 pools.pop(name, None)
             else:
@@ -82,13 +79,7 @@ def apply_deltas(state: EdgeState, deltas: list[Delta]) -> EdgeState:
         tunnel_config = delta.base if delta.base is not None else tunnel_config
         endpoints = delta.endpoints if delta.endpoints is not None else endpoints
     fence = replace(state.fence, pools=pools, floor=floor, shard_floor=shard_floor)
-    return replace(state, base=tunnel_config, endpoints=endpoints, fence=fence, saved_shards={})
-
-
-def _as_snapshot(state: EdgeState) -> EdgeState:
-    pools = dict(state.fence.pools)
-    shards = {name: pools.pop(name) for name in state.fence.shard_floor if name in pools}
-    return replace(state, fence=replace(state.fence, pools=pools), saved_shards=shards)
+    return replace(state, base=tunnel_config, endpoints=endpoints, fence=fence)
 
 
 class EdgeJournal:
@@ -111,10 +102,10 @@ class EdgeJournal:
         data = read(self.path)
         if data is None:
             return default  # a journal is useless without its snapshot
-        state = parse(data, EdgeState, str(self.path))
+        state = parse(migrated_snapshot(data), EdgeState, str(self.path))
         log = read(self.log_path) or b""
         deltas, appendable = self._read(log, data)
-        state = apply_deltas(state, deltas) if deltas or state.saved_shards else state
+        state = apply_deltas(state, deltas) if deltas else state
         self._snapshot_bytes, self._log_bytes = len(data), len(log)
         self._saved = state if appendable else None
         return state
@@ -132,7 +123,8 @@ class EdgeJournal:
             checksum, _, body = line.partition(b" ")
             if checksum != _checksum(body):
                 raise DamagedStateError(f"{self.path}: line {line_number} of its journal is damaged")
-            deltas.append(parse(body, Delta, f"{self.path}: its journal: {self.log_path}, line {line_number}"))
+            where = f"{self.path}: its journal: {self.log_path}, line {line_number}"
+            deltas.append(parse(migrated_delta(body), Delta, where))
         return deltas, not torn
 
     def save(self, state: EdgeState) -> None:
@@ -140,7 +132,7 @@ class EdgeJournal:
         saved, self._saved = self._saved, None
         delta = delta_between(saved, state) if saved is not None else None
         if delta is None or self._log_bytes > max(COMPACT_AFTER_BYTES, self._snapshot_bytes):
-            data = encode(_as_snapshot(state))
+            data = encode(state)
             write(self.path, data)
             write(self.log_path, _header(data) + b"\n")
             self._snapshot_bytes, self._log_bytes = len(data), 0

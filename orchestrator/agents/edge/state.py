@@ -46,8 +46,6 @@ class EdgeState:
     doubtful: frozenset[str] = frozenset()
     """Possible orphans: the pools that the edge had on joining a group, which may have been deleted in its absence."""
     schema: int = 1
-    saved_shards: Mapping[str, AcceptedCommand] = field(default_factory=dict)
-    """Only in the file: the fence's shards other than 0, which an earlier release would take for competing pools."""
     new_ports: tuple[PortRule, ...] = ()
     """The mapped ports that have not been compared with other programs' NAT rules yet."""
     yielded_ports: tuple[PortRule, ...] = ()
