@@ -40,8 +40,8 @@ class Failed:
     seq: int
     kind: FailureKind
     reason: str
-    conflict: bool | None = field(default=None, compare=False)
-    """Whether a guard of the transaction failed. None if the writer does not say."""
+    conflict: bool = field(default=False, compare=False)
+    """Whether a guard of the transaction failed."""
 
 
 Outcome = Committed | Failed

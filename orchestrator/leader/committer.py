@@ -15,7 +15,7 @@ from orchestrator.daemon.log import transition
 from orchestrator.leader import egress
 from orchestrator.leader.backoff import Backoff, subject_of
 from orchestrator.leader.pacing import Pacer
-from orchestrator.leader.transactions import TransactionWriter, chunks, is_conflict
+from orchestrator.leader.transactions import TransactionWriter, chunks
 from orchestrator.leader.work import ALL_WORK, RESYNC
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import Job, StoreCache, WorkItems
@@ -118,7 +118,7 @@ class Committer:
                 if failed is None:
                     refused = 0
                     continue
-                permanent, conflict = failed.kind is FailureKind.PERMANENT, is_conflict(failed)
+                permanent, conflict = failed.kind is FailureKind.PERMANENT, failed.conflict
                 if (permanent or conflict) and len(group) > 1 and self.leads():
                     retries += ([batch] for batch in group)
                     continue

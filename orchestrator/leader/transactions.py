@@ -153,11 +153,6 @@ class TransactionWriter:
         return _failed(batches, FailureKind.RETRYABLE, reason)
 
 
-def is_conflict(failed: Failed) -> bool:
-    """Whether a guard failed. Subclasses of the writer that were written for 0.3.0 do not set `conflict`."""
-    return failed.reason == GUARD_FAILED if failed.conflict is None else failed.conflict
-
-
 def _committed(batches: Sequence[Batch], revision: int) -> tuple[Outcome, ...]:
     return tuple(Committed(str(b.machine or ""), b.epoch, b.seq, revision) for b in batches)
 

@@ -6,7 +6,7 @@ from itertools import zip_longest
 
 from fsm._problems import REASONS, default_fix
 from fsm.text import MAX_PROBLEMS, name_list
-from orchestrator.status._reasons import identified, ids_of, problem_id, source_id
+from orchestrator.status._reasons import identified, problem_id, source_id
 from orchestrator.status.document import AcknowledgementStatus, ProblemStatus, RawStatus, ReasonCode, WarningStatus
 from orchestrator.status.host_reasons import fault_id, noted_faults
 from orchestrator.status.incidents import Incident, Layer, Reason
@@ -68,13 +68,13 @@ def problem_list(status: RawStatus, incidents: Iterable[Incident]) -> list[Probl
 def _of_incident(incident: Incident) -> ProblemStatus:
     cause = incident.cause
     return {
-        "ids": list(ids_of(cause)),
+        "ids": list(cause.ids),
         "code": str(cause.code),
         "text": cause.text,
         "brief": cause.brief or cause.text.removesuffix(f"; {cause.fix}"),
         "fix": cause.fix or default_fix(cause.layer, cause.host),
         "urgent": True,
-        "consequences": [id_ for each in incident.consequences for id_ in ids_of(each)],
+        "consequences": [id_ for each in incident.consequences for id_ in each.ids],
     }
 
 

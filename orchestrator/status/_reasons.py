@@ -16,21 +16,9 @@ SITE: Scope = {Part.LEADER: [None], Part.HEARTBEATS: [None]}
 MAX_ID = 160
 
 
-class _Identified(Reason):
-    """`Reason` is a released tuple, which cannot grow."""
-
-    ids: tuple[str, ...] = ()
-
-
 def identified(reason: Reason, ids: Iterable[str]) -> Reason:
     """Return `reason` with the ID of its problem at each host or pool that it concerns."""
-    result = _Identified(*reason)
-    result.ids = tuple(sorted(set(ids)))
-    return result
-
-
-def ids_of(reason: Reason) -> tuple[str, ...]:
-    return getattr(reason, "ids", ())
+    return reason._replace(ids=tuple(sorted(set(ids))))
 
 
 def problem_id(code: str, subject: str = "", part: str = "") -> str:

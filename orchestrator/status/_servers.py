@@ -7,7 +7,7 @@ from fsm._problems import REASONS, Part
 from fsm._server.states import Phase
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.text import name_list
-from orchestrator.status._reasons import Scope, identified, ids_of, problem_id, reason_for
+from orchestrator.status._reasons import Scope, problem_id, reason_for
 from orchestrator.status.document import EdgeStatus, RawStatus, ReasonCode, ServerStatus
 from orchestrator.status.incidents import Reason
 
@@ -105,12 +105,8 @@ def with_server_reasons(status: RawStatus, reasons: Sequence[Reason]) -> list[Re
         down = reason_for(ReasonCode.SERVER_DOWN, scope, host=name, detail=_advice(status, name))
         for silent in [x for x in found if (x.code, x.host) == (ReasonCode.EDGE_NOT_REPORTING, name)]:
             found.remove(silent)
-            down = identified(
-                silent._replace(
-                    text=down.text, brief=down.brief, fix=down.fix, breaks=[*silent.breaks, (Part.SERVER, name)]
-                ),
-                ids_of(down),
-            )
+            breaks = [*silent.breaks, (Part.SERVER, name)]
+            down = silent._replace(text=down.text, brief=down.brief, fix=down.fix, breaks=breaks, ids=down.ids)
         found.insert(0, down)
     for server in status.get("servers", ()):
         name = server["name"]

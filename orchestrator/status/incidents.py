@@ -29,6 +29,8 @@ class Reason(NamedTuple):
     follows: Collection[Collection[Effect]] = ()
     """For each pool or host that it is about, the effects of which any one would explain it."""
     fix: str = ""
+    ids: tuple[str, ...] = ()
+    """The ID of its problem at each host or pool that it concerns."""
 
 
 class Incident(NamedTuple):

@@ -42,13 +42,13 @@ _GATEWAY_CHECKS = frozenset(
 def agent_socket(
     config: AgentConfig,
     pools: "EdgePoolController | GatewayPoolController",
-    unready_reasons: Callable[[], Sequence[str] | str],
+    unready_reasons: Callable[[], Sequence[str]],
     warnings: Callable[[], Sequence[HostWarning]] = tuple,
 ) -> AdminServer:
     """Create the agent's admin socket server without starting it.
 
     It serves the agent's latest status reports, even those not written to etcd. `unready_reasons` returns one
-    message per problem; callers written for an earlier release return them joined with "; ".
+    message per problem.
     """
     runtime = pools.runtime
     prefix = runtime.keys.observed_prefix(runtime.role, runtime.name)
@@ -57,7 +57,6 @@ def agent_socket(
         """Snapshot the reports, and return a function that decodes them. That is slow enough to need a thread."""
         reports = runtime.store_session.reports.with_prefix(prefix) if runtime.store_session is not None else {}
         reasons = unready_reasons()
-        reasons = reasons.split("; ") if isinstance(reasons, str) else reasons
         problems = [text for text in (*reasons, _with_cause(etcd_problem(runtime), config.etcd)) if text]
         if runtime.role == "edge":
             edge = cast("EdgePoolController", pools)

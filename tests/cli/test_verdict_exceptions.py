@@ -8,11 +8,9 @@ from fsm.records.host import HostWarning
 from orchestrator.doctor.members import check_all_hosts
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.notify._acknowledging import Request, apply
-from orchestrator.status._reasons import ids_of
 from orchestrator.status.host_warnings import add_host_warnings
-from orchestrator.status.incidents import Reason
 from orchestrator.status.mute import Mute
-from orchestrator.status.verdict import ranked_reasons, verdict, with_verdict
+from orchestrator.status.verdict import verdict, with_verdict
 from tests.cli.documents import (
     BLOCKED_PROBE,
     DEAD_B,
@@ -177,11 +175,6 @@ def test_only_an_optional_service_that_passes_nowhere_is_off_for_prometheus():
     pools = {x: PoolRecord(x, "Held", conditions=(Condition("ServiceDown", why, ""),)) for x, why in reasons.items()}
     metrics = replica_metrics(ReplicaSnapshot(pools=pools, optional_pools=["game", "held", "new"]))
     assert [x.labels["pool"] for each in metrics for x in each.samples if x.name == "bgplb_pool_off"] == ["game"]
-
-
-def test_a_reason_that_a_program_builds_has_no_ids():
-    (own,) = ranked_reasons(site(b=DEAD_B))
-    assert [ids_of(each) for each in (own, Reason(*own), own._replace(text="other"))] == [("GatewayDown/gw-b",), (), ()]
 
 
 def test_a_hosts_name_selects_its_problems():

@@ -52,6 +52,12 @@ def versions(lab: Lab) -> set[str]:
     return {json.loads(line)["version"] for line in registrations.splitlines()}
 
 
+def capabilities(lab: Lab) -> set[tuple[str, str]]:
+    """Each daemon's, by which a leader of the previous release decides what it may ask of it."""
+    registrations = etcdctl(lab, "get", "--prefix", "--print-value-only", KEYS.agents_prefix).splitlines()
+    return {(agent["name"], each) for agent in map(json.loads, registrations) for each in agent["capabilities"]}
+
+
 def roll(lab: Lab, bgplb: str, machines: list[str]) -> None:
     """Replace every daemon. No probe may be lost, the status must be OK, and the history must continue."""
     before, prober = observe.pool(lab)["history"], Prober(lab)
@@ -88,9 +94,10 @@ def agent_json_keys(lab: Lab) -> set[str]:
 @pytest.mark.parametrize("source", ["folder", pytest.param("kubernetes", marks=pytest.mark.chaos)])
 def test_upgrade_from_the_previous_release_and_rollback_lose_no_probe(tmp_path: Path, source: str) -> None:
     with released_site(PREVIOUS, tmp_path, kubernetes=source == "kubernetes") as lab:
-        previous, keys = versions(lab), agent_json_keys(lab)
+        previous, keys, announced = versions(lab), agent_json_keys(lab), capabilities(lab)
         upgrade(lab)
         assert keys <= agent_json_keys(lab)
+        until(lambda: announced <= capabilities(lab), "all capabilities", explain=lambda: announced - capabilities(lab))
         roll(lab, lab.programs.bgplb, in_order(lab)[::-1])
         assert versions(lab) == previous
 

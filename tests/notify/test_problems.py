@@ -41,7 +41,7 @@ class UnevenSite(NotifyingSite):
         acknowledged = acknowledgements(self.world.server.items.get(KEYS.notifications))
         status = documents.site(*self.pools, a=a, b=b, acknowledged=acknowledged, problems=self.errors)
         status["store"]["age_ms"] = self.age_ms
-        status["agents"] = [{"name": name, "role": "node"} for name in self.compute]
+        status["agents"] = [{"name": name, "role": "node", "version": "1"} for name in self.compute]
         return with_verdict(add_host_warnings(status, (x for x in self.warnings.items() if x[0] not in self.dead)))
 
     async def news(self, seconds, step_s=5):
