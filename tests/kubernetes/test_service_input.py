@@ -69,7 +69,8 @@ def test_parsing_a_hostile_service_costs_time_proportional_to_its_size(kind: str
     usual, hostile = typical_service(), HOSTILE[kind](MAX_OBJECT_BYTES * 9 // 10)
     assert MAX_OBJECT_BYTES / 2 < len(hostile) <= MAX_OBJECT_BYTES
     longer, larger = best_duration_s(hostile, 1) / best_duration_s(usual, 50), len(hostile) / len(usual)
-    assert longer < 3 * larger, f"it is {larger:.0f} times as large and takes {longer:.0f} times as long"
+    # A mapping of 100,000 entries misses the CPU's caches. Quadratic work would take hundreds of times as long.
+    assert longer < 6 * larger, f"it is {larger:.0f} times as large and takes {longer:.0f} times as long"
 
 
 @pytest.mark.parametrize("kind", HOSTILE)

@@ -439,6 +439,7 @@ GROUPS = {
     "pod-files": Group(
         {
             "orchestrator/wiring/pod_prepare.py": (),
+            "orchestrator/migrations/pod_keys.py": (),
             "orchestrator/wiring/pod.py": ("run_agent", "supervise_agent", "_was_removed"),
             "orchestrator/wiring/container.py": ("own_host",),
         },
