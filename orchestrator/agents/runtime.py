@@ -7,6 +7,7 @@ BIRD. An agent may be killed at any point: it needs no clean shutdown.
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import chain
 from typing import TypeVar
 
 from birdctl.apply import Applier
@@ -21,7 +22,7 @@ from orchestrator.agents.bursts import cooldown_s
 from orchestrator.agents.controller import Controller, DesiredState, merge_desired
 from orchestrator.agents.drift_repair import DriftRepair, RemovalSource
 from orchestrator.agents.groups import GroupConfigs
-from orchestrator.agents.problems import REJECTED, STORE_IDENTITY, Problems
+from orchestrator.agents.problems import REJECTED, STORE_IDENTITY, NoRetry, Problems
 from orchestrator.agents.reconciler import Reconciler
 from orchestrator.agents.store_session import StoreSession
 from orchestrator.agents.validation import validate_tunnel_config
@@ -30,7 +31,6 @@ from orchestrator.store._periodic import ObservedClock, Periodic
 from orchestrator.store.idle import Pace
 from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
-from orchestrator.store.schema.records import RecordError
 
 TICK_S = 1.0
 """Interval at which each controller's `observe` is called."""
@@ -44,6 +44,7 @@ MAX_FAULTS = 16
 """The leader rejects a report with more forwarding faults."""
 
 C = TypeVar("C", bound=Controller)
+T = TypeVar("T")
 Log = Callable[..., None]
 TunnelFilter = Callable[[TunnelConfig], tuple[TunnelConfig, dict[str, str]]]
 """Returns the acceptable part of a tunnel config, and an error message for each rejected item."""
@@ -86,6 +87,8 @@ class AgentRuntime:
         """Published in the host's report: the pool addresses whose UDP datagrams do not fit the tunnels."""
         self.tunnel_guard: TunnelFilter = lambda config: (config, {})
         """Removes the tunnels that would harm the host's own networks. Set it before creating the controllers."""
+        self.is_vital: Callable[[Controller], bool] = lambda controller: True
+        """Whether an error in a controller's `run` ends the agent. Any other controller is run again."""
         self.store_session = None
         self.reconciler = Reconciler(kernel, self.kernel_lock, self.desired_state, log)
         self.rules = RuleIsolation(
@@ -122,14 +125,21 @@ class AgentRuntime:
                         if key_ref.type in controller.types:
                             controller.on_update(key_ref, change)
                 self.problems.clear(change.key)
-            except (ValueError, RecordError) as error:
+            except Exception as error:  # noqa: BLE001 - reported, so that the batch's other keys are delivered
                 if change.value is None:  # deleting a key that this version does not know resolves its problem
                     self.problems.clear(change.key)
                 else:
                     self.problems.set(change.key, error)
         tunnel_config = self.groups.merged() if groups_changed else None
+        self._call_each("update", lambda controller: controller.on_batch_end(tunnel_config))
+
+    def _call_each(self, step: str, call: Callable[[Controller], T]) -> list[T]:
+        """Return the controllers' results. One that fails becomes a problem, and holds up no other."""
+        results = []
         for controller in self.controllers:
-            controller.on_batch_end(tunnel_config)
+            with self.problems.capture(NoRetry(f"{type(controller).__name__} {step}")):
+                results.append(call(controller))
+        return results
 
     def validate_tunnel_config(
         self, received: TunnelConfig, before: TunnelConfig, device: Callable[[Tunnel], str]
@@ -147,7 +157,7 @@ class AgentRuntime:
             self.store_session.reports.set(key or self.keys.host_report(self.role, self.name), value)
 
     def faults(self) -> tuple[PathFault, ...]:
-        return *self.rules.faults, *(fault for controller in self.controllers for fault in controller.faults())
+        return *self.rules.faults, *chain(*self._call_each("faults", lambda controller: controller.faults()))
 
     def unready_reason(self) -> str:
         """Reasons why this agent can't do its work, for /readyz; empty when there is none."""
@@ -168,12 +178,21 @@ class AgentRuntime:
                 group.create_task(self._drift_repair.run(), name="drift repair")
                 group.create_task(self.observed_clock.run(), name="stalls")
                 for controller in self.controllers:
-                    group.create_task(controller.run(), name=type(controller).__name__)
+                    group.create_task(self._run_controller(controller), name=type(controller).__name__)
                 if self.store_session is not None:
                     group.create_task(self.store_session.run(), name="store session")
         finally:
             for controller in self.controllers:
                 await controller.close()
+
+    async def _run_controller(self, controller: Controller) -> None:
+        if self.is_vital(controller):
+            await controller.run()
+        else:
+            await self.problems.keep_running(type(controller).__name__, controller.run, self.clock)
+
+    def _observe(self) -> None:
+        self._call_each("observation", lambda controller: controller.observe())
 
     @main_loop()
     async def _reconcile_loop(self, observed: KernelState | None) -> None:
@@ -185,8 +204,7 @@ class AgentRuntime:
                 if not reconciled:
                     observed = await self.reconcile()
                 await self._check(observed)
-            for controller in self.controllers:
-                controller.report()
+            self._call_each("report", lambda controller: controller.report())
             await self._cool_down(cooldown_s(len(self._desired_keys), self.clock.now() - began_s))
             await self._wait_for_pass()
             reconciled = False
@@ -196,8 +214,7 @@ class AgentRuntime:
         while seconds > 0:
             await self.clock.sleep(min(seconds, TICK_S))
             seconds -= TICK_S
-            for controller in self.controllers:
-                controller.observe()
+            self._observe()
 
     async def _wait_for_pass(self) -> None:
         """Wait until a reconcile pass is due, is requested, or might fix an active problem."""
@@ -206,8 +223,7 @@ class AgentRuntime:
             await ticks.wait(self.wake)
             if self.store_session is not None:
                 self.problems.set_or_clear(STORE_IDENTITY, self.store_session.save_error)
-            for controller in self.controllers:
-                controller.observe()
+            self._observe()
             if self.problems.has_retryable or self.reconcile_soon or self.wake.is_set():
                 break
             if self.pace.is_idle and count >= _MAX_IDLE_TICKS:

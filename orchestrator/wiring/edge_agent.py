@@ -97,6 +97,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
     runtime.controllers += (ClosedPrefixes(pools), *_edge_telemetry(config, pools, lines), EdgeSnapshots(config, pools))
     runtime.controllers += (lines,)
+    runtime.is_vital = lambda controller: controller is pools
     store = open_store(config.etcd, clock)
     host = HostMonitor(
         config, wall_ms, store.status, more=lambda: (*inspector.warnings, *guard.warnings(), *lines.warnings())

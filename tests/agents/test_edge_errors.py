@@ -4,12 +4,13 @@ import pytest
 
 from dataplane.probe.prober import ProbeState
 from fsm.records import Plan
+from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge import health, plans
 from orchestrator.agents.edge._site_outages import SiteOutages
 from orchestrator.agents.edge.cohorts import CohortIndex
 from orchestrator.agents.edge.tcp_probe import TcpProbes
 from tests.agents.edge_world import FakeProber, command, die
-from tests.agents.fakes import MAIL
+from tests.agents.fakes import KEYS, MAIL
 from tests.agents.test_edge_plans import PREFIX, armed
 from tests.waiting import eventually
 
@@ -101,3 +102,25 @@ async def test_session_polls_resume_after_an_error(world, monkeypatch):
             await eventually(lambda: "sessions" in agent.runtime.problems, "the error")
         world.monitor.up.clear()
         await eventually(lambda: agent.health.observation("gw-a").reason == "BFD is not up", "another poll")
+
+
+@pytest.mark.parametrize(
+    ("method", "component"),
+    [
+        ("run", "Controller"),
+        ("observe", "Controller observation"),
+        ("report", "Controller report"),
+        ("faults", "Controller faults"),
+        ("on_batch_end", "Controller update"),
+        ("on_update", KEYS.desired("edge", "edge-1", "pool", "web")),
+    ],
+)
+async def test_pool_fails_over_beside_a_failing_controller(world, method, component):
+    broken = Controller()
+    broken.types = frozenset({"pool"})
+    setattr(broken, method, fail)
+    world.auxiliary = (broken,)
+    async with armed(world):
+        await reported(world, component)
+        die(world)
+        await world.confirmed(command("gw-b", 4))

@@ -50,6 +50,8 @@ class AgentWorld(Generic[Controller]):
         self.revision = 100
         self.make_link: Callable[[Controller], StoreSession] | None = None
         """Creates a session with a store, to use instead of the one that only records."""
+        self.auxiliary: tuple[Any, ...] = ()
+        """Further controllers, none of them vital."""
         self.agent: Controller
 
     async def idle(self) -> None:
@@ -86,7 +88,8 @@ class AgentWorld(Generic[Controller]):
     @asynccontextmanager
     async def _run_agent(self, link: bool) -> AsyncIterator[None]:
         shell = self.agent.runtime
-        shell.controllers = (self.agent,)
+        shell.controllers = (self.agent, *self.auxiliary)
+        shell.is_vital = lambda controller: controller not in self.auxiliary
         if link:
             shell.store_session = self.make_link(self.agent) if self.make_link else self.link  # type: ignore[assignment]
         task = asyncio.create_task(shell.run())
