@@ -57,7 +57,7 @@ class FenceState:
     @property
     def reserved_epoch(self) -> int:
         """The highest epoch that this edge has accepted or holds for a pre-authorised failover."""
-        plans = (plan.epoch for accepted in self.pools.values() for plan in accepted.command.plan)
+        plans = (plan.epoch for accepted in self.pools.values() for plan in accepted.command.plans)
         return max(self.highest_epoch, max(plans, default=0))
 
 
@@ -241,13 +241,19 @@ def execute_plans(
         if not before.command.prefixes:
             reasons[pool] = f"pool {pool}: another pool took its prefixes under epoch {before.outbid}"
             continue
-        chain = tuple(p for p in plan_chain(before.command.plan, before.command.epoch) if p.epoch <= epoch)
+        chain = tuple(p for p in plan_chain(before.command.plans, before.command.epoch) if p.epoch <= epoch)
         if not chain:
             reasons[pool] = f"pool {pool}: no failover plan is based on epoch {before.command.epoch}"
             continue
         last = chain[-1]
-        rest = tuple(p for p in before.command.plan if p.epoch > last.epoch)
-        command = replace(before.command, owner=last.target, epoch=last.epoch, planned=False, plan=rest)
+        command = replace(
+            before.command,
+            owner=last.target,
+            epoch=last.epoch,
+            planned=False,
+            plan=tuple(p for p in before.command.plan if p.epoch > last.epoch),
+            fallback=tuple(p for p in before.command.fallback if p.epoch > last.epoch),
+        )
         steps.append((pool, command, before.mod_revision))
         done[pool] = (
             (*before.carried_out, *chain)[-MAX_EXECUTED_PLANS:],

@@ -190,7 +190,7 @@ def check_plan_chain(command: EdgePool, *, rotating: bool = False) -> list[str]:
     """
     violations: list[str] = []
     base, used = command.epoch, {command.owner}
-    for plan in command.plan:
+    for plan in command.plans:
         where = f"S2: plan {plan.epoch} for {plan.target}"
         if plan.base != base:
             violations.append(f"{where} stands on {plan.base}, the number before it is {base}")

@@ -148,14 +148,12 @@ def wait_ready(lab: Lab, timeout_s: float, *, poll_s: float = 0.05) -> None:
 def wait_armed(lab: Lab, timeout_s: float, owner: str) -> dict[str, Any]:
     """Wait until the pool is healthy on gateway `owner` with a failover prepared on the edge; return its record.
 
-    With several edges only `failover: PerEdge` prepares one; otherwise a ready standby is enough. The timeout is
-    extended as in `wait_settled`.
+    The timeout is extended as in `wait_settled`.
     """
-    unplanned = len(lab.topology.edges) > 1 and not lab.topology.per_edge
 
     def probe() -> dict[str, Any] | None:
         record, _ = check_settled(lab, owner, with_standby=True)
-        return record if record is not None and (record["plan"] or unplanned) else None
+        return record if record is not None and record["plan"] else None
 
     return control.wait_for(
         f"pool {lab.topology.pool} at {owner} to have a plan", probe, timeout_s + _settling_s(lab), 0.05

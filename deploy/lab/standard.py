@@ -370,7 +370,6 @@ def topology(options: Options = DEFAULT_OPTIONS, programs: Programs = LOCAL_PROG
         unmanaged=addresses.BASELINE_PREFIX,
         probed={gateway.name: addresses.PROBE_PREFIXES[gateway.name] for gateway in gateways},
         proxy_mode=options.proxy_mode,
-        per_edge=options.per_edge,
     )
     if options.home:
         result = home.reshape(result, programs)

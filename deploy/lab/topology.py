@@ -176,8 +176,6 @@ class Topology:
     taps: dict[str, str] = field(default_factory=dict)
     kubelets: tuple[str, ...] = ()
     proxy_mode: ProxyMode = ProxyMode.NFTABLES
-    per_edge: bool = False
-    """Whether the pool has `failover: PerEdge`."""
     cni: Cni = Cni.FLANNEL
 
     def with_role(self, *roles: Role) -> tuple[str, ...]:

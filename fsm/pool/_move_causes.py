@@ -15,7 +15,7 @@ from fsm.pool import balance, selection, split
 from fsm.pool.affinity import REJOIN_AFTER_S, move_epoch
 from fsm.pool.events import Event, MoveReason, PoolEvent
 from fsm.pool.selection import best_ready, candidates, is_automatic, with_passing_check
-from fsm.pool.view import PoolView, may_split
+from fsm.pool.view import PoolView, may_diverge, may_split
 from fsm.records import PoolRecord
 from fsm.types import MAX_REPORT_LAG_MS, SUSPECT_MOVE_AFTER_MS, Health, NotReady
 
@@ -226,7 +226,7 @@ def _follow_edges_move(pool: Pool) -> Event | None:
 
 def _rejoin_move(pool: Pool) -> Event | None:
     """Edges that failed the pool over by themselves reach its owner again. They return, and the owner stays."""
-    if may_split(pool.view) and (edges := split.rejoining_edges(pool.record, pool.view, damped(pool))):
+    if may_diverge(pool.view) and (edges := split.rejoining_edges(pool.record, pool.view, damped(pool))):
         return Event(PoolEvent.MOVE_WANTED, f"the owner is reachable again from {', '.join(edges)}", pool.record.owner)
     return None
 

@@ -140,7 +140,7 @@ def _traffic_conditions(
     if all(each.type != FLOWS_UNPROTECTED for each in conditions):
         apart = view.group.apart_from(owner.name) if view.group else ()  # connections never follow to another LAN
         conditions += sync_conditions(spec, owner, {n: each for n, each in view.gateways.items() if n not in apart})
-    conditions += split_conditions(record, spec, view.edge_reports, view.group)
+    conditions += split_conditions(record, spec, view.edge_reports)
     return conditions
 
 
@@ -200,7 +200,7 @@ def _possibly_armed_edges(view: PoolView) -> list[str]:
     return [
         name
         for name, (command, revision) in view.commands.items()
-        if command.plan or not _acknowledged(view.edge_reports.get(name), command.epoch, revision)
+        if command.plans or not _acknowledged(view.edge_reports.get(name), command.epoch, revision)
     ]
 
 

@@ -122,11 +122,12 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
     if record.epoch:
         command = edge_pool(record, spec)
         if len(group.edges) > 1 and not spec.may_split_in(group):
-            command = replace(command, plan=())  # edges acting on their own could disagree
+            # Edges that act on their own could disagree, so they do that only for want of a leader.
+            command = replace(command, plan=(), fallback=command.plan if spec.may_diverge else ())
         elif group.independent_edges and record.state not in (S.PENDING, S.HELD, S.TERMINATING):
             # Also during a move: if the leader is lost now, these edges outlive it and get no further command.
             command = replace(command, plan=plan_chain((*record.plan, *record.reserve), command.epoch))
-        if spec.session_addresses and (len(group.edges) == 1 or group.independent_edges):
+        if spec.session_addresses:
             command = replace(command, notify=True)
         for edge in group.edges:
             desired[EDGE, edge.name] = command

@@ -5,7 +5,7 @@ from fsm.health.gateway import Liveness, evidence_of
 from fsm.pool import split
 from fsm.pool._states import AT_REST
 from fsm.pool.events import Event, PoolEvent
-from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, may_split, phase_durations
+from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, may_diverge, phase_durations
 from fsm.records import EdgePoolReport, EdgeView, Plan, PoolRecord
 from fsm.types import PoolState
 
@@ -48,9 +48,9 @@ def _executed_plan(record: PoolRecord, view: PoolView) -> Event | None:
 def reached_by_all(view: PoolView) -> tuple[int, str | None]:
     """Return the epoch and gateway that all edges report, or (0, None).
 
-    If the edges fail over independently, it is those of the live edge with the lowest epoch.
+    If the edges may have diverged, it is those of the live edge with the lowest epoch.
     """
-    if may_split(view) and (live := fresh_edges(view)):
+    if may_diverge(view) and (live := fresh_edges(view)):
         reports = (view.edge_reports.get(name) for name in live)
         return min((_epoch_and_owner(r) if r else (0, None) for r in reports), key=lambda state: state[0])
     states = {_epoch_and_owner(report) for report in view.edge_reports.values()}
@@ -139,7 +139,7 @@ def _edge_renewed(record: PoolRecord, view: PoolView) -> Event | None:
         return None
     if names := renewed_edges(record, view):
         return Event(E.EDGE_RENEWED, f"{', '.join(names)}: new edge or state lost", record.owner, targets=names)
-    if may_split(view) and record.state != S.TERMINATING:
+    if may_diverge(view) and record.state != S.TERMINATING:
         names = split.edges_needing_command(record, view)
         return Event(E.EDGE_RENEWED, f"{', '.join(names)} must accept commands again", targets=names) if names else None
     ahead = tuple(name for name, report in view.edge_reports.items() if report.epoch > record.epoch)

@@ -26,7 +26,7 @@ from fsm.pool.selection import (
     owner_in_grace_period,
     plan_targets,
 )
-from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, may_split
+from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, may_diverge, may_split
 from fsm.records import PoolRecord, PoolSpec
 from fsm.shards import shard_index
 from fsm.types import (
@@ -87,10 +87,10 @@ def _deadline_passed(record: PoolRecord, view: PoolView, target: str | None, ser
 def _plan_outdated(record: PoolRecord, view: PoolView) -> Event | None:
     """Return PlanOutdated if the pool's failover plans need replacing.
 
-    Returns None while an edge's heartbeat is stale, most agents look stale, or the leader's writes fail. Edges that
-    fail over independently get their plans even while another one is silent.
+    Returns None while an edge's heartbeat is stale, most agents look stale, or the leader's writes fail. Several
+    edges get their plans even while one of them is silent.
     """
-    if not (fresh_edges(view) if may_split(view) else all_edges_fresh(view)) or view.control_plane_degraded:
+    if not (fresh_edges(view) if may_diverge(view) else all_edges_fresh(view)) or view.control_plane_degraded:
         return None
     targets = plan_targets(record, view)
     reserve, armed = split.reserve_targets(record, view, targets), (*record.plan, *record.reserve)

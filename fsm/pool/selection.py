@@ -1,12 +1,14 @@
 """Selects the gateway that takes over a pool, preferring ready gateways to degraded ones."""
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from fsm.health.gateway import GatewayView
 from fsm.health.local_traffic import is_all_local, sort_by_endpoints, unserved_services
 from fsm.placement import rank
 from fsm.pool.balance import least_loaded_first
-from fsm.pool.view import PoolView, may_split
+from fsm.pool.split import reachable_from_any_edge
+from fsm.pool.view import PoolView, may_diverge
 from fsm.records import PoolRecord
 from fsm.types import Health, Probe
 
@@ -90,11 +92,13 @@ def plan_targets(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
     """Return the gateways to which the edge may fail the pool over without the leader, best first.
 
     The edge rechecks their health before it switches. A gateway chosen earlier is kept while it is usable or its health
-    is unknown, so that a late heartbeat does not remove it just when it is needed. The result is empty for a pool with
-    several edges, because they would have to agree, unless it has `failover: PerEdge`.
+    is unknown, so that a late heartbeat does not remove it just when it is needed. The result is empty if several edges
+    would have to agree.
     """
-    if (len(view.edges) != 1 and not may_split(view)) or not is_automatic(record, view):
+    if (len(view.edges) != 1 and not may_diverge(view)) or not is_automatic(record, view):
         return ()
+    if any(gateway.unreachable_from for gateway in view.gateways.values()):
+        view = replace(view, gateways=reachable_from_any_edge(view.gateways))  # each edge skips those that it has lost
     armed = {plan.target for plan in record.plan}
     eligible = (g.name for g in view.gateways.values() if g.ready or (g.usable and g.name in armed))
     first = tuple(name for name in _ranked(record, view, eligible) if name != record.owner)

@@ -1,4 +1,6 @@
-"""Reconciles the edges that each execute a pool's plans by themselves: with `PerEdge`, or `decidedBy: edges`.
+"""Reconciles the edges that each execute a pool's plans by themselves.
+
+With `PerEdge` or `decidedBy: edges` they do so at any time, and otherwise only while no leader answers them.
 
 All edges hold the same plans, so an epoch names the same gateway everywhere. The pool's record follows the edge with
 the lowest epoch. An edge with a higher one is *ahead*: it rejects commands until the pool gets a new epoch. The pool is
@@ -13,6 +15,7 @@ from fsm.health.gateway import FORWARDING, UNREACHABLE, GatewayView
 from fsm.health.local_traffic import loses_endpoints
 from fsm.pool.view import PoolView, fresh_edges, may_split
 from fsm.records import Condition, EdgeGatewaySpec, EdgePoolReport, PoolRecord, PoolSpec
+from fsm.types import MAX_REPORT_LAG_MS
 
 EDGES_SPLIT = "EdgesSplit"
 RESERVE_PLANS, RESERVE_GATEWAYS = 30, 4
@@ -61,8 +64,11 @@ def with_partial_paths(
     gateways: Mapping[str, GatewayView], spec: PoolSpec, group: EdgeGatewaySpec | None = None
 ) -> Mapping[str, GatewayView]:
     """Return the gateways' health, in which for a `PerEdge` pool one that only some edges reach counts as answering."""
-    if not spec.may_split_in(group):
-        return gateways
+    return reachable_from_any_edge(gateways) if spec.may_split_in(group) else gateways
+
+
+def reachable_from_any_edge(gateways: Mapping[str, GatewayView]) -> Mapping[str, GatewayView]:
+    """Return the gateways' health, in which one that only some edges reach counts as answering."""
     partial = (g for g in gateways.values() if g.unreachable_from and any(j in FORWARDING for j in g.by_edge.values()))
     return {**gateways, **{gateway.name: replace(gateway, reachable=True) for gateway in partial}}
 
@@ -114,6 +120,8 @@ def rejoining_edges(record: PoolRecord, view: PoolView, damped: bool) -> tuple[s
     found = detours(record, reports)
     if not found or owner is None or not owner.ready:
         return ()
+    if not may_split(view) and _has_edge_just_returned(view):
+        return ()  # it may be about to report the same failover
     # An edge's report on the pool may overtake the one on the owner's failure, so one must confirm the owner itself.
     if record.announce and all(owner.name not in reports[edge].announced_by for edge in found):
         return ()
@@ -123,11 +131,14 @@ def rejoining_edges(record: PoolRecord, view: PoolView, damped: bool) -> tuple[s
     return () if damped and usable.issuperset(found.values()) else tuple(found)
 
 
-def split_conditions(
-    record: PoolRecord, spec: PoolSpec, reports: Mapping[str, EdgePoolReport], group: EdgeGatewaySpec | None = None
-) -> list[Condition]:
+def _has_edge_just_returned(view: PoolView) -> bool:
+    settled_s = view.now_s - MAX_REPORT_LAG_MS / 1000
+    return any(view.edges[name].fresh_since_s > settled_s for name in fresh_edges(view))
+
+
+def split_conditions(record: PoolRecord, spec: PoolSpec, reports: Mapping[str, EdgePoolReport]) -> list[Condition]:
     """Return a condition if the pool's edges route to different gateways because some failed over by themselves."""
-    if not spec.may_split_in(group) or not detours(record, reports) or len({r.owner for r in reports.values()}) < 2:
+    if not spec.may_diverge or not detours(record, reports) or len({r.owner for r in reports.values()}) < 2:
         return []
     routes = ", ".join(f"{edge} uses {report.owner}" for edge, report in reports.items() if report.owner)
     return [Condition(EDGES_SPLIT, "FailedOverAtSomeEdges", f"{routes}; a connection that changes its edge breaks")]

@@ -119,8 +119,13 @@ def awaited_edges(view: PoolView) -> list[str]:
 
 
 def may_split(view: PoolView) -> bool:
-    """Whether the pool has several edges that fail over independently; see `fsm.pool.split`."""
+    """Whether the pool has several edges that fail over independently, even while there is a leader."""
     return len(view.edges) > 1 and view.spec is not None and view.spec.may_split_in(view.group)
+
+
+def may_diverge(view: PoolView) -> bool:
+    """Whether the pool has several edges with plans, if only for a time without a leader; see `fsm.pool.split`."""
+    return len(view.edges) > 1 and view.spec is not None and view.spec.may_diverge
 
 
 def all_edges_fresh(view: PoolView) -> bool:

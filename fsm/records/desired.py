@@ -132,6 +132,13 @@ class EdgePool:
     """The Services that each get a probe of their own."""
     closed: tuple[str, ...] = ()
     """Parts of `prefixes` to which the edge forwards nothing."""
+    fallback: tuple[Plan, ...] = ()
+    """In place of `plan`, if the leader decides for several edges: plans for when no leader answers the edge."""
+
+    @property
+    def plans(self) -> tuple[Plan, ...]:
+        """Its plans of either kind."""
+        return self.plan or self.fallback
 
     @property
     def is_sharded(self) -> bool:

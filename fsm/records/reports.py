@@ -142,6 +142,8 @@ class EdgeReport:
     """The proven MTU of the tunnel to each gateway, with `tunnel.maxMtu`."""
     too_big: tuple[str, ...] = ()
     """Pool addresses, as prefixes, whose UDP datagrams it has repeatedly dropped for their size."""
+    awaits_leader: bool = False
+    """It has lost the owner of a pool with `fallback` plans, and executes them unless a leader answers."""
 
 
 @dataclass(frozen=True, slots=True)

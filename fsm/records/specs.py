@@ -276,7 +276,15 @@ class PoolSpec:
 
     def may_split_in(self, group: EdgeGatewaySpec | None) -> bool:
         """Whether its edges may use different gateways, by its own setting or by that of its `group`."""
-        return self.may_split or (group is not None and group.independent_edges and not (self.locator or self.manual))
+        return self.may_split or (group is not None and group.independent_edges and self.may_diverge)
+
+    @property
+    def may_diverge(self) -> bool:
+        """Whether each of several edges may fail it over, at least without a leader.
+
+        Tenants' traffic may leave through any edge, and one that uses another gateway would drop it.
+        """
+        return not (self.locator or self.manual)
 
     @property
     def has_service_check(self) -> bool:

@@ -23,6 +23,8 @@ from orchestrator.store.session.registration import VERIFY_INTERVAL_S, NameTaken
 
 REPAIR_INTERVAL_S = 10.0
 REFUSED_RETRY_S = 2.0
+ANSWER_VALID_S = 1.0
+"""How long after etcd's last confirmed heartbeat the leader's answer in the local cache still counts."""
 REPORTS_PER_VERIFY_INTERVAL = 2000
 """Above this many reports they are verified less often, to keep that share of CPU time constant."""
 
@@ -58,12 +60,24 @@ class StoreSession:
     def _reset_cache(self) -> None:
         prefix = self._keys.desired_prefix(self._role, self._name)
         permit_key = self._keys.idle_permit(self._role, self._name)
-        self._permit = IdlePermit(permit_key, self._pace, self._lease, self._clock, self._on_desired)
+        self._permit = IdlePermit(permit_key, self._pace, self._lease, self._clock, self._deliver)
         self.gate = UpdateGate(
             self._store, self._keys, prefix, self._clock, self._permit.on_changes, self._log, self._pace
         )
         self.mirror = Mirror(self._store, prefix, self._clock, REPAIR_INTERVAL_S, self.gate.on_changes, pace=self._pace)
         self._adoptions = self._store_identity.adoptions
+
+    def _deliver(self, changes: tuple[Change, ...]) -> None:
+        answer_key = self._keys.leader_answer(self._name)
+        desired = tuple(change for change in changes if change.key != answer_key)
+        if desired or not changes:
+            self._on_desired(desired)
+
+    def is_answered_by_leader(self) -> bool:
+        """Whether a leader has answered this edge's `awaits_leader`, and is still there."""
+        age_s = self.heartbeat_age_s()
+        is_current = age_s is not None and age_s < ANSWER_VALID_S
+        return is_current and self.mirror.get(self._keys.leader_answer(self._name)) is not None
 
     @property
     def _is_cache_outdated(self) -> bool:

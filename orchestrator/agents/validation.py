@@ -204,7 +204,7 @@ def _check_values(pool: EdgePool | NodePool) -> None:
     _check_outbound(pool)
     if isinstance(pool, EdgePool) and pool.proxy_neighbors:
         _range_check(0, MAX_PROXIED_ADDRESSES)(sum(ip_network(prefix).num_addresses for prefix in pool.prefixes))
-    plans = pool.plan if isinstance(pool, EdgePool) else ()
+    plans = (*pool.plan, *pool.fallback) if isinstance(pool, EdgePool) else ()
     serves = (pool.serves,) if isinstance(pool, NodePool) else ()
     for epoch in (pool.epoch, *serves, *(number for plan in plans for number in (plan.epoch, plan.base))):
         _range_check(0, MAX_EPOCH)(epoch)

@@ -83,7 +83,7 @@ class Availability:
             *kubernetes_conditions(spec, owner, latest_results(owner.by_edge, edge_reports)),
             *unreachable_conditions(owner.name, probes, owner.replacement),
             *unchecked_conditions(spec, owner.name, probes),
-            *split_conditions(record, spec, edge_reports, group),
+            *split_conditions(record, spec, edge_reports),
             *(each for each in record.conditions if each.type not in _DERIVED),
         ]
         health: PoolHealth = {

@@ -24,6 +24,7 @@ from orchestrator.intent.loader import Intent
 from orchestrator.leader._overloads import record_overloads
 from orchestrator.leader._roll_call import RollCall
 from orchestrator.leader._upgrades import TurnResponder
+from orchestrator.leader.edge_answers import EdgeAnswers
 from orchestrator.leader.gaps import GapRecorder
 from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.loop import LeaderLoop
@@ -204,6 +205,19 @@ class Replica:
             on_wake=lambda: self.loop.pacer.schedule([Job.HEALTH]),
         )
 
+    def _edge_answers(self) -> EdgeAnswers:
+        return EdgeAnswers(
+            store=self.store,
+            keys=self.keys,
+            cache=self.cache,
+            clock=self.clock,
+            pace=self.pace,
+            stored=self.mirror.get,
+            leads=self._is_leader,
+            guard=self.election.guard,
+            lease=lambda: self.session.lease_id,
+        )
+
     def _turn_responder(self) -> TurnResponder:
         async def status() -> Status:
             return await self.status_with_verdict("", await self.etcd_status())
@@ -358,6 +372,7 @@ class Replica:
             asyncio.create_task(self.gaps.run(), name="gaps"),
             asyncio.create_task(record_overloads(self.gaps), name="overloads"),
             asyncio.create_task(self._idle.run(), name="idle"),
+            asyncio.create_task(self._edge_answers().run(), name="edge answers"),
             asyncio.create_task(self._turns.run(), name="upgrade turns"),
             asyncio.create_task(self.watch_intent(), name="intent"),
             asyncio.create_task(self.migrator.run(self.clock), name="migration"),

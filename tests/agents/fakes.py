@@ -405,6 +405,9 @@ class FakeStoreSession:
     def get(self, key: str) -> object | None:
         return key if key in self.keys else None
 
+    def is_answered_by_leader(self) -> bool:
+        return KEYS.leader_answer("edge-1") in self.keys
+
     lease_s: float = 5.0
     save_error: str = ""
 

@@ -42,9 +42,14 @@ def test_failover_plans_target_the_two_best_standbys_and_never_the_owner():
 
 @pytest.mark.parametrize(
     ("spec", "edges", "chosen"),
-    [(SPEC, (), ()), (SPEC, (FRESH, FRESH), ()), (PER_EDGE, (FRESH, FRESH), (FIRST,))],
+    [
+        (SPEC, (), ()),
+        (SPEC, (FRESH, FRESH), (FIRST,)),
+        (PER_EDGE, (FRESH, FRESH), (FIRST,)),
+        (replace(SPEC, locator="fd50::/48"), (FRESH, FRESH), ()),
+    ],
 )
-def test_multi_edge_pool_gets_failover_plans_only_with_per_edge_failover(spec, edges, chosen):
+def test_multi_edge_pool_gets_failover_plans_unless_it_serves_egress(spec, edges, chosen):
     assert plan_targets(RECORD, view(ready(FIRST), spec=spec, edges=edges)) == chosen
 
 
@@ -104,7 +109,7 @@ def test_failover_plans_are_replaced_when_their_targets_or_starting_epoch_are_ou
     [
         ({"control_plane_degraded": True}, False),
         ({"edges": (SILENT,)}, False),
-        ({"edges": (FRESH, SILENT)}, False),
+        ({"edges": (FRESH, SILENT)}, True),
         ({"edges": (SILENT, SILENT), "spec": PER_EDGE}, False),
         ({"edges": (FRESH, SILENT), "spec": PER_EDGE}, True),
     ],

@@ -57,7 +57,11 @@ def test_each_pool_state_gives_the_expected_edge_and_gateway_commands(
     assert edge_pool(record, SPEC) == EdgePool(PREFIXES, owner, epoch, planned, armed)
     assert announcers(record) == expected_announcers
     wanted = pool_desired(record, SPEC, GROUP)
-    assert wanted["edge", "edge-1"] == wanted["edge", "edge-2"] == replace(edge_pool(record, SPEC), plan=())
+    assert (
+        wanted["edge", "edge-1"]
+        == wanted["edge", "edge-2"]
+        == replace(edge_pool(record, SPEC), plan=(), fallback=armed)
+    )
     for gateway in GROUP.gateways:
         assert wanted["node", gateway] == NodePool(PREFIXES, gateway in expected_announcers, 5)
 
@@ -129,11 +133,13 @@ def test_terminating_pool_sends_edges_a_tombstone() -> None:
 
 
 @pytest.mark.parametrize(("edges", "has_plan"), [(1, True), (2, False)])
-def test_plans_are_sent_only_to_the_edge_of_a_single_edge_group(edges: int, has_plan: bool) -> None:
+def test_several_edges_get_the_plans_only_as_a_fallback(edges: int, has_plan: bool) -> None:
     plan = (Plan("gw-b", 6, 5), Plan("gw-c", 7, 6))
     record = replace(record_in(S.ACTIVE_HEALTHY), plan=plan)
     command = pool_desired(record, SPEC, replace(GROUP, edges=GROUP.edges[:edges]))["edge", "edge-1"]
-    assert isinstance(command, EdgePool) and command.plan == (plan if has_plan else ())
+    assert isinstance(command, EdgePool) and (command.plan, command.fallback) == (
+        (plan, ()) if has_plan else ((), plan)
+    )
 
 
 def test_edge_command_always_names_an_owner_unless_pending_or_terminating() -> None:

@@ -4,10 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from fsm.fence import execute_plans
 from fsm.pool.events import PoolEvent
 from fsm.records.forwarding import PortMapping
 from fsm.types import PoolState
-from tests.fsm.world import ModelWorld
+from tests.fsm.world import POOL, ModelWorld
 
 TWO, THREE = ("gw-a", "gw-b"), ("gw-a", "gw-b", "gw-c")
 
@@ -155,9 +156,9 @@ def test_plans_are_renewed_while_the_other_edge_is_dead():
     assert [plan.target for plan in world.machine.plan] == ["gw-a"]
 
 
-def test_leader_without_per_edge_support_revokes_plans_and_ends_the_split():
+def test_split_ends_when_the_pool_comes_to_need_a_single_owner():
     world = split()
-    world.spec = replace(world.spec, per_edge=False)
+    world.spec = replace(world.spec, per_edge=False, manual=True)
     world.change_leader()
     world.run(1)
     assert routes(world) == ["gw-a", "gw-a"] and "PartialPath" in conditions(world)
@@ -186,3 +187,31 @@ def test_independent_edges_fail_over_at_every_step_of_a_planned_move(steps):
     world.power_on(lost)
     world.run(2)
     assert (world.state, world.machine.owner) == (PoolState.ACTIVE_HEALTHY, chosen)
+
+
+def diverged(*edges):
+    """A default pool, whose `edges` lost the owner gw-a and executed their fallback while there was no leader."""
+    world = ModelWorld(TWO, ("edge-1", "edge-2"))
+    world.run(5)
+    for name in edges:
+        edge = world.edges[name]
+        world.link_cut(name, "gw-a")
+        edge.fence, _ = execute_plans(edge.fence, {POOL: world.machine.plan[0].epoch})
+    world.run_agents()
+    world.change_leader()
+    return world
+
+
+def test_leader_adopts_a_fallback_that_all_edges_executed():
+    world = diverged("edge-1", "edge-2")
+    epoch = world.machine.plan[0].epoch
+    world.run(1)
+    assert (world.state, world.machine.owner, world.machine.epoch) == (PoolState.ACTIVE_HEALTHY, "gw-b", epoch)
+
+
+def test_leader_does_not_send_an_edge_back_to_an_owner_that_it_has_lost():
+    world = diverged("edge-2")
+    epoch = world.machine.epoch
+    world.link_cut("edge-1", "gw-b")
+    world.run(5)
+    assert world.machine.epoch == epoch and "edge-2 uses gw-b" in conditions(world)["EdgesSplit"]

@@ -119,10 +119,11 @@ def test_losing_the_last_standby_revokes_the_plans() -> None:
     assert chain(world) == [("gw-b", 3, 1)], "a number that was revoked is not handed out again"
 
 
-def test_multi_edge_pool_has_no_failover_plan_by_default() -> None:
+def test_multi_edge_pool_has_only_a_fallback_by_default() -> None:
     world = settled(edges=("edge-1", "edge-2"))
     world.run(5)
-    assert chain(world) == [] and world.counter == 1
+    assert chain(world) == [("gw-b", 2, 1)] and edge_plans(world) == ()
+    assert world.desired["edge", "edge-2"].fallback == world.machine.plan
 
 
 def test_adding_a_second_edge_revokes_plans_before_it_reports() -> None:
@@ -137,7 +138,7 @@ def test_adding_a_second_edge_revokes_plans_before_it_reports() -> None:
     assert edge_plans(world) == () and edge_plans(world, "edge-2") == ()
     world.edge_back("edge-2")
     world.run()
-    assert chain(world) == []
+    assert edge_plans(world) == () and edge_plans(world, "edge-2") == ()
 
 
 @pytest.mark.parametrize("trouble", ["edge lost", "control trouble"])

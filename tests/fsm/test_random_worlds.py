@@ -12,7 +12,7 @@ from fsm.pool.evaluate import next_event
 from fsm.pool.events import Event, PoolEvent
 from fsm.pool.selection import candidates
 from fsm.pool.table import DEADLINES_MS
-from fsm.pool.view import all_edges_fresh, may_split
+from fsm.pool.view import all_edges_fresh, may_diverge
 from fsm.types import PoolState
 from tests.fake_agents import SETTLE_S
 from tests.fsm.plan_history import unrecorded_plans
@@ -262,9 +262,9 @@ class RandomWorld(RuleBasedStateMachine):
 
     @invariant()
     @precondition(lambda self: hasattr(self, "world"))
-    def no_edge_of_several_has_a_plan(self) -> None:
+    def several_edges_have_only_fallback_plans(self) -> None:
         if len(self.world.edges) > 1 and not self.world.spec.per_edge:
-            assert not self.world.machine.plan and not self.world.armed
+            assert not self.world.armed
 
     @invariant()
     @precondition(lambda self: hasattr(self, "world"))
@@ -276,7 +276,7 @@ class RandomWorld(RuleBasedStateMachine):
         world = self.world
         reports = [edge.report for edge in world.edges.values() if edge.report]
         ahead = [report for report in reports if (report.executed_plan or 0) > world.machine.epoch]
-        if ahead and not may_split(world.view()):
+        if ahead and not may_diverge(world.view()):
             member = all(report.owner in world.group.gateways for report in ahead)
             if not member and not all_edges_fresh(world.view()):
                 return

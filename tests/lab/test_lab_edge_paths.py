@@ -6,16 +6,21 @@ from collections.abc import Mapping
 from typing import Any
 
 import pytest
-from bgplb_lab import control, observe
+from bgplb_lab import configs, control, observe
 from bgplb_lab.addresses import SITES, UDP_PORT
 from bgplb_lab.checks import PLANNED_STATES, UNPLANNED_STATES
 from bgplb_lab.demo import MOVE_TIMEOUT_S, OWNER, drain_back, move_pool, wait_for_move
 from bgplb_lab.faults import catalog as faults
+from bgplb_lab.faults import control_plane
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import ProbeRun, RouteWatch
 from bgplb_lab.standard import Family
 
+from orchestrator.agents.edge.fallback import LEADER_WAIT_S
+from orchestrator.agents.edge.journal import EdgeJournal
+from orchestrator.agents.edge.state import EdgeState
 from tests.lab.lifecycle import lab_options
+from tests.lab.test_lab_connections import SESSION_ADDRESSES, held_by
 from tests.lab.test_lab_manual import set_failover_mode
 from tests.lab.under_fault import (
     DETECTION_MS,
@@ -142,14 +147,71 @@ def routes(lab):
     return tuple(observe.steering_at(lab, edge).routes for edge in (FIRST, SECOND))
 
 
+def wait_for_commands(lab, is_expected):
+    """Wait until each edge has saved a command for the pool that `is_expected`."""
+
+    def saved(edge):
+        state = EdgeJournal(lab.disk_folder / edge / "lib" / "edge.json").load(EdgeState(""))
+        return state.fence.pools[lab.topology.pool].command
+
+    until(lambda: all(is_expected(saved(edge)) for edge in (FIRST, SECOND)), "the edges' commands", LONG_S, 0.1)
+
+
 @pytest.fixture
-def per_edge(whole_lab, healthy):
-    set_failover_mode(whole_lab, "PerEdge")
-    until(lambda: observe.pool(whole_lab)["plan"], "the pool to have a plan", LONG_S)
+def session_addresses(whole_lab, healthy):
+    path = whole_lab.disk_folder / "manifests" / f"{whole_lab.topology.pool}.yaml"
+    draft = path.with_suffix(".new")
+    spec = {**configs.POOL["spec"], "sessionAddresses": SESSION_ADDRESSES}
+    draft.write_text(configs.to_yaml({**configs.POOL, "spec": spec}))
+    draft.replace(path)
+    wait_for_commands(whole_lab, lambda command: command.notify and command.fallback)
+    held_by(whole_lab, OWNER)
     yield
     faults.heal_all(whole_lab, print)
     set_failover_mode(whole_lab, "Automatic")
-    until(lambda: not observe.pool(whole_lab)["plan"], "the pool to have no plan", LONG_S)
+    held_by(whole_lab, None)
+
+
+@pytest.mark.parametrize("outage", ["etcd-stop", "orchestrators-stop"])
+def test_both_edges_and_the_session_addresses_leave_a_dead_owner_without_a_leader(whole_lab, session_addresses, outage):
+    before = observe.wait_armed(whole_lab, LONG_S, OWNER)
+    prober = quiet_prober(whole_lab)
+    faults.inject(whole_lab, outage, "all")
+    t0_ns = faults.inject(whole_lab, "power-cut", OWNER)
+    until(lambda: routes(whole_lab) == ((OTHER,), (OTHER,)), "both edges to fail over", LONG_S, 0.1)
+    print(f"failed over after {(time.monotonic_ns() - t0_ns) / 1e9:.1f} s")
+    held_by(whole_lab, OTHER)
+    moved_ns = time.monotonic_ns()
+    faults.heal(whole_lab, outage, "all")
+    after = observe.wait_settled(whole_lab, LONG_S, OTHER, with_standby=False)
+    prober.wait_until(prober.current_seq() + QUIET_PROBES)
+    run = prober.stop()
+    assert set(lost(run, moved_ns, run.sent_ns[-1]).values()) == {0}
+    assert observe.states_since(after, observe.last_seq(before)) == UNPLANNED_STATES
+    assert control_plane.count_edge_failovers(after, observe.last_seq(before)) == 1
+
+
+def test_leader_keeps_edges_together_that_reach_different_gateways(whole_lab, healthy):
+    wait_for_commands(whole_lab, lambda command: command.fallback)
+    faults.inject(whole_lab, "edge-link-cut", OTHER, FIRST)
+    faults.inject(whole_lab, "edge-link-cut", OWNER, SECOND)
+    control.wait_for("PartialPath", lambda: condition(whole_lab, "PartialPath"), LONG_S, 0.1)
+    time.sleep(2 * LEADER_WAIT_S)
+    assert routes(whole_lab) == ((OWNER,), (OWNER,))
+    faults.inject(whole_lab, "orchestrators-stop", "all")
+    until(lambda: routes(whole_lab) == ((OWNER,), (OTHER,)), "edge-2 to fail over", LONG_S, 0.1)
+    faults.heal_all(whole_lab, print)
+    until(lambda: len(set(routes(whole_lab))) == 1, "the edges to converge", LONG_S, 0.1)
+
+
+@pytest.fixture
+def per_edge(whole_lab, healthy):
+    set_failover_mode(whole_lab, "PerEdge")
+    wait_for_commands(whole_lab, lambda command: command.plan)
+    yield
+    faults.heal_all(whole_lab, print)
+    set_failover_mode(whole_lab, "Automatic")
+    wait_for_commands(whole_lab, lambda command: command.fallback)
 
 
 def test_edges_that_reach_different_gateways_both_serve_the_pool_and_reconverge_after_repair(whole_lab, per_edge):

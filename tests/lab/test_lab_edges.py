@@ -24,12 +24,11 @@ OPTIONS = lab_options(edges=2, family=Family.IPV4)
 
 @pytest.mark.timed
 def test_owner_power_cut_moves_the_pool_once_on_both_edges(whole_lab: Lab, healthy: dict[str, Any]) -> None:
-    assert healthy["plan"] == [], "no edge may act on what it alone sees"
     watch = RouteWatches(whole_lab)
     cut = cut_and_return(whole_lab, watch, healthy, lambda: None)
     watch.stop()
     assert observe.states_since(cut.after, observe.last_seq(healthy)) == UNPLANNED_STATES
-    assert cut.executed == 0
+    assert cut.executed == 0, "while there is a leader, no edge may act on what it alone sees"
     assert cut.steering.routes == cut.steering.allowed == (OTHER,)
     assert {name: edge["owner"] for name, edge in cut.after["edges"].items()} == {"edge-1": OTHER, "edge-2": OTHER}
     assert cut.baseline_ms is not None, "no floor was seen"

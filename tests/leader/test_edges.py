@@ -39,7 +39,7 @@ async def test_edge_keeps_its_index_when_other_edges_join_or_leave() -> None:
 async def test_two_edge_failover_writes_both_edge_commands_in_one_transaction() -> None:
     world, leader = await two_edges()
     owner = world.machine().owner
-    assert owner is not None and world.machine().plan == ()
+    assert owner is not None
     world.power_cut(owner)
     await world.round(leader, ticks=2)
     assert world.state() == ("ActiveHealthy", other(owner))
@@ -113,8 +113,8 @@ async def test_a_partial_path_moves_the_pool_after_an_uninterrupted_hold_down_ti
     assert world.state() == ("ActiveHealthy", other(owner))
 
 
-async def test_joining_edge_revokes_plans_and_gets_the_pool_command() -> None:
-    """From then on no edge may act on what it alone sees."""
+async def test_joining_edge_turns_the_plans_into_a_fallback_and_gets_the_pool_command() -> None:
+    """From then on, while there is a leader, no edge may act on what it alone sees."""
     world = World(edges=TWO)
     _, leader = await settled(group(), WEB, world=world)
     command = world.read(KEYS.desired("edge", "edge-1", "pool", "web"), EdgePool)
@@ -123,7 +123,8 @@ async def test_joining_edge_revokes_plans_and_gets_the_pool_command() -> None:
     await world.round(leader, ticks=4)
     commands = [world.read(KEYS.desired("edge", edge, "pool", "web"), EdgePool) for edge in TWO]
     assert [t.plan for t in commands] == [(), ()] and {t.owner for t in commands} == {command.owner}
-    assert world.machine().plan == () and world.state() == ("ActiveHealthy", command.owner)
+    assert world.machine().plan and {t.fallback for t in commands} == {world.machine().plan}
+    assert world.state() == ("ActiveHealthy", command.owner)
     leader.offer(group(), WEB)
     await world.round(leader, ticks=4)
     assert world.read(KEYS.desired("edge", "edge-1", "pool", "web"), EdgePool).plan, "alone again"

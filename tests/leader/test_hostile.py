@@ -24,7 +24,7 @@ from orchestrator.store.port import Put
 from orchestrator.store.rate_limit import BURST_SIZE, REFILL_INTERVAL_S
 from orchestrator.store.schema.admission import MAX_EPOCH_LEAD
 from tests.agents.fakes import key_of
-from tests.leader.model import KEYS, MAIL, WEB, Replica, World, group, other, pool, settled
+from tests.leader.model import KEYS, WEB, Replica, World, group, other, pool, settled
 
 EDGE = AgentRecord("edge-1", "edge", "i-edge-1", "1", key_of("edge-1"))
 WEB_AT_EDGE = KEYS.observed("edge", "edge-1", "pool", "web")
@@ -42,19 +42,21 @@ async def two_edges() -> tuple[World, Replica]:
 
 
 async def test_false_plan_report_from_one_edge_does_not_move_other_edges() -> None:
-    """Pools of several edges have no plans, so that one of them can't have carried out any."""
     world, leader = await two_edges()
     record, to = world.machine(), other(world.machine().owner)
-    say = EdgePoolReport(record.epoch + 1, to, withdrawn=True, installed=True, executed_plan=record.epoch + 1)
-    world.put(KEYS.observed("edge", "edge-2", "pool", "web"), say)
-    await world.round(leader, ticks=8)
+
+    async def claim(epoch):
+        say = EdgePoolReport(epoch, to, True, True, announced_by=(record.owner,), executed_plan=epoch)
+        world.put(KEYS.observed("edge", "edge-2", "pool", "web"), say)
+        await world.round(leader, ticks=12, step_s=0.25)
+
+    await claim(record.plan[-1].epoch + 1)
     assert world.machine().epoch == record.epoch, "a number that nobody gave"
     assert any("an epoch that was never allocated" in problem for problem in leader.loop.problems())
 
-    leader.offer(group(edges=("edge-1", "edge-2")), WEB, MAIL)
-    await world.round(leader, ticks=8)
+    await claim(record.plan[0].epoch)
     assert world.edges["edge-1"].routes["web"] == record.owner == world.machine().owner
-    assert world.machine().epoch > record.epoch + 1, "one that was given to another pool: it has to obey a higher one"
+    assert world.machine().epoch > record.plan[0].epoch, "that of its fallback: it has to obey a higher one"
 
 
 @pytest.mark.parametrize("field", ["needs_above", "epoch"])

@@ -90,7 +90,7 @@ class InvariantChecker:
                 )
             )
         for change in changes:
-            if KEYS.is_idle_permit(change.key):
+            if KEYS.is_idle_permit(change.key) or change.key in map(KEYS.leader_answer, self._world.edges):
                 continue
             if change.value is not None and change.key.startswith(LEADER_PREFIXES[:3]):
                 match KEYS.parse(change.key):
@@ -132,8 +132,8 @@ class InvariantChecker:
         self.report(check_single_command(commands))
         self.report(check_plan_chain(command, rotating=self._world.group.decided_by == "edges"))
         known = self._plans.setdefault(incarnation, {})
-        self.report(check_reserved_epochs([*known.values(), *command.plan], ()))
-        known |= {plan.epoch: plan for plan in command.plan}
+        self.report(check_reserved_epochs([*known.values(), *command.plans], ()))
+        known |= {plan.epoch: plan for plan in command.plans}
 
     # ---- the edges: S1, S2, S3 ---------------------------------------------------------------------------------------
 
@@ -169,7 +169,7 @@ class InvariantChecker:
         agent = edge.agent
         assert agent is not None
         commands = (each.command for each in agent.state.fence.pools.values() if prefix in each.command.prefixes)
-        plans = (plan for each in commands if not each.is_sharded for plan in plan_chain(each.plan, each.epoch))
+        plans = (plan for each in commands if not each.is_sharded for plan in plan_chain(each.plans, each.epoch))
         plan = next((plan for plan in plans if at.sends_to == (plan.target,) != (at.owner,)), None)
         return replace(at, epoch=plan.epoch, owner=plan.target) if plan and agent.failovers.running else at
 

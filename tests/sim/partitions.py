@@ -2,7 +2,8 @@
 
 Pool p1 has `failover: PerEdge` and p2 the default. Besides S1 to S5, the routes in the edges' kernels must obey:
 
-P1  Without a leader, an edge fails a PerEdge pool over to a standby that it reaches. No other route changes.
+P1  Without a leader, an edge fails a pool over to a standby that it reaches: a PerEdge pool at once, and a default
+    pool after waiting for the leader. No other route changes.
 P2  With a leader, all edges come to use one gateway if they all reach one. Otherwise each edge uses one that it reaches
     for a PerEdge pool. Edges that reach no gateway do not count.
 P3  The leader does not take an edge from a gateway that it reaches to one that it does not. It may if the pool was
@@ -10,6 +11,7 @@ P3  The leader does not take an edge from a gateway that it reaches to one that 
     etcd. The edge of a PerEdge pool is then served again within `DETOUR_S`.
 P4  A split, or an edge that cannot reach its gateway, is reported, and status is not OK.
 P5  A blip does not move a default pool, and routes come to rest while the links do not change.
+P6  While there is a leader, no edge fails a default pool over by itself.
 """
 
 from dataclasses import replace
@@ -29,6 +31,8 @@ PHASES = 3
 CHECK_INTERVAL_S = 0.5
 LOCAL_FAILOVER_S = 1.0
 """The time that an edge gets to fail over by itself."""
+FALLBACK_S = 3.0
+"""The further time that it gets for a default pool."""
 DETOUR_S = 2.0
 """The time in which the sessions of a healed link come up."""
 QUIET_S = 6.0
@@ -78,6 +82,10 @@ class PartitionTrial(Trial):
         world = self.world
         return {e: {g for g in world.gateways if not world.wires.cut & {(e, g), (g, e)}} for e in world.edges}
 
+    def _fallbacks(self):
+        """The plans that each edge has executed for the default pool."""
+        return {name: edge.agent.state.fence.pools[DEFAULT].carried_out for name, edge in self.world.edges.items()}
+
     def _cut(self, pairs):
         self.world.wires.cut = pairs
         self.world.wires.changed()
@@ -108,15 +116,22 @@ class PartitionTrial(Trial):
         if absent:
             self._control_plane(absent, up=False)
             world.run(random.choice((0.01, 4.0)))
+        executed = self._fallbacks()
         self._cut(pairs)
         world.run(LOCAL_FAILOVER_S)
         if absent:
-            self._check_alone(before, reached)
+            self._check_alone(before, reached, {PER_EDGE})
+            if random.random() < 0.6:
+                world.run(FALLBACK_S)
+                self._check_alone(before, reached, {PER_EDGE, DEFAULT})
             self._control_plane(absent, up=True)
         now = self._reached()
-        simple = len({before[PER_EDGE, edge] for edge in now}) == 1 and all(now[e] <= reached[e] for e in now)
+        was_split = any(len({before[pool, edge] for edge in now}) > 1 for pool in world.pools)
+        simple = not was_split and all(now[edge] <= reached[edge] for edge in now)
         excused = set().union(*now.values()) if absent == "etcd" else set()
         self._converge(excused if simple else set(world.gateways))
+        if not absent and self._fallbacks() != executed:
+            world.report_violation(f"P6: the edges executed {self._fallbacks()} beside a leader")
 
     def _control_plane(self, part, up):
         if part == "etcd":
@@ -126,14 +141,15 @@ class PartitionTrial(Trial):
 
     # ---- checks --------------------------------------------------------------------------------------------------
 
-    def _check_alone(self, before, reached_before):
-        """P1. An edge that had failed over already may have used up its plans."""
-        reached, owner = self._reached(), self.world.record(PER_EDGE).owner
+    def _check_alone(self, before, reached_before, due):
+        """P1, for the pools that are `due` by now. An edge that had failed over already may have used up its plans."""
+        reached = self._reached()
         for (pool, edge), gateway in self._routes().items():
             was = before[pool, edge]
-            if gateway != was and (pool == DEFAULT or was in reached[edge] & reached_before[edge]):
+            is_early = pool not in due and was in reached_before[edge]
+            if gateway != was and (is_early or was in reached[edge] & reached_before[edge]):
                 self.world.report_violation(f"P1: {edge} moved {pool} from {was} to {gateway} by itself")
-            could = pool == PER_EDGE and was == owner and reached[edge] & reached_before[edge]
+            could = pool in due and was == self.world.record(pool).owner and reached[edge] & reached_before[edge]
             if could and gateway not in reached[edge]:
                 self.world.report_violation(
                     f"P1: {edge} routes {pool} to {gateway}, but reaches {sorted(reached[edge])}"

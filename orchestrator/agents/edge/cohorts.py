@@ -1,16 +1,16 @@
 """Groups an edge's pools into cohorts that fail over together, so that the decision is made once for each. No I/O."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from fsm.fence import AcceptedCommand
 from fsm.overlap import aggregate
 from fsm.records import GatewayObservation
 from fsm.types import family_of
-from orchestrator.agents.edge.plans import due_plans, next_plans
+from orchestrator.agents.edge.plans import DeadGateway, due_plans, next_plans
 
-CohortKey = tuple[str, tuple[str, ...], str]
-"""All that `due_plans` considers of a pool: its owner, the targets of its plans and its address family."""
+CohortKey = tuple[str, tuple[str, ...], str, bool]
+"""All that `due_plans` considers of a pool: its owner, its plans' targets, its address family and its plans' kind."""
 
 MIN_COVER_PREFIXES = 500
 """The fewest prefixes whose grant is worth aggregating. Granting this many one by one takes about a millisecond."""
@@ -51,7 +51,7 @@ class CohortIndex:
             command = pools[name].command
             if command.owner is not None and not command.deleted:
                 targets = tuple(plan.target for plan in next_plans(command))
-                key = self._keys[name] = command.owner, targets, family_of(command.prefixes)
+                key = self._keys[name] = command.owner, targets, family_of(command.prefixes), bool(command.fallback)
                 cohort = self.by_key.setdefault(key, Cohort())
                 cohort.pools[name] = pools[name]
                 cohort.prefixes.update(() if command.is_sharded else command.prefixes)
@@ -61,9 +61,9 @@ class CohortIndex:
 
         Pools are spread over the gateways at random, so the standby's own prefixes close many of the gaps.
         """
-        _, targets, _ = key
+        _, targets, *_ = key
         if targets and len(moving := self.by_key[key].prefixes) >= MIN_COVER_PREFIXES:
-            owned = (cohort.prefixes for (owner, _, _), cohort in self.by_key.items() if owner == targets[0])
+            owned = (cohort.prefixes for (owner, *_), cohort in self.by_key.items() if owner == targets[0])
             if len(cover := aggregate(moving.union(*owned))) <= len(moving) / 2:
                 self._covers[key, targets[0]] = frozenset(cover)
 
@@ -71,14 +71,21 @@ class CohortIndex:
         """Return a few prefixes that hold the cohort's addresses, and no other that `gateway` does not own already."""
         return self._covers.get((key, gateway))
 
+    def fallback_owners(self) -> set[str]:
+        """Return the owners of the pools that have fallback plans."""
+        return {owner for owner, _, _, has_fallback in self.by_key if has_fallback}
+
     def due(
-        self, observations: Mapping[str, GatewayObservation], errors: dict[str, Exception] | None = None
+        self,
+        observations: Mapping[str, GatewayObservation],
+        unanswered: Collection[DeadGateway] = (),
+        errors: dict[str, Exception] | None = None,
     ) -> dict[CohortKey, str]:
         """Return the cohorts that must fail over, each with the gateway that takes it. See `due_plans`."""
         samples = dict(next(iter(cohort.pools.items())) for cohort in self.by_key.values())
         return {
             self._keys[name]: plan.target
-            for name, epoch in due_plans(samples, observations, errors).items()
+            for name, epoch in due_plans(samples, observations, unanswered, errors).items()
             for plan in next_plans(samples[name].command)
             if plan.epoch == epoch
         }

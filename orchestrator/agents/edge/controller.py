@@ -3,6 +3,7 @@
 A pool moves in one of two ways, and both write to the kernel at once instead of waiting for a reconcile pass:
 
 - A BGP session or a probe fails. `observe` starts the failover that the leader planned in advance (`failover`).
+  If the leader decides for several edges, it first waits for that (`fallback`).
 - The leader names a new owner. `_command_loop` applies its command (`commands`).
 
 Either way, `reporting` then tells the leader. The periodic work is in `reconciler`.
@@ -15,21 +16,23 @@ sessions are up. To revoke a gateway's prefix, it is *parked*: given to a dummy 
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from birdctl.commands import Bird
+from dataplane.probe.timer import Timer
 from dataplane.rtnetlink.events import RouteChange, RouteEvents
 from dataplane.wireguard.port import WireGuard
 from fsm._problems import FaultKind
 from fsm.fence import spread_pools
 from fsm.keys import DesiredKey
-from fsm.records import EdgePool, PathFault, TunnelConfig
+from fsm.records import EdgePool, GatewayObservation, PathFault, TunnelConfig
 from fsm.shards import shard_index
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge import _ipv6, _precedence
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.commands import TICK_S, CommandQueue
 from orchestrator.agents.edge.failover import FailoverExecutor
+from orchestrator.agents.edge.fallback import RECHECK_S, LeaderWait
 from orchestrator.agents.edge.health import HealthMonitor
 from orchestrator.agents.edge.moves import PoolMover, PoolUpdate
 from orchestrator.agents.edge.orphans import PoolRemover
@@ -101,6 +104,7 @@ class EdgePoolController(Controller):
             begin_moves=self._begin_moves,
             log=runtime.log,
         )
+        self._leader_wait, self._recheck = LeaderWait(self._is_answered_by_leader), Timer(clock, self.observe)
         self.reporter = Reporter(
             runtime=runtime,
             persisted=self.persisted,
@@ -111,9 +115,18 @@ class EdgePoolController(Controller):
             bird=route_reader or session_reader,
             tasks=self._tasks,
             is_busy=lambda: bool(self.failovers.running),
+            leader_wait=self._leader_wait,
         )
         self.failovers: FailoverExecutor = FailoverExecutor(
-            runtime, self.persisted, steering, self.tunnels, self.moves, self.health, self.reporter, self._tasks
+            runtime,
+            self.persisted,
+            steering,
+            self.tunnels,
+            self.moves,
+            self.health,
+            self.reporter,
+            self._tasks,
+            self._leader_wait,
         )
         self._remover = PoolRemover(runtime, self.persisted, self.command_queue, self.moves)
         self._reconciler = EdgeReconciler(
@@ -164,10 +177,20 @@ class EdgePoolController(Controller):
         with self._problems.capture(HEALTH):
             observations = self.health.observations(self.tunnels.links)
             if self._tasks.group is not None:
-                with self._problems.capture(FAILOVER):
-                    self.failovers.start_due(observations)
+                self._start_failovers(observations)
             if not self.failovers.delays_report():
                 self.reporter.report_health(observations)
+
+    def _start_failovers(self, observations: Mapping[str, GatewayObservation]) -> None:
+        with self._problems.capture(FAILOVER):
+            self.failovers.start_due(observations)
+        self._recheck.cancel()
+        if self._leader_wait.awaits_leader:
+            self._recheck.schedule(self.runtime.clock.now() + RECHECK_S)
+
+    def _is_answered_by_leader(self) -> bool:
+        session = self.runtime.store_session
+        return session is not None and session.is_answered_by_leader()
 
     # ---- the leader commands ---------------------------------------------------------------------------------------
 
@@ -224,8 +247,8 @@ class EdgePoolController(Controller):
         pools, failed = await self.command_queue.apply()
         if changes_filters or spread_pools(self.state.fence) != before or self.state.new_ports:
             self.runtime.wake.set()
-        with self._problems.capture(FAILOVER):
-            self.failovers.start_due(self.health.observations(self.tunnels.links))  # the new owner may be dead too
+        with self._problems.capture(HEALTH):
+            self._start_failovers(self.health.observations(self.tunnels.links))  # the new owner may be dead too
         self._on_moved(pools, ok=not failed)
         return not failed and not self.persisted.error
 
@@ -302,6 +325,7 @@ class EdgePoolController(Controller):
 
     async def close(self) -> None:
         self.route_events.close()
+        self._recheck.cancel()
         self.health.close()
         await self.persisted.flush()
         await self.failovers.close()

@@ -6,7 +6,7 @@ the work per pool, the disk and the reports. A cohort is the pools with the same
 To *grant* a prefix is to add it to a gateway's AllowedIPs. A *cover* is the same addresses in fewer, larger prefixes.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -17,9 +17,10 @@ from fsm import fence
 from fsm.fence import AcceptedCommand
 from fsm.records import GatewayObservation
 from orchestrator.agents.edge.cohorts import CohortIndex, CohortKey
+from orchestrator.agents.edge.fallback import LeaderWait
 from orchestrator.agents.edge.health import HealthMonitor
 from orchestrator.agents.edge.moves import PoolMover, PoolUpdate
-from orchestrator.agents.edge.plans import due_plans, executed_plans, failover_log_fields
+from orchestrator.agents.edge.plans import DeadGateway, dead_gateways, due_plans, executed_plans, failover_log_fields
 from orchestrator.agents.edge.reporting import Reporter
 from orchestrator.agents.edge.state import EdgeState, device_name
 from orchestrator.agents.edge.steering import Steering
@@ -51,10 +52,13 @@ class FailoverExecutor:
         health: HealthMonitor,
         reporter: Reporter,
         tasks: Tasks,
+        leader_wait: LeaderWait,
     ) -> None:
         self._runtime, self._persisted, self._steering, self._tunnels = runtime, persisted, steering, tunnels
         self._moves, self._health, self._reporter, self._tasks = moves, health, reporter, tasks
-        self._cohorts = CohortIndex()
+        self._cohorts, self._leader_wait = CohortIndex(), leader_wait
+        self._unanswered: Collection[DeadGateway] = ()
+        """The dead owners whose fallback plans were due at the latest decision."""
         self._prepared_version = -1
         """The version of the cohorts that the kernel's nexthop objects match."""
         self._refused: set[tuple[str, int]] = set()
@@ -84,8 +88,11 @@ class FailoverExecutor:
 
     def _due(self, observations: Mapping[str, GatewayObservation]) -> dict[CohortKey, str]:
         self._cohorts.update(self._pools)
+        owners = self._cohorts.fallback_owners()
+        dead_owners = dead_gateways({name: observed for name, observed in observations.items() if name in owners})
+        self._unanswered = self._leader_wait.update(dead_owners, self._runtime.observed_clock.now())
         errors: dict[str, Exception] = {}
-        due = self._cohorts.due(observations, errors)
+        due = self._cohorts.due(observations, self._unanswered, errors)
         self._runtime.problems.replace_all(UNDECIDED, {pool: format_error(error) for pool, error in errors.items()})
         return due
 
@@ -97,10 +104,11 @@ class FailoverExecutor:
                 # Decide again, since the lock may have taken time, and redirect the traffic.
                 observations = self._recent_observations()
                 due, switching_s = self._due(observations), self._runtime.clock.now()
+                unanswered = self._unanswered  # a leader may answer while the kernel changes
                 phases = await self._switch(due)
                 # Record each pool's new owner.
                 before = self._pools
-                plans = due_plans(before, observations, errors={})  # `_due` has reported them
+                plans = due_plans(before, observations, unanswered, errors={})  # `_due` has reported them
                 moved = self.record_executed(plans, observations)
                 updates = [PoolUpdate(pool, self._pools[pool].command, before[pool].command) for pool in moved]
                 rerouted, rerouted_s = await self._reroute_shards(updates), self._runtime.clock.now()

@@ -3,7 +3,7 @@
 A failover plan, sent by the leader in advance, names a standby gateway and the epoch that the pool gets there.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from fsm.fence import AcceptedCommand, plan_chain
 from fsm.health.gateway import assess, evidence_of, is_reachable, path_impairments
@@ -12,12 +12,15 @@ from fsm.types import Feature, Health, Heartbeat, Probe, Session, family_of
 
 _FAMILIES = ("", Feature.IPV4, Feature.IPV6)
 
+DeadGateway = tuple[str, str]
+"""A gateway, and the address family in which it is dead; "" stands for either."""
+
 
 def next_plans(command: EdgePool) -> tuple[Plan, ...]:
     """Return the failover plans in a pool's command that can still be executed."""
     if command.deleted or command.owner is None or (command.shard and not command.prefixes):
         return ()
-    return plan_chain(command.plan, command.epoch)
+    return plan_chain(command.plans, command.epoch)
 
 
 def is_dead(gateway: GatewayObservation) -> bool:
@@ -25,20 +28,28 @@ def is_dead(gateway: GatewayObservation) -> bool:
     return assess(gateway, Heartbeat.FRESH) is Health.DEAD
 
 
+def dead_gateways(observations: Mapping[str, GatewayObservation]) -> set[DeadGateway]:
+    """Return the gateways that are dead, unless they are in their grace period after a shared outage."""
+    down = ((name, observed) for name, observed in observations.items() if observed.session == Session.DOWN)
+    by_family = ((name, family, observed.for_family(family)) for name, observed in down for family in _FAMILIES)
+    return {(name, family) for name, family, observed in by_family if is_dead(observed) and not observed.awaited}
+
+
 def due_plans(
     pools: Mapping[str, AcceptedCommand],
     observations: Mapping[str, GatewayObservation],
+    unanswered: Collection[DeadGateway] = (),
     errors: dict[str, Exception] | None = None,
 ) -> dict[str, int]:
     """Find the pools that must fail over because this edge sees their gateway as dead and a standby as usable.
 
     Maps each to the epoch of the chosen plan. An unknown state never counts as dead: nothing moves if BIRD is
-    unresponsive or all BGP sessions fail together. A pool that cannot be judged goes to `errors`, if that is given.
+    unresponsive or all BGP sessions fail together. Fallback plans are due only if the owner is also `unanswered`.
+    A pool that cannot be judged goes to `errors`, if that is given.
     """
-    if not any(observed.session == Session.DOWN for observed in observations.values()):
+    if not (dead := dead_gateways(observations)):
         return {}
     by_family = {f: {name: observed.for_family(f) for name, observed in observations.items()} for f in _FAMILIES}
-    dead = {f: {name for name, o in by_family[f].items() if is_dead(o) and not o.awaited} for f in _FAMILIES}
     # A dual-stack pool that no gateway serves in full follows the family that still works.
     dual = next((family for family in _FAMILIES if any(map(is_reachable, by_family[family].values()))), "")
     due = {}
@@ -46,7 +57,9 @@ def due_plans(
         command = accepted.command
         try:
             family = family_of(command.prefixes) or dual
-            if command.owner in dead[family] and (plan := choose_plan(next_plans(command), by_family[family])):
+            owner = command.owner, family
+            may_leave = owner in dead and (not command.fallback or owner in unanswered)
+            if may_leave and (plan := choose_plan(next_plans(command), by_family[family])):
                 due[pool] = plan.epoch
         except Exception as error:
             if errors is None:

@@ -18,6 +18,7 @@ from fsm.records.service_probes import ServiceProbeResult
 from fsm.shards import pool_name
 from orchestrator.agents.edge.announcements import AnnouncementBatcher, announcers
 from orchestrator.agents.edge.backlog import BATCH_SIZE, Backlog
+from orchestrator.agents.edge.fallback import LeaderWait
 from orchestrator.agents.edge.health import HealthMonitor, as_reported
 from orchestrator.agents.edge.moves import PoolMover
 from orchestrator.agents.edge.plans import failover_log_fields
@@ -50,6 +51,7 @@ class Reporter:
     bird: Bird
     tasks: Tasks
     is_busy: Callable[[], bool]
+    leader_wait: LeaderWait
 
     @property
     def _fence(self) -> FenceState:
@@ -77,6 +79,7 @@ class Reporter:
         gateways = {name: as_reported(observation) for name, observation in observations.items()}
         problems, faults = runtime.problems.messages(), _within_limit(runtime.faults())
         report = EdgeReport(runtime.instance, gateways, bird, highest, problems, faults=faults)
+        report = replace(report, awaits_leader=self.leader_wait.awaits_leader)
         runtime.publish(replace(report, path_mtus=self.health.path_mtus(), too_big=runtime.too_big))
 
     def report_pools(self, pools: Collection[str]) -> None:

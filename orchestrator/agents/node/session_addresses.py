@@ -333,12 +333,8 @@ class SessionAddresses(Controller):
         self._lan_conflicts.on_reply(address, mac, self._clock.now())
 
     def _ensure_channels(self) -> None:
-        """Maintain the UDP channels on which the edges tell this gateway which pools they route here.
-
-        Several edges need them only if they are independent: others never move such a pool without the leader.
-        """
-        now, base = self._clock.now(), self._gateway.state.base
-        tunnels = base.tunnels if len(base.tunnels) == 1 or base.independent_edges else ()
+        """Maintain the UDP channels on which the edges tell this gateway which pools they route here."""
+        now, tunnels = self._clock.now(), self._gateway.state.base.tunnels
         wanted = {(device_name(self._config, t), t.gateway_ipv4, t.edge_ipv4) for t in tunnels}
         for ends in self._channels.keys() - wanted:
             self._channels.pop(ends).close()

@@ -292,6 +292,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "gateways": mapping_of(nested(GatewayObservation), 255),
         "bird": name,
         "path_mtus": mapping_of(number, 255),
+        "awaits_leader": unchecked,
         "too_big": tuple_of(prefix, 64),
         "highest_epoch": number,
         "problems": first_texts(20),

@@ -240,6 +240,10 @@ class Keys:
     def is_idle_permit(self, key: str) -> bool:
         return key.endswith("/idle") and key.removeprefix(self.prefix).split("/")[::3] == ["desired", "idle"]
 
+    def leader_answer(self, edge: str) -> str:
+        """Key that exists while the edge awaits a leader and there is one. `parse` rejects it."""
+        return f"{self.desired_prefix('edge', edge)}leader"
+
     @property
     def observed_all_prefix(self) -> str:
         return self.prefix_of(ObservedKey)
