@@ -12,6 +12,7 @@ from pathlib import Path
 
 from tests.sim.homes import homes_task
 from tests.sim.idle import FIRST_SERVERS_SEED, FIRST_UNHEALTHY_SEED, idle_task
+from tests.sim.leaderless import leaderless_task
 from tests.sim.moves import seed_for
 from tests.sim.networks import CASES, network_task
 from tests.sim.partitions import partition_task
@@ -63,6 +64,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--causes", action="store_true", help="trials of each cause of a planned move in turn")
     parser.add_argument("--backends", action="store_true", help="trials with a backup backend")
     parser.add_argument("--homes", action="store_true", help="trials with a second house that has the same range")
+    parser.add_argument("--leaderless", action="store_true", help="trials that must fail over before a leader is back")
     return parser.parse_args()
 
 
@@ -79,6 +81,8 @@ def task_for_plant(plant: str, seed: int) -> Task:
         return replace(idle_task(FIRST_UNHEALTHY_SEED + 4 * seed), plant=plant, only=bug.idle_unhealthy)
     if bug.homes:
         return replace(homes_task(seed), plant=plant, only=bug.homes)
+    if bug.leaderless:
+        return replace(leaderless_task(seed), plant=plant, only=bug.leaderless, edges=bug.edges)
     if bug.cause:
         return Task(seed_for(bug.cause, seed), steps=bug.steps, plant=plant, causes=True)
     return Task(seed, steps=bug.steps, edges=bug.edges, plant=plant, egress=bug.egress, shards=bug.shards)
@@ -110,6 +114,7 @@ def main() -> int:
     task = partition_task if asked.partitions else shared_fault_task if asked.shared_faults else task
     task = partial(Task, backends=True) if asked.backends else task
     task = idle_task if asked.idle else homes_task if asked.homes else task
+    task = leaderless_task if asked.leaderless else task
     if asked.seed is not None:
         only = {int(number) for number in asked.only.split(",")} if asked.only else None
         verdict = run(replace(task_for_plant(asked.plant, asked.seed) if asked.plant else task(asked.seed), only=only))

@@ -16,7 +16,7 @@ from tests.sim.installation import Installation
 class FaultContext:
     """The context of one fault: its pool and its own random generator.
 
-    `victim` fixes the victim: owner, target, edge, leader or follower. `duration_scale` scales the duration.
+    `victim` fixes the victim: a gateway, owner, target, edge, leader or follower. `duration_scale` scales the duration.
     """
 
     world: Installation
@@ -30,7 +30,7 @@ class FaultContext:
         record, gateways = self.world.record(self.pool), self.world.gateways
         owner, target = (record.owner, record.target or record.standby) if record is not None else (None, None)
         likely = [gateways[name] for name in (owner, target) if name in gateways]
-        exact = gateways.get({"owner": owner, "target": target}.get(self.victim) or "")
+        exact = gateways.get({"owner": owner, "target": target}.get(self.victim) or self.victim)
         return exact or self.random.choice([*likely[:1], *likely, self.random.choice(list(gateways.values()))])
 
     def edge(self) -> EdgeHost:

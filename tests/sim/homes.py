@@ -3,6 +3,7 @@
 H1  No edge routes the pool with a LAN target to a gateway in the other house.
 H2  A cut of the first house's line moves that pool nowhere, and the pool that may use either house does not wait.
 H3  After each phase, the learned LANs are the houses, under their first names.
+H4  While the other house's line is congested, the pool leaves a dead owner as quickly as ever.
 """
 
 from dataclasses import replace
@@ -14,6 +15,7 @@ from fsm.records.forwarding import Forward
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND
 from orchestrator.store.schema.records import decode
 from tests.sim.checker import KEYS
+from tests.sim.faults import FaultContext, saturate
 from tests.sim.shared_faults import SharedFaultTrial
 from tests.sim.trial import Task
 from tests.sim.virtual_time import BEGIN_S
@@ -56,7 +58,7 @@ class HomesTrial(SharedFaultTrial):
         world.gateways[AWAY].power_on()
         world.run(20.0)
         phases = [self._cut_line, self._cut_line, self._cut_without_etcd, self._reboot, self._fail_switch]
-        phases += [self._replace_router, self._carry_standby, self._restore, self._lose_etcd]
+        phases += [self._replace_router, self._carry_standby, self._restore, self._lose_etcd, self._busy_line]
         order = Random(f"{self.seed} order").sample(range(len(phases)), len(phases))
         for number in (number for number in order if self.task.only is None or number in self.task.only):
             self.done.append(f"{number}: at {world.loop.now - BEGIN_S:.3f} s, {phases[number].__name__.strip('_')}")
@@ -100,6 +102,16 @@ class HomesTrial(SharedFaultTrial):
             world.report_violation(f"H2: {ANYWHERE} still waits for {self._routes()[ANYWHERE]}")
         world.run(length_s + 10.0)
         world.on_route = self._check_house
+
+    def _busy_line(self, random):
+        world, owner = self.world, self.world.gateways[self._routes()[ON_LAN]]
+        saturate(FaultContext(world, random, ON_LAN, AWAY, duration_scale=3.0))
+        world.run(8.0)
+        owner.cut_power()
+        world.run(1.0 + 6 * self.interval_s)
+        if self._routes()[ON_LAN] == owner.name:
+            world.report_violation(f"H4: {ON_LAN} is still routed to the dead {owner.name}")
+        owner.power_on()
 
     def _cut_without_etcd(self, random):
         self.world.etcd.up = False

@@ -5,6 +5,7 @@ All other product code runs unchanged. The patches are never undone, so the simu
 
 import asyncio
 import json
+import logging
 import socket
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
@@ -199,13 +200,13 @@ REPLACED: dict[tuple[Any, str], Any] = {
 
 
 def install_patches(capture_logs: bool = False) -> None:
-    """Apply the patches. With `capture_logs`, the daemons' logs are captured."""
+    """Apply the patches. Warnings are always captured, because they show bugs. `capture_logs` adds the rest."""
     for (module, name), value in REPLACED.items():
         users = [each for each in (AGENT_WIRING if module is agents else (module,)) if hasattr(each, name)]
         assert users, f"{module.__name__} has no {name} any more"
         for each in users:
             setattr(each, name, value)
-    least = 0 if capture_logs else 50
+    least = logging.NOTSET if capture_logs else logging.WARNING
     structlog.configure(
         processors=[_capture_log],
         wrapper_class=structlog.make_filtering_bound_logger(least),

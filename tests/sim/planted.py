@@ -22,7 +22,8 @@ from fsm.pool.affinity import move_epoch
 from fsm.pool.events import Event, MoveReason, PoolEvent
 from fsm.records import Plan, PoolSpec
 from fsm.types import PoolState
-from orchestrator.agents.edge import health, reconciler, shared_outage
+from orchestrator.agents import store_session
+from orchestrator.agents.edge import bgp_sessions, fallback, health, reconciler, shared_outage
 from orchestrator.agents.edge._site_outages import SiteOutages
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.commands import CommandQueue
@@ -36,6 +37,7 @@ from orchestrator.agents.node import _egress_recovery
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.leader import _egress_desired, gateway_health, shared_faults, transactions
 from orchestrator.leader._roll_call import RollCall
+from orchestrator.leader.edge_answers import EdgeAnswers
 from orchestrator.leader.idle import IdleCoordinator
 from orchestrator.leader.transactions import TransactionWriter
 from orchestrator.store.cache import StoreCache
@@ -72,6 +74,8 @@ class Planted:
     idle_unhealthy: tuple[int, ...] = ()
     homes: tuple[int, ...] = ()
     """The phases of `tests.sim.homes` that expose it."""
+    leaderless: tuple[int, ...] = ()
+    """The phases of `tests.sim.leaderless` that expose it."""
 
 
 def _patch(owner: Any, name: str, value: object) -> Callable[[], None]:
@@ -226,6 +230,17 @@ def _unfenced_shard(accept):
         pools.pop(name, None)
         floor.pop(name, None)
         return accept(pools, floor, name, new)
+
+    return changed
+
+
+def _looks_up_other_houses(update):
+    def changed(self, results, interval_s, now, interrupted_s, congested):
+        if any(result.status == "failing" for result in results.values()):
+            interrupted_s = {
+                name: at_s for name, at_s in interrupted_s.items() if name not in congested or results[name]
+            }
+        return update(self, results, interval_s, now, interrupted_s, congested)
 
     return changed
 
@@ -398,6 +413,26 @@ PLANTED: dict[str, Planted] = {
         _returns(links, "distinctive", {"any"}), ("H1", "H3"), homes=(0,)
     ),
     "an edge sees no outage of one house": Planted(_returns(SiteOutages, "set_lans"), ("H2",), homes=(0, 1)),
+    "a congested line is looked up in another house": Planted(
+        _wrapped(shared_outage.SharedOutage, "update", _looks_up_other_houses), ("bug",), homes=(9,)
+    ),
+    "a restarted agent waits for the session of a dead owner": Planted(
+        _returns(BgpSessions, "_expect_sessions"), ("N1",), leaderless=(1,)
+    ),
+    "a rebooted edge waits for no session": Planted(
+        _both(_patch(bgp_sessions, "FIRST_SESSION_S", 0), _patch(shared_outage, "COLD_GRACE_S", 0)), ("N2",),
+        leaderless=(6,),
+    ),
+    "several edges wait for a leader for ever": Planted(
+        _patch(PoolSpec, "may_diverge", property(lambda _: False)), ("N1",), edges=2, leaderless=(0,)
+    ),
+    "the leader's answer outlasts etcd": Planted(
+        _patch(store_session, "ANSWER_VALID_S", float("inf")), ("N1",), edges=2, leaderless=(7,)
+    ),
+    "the leader does not answer an edge": Planted(_returns(EdgeAnswers, "_changes", ()), ("P6",), partitions=True),
+    "an edge does not wait for the leader": Planted(
+        _patch(fallback, "LEADER_WAIT_S", 0), ("P1", "P5", "P6"), partitions=True
+    ),
     "translations outlive their rule": Planted(
         _returns_async(TenantEgress, "_delete_outdated"), ("S7",), (Step("replace_policy", 0.0, "node-1"),), egress=True
     ),

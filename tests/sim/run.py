@@ -15,6 +15,7 @@ from tests.sim.homes import HomesTrial
 from tests.sim.idle import FIRST_UNHEALTHY_SEED, IdleTrial
 from tests.sim.idle_servers import IdleServersTrial
 from tests.sim.idle_unhealthy import UnhealthyServersTrial, UnhealthyTrial
+from tests.sim.leaderless import LeaderlessTrial
 from tests.sim.moves import MoveTrial
 from tests.sim.partitions import PartitionTrial
 from tests.sim.planted import PLANTED
@@ -66,6 +67,7 @@ def start(task: Task) -> RunningTrial:
         trial = MoveTrial if task.causes else trial
         trial = BackendTrial if task.backends else trial
         trial = HomesTrial if task.homes else trial
+        trial = LeaderlessTrial if task.leaderless else trial
         if task.idle:
             trial = IdleServersTrial if task.edges > 1 else IdleTrial
         if task.idle and task.seed >= FIRST_UNHEALTHY_SEED:
@@ -118,7 +120,17 @@ def format_failure(verdict: TrialResult) -> str:
     found, fault_lines = "\n".join(verdict.findings[:5]), "\n".join(f"  {fault}" for fault in verdict.faults)
     numbers = ",".join(fault.partition(":")[0] for fault in verdict.faults)
     again = f"again: make sim SEED={verdict.seed} ONLY={numbers}"
-    for kind in ("egress", "partitions", "shared_faults", "idle", "shards", "causes", "backends", "homes"):
+    for kind in (
+        "egress",
+        "partitions",
+        "shared_faults",
+        "idle",
+        "shards",
+        "causes",
+        "backends",
+        "homes",
+        "leaderless",
+    ):
         if getattr(verdict, kind):
             again = f"again: python -m tests.sim --{kind.replace('_', '-')} --seed {verdict.seed} --only {numbers}"
     return f"seed {verdict.seed} ({verdict.size}): {found}\nafter\n{fault_lines}\n{again}"

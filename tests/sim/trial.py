@@ -57,6 +57,7 @@ class TrialResult:
     causes: bool = False
     backends: bool = False
     homes: bool = False
+    leaderless: bool = False
 
 
 @dataclass(frozen=True)
@@ -92,6 +93,8 @@ class Task:
     """Whether it is a trial of `tests.sim.backends`."""
     homes: bool = False
     """Whether it is a trial of `tests.sim.homes`."""
+    leaderless: bool = False
+    """Whether it is a trial of `tests.sim.leaderless`."""
 
 
 def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
@@ -207,6 +210,7 @@ class Trial:
             world.etcd.revision, self.size, [f"{at:9.4f} {name:7} {event}" for at, name, event in world.logged],
             isinstance(world, EgressInstallation), self.task.partitions, self.task.shared_faults, self.task.idle,
             self.task.shards, self.task.causes, backends=self.task.backends, homes=self.task.homes,
+            leaderless=self.task.leaderless,
         )  # fmt: skip
 
     def _count_moves(self) -> None:
