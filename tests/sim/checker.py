@@ -83,6 +83,8 @@ class InvariantChecker:
             terms = [g.revision for g in guards if isinstance(g, CreatedAt) and g.key == KEYS.leader]
             leader = self._world.etcd.items.get(KEYS.leader)
             in_force = leader.create_revision if leader else None
+            if in_force == revision:  # the claim itself, which begins the term
+                terms = [revision]
             writes = (c.key for c in changes if c.key.startswith(LEADER_PREFIXES))
             self.report(
                 check_leader_writes(
