@@ -136,8 +136,8 @@ class Failover(Manifest):
     )
     decided_by: Literal["leader", "edges"] = setting(
         "leader",
-        "Who fails `Automatic` pools over if there are several edges: the `leader`, or the `edges`, each by itself "
-        "and even without etcd",
+        "Who fails `Automatic` pools over if there are several edges: the `leader`, for which each edge waits 3 s "
+        "before it acts alone, or the `edges`, each by itself and at once",
         allowed="leader or edges",
     )
     preempt: bool = flag(

@@ -414,8 +414,9 @@ spec:
                     - rule: self in ['fast', 'lan', 'wan']
                       message: must be fast, lan or wan
                   decidedBy:
-                    description: 'Who fails `Automatic` pools over if there are several edges: the `leader`, or the `edges`,
-                      each by itself and even without etcd. Allowed: leader or edges. Default: leader.'
+                    description: 'Who fails `Automatic` pools over if there are several edges: the `leader`, for which each
+                      edge waits 3 s before it acts alone, or the `edges`, each by itself and at once. Allowed: leader or
+                      edges. Default: leader.'
                     type: string
                     maxLength: 253
                     x-kubernetes-validations:
@@ -1551,7 +1552,7 @@ spec:
                     - rule: self >= 0 && self <= 2147483647
                       message: must be 0 to 2147483647
               failover:
-                description: 'PerEdge: each of several edges fails over by itself, even without etcd, so they may use different
+                description: 'PerEdge: each of several edges fails over by itself, even beside a leader, so they may use different
                   gateways; not with sessionAddresses or egress. Manual: only `bgplb pool move`, a drain or its gateway''s
                   orderly shutdown moves the pool, no failure. Allowed: Automatic, PerEdge or Manual. Default: Automatic.'
                 type: string

@@ -412,8 +412,9 @@ spec:
                     - rule: self in ['fast', 'lan', 'wan']
                       message: must be fast, lan or wan
                   decidedBy:
-                    description: 'Who fails `Automatic` pools over if there are several edges: the `leader`, or the `edges`,
-                      each by itself and even without etcd. Allowed: leader or edges. Default: leader.'
+                    description: 'Who fails `Automatic` pools over if there are several edges: the `leader`, for which each
+                      edge waits 3 s before it acts alone, or the `edges`, each by itself and at once. Allowed: leader or
+                      edges. Default: leader.'
                     type: string
                     maxLength: 253
                     x-kubernetes-validations:

@@ -892,7 +892,7 @@ spec:
                     - rule: self >= 0 && self <= 2147483647
                       message: must be 0 to 2147483647
               failover:
-                description: 'PerEdge: each of several edges fails over by itself, even without etcd, so they may use different
+                description: 'PerEdge: each of several edges fails over by itself, even beside a leader, so they may use different
                   gateways; not with sessionAddresses or egress. Manual: only `bgplb pool move`, a drain or its gateway''s
                   orderly shutdown moves the pool, no failure. Allowed: Automatic, PerEdge or Manual. Default: Automatic.'
                 type: string
