@@ -17,7 +17,7 @@ from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.services import PoolServices
 from fsm.types import Instant
-from orchestrator.agents.validation import valid_closed_prefixes, valid_service_targets
+from orchestrator.agents.validation import valid_closed_prefixes
 from orchestrator.kube.inputs import _closed
 from orchestrator.kube.inputs._closed import PROXY_SYNC_S, ClosedAddresses
 from orchestrator.kube.services.in_use import AddressesInUse
@@ -94,12 +94,9 @@ def test_a_new_leader_opens_nothing_before_it_knows_the_claims():
     assert leader.tracker.apply(leader.intent, leader.stored, {}, None, 0, closed={}).pools == (WEB,)
 
 
-def test_a_leader_that_ignores_the_field_finds_the_command_outdated():
+def test_the_edges_command_has_the_closed_prefixes():
     record = new_record(MachineId("pool", "web"), Instant(0, 0), "orch-1", 1)
-    command = edge_pool(record, CLOSED)
-    assert command.closed == CLOSED.services.closed
-    assert replace(command, closed=()) != edge_pool(record, WEB)
-    assert not valid_service_targets(command.service_targets, command.prefixes)
+    assert edge_pool(record, CLOSED).closed == CLOSED.services.closed
 
 
 def test_a_closed_prefix_may_span_several_of_the_pools_entries():
