@@ -60,6 +60,7 @@ from orchestrator.agents.node.edge_views import EdgeViews
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.agents.node.egress_reload import AttachmentReloader
 from orchestrator.agents.node.egress_state import DEVICE, EgressState
+from orchestrator.agents.node.fabric_bfd import FabricBfd
 from orchestrator.agents.node.forwards import PortForwards
 from orchestrator.agents.node.one_way import OneWayTunnels
 from orchestrator.agents.node.outbound import OutboundSources
@@ -142,7 +143,7 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     devices = _backend_devices(config, pools)
     runtime.controllers += (guard, devices)
     store = open_store(config.etcd, clock)
-    sources = [each for each in runtime.controllers if isinstance(each, RedirectedReplies | BackendNames)]
+    sources = [each for each in runtime.controllers if isinstance(each, RedirectedReplies | BackendNames | FabricBfd)]
     responder, reconnect = ProbeNamespace().name, partial(_refresh_connections, store)
     runtime.controllers += (LineChanges(runtime, pools.tunnels, parts.wireguard, responder, probe_source, reconnect),)
     host = HostMonitor(
@@ -246,6 +247,7 @@ def _egress_controllers(
         TenantLimits(runtime, egress.routes, ConnectionLimits(DEVICE)),
         TenantFirewall(runtime, config.egress, egress.routed_networks),
         SpotChecks(runtime, egress.routed_networks, egress.probe_targets, egress.report, EncapsulatedPings(), traffic),
+        *([FabricBfd(bird, config.egress.router, runtime.clock)] if config.egress.address is not None else []),
     )
 
 
