@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import shutil
 import subprocess
 import sys
 import time
@@ -18,6 +19,7 @@ from bgplb_lab.faults import catalog
 from bgplb_lab.home import PUBLIC, SERVICE_HOST
 from bgplb_lab.topology import Service
 
+from orchestrator.resources import resource_directory
 from orchestrator.store.schema.keys import Keys
 from tests import speed
 from tests.docs.pages import read_page
@@ -241,13 +243,13 @@ def fail2ban(lab, tmp_path_factory):
     install_routes(lab, SERVICE)
     fail2ban = Fail2ban(lab, shell, tmp_path / "received")
     until(fail2ban.is_answered, "the web server")
-    action, jail = recipe.blocks("ini")
-    (etc / "action.d/bgplb.conf").write_text(action)
+    (jail,) = recipe.blocks("ini")
+    shutil.copy(resource_directory("fail2ban") / "bgplb.py", etc / "action.d")
     (etc / "jail.d/bgplb.conf").write_text(jail.replace("vps.example.net", PUBLIC))
     (etc / "jail.d/defaults-debian.conf").unlink()  # its jail needs the log of an sshd
     (etc / "paths-overrides.local").write_text(f"[DEFAULT]\nnginx_error_log = {tmp_path}/error.log\n")
     (etc / "jail.local").write_text("[DEFAULT]\nignoreself = false\n")  # it would wait for DNS, which the lab lacks
-    (etc / "fail2ban.local").write_text("[DEFAULT]\nlogtarget = STDOUT\nallowipv6 = yes\n")
+    (etc / "fail2ban.local").write_text(f"[DEFAULT]\nlogtarget = {tmp_path}/fail2ban.log\nallowipv6 = yes\n")
     fail2ban.start()
     return fail2ban
 
@@ -273,23 +275,32 @@ def test_five_hundred_bans_share_a_few_commands(lab, fail2ban):
     assert len(fail2ban.lists()) - earlier < 10
 
 
-def test_a_restart_of_fail2ban_lifts_no_ban_and_leaves_one_sender(lab, fail2ban):
+def test_a_restart_of_fail2ban_lifts_no_ban(lab, fail2ban):
     earlier = len(fail2ban.lists())
     fail2ban.client("stop")
-    until(lambda: "fail2ban-server" not in command_lines(lab) and not senders(lab), "the server and its sender to end")
+    until(lambda: "fail2ban-server" not in command_lines(lab), "the server to end")
     fail2ban.start()
     until(lambda: fail2ban.lists()[earlier:], "the new sender's list")
     fail2ban.client(f"restart {JAIL}")
     until(lambda: fail2ban.lists()[earlier + 1 :], "the next sender's list")
     assert all(each == set(BANNED) for each in fail2ban.lists()[earlier:])
-    assert (senders(lab), lab.ask(80)) == (1, "")
+    assert lab.ask(80) == ""
+
+
+def test_one_sender_continues_after_a_reload(fail2ban):
+    fail2ban.client("reload")
+    earlier = len(fail2ban.lists())
+    for address in ("198.19.0.1", "198.19.0.3"):
+        fail2ban.client(f"set {JAIL} banip {address}")
+        until(lambda address=address: address in fail2ban.lists()[-1], "the ban")
+    assert len(fail2ban.lists()) == earlier + 2
 
 
 def test_an_unban_outlasts_a_lost_connection_and_a_ban_expires(lab, fail2ban):
     authorized = fail2ban.received.with_name("authorized")
     away = authorized.rename(authorized.with_name("away"))
     fail2ban.client("unban --all")
-    until(lambda: "sleep\x0010" in command_lines(lab), "the sender to pause")
+    until(lambda: "Permission denied" in fail2ban.received.with_name("fail2ban.log").read_text(), "the logged failure")
     away.rename(authorized)
     until(fail2ban.is_answered, "the end of the bans")
     fail2ban.client(f"set {JAIL} bantime 15")
@@ -298,9 +309,17 @@ def test_an_unban_outlasts_a_lost_connection_and_a_ban_expires(lab, fail2ban):
     until(lambda: not fail2ban.lists()[-1] and fail2ban.is_answered(), "its end")
 
 
+def test_a_ban_that_fail2ban_prolongs_stays_in_force(fail2ban):
+    """fail2ban's database keeps the first end of such a ban."""
+    fail2ban.client(f"set {JAIL} bantime 8")
+    earlier, end_s = len(fail2ban.lists()), time.monotonic() + 20
+    while time.monotonic() < end_s:
+        fail2ban.client(f"set {JAIL} banip {CLIENT}")
+        time.sleep(1)
+    assert fail2ban.lists()[earlier:] == [{CLIENT}]
+    assert not fail2ban.is_answered()
+    until(fail2ban.is_answered, "the end of the ban")
+
+
 def command_lines(lab):
     return lab.run(SERVICE_HOST, "sh", "-c", "cat /proc/[0-9]*/cmdline").stdout
-
-
-def senders(lab):
-    return command_lines(lab).count(f"logger\0-t\0bgplb-{JAIL}")
