@@ -18,6 +18,7 @@ from orchestrator.store.schema.records import RecordError, decode, encode
 from orchestrator.version import build_version
 from tests.compat.releases import RELEASES, unpack
 from tests.compat.stored import SITES
+from tests.compat.test_stored_data import restricted
 
 KEYS = Keys()
 OPEN = PortMapping("", "tcp", 80, 80, "10.79.0.1")
@@ -41,11 +42,12 @@ RECORDS = [
 
 REWRITE = """
 import importlib, json, sys
+import msgspec
 from orchestrator.store.schema.records import decode, encode
 
 for module, name, text in json.load(sys.stdin):
     record = decode(text.encode(), getattr(importlib.import_module(module), name))
-    print(json.dumps([repr(record), encode(record).decode()]))
+    print(json.dumps([msgspec.to_builtins(record), encode(record).decode()]))
 """
 JUDGE_BARRIER = """
 import sys
@@ -77,7 +79,9 @@ def rewritten(tmp_path_factory):
 
 
 def test_0_7_0_understands_our_records(rewritten):
-    assert [shown for shown, _ in rewritten[:-1]] == list(map(repr, RECORDS))
+    """`to_builtins` shows each field as it is in memory there, without the disguises."""
+    for record, (understood, _) in zip(RECORDS, rewritten[:-1], strict=True):
+        assert restricted(json.loads(encode(record)), understood) == understood
     assert decode(rewritten[-1][1], Identity) == Identity("edge", "edge-1", "key")
 
 
