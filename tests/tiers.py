@@ -153,7 +153,7 @@ AREAS = {
     "resets": _files("packages", "homes_caddy homes_resets"),
     "dns-providers": _files("packages", "dns_providers"),
     "lost-data": (*_files("packages", "lost_data"), *_files("compat", "mixed_sharing shared_formats")),
-    "upgrades": (*_labs("upgrade"), *_files("packages", "upgrade")),
+    "upgrades": (*_labs("upgrade"), *_files("packages", "upgrade upgrade_all_at_once")),
     "upgrade-command": _files("packages", "upgrade_one_server upgrade_separate_hosts upgrade_three_servers"),
     "etcd-alias": _files("packages", "etcd_alias"),
     "tooling": (*_folders("docs style"), *_labs("cli demos evidence itself rivals soak tutorial")),

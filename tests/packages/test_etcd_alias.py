@@ -4,14 +4,15 @@ import pytest
 
 from orchestrator.client.errors import ExitCode
 from orchestrator.site.backup._inventory import handling_of
+from tests.compat.releases import PREVIOUS
 from tests.docs.pages import read_page
 from tests.packages.home_site import SERVER, download
-from tests.packages.upgrading import WITH_HOST_ETCD, UpgradedSite, released_packages
+from tests.packages.upgrading import ALL_AT_ONCE, WITH_HOST_ETCD, UpgradedSite, released_packages
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
 
-UPGRADE = "bgplb upgrade --force"
-"""A server without gateways is never OK."""
+UPGRADE = ALL_AT_ONCE
+"""It waits for nothing, as a server without gateways is never OK."""
 PIDS = "systemctl show -p MainPID bgplb-etcd bgplb-orchestrator bgplb-bird bgplb-edge-agent"
 RELEASED_RESTORE = """systemctl stop etcd
 . /etc/bgplb/etcd.env; rm -rf /var/lib/etcd/bgplb
@@ -55,7 +56,7 @@ def site(tmp_path_factory):
         site.install_release(WITH_HOST_ETCD)
         site.sh("bgplb init --open-firewall")
         site.install_release("0.6.0")
-        site.sh(f"{UPGRADE}; rm /var/lib/bgplb-etcd/before-upgrade.db")
+        site.sh("bgplb upgrade --force; rm /var/lib/bgplb-etcd/before-upgrade.db")
         more = download(site.system, site.folder / "more", "--reinstall", "needrestart", "etcd-server", "etcd-client")
         site[SERVER].receive(more, "/var/cache/apt/archives")
         site.sh("cp /var/cache/apt/archives/etcd-server* .")
@@ -148,18 +149,17 @@ def test_a_purge_of_debians_package_does_not_end_the_retries_of_a_failing_member
 
 
 def test_the_way_back_returns_the_name_and_a_move_takes_it_along(site):
-    site.install_release(WITH_HOST_ETCD)
+    site.sh(f"{UPGRADE} --revert-etcd")
     site.assert_no_trace()
     assert site.etcd_units() == ["etcd"]
-    site.install_packages()
     site.sh(UPGRADE)
     site.assert_serves_as_etcd()
 
 
-def test_a_release_that_knows_no_alias_gets_none(site):
+def test_a_rollback_keeps_the_name(site):
     before = site.sh(PIDS)
-    site.install_release("0.6.0")
-    site.assert_no_trace()
+    site.install_release(PREVIOUS)
+    site.assert_serves_as_etcd()
     assert site.sh(PIDS) == before
     site.install_packages()
     site.sh(UPGRADE)

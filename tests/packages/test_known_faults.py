@@ -2,10 +2,11 @@
 
 import pytest
 
+from tests.compat.releases import PREVIOUS
 from tests.packages.built import packages
 from tests.packages.home_site import SERVER, download
 from tests.packages.quick_start import COMMANDS, QuickStart, join_command
-from tests.packages.upgrading import WITH_HOST_ETCD, released_packages
+from tests.packages.upgrading import released_packages
 from tests.pinned import pinned
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
@@ -24,8 +25,8 @@ class OldHosts(QuickStart):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    """Two hosts with Debian 11 and its ufw, and a gateway with the packages of 0.5.0. Root's umask is 077."""
-    released = released_packages(WITH_HOST_ETCD, tmp_path_factory.getbasetemp())
+    """Two hosts with Debian 11 and its ufw, and a gateway with the previous release. Root's umask is 077."""
+    released = released_packages(PREVIOUS, tmp_path_factory.getbasetemp())
     folder = tmp_path_factory.mktemp("faults")
     tools = download(pinned("debian11"), folder / "tools", "ufw", "nftables")
 

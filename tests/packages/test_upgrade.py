@@ -1,98 +1,68 @@
-"""A site that a release installed from its packages is upgraded to these. The tests run in order."""
-
-import json
+"""A site from the previous release's packages is upgraded and rolled back under traffic. The tests run in order."""
 
 import pytest
-import yaml
 
-from fsm.pool.affinity import REJOIN_AFTER_S
+from orchestrator.client.errors import ExitCode
 from orchestrator.version import build_version
 from tests.compat.releases import PREVIOUS
-from tests.packages.home_site import GATEWAYS, SERVER, SERVICE
-from tests.packages.quick_start import COMMANDS, QuickStart
-from tests.packages.upgrading import WITH_HOST_ETCD, released_packages
-from tests.waiting import throughout
+from tests.packages.home_site import GATEWAYS, SERVER
+from tests.packages.upgrading import UpgradedSite, downgrade, released_packages
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
 
-PORTS = 443, 8443
-WITHOUT_AFFINITY = "0.4.0"
-"""The last release that moves the pools of one backend separately, and whose `init` sets no `maxMtu`."""
 
-
-@pytest.fixture(scope="module", params=sorted({WITHOUT_AFFINITY, WITH_HOST_ETCD, PREVIOUS}))
-def release(request):
-    return request.param
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    return released_packages(PREVIOUS, tmp_path_factory.getbasetemp())
 
 
 @pytest.fixture(scope="module")
-def site(release, tmp_path_factory):
-    """Two ports of one backend, on different gateways unless the release keeps them together."""
-    released = released_packages(release, tmp_path_factory.getbasetemp())
-    with QuickStart(tmp_path_factory.mktemp("upgrade")) as site:
+def site(released, tmp_path_factory):
+    """Its history has a planned move."""
+    with UpgradedSite(tmp_path_factory.mktemp("upgrade")) as site:
         site.install_packages(released)
-        site.play([*COMMANDS[:-1], (SERVER, f"bgplb expose {PORTS[1]}/tcp --to {SERVICE}:443")])
+        site.set_up_first()
+        site.enter(SERVER, "bgplb pool drain expose-udp-7000 --reason history")
         site.wait_healthy()
-        if release == WITHOUT_AFFINITY and len(sources(site)) == 1:
-            site.enter(SERVER, f"bgplb pool drain expose-tcp-{PORTS[1]} --reason split")
-            site.wait_healthy()
-        assert len(sources(site)) == (2 if release == WITHOUT_AFFINITY else 1)
         yield site
 
 
-def sources(site):
-    """The addresses at which the backend sees the client. Every port must answer."""
-    answers = [site.fetch(port) for port in PORTS]
-    assert all(answers), site.diagnosis()
-    return {source for _, source in answers}
+def running_versions(site):
+    return {agent["version"] for agent in site.status()["agents"]}
 
 
-def tunnel_mtu(site, name):
-    return json.loads(site[name].run("ip", "-json", "link", "show", "bgplb-e0"))[0]["mtu"]
+def moves(site):
+    """The moves that `bgplb history` tells of."""
+    stories = site.history()["stories"]
+    return {(each["machine"], each["at"], each["what"]) for each in stories if each["moved"]}
 
 
-def test_upgrading_the_server_moves_no_pool_and_notes_the_split(site, release):
-    before = site.epochs()
-    site.install_packages()
-    assert build_version() in site.enter(SERVER, "bgplb version")
-    if release != WITH_HOST_ETCD:
+def test_an_upgrade_and_a_rollback_lose_no_probe_and_no_history(site, released):
+    (previous,) = running_versions(site)
+    first_keys, first_moves, epochs, owner = site.lasting_keys(), moves(site), site.epochs(), site.owner()
+    assert previous != build_version() and first_moves and any(value for _, _, value in first_keys)
+
+    with site.no_loss(SERVER):
+        site.install_packages()
+        assert "must be upgraded first" in site.enter("gw-a", "bgplb upgrade --timeout 1", ExitCode.TIMED_OUT)
         site.enter(SERVER, "bgplb upgrade")
-    else:  # by hand, which leaves the site on the distribution's etcd
-        for unit in ("etcd", "bgplb-orchestrator", "bgplb-edge-agent"):
-            site.enter(SERVER, f"systemctl restart {unit}")
-            site.wait_healthy()
-    for _ in throughout(REJOIN_AFTER_S + 10, 0.5):
-        assert len(sources(site)) == (2 if release == WITHOUT_AFFINITY else 1)
-    assert site.epochs() == before
-    assert ("use different gateways" in site.enter(SERVER, "bgplb status")) == (release == WITHOUT_AFFINITY)
+        assert site.epochs() == epochs
+        site.in_parallel(lambda host: site.enter(host.name, "bgplb upgrade"), GATEWAYS)
+        assert site.owner() != owner, "the standby goes first, so that the pools move only once"
+        assert running_versions(site) == {build_version()}
+        site.enter(SERVER, "bgplb status --wait 60; bgplb doctor --all")
+        upgraded_keys, upgraded_moves = site.lasting_keys(), moves(site)
+        assert first_keys < upgraded_keys and first_moves < upgraded_moves
+
+        for name in (site.standby(), site.owner(), SERVER):
+            downgrade(site, name, released)
+            site.enter(name, "bgplb upgrade")
+        assert running_versions(site) == {previous}
+        site.enter(SERVER, "bgplb status --wait 60; bgplb doctor --all")
+    assert first_keys <= site.lasting_keys() and upgraded_moves < moves(site)
+    assert {each for each in upgraded_keys if "/history/" in each[0]} <= site.lasting_keys()
 
 
-def test_upgrading_the_gateways_ends_the_split_and_keeps_the_mtu(site, release):
-    for name in GATEWAYS:
-        mtu = tunnel_mtu(site, name)
-        site.enter(name, "bgplb upgrade")
-        site.wait_healthy()
-        assert len(sources(site)) == 1
-        assert tunnel_mtu(site, name) == (1280 if release == WITHOUT_AFFINITY else mtu)
-    for name in site.hosts:
-        site.enter(name, "bgplb doctor")
-
-
-def test_setting_max_mtu_raises_the_mtu_and_moves_no_pool(site):
-    before, path = site.epochs(), "/etc/bgplb/manifests/gateways.yaml"
-    group = yaml.safe_load(site[SERVER].read(path))
-    group["spec"].setdefault("tunnel", {})["maxMtu"] = 1380
-    site[SERVER].write(path, yaml.safe_dump(group))
-    site.wait(lambda: sources(site) and site.status()["edges"][0].get("path_mtu") == 1380, "the larger MTU")
-    site.wait_healthy()
-    assert site.epochs() == before
-
-
-def test_both_ports_fail_over_and_the_gateway_returns_after_a_boot(site):
-    before = sources(site)
+def test_the_site_fails_over_after_the_rollback(site):
     site.power_off(owner := site.owner())
-    site.wait(lambda: all(map(site.fetch, PORTS)), "the failover")
-    assert len(sources(site) - before) == 1
-    site.power_on(owner)
-    site.wait_healthy()
-    assert site[owner].property("bgplb-bird", "NRestarts") == "0"
+    site.wait(lambda: site.owner() != owner and site.served(), "the failover")

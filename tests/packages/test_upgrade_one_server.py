@@ -1,11 +1,11 @@
-"""`bgplb upgrade` on a site of 0.5.0 with one server, and the way back. The tests run in order."""
+"""`bgplb upgrade` on a site of 0.5.0 with one server, and etcd's way back. The tests run in order."""
 
 import pytest
 
 from orchestrator.client.errors import ExitCode
 from tests.packages.built import rebuild
 from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER
-from tests.packages.upgrading import WITH_HOST_ETCD, UpgradedSite, released_packages
+from tests.packages.upgrading import ALL_AT_ONCE, WITH_HOST_ETCD, UpgradedSite, released_packages, upgrade_all_at_once
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
 
@@ -32,12 +32,8 @@ NEW_PYTHON = "$(dirname $(readlink -f /usr/bin/bgplb))/python3"
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    return released_packages(WITH_HOST_ETCD, tmp_path_factory.getbasetemp())
-
-
-@pytest.fixture(scope="module")
-def site(released, tmp_path_factory):
+def site(tmp_path_factory):
+    released = released_packages(WITH_HOST_ETCD, tmp_path_factory.getbasetemp())
     with UpgradedSite(tmp_path_factory.mktemp("one")) as site:
         site.install_packages(released)
         site.set_up_first()
@@ -56,16 +52,16 @@ def test_installing_takes_nothing_from_the_running_daemons(site):
     assert [host.type(pids) for host in site.hosts.values()] == before
     old = "/usr/lib/bgplb/bin/python3 -Ic 'from orchestrator.version import RELEASE; print(RELEASE)'"
     assert site.enter(SERVER, old).startswith(WITH_HOST_ETCD)
-    assert "would move etcd's data" in site.enter(SERVER, "bgplb upgrade --dry-run")
-    assert "orchestrators first" in site.enter("gw-a", "bgplb upgrade --timeout 1", ExitCode.TIMED_OUT)
+    assert "would move etcd's data" in site.enter(SERVER, f"{ALL_AT_ONCE} --dry-run")
+    for name in site.hosts:
+        assert ALL_AT_ONCE in site.enter(name, "bgplb upgrade", ExitCode.REFUSED)
     assert [host.type(pids) for host in site.hosts.values()] == before
 
 
-def test_upgrading_the_server_loses_no_packet_or_key_and_moves_no_pool(site):
-    before = site.epochs()
-    with site.no_loss(SERVER):
-        site.enter(SERVER, "bgplb upgrade")
-    assert (site.epochs(), site.etcd_units()) == (before, ["bgplb-etcd"])
+def test_upgrading_all_hosts_at_once_moves_etcd_and_loses_no_key(site):
+    upgrade_all_at_once(site)
+    site.wait_healthy()
+    assert site.served() and site.etcd_units() == ["bgplb-etcd"]
     assert site.keys <= site.lasting_keys()
     assert "123456789" in (log := site[SERVER].journal("bgplb-etcd"))
     assert "unrecognized environment" not in log
@@ -78,25 +74,18 @@ def test_upgrading_the_server_loses_no_packet_or_key_and_moves_no_pool(site):
     assert site[SERVER].main_pid("bgplb-etcd") == pid
 
 
-def test_gateways_that_start_together_take_turns(site):
-    owner = site.owner()
-    with site.no_loss(SERVER):
-        site.in_parallel(lambda host: site.enter(host.name, "bgplb upgrade; test ! -e /usr/lib/bgplb/lib"), GATEWAYS)
-    assert site.owner() != owner, "the standby goes first, so that the pools move only once"
+def test_nothing_of_the_release_is_left_on_the_gateways(site):
+    for name in GATEWAYS:
+        site.enter(name, "test ! -e /usr/lib/bgplb/lib")
     site.enter(SERVER, "bgplb status; bgplb doctor --all")
 
 
-def test_the_way_back_keeps_what_was_written_since(site, released):
+def test_the_way_back_keeps_what_was_written_since(site):
     site.keys = site.lasting_keys()
     with site.no_loss(SERVER):
-        site[SERVER].receive((released / "server").iterdir(), "/root/old")
-        site.enter(SERVER, "apt-get install -qq --allow-downgrades ./old/*.deb")
-        site.enter(SERVER, "systemctl restart etcd bgplb-orchestrator bgplb-edge-agent")
-        site.wait_healthy()
-    assert WITH_HOST_ETCD in site.enter(SERVER, "bgplb version")
+        site.enter(SERVER, "bgplb upgrade --revert-etcd")
     assert site.etcd_units() == ["etcd"]
     assert site.keys <= site.lasting_keys()
-    site.install_packages(names=[SERVER])
 
 
 @pytest.mark.parametrize("step", ["_prepare", "_take_snapshot", "_copy", "adapt"])

@@ -1,11 +1,12 @@
-"""`bgplb upgrade` on six hosts that 0.5.0 has set up from a site file. The tests run in order."""
+"""`bgplb upgrade` on six hosts that an earlier release has set up from a site file. The tests run in order."""
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 
-from tests.packages.upgrading import WITH_HOST_ETCD, released_packages
+from tests.compat.releases import PREVIOUS
+from tests.packages.upgrading import ALL_AT_ONCE, WITH_HOST_ETCD, released_packages
 from tests.trust.installation import ORCHESTRATORS, Installation
 from tests.trust.test_running_page import no_packet_lost
 from tests.wiring.box import need
@@ -19,13 +20,23 @@ RELEASED_SNAPSHOT = (
 """The backup command in the manual of 0.5.0."""
 
 
-@pytest.fixture(scope="module")
-def site(tmp_path_factory):
+@contextmanager
+def installed_over(release, tmp_path_factory):
+    """A site that runs the release, and has this checkout's packages installed."""
     need("nft", "sysctl")
-    released = released_packages(WITH_HOST_ETCD, tmp_path_factory.getbasetemp())
+    released = released_packages(release, tmp_path_factory.getbasetemp())
     with closing(Installation(tmp_path_factory.mktemp("hosts"))) as site:
         site.install(released)
         site.programs()
+        site["orch-1"].type("bgplb status --wait 100")
+        yield site
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with installed_over(WITH_HOST_ETCD, tmp_path_factory) as site:
+        for name in sorted(site.machines, key=lambda name: name not in ORCHESTRATORS):
+            site[name].run(*ALL_AT_ONCE.split(), "--keep-etcd")
         site["orch-1"].type("bgplb status --wait 100")
         yield site
 
@@ -34,19 +45,28 @@ def members(site, unit="bgplb-etcd"):
     return [site[name].main_pid(unit) for name in ORCHESTRATORS]
 
 
-def test_all_hosts_upgrade_at_once_without_losing_a_packet(site):
+def upgrade_together_without_losing_a_packet(site):
     def upgrade(host):
         done = host.ask("bgplb", "upgrade", "--timeout=120", timeout_s=600)
         print(f"{host.name}# bgplb upgrade\n{done.stderr}{done.stdout}", flush=True)
         assert "Traceback" not in done.stderr
         return done.returncode
 
-    assert all(members(site, "etcd"))
     with no_packet_lost(site), ThreadPoolExecutor(len(site.machines)) as pool:
         assert set(pool.map(upgrade, site.machines.values())) == {0}
+    site["orch-1"].type("bgplb status; bgplb doctor --all")
+
+
+def test_hosts_of_the_previous_release_take_turns(tmp_path_factory):
+    with installed_over(PREVIOUS, tmp_path_factory) as site:
+        upgrade_together_without_losing_a_packet(site)
+
+
+def test_the_members_take_turns_to_leave_the_distributions_etcd(site):
+    assert all(members(site, "etcd"))
+    upgrade_together_without_losing_a_packet(site)
     assert all(members(site))
     assert members(site, "etcd") == members(site)
-    site["orch-1"].type("bgplb status; bgplb doctor --all")
 
 
 def test_a_backup_script_for_the_release_still_works(site):

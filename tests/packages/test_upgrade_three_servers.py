@@ -1,4 +1,4 @@
-"""`bgplb upgrade` on three servers of 0.5.0, and etcd's versions in a removal, a join and a takeover. In order."""
+"""etcd's move on three servers from 0.5.0, and etcd's versions in a removal, a join and a takeover. In order."""
 
 from contextlib import contextmanager
 from pathlib import Path
@@ -8,7 +8,7 @@ import pytest
 from orchestrator.client.errors import ExitCode
 from tests.packages.home_site import SERVER
 from tests.packages.several_servers import SECOND, THIRD
-from tests.packages.upgrading import WITH_HOST_ETCD, UpgradedSite, released_packages
+from tests.packages.upgrading import WITH_HOST_ETCD, UpgradedSite, released_packages, upgrade_all_at_once
 from tests.pinned import pinned
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(1200)]
@@ -19,7 +19,7 @@ DIVERT = "dpkg-divert --local --rename --divert /usr/bin/etcd.debian --add /usr/
 
 @contextmanager
 def three_servers(tmp_path_factory):
-    """A site that runs the release, and has this checkout's packages installed."""
+    """A site that has come from the release to this checkout's packages, but keeps the distribution's etcd."""
     released = released_packages(WITH_HOST_ETCD, tmp_path_factory.getbasetemp())
     with UpgradedSite(tmp_path_factory.mktemp("three")) as site:
         if "Version: 3.4" not in site[SERVER].run("apt-cache", "show", "etcd-server"):
@@ -30,6 +30,8 @@ def three_servers(tmp_path_factory):
             site.add_server(name)
         site.keys = site.lasting_keys()
         site.install_packages()
+        upgrade_all_at_once(site, "--keep-etcd")
+        site.wait_healthy()
         yield site
 
 
@@ -45,7 +47,6 @@ def member(site, name):
 
 def test_a_removal_leaves_the_vote_with_the_oldest_etcd_and_two_servers_upgrade(tmp_path_factory):
     with three_servers(tmp_path_factory) as site:
-        site.in_parallel(lambda host: site.enter(host.name, "bgplb upgrade --keep-etcd"), SERVERS)
         site.enter(SERVER, "bgplb upgrade")
         ids = {name: member(site, name)["header"]["member_id"] for name in SERVERS}
         (leader,) = (name for name in SERVERS if ids[name] == member(site, SERVER)["leader"])
@@ -66,7 +67,7 @@ def test_a_server_can_go_back_while_another_has_the_old_etcd(site):
     assert site.etcd_units(THIRD) == ["etcd"]
 
 
-def test_all_hosts_upgrade_at_once_without_losing_a_packet_or_a_key(site):
+def test_members_that_start_together_move_without_losing_a_packet_or_a_key(site):
     with site.no_loss(*SERVERS):
         site.in_parallel(lambda host: site.enter(host.name, "bgplb upgrade"))
     assert [site.etcd_units(name) for name in SERVERS] == [["bgplb-etcd"]] * 3

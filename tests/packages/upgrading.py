@@ -1,4 +1,4 @@
-"""A site that 0.5.0 has set up from its packages, on the distribution's etcd."""
+"""A site that an earlier release has set up from its packages."""
 
 import os
 import shutil
@@ -13,6 +13,8 @@ from tests.packages.home_site import SERVER
 from tests.packages.several_servers import SeveralServers
 
 WITH_HOST_ETCD = "0.5.0"
+"""The last release on the distribution's etcd and Python."""
+ALL_AT_ONCE = "bgplb upgrade --all-at-once"
 
 
 def released_packages(release, parent):
@@ -26,6 +28,19 @@ def released_packages(release, parent):
             subprocess.run(["git", "-C", str(folder), *command, "--quiet"], check=True)
         Path(shutil.copytree(build(folder)[0].parent, cached.with_suffix(f".{os.getpid()}"))).rename(cached)
     return cached
+
+
+def upgrade_all_at_once(site, options=""):
+    """Put the installed packages into service on a site whose daemons are too old for a rolling upgrade."""
+    for name in sorted(site.hosts, key=lambda name: name.startswith("gw-")):
+        site.enter(name, f"{ALL_AT_ONCE} {options}")
+
+
+def downgrade(site, name, released):
+    """Install a release's packages on a host, which restarts nothing."""
+    kind = "gateway" if name.startswith("gw-") else "server"
+    site[name].receive((released / kind).glob("*.deb"), "/root/previous")
+    site.enter(name, "apt-get install -qq --allow-downgrades ./previous/*.deb")
 
 
 class UpgradedSite(SeveralServers):
