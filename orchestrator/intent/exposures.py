@@ -12,7 +12,7 @@ from ipaddress import ip_address, ip_network
 from typing import Any
 
 from fsm.overlap import intersects, span
-from fsm.ranges import POOL_RANGES as POOL_RANGES
+from fsm.ranges import POOL_RANGES
 from fsm.records import PoolSpec
 from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
@@ -265,13 +265,6 @@ def _is_checked(spec: Json, forward: Json) -> bool:
     return len(spec["forwards"]) == 1 or (forward["protocol"] == "TCP" and port in ports)
 
 
-def with_allow_list(document: Json, index: int, prefixes: Sequence[str]) -> Json:
-    """Return a copy of a manifest whose port mapping `index` admits these sources, or everyone if there are none."""
-    mappings = list(document["spec"]["portMappings"])
-    mappings[index] = _drop_none(mappings[index] | {"sources": list(prefixes) or None, "allowLists": None})
-    return with_fields(document, {"portMappings": mappings})
-
-
 def parse_allow_list(texts: Sequence[str], version: int) -> list[str]:
     """Parse the values of --allow into prefixes; none for `any`."""
     entries = [entry.strip() for text in texts for entry in text.split(",")]
@@ -306,8 +299,8 @@ def with_target(
     target: tuple[str, int],
     settings: Json,
     http_path: str | None,
-    http: Json | None = None,
-    index: int = 0,
+    http: Json | None,
+    index: int,
 ) -> Json:
     """Return a copy of a `bgplb expose` manifest that forwards to `target`, an (address, port) pair.
 

@@ -153,7 +153,6 @@ def add(
                 keep_connections,
                 keep_client_address,
                 share_pool,
-                None,
                 label,
                 spread,
                 clients,

@@ -32,7 +32,7 @@ def clients(
     status = fetch_status(environment(ctx), pool, config, socket)
     unknown = [edge["name"] for edge in status["edges"] if "clients" not in edge]
     if len(unknown) == len(status["edges"]):
-        raise BgplbError(ExitCode.UNREACHABLE, "no edge agent reports its clients: it is stopped, or 0.5.0 or earlier")
+        raise BgplbError(ExitCode.UNREACHABLE, "no edge agent reports its clients: is it stopped?")
     if unknown:
         print(f"warning: no report from {name_list(unknown)}", file=sys.stderr)
     found = client_rows(status)

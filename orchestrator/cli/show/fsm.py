@@ -119,9 +119,6 @@ def read_policy(
     policy = next((each for each in document.get("policies", ()) if each["policy"] == name), None)
     if policy is None:
         raise BgplbError(ExitCode.NOT_FOUND, f"there is no policy '{name}'; 'bgplb egress status' lists all")
-    if "state" not in policy:
-        text = "this orchestrator is too old to report the state of policies; upgrade it"
-        raise BgplbError(ExitCode.UNREACHABLE, text)
     policy["history"] = merged_history(policy, document["machines"])[-limit:]
     document.pop("orders", None)
     document.pop("servers", None)

@@ -7,6 +7,7 @@ from itertools import product
 from pathlib import Path
 
 from fsm.overlap import intersects, span
+from fsm.ranges import POOL_RANGES
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
@@ -55,8 +56,6 @@ class Options:
     keep_connections: bool | None = None
     keep_client_address: bool | None = None
     share_pool: bool = False
-    allow: Sequence[str] | None = None
-    """The prefixes that may connect; empty for everyone."""
     label: str | None = None
     """The label of the ports' pools; empty for none."""
     spread: int | None = None
@@ -152,7 +151,7 @@ def plan_exposures(
     group: EdgeGatewaySpec,
     own: set[str],
     site_networks: Callable[[], Sequence[networks.Network]],
-    servers: Servers | None = None,
+    servers: Servers,
 ) -> list[Change]:
     """Return a validated change for each exposure, without writing. `own` are this host's addresses if it is an edge.
 
@@ -167,7 +166,7 @@ def plan_exposures(
     if addresses.pool and addresses.pool in reserved:
         raise ValueError(f"--pool-address: {addresses.pool} is in use; it must be a private address that no host has")
     in_use = cache(lambda: [*site_networks(), *(x for each in hosts.items() for x in networks.likely_networks(*each))])
-    planner = Planner(folder, group, addresses, options, own, reserved, in_use, servers or Servers())
+    planner = Planner(folder, group, addresses, options, own, reserved, in_use, servers)
     for item in requests:
         planner.add(item)
     return planner.finish()
@@ -219,7 +218,7 @@ class Planner:
     def add(self, item: Exposure) -> None:
         ports, host = item.ports, item.target[0]
         address = self.servers.mapping_address(self.addresses.public, self.group, self.own)
-        any_address = exposures.POOL_RANGES[self.addresses.version]
+        any_address = POOL_RANGES[self.addresses.version]
         mapping = PortMapping(address, ports.protocol, ports.first, ports.last, any_address)
         if existing := _existing(self.folder, self.group, mapping):
             self._check_change(existing, mapping, host)
@@ -243,8 +242,6 @@ class Planner:
             _check_target("--backup", backup, self.addresses.public, self.folder, self.group)
             address = document["spec"]["forwards"][index]["address"]
             _refuse_pool_on_lan("--backup", backup, document["metadata"]["name"], address, item.ports.label)
-        if self.options.allow is not None:
-            document = exposures.with_allow_list(document, index, self.options.allow)
         document = self.options.clients.applied(document, index, self.folder.intent.address_lists)
         if self.options.label is not None:
             document = exposures.with_fields(document, {"label": self.options.label or None})

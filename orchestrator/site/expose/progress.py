@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
-from msgspec import convert, json
+from msgspec import convert
 
 from fsm._problems import FaultKind
 from fsm._reasons import FILTERS_PENDING
@@ -14,7 +14,7 @@ from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.records import HealthCheck, PathFault, PoolSpec
 from fsm.records._backends import ON_BACKUP
-from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortMapping, PortRule
+from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortMapping
 from fsm.types import CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, PoolState, Probe
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -87,7 +87,8 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
     mapped = pool is not None and _matches_mappings(pool.get("port_mappings", []), spec.port_mappings)
     mapped &= pool is not None and (pool.get("spread", 1), pool.get("optional", False)) == (spec.spread, spec.optional)
     mapped &= pool is not None and (tuple(pool.get("via", ())), pool.get("lan", "")) == (spec.gateways, spec.lan)
-    if pool is None or not (mapped and _matches_rules(pool.get("forwards", []), spec.forwards) and _routes(pool, spec)):
+    forwarded = pool is not None and _matches_forwards(pool.get("forwards", []), spec.forwards)
+    if pool is None or not (mapped and forwarded and _routes(pool, spec)):
         return Outcome(State.PENDING, ("the leader has not accepted the manifest", *status.get("problems", ())))
     shards = by_shard([pool])
     results = [_shard_outcome(status, pool, shard, spec) for shard in shards]
@@ -183,11 +184,8 @@ def _unaccepted(pool: PoolStatus, spec: PoolSpec) -> Iterator[str]:
         yield f"the leader has not accepted the health check of {spec.name}"
 
 
-def _matches_rules(shown: Sequence[PortRuleStatus], rules: Sequence[PortRule]) -> bool:
-    """Return whether the status lists exactly these rules. An older orchestrator omits the fields that it lacks."""
-    expected = json.decode(json.encode(rules))
-    known = [{"backup_port": 0, **each} for each in shown]  # but it must not seem to have accepted a backup
-    return len(shown) == len(rules) and all(rule | each == rule for each, rule in zip(known, expected, strict=True))
+def _matches_forwards(shown: Sequence[PortRuleStatus], forwards: tuple[Forward, ...]) -> bool:
+    return convert(shown, tuple[Forward, ...]) == tuple(forwards)
 
 
 def _matches_mappings(shown: Sequence[PortRuleStatus], mappings: tuple[PortMapping, ...]) -> bool:
