@@ -6,6 +6,7 @@ import pytest
 
 from fsm.fence import execute_plans
 from fsm.pool.events import PoolEvent
+from fsm.pool.split import rejoining_edges
 from fsm.records.forwarding import PortMapping
 from fsm.types import PoolState
 from tests.fsm.world import POOL, ModelWorld
@@ -215,3 +216,29 @@ def test_leader_does_not_send_an_edge_back_to_an_owner_that_it_has_lost():
     world.link_cut("edge-1", "gw-b")
     world.run(5)
     assert world.machine.epoch == epoch and "edge-2 uses gw-b" in conditions(world)["EdgesSplit"]
+
+
+def test_fallback_names_a_standby_that_only_one_edge_reaches():
+    world = ModelWorld(TWO, ("edge-1", "edge-2"))
+    world.run(5)
+    world.power_cut("gw-b")
+    world.run(5)
+    assert not world.machine.plan
+    world.link_cut("edge-1", "gw-b")
+    world.power_on("gw-b")
+    world.run(5)
+    assert [plan.target for plan in world.desired["edge", "edge-2"].fallback] == ["gw-b"]
+
+
+def test_edge_is_not_called_back_before_a_returning_one_can_report_the_same_failover():
+    world = ModelWorld(TWO, ("edge-1", "edge-2"))
+    world.run(5)
+    view, plan = world.view(), world.machine.plan[0]
+    ahead = replace(view.edge_reports["edge-2"], epoch=plan.epoch, owner=plan.target)
+
+    def rejoining(back_for_s):
+        edges = {**view.edges, "edge-1": replace(view.edges["edge-1"], fresh_since_s=view.now_s - back_for_s)}
+        seen = replace(view, edges=edges, edge_reports={**view.edge_reports, "edge-2": ahead})
+        return rejoining_edges(world.machine, seen, damped=False)
+
+    assert (rejoining(0.5), rejoining(3.0)) == ((), ("edge-2",))

@@ -11,7 +11,7 @@ S = PoolState
 
 
 def test_pool_without_plans_is_held_immediately() -> None:
-    world = settled(edges=("edge-1", "edge-2"))
+    world = settled(gateways=("gw-a",), edges=("edge-1", "edge-2"))
     world.hold()
     world.reconcile()
     assert world.state == S.HELD and "HoldPending" not in conditions(world)

@@ -16,7 +16,10 @@ class Group(NamedTuple):
 
 
 GROUPS = {
-    "fencing": Group({"fsm/fence.py": ()}, ("tests/fsm/test_fence.py", "tests/fsm/test_shards.py")),
+    "fencing": Group(
+        {"fsm/fence.py": ()},
+        ("tests/fsm/test_fence.py", "tests/fsm/test_shards.py", "tests/agents/test_edge_fallback.py"),
+    ),
     "plans": Group(
         {
             "orchestrator/agents/edge/plans.py": (),
@@ -24,7 +27,13 @@ GROUPS = {
             "fsm/pool/evaluate.py": ("_plan_outdated",),
             "fsm/pool/actions.py": ("arm_plans", "supersede_epoch"),
         },
-        ("tests/agents/test_plan_choice.py", "tests/fsm/test_arming.py"),
+        (
+            "tests/agents/test_plan_choice.py",
+            "tests/agents/test_edge_fallback.py",
+            "tests/agents/test_edge_errors.py",
+            "tests/fsm/test_arming.py",
+            "tests/fsm/test_per_edge.py",
+        ),
     ),
     "tokens": Group(
         {
