@@ -29,7 +29,9 @@ async def operator(api: ControlPlane, tmp_path: Path, monkeypatch: pytest.Monkey
     await delete_all_objects(api.kubeconfig())
 
 
-async def test_a_pool_with_the_longest_lists_is_applied_also_by_a_new_leader(operator: Operator) -> None:
+async def test_a_pool_with_the_longest_lists_is_applied_also_by_a_new_leader(
+    api: ControlPlane, operator: Operator
+) -> None:
     await operator.serving()
     allowed = [f"2001:db8:aaaa:bbbb:cccc:dddd:{0x1000 + 2 * n:x}:ff00/120" for n in range(MAX_ALLOWED)]
     denied = [each.replace("/120", "/124") for each in allowed]
@@ -40,7 +42,10 @@ async def test_a_pool_with_the_longest_lists_is_applied_also_by_a_new_leader(ope
         if leader != "orch-1":
             await operator.orchestrators.kill("orch-1")
             await operator.start(leader)
-        await operator.apply(POOLS, "web", WEB | both | {"portMappings": mappings, "autoAssign": generation == 3})
+        spec = WEB | both | {"portMappings": mappings, "autoAssign": generation == 3}
+        manifest = {"apiVersion": POOLS.api_version, "kind": POOLS.kind, "metadata": {"name": "web"}, "spec": spec}
+        # With kubectl, which waits longer than our client: the API server needs seconds to validate 8,192 prefixes.
+        await asyncio.to_thread(api.kubectl, "apply", "--server-side", "--filename=-", given=json.dumps(manifest))
         found = await operator.until(
             POOLS, "web", lambda x: x["status"]["observedGeneration"] == x["metadata"]["generation"], "it is seen"
         )
