@@ -18,9 +18,19 @@ from fsm.pool.service_history import is_down
 from fsm.pool.table import MOVING
 from fsm.pool.view import PoolView
 from fsm.records import PoolRecord
-from fsm.records.outages import MAX_OUTAGES, NOT_OBSERVED, OUTAGE_TYPE, RESTORED, SERVER_DOWN, Outage, Uptime
+from fsm.records.outages import MAX_OUTAGES, OUTAGE_TYPE, Outage, Uptime
 from fsm.text import printable
-from fsm.types import NOT_MAPPED, SERVICE_DOWN, UNSERVED_CONDITIONS, Instant, PoolState, Probe
+from fsm.types import (
+    NOT_MAPPED,
+    NOT_OBSERVED,
+    RESTORED,
+    SERVER_DOWN,
+    SERVICE_DOWN,
+    UNSERVED_CONDITIONS,
+    Instant,
+    PoolState,
+    Probe,
+)
 
 MAX_CAUSE_LENGTH = 160
 SETTLE_MS = 3000

@@ -45,8 +45,7 @@ from fsm.pool.actions import (
 from fsm.pool.desired import ARMED
 from fsm.pool.events import PoolEvent
 from fsm.table import Ignore, Row, State, Table
-from fsm.types import STABLE as STABLE
-from fsm.types import PoolState
+from fsm.types import STABLE, PoolState
 
 S, E = PoolState, PoolEvent
 

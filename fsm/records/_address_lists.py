@@ -22,10 +22,6 @@ MAX_PACKED_BYTES = 750_000
 """Leaves room for base64 in one etcd request. Only scattered IPv6 addresses reach it."""
 MAX_LISTS = 4
 """Of each kind, in one port mapping."""
-UNUSED_MAPPING_FIELDS = (
-    b',"deny":[],"allow_lists":[],"deny_lists":[],"client_connections":0,"client_rate":0,"client_rate_period_s":1'
-)
-"""Without this part, the JSON of a port mapping is that of 0.5.0."""
 ADDRESS_BITS = {4: 32, 6: 128}
 _MAX_TEXT_BYTES = 68 * MAX_RANGES
 

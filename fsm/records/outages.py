@@ -4,9 +4,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from fsm.records.schema import SCHEMA
-from fsm.types import NOT_OBSERVED as NOT_OBSERVED
-from fsm.types import RESTORED as RESTORED
-from fsm.types import SERVER_DOWN as SERVER_DOWN
 
 OUTAGE_TYPE = "outage"
 """The TYPE in the history keys of outages."""

@@ -95,15 +95,6 @@ def _any_local_daemon(env: Environment, request: Json, etcd_error: BgplbError) -
     return {**document, "instead": f"{_reason(etcd_error)}; source: {path}{hint}"}
 
 
-def query_local_orchestrator(env: Environment, config: Path | None, request: Json) -> Json | None:
-    """Query the local orchestrator. Returns None unless it uses the same etcd as `config` and is up to date.
-
-    This is the fastest source: it already tracks heartbeats, and the etcd client does not have to be imported.
-    """
-    document = ask_local_orchestrator(env, config, request)
-    return document if document is not None and _is_current(document) else None
-
-
 def _is_current(document: Json) -> bool:
     return 0 <= _age_ms(document) <= MAX_CACHE_AGE_MS and not document.get("unrenewed")
 

@@ -15,7 +15,7 @@ from orchestrator.config.roles import MODELS
 from orchestrator.config.sections import DaemonConfig, Etcd
 from orchestrator.daemon._renewal_state import RenewalState
 from orchestrator.daemon._renewal_warnings import server_time
-from orchestrator.daemon.certificates import EXPIRY_WARNING, expiry_warning
+from orchestrator.daemon.certificates import expiry_warning
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.store.auth import NAME_PREFIX
 from orchestrator.store.connect import as_daemon
@@ -25,7 +25,6 @@ from orchestrator.store.validity import validity
 Config = CliConfig | DaemonConfig
 USERS = {"orchestrator": "orchestrator", "edge-agent": "edge", "node-agent": "node", "cli": "operator"}
 """The ROLE part of the etcd user name bgplb-ROLE-NAME."""
-EXPIRY_WARNING_DAYS = EXPIRY_WARNING.days
 
 
 def read_configurations(folder: Path) -> tuple[dict[str, Config], list[Finding]]:

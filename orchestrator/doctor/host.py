@@ -32,8 +32,6 @@ REQUIRED_PROGRAMS: tuple[Program, ...] = ("nft", "ip", "wireguard-go")
 INTERFACES = Path("/sys/class/net")
 IFF_VNET_HDR = 0x4000
 """The flag of a TUN device whose program handles segmentation offload."""
-BIRD_PATHS = ("/usr/sbin/bird", "/usr/local/sbin/bird", "/sbin/bird")
-"""Where distributions install BIRD. `path_of` also finds the one in our packages."""
 
 
 def check_clock() -> Iterator[Finding]:

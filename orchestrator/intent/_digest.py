@@ -4,10 +4,8 @@ from hashlib import sha256
 
 import msgspec
 
-from fsm.records._address_lists import UNUSED_MAPPING_FIELDS
-
 _NEWER_DEFAULTS = (
-    UNUSED_MAPPING_FIELDS,
+    b',"deny":[],"allow_lists":[],"deny_lists":[],"client_connections":0,"client_rate":0,"client_rate_period_s":1',
     b',"backup":"","backup_port":0',
     b',"gateways":[],"lan":""',
     b',"backups":[],"failback_delay_s":60',

@@ -10,7 +10,7 @@ from fsm.policy.table import PolicyEvent, Trigger
 from fsm.policy.view import InnerAddressAllocator, PolicyView, display_name
 from fsm.pool.effects import Write
 from fsm.records import EgressPolicySpec, NetworkGatewaySpec
-from orchestrator.leader._egress_desired import desired_state as desired_state
+from orchestrator.leader._egress_desired import desired_state
 from orchestrator.leader._egress_recovery import RECOVERY_KEY, recovery_writes
 from orchestrator.leader.writes import Batch
 from orchestrator.store.cache import StoreCache

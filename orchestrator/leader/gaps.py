@@ -11,8 +11,8 @@ from typing import TypeVar
 from fsm.health.uptime import DRIFT_MS, add_gap, undo_jump
 from fsm.pool.outages import Coverage
 from fsm.ports import Clock
-from fsm.records.outages import NOT_OBSERVED, RESTORED, SERVER_DOWN, Checkpoint, Gaps, Outage
-from fsm.types import Instant
+from fsm.records.outages import Checkpoint, Gaps, Outage
+from fsm.types import NOT_OBSERVED, RESTORED, SERVER_DOWN, Instant
 from orchestrator.store._periodic import IDLE_TICK_S, Periodic
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.identity.generation import Meta

@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import structlog
 
+from fsm._problems import Level
 from fsm.ports import Clock
 from fsm.text import name_list
 from orchestrator.notify import events
 from orchestrator.notify._problem_tracker import Known, News, ProblemTracker
 from orchestrator.notify.changes import FLAP_WINDOW_MS, Debouncer, Observation, Snapshot, hold_down_s
 from orchestrator.notify.state import QueuedEvent, State
-from orchestrator.status.verdict import Level
 
 MUTE_ENDED_MESSAGE = "Notifications were muted until now."
 _LEVELS = {str(Level.OK): "info", str(Level.OUTAGE): "error"}

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from fsm._problems import REASONS
+from fsm._problems import REASONS, Level
 from fsm.shards import machine_name, pool_name
 from fsm.text import name_list, printable
 from orchestrator.daemon.clock import iso
@@ -20,7 +20,6 @@ from orchestrator.status.history import format_reason
 from orchestrator.status.labels import full_names, labels_of, short_names, title_of
 from orchestrator.status.shards import by_shard, with_shards
 from orchestrator.status.units import count, duration
-from orchestrator.status.verdict import Level
 
 MAX_REASONS, MAX_MOVES_SHOWN, MAX_TITLE = 8, 5, 150
 STORE_DOWN_CAUSE = REASONS["StoreStale"].text

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 import structlog
 
+from fsm._problems import Level
 from fsm.ports import Clock
 from fsm.text import name_list
 from orchestrator.daemon.clock import iso
@@ -25,7 +26,6 @@ from orchestrator.notify.secret_file import SecretFile
 from orchestrator.notify.state import MAX_AGE_MS, Delivery, Recipient, SharedState
 from orchestrator.status.document import Status
 from orchestrator.status.mute import AcknowledgementAges, Mute
-from orchestrator.status.verdict import Level
 from orchestrator.store._main_loops import main_loop
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.idle import Pace

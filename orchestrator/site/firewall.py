@@ -14,12 +14,9 @@ from dataplane.host.programs import run
 from dataplane.nft import program as nft
 from dataplane.nft.advice import allow_in_legacy
 from dataplane.nft.handshakes import Handshakes
-from dataplane.nft.host_rules import NFT_COMMENT, with_reload
-from dataplane.nft.host_rules import Rule as Rule
-from dataplane.nft.host_rules import missing_rules as missing_rules
+from dataplane.nft.host_rules import NFT_COMMENT, Rule, missing_rules, with_reload
 from dataplane.nft.listing import Chain, base_chains
-from dataplane.nft.openings import TUNNEL_PREFIX, Flow
-from dataplane.nft.openings import Opening as Opening
+from dataplane.nft.openings import TUNNEL_PREFIX, Flow, Opening
 from orchestrator.site import _firewalld
 
 ADDED_FILE = "firewall.json"

@@ -4,12 +4,12 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 
-from fsm._problems import REASONS, default_fix
+from fsm._problems import REASONS, Layer, default_fix
 from fsm.text import MAX_PROBLEMS, name_list
 from orchestrator.status._reasons import identified, problem_id, source_id
 from orchestrator.status.document import AcknowledgementStatus, ProblemStatus, RawStatus, ReasonCode, WarningStatus
 from orchestrator.status.host_reasons import fault_id, noted_faults
-from orchestrator.status.incidents import Incident, Layer, Reason
+from orchestrator.status.incidents import Incident, Reason
 
 
 def warning_id(warning: WarningStatus) -> str:

@@ -10,8 +10,8 @@ from fsm.shards import pool_name, shard_index, shard_label, shard_name
 from fsm.types import NOT_OBSERVED, RESTORED, SERVER_DOWN, SERVICE_DOWN, PoolState
 from orchestrator.status._names import name_summaries
 from orchestrator.status.document import Transition
+from orchestrator.status.host_reasons import failing_signals
 from orchestrator.status.units import duration
-from orchestrator.status.verdict import failing_signals
 
 BOOKKEEPING = frozenset({"PlanOutdated"})
 """Events that only update an edge's failover plan and do not affect traffic."""

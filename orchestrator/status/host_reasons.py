@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from fsm._problems import FAULTS, REASONS, UNLISTED, Level
+from fsm._problems import FAULTS, REASONS, UNLISTED, Layer, Level, Part
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, Shutdown
 from fsm.overlap import intersects, span
@@ -13,7 +13,7 @@ from orchestrator.status._certificates import expired_reasons
 from orchestrator.status._reasons import SITE, Scope, gateway_scope, problem_id, reason_for, source_id
 from orchestrator.status._servers import is_down
 from orchestrator.status.document import FaultStatus, GatewayStatus, HostStatus, PoolStatus, RawStatus, ReasonCode
-from orchestrator.status.incidents import Layer, Part, Reason
+from orchestrator.status.incidents import Reason
 from orchestrator.status.shards import by_shard
 from orchestrator.status.shared_faults import is_shut_down, shared_reasons
 

@@ -5,8 +5,9 @@ from typing import Any
 
 from fsm.health.uptime import totals
 from fsm.records import PoolRecord
-from fsm.records.outages import MAX_OUTAGES, NOT_OBSERVED, OUTAGE_TYPE, OVERDUE_MS, Checkpoint, Gaps, Outage
+from fsm.records.outages import MAX_OUTAGES, OUTAGE_TYPE, OVERDUE_MS, Checkpoint, Gaps, Outage
 from fsm.shards import pool_name, shard_index
+from fsm.types import NOT_OBSERVED
 from orchestrator.daemon.clock import iso
 from orchestrator.status.records import Reader
 from orchestrator.status.shards import shard_keys, spread_pools

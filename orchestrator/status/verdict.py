@@ -5,8 +5,7 @@ The input is the JSON of `orchestrator.status.view.status`, so the result is the
 
 from collections.abc import Iterator, Sequence
 
-from fsm._problems import OWNER, REASONS, condition_problem
-from fsm._problems import Level as Level
+from fsm._problems import OWNER, REASONS, Level, Part, condition_problem
 from fsm.health.served import UNSERVED, Availability, availability
 from fsm.shards import pool_name
 from fsm.text import name_list
@@ -36,18 +35,15 @@ from orchestrator.status.document import (
     Status,
     Verdict,
 )
-from orchestrator.status.host_reasons import DOWN as DOWN
-from orchestrator.status.host_reasons import HEALTHY_SIGNALS as HEALTHY_SIGNALS
-from orchestrator.status.host_reasons import failing_signals as failing_signals
-from orchestrator.status.host_reasons import gateway_problem as gateway_problem
 from orchestrator.status.host_reasons import (
+    gateway_problem,
     has_blocking_fault,
     has_condition,
     host_reasons,
     noted_faults,
     unused_ports,
 )
-from orchestrator.status.incidents import Incident, Part, Reason, fold
+from orchestrator.status.incidents import Incident, Reason, fold
 from orchestrator.status.labels import full_names, labels_of, short_names
 from orchestrator.status.service_probe import is_unproven, service_probe_reasons
 from orchestrator.status.shards import by_shard, spread_notes

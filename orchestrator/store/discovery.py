@@ -9,7 +9,6 @@ from fsm.ports import Clock
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.idle import IDLE_REREAD_S, Pace
-from orchestrator.store.known_members import FILE as FILE
 from orchestrator.store.known_members import KnownMembers
 from orchestrator.store.port import Store, StoreError
 

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from dataplane.errors import DataplaneError, KernelRefused, KernelTimeout, ProgramMissing
-from dataplane.nft.host_rules import NFT_COMMENT, RELOAD, Rule
+from dataplane.nft.host_rules import NFT_COMMENT, RELOAD, Rule, missing_rules
 from dataplane.nft.openings import Opening, Transit
 from orchestrator.site import _firewalld, firewall
 from orchestrator.site.setup import firewall_rules
@@ -119,7 +119,7 @@ async def test_a_rule_that_may_be_left_is_reported_and_does_not_keep_the_others(
 
 
 async def test_an_opening_stays_behind_the_operators_bans_and_only_it_is_removed(host):
-    (rule,) = firewall.missing_rules(host.listing(), [JOIN_PORT], forwarding=False)
+    (rule,) = missing_rules(host.listing(), [JOIN_PORT], forwarding=False)
     text = f"tcp dport 9443 accept {NFT_COMMENT}"
     host.rules = [BAN]
     for step, result in (((firewall.add, [rule]), None), ((firewall.restore,), [rule])):

@@ -14,6 +14,8 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.home import ADDRESSES, ISP, NETWORK, PUBLIC, SERVICE_HOST
 from bgplb_lab.topology import Service
 
+from dataplane.nft.host_rules import missing_rules
+from dataplane.nft.openings import Opening
 from orchestrator.site import firewall
 from tests.lab.home import home_lab
 from tests.wiring.box import need
@@ -117,18 +119,18 @@ def _enable_ufw(lab, host, folder: Path, openings):
     lab_links = "ufw route allow in on nat-a0; ufw route allow in on mgmt0;" if host == EDGE else ""
     confined(f"ufw --force reset; {lab_links} ufw --force enable")
     ruleset = lab.run_on(host, "nft", "--handle", "--stateless", "--terse", "list", "ruleset")
-    confined("; ".join(map(str, firewall.missing_rules(ruleset, openings, ufw_folder=settings, thorough=True))))
+    confined("; ".join(map(str, missing_rules(ruleset, openings, ufw_folder=settings, thorough=True))))
 
 
 def enable_gateway_ufw(lab, gateway, folder: Path):
-    _enable_ufw(lab, gateway, folder, [firewall.BFD, firewall.Opening("tcp", 3780, lan=f"{NETWORK}.0/24")])
+    _enable_ufw(lab, gateway, folder, [firewall.BFD, Opening("tcp", 3780, lan=f"{NETWORK}.0/24")])
 
 
 @contextmanager
 def ufw_lab(lab_id, folder: Path):
     need("ufw")
     with home_lab(lab_id, with_ipv6) as lab:
-        _enable_ufw(lab, EDGE, folder, [firewall.BFD, firewall.BGP, firewall.Opening("udp", 51820, 2)])
+        _enable_ufw(lab, EDGE, folder, [firewall.BFD, firewall.BGP, Opening("udp", 51820, 2)])
         for gateway in GATEWAYS:
             enable_gateway_ufw(lab, gateway, folder)
         yield lab

@@ -1,9 +1,11 @@
 """Every file in the repository follows the style rules."""
 
+import re
 from collections.abc import Callable
 
 import pytest
 
+from tests.compat.releases import RELEASES
 from tests.style import banned, programs, shape
 from tests.style.sources import LAB, PRODUCT, REPOSITORY, Finding, Source, report, sources, tracked_files
 
@@ -22,6 +24,12 @@ def test_product_and_lab_make_no_banned_calls() -> None:
 
 def test_only_listed_programs_are_started() -> None:
     check(programs.started_programs, *PRODUCT)
+
+
+def test_only_the_migrations_name_a_release() -> None:
+    release = re.compile(rf"(?<![\d.])({'|'.join(map(re.escape, RELEASES))})(?!\.?\d)")
+    naming = {source.path for source in sources(*PRODUCT) if release.search(source.text)}
+    assert {path.rpartition("/")[0] for path in naming} == {"orchestrator/migrations"}, sorted(naming)
 
 
 def test_tracked_files_contain_no_forbidden_words() -> None:

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 from pydantic import TypeAdapter
 
+from dataplane.nft.openings import Opening
 from orchestrator.cli.environment import environment
 from orchestrator.cli.setup._token_note import note_hidden_token
 from orchestrator.cli.setup.common import OpenFirewallOption, as_root
@@ -15,7 +16,6 @@ from orchestrator.cli.setup.token import DEFAULT_TTL, HAS_CLUSTER, join_command,
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.fields import ENDPOINT_RULE, Endpoint
-from orchestrator.site.firewall import Opening
 from orchestrator.site.join.client import JoinClient
 from orchestrator.site.server import LABEL_COMMAND, Server
 from orchestrator.site.setup.host import parse_unicast

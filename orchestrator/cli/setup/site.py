@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from fsm._problems import Level
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.run.join_endpoint import serve
 from orchestrator.cli.run.sync import sync
@@ -18,7 +19,6 @@ from orchestrator.cli.show.status_tables import show
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
-from orchestrator.status.verdict import Level
 
 HEALTHY_TIMEOUT_S = 60
 

@@ -7,13 +7,13 @@ from typing import Annotated
 
 import typer
 
+from fsm._problems import Level
 from orchestrator.cli.environment import ConfigOption, SocketOption, environment
 from orchestrator.cli.output import Format, OutputOption, print_structured
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
 from orchestrator.status.document import Status
-from orchestrator.status.verdict import Level
 
 REFRESH_INTERVAL_S = 1.0
 """Polling interval of --watch and --wait."""

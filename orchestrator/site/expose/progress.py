@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec import convert
 
-from fsm._problems import FaultKind
+from fsm._problems import FaultKind, Level
 from fsm._reasons import FILTERS_PENDING
 from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
@@ -24,9 +24,10 @@ from orchestrator.status._optional import is_off
 from orchestrator.status._resets import SESSION_FAULTS
 from orchestrator.status._servers import is_gone
 from orchestrator.status.document import EdgeStatus, FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
+from orchestrator.status.host_reasons import gateway_problem
 from orchestrator.status.shards import by_shard, spread_notes
 from orchestrator.status.survival import reaches_a_gateway
-from orchestrator.status.verdict import UNCHECKED, UNPROVEN, Level, gateway_problem, verdict
+from orchestrator.status.verdict import UNCHECKED, UNPROVEN, verdict
 
 SAVED = "the change is saved in the manifest folder, and takes effect without this command; 'bgplb status' shows it"
 POLL_S = 0.5

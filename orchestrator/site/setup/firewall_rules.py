@@ -12,30 +12,28 @@ from dataplane.host._uplinks import default_devices
 from dataplane.host.networks import host_networks
 from dataplane.nft._commands import typed_command
 from dataplane.nft.firewall import Firewall
-from dataplane.nft.host_rules import unmarked
-from dataplane.nft.openings import Flow
+from dataplane.nft.host_rules import Rule, missing_rules, unmarked
+from dataplane.nft.openings import Flow, Opening
 from orchestrator.agents.path.filters import closed_ports
 from orchestrator.agents.path.layout import Port
 from orchestrator.site import _firewalld, firewall, firewall_service, systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.server import read_server
 
-_Traffic = TypeVar("_Traffic", bound=firewall.Opening | Flow)
+_Traffic = TypeVar("_Traffic", bound=Opening | Flow)
 _NOT_PERSISTENT = "A reboot clears nft and iptables rules, so also add them to your firewall's configuration."
 
 
-def sync_openings(lan_address: str) -> list[firewall.Opening]:
+def sync_openings(lan_address: str) -> list[Opening]:
     """Return the port of conntrack sync, for the LAN in which this gateway has that address.
 
     Nothing listens there until a pool has a session address. `bgplb expose` runs on the server, and could not open it.
     """
     lans = (each.prefix for each in host_networks(routes=False) if each.address == lan_address)
-    return [firewall.Opening("tcp", SYNC_PORT, version=6 if ":" in lan else 4, lan=lan) for lan in lans]
+    return [Opening("tcp", SYNC_PORT, version=6 if ":" in lan else 4, lan=lan) for lan in lans]
 
 
-async def check_firewall(
-    env: SetupEnv, openings: Sequence[firewall.Opening | Flow], *, add: bool, tunnels: bool = True
-) -> bool:
+async def check_firewall(env: SetupEnv, openings: Sequence[Opening | Flow], *, add: bool, tunnels: bool = True) -> bool:
     """Report the firewall rules that this host lacks or, with `add`, add them. Returns False if any remain missing.
 
     A host with `tunnels` must also forward to and from them.
@@ -44,7 +42,7 @@ async def check_firewall(
     openings = with_devices(env.etc, openings)
     if add:
         await _add_rules(env, openings, tunnels)
-    elif rules := firewall.missing_rules(await firewall.list_ruleset(), openings, forwarding=tunnels):
+    elif rules := missing_rules(await firewall.list_ruleset(), openings, forwarding=tunnels):
         head = "\nThis host's firewall blocks bgplb. Run these commands, or repeat this one with --open-firewall:"
         env.report("\n    ".join([head, *(typed_command(unmarked(rule)) for rule in rules)]))
         if not all(rule.persistent for rule in rules):
@@ -61,9 +59,7 @@ def with_devices(etc: Path, openings: Sequence[_Traffic]) -> list[_Traffic]:
     def devices(lan: str) -> tuple[str, ...]:
         return tuple(sorted({each.device for each in networks if each.prefix == lan} or uplinks))
 
-    return [
-        replace(each, arrives_on=devices(each.lan)) if isinstance(each, firewall.Opening) else each for each in openings
-    ]
+    return [replace(each, arrives_on=devices(each.lan)) if isinstance(each, Opening) else each for each in openings]
 
 
 def commands_to_open(address: str, port: int) -> list[str]:
@@ -77,18 +73,18 @@ def commands_to_open(address: str, port: int) -> list[str]:
     return [fault.fix for fault in closed_ports(rules, [wanted])]
 
 
-def report_legacy_firewall(env: SetupEnv, openings: Sequence[firewall.Opening | Flow], *, tunnels: bool = True) -> None:
+def report_legacy_firewall(env: SetupEnv, openings: Sequence[Opening | Flow], *, tunnels: bool = True) -> None:
     if commands := firewall.legacy_commands(openings, forwarding=tunnels):
         head = "bgplb cannot check or open iptables-legacy. If it drops packets, as under Docker, run on the host:"
         env.report("\n    ".join([head, *commands]))
         env.report(_NOT_PERSISTENT)
 
 
-async def _add_rules(env: SetupEnv, openings: Sequence[firewall.Opening | Flow], tunnels: bool) -> None:
-    async def add(etc: Path) -> list[firewall.Rule]:
+async def _add_rules(env: SetupEnv, openings: Sequence[Opening | Flow], tunnels: bool) -> None:
+    async def add(etc: Path) -> list[Rule]:
         added = [*await firewall.reopen(etc), *await firewall.move_behind_ufw_rules(etc)]
         ruleset = await firewall.list_ruleset()
-        rules = firewall.missing_rules(ruleset, openings, forwarding=tunnels, ufw_folder=firewall.UFW, thorough=True)
+        rules = missing_rules(ruleset, openings, forwarding=tunnels, ufw_folder=firewall.UFW, thorough=True)
         if rules := await _firewalld.lasting(rules, ruleset, openings):
             await firewall.add(etc, rules)
         return added + rules

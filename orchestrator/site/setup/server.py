@@ -10,7 +10,7 @@ from ipaddress import ip_address
 
 from dataplane._kernel_needs import EDGE
 from dataplane.host import atomic_file
-from dataplane.nft.openings import EGRESS_PROBES
+from dataplane.nft.openings import EGRESS_PROBES, Opening
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
 from orchestrator.config._etcd_service import etcd_journal
@@ -24,7 +24,7 @@ from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd.members import await_member
 from orchestrator.site.etcd.settings import CLIENT_PORT, PEER_PORT
 from orchestrator.site.etcd.users import root_access
-from orchestrator.site.firewall import BFD, BGP, Opening
+from orchestrator.site.firewall import BFD, BGP
 from orchestrator.site.gateway_lists import valid_manifests
 from orchestrator.site.generate import SitePlan, read
 from orchestrator.site.join.client import JoinClient

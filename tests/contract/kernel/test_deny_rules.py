@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from dataplane.nft.host_rules import missing_rules
 from fsm.records.forwarding import PortMapping
 from orchestrator.doctor.conflicts import check_docker_order
 from orchestrator.site import firewall
@@ -79,7 +80,7 @@ def served(site):
 
 async def open_firewall(site, host):
     ruleset = await firewall.list_ruleset(site.hosts[host])
-    rules = firewall.missing_rules(ruleset, (), ufw_folder=site.ufw, thorough=True)
+    rules = missing_rules(ruleset, (), ufw_folder=site.ufw, thorough=True)
     await firewall.add(site.ufw.parent, rules, site.hosts[host])
     return rules
 
@@ -129,7 +130,7 @@ async def test_restored_rules_follow_the_deny_rules_of_the_reloaded_firewall(sit
 
 async def test_rules_are_added_before_docker_sets_its_drop_policy(site):
     configure(site, "edge", DOCKER)
-    assert firewall.missing_rules(await firewall.list_ruleset(site.hosts["edge"]), ()) == []
+    assert missing_rules(await firewall.list_ruleset(site.hosts["edge"]), ()) == []
     assert len(await check_docker_order(site.hosts["edge"])) == 1
     await open_firewall(site, "edge")
     assert await check_docker_order(site.hosts["edge"]) == []

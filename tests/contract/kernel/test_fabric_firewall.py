@@ -8,6 +8,7 @@ import shutil
 
 import pytest
 
+from dataplane.nft.host_rules import missing_rules
 from dataplane.nft.openings import EGRESS_PROBES, fabric_traffic
 from orchestrator.config.egress import Egress
 from orchestrator.doctor._egress import check_firewall
@@ -36,7 +37,7 @@ COUNTS = {"compute": {"nftables": 3, "iptables": 4}, "gateway": {"nftables": 3, 
 
 async def missing(namespace, role):
     ruleset = await firewall.list_ruleset(namespace)
-    return firewall.missing_rules(ruleset, TRAFFIC[role], forwarding=False, thorough=True)
+    return missing_rules(ruleset, TRAFFIC[role], forwarding=False, thorough=True)
 
 
 @pytest.mark.parametrize("role", TRAFFIC)

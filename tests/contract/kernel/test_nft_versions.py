@@ -15,6 +15,7 @@ from dataplane.nft._owned import OwnedTable
 from dataplane.nft._path_table import for_edge
 from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.forwarding import forward_rules
+from dataplane.nft.host_rules import missing_rules
 from dataplane.nft.named_maps import has_maps
 from dataplane.nft.rules import transaction
 from dataplane.nft.spread import spread_rules
@@ -150,10 +151,10 @@ async def test_the_old_nft_still_checks_and_opens_the_firewall_and_doctor_names_
     [finding] = await check_unreadable_rules(None, namespace)
     assert "newer nft wrote in table inet other" in str(finding)
     assert await Nft(namespace).conflicts(MarkUsage(frozenset({0x10}), 0x70, frozenset({"bgplb-e0"})))
-    rules = firewall.missing_rules(await firewall.list_ruleset(namespace), ())
+    rules = missing_rules(await firewall.list_ruleset(namespace), ())
     assert rules
     await firewall.add(tmp_path, rules, namespace)
-    assert not firewall.missing_rules(await firewall.list_ruleset(namespace), ())
+    assert not missing_rules(await firewall.list_ruleset(namespace), ())
     assert await firewall.remove_added(tmp_path, namespace) == []
     with pytest.raises(program.UnreadableTable, match="table inet other: install nftables"):
         await program.load("inet other", "add chain inet other c\n", namespace)

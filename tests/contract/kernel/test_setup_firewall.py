@@ -10,10 +10,12 @@ import msgspec
 import pytest
 
 from dataplane.nft.firewall import redirected_port
+from dataplane.nft.host_rules import Rule, missing_rules
+from dataplane.nft.openings import Opening
 from dataplane.nft.ufw import shadowed_rules
 from orchestrator.daemon.clock import BootClock
 from orchestrator.site import firewall, firewall_service
-from orchestrator.site.firewall import BFD, BGP, Opening
+from orchestrator.site.firewall import BFD, BGP
 from tests.contract.kernel.conftest import inside
 from tests.contract.kernel.forward_path import SERVICES, forward_path
 from tests.contract.kernel.test_ufw import DOCKER
@@ -36,15 +38,15 @@ async def test_firewall_openings_are_added_once_and_removed(make_namespace, tmp_
     openings = Opening("tcp", 7443), Opening("udp", 51820, 8), BGP, BFD
     async with forward_path(make_namespace) as site:
         edge = site.hosts["edge"]
-        assert firewall.missing_rules(await firewall.list_ruleset(edge), openings) == []
+        assert missing_rules(await firewall.list_ruleset(edge), openings) == []
         site.run("edge", FIREWALLS[kind])
         assert site.connect(SERVICES[:1]) == 0
         before = await firewall.list_ruleset(edge)
-        rules = firewall.missing_rules(before, openings)
+        rules = missing_rules(before, openings)
         assert len(rules) == (2 if kind == "Docker" else 6)
         await firewall.add(tmp_path, rules, edge)
         await site.served()
-        assert firewall.missing_rules(await firewall.list_ruleset(edge), openings) == []
+        assert missing_rules(await firewall.list_ruleset(edge), openings) == []
         assert await firewall.remove_added(tmp_path, edge) == []
         assert await firewall.list_ruleset(edge) == before
 
@@ -57,7 +59,7 @@ async def test_firewall_openings_are_restored_once_after_a_reload(make_namespace
     async with forward_path(make_namespace) as site:
         edge = site.hosts["edge"]
         site.run("edge", FIREWALLS[kind])
-        rules = firewall.missing_rules(await firewall.list_ruleset(edge), openings)
+        rules = missing_rules(await firewall.list_ruleset(edge), openings)
         await firewall.add(tmp_path, rules, edge)
         assert await firewall.restore(tmp_path, edge) == []
         site.run("edge", "nft flush ruleset; ip link delete docker0 2>/dev/null || true")
@@ -72,20 +74,20 @@ async def test_firewall_openings_are_restored_once_after_a_reload(make_namespace
             watch.cancel()
         # A firewall that is loaded by several commands may get its rules back in several passes.
         assert sorted(logged) == sorted(f"restored: {rule}" for rule in rules)
-        assert firewall.missing_rules(await firewall.list_ruleset(edge), openings) == []
+        assert missing_rules(await firewall.list_ruleset(edge), openings) == []
         assert await firewall.close(tmp_path, edge) == []
         assert await firewall.restore(tmp_path, edge) == []
-        assert firewall.missing_rules(await firewall.list_ruleset(edge), openings) == rules
+        assert missing_rules(await firewall.list_ruleset(edge), openings) == rules
         assert await firewall.reopen(tmp_path, edge) == rules
-        assert firewall.missing_rules(await firewall.list_ruleset(edge), openings) == []
+        assert missing_rules(await firewall.list_ruleset(edge), openings) == []
 
 
 async def test_firewall_rule_accepting_one_private_range_does_not_cover_a_tunnel_range_outside_it(namespace):
     chain = "type filter hook input priority 0; policy drop; ip saddr 10.0.0.0/8 accept;"
     inside(namespace, "nft", f"table inet own {{ chain in {{ {chain} }}; }}")
     ruleset = await firewall.list_ruleset(namespace)
-    assert firewall.missing_rules(ruleset, [BFD]) == []
-    assert len(firewall.missing_rules(ruleset, [replace(BFD, tunnel_range="172.29.0.0/16")])) == 1
+    assert missing_rules(ruleset, [BFD]) == []
+    assert len(missing_rules(ruleset, [replace(BFD, tunnel_range="172.29.0.0/16")])) == 1
 
 
 async def test_firewall_cleanup_keeps_an_operators_rule_for_the_same_port(namespace, tmp_path):
@@ -93,7 +95,7 @@ async def test_firewall_cleanup_keeps_an_operators_rule_for_the_same_port(namesp
         unavailable("needs iptables")
     inside(namespace, "iptables", "-P", "INPUT", "DROP")
     await firewall.add(
-        tmp_path, firewall.missing_rules(await firewall.list_ruleset(namespace), [Opening("tcp", 7443)]), namespace
+        tmp_path, missing_rules(await firewall.list_ruleset(namespace), [Opening("tcp", 7443)]), namespace
     )
     inside(namespace, "sh", "-c", "iptables -F; iptables -A INPUT -p tcp --dport 7443 -j ACCEPT")
     assert await firewall.remove_added(tmp_path, namespace) == []
@@ -113,9 +115,7 @@ async def test_a_later_ufw_route_deny_takes_effect(make_namespace, tmp_path, mon
             site.run("edge", f"unshare --mount sh -ec {shlex.quote(f'{mounts}; {script}')}")
 
         confined("ufw --force enable")
-        await firewall.add(
-            tmp_path, firewall.missing_rules(await firewall.list_ruleset(edge), (), ufw_folder=settings), edge
-        )
+        await firewall.add(tmp_path, missing_rules(await firewall.list_ruleset(edge), (), ufw_folder=settings), edge)
         await site.served()
         confined(f"ufw route deny to {SERVICES[0]}; ufw reload")
         assert (site.connect(SERVICES[:1]), site.connect(SERVICES[1:2])) == (0, 1)
@@ -127,9 +127,7 @@ async def test_a_later_ufw_route_deny_takes_effect(make_namespace, tmp_path, mon
         (shadowed,) = shadowed_rules(await firewall.list_ruleset(edge))
         assert SERVICES[0] in shadowed
 
-        old = firewall.Rule(
-            "ufw", ("route", "prepend", "allow", "out"), ("route", "delete", "allow", "out", "on", "bgplb-+")
-        )
+        old = Rule("ufw", ("route", "prepend", "allow", "out"), ("route", "delete", "allow", "out", "on", "bgplb-+"))
         (tmp_path / firewall.ADDED_FILE).write_bytes(msgspec.json.encode([old]))
         real_run = firewall.run
 
@@ -180,5 +178,5 @@ async def test_firewall_setup_proposes_ip6tables_rules_for_an_ipv6_forward_drop_
         unavailable("needs iptables")
     async with forward_path(make_namespace) as site:
         site.run("edge", "ip6tables -P FORWARD DROP")
-        rules = firewall.missing_rules(await firewall.list_ruleset(site.hosts["edge"]), ())
+        rules = missing_rules(await firewall.list_ruleset(site.hosts["edge"]), ())
     assert [rule.program for rule in rules] == ["ip6tables"] * 2

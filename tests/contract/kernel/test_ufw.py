@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from dataplane.host.namespace import in_namespace
+from dataplane.nft.host_rules import missing_rules
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.path.layout import Port
 from orchestrator.site import firewall
@@ -102,9 +103,7 @@ async def test_a_container_opens_and_closes_the_firewall_without_its_manager(mak
             assert await firewall.open_in_kernel(tmp_path, [firewall.BFD], namespace) == ([], [])
             await site.served()
             assert await firewall.close(tmp_path, namespace) == []
-            assert (
-                firewall.missing_rules(await firewall.list_ruleset(namespace), [firewall.BFD], has_ufw=False) == added
-            )
+            assert missing_rules(await firewall.list_ruleset(namespace), [firewall.BFD], has_ufw=False) == added
 
 
 @pytest.mark.skipif(not Path("/proc/net/ip_tables_names").exists(), reason="the kernel lacks iptables-legacy")

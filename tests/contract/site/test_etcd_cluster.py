@@ -25,6 +25,7 @@ from orchestrator.store import discovery
 from orchestrator.store.connect import open_store, read_credentials
 from orchestrator.store.etcd.cluster import open_cluster
 from orchestrator.store.etcd.ports import members_at_peer_port, tls_context
+from orchestrator.store.known_members import FILE
 from orchestrator.store.schema.keys import Keys
 from tests.compat import releases
 from tests.contract.site.members import WAIT_S, LoopbackSite
@@ -169,7 +170,7 @@ async def read_as_agent(etcd: Etcd, state_dir: Path) -> None:
     store = open_store(etcd, clock)
     task = asyncio.create_task(discovery.follow_members(store, state_dir, clock, lambda *_, **__: None))
     try:
-        await asyncio.to_thread(wait_for, "the member list", lambda: next(state_dir.glob(discovery.FILE), None), WAIT_S)
+        await asyncio.to_thread(wait_for, "the member list", lambda: next(state_dir.glob(FILE), None), WAIT_S)
         await store.get(KEYS.meta)
     finally:
         task.cancel()
