@@ -139,6 +139,8 @@ def _edge_renewed(record: PoolRecord, view: PoolView) -> Event | None:
         return None
     if names := renewed_edges(record, view):
         return Event(E.EDGE_RENEWED, f"{', '.join(names)}: new edge or state lost", record.owner, targets=names)
+    if names := _edges_ahead_by_revision(record, view):
+        return Event(E.EDGE_RENEWED, f"{', '.join(names)} has a command from before the restore", targets=names)
     if may_diverge(view) and record.state != S.TERMINATING:
         names = split.edges_needing_command(record, view)
         return Event(E.EDGE_RENEWED, f"{', '.join(names)} must accept commands again", targets=names) if names else None
@@ -146,6 +148,15 @@ def _edge_renewed(record: PoolRecord, view: PoolView) -> Event | None:
     if ahead and (record.state == S.TERMINATING or all_edges_fresh(view)):
         return Event(E.EDGE_RENEWED, f"{', '.join(ahead)} ahead of the store", targets=ahead)
     return None
+
+
+def _edges_ahead_by_revision(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
+    """Return the edges that hold the pool's epoch at a revision which the store has not given to its command.
+
+    A restored store counts its revisions anew, so they would reject every change within that epoch, such as of plans.
+    """
+    current = (name for name, report in view.edge_reports.items() if report.epoch == record.epoch)
+    return tuple(n for n in current if n in view.commands and view.edge_reports[n].revision > view.commands[n][1])
 
 
 def renewed_edges(record: PoolRecord, view: PoolView) -> tuple[str, ...]:

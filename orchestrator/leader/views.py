@@ -217,11 +217,13 @@ class ViewBuilder:
     def _rate_limited(self, record: PoolRecord, edge: str, report: EdgePoolReport, now: float) -> EdgePoolReport | None:
         """Return an edge's pool report, rate-limited so that the edge cannot cause a flood of etcd writes.
 
-        An epoch higher than that of the pool's `record` causes new commands for all edges; over the rate limit, None is
+        An epoch or revision ahead of the store causes new commands for all edges; over the rate limit, None is
         returned. An outage longer than the recorded one adds a history entry; over the limit, the outage is left out.
         """
         epoch, outage_ms = highest_reported(report), report.outage_estimate_ms or 0.0
-        if epoch > record.epoch and not self._admit((record.id, edge, "number"), epoch, now):
+        command = self._cache.edge_commands(record.id, [edge]).get(edge)
+        is_ahead = epoch > record.epoch or (command is not None and report.revision > command[1])
+        if is_ahead and not self._admit((record.id, edge, "number"), epoch, now):
             return None
         recorded_ms = record.last_move.get("outage_estimate_ms", 0.0)
         longer = isinstance(recorded_ms, float | int) and outage_ms > recorded_ms

@@ -189,3 +189,13 @@ def test_deletion_in_a_restored_store_supersedes_the_edges_epoch() -> None:
     world.run(2.0)
     assert world.forgotten
     assert world.edges["edge-1"].routed_to is None
+
+
+def test_edge_that_outlived_a_restore_accepts_changes_although_revisions_start_again() -> None:
+    world = ModelWorld(("gw-a", "gw-b"), ("edge-1",))
+    world.revision = 1000
+    world.run(1)
+    world.revision, world.desired_revision = 1, dict.fromkeys(world.desired_revision, 1)
+    world.power_cut("gw-b")
+    world.run(1)
+    assert not world.machine.plan and world.edges["edge-1"].report.armed_plan is None
