@@ -432,8 +432,8 @@ class EIPPoolSpec(Manifest):
     )
     failover: Literal["Automatic", "PerEdge", "Manual"] = setting(
         "Automatic",
-        "PerEdge: each of several edges fails over by itself, even beside a leader, so they may use different gateways; "
-        "not with sessionAddresses or egress. "
+        "PerEdge: each of several edges fails over by itself, even beside a leader, so they may use different "
+        "gateways; not with sessionAddresses or egress. "
         "Manual: only `bgplb pool move`, a drain or its gateway's orderly shutdown moves the pool, no failure",
         allowed="Automatic, PerEdge or Manual",
     )
