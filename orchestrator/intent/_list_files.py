@@ -22,10 +22,11 @@ MAX_FILE_BYTES = 8 << 20
 IF_COMPLETE = "if it is complete, add the last line '# EOF'"
 _LINE_END = re.compile(r"\r\n?")
 _COMMENT = re.compile(r"[#;].*")
-_COLUMN = re.compile(r";(?<=[0-9a-fA-F:];)(?=\d+\.\d+\.\d+\.\d|[0-9a-fA-F]{4}:)")
-"""A semicolon directly between two addresses comes from a spreadsheet, and starts no comment."""
-_LENGTH_COLUMN = re.compile(r'"?[0-9.]+\.0"?;"?/?([89]|[12][0-9]|3[01])"?;*')
-"""Likewise between a network and its prefix length, if all lines are like that."""
+_COLUMN = re.compile(r';(?<=[0-9a-fA-F:"];)[;"]*?(?="?(\d+\.\d+\.\d+\.\d|[0-9a-fA-F]{4}:))')
+"""Semicolons directly between two addresses, quoted or not, come from a spreadsheet, and start no comment."""
+_LENGTH_COLUMN = re.compile(r'"?([0-9a-fA-F.:]+)"?;"?/?([89]|[1-9][0-9]{1,2})"?(;.*)?')
+"""Likewise between a network and its prefix length, if all rows are like that."""
+_ROW = re.compile(r'^[ \t"]*[0-9a-fA-F].*', re.MULTILINE)
 _PLACE = re.compile(r"([A-Z]{2}|None)?,([A-Z]{2}-[A-Z0-9]{1,3}|None)?|None", re.IGNORECASE)
 """The country and the region, which follow the prefix in a geofeed (RFC 8805). DigitalOcean writes None if unknown."""
 _GEOFEED_HEADER = re.compile("ip[ _]prefix", re.IGNORECASE)
@@ -93,7 +94,7 @@ def parse_list(source: str, data: bytes) -> ListFile:
     text = _text(data)
     if text.lstrip().startswith("<"):
         raise ValueError("is a web page; download the list itself, as plain text, CSV or JSON")
-    if ";" in text and all(map(_LENGTH_COLUMN.fullmatch, text.split())):
+    if ";" in text and _has_length_column(text):
         raise ValueError("has prefix lengths after ';', which starts a comment; write them as in 203.0.113.0/24")
     entries = _entries(text, _listed, is_file=True)
     ranges = _within_limits(Ranges.merging(entries))
@@ -111,6 +112,20 @@ def _text(data: bytes) -> str:
         raise ValueError(f"{size}; a list may have {MAX_RANGES:,} ranges")
     # Comments may be in any encoding, and joined files have a byte order mark each.
     return _LINE_END.sub("\n", decode(data, errors="replace").replace("\ufeff", ""))
+
+
+def _has_length_column(text: str) -> bool:
+    """Whether each row is NETWORK;LENGTH, and reading the length as a comment would lose addresses."""
+    loses_addresses = False
+    for row in _ROW.finditer(text):
+        if not (columns := _LENGTH_COLUMN.fullmatch(row[0].strip())):
+            return False
+        try:
+            _, first, last = parse_range(f"{columns[1]}/{columns[2]}")
+        except ValueError:
+            return False
+        loses_addresses |= first != last
+    return loses_addresses
 
 
 def _has_end_mark(text: str) -> bool:

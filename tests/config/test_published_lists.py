@@ -112,6 +112,12 @@ def test_geofeeds_and_json_lines_are_read(read, text):
         ("192.0.2.1,,,192.0.2.9\n", "how to select a column"),
         ("192.0.2.0,24\n", "how to select a column"),
         ("192.0.2.0;24\r\n198.51.100.0;25\r\n", "prefix lengths after ';'"),
+        ("# network;length\n192.0.2.128;25;main office\n198.51.100.7;32;\n", "prefix lengths after ';'"),
+        ('"2001:db8::";"48"\n;\n# EOF\n', "prefix lengths after ';'"),
+        ('"192.0.2.1";"192.0.2.9"\r\n', "how to select a column"),
+        ('"192.0.2.0";"255.255.255.0"\r\n', "how to select a column"),
+        ('"2001:db8::";"";"2001:db8::ffff"\r\n', "how to select a column"),
+        ("192.0.2.1;;192.0.2.9\n", "how to select a column"),
     ],
     ids=lambda value: str(value)[:30],
 )
@@ -122,3 +128,8 @@ def test_a_cut_or_unknown_file_is_refused(read, content, error):
 
 def test_a_number_after_a_semicolon_is_a_comment_unless_all_are_prefix_lengths(read):
     assert read("192.0.2.0;24\n192.0.2.7;12\n") == ["192.0.2.0/32", "192.0.2.7/32"]
+    assert read("192.0.2.7;32\n") == ["192.0.2.7/32"]
+
+
+def test_a_semicolon_still_starts_a_comment_that_names_an_address(read):
+    assert read(';192.0.2.1\n;;"192.0.2.3"\n192.0.2.7 ; 192.0.2.9\n"192.0.2.7";"was 192.0.2.9"\n') == ["192.0.2.7/32"]
