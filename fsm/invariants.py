@@ -186,7 +186,8 @@ def check_plan_chain(command: EdgePool, *, rotating: bool = False) -> list[str]:
     """Check the pre-authorised failovers in an edge's routing command, and return the violations of invariant S2.
 
     Each must start from the preceding epoch, set a higher one, and target a gateway that is neither the owner nor an
-    earlier target. In a `rotating` chain, it need only differ from the one before.
+    earlier target. In a `rotating` chain, it need only differ from the one before. A fallback may end with the
+    owner.
     """
     violations: list[str] = []
     base, used = command.epoch, {command.owner}
@@ -196,7 +197,8 @@ def check_plan_chain(command: EdgePool, *, rotating: bool = False) -> list[str]:
             violations.append(f"{where} stands on {plan.base}, the number before it is {base}")
         if plan.epoch <= plan.base:
             violations.append(f"{where} is not above {plan.base}")
-        if plan.target in used:
+        is_way_back = plan in command.fallback[1:][-1:] and plan.target == command.owner
+        if plan.target in used and not is_way_back:
             violations.append(f"{where} names a gateway that had its turn")
         base, used = plan.epoch, {plan.target} if rotating else used | {plan.target}
     return violations

@@ -123,7 +123,9 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
         command = edge_pool(record, spec)
         if len(group.edges) > 1 and not spec.may_split_in(group):
             # Edges that act on their own could disagree, so they do that only for want of a leader.
-            command = replace(command, plan=(), fallback=command.plan if spec.may_diverge else ())
+            has_fallback = command.plan and spec.may_diverge
+            fallback = plan_chain((*command.plan, *record.reserve), command.epoch) if has_fallback else ()
+            command = replace(command, plan=(), fallback=fallback)
         elif group.independent_edges and record.state not in (S.PENDING, S.HELD, S.TERMINATING):
             # Also during a move: if the leader is lost now, these edges outlive it and get no further command.
             command = replace(command, plan=plan_chain((*record.plan, *record.reserve), command.epoch))

@@ -93,7 +93,7 @@ def _plan_outdated(record: PoolRecord, view: PoolView) -> Event | None:
     if not (fresh_edges(view) if may_diverge(view) else all_edges_fresh(view)) or view.control_plane_degraded:
         return None
     targets = plan_targets(record, view)
-    reserve, armed = split.reserve_targets(record, view, targets), (*record.plan, *record.reserve)
+    reserve, armed = split.reserve_targets(record, view, targets), split.armed_plans(record, view.group)
     is_current = plan_chain(armed, record.epoch) == armed
     if is_current and (*targets, *reserve) == tuple(plan.target for plan in armed):
         return None

@@ -13,8 +13,8 @@ from itertools import cycle, islice
 
 from fsm.health.gateway import FORWARDING, UNREACHABLE, GatewayView
 from fsm.health.local_traffic import loses_endpoints
-from fsm.pool.view import PoolView, fresh_edges, may_split
-from fsm.records import Condition, EdgeGatewaySpec, EdgePoolReport, PoolRecord, PoolSpec
+from fsm.pool.view import PoolView, fresh_edges, may_diverge, may_split
+from fsm.records import Condition, EdgeGatewaySpec, EdgePoolReport, Plan, PoolRecord, PoolSpec
 from fsm.types import MAX_REPORT_LAG_MS
 
 EDGES_SPLIT = "EdgesSplit"
@@ -26,9 +26,14 @@ RECONNECTED_S = 30.0
 def reserve_targets(record: PoolRecord, view: PoolView, targets: tuple[str, ...]) -> tuple[str, ...]:
     """Return the gateways for the plans after those for `targets`, which carry an edge through a long loss of etcd.
 
-    They take turns, including the owner and those that are down now. The edge skips any that does not reply.
+    For independent edges they take turns, including the owner and those that are down now. The edge skips any that
+    does not reply. A fallback ends with the owner, which the edge may have left for a brief fault of its own path.
     """
-    if view.group is None or not view.group.independent_edges or not may_split(view) or record.owner is None:
+    if view.group is None or record.owner is None or not may_diverge(view):
+        return ()
+    if not may_split(view):
+        return (record.owner,) if targets else ()
+    if not view.group.independent_edges:
         return ()
     placement = view.placement
     barred = placement.excluded.union(name for name, each in view.gateways.items() if each.unsupported)
@@ -38,6 +43,12 @@ def reserve_targets(record: PoolRecord, view: PoolView, targets: tuple[str, ...]
     rotation = (*standbys, record.owner) if record.owner not in barred else standbys
     turns = cycle(rotation if standbys else ())
     return tuple(islice(turns, len(targets), len(targets) + RESERVE_PLANS))
+
+
+def armed_plans(record: PoolRecord, group: EdgeGatewaySpec | None) -> tuple[Plan, ...]:
+    """Return the pool's plans and their reserve. Only independent edges keep a reserve that follows no plan."""
+    has_reserve = record.plan or (group is not None and group.independent_edges)
+    return (*record.plan, *record.reserve) if has_reserve else ()
 
 
 def chosen_in_absence(record: PoolRecord, view: PoolView) -> GatewayView | None:

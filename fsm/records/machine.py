@@ -154,7 +154,7 @@ class PoolRecord:
     placement_host: str = ""
     """The host of that backend. After a change of target it is the old one, until the pool has joined the others."""
     reserve: tuple[Plan, ...] = ()
-    """Plans that continue `plan`, for independent edges. They count only as far as they follow from `epoch`."""
+    """Plans that continue `plan`, for several edges. They count only as far as they follow from `epoch`."""
     home: Home | None = None
     """None if it was written by a release that knows no LANs."""
     backends: BackendStatus | None = None

@@ -138,6 +138,12 @@ def test_invariant_check_reports_invalid_failover_plan_chains(plan: tuple[Plan, 
     assert check_plan_chain(replace(COMMAND, plan=plan)) == complaints
 
 
+@pytest.mark.parametrize(("targets", "is_valid"), [("ba", True), ("bca", True), ("a", False), ("bac", False)])
+def test_only_the_last_of_several_fallback_plans_may_name_the_owner(targets: str, is_valid: bool) -> None:
+    plans = tuple(Plan(f"gw-{target}", base + 1, base) for base, target in enumerate(targets, COMMAND.epoch))
+    assert (check_plan_chain(replace(COMMAND, fallback=plans)) == []) == is_valid
+
+
 def test_invariant_check_reports_a_reserved_epoch_used_for_another_gateway() -> None:
     plans = [Plan("gw-b", 6, 5), Plan("gw-c", 7, 6)]
     moved = entry(1, S.FAILURE_DETECTED, 6, "gw-a", "gw-b")

@@ -227,7 +227,7 @@ def test_fallback_names_a_standby_that_only_one_edge_reaches():
     world.link_cut("edge-1", "gw-b")
     world.power_on("gw-b")
     world.run(5)
-    assert [plan.target for plan in world.desired["edge", "edge-2"].fallback] == ["gw-b"]
+    assert [plan.target for plan in world.desired["edge", "edge-2"].fallback] == ["gw-b", "gw-a"]
 
 
 def test_edge_is_not_called_back_before_a_returning_one_can_report_the_same_failover():

@@ -9,7 +9,7 @@ from fsm.invariants import check_epoch_owners
 from fsm.keys import CounterKey
 from fsm.pool.actions import MAX_RECORDED_PLANS
 from fsm.pool.core import handle
-from fsm.pool.desired import EDGE
+from fsm.pool.desired import EDGE, pool_desired
 from fsm.pool.evaluate import next_event
 from fsm.pool.events import Event, PoolEvent
 from fsm.pool.selection import PLAN_CHAIN_LENGTH
@@ -123,7 +123,14 @@ def test_multi_edge_pool_has_only_a_fallback_by_default() -> None:
     world = settled(edges=("edge-1", "edge-2"))
     world.run(5)
     assert chain(world) == [("gw-b", 2, 1)] and edge_plans(world) == ()
-    assert world.desired["edge", "edge-2"].fallback == world.machine.plan
+    assert world.desired["edge", "edge-2"].fallback == (Plan("gw-b", 2, 1), Plan("gw-a", 3, 2))
+
+
+def test_fallback_has_no_way_back_without_a_standby_or_on_hold() -> None:
+    world = settled(edges=("edge-1", "edge-2"))
+    record, group = world.machine, world.group
+    for changed in (replace(record, plan=()), replace(record, state=S.HELD)):
+        assert pool_desired(changed, world.spec, group)["edge", "edge-2"].fallback == ()
 
 
 def test_adding_a_second_edge_revokes_plans_before_it_reports() -> None:

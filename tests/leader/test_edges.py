@@ -123,7 +123,8 @@ async def test_joining_edge_turns_the_plans_into_a_fallback_and_gets_the_pool_co
     await world.round(leader, ticks=4)
     commands = [world.read(KEYS.desired("edge", edge, "pool", "web"), EdgePool) for edge in TWO]
     assert [t.plan for t in commands] == [(), ()] and {t.owner for t in commands} == {command.owner}
-    assert world.machine().plan and {t.fallback for t in commands} == {world.machine().plan}
+    assert world.machine().plan and {t.fallback[:-1] for t in commands} == {world.machine().plan}
+    assert {t.fallback[-1].target for t in commands} == {command.owner}, "the way back"
     assert world.state() == ("ActiveHealthy", command.owner)
     leader.offer(group(), WEB)
     await world.round(leader, ticks=4)

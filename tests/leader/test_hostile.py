@@ -50,7 +50,7 @@ async def test_false_plan_report_from_one_edge_does_not_move_other_edges() -> No
         world.put(KEYS.observed("edge", "edge-2", "pool", "web"), say)
         await world.round(leader, ticks=12, step_s=0.25)
 
-    await claim(record.plan[-1].epoch + 1)
+    await claim(record.reserve[-1].epoch + 1)
     assert world.machine().epoch == record.epoch, "a number that nobody gave"
     assert any("an epoch that was never allocated" in problem for problem in leader.loop.problems())
 

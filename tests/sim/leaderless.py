@@ -5,6 +5,7 @@ Other trials heal each fault within seconds, and so pass even if only a returnin
 N1  Every edge leaves an owner that has died, even one that died while the edge, its agent or its BIRD was away.
 N2  The loss of the leader and such a restart move no pool whose owner lives, even if its tunnel is the last to return.
 N3  The returning leader adopts what the edges did, and moves nothing back.
+N4  One of several edges that has left a live owner returns to it if the other gateways die.
 """
 
 from functools import partial
@@ -29,7 +30,7 @@ def leaderless_task(seed):
 
 
 class LeaderlessTrial(Trial):
-    """A power cut, then each kind of restart with one and without, and a lost answer. `only` selects among them."""
+    """A power cut, then each kind of restart with one and without, a lost answer and a return. `only` selects."""
 
     def _draw(self):
         return {"gateways": 2 + self.seed % 5 % 2, "edges": self.task.edges, "pools": 2}, []
@@ -46,7 +47,7 @@ class LeaderlessTrial(Trial):
         phases = [self._owner_dies]
         phases += [partial(self._owner_dies_unseen, restart) for restart in restarts]
         phases += [partial(self._owner_lives, restart) for restart in restarts]
-        for number, phase in enumerate([*phases, self._leader_dies_after_answering]):
+        for number, phase in enumerate([*phases, self._leader_dies_after_answering, self._standbys_die_after_a_split]):
             if self.task.only is None or number in self.task.only:
                 random = Random(f"{self.seed} phase {number}")
                 world.run(3.0 + random.random())
@@ -153,6 +154,22 @@ class LeaderlessTrial(Trial):
         if self._routes()[self.pool, first] == owner.name:
             world.report_violation(f"N1: {first} still waits for the leader that answered it")
         world.run(1.0)
+
+    def _standbys_die_after_a_split(self, random, owner):
+        """Some edges lose their path to the owner for a while, and so leave it. Then only the owner is left."""
+        world = self.world
+        if len(world.edges) == 1:
+            return
+        self._lose_leader(random)
+        for edge in random.sample(list(world.edges), random.randint(1, len(world.edges))):
+            self._cut(edge, owner.name, self.failover_s + 1.0)
+        world.run(REST_S + self.failover_s)
+        for gateway in world.gateways.values():
+            if gateway is not owner:
+                gateway.cut_power()
+        world.run(REST_S)
+        if {used for (pool, _), used in self._routes().items() if pool == self.pool} != {owner.name}:
+            world.report_violation(f"N4: only {owner.name} lives, and the routes are {self._routes()}")
 
     # ---- checks --------------------------------------------------------------------------------------------------
 
