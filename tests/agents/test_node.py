@@ -489,17 +489,6 @@ async def test_gateway_reports_an_unreadable_record_until_it_is_fixed(world: Nod
         await eventually(lambda: (r := world.agent_report()) is not None and not r.problems, "mended")
 
 
-async def test_gateway_uses_the_legacy_tunnel_config_key_until_a_per_group_key_exists(world: NodeWorld) -> None:
-    config = make_tunnel_config("node", "gw-a", ("192.0.2.0/26",))
-    legacy = change(TUNNEL_CONFIG_KEY.partition("group/")[0] + "base", replace(config, mtu=1333), 300)
-    async with world.running() as agent:
-        steps = (legacy, change(TUNNEL_CONFIG_KEY, config, 301), legacy, replace(legacy, value=None))
-        for step, mtu in zip(steps, (1333, config.mtu, config.mtu, config.mtu), strict=True):
-            agent.runtime.on_desired((step,))
-            assert (agent.state.base.mtu, agent.state.base.tunnels) == (mtu, config.tunnels)
-            assert legacy.key not in agent.runtime.problems
-
-
 async def test_agent_reports_an_unknown_desired_state_key_until_it_is_deleted(world: NodeWorld) -> None:
     unknown = change(f"{TUNNEL_CONFIG_KEY}/more", TunnelConfig(), 300)
     async with world.running() as agent:

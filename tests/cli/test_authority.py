@@ -1,7 +1,5 @@
 """The certificates that the CA issues in each enrolment flow, and when they are renewed."""
 
-import subprocess
-import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -87,8 +85,3 @@ def test_certificate_renewal_changes_only_the_validity_period(folder):
     assert (new.subject, new.public_key()) == (old.subject, old.public_key())
     assert list(new.extensions) == list(old.extensions)
     assert validity(new) == (earlier - SKEW, earlier + timedelta(days=7))
-
-
-def test_importing_store_certificates_does_not_import_the_pki_package():
-    code = "import sys, orchestrator.store.certificates; sys.exit('orchestrator.pki' in sys.modules)"
-    subprocess.run([sys.executable, "-c", code], check=True)

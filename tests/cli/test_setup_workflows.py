@@ -84,7 +84,7 @@ def loaded_by(code: str) -> set[str]:
 
 
 def test_no_command_imports_grpc_before_it_can_turn_its_logging_off():
-    assert "grpc" not in loaded_by("from orchestrator.cli.main import Commands; list(Commands().values())")
+    assert "grpc" not in loaded_by("from orchestrator.cli.main import LazyCommands; list(LazyCommands().values())")
 
 
 def test_site_setup_modules_import_neither_the_cli_nor_typer():

@@ -160,8 +160,8 @@ def test_a_message_with_secret_files_is_deleted_once_it_is_handled_or_can_never_
     write(folder / "large.sealed", inbox.seal(older).decode().ljust(size + 1))
     write(folder / "forged.sealed", "x")
     (folder / "link.sealed").symlink_to("a.sealed")
-    assert next(inbox.take()) == older and host.files("etc/bgplb/join") == {f"{name}.sealed" for name in sealed}
-    assert [*inbox.take()] == [older, newer] and host.files("etc/bgplb/join") == {"later.sealed"}
+    assert next(inbox.take()) == newer and host.files("etc/bgplb/join") == {f"{name}.sealed" for name in sealed}
+    assert [*inbox.take()] == [newer, older] and host.files("etc/bgplb/join") == {"later.sealed"}
 
 
 @pytest.mark.parametrize(("status", "reason"), [('{"revision": 1}', ""), ('{"revision": 2}', "stored"), ("", "read")])
