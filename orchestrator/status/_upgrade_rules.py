@@ -9,7 +9,6 @@ from fsm.shards import pool_name
 from fsm.types import ON_BACKUP, SETTLED, Health, PoolState
 from orchestrator.status._optional import pools_off, without_pools_off
 from orchestrator.status._reasons import subject_of
-from orchestrator.status._servers import out_of_service
 from orchestrator.status.document import ReasonCode, Status
 from orchestrator.status.host_reasons import has_condition
 from orchestrator.status.shards import by_shard
@@ -24,7 +23,7 @@ class SiteState:
 
     faults: frozenset[str] = frozenset()
     needed: str = ""
-    """Why an interruption of the asking host would stop traffic that the site is set up to keep."""
+    """Why an interruption of the asking gateway would stop traffic that the site is set up to keep."""
     off: frozenset[str] = frozenset()
     """The optional pools whose service is off, likewise. A restart must not add to them."""
     unprotected: bool = False
@@ -38,7 +37,7 @@ def site_state(status: Status, role: str, name: str) -> SiteState | None:
         return SiteState(off=off)
     if not status.get("leader") or not is_live(status) or any(x["state"] not in _AT_REST for x in status["pools"]):
         return None
-    needed = _gateway_needed(status, name) if role == "node" else _server_needed(status, name)
+    needed = _gateway_needed(status, name) if role == "node" else ""
     movable = (x for x in by_shard(status["pools"]) if role == "node" and x["owner"] == name and x["standby"])
     unprotected = any(has_condition(pool, FLOWS_UNPROTECTED) for pool in movable)
     return SiteState(_digests(_faults(status, name)), needed, off, unprotected)
@@ -83,11 +82,3 @@ def _gateway_needed(status: Status, name: str) -> str:
     if any(pool["state"] == PoolState.HELD for pool in pools):
         return "a pool of this gateway is held"
     return "no standby can take this gateway's pools" * any(has_condition(pool, "NoStandby") for pool in pools)
-
-
-def _server_needed(status: Status, name: str) -> str:
-    groups = {edge["group"] for edge in status["edges"] if edge["name"] == name}
-    others = [edge for edge in status["edges"] if edge["group"] in groups and edge["name"] != name]
-    failed = [edge["agent"] != "fresh" or edge["name"] in out_of_service(status) for edge in others]
-    is_on_purpose = status["verdict"]["word"] == "OK" and "acknowledged" not in status
-    return "no other server works" * (bool(others) and all(failed) and not is_on_purpose)

@@ -120,12 +120,6 @@ async def test_it_waits_for_a_current_status_a_leader_and_the_end_of_a_move(lead
             await turn.wait(30)
 
 
-@pytest.mark.parametrize(("others", "needed"), [([], False), (["fresh", "expired"], False), (["expired"], True)])
-def test_the_last_working_one_of_several_servers_is_needed(others, needed):
-    edges = [edge(), *(edge(name=f"edge-{n}", agent=agent) for n, agent in enumerate(others, 2))]
-    assert bool(site_state(status(GAME, edges=edges), "orchestrator", "edge-1").needed) == needed
-
-
 def test_an_unfinished_upgrade_is_forgotten_in_time():
     answer = Answer("", "DEGRADED", site=SiteState(frozenset("a")), unfinished=(Unfinished(10, frozenset()),))
     assert Baseline().obstacle(answer, 0, 9) and not Baseline().obstacle(answer, 0, 10)

@@ -42,6 +42,22 @@ def step(host, name, **options):
     return Step(name, host.async_step(name), **options)
 
 
+@pytest.mark.parametrize("option", ["", "allow_interruption", "force", "all_at_once"])
+async def test_a_server_interrupts_its_traffic_for_wireguard_go_only_on_request(host, option):
+    async def main_pid(unit):
+        return 42 * (unit == services.EDGE)
+
+    async def is_outdated(unit):
+        return False
+
+    host.patch(services, "main_pid", main_pid)
+    host.patch(services, "_is_outdated", is_outdated)
+    host.patch(services, "_outdated_tunnels", lambda: [43])
+    options = replace(OPTIONS, **{option: True}) if option else OPTIONS
+    steps = await services.agent_steps(may_interrupt=options.may_interrupt)
+    assert ["wireguard-go" in each.text for each in steps] == [True] * bool(option)
+
+
 def raising(error):
     def action():
         raise error

@@ -18,14 +18,9 @@ def released(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def site(released, tmp_path_factory):
-    """Its history has a planned move.
-
-    Like the kernel's WireGuard, its wireguard-go stays the same. Replacing that interrupts a server's traffic, which
-    test_upgrade_one_server.py measures.
-    """
+    """Its history has a planned move."""
     with UpgradedSite(tmp_path_factory.mktemp("upgrade")) as site:
         site.install_packages(released)
-        site.in_parallel(lambda host: host.type("cp /usr/lib/bgplb/libexec/wireguard-go /usr/local/bin"))
         site.set_up_first()
         site.enter(SERVER, "bgplb pool drain expose-udp-7000 --reason history")
         site.wait_healthy()

@@ -122,11 +122,14 @@ def test_a_rebuild_restarts_neither_bird_nor_etcd(site, tmp_path):
 
 
 @pytest.mark.parametrize("name", [*GATEWAYS, SERVER])
-def test_a_new_wireguard_go_interrupts_only_a_server(site, name):
+def test_a_new_wireguard_go_interrupts_only_a_server_and_only_on_request(site, name):
     before = site.epochs()
     site.enter(name, "cd /usr/local/bin; cp /usr/lib/bgplb/libexec/wireguard-go .; echo >>wireguard-go")
-    with site.no_loss(SERVER, allowed=ONE_HANDSHAKE if name == SERVER else 0):
+    with site.no_loss(SERVER):
         assert "wireguard-go" in site.enter(name, "bgplb upgrade")
+    if name == SERVER:
+        with site.no_loss(SERVER, allowed=ONE_HANDSHAKE):
+            assert "replace wireguard-go" in site.enter(name, "bgplb upgrade --allow-interruption")
     assert site.served()
     assert name != SERVER or site.epochs() == before
 

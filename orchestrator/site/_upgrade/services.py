@@ -44,8 +44,11 @@ async def control_steps() -> list[Step]:
     return _restart([unit for unit in (*CONTROL, "bgplb-watchdog") if await _is_outdated(unit)])
 
 
-async def agent_steps() -> list[Step]:
-    """The restarts of the agent, BIRD and wireguard-go."""
+async def agent_steps(*, may_interrupt: bool) -> list[Step]:
+    """The restarts of the agent, BIRD and wireguard-go.
+
+    An edge cannot hand its traffic over, so without `may_interrupt` it keeps its wireguard-go until a reboot.
+    """
     bird, tunnels = [BIRD] * await _is_outdated(BIRD), _outdated_tunnels()
     if await main_pid(NODE) and (bird or tunnels or await _is_outdated(NODE)):
         # The agent hands its pools over as it stops, and systemd restarts BIRD only after that.
@@ -53,11 +56,13 @@ async def agent_steps() -> list[Step]:
         text = f"hand any pools over, and restart {', '.join([*units, *['wireguard-go'] * bool(tunnels)])}"
         return [Step(text, partial(_restart_gateway, units), interrupts=bool(tunnels), hands_over=True)]
     steps = _restart([EDGE] * await _is_outdated(EDGE)) + _restart(bird)
-    if tunnels and await main_pid(EDGE):
-        steps.append(
-            Step("replace wireguard-go, which interrupts this server's traffic", _end_tunnels, interrupts=True)
-        )
+    if may_interrupt and await edge_runs_outdated_tunnels():
+        steps.append(Step("replace wireguard-go, which interrupts this server's traffic", _end_tunnels))
     return steps
+
+
+async def edge_runs_outdated_tunnels() -> bool:
+    return bool(_outdated_tunnels() and await main_pid(EDGE))
 
 
 def _restart(units: list[str]) -> list[Step]:

@@ -37,6 +37,10 @@ class Options:
     allow_interruption: bool = False
     all_at_once: bool = False
 
+    @property
+    def may_interrupt(self) -> bool:
+        return self.allow_interruption or self.force or self.all_at_once
+
 
 async def upgrade_host(env: SetupEnv, options: Options) -> None:
     """Put the installed packages into service. Every step can be repeated."""
@@ -65,9 +69,8 @@ async def upgrade_host(env: SetupEnv, options: Options) -> None:
             await install_drop_ins(env.report, restart=False)
         for folder in builds.prune():
             env.report(f"note: {folder} stays for the processes that run from it")
-    if not options.revert_etcd and (left := [*await services.control_steps(), *await services.agent_steps()]):
-        fix = "'systemctl cat' shows whether a unit starts another bgplb, such as one in /usr/local/bin"
-        raise BgplbError(ExitCode.CHECK_FAILED, f"this had no effect: {left[0].text}; {fix}")
+    if not options.revert_etcd:
+        await _check_result(env, options)
     done = f"etcd runs as {etcd_service().unit}" if options.revert_etcd else f"this host is at {build.package}"
     env.report(done + (f", and the site is {'OK' if turn.is_ok else 'no worse than before'}" if turn else ""))
 
@@ -94,6 +97,17 @@ async def run_steps(env: SetupEnv, options: Options, steps: list[services.Step],
         raise BgplbError(refusal.code, f"all else is done, but etcd was not changed: {refusal}")
 
 
+async def _check_result(env: SetupEnv, options: Options) -> None:
+    if left := [*await services.control_steps(), *await services.agent_steps(may_interrupt=options.may_interrupt)]:
+        fix = "'systemctl cat' shows whether a unit starts another bgplb, such as one in /usr/local/bin"
+        raise BgplbError(ExitCode.CHECK_FAILED, f"this had no effect: {left[0].text}; {fix}")
+    if await services.edge_runs_outdated_tunnels():
+        env.report(
+            "note: the tunnels keep their wireguard-go until a reboot, because replacing it interrupts this server's "
+            "traffic; --allow-interruption replaces it now"
+        )
+
+
 async def _resume(env: SetupEnv, options: Options) -> None:
     """End an interrupted move, which may have left etcd down. A revert must not need bgplb-etcd to start."""
     if etcd_move.is_unfinished() and (not options.revert_etcd or etcd_service() == HOST):
@@ -108,7 +122,7 @@ async def _plan(env: SetupEnv, options: Options) -> list[services.Step]:
     if options.revert_etcd:
         return await etcd_plan.revert_steps(env)
     etcd = await etcd_plan.upgrade_steps(env, keep_service=options.keep_etcd)
-    return [*await services.control_steps(), *etcd, *await services.agent_steps()]
+    return [*await services.control_steps(), *etcd, *await services.agent_steps(may_interrupt=options.may_interrupt)]
 
 
 async def _refuse_old_daemons(env: SetupEnv, configs: dict[str, DaemonConfig]) -> None:
