@@ -103,6 +103,10 @@ class StoreSession:
         """Make `run` raise NameTaken instead of replacing a registration that is being kept alive."""
         self._registration.waits_for_expiry = True
 
+    def is_late(self, change: Change) -> bool:
+        """Return whether `change` may have waited for this agent to reach etcd again."""
+        return self._heartbeat.was_cut_off_since(change.mod_revision)
+
     async def run(self) -> None:
         """Maintain the agent's etcd session until cancelled.
 

@@ -8,7 +8,7 @@ from fsm.text import name_list
 from orchestrator.leader.intent import IntentReconciler
 from orchestrator.leader.requests import Decision, refuse
 from orchestrator.leader.writes import Batch
-from orchestrator.store._claims import ClaimBook, bucket_of
+from orchestrator.store._claims import ClaimBook
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND, Keys
 
@@ -24,17 +24,24 @@ def expire_claims(book: ClaimBook, now_ms: int) -> None:
         book.put(owner, None)
 
 
+def end_released_claims(book: ClaimBook, cache: StoreCache) -> None:
+    """End the claims whose release has been committed. Until then, its client may withdraw the request."""
+    for request_id, owner in list(book.releases.items()):
+        request = cache.requests.get(request_id)
+        if request is None or request.answer:
+            del book.releases[request_id]
+        if request is not None and request.accepted and owner in book.vanished:
+            book.put(owner, None)
+
+
 def release_claim(request: Request, book: ClaimBook, cache: StoreCache, intent: IntentReconciler) -> Decision:
     """Decide a request whose target is the owner's kind, and whose subject is its NAME or NAMESPACE.NAME."""
     kind, name = request.target or "", request.subject
     owner = f"{kind}/{name.replace('.', '/', 1)}"
-    # The stored claim counts for a request that is decided again after a failed commit.
-    bucket = cache.claim_buckets().get(bucket_of(owner))
-    claim = book.get(owner) or (bucket.claims.get(owner) if bucket else None)
-    if claim is None or not claim.vanished_ms:
+    if (claim := book.vanished.get(owner)) is None:
         return refuse(f"{owner} has not vanished from the cluster; those that have: {name_list(book.vanished)}")
     if kind not in SERVING_KINDS:
-        book.put(owner, None)
+        book.releases[request.id] = owner
         return Decision(True, f"{owner} no longer claims {claim.gateway or name_list(claim.addresses)}")
     pools = [pool.name for pool in cache.pool_specs().values() if pool.gateway_ref == name and not pool.deleted]
     if kind == EDGE_GATEWAY_KIND and pools:

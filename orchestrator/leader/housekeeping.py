@@ -15,7 +15,7 @@ from fsm.shards import machine_name, pool_name
 from fsm.types import PING_VERB
 from orchestrator.leader import deleted_pools, egress
 from orchestrator.leader._address_lists import ListDistributor
-from orchestrator.leader._claims import expire_claims, release_claim
+from orchestrator.leader._claims import end_released_claims, expire_claims, release_claim
 from orchestrator.leader._lans import with_lans
 from orchestrator.leader.backoff import Backoff
 from orchestrator.leader.epochs import last_epoch
@@ -146,6 +146,7 @@ class Housekeeping:
         subjects: set[str] = set()
         counter = last_epoch(self._cache)
         self.expiry.retain(self._cache.requests)
+        end_released_claims(self._claims, self._cache)
         for request in sorted((x for x in self._cache.requests.values() if not x.answer), key=lambda r: r.at_ms):
             key = self._keys.request(request.id)
             revision = self._cache.mod_revision(key)

@@ -22,6 +22,8 @@ class ClaimBook:
         self._buckets: dict[str, dict[str, Claim]] = defaultdict(dict)
         self._dirty: set[str] = set()
         self.vanished: dict[str, Claim] = {}
+        self.releases: dict[str, str] = {}
+        """By request ID, the owners whose release the leader has decided, but not yet seen committed."""
         self.revision = 0
         """Advances whenever `vanished` changes."""
         self.loads = 0

@@ -15,7 +15,7 @@ from tests.agents.node_world import NodeWorld, gateway
 PLACE = DesiredKey("node", "gw-a", "drill", "silence")
 
 
-async def test_drill_silences_the_gateway_for_a_bounded_time(tmp_path: Path) -> None:
+async def test_drill_silences_the_gateway_for_a_bounded_time_unless_it_comes_late(tmp_path: Path) -> None:
     world, spoken = NodeWorld(tmp_path), asyncio.Event()
     done: list[tuple[tuple[str, ...], int]] = []
 
@@ -28,6 +28,8 @@ async def test_drill_silences_the_gateway_for_a_bounded_time(tmp_path: Path) -> 
     async with gateway(world) as answers:
         duty = Drill(answers.runtime, lambda: ("bgplb-e0",), silence, speak)
         running = asyncio.create_task(duty.run())
+        answers.runtime.store_session.is_late = lambda update: update.mod_revision < 300
+        duty.on_update(PLACE, change(KEYS.path(PLACE), FailureDrill(100), 200))
         duty.on_update(PLACE, change(KEYS.path(PLACE), FailureDrill(200), 300))
         duty.on_update(PLACE, change(KEYS.path(PLACE), None, 301))  # as the leader does at once
         await asyncio.wait_for(spoken.wait(), 10)

@@ -10,12 +10,12 @@ from dataplane.conntrack._log_files import LogWriter, log_files
 from fsm.keys import RequestKey, SpecKey
 from fsm.pool.effects import Write
 from fsm.records import Request
-from fsm.records._claims import RETENTION_MS, Claim, ClaimBucket
-from orchestrator.leader._claims import expire_claims, release_claim
+from fsm.records._claims import RETENTION_MS, Claim
+from orchestrator.leader._claims import end_released_claims, expire_claims, release_claim
 from orchestrator.leader.housekeeping import PRUNE_BATCH_SIZE, Housekeeping
 from orchestrator.notify.servers._providers import DnsError
 from orchestrator.notify.servers._providers.hosted import HostedClient, Record
-from orchestrator.store._claims import ClaimBook, bucket_of
+from orchestrator.store._claims import ClaimBook
 from tests.destructive.host import write
 
 VANISHED = Claim(("192.0.2.1",), vanished_ms=1)
@@ -56,28 +56,30 @@ def test_only_the_claim_of_a_vanished_object_that_serves_nothing_expires():
     assert book.get("Service/ns/a") is None
 
 
-def release(book, kind, name, *, stored=None, pools=(), missing=(), by="admin"):
+def release(book, kind, name, *, pools=(), missing=(), by="admin"):
     def prune(given, *, cause):
         assert (given, cause) == (cache, f"released by {by or 'unknown'}: lost")
         return [deletion(*each) for each in missing]
 
-    buckets = {bucket_of(owner): ClaimBucket({owner: claim}) for owner, claim in (stored or {}).items()}
     specs = {name: SimpleNamespace(name=name, gateway_ref=group, deleted=gone) for name, group, gone in pools}
-    cache = SimpleNamespace(claim_buckets=lambda: buckets, pool_specs=lambda: specs)
+    cache = SimpleNamespace(pool_specs=lambda: specs)
     request = Request("1", "claim-release", name, kind, "lost", by)
     return release_claim(request, book, cache, SimpleNamespace(prune=prune))
 
 
 @pytest.mark.parametrize("claim", [None, Claim(("192.0.2.1",)), VANISHED])
-@pytest.mark.parametrize("is_repeat", [False, True])
-def test_only_a_vanished_objects_claim_is_released(claim, is_repeat):
+@pytest.mark.parametrize("fate", ["pending", "withdrawn", "refused", "committed"])
+def test_only_a_vanished_objects_claim_is_released_and_only_once_that_is_committed(claim, fate):
     book, owner = ClaimBook(), "Service/ns/a.b.c"
     book.put("Service/ns/other", VANISHED)
-    book.put(owner, None if is_repeat else claim)
-    decision = release(book, "Service", "ns.a.b.c", stored={owner: claim} if is_repeat else None)
+    book.put(owner, claim)
+    decision = release(book, "Service", "ns.a.b.c")
     assert (decision.accepted, decision.writes) == (claim is VANISHED, ())
     assert decision.answer.endswith("claims 192.0.2.1" if decision.accepted else "Service/ns/other")
-    assert book.get(owner) == (None if is_repeat or decision.accepted else claim)
+    request = SimpleNamespace(answer="text" * (fate != "pending"), accepted=fate == "committed")
+    end_released_claims(book, SimpleNamespace(requests={} if fate == "withdrawn" else {"1": request}))
+    assert book.get(owner) == (None if decision.accepted and fate == "committed" else claim)
+    assert bool(book.releases) == (decision.accepted and fate == "pending")
 
 
 @pytest.mark.parametrize(

@@ -496,7 +496,7 @@ GROUPS = {
     "pruning": Group(
         {
             "orchestrator/leader/housekeeping.py": ("Housekeeping._prune",),
-            "orchestrator/leader/_claims.py": ("expire_claims", "release_claim"),
+            "orchestrator/leader/_claims.py": ("end_released_claims", "expire_claims", "release_claim"),
             "orchestrator/notify/servers/_providers/hosted.py": ("HostedClient.converge",),
             "dataplane/conntrack/_log_files.py": ("LogWriter._make_room",),
         },

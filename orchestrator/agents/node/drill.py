@@ -44,6 +44,9 @@ class Drill(Controller):
         duration_ms = decode(change.value, FailureDrill, change.key).for_ms
         if not 0 < duration_ms <= MAX_DRILL_MS:
             raise ValueError(f"{change.key}: for_ms is {duration_ms}; must be 1 to {MAX_DRILL_MS}")
+        if (session := self._runtime.store_session) is not None and session.is_late(change):
+            self._runtime.log("drill skipped: it arrived after its command had given up")
+            return
         self._requests.put_nowait(duration_ms)
 
     async def after_apply(self) -> None:

@@ -17,6 +17,8 @@ from orchestrator.store.session.lease import LeaseSession
 from orchestrator.store.tasks import run_until_first_exit
 
 SCHEMA = 1
+CUT_OFF_S = 5.0
+"""After so long without a confirmed heartbeat, what etcd delivers may be too late to act on."""
 _MAX_TRACKED_COMMITS = 64
 _CHECK_INTERVAL_S = 0.5
 _UNREACHABLE_AFTER_S = 3.0
@@ -90,6 +92,8 @@ class HeartbeatWriter:
         self.failures = 0
         """Beats that the store did not confirm."""
         self._confirmed_s = clock.now()
+        self._resumed_at = 0
+        """The revision of the first beat after the daemon was last cut off."""
         self.last_error = ""
         """The error of the last failed beat."""
 
@@ -124,6 +128,10 @@ class HeartbeatWriter:
     def silent_s(self) -> float:
         """Return the seconds since etcd confirmed a heartbeat. A rest does not count: a late lease renewal ends it."""
         return 0.0 if self._resting else self._clock.now() - self._confirmed_s
+
+    def was_cut_off_since(self, revision: int) -> bool:
+        """Return whether this daemon has been without etcd for a while since `revision` was written."""
+        return self.silent_s() > CUT_OFF_S or revision < self._resumed_at
 
     async def run_extra_beats(self) -> None:
         """Send extra heartbeats while etcd is slow to confirm a regular one. Runs alongside `run` until cancelled.
@@ -178,6 +186,8 @@ class HeartbeatWriter:
             self._sent_s = None
         if not is_idle:
             self._commits.append(revision)
+        if self.silent_s() > CUT_OFF_S:
+            self._resumed_at = revision
         self._confirmed_s = self._clock.now()
         if self.on_commit is not None:
             self.on_commit(revision)

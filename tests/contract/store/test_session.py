@@ -175,6 +175,21 @@ async def test_unconfirmed_heartbeat_is_not_counted() -> None:
         assert harness.heartbeat.committed_since(before) == 1
 
 
+@pytest.mark.parametrize(("outage_s", "is_cut_off"), [(2, False), (8, True)])
+async def test_a_daemon_knows_what_was_written_while_it_was_cut_off(outage_s, is_cut_off):
+    async with running() as harness:
+        await harness.clock.advance(1)
+        harness.store.reachable = False
+        meanwhile = harness.server.revision
+        await harness.clock.advance(outage_s)
+        assert harness.heartbeat.was_cut_off_since(meanwhile) == is_cut_off
+        harness.store.reachable = True
+        await harness.session.open()
+        await harness.clock.advance(1)
+        assert harness.heartbeat.was_cut_off_since(meanwhile) == is_cut_off
+        assert not harness.heartbeat.was_cut_off_since(harness.server.revision)
+
+
 async def test_slow_store_causes_no_heartbeat_burst() -> None:
     async with running() as harness:
         put = harness.store.put
