@@ -129,9 +129,7 @@ async def shows_telemetry(store: EtcdStore, page: Page, folder: Path) -> None:
     )
     assert (await row("pools", "web")).startswith("web 192.0.2.0/28 ")
     assert "8.32 Mbit/s, 5.2 kpps 77.8 Mbit/s, 8.1 kpps 2.5 pps" in await row("pools", "web")
-    assert (
-        await row("tunnels", "edge-1 to gw-a") == "edge-1 to gw-a Down (Active) Down unknown unknown unknown 48 s ago"
-    )
+    assert await row("tunnels", "edge-1 to gw-a") == "edge-1 to gw-a Down Down unknown unknown unknown 48 s ago"
     working = "edge-1 to gw-b from 203.0.113.177 Established Up 12.4 ms 0.6 ms 0.0 % 21 s ago"
     assert await row("tunnels", "edge-1 to gw-b") == working
     assert await page.run("['2001:db8:1:2:a:b:c:d', '2001:db8::a:b:c:d'].map(shortSource)") == [
