@@ -106,6 +106,7 @@ class Chaos:
         """Heal all faults."""
         world = self.world
         self.leader.store.lose_answer = "no"
+        await self.leader.run_pass()  # a new leader discards the requests that it finds
         for gateway in GATEWAYS:
             self.power_on(gateway)
             world.gateways[gateway].path = world.gateways[gateway].applies_commands = True
