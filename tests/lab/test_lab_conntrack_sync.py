@@ -18,7 +18,7 @@ from tests.compat import releases
 from tests.lab.lifecycle import need_machine, running_lab
 from tests.lab.status import wait_verdict
 from tests.lab.test_lab_connections import SESSION_ADDRESSES, held_by, run_workload, stop_control_plane
-from tests.lab.versions import in_order, replace_daemon
+from tests.lab.versions import in_order, moved, replace_daemon
 from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
@@ -81,7 +81,7 @@ def test_connections_survive_upgrading_conntrack_sync_and_rolling_back(tmp_path:
                 until(lambda name=standby: replicas(lab, name) == 100, "replicas", 60.0)
                 wait_verdict(lab, "OK", within_s=40)
                 assert not any(":3780" in lab.run_on(name, "ss", "-Huln") for name in lab.topology.gateways)
-                demo.move_pool(lab, standby, "upgrade")
+                until(lambda: moved(lab), "the standby's new sync process to be ready", 60.0)
                 held_by(lab, standby)
                 observe.wait_settled(lab, demo.READY_TIMEOUT_S)
 
