@@ -7,15 +7,19 @@ import pty
 import sys
 import termios
 import time
+from datetime import UTC, datetime
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
 import typer
 
-from orchestrator.cli.setup import _token_note
+from orchestrator.cli.setup import init, token
 from orchestrator.cli.setup.join import parse_options
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.site.join.protocol import Token
+from orchestrator.site.join.registry import Registry
+from orchestrator.site.setup import tokens
 
 TOKEN = Token("1" * 8, "2" * 32, "3" * 64)
 
@@ -83,12 +87,30 @@ def test_a_terminal_is_asked_again_after_an_empty_line_until_the_user_gives_up(m
         token_of("-")
 
 
-@pytest.mark.parametrize(("kubernetes", "advice"), [(False, "type -"), (True, "--set-file token=/dev/stdin")])
-def test_only_a_person_gets_the_advice_and_it_matches_no_scripts_pattern(monkeypatch, capsys, kubernetes, advice):
-    _token_note.note_hidden_token(kubernetes)
-    assert capsys.readouterr() == ("", "")
-    monkeypatch.setattr(_token_note, "is_typed", lambda: True)
-    _token_note.note_hidden_token(kubernetes)
-    output, note = capsys.readouterr()
-    assert not output and advice in note
-    assert not [words for words in ("bgplb join", "--token", "helm", "--set token") if words in note]
+@pytest.mark.parametrize(
+    ("printed", "for_scripts", "for_people"),
+    [
+        (partial(token.host_command, options=["--name", "gw"]), "--token {} --name gw", "--token - --name gw"),
+        (token.cluster_command, "--set token={}", "--set-file token=/dev/stdin"),
+    ],
+)
+def test_a_person_gets_a_command_without_the_token_and_a_script_one_line(monkeypatch, printed, for_scripts, for_people):
+    server = Mock(endpoint="203.0.113.10", port=7443)
+    (line,) = printed(server, TOKEN).splitlines()
+    assert line.endswith(f"203.0.113.10 {for_scripts.format(TOKEN.text())}")
+    monkeypatch.setattr(token, "is_typed", lambda: True)
+    command, *_, last = printed(server, TOKEN).splitlines()
+    assert command.endswith(f"203.0.113.10 {for_people}") and last == TOKEN.text()
+
+
+@pytest.mark.parametrize("kubernetes", [False, True])
+def test_only_the_first_complete_init_creates_a_token(monkeypatch, tmp_path, kubernetes):
+    (tmp_path / "join").mkdir()
+    env, server = Mock(etc=tmp_path), Mock(endpoint="203.0.113.10", port=7443, kubernetes=kubernetes)
+    for module in (token, tokens):
+        monkeypatch.setattr(module, "require_server", lambda env: server)
+    monkeypatch.setattr(tokens, "ca_pin", lambda env: TOKEN.pin)
+    monkeypatch.setattr(tokens, "utc_now", lambda env: datetime(2030, 1, 1, tzinfo=UTC))
+    first, second = (init._next_steps(env, server, False) for _ in range(2))
+    (created,) = Registry(tmp_path / "join").read().tokens
+    assert created in first and second.endswith("run: bgplb token create")

@@ -1,11 +1,13 @@
 """The servers a, b and c as seen from a, which is the fake host: their etcd members, and their open ports."""
 
 from contextlib import contextmanager
+from copy import deepcopy
 from types import SimpleNamespace
 
 from orchestrator.config.servers import ListedServer
 from orchestrator.site.description import ControlHost, Join
 from orchestrator.site.etcd.users import root_access
+from orchestrator.site.join.records import Records
 from orchestrator.site.local_network import accepts_connections, closes_connections
 from orchestrator.site.server import PKI, SITE_FILE, site_text
 from orchestrator.site.servers import local, survey
@@ -161,8 +163,11 @@ class Site:
     @contextmanager
     def locked(self):
         self.host.record("lock the records")
-        yield
+        yield Records(deepcopy(self.tokens))
         self.host.record("unlock the records")
+
+    def save(self, records):
+        self.tokens = records.tokens
 
     def read(self):
         return SimpleNamespace(tokens=self.tokens)

@@ -1,10 +1,13 @@
 """`bgplb server remove` keeps etcd's quorum, and deletes a server's users and records only once its member is gone."""
 
+from datetime import UTC, datetime
+
 import pytest
 
 from fsm.records import LeaderStatus
 from orchestrator.client.errors import ExitCode
 from orchestrator.site.join.access import KEYS
+from orchestrator.site.join.records import TokenRecord
 from orchestrator.site.server import REMOVED_FILE, SITE_FILE
 from orchestrator.site.servers import removal
 from orchestrator.site.servers.admission import users_of
@@ -110,6 +113,13 @@ def test_a_removal_that_could_cost_the_quorum_or_split_the_site_changes_nothing(
     with refused(code, text):
         remove(site, names)
     assert not changes(host)
+
+
+def test_a_removed_server_cannot_use_its_token_again(site):
+    expires = datetime.max.replace(tzinfo=UTC)
+    site.tokens = {name: TokenRecord("server:digest", expires, uses=2, used_by=[name]) for name in "bc"}
+    remove(site, "c")
+    assert {name: token.revoked for name, token in site.tokens.items()} == {"b": False, "c": True}
 
 
 def test_a_server_that_is_down_can_go_while_another_is_down_too(site):

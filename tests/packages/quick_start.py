@@ -63,7 +63,7 @@ class QuickStart(HomeSite):
         done = self[host].ask("sh", "-ec", f"exec 2>&1; cd; {script}", timeout_s=self.command_s)
         print(f"{host}# {command}\n{done.stdout}[{time.monotonic() - began:.1f} s]", flush=True)
         assert done.returncode == exit_code, f"{command}\n{done.stdout}\n{self.diagnosis()}"
-        if command.startswith("bgplb init") and exit_code == 0:
+        if command.startswith("bgplb init") and exit_code == 0 and " --token " in done.stdout:
             self.join = join_command(done.stdout)
         self.printed += done.stdout
         return done.stdout

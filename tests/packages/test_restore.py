@@ -25,10 +25,6 @@ class ReplaceableSite(QuickStart):
 
     servers = 1
 
-    def enter(self, host, command, exit_code=0):
-        # `command` keeps the base class from expecting a token, which only the first `init` must print.
-        return super().enter(host, f"command {command}" if self.join else command, exit_code)
-
     def download(self, path: str = FILE) -> Path:
         target = self.folder / Path(path).name
         target.write_bytes(Path(f"/proc/{self[SERVER].pid}/root{path}").read_bytes())

@@ -131,9 +131,11 @@ def test_site_survives_interrupted_setup_renewal_removal_and_reset(hosts: dict[s
     pristine = {name: host.type(FOOTPRINT) for name, host in hosts.items()}
 
     server.kill_at(f"init --address {NAME}", "/etc/bgplb/ca.pem")
-    assert "tcp dport 2379 accept" in server.bgplb(f"init --address {NAME}")
+    completed = server.bgplb(f"init --address {NAME}")
+    assert "tcp dport 2379 accept" in completed
     started = [server.main_pid(unit) for unit in ("etcd", "bgplb-orchestrator", "bgplb-edge-agent")]
-    join = join_line(server.bgplb("init --open-firewall")) + " --open-firewall"
+    join, tokens = join_line(completed) + " --open-firewall", server.bgplb("token list")
+    assert "--token" not in server.bgplb("init --open-firewall") and server.bgplb("token list") == tokens
     server.type(f"nft delete table inet filter; nft '{FIREWALL}'")  # as after a reboot
     server.type("systemctl is-enabled bgplb-firewall; systemctl start bgplb-firewall")
     first.kill_at(join, "/etc/bgplb/membership.yaml")
@@ -176,7 +178,8 @@ def test_site_survives_interrupted_setup_renewal_removal_and_reset(hosts: dict[s
     server.bgplb(f"gateway remove {other.name} --force")
     server.wait(lambda: "OUTAGE" in server.ask("bgplb", "status").stdout, "the outage in status")
     removed.bgplb("reset --yes")
-    removed.bgplb(f"{join} --name {other.name}")
+    assert "is revoked" in removed.bgplb(join, ExitCode.REFUSED)
+    removed.bgplb(f"{join_line(server.bgplb('token create'))} --open-firewall --name {other.name}")
     server.wait(lambda: "1 of 1 pools served" in server.ask("bgplb", "status").stdout, "a served pool", 90)
     server.wait(lambda: server.property("bgplb-join", "ActiveState") == "inactive", "the endpoint's exit", 60)
 

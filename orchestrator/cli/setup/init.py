@@ -10,16 +10,15 @@ from pydantic import TypeAdapter
 
 from dataplane.nft.openings import Opening
 from orchestrator.cli.environment import environment
-from orchestrator.cli.setup._token_note import note_hidden_token
 from orchestrator.cli.setup.common import OpenFirewallOption, as_root
-from orchestrator.cli.setup.token import DEFAULT_TTL, HAS_CLUSTER, join_command, parse_ttl
+from orchestrator.cli.setup.token import DEFAULT_TTL, HAS_CLUSTER, invitation
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.fields import ENDPOINT_RULE, Endpoint
 from orchestrator.site.join.client import JoinClient
 from orchestrator.site.server import LABEL_COMMAND, Server
 from orchestrator.site.setup.host import parse_unicast
-from orchestrator.site.setup.tokens import has_cluster
+from orchestrator.site.setup.tokens import has_cluster, has_had_token
 
 LocalAddressOption = Annotated[
     str | None,
@@ -49,8 +48,8 @@ def init(
     """Make this host the server of a new site, and print the command that joins a gateway.
 
     It starts etcd, an orchestrator and the edge. You may edit /etc/bgplb/site/site.yaml and the manifests in
-    /etc/bgplb/manifests. Running it again applies site.yaml, completes an interrupted run and prints a new token.
-    With another --address, it moves the server there. 'bgplb reset' undoes it.
+    /etc/bgplb/manifests. Running it again applies site.yaml and completes an interrupted run, but creates no further
+    token. With another --address, it moves the server there. 'bgplb reset' undoes it.
 
     With --kubernetes, the orchestrators, the gateways and the manifests are in a cluster, which only dials out.
 
@@ -68,19 +67,19 @@ def init(
         print(running_message(done.server, done.openings))
         moved = move_instructions(done.before, done.server)
         print(moved or _next_steps(env, done.server, open_firewall))
-        if not moved and not has_cluster(env):
-            note_hidden_token(done.server.kubernetes)
 
 
 def _next_steps(env: Environment, server: Server, open_firewall: bool) -> str:
-    """Return the commands for the gateways or the cluster, with a new token if they need one."""
+    """Return the commands for the gateways or the cluster. Only the first complete run creates a token."""
     if has_cluster(env):
         return f"note: {HAS_CLUSTER}"
-    command = join_command(env, parse_ttl(DEFAULT_TTL))
+    if has_had_token(env):
+        return f"To add {'the cluster' if server.kubernetes else 'a gateway'}, run: bgplb token create"
+    command = invitation(env, open_firewall=open_firewall)
     if server.kubernetes:
-        text = f"Run this for the cluster within {DEFAULT_TTL}, with your image and gateway nodes"
-        return f"{text}:\n\n    {command}\n    {LABEL_COMMAND}"
-    return f"Run this on each gateway within {DEFAULT_TTL}:\n\n    {command}{' --open-firewall' * open_firewall}"
+        text = f"Run this for the cluster within {DEFAULT_TTL}, with your image"
+        return f"{text}:\n\n{command}\n\nThen label each gateway node:\n\n    {LABEL_COMMAND}"
+    return f"Run this on each gateway within {DEFAULT_TTL}:\n\n{command}"
 
 
 def parse_endpoint(address: str) -> str:

@@ -8,12 +8,11 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.environment import environment
-from orchestrator.cli.setup._token_note import note_hidden_token
 from orchestrator.cli.setup.backup import STANDARD_STREAM
 from orchestrator.cli.setup.common import OpenFirewallOption, as_root
 from orchestrator.cli.setup.init import LocalAddressOption, move_instructions, parse_endpoint, running_message
 from orchestrator.cli.setup.reset import reset
-from orchestrator.cli.setup.token import DEFAULT_TTL, join_command, parse_ttl
+from orchestrator.cli.setup.token import DEFAULT_TTL, invitation
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.servers import ListedServer
@@ -63,7 +62,6 @@ def restore(
         print(running_message(done.server, done.openings), *notes_after_restore(env, done.server, new_keys), sep="\n")
         if new_keys:
             print(_rejoin_message(env, done.server, open_firewall))
-            note_hidden_token(done.server.kubernetes)
     if done.server.kubernetes and len(saved_servers(backup)) > 1:
         print(_as_only_server(done.server))
     elif not new_keys:
@@ -78,13 +76,12 @@ def restore(
 
 
 def _rejoin_message(env: Environment, server: Server, open_firewall: bool) -> str:
-    command = join_command(env, parse_ttl(DEFAULT_TTL))
+    command = invitation(env, open_firewall=open_firewall)
     if server.kubernetes:
         text = f"After 'helm uninstall', which deletes the nodes' keys, run this within {DEFAULT_TTL}, with your values"
-        return f"{text}:\n\n    {command}"
-    command += " --open-firewall" * open_firewall
+        return f"{text}:\n\n{command}"
     text = f"After 'bgplb reset', run this on each gateway within {DEFAULT_TTL}, with the options of its first join"
-    return f"{text}:\n\n    {command}"
+    return f"{text}:\n\n{command}"
 
 
 def _as_only_server(server: Server) -> str:

@@ -1,16 +1,18 @@
 """`bgplb token`: create, list and revoke the tokens with which gateways, servers and compute nodes join."""
 
 import shlex
+from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
+from textwrap import indent
 from typing import Annotated
 
 import typer
 
+from orchestrator.cli._terminal import is_typed
 from orchestrator.cli.durations import parse_duration
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.output import Format, FormatOption, print_structured, table
-from orchestrator.cli.setup._token_note import note_hidden_token
 from orchestrator.cli.setup.common import Role, as_root
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -39,7 +41,9 @@ def create(
     name: Annotated[str | None, typer.Option("--name", metavar="NAME", help="Admit only a host of this name.")] = None,
     role: Annotated[Role, typer.Option(help="What the token admits.")] = Role.GATEWAY,
 ) -> None:
-    """Create a token, and print the join command with it. The server keeps only its digest.
+    """Create a token, and print it with the join command. The server keeps only its digest.
+
+    On a terminal, the command asks for the token. In a script it is one line, with the token as an argument.
 
     After 'bgplb init --kubernetes' it prints a helm command, and the token admits one cluster.
 
@@ -51,28 +55,26 @@ def create(
       bgplb token create --ttl 30m --uses 1
     """
     with as_root(environment(ctx)) as env:
+        only = "" if name is None else host_name(name)
+        options = ["--name", only] if only else []
         if role is Role.SERVER:
             from orchestrator.site.servers.invitation import invite_server
 
-            only = "" if name is None else host_name(name)
             token = invite_server(replace(env, report=env.progress), parse_ttl(ttl), uses or 1, only)
-            print(_command_line(require_server(env), token, only), "--role server")
-            note_hidden_token()
+            print(host_command(require_server(env), token, [*options, "--role", "server"]))
             env.progress(f"warning: {_SERVER_WARNING} If it leaks before it is used: bgplb token revoke {token.id}")
             return
         if role is Role.COMPUTE:
-            only = "" if name is None else host_name(name)
             token = create_token(env, parse_ttl(ttl), uses or 0, only, compute=True)
-            print(_command_line(require_server(env), token, only), "--role compute")
-            note_hidden_token()
+            print(host_command(require_server(env), token, [*options, "--role", "compute"]))
             return
         if require_server(env).kubernetes and (uses or name):
             text = "--uses and --name are for gateways; this server's tokens admit one cluster"
             raise BgplbError(ExitCode.BAD_INPUT, text)
         if has_cluster(env):
             raise BgplbError(ExitCode.REFUSED, HAS_CLUSTER)
-        print(join_command(env, parse_ttl(ttl), uses or 0, "" if name is None else host_name(name)))
-        note_hidden_token(require_server(env).kubernetes)
+        server, token = require_server(env), create_token(env, parse_ttl(ttl), uses or 0, only)
+        print(cluster_command(server, token) if server.kubernetes else host_command(server, token, options))
 
 
 @app.command("list")
@@ -121,15 +123,28 @@ def parse_ttl(text: str) -> timedelta:
     return parse_duration(text, "--ttl", MAX_TTL)
 
 
-def join_command(env: Environment, ttl: timedelta, uses: int = 0, name: str = "") -> str:
-    """Record a new token and return the command line that uses it."""
-    server, token = require_server(env), create_token(env, ttl, uses, name)
-    if server.kubernetes:
-        values = f"server={JoinClient(server.endpoint, server.port)}", f"token={token.text()}"
-        return " ".join([HELM, *(f"--set {shlex.quote(value)}" for value in values)])
-    return _command_line(server, token, name)
+def invitation(env: Environment, *, open_firewall: bool) -> str:
+    """Record a token with the default limits, and return the indented command for the gateways or the cluster."""
+    server, token = require_server(env), create_token(env, parse_ttl(DEFAULT_TTL), uses=0, name="")
+    options = ["--open-firewall"] if open_firewall else []
+    return indent(cluster_command(server, token) if server.kubernetes else host_command(server, token, options), "    ")
 
 
-def _command_line(server: Server, token: Token, name: str) -> str:
-    argv = ["bgplb", "join", str(JoinClient(server.endpoint, server.port)), "--token", token.text()]
-    return shlex.join([*argv, "--name", name] if name else argv)
+def host_command(server: Server, token: Token, options: Sequence[str]) -> str:
+    """Return the command that joins a host.
+
+    A person gets one that asks for the token, so that pasting it leaves none in the shell's history or the process
+    list. A script gets one line that it can run.
+    """
+    start = ["bgplb", "join", str(JoinClient(server.endpoint, server.port)), "--token"]
+    if not is_typed():
+        return shlex.join([*start, token.text(), *options])
+    return f"{shlex.join([*start, '-', *options])}\n\nIt asks for this token:\n{token.text()}"
+
+
+def cluster_command(server: Server, token: Token) -> str:
+    """Return the command that joins a cluster, in the two forms of `host_command`."""
+    start = f"{HELM} --set {shlex.quote(f'server={JoinClient(server.endpoint, server.port)}')}"
+    if not is_typed():
+        return f"{start} --set token={token.text()}"
+    return f"{start} --set-file token=/dev/stdin\n\nPaste this token, then press Enter and Ctrl-D:\n{token.text()}"

@@ -130,6 +130,8 @@ class Admission:
             records.gateways[name] = member
             records.returning = [each for each in records.returning if each != name]
             self._registry.save(records)
+        elif records.note_holder(request.token_id, request.token_secret, name):
+            self._registry.save(records)
         if member.unlisted_until is None:
             member.unlisted_until = self._utc_now() + LIFETIME
             self._registry.save(records)

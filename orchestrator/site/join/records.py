@@ -30,6 +30,8 @@ class TokenRecord(msgspec.Struct):
     used_by: list[str] = []
     cluster: bool = False
     """Whether it admits a Kubernetes cluster instead of gateways."""
+    known_to: list[str] = []
+    """The members that showed it without needing it, as in a repeated join. That does not count as a use."""
 
     @property
     def role(self) -> str:
@@ -45,6 +47,9 @@ class TokenRecord(msgspec.Struct):
         if now >= self.expires:
             return "expired"
         return "used up" if 0 < self.uses <= len(self.used_by) else "valid"
+
+    def is_held_by(self, name: str) -> bool:
+        return name in self.used_by or name in self.known_to
 
 
 class Member(msgspec.Struct):
@@ -128,6 +133,24 @@ class Records(msgspec.Struct):
         if token is None or not hmac.compare_digest(token.digest.rpartition(":")[2], _digest(secret)):
             raise Denied(f"the token is wrong: the server does not know it; {NEW_TOKEN_HINT}")
         return token
+
+    def note_holder(self, id_: str, secret: str, name: str) -> bool:
+        """Remember that the member `name` has this token, if it is one. Returns whether that is news."""
+        try:
+            token = self.find_token(id_, secret)
+        except Denied:
+            return False
+        if is_news := not token.is_held_by(name):
+            token.known_to.append(name)
+        return is_news
+
+    def revoke_tokens_of(self, name: str, now: datetime) -> list[str]:
+        """Revoke the tokens that the host `name` has, and return the IDs of those that could still admit a host."""
+        held = {id_: token for id_, token in self.tokens.items() if token.is_held_by(name)}
+        valid = [id_ for id_, token in held.items() if token.state(now) == "valid"]
+        for token in held.values():
+            token.revoked = True
+        return valid
 
     def authorise(
         self,

@@ -25,8 +25,8 @@ from orchestrator.site.servers.admission import users_of
 from orchestrator.site.servers.edges import remove_edges
 from orchestrator.site.servers.roster import Roster, StoredRoster
 from orchestrator.site.servers.survey import CALL_S, Survey, Surveyor
-from orchestrator.site.setup.host import require_server, setup_lock
-from orchestrator.site.setup.tokens import server_registry
+from orchestrator.site.setup.host import require_server, setup_lock, utc_now
+from orchestrator.site.setup.tokens import report_revoked, server_registry
 from orchestrator.site.shared.transaction import read_ca_key
 from orchestrator.site.waiting import wait_until
 from orchestrator.store.port import Delete, DeletePrefix, ModifiedAt, Put, Store
@@ -46,8 +46,11 @@ def remove_servers(env: SetupEnv, names: Collection[str], generation: str) -> tu
     with setup_lock(env):
         if server.servers:
             asyncio.run(_secure_quorum(env, server, names, generation))
-        with server_registry(env).locked():
+        with (registry := server_registry(env)).locked() as records:
             remove_edges(server, names)
+            for name in names:
+                report_revoked(env, records.revoke_tokens_of(name, utc_now(env)), name)
+            registry.save(records)
     own = ListedServer(name=server.name, address=server.address, public=server.endpoint, voter=True)
     remaining = asyncio.run(_remove_members(env, server, names)) if server.servers else (own,)
     for name in names:

@@ -31,6 +31,7 @@ from orchestrator.site.join.records import Login, Records
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import GATEWAY_LABEL, REGISTRY_DIR, ROOT_LOGIN, SITE_FILE
 from orchestrator.site.setup.host import require_server, utc_now
+from orchestrator.site.setup.tokens import report_revoked
 from orchestrator.site.waiting import wait_until
 from orchestrator.status.shards import by_shard
 from orchestrator.store.auth import NAME_PREFIX
@@ -118,12 +119,14 @@ class _GatewayRemoval:
                 raise BgplbError(error.code, f"{error}\n{fix}") from error
 
     def revoke(self) -> Outcome:
-        """Revoke the gateway's key, certificates and etcd user, and remove it from the site file."""
+        """Revoke the gateway's key, tokens, certificates and etcd user, and remove it from the site file."""
         registry = self._registry
         with registry.locked() if (self._env.etc / REGISTRY_DIR).exists() else nullcontext(Records()) as records:
             if member := records.gateways.get(self._gateway):  # first, or a renewal would create its etcd user again
                 records.revoked = sorted({*records.revoked, member.key})
+                tokens = records.revoke_tokens_of(self._gateway, utc_now(self._env))
                 registry.save(records)
+                report_revoked(self._env, tokens, self._gateway)
             logins = [Login(member.key, user_of(self._gateway, member.key), member.unlisted_until)] if member else []
             outcome = self._cut_off(logins)
             self._forget_bundle()

@@ -1,10 +1,12 @@
 """Creates and revokes the tokens with which gateways or a cluster join this server."""
 
 import secrets
+from collections.abc import Iterable
 from datetime import timedelta
 
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.site.environment import SetupEnv
 from orchestrator.site.join.protocol import Token
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import REGISTRY_DIR
@@ -19,6 +21,11 @@ def server_registry(env: Environment) -> Registry:
 
 def has_cluster(env: Environment) -> bool:
     return server_registry(env).read().cluster is not None
+
+
+def has_had_token(env: Environment) -> bool:
+    """Whether this site has created a token. The newest one's record always stays."""
+    return bool(server_registry(env).read().tokens)
 
 
 def create_token(
@@ -44,3 +51,9 @@ def revoke_token(env: Environment, id_: str) -> None:
             raise BgplbError(ExitCode.NOT_FOUND, f"no token has the ID {id_[:9]!r}; 'bgplb token list' shows the IDs")
         records.tokens[id_].revoked = True
         registry.save(records)
+
+
+def report_revoked(env: SetupEnv, ids: Iterable[str], holder: str) -> None:
+    """Say that these tokens went with a removed host."""
+    for id_ in ids:
+        env.report(f"token {id_} is revoked, because {holder} has it; 'bgplb token create' makes another")

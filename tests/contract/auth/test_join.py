@@ -185,7 +185,7 @@ async def test_removed_gateway_stays_locked_out_of_etcd_when_its_name_is_reused(
     await site.run("gateway remove reused")
     assert "reused" not in site.gateways()
     await site.run("gateway remove reused", ExitCode.NOT_FOUND)
-    await site.store((await new.request(token)).certificate, new.key).get(KEYS.meta)
+    await site.store((await new.request(await site.token())).certificate, new.key).get(KEYS.meta)
     with pytest.raises(Refused):
         await connected.get(KEYS.meta)
     for proof in (None, token):
@@ -204,7 +204,20 @@ async def test_removal_revokes_every_renewal_but_not_the_next_gateway_of_that_na
         False,
         False,
     )
-    assert site.passes_tls((await new.request(token)).certificate, new.key)
+    assert site.passes_tls((await new.request(await site.token())).certificate, new.key)
+
+
+async def test_removal_revokes_the_tokens_that_the_host_has_shown_and_no_others(site: JoinableSite) -> None:
+    host, other = site.host("leaving"), site.host("staying")
+    used, repeated, unknown = [await site.token() for _ in range(3)]
+    await host.request(used), await other.request(used), await host.request(repeated)
+    output = await site.run("gateway remove leaving")
+    assert [each.id in output for each in (used, repeated, unknown)] == [True, True, False]
+    for name, token in (("leaving", used), ("disguised", used), ("disguised", repeated)):
+        with pytest.raises(Denied, match=f"{token.id} is revoked"):
+            await site.host(name).request(token)
+    assert (await other.request(used)).certificate, "a member's repeated join needs no valid token"
+    assert (await site.host("successor").request(unknown)).certificate
 
 
 async def test_removal_says_until_when_an_earlier_versions_certificates_pass_tls(site: JoinableSite) -> None:
