@@ -1,4 +1,4 @@
-"""Builds the support bundle, which must contain no secrets.
+"""Builds the support bundle, which must contain no secrets and no address of a home or a client.
 
 Configuration is serialised from its parsed form instead of being copied, so only known fields are included. Keys and
 passwords are in separate files, which this module never opens.
@@ -13,6 +13,7 @@ from pathlib import Path
 from dataplane.errors import KernelError
 from dataplane.host.programs import Program, run
 from orchestrator.doctor.files import Config
+from orchestrator.doctor.pseudonyms import Pseudonyms
 
 COMMAND_TIMEOUT_S = 20.0
 """Timeout per command, sized for reading a journal from a slow disk."""
@@ -47,11 +48,11 @@ async def host_files(configurations: Mapping[str, Config]) -> AsyncIterator[tupl
 
 
 def archive(name: str, files: Mapping[str, str], now_s: int) -> bytes:
-    """Return a .tar.gz archive with `files` in a top-level folder called `name`."""
-    packed = io.BytesIO()
+    """Return a .tar.gz archive with `files` in a top-level folder called `name`, and pseudonyms for addresses."""
+    packed, pseudonyms = io.BytesIO(), Pseudonyms()
     with tarfile.open(fileobj=packed, mode="w:gz") as tar:
         for path, text in files.items():
-            content = text.encode()
+            content = pseudonyms.hide(text).encode()
             member = tarfile.TarInfo(str(Path(name) / path))
             member.size, member.mtime, member.mode = len(content), now_s, 0o600
             tar.addfile(member, io.BytesIO(content))

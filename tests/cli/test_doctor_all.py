@@ -102,6 +102,7 @@ def test_support_bundle_has_diagnostics_and_no_secret(cli_site: FakeSite, bgplb:
     assert json.loads(files["case/history.json"])["machines"][0]["history"]
     assert json.loads(files["case/configuration/cli.json"])["etcd"]["endpoints"] == ["http://127.0.0.1:1"]
     assert json.loads(files["case/findings.json"])["failed"] == 0
+    assert json.loads(files["case/status.json"])["pools"][0]["prefixes"][0].startswith("public-ipv4-")
     assert "lo" in files["case/kernel/links.json"]
     assert not [name for name, text in files.items() if "marker-of-a-password" in text]
 

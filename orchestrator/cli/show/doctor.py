@@ -54,7 +54,7 @@ def doctor(
     versions, orchestrators with different manifests, and every host's forward path faults.
 
     --bundle packs findings, status, history, configurations, routes, rules and journals into one archive. It contains
-    addresses and names, but no key or password.
+    names and private addresses, but no key or password. Public and MAC addresses are replaced by pseudonyms.
 
     \b
     Examples:
@@ -159,7 +159,7 @@ def _write_bundle(env: Environment, path: Path, report: dict[str, Any]) -> None:
         atomic_file.write(path, bundle.archive(name, contents, env.wall_ms() // 1000), durable=False)
     except OSError as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"--bundle {path}: {error.strerror}") from error
-    print(f"{path} has {len(contents)} files; check it before you send it", file=sys.stderr)
+    print(f"{path} has {len(contents)} files, with pseudonyms for public addresses", file=sys.stderr)
 
 
 async def _run_checks(
