@@ -27,7 +27,7 @@ def allow_list_rules(
 ) -> tuple[list[Json], list[Json]]:
     """Return (chains, rules) for `mappings`, of which the first match counts. `source_nat` has the hairpin sources.
 
-    A long list counts as empty unless it is among the table's `sets`. `lists` has its content.
+    A long list that is not among the table's `sets` allows nobody, or denies everybody. `lists` has its content.
     """
     restricted = [each for each in mappings if each.is_filtered]
     if not restricted:
@@ -89,6 +89,9 @@ def _drops(mapping: PortMapping, field: str, sets: Collection[str]) -> Iterator[
         return [*inline, *(f"@{name}" for name in names if name in sets)]
 
     client = address(mapping.version, field)
+    if any(each.ranges and set_name(each.digest, mapping.version) not in sets for each in mapping.deny_lists):
+        yield [{"drop": None}]
+        return
     for denied in operands(mapping.deny, mapping.deny_lists):
         yield [is_(client, denied), {"drop": None}]
     if mapping.sources or mapping.allow_lists:

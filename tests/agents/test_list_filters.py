@@ -26,7 +26,7 @@ from orchestrator.store.schema.records import encode
 FRIENDS, FOES = ranges_of(["198.51.100.0/24"]), ranges_of(["203.0.113.0/24", "2001:db8:bad::/48"])
 OPEN = PortMapping("", "tcp", 80, 80, "10.79.0.1")
 ALLOWING = PortMapping("", "tcp", 22, 22, "10.79.0.2", allow_lists=(ListRef("friends", FRIENDS.digest),))
-DENYING = PortMapping("", "tcp", 25, 25, "10.79.0.3", deny_lists=(ListRef("foes", FOES.digest),))
+DENYING = PortMapping("", "tcp", 25, 25, "10.79.0.3", deny_lists=(ListRef("foes", FOES.digest, 1),))
 HAIRPIN = [SourceNat("10.79.0.9/32", "198.51.100.1")]
 REFUSED = RulesRefused("inet bgplb_lists", KernelRefused(0, "nft"), "no module")
 
@@ -172,6 +172,8 @@ async def test_the_main_table_gets_the_filters_while_the_lists_table_is_refused(
     await edge.expose(ALLOWING, DENYING)
     assert (edge.lists.has_filters, edge.lists.loaded, edge.table.sets) == (False, {}, {})
     assert [each.split()[0] for each in edge.faults()] == ["--allow-file", "--deny-file"]
+    assert all("the port is closed" in each for each in edge.faults())
+    assert edge.lists.known == {FRIENDS.digest: FRIENDS, FOES.digest: FOES}, "the denied clients' flows must end"
     await edge.reconciler.ensure_rules()
     edge.table.errors, edge.now = {}, RETRY_S - 1
     await edge.expose(ALLOWING, DENYING)
@@ -189,8 +191,8 @@ async def test_a_change_does_not_wait_for_the_retry_of_a_refused_table(edge):
     assert edge.filters(ALLOWING)
 
 
-@pytest.mark.parametrize(("to", "everyone"), [("10.79.0.3", "0.0.0.0/0"), ("2001:db8::3", "::/0")])
-async def test_after_a_flush_a_port_returns_only_behind_a_filter_that_denies_everyone(edge, to, everyone):
+@pytest.mark.parametrize("to", ["10.79.0.3", "2001:db8::3"])
+async def test_after_a_flush_a_port_returns_only_behind_a_filter_that_denies_everyone(edge, to):
     await edge.expose(denying := replace(DENYING, to=to))
     await edge.table.remove()
     edge.table.errors["ensure_rules"] = KernelTimeout("nft", 5)
@@ -199,7 +201,7 @@ async def test_after_a_flush_a_port_returns_only_behind_a_filter_that_denies_eve
     assert not edge.nft.ensure.called
     edge.table.errors = {}
     await edge.reconciler.ensure_rules()
-    assert edge.filters(replace(denying, deny=(everyone,)), lists=[])
+    assert edge.filters(denying, lists=[])
     edge.nft.ensure.assert_called_once_with("dnat")
 
 

@@ -17,7 +17,6 @@ from fsm.records._address_lists import ListRef
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 from orchestrator.agents.controller import DesiredState
-from orchestrator.agents.edge._mapping_rules import deny_request
 from orchestrator.agents.edge.leak_guard import is_diverting
 from orchestrator.agents.edge.port_mappings import PortMappings, _HostNetwork
 from orchestrator.agents.edge.state import EdgeState
@@ -125,16 +124,15 @@ async def test_the_main_table_has_the_filters_that_the_lists_table_lacks(prepare
     assert "203.0.113.0" in edge.desired_state().kernel.nft
 
 
-@pytest.mark.parametrize("lacking", ["", "allow", "deny", "limit", "refused deny"])
+@pytest.mark.parametrize("lacking", ["", "allow", "deny", "limit"])
 async def test_a_pool_is_confirmed_only_with_all_its_filters_in_force(prepared, lacking):
     filtered = replace(mapping("", 443), allow_lists=(ListRef("a", "allow"),), deny_lists=(ListRef("d", "deny"),))
     edge, command = await prepared(pool()), pool(filtered)
     edge._lists = AsyncMock(loaded={"allow", "deny"} - {lacking})
-    edge._runtime.rules.refused = {deny_request(filtered if lacking == "refused deny" else mapping("", 80)): "reason"}
     edge.enforces_limits = lambda *asked: asked == ("web", (filtered,)) and lacking != "limit"
     await prepared(command)
     confirmed = edge._controller.reporter.mapped
-    assert (confirmed.get("web") == command.mapped, "web" in confirmed) == (not lacking, lacking != "allow")
+    assert (confirmed.get("web") == command.mapped, "web" in confirmed) == (not lacking, lacking in ("", "limit"))
 
 
 @pytest.mark.parametrize("address", [ROUTER, EDGES[0].endpoint])

@@ -91,14 +91,12 @@ async def test_a_port_whose_allow_list_is_refused_is_closed_and_the_others_keep_
     assert (agent.forwarded(), agent.faults(), agent.changes) == ({OPEN.to, OTHER.to}, [], 2)
 
 
-async def test_a_refused_deny_list_leaves_the_port_open_with_its_allow_list():
+@pytest.mark.parametrize(("sources", "option"), [((), "--deny"), (("198.51.100.0/24",), "--allow with --deny")])
+async def test_a_port_whose_deny_list_is_refused_is_closed(sources, option):
     agent = Agent("198.51.100.7")
-    await agent.expose(replace(OPEN, sources=("198.51.100.0/24",), deny=("198.51.100.7/32",)))
-    assert agent.forwarded() == {OPEN.to}
-    assert "198.51.100.0" in agent.table
-    assert agent.faults() == [
-        ("--deny for 80/tcp is not in force, so those clients are served", ("10.79.0.1/32",), False)
-    ]
+    await agent.expose(OTHER, replace(OPEN, sources=sources, deny=("198.51.100.7/32",)))
+    assert agent.forwarded() == {OTHER.to}
+    assert agent.faults() == [(f"{option} for 80/tcp is not in force, so the port is closed", ("10.79.0.1/32",), True)]
 
 
 @pytest.mark.parametrize("with_filters", [True, False])
@@ -112,8 +110,8 @@ def test_a_refused_request_takes_no_other_filter_or_translation_with_it(with_fil
     kept, dropped = SourceNat("10.79.0.1/32", "192.0.2.1"), SourceNat("10.79.0.9/32", "192.0.2.1")
     udp = PortMapping("", "udp", 53, 53, "10.79.0.4")
     whole = table([*denying, udp], [kept, dropped])
-    *_, _, refused_deny, _, refused_outbound = whole.requests()
-    mappings, source_nat = [denying[0], OTHER, udp], [kept, replace(dropped, to="")]
+    _, refused_port, *_, refused_outbound = whole.requests()
+    mappings, source_nat = [denying[0], udp], [kept, replace(dropped, to="")]
     two_way = public_ports(mappings, source_nat, SOURCES)
     expected = mapping_rules(
         mappings,
@@ -125,7 +123,8 @@ def test_a_refused_request_takes_no_other_filter_or_translation_with_it(with_fil
         with_filters=with_filters,
         two_way=two_way,
     )
-    assert whole.render({refused_deny, refused_outbound}) == expected
+    rendered = json.loads(whole.render({refused_port, refused_outbound}))["nftables"]
+    assert [each for each in rendered if '"refused"' not in json.dumps(each)] == json.loads(expected)["nftables"]
 
 
 async def test_a_table_without_any_rule_needs_no_trial():

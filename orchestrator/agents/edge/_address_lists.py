@@ -27,7 +27,7 @@ from orchestrator.agents._rules.isolation import RETRY_S
 from orchestrator.agents._rules.requests import Request, faults_of
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge import state as edge_state
-from orchestrator.agents.edge._mapping_rules import deny_request, port_request
+from orchestrator.agents.edge._mapping_rules import port_request
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.persistence import DISK_TIMEOUT_S
 from orchestrator.config.edge_agent import EdgeAgentConfig
@@ -46,8 +46,8 @@ def list_files(state_dir: Path) -> dict[str, Path]:
 class AddressLists(Controller):
     """`PortMappings` calls `stage` before it installs its rules, and `commit` afterwards.
 
-    A list that is not available counts as empty: it allows nobody and denies nobody. If the kernel refuses the table's
-    rules, no list is available, and the main table has the filters.
+    A list that is not available allows nobody, or denies everybody. If the kernel refuses the table's rules, no list is
+    available, and the main table has the filters.
     """
 
     types = frozenset({LIST_TYPE})
@@ -59,6 +59,8 @@ class AddressLists(Controller):
         self._table = table
         self.loaded: dict[str, Ranges] = {}
         """The lists of the staged mappings that are in the kernel, by digest."""
+        self.known: dict[str, Ranges] = {}
+        """Those, and the ones that the kernel has not taken. They tell which open flows must end."""
         self._packed: dict[str, PackedList] = {}
         self._in_store: set[str] = set()
         self._on_disk: dict[str, PackedList | None] = {}
@@ -93,7 +95,7 @@ class AddressLists(Controller):
         if change.value is None:
             self._in_store.discard(key.name)
         else:
-            if key.name not in self.loaded:  # a verified copy is never replaced
+            if key.name not in self.known:  # a verified copy is never replaced
                 self._packed[key.name] = decode(change.value, PackedList, change.key)
             self._in_store.add(key.name)
         self._runtime.reconcile_soon = True
@@ -109,7 +111,7 @@ class AddressLists(Controller):
         refused: dict[str, str] = {}
         for (digest, version), name in used.items():
             try:
-                loaded[digest] = loaded.get(digest) or self.loaded.get(digest) or await self._unpack(digest)
+                loaded[digest] = loaded.get(digest) or self.known.get(digest) or await self._unpack(digest)
                 await self._table.ensure_set(set_name(digest, version), loaded[digest], version)
             except RulesRefused as error:
                 refused[digest] = error.reason
@@ -117,6 +119,7 @@ class AddressLists(Controller):
                 errors[name] = f"not in force: {error}"
                 failed.add(digest)
         self._runtime.problems.replace_all(PROBLEM, errors)
+        self.known = loaded
         self.loaded = {digest: ranges for digest, ranges in loaded.items() if digest not in {*failed, *refused}}
         ports = {each.unrestricted() for each in mappings} if used else set()
         leaving = [each for each in self._filtered if each.is_filtered and each.unrestricted() not in ports]
@@ -151,19 +154,15 @@ class AddressLists(Controller):
         if not self._is_refused and any(each.lists for each in self._filtered):
             lost = set()
             for digest, version in {(ref.digest, each.version) for each in self._filtered for ref in each.deny_lists}:
-                ranges = self.loaded.get(digest)
-                if ranges is not None and not await self._table.is_loaded(set_name(digest, version), ranges, version):
-                    lost.add((digest, version))
+                name, ranges = set_name(digest, version), self.known.get(digest)
+                if ranges is not None and not await self._table.is_loaded(name, ranges, version):
+                    lost.add(name)
             await self._table.ensure_rules(partial(self._rules, lost))
 
-    def _rules(self, lost: Collection[tuple[str, int]], sets: Collection[str]) -> list[Json]:
-        """A port admits no new client while a flush has `lost` its deny list. The DNAT rules return first."""
-        mappings = list(self._filtered)
-        for index, each in enumerate(mappings):
-            if any((ref.digest, each.version) in lost for ref in each.deny_lists):
-                mappings[index] = replace(each, deny=("0.0.0.0/0" if each.version == 4 else "::/0",))
-        prefix = self._config.wireguard.interface_prefix
-        chains, rules = allow_list_rules(mappings, self._hairpin, prefix, self.loaded, sets)
+    def _rules(self, lost: Collection[str], sets: Collection[str]) -> list[Json]:
+        """A port admits no new client while its deny list is `lost` or incomplete, as after a flush."""
+        prefix, whole = self._config.wireguard.interface_prefix, set(sets).difference(lost)
+        chains, rules = allow_list_rules(self._filtered, self._hairpin, prefix, self.loaded, whole)
         return chains + rules
 
     async def after_apply(self) -> None:
@@ -208,5 +207,5 @@ def _refused_requests(mappings: Sequence[PortMapping], reasons: Mapping[str, str
     for each in mappings if reasons else ():
         allowing = replace(port_request(each), option="--allow-file", effect="the port is closed to those clients")
         yield from ((allowing, reasons[ref.digest]) for ref in each.allow_lists if ref.digest in reasons)
-        denying = deny_request(each, "--deny-file")
+        denying = replace(port_request(each), option="--deny-file")
         yield from ((denying, reasons[ref.digest]) for ref in each.deny_lists if ref.digest in reasons)

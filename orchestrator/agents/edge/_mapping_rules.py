@@ -28,16 +28,14 @@ class MappingRules:
 
     def requests(self) -> Iterator[Request]:
         yield from map(port_request, self.mappings)
-        yield from (deny_request(each) for each in self.mappings if each.deny or each.deny_lists)
         yield from map(_outbound_request, self.source_nat)
 
     def render(self, left_out: Collection[Request] = ()) -> str | None:
-        """A port is closed rather than opened without its allow-list, and outbound traffic is dropped."""
+        """A port is closed rather than opened without its lists, and outbound traffic is dropped."""
         mappings, source_nat = self.mappings, self.source_nat
         closed = [each for each in mappings if left_out and each.is_filtered and port_request(each) in left_out]
         if left_out:
             mappings = [each for each in mappings if port_request(each) not in left_out]
-            mappings = [replace(x, deny=(), deny_lists=()) if deny_request(x) in left_out else x for x in mappings]
             source_nat = [replace(each, to="") if _outbound_request(each) in left_out else each for each in source_nat]
         ruleset = mapping_rules(
             mappings,
@@ -60,16 +58,12 @@ def _closing_rules(mappings: Sequence[PortMapping]) -> str | None:
 
 
 def port_request(mapping: PortMapping) -> Request:
-    """The request for a port's DNAT together with its allow-list."""
-    option = "--allow" if mapping.sources or mapping.allow_lists else "the port mapping"
-    settings, variant = (mapping.sources, mapping.allow_lists), (bool(mapping.address), mapping.protocol)
-    return Request(option, "the port is closed", (mapping.to,), mapping.label, True, True, settings, variant)
-
-
-def deny_request(mapping: PortMapping, option: str = "--deny") -> Request:
-    return Request(
-        option, "those clients are served", (mapping.to,), mapping.label, settings=(mapping.deny, mapping.deny_lists)
-    )
+    """The request for a port's DNAT together with its lists."""
+    allowed, denied = (mapping.sources, mapping.allow_lists), (mapping.deny, mapping.deny_lists)
+    options = [name for name, lists in (("--allow", allowed), ("--deny", denied)) if any(lists)]
+    option = " with ".join(options) or "the port mapping"
+    variant = bool(mapping.address), mapping.protocol
+    return Request(option, "the port is closed", (mapping.to,), mapping.label, True, True, (allowed, denied), variant)
 
 
 def _outbound_request(rule: SourceNat) -> Request:

@@ -52,7 +52,7 @@ from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge import _precedence
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge._address_lists import AddressLists
-from orchestrator.agents.edge._mapping_rules import MappingRules, deny_request
+from orchestrator.agents.edge._mapping_rules import MappingRules
 from orchestrator.agents.edge._state_views import guard_mark
 from orchestrator.agents.edge._usage import NatRules, Networks, read_usage
 from orchestrator.agents.edge.controller import EdgePoolController
@@ -298,8 +298,8 @@ class PortMappings(Controller):
             sysctls={PROXY_NDP: "1"} if any(":" in address for address in self._proxied) else {},
         )
         await self._install(kernel, self._leak_guard(source_nat), table)
-        loaded = self._lists.loaded if self._lists else {}
-        self._installed = FlowPolicy(self._active, source_nat, host.addresses | host.tunnel_addresses, loaded)
+        loaded, known = (self._lists.loaded, self._lists.known) if self._lists else ({}, {})
+        self._installed = FlowPolicy(self._active, source_nat, host.addresses | host.tunnel_addresses, known)
         self._confirm(pools, loaded)
         if self._lists is not None:
             await self._lists.commit()
@@ -307,15 +307,12 @@ class PortMappings(Controller):
 
     def _confirm(self, pools: Mapping[str, EdgePool], loaded: Collection[str]) -> None:
         """Report the digest of what the kernel has of each pool. A declined port has a fault instead."""
-        refused = self._runtime.rules.refused
-        closed = {each.to for each in self._active if any(ref.digest not in loaded for ref in each.allow_lists)}
-        unfiltered = {each.to for each in self._active if any(ref.digest not in loaded for ref in each.deny_lists)}
-        unfiltered |= {each.to for each in self._active if refused and deny_request(each) in refused}
+        closed = {each.to for each in self._active if any(ref.digest not in loaded for ref in each.lists)}
         confirmed = {}
         for name, pool in pools.items():
             targets = {each.to for each in pool.port_mappings}
             if targets.isdisjoint(closed):
-                is_whole = targets.isdisjoint(unfiltered) and self.enforces_limits(name, pool.port_mappings)
+                is_whole = self.enforces_limits(name, pool.port_mappings)
                 settings = pool.port_mappings, pool.proxy_neighbors, pool.source_nat
                 confirmed[name] = self._digests[name] if is_whole else unfiltered_digest(*settings)
         self._controller.reporter.mapped = confirmed

@@ -9,6 +9,7 @@ import pytest
 from dataplane.nft.allow_lists import allow_list_rules
 from dataplane.nft.matches import family
 from dataplane.nft.rules import ruleset_of
+from fsm.records._address_lists import ListRef
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 from tests.contract.kernel.router import ACK, FIN, SYN, Router, packet, tcp, udp
@@ -67,6 +68,13 @@ def test_a_restricted_port_sends_to_a_stranger_only_within_a_connection_that_it_
     assert edge.send("t0", at.pool, at.stranger, syn := tcp(80, source_port=22))
     assert edge.send("wan", at.stranger, at.pool, edge.icmp("unreachable", packet(at.pool, at.stranger, syn)))
     assert edge.send("wan", at.stranger, at.pool, tcp(22, source_port=80))
+
+
+def test_a_table_that_lacks_a_deny_list_closes_only_the_ports_that_need_it(edge, at):
+    denying = PortMapping("", "tcp", 22, 22, at.pool, deny_lists=(ListRef("bans", "0" * 24, 1),))
+    emptied = PortMapping("", "tcp", 23, 23, at.pool, deny_lists=(ListRef("bans", "1" * 24, 0),))
+    edge.load(ruleset(denying, emptied))
+    assert [port for port in (22, 23) if edge.send("wan", at.stranger, at.public, tcp(port))] == [23]
 
 
 def test_an_outbound_host_is_judged_by_its_public_address(edge, at):

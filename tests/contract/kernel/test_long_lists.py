@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from dataplane.errors import KernelRefused
 from dataplane.nft import program
 from dataplane.nft._list_table import TABLE, ListTable
 from fsm.fence import AcceptedCommand, FenceState
@@ -33,7 +34,7 @@ BOGONS = parse_ranges(",".join(ADDRESSES["stranger"] + ADDRESSES["public"]) + ",
 
 
 def refs(*lists):
-    return tuple(ListRef("name", each.digest) for each in lists)
+    return tuple(ListRef("name", each.digest, each.count(4)) for each in lists)
 
 
 class Agent:
@@ -94,6 +95,22 @@ async def test_allow_lists_add_up_and_deny_wins(agent, at):
     ):
         await agent.reconcile(replace(agent.ssh, **fields))
         assert agent.served() == served, fields
+
+
+@pytest.mark.parametrize("failure", ["not received", "refused", "half loaded"])
+async def test_a_port_whose_deny_list_is_not_available_is_closed(agent, monkeypatch, failure):
+    def refuse(*_):
+        raise KernelRefused(0, "fill set")
+
+    await agent.reconcile(replace(agent.ssh, deny_lists=refs(FRIENDS)))
+    assert agent.served() == ["stranger"]
+    if failure == "not received":
+        agent.receive(BOGONS, deleted=True)
+        await agent.lists.after_apply()
+    else:
+        monkeypatch.setattr(agent.table, "ensure_set" if failure == "refused" else "_fill", refuse)
+    await agent.reconcile(replace(agent.ssh, deny_lists=refs(BOGONS)))
+    assert agent.served() == []
 
 
 async def test_a_deny_list_with_private_ranges_stops_both_directions_but_not_the_site_itself(agent, edge, at):
