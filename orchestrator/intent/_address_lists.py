@@ -7,6 +7,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from hashlib import sha256
 from pathlib import PurePath
 from typing import Literal
 from weakref import WeakValueDictionary
@@ -103,7 +104,7 @@ class StoredList:
 
     @property
     def name(self) -> str:
-        return f"{self._stem}-{self.given.ranges.digest[:12]}"
+        return _list_name(self.given.source, self.given.ranges.digest)
 
     @property
     def file(self) -> str:
@@ -116,9 +117,8 @@ class StoredList:
         _parsed["\n".join(lines)] = self.given.ranges
         return "\n    ".join([_HEADER + head, *lines]).encode()
 
-    def is_update_of(self, name: str) -> bool:
-        """Whether the list `name` came from a file with the same name as this one."""
-        return name.rpartition("-")[0] == self._stem
+    def is_update_of(self, name: str, digest: str) -> bool:
+        return is_from_file(name, digest, self.given.source)
 
     def check_replaces(
         self,
@@ -147,13 +147,29 @@ class StoredList:
     def _predecessor(self, before: Sequence[str], lists: ByName, given: Sequence["StoredList"]) -> Ranges | None:
         """Files in different folders may share a name. Those that have changed are paired by size."""
         sizes = {each.name: each.given.ranges.total for each in given}
-        new = sorted((x for x in sizes if x not in before and self.is_update_of(x)), key=sizes.__getitem__)
-        old = sorted((lists[x] for x in before if x not in sizes and self.is_update_of(x)), key=lambda x: x.total)
+        alike = {x.name for x in given if self.is_update_of(x.name, x.given.ranges.digest)}
+        new = sorted((x for x in sizes if x in alike and x not in before), key=sizes.__getitem__)
+        replaced = (lists[x] for x in before if x not in sizes and self.is_update_of(x, lists[x].digest))
+        old = sorted(replaced, key=lambda x: x.total)
         return dict(zip(new[max(len(new) - len(old), 0) :], old, strict=False)).get(self.name)
 
-    @property
-    def _stem(self) -> str:
-        return re.sub("[^a-z0-9]+", "-", PurePath(self.given.source).stem.lower())[:40].strip("-") or "file"
+
+def is_from_file(name: str, digest: str, path: str) -> bool:
+    """Whether the list with this name and digest came from a file with the same name as `path`, in any folder.
+
+    A list's name may also end in its digest alone, and then tells only the file's stem.
+    """
+    return name in (_list_name(path, digest), f"{_stem(path)}-{digest[:12]}")
+
+
+def _list_name(path: str, digest: str) -> str:
+    """The last digits tell apart the files that have one stem, such as bans.ssh and bans.web."""
+    of_name = sha256(PurePath(path).name.encode(errors="replace")).hexdigest()
+    return f"{_stem(path)}-{digest[:8]}{of_name[:4]}"
+
+
+def _stem(path: str) -> str:
+    return re.sub("[^a-z0-9]+", "-", PurePath(path).stem.lower())[:40].strip("-") or "file"
 
 
 def unused_files(

@@ -10,7 +10,7 @@ from fsm._access import ranges_of, union, without
 from fsm.records._address_lists import ADDRESS_BITS, MAX_LISTS, ListRef, Ranges
 from fsm.records.forwarding import MAX_ALLOWED, MAX_CLIENT_LIMIT
 from orchestrator.config.problems import quoted
-from orchestrator.intent._address_lists import ByName, StoredList
+from orchestrator.intent._address_lists import ByName, StoredList, is_from_file
 from orchestrator.intent._list_files import parse_ranges, prefixes, read_list
 from orchestrator.intent._spelling import has_padded_group, tidy
 from orchestrator.intent.exposures import ANYONE, Json, parse_allow_list, with_fields
@@ -52,7 +52,10 @@ class ClientOptions:
     clears_deny: bool = False
     deny: Ranges = field(default_factory=lambda: _NOBODY)
     undeny: Ranges = field(default_factory=lambda: _NOBODY)
-    deny_files: Sequence[StoredList] | None = None
+    clears_deny_files: bool = False
+    deny_files: Sequence[StoredList] = ()
+    undeny_files: Sequence[str] = ()
+    """The names of files or of lists."""
     limit: Json = field(default_factory=dict)
     warnings: Sequence[str] = ()
     """How values that have a second, unlikely meaning were read."""
@@ -64,12 +67,12 @@ class ClientOptions:
 
     @property
     def stored(self) -> list[StoredList]:
-        return [*(self.allow.files if self.allow else ()), *(self.deny_files or ())]
+        return [*(self.allow.files if self.allow else ()), *self.deny_files]
 
     @property
     def changes_lists(self) -> bool:
-        replaces = self.allow is not None or self.deny_files is not None
-        return replaces or self.clears_deny or bool(self.deny.total or self.undeny.total)
+        changes_files = self.clears_deny_files or bool(self.deny_files or self.undeny_files)
+        return self.allow is not None or changes_files or self.clears_deny or bool(self.deny.total or self.undeny.total)
 
     def unused_version(self, versions: Collection[int]) -> int | None:
         """Return the IP version, if any, of which --deny has ranges although it is not among `versions`."""
@@ -87,8 +90,7 @@ class ClientOptions:
         if self.allow is not None:
             mapping["sources"] = self.allow.sources(version)
             mapping["allowLists"] = _replacing(mapping.get("allowLists") or (), self.allow.files, lists, version)
-        if self.deny_files is not None:
-            mapping["denyLists"] = _replacing(mapping.get("denyLists") or (), self.deny_files, lists, version)
+        mapping["denyLists"] = self._deny_lists(mapping.get("denyLists") or (), lists, version)
         before = ranges_of(mapping.get("deny") or ())
         denied = without(union(_NOBODY if self.clears_deny else before, self.deny), self.undeny)
         if denied.bounds[version] != before.bounds[version]:
@@ -97,9 +99,36 @@ class ClientOptions:
         mappings[index] = _drop_empty(mapping)
         return with_fields(document, {"portMappings": mappings})
 
+    def _deny_lists(self, before: Sequence[str], lists: ByName, version: int) -> list[str]:
+        """A file replaces only the port's list that came from a file of the same name."""
+        given = _replacing(before, self.deny_files, lists, version)
+        kept = [] if self.clears_deny_files else [x for x in before if not self._undenies(x, lists[x].digest)]
+        replaced = set()
+        for file in self.deny_files:
+            earlier = [x for x in kept if file.is_update_of(x, lists[x].digest)]
+            if len(earlier) > sum(file.is_update_of(x.name, x.given.ranges.digest) for x in self.deny_files):
+                fix = "give them all, or drop one with --undeny-file LIST"
+                text = f"the port has {len(earlier)} files of that name ({', '.join(earlier)}); {fix}"
+                raise ValueError(f"--deny-file: {file.given.source}: {text}")
+            replaced.update(earlier)
+        names = list(dict.fromkeys([*(x for x in kept if x in given or x not in replaced), *given]))
+        if len(names) > MAX_LISTS:
+            text = f"the port would have {len(names)} deny files ({', '.join(names)}), and may have {MAX_LISTS}"
+            raise ValueError(f"--deny-file: {text}; drop one with --undeny-file, or all with --deny-file {NONE}")
+        return names
+
+    def _undenies(self, name: str, digest: str) -> bool:
+        return any(each == name or is_from_file(name, digest, each) for each in self.undeny_files)
+
 
 def parse(
-    allow: _Values, allow_files: _Values, deny: _Values, undeny: _Values, deny_files: _Values, limits: _Values
+    allow: _Values,
+    allow_files: _Values,
+    deny: _Values,
+    undeny: _Values,
+    deny_files: _Values,
+    limits: _Values,
+    undeny_files: _Values = None,
 ) -> ClientOptions:
     """Parse the options' values, and read their files."""
     allow_files = allow_files or ()
@@ -112,7 +141,9 @@ def parse(
         clears_deny=NONE in deny,
         deny=_ranges("--deny", [each for each in deny if each != NONE]),
         undeny=_ranges("--undeny", undeny or ()),
-        deny_files=_files("--deny-file", [each for each in deny_files if each != NONE]) if deny_files else None,
+        clears_deny_files=NONE in deny_files,
+        deny_files=_files("--deny-file", [each for each in deny_files if each != NONE]),
+        undeny_files=["stdin" if each == "-" else each for each in undeny_files or ()],
         limit=_limit(limits or ()),
         warnings=[
             f"--limit {found.string} was read as two limits; write a single number without a comma"

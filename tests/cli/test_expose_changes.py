@@ -73,6 +73,7 @@ class Wanted:
     options: dict = field(default_factory=dict)
     denied: frozenset = frozenset()
     limits: tuple = ()
+    deny_files: frozenset = frozenset()
 
     def after(self, given):
         options = dict(self.options)
@@ -89,10 +90,14 @@ class Wanted:
         limits = self.limits
         if limit := options.pop("limit", None):
             limits = () if limit == "none" else (limit, *(x for x in limits if ("/" in x) != ("/" in limit)))
-        return Wanted(self.version, options, denied, limits)
+        files = set() if given.get("deny-file") == "none" else self.deny_files - {options.get("undeny-file")}
+        files |= {options.get("deny-file")} & FILES.keys()
+        options = {name: value for name, value in options.items() if not name.endswith("deny-file")}
+        return Wanted(self.version, options, denied, limits, frozenset(files))
 
     def words(self):
         added = [*(f"--deny {each}" for each in sorted(self.denied)), *(f"--limit {each}" for each in self.limits)]
+        added += (f"--deny-file {each}" for each in sorted(self.deny_files))
         return " ".join([words_of(self.options), *added])
 
     @property
@@ -101,9 +106,9 @@ class Wanted:
 
     @property
     def admitted(self):
-        listed = {x: covered(self.options.get(x), self.version) for x in ("allow", "allow-file", "deny-file")}
+        listed = {x: covered(self.options.get(x), self.version) for x in ("allow", "allow-file")}
         allowed = listed["allow"] | listed["allow-file"] if self.has_allow_list else set(CLIENTS[self.version])
-        return allowed - self.denied - listed["deny-file"]
+        return (allowed - self.denied).difference(*(covered(each, self.version) for each in self.deny_files))
 
 
 def ways_around(model):
@@ -136,6 +141,7 @@ def random_options(rng, public):
         "deny": ("none", *ranges),
         "undeny": ranges,
         "deny-file": ("none", "none", *FILES),
+        "undeny-file": tuple(FILES),
         "limit": ("none", "5", "100", "20/s", "3/m"),
         "check": ("every-port", "connect", "host"),
         "check-interval": (2, 5),
@@ -163,7 +169,11 @@ class Exposed(NamedTuple):
 
     def behaviour(self):
         """Leave out what depends on the order of commands: the allocated addresses, and how `deny` is written."""
-        mapping = replace(self.pool.port_mappings[0], deny=())
+        mapping = replace(
+            self.pool.port_mappings[0],
+            deny=(),
+            deny_lists=sorted(x.digest for x in self.pool.port_mappings[0].deny_lists),
+        )
         sessions = ("session",) * len(self.pool.session_addresses)
         pool = replace(self.pool, aggregate="", session_addresses=sessions, port_mappings=(mapping,))
         return repr(pool).replace(mapping.to, "pool"), self.admitted
@@ -211,7 +221,7 @@ def check_messages(output, model, changed, actual):
     assert pairs(output) == {pair for pair in expected if changed.intersection(pair)}
     tight = [model[each] for each in changed - {restricted for restricted, _ in expected}]
     assert output.count("Only these clients may connect") == sum(each.has_allow_list for each in tight)
-    denying = [each for each in tight if each.denied or each.options.get("deny-file") in FILES]
+    denying = [each for each in tight if each.denied or each.deny_files]
     assert output.count("These clients are blocked") == len(denying)
     assert output.count("Each client may") == sum(len(model[each].limits) for each in changed)
     assert ("no client may connect" in output) == any(not model[each].admitted for each in changed)

@@ -36,7 +36,7 @@ def zone(name, count, first=0, *more):
     return f"--deny-file {name}"
 
 
-def test_the_file_of_one_ip_version_says_that_it_lifts_the_other(folder):
+def test_the_file_of_one_ip_version_keeps_that_of_the_other(folder):
     expose(folder, "443 --to fd00::20")
     output = expose(folder, f"443 {zone('v4.zone', 200)}")
     assert "IPv4: this shuts out 200 ranges with 25,600 addresses (10.0.0.0/25, " in output
@@ -46,9 +46,45 @@ def test_the_file_of_one_ip_version_says_that_it_lifts_the_other(folder):
     dry_run = change(folder, *zone("v6.zone", 0, 0, SIX).split(), "--dry-run")
     assert (files(folder), "this" in dry_run.stdout.replace("this file", "")) == (before, False)
     for output in (dry_run.stderr, expose(folder, "443 --deny-file v6.zone")):
-        assert "443/tcp over IPv4: this lifts the block on 200 ranges" in output
+        assert "443/tcp over IPv4: this changes nothing" in output
         assert f"443/tcp over IPv6: this shuts out {SIX}\n" in output
-        assert "warning: --deny-file replaces all deny files, and so unblocks the 200 IPv4 ranges of v4-" in output
+        assert "warning" not in output
+
+
+def deny_lists(folder):
+    return sorted(each.ranges for each in mapping(folder).deny_lists)
+
+
+def test_a_deny_file_replaces_only_the_one_of_its_name(folder):
+    for name, count in (("bans.ssh", 1), ("bans.web", 2), ("drop.txt", 3), ("new/bans.ssh", 4)):
+        expose(folder, f"443 {zone(name, count, 10 * count)}")
+    assert deny_lists(folder) == [2, 3, 4]
+    before = files(folder)
+    expose(folder, "443 --deny-file bans.web")
+    assert files(folder) == before
+    Path("bans.web").unlink()
+    assert "lifts the block on 10.0.20.0/25" in expose(folder, "443 --undeny-file bans.web")
+    assert "changes nothing" in expose(folder, "443 --undeny-file bans.web")
+    expose(folder, f"443 --undeny-file {mapping(folder).deny_lists[0].name}")
+    assert deny_lists(folder) == [4]
+    expose(folder, "443 --deny-file none --deny-file drop.txt")
+    assert (deny_lists(folder), len(list(folder.glob("list-*")))) == ([3], 1)
+
+
+def test_a_list_that_is_named_by_its_digest_alone_is_replaced_by_its_stem(folder):
+    expose(folder, f"443 {zone('drop.txt', 1)}")
+    (ref,) = mapping(folder).deny_lists
+    for file in folder.glob("*.yaml"):
+        file.write_text(file.read_text().replace(ref.name, f"drop-{ref.digest[:12]}"))
+    expose(folder, f"443 {zone('drop.txt', 2, 5)}")
+    assert deny_lists(folder) == [2]
+
+
+def test_a_deny_file_never_displaces_another_silently(folder):
+    expose(folder, f"443 {zone('xx/ipv4.txt', 1)} {zone('yy/ipv4.txt', 2)} {zone('c.txt', 3)} {zone('d.txt', 4)}")
+    assert "has 2 files of that name" in expose(folder, f"443 {zone('xx/ipv4.txt', 5)}", ExitCode.BAD_INPUT)
+    assert "would have 5 deny files" in expose(folder, f"443 {zone('e.txt', 5)}", ExitCode.BAD_INPUT)
+    assert deny_lists(folder) == [1, 2, 3, 4]
 
 
 def test_a_file_without_the_ports_ip_version_blocks_nobody(folder):

@@ -35,7 +35,7 @@ class Access:
         yield from clients.warnings
         if version := clients.unused_version({each.version for each in mappings}):
             yield f"the IPv{version} ranges of --deny were left out: this command changes no IPv{version} exposure"
-        for given in (each.given for each in clients.deny_files or ()):
+        for given in (each.given for each in clients.deny_files):
             if given.ranges.total and not any(given.ranges.count(each.version) for each in mappings):
                 only = f"IPv{4 if given.ranges.count(4) else 6}"
                 yield f"{given.source} blocks nobody: it has only {only} ranges, and this changes no {only} exposure"

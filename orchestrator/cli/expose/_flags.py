@@ -69,8 +69,12 @@ DenyFile = Annotated[
     list[str] | None,
     typer.Option(
         metavar="FILE",
-        help="Block the clients in this file, in place of earlier files; repeatable. 'none' removes them.",
+        help="Block the clients in this file, in place of an earlier one of that name; repeatable. 'none' drops all.",
     ),
+]
+UndenyFile = Annotated[
+    list[str] | None,
+    typer.Option(metavar="FILE", help="Undo --deny-file for the file or list of this name; repeatable."),
 ]
 Limit = Annotated[
     list[str] | None,

@@ -59,14 +59,15 @@ def _text(ranges: Ranges, version: int) -> str:
 
 
 def _losses(before: PortMapping, after: PortMapping, admitted: Admitted, clients: ClientOptions) -> Iterator[str]:
-    """Yield a warning for each list that an option replaces, if over half of it stops having an effect."""
+    """Yield a warning for each part of the allow-list that is replaced, if over half of it stops having an effect."""
     version = after.version
 
     def dropped(refs: Sequence[ListRef]) -> dict[str, Ranges]:
         """A file that is marked as complete may differ from its last version in any way."""
         complete = [each for each in clients.stored if each.given.has_end_mark]
-        gone = (x for x in refs if x not in after.lists and not any(each.is_update_of(x.name) for each in complete))
-        return {each.name: admitted.lists[each.digest] for each in gone}
+        gone = (x for x in refs if x not in after.lists)
+        unexpected = (x for x in gone if not any(each.is_update_of(x.name, x.digest) for each in complete))
+        return {each.name: admitted.lists[each.digest] for each in unexpected}
 
     def mostly_lost(lists: dict[str, Ranges], kept: Ranges) -> Iterator[str]:
         for name, ranges in lists.items():
@@ -74,10 +75,6 @@ def _losses(before: PortMapping, after: PortMapping, admitted: Admitted, clients
             if 2 * (lost := count_outside(ranges, kept, version)) > total:
                 yield f"{f'{lost:,} of ' * (lost < total)}the {total:,} IPv{version} range{'s' * (total > 1)} of {name}"
 
-    if clients.deny_files and (lists := dropped(before.deny_lists)):
-        still_out = without(union(*lists.values()), admitted.by(after))
-        for text in mostly_lost(lists, still_out):
-            yield f"--deny-file replaces all deny files, and so unblocks {text}; to keep a file, give it again"
     if clients.allow and has_allow_list(before) and has_allow_list(after):
         lists = {"the earlier --allow": ranges_of(before.sources), **dropped(before.allow_lists)}
         named = (admitted.lists[each.digest] for each in after.allow_lists)

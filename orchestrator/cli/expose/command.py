@@ -88,6 +88,7 @@ def add(
     deny: _flags.Deny = None,
     undeny: _flags.Undeny = None,
     deny_file: _flags.DenyFile = None,
+    undeny_file: _flags.UndenyFile = None,
     limit: _flags.Limit = None,
     keep_client_address: _flags.KeepClientAddress = None,
     keep_connections: _flags.KeepConnections = None,
@@ -138,7 +139,7 @@ def add(
       bgplb expose 443/tcp --deny-file drop.txt --limit 100 --limit 20/s
     """
     with user_input():
-        clients = _client_options.parse(allow, allow_file, deny, undeny, deny_file, limit)
+        clients = _client_options.parse(allow, allow_file, deny, undeny, deny_file, limit, undeny_file)
         label = label and exposures.parse_label(label)
         settings = {"check": check and check.title().replace("-", ""), "checkIntervalSeconds": check_interval}
         http = adding.http_check(http_path, https_path, http_host, verify=verify_certificate)

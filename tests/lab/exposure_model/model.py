@@ -85,7 +85,7 @@ class Exposure:
     keeps_address: bool = False
     allowed: frozenset | None = None
     denied: frozenset = frozenset()
-    denied_by_file: frozenset = frozenset()
+    deny_files: frozenset = frozenset()
     limit: int = 0
     place: Place = ANYWHERE
     backup: str = ""
@@ -103,7 +103,8 @@ class Exposure:
         return any(each.host != ON_GATEWAY for each in self.backends)
 
     def admits(self, client):
-        return (self.allowed is None or client in self.allowed) and client not in self.denied | self.denied_by_file
+        denied = self.denied.union(*(clients_in(LIST_FILES[x], self.ports.version) for x in self.deny_files))
+        return (self.allowed is None or client in self.allowed) and client not in denied
 
     @property
     def is_routed(self):
@@ -217,7 +218,7 @@ def _changed(exposure, command):
     if command.undeny:
         fields["denied"] = exposure.denied - clients_in([command.undeny], version)
     if command.deny_file:
-        fields["denied_by_file"] = clients_in(LIST_FILES.get(command.deny_file, ()), version)
+        fields["deny_files"] = frozenset() if command.deny_file == "none" else exposure.deny_files | {command.deny_file}
     if command.limit and "/" not in command.limit:
         fields["limit"] = 0 if command.limit == "none" else int(command.limit)
     return replace(exposure, **fields)
