@@ -1,4 +1,4 @@
-"""Measure the disk writes and CPU time of a stable site, healthy and then with a host off. Needs root.
+"""Measure the disk writes, CPU time and control traffic of a stable site, healthy and then with a host off. Needs root.
 
 With --baseline, a second site runs that commit's packages at the same time, so that both meet the same load.
 """
@@ -15,8 +15,19 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Barrier
 
+import trustme
+
 from tests.packages import built
-from tests.packages.figures import DAY_S, MeasuredSite, by_program, cpu_s, report_power_cut
+from tests.packages.figures import (
+    DAY_S,
+    MONTH_S,
+    MeasuredSite,
+    by_program,
+    cpu_s,
+    install_counters,
+    read_counters,
+    report_power_cut,
+)
 from tests.packages.home_site import GATEWAYS, SERVER
 from tests.packages.upgrading import released_packages
 
@@ -24,6 +35,21 @@ NOT_PYTHON = ("etcd", "bird", "wireguard-go", "in all")
 SETTLE_S = 55
 """A gateway becomes ready after 15 s, and the site idle 30 s later."""
 Figures = dict[str, float]
+HTTP_PORTS, HTTPS_PORT = (80, 8080), 8443
+WEB_SERVER = """
+import http.server, ssl, sys
+class Empty(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(204)
+        self.end_headers()
+    do_HEAD, log_message = do_GET, lambda *_: None
+server = http.server.ThreadingHTTPServer(("", int(sys.argv[1])), Empty)
+server.handle_error = lambda *_: None
+for certificate in sys.argv[2:]:
+    (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(certificate)
+    server.socket = context.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
+server.serve_forever()
+"""
 
 
 class RestingSite(MeasuredSite):
@@ -39,8 +65,20 @@ class RestingSite(MeasuredSite):
                 self.connect(server, 443).close()
             time.sleep(min(left_s, 5))
 
+    def listen(self, host, port: int) -> None:
+        """What a check costs depends on the protocol, so some of the services are web servers."""
+        if port in HTTP_PORTS:
+            self._start(host, "-c", WEB_SERVER, str(port))
+        elif port == HTTPS_PORT:
+            file = self.folder / "web.pem"
+            trustme.CA().issue_cert("www.example.com").private_key_and_cert_chain_pem.write_to_path(file)
+            self._start(host, "-c", WEB_SERVER, str(port), str(file))
+        else:
+            super().listen(host, port)
+
     def set_up(self, packages: Path | None, servers: int) -> None:
         super().set_up(packages, servers)
+        install_counters(self)
         if servers == 1:
             self.start_receiver()
             self.enter(SERVER, f"bgplb notify add {self.web.url}")
@@ -50,6 +88,8 @@ class RestingSite(MeasuredSite):
     def counters(self) -> Counter[str]:
         """Each is scaled so that its increase in a second has the unit in its name."""
         found = Counter({"etcd, revisions a second": self.etcdctl(SERVER, "get /")["header"]["revision"]})
+        traffic_bytes = read_counters(self)["traffic", f"{self.active} in all"]
+        found["gateway, GB of control traffic in 30 days"] = traffic_bytes * MONTH_S / 1e9
         for role, host in (("server", SERVER), ("gateway", self.active)):
             found[f"{role}, GB written a day"] = self[host].written_bytes() * DAY_S / 1e9
             for name, seconds in by_program(self, host, cpu_s).items():
