@@ -203,6 +203,8 @@ def test_turn(lab, debian, tmp_path):
         sources = set(re.findall(r"\d+", listed))
         assert sources and sources <= announced, "the peer gets media from the announced ports"
 
+    into_lan = debian.program("usr/bin/turnutils_uclient"), "-ucaller", "-wexample", "-e", "192.168.1.1", PUBLIC
+    assert "403" in lab.run("client", *into_lan).stdout
     relay()
     with after_failover(lab, tmp_path):
         relay()
