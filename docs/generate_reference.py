@@ -207,7 +207,8 @@ RELATIONS = """
 - With `onStoreLoss: withdraw`, `lease.ttl_ms` of the gateways must be at least 6000; start with 10000, and restart the
   agent. A gateway with less is not ready ([Loss of the store](../architecture.md#loss-of-the-store)).
 - `etcd.cert` needs `etcd.key`, and `etcd.username` needs `etcd.password_file`.
-- The endpoints must all be `http://` or all `https://`; with `ca` or `cert` they must be `https://`.
+- The endpoints must all be `http://` or all `https://`; with `ca` or `cert` they must be `https://`. A new site
+  [needs TLS](../etcd.md#tls) except on loopback.
 - The routing tables, including all 65 from `tables.first`, must differ from each other and from the kernel's own.
 """
 

@@ -53,7 +53,7 @@ def section(auth: Auth, members: Iterable[str], user: str, stem: str = "etcd") -
     """Return the `etcd` section of a configuration file; `stem` is the base name of the user's credential files."""
     settings: dict[str, object] = {"endpoints": [auth.url(address, 2379) for address in members]}
     if auth is Auth.NONE:
-        return settings
+        return {**settings, "allow_plaintext": True}  # the management network never leaves the lab's namespaces
     settings["ca"] = f"{_FOLDER}/ca.pem"
     if auth is Auth.CERTIFICATE:
         return {**settings, "cert": f"{_FOLDER}/{stem}.pem", "key": f"{_FOLDER}/{stem}.key"}

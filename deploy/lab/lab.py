@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from bgplb_lab import control, credentials, kubectl, programs, standard, wireguard_go
+from bgplb_lab import control, credentials, etcd_program, kubectl, programs, standard, wireguard_go
 from bgplb_lab.cluster import ClusterIssuer
 from bgplb_lab.conditions import IDEAL
 from bgplb_lab.errors import InvalidState, LabError, MissingPrerequisite, NotFound
@@ -169,6 +169,7 @@ class Lab:
         if self.exists():
             raise InvalidState(f"lab {self.lab_id} already exists: `bgplb lab down --id {self.lab_id}` removes it")
         pinned = programs.find(self.topology.pinned, self.log) | wireguard_go.select()
+        pinned |= etcd_program.select(self.topology.auth)
         members = len(self.topology.members)
         self.log(f"starting '{self.lab_id}': {len(self.machines) - 1} hosts, {members} of them for etcd")
         if self.topology.network != IDEAL:
@@ -312,6 +313,8 @@ class Lab:
             *([str(disk / f"etc/{n}"), f"/etc/{n}"] for n in PRIVATE_ETC_FOLDERS),
             *wireguard_go.binds(self.programs_folder),
         ]
+        if host.role is Role.ETCD:
+            binds += etcd_program.binds(self.programs_folder)
         if host.role in (Role.ORCHESTRATOR, Role.CONTROL_PLANE):
             binds.append([str(self.disk_folder / "manifests"), "/etc/bgplb/manifests"])
         private = ["bgplb"]

@@ -23,3 +23,4 @@ from fsm._problems.tables import condition_problem as condition_problem
 from fsm._problems.tables import default_fix as default_fix
 from fsm._problems.warnings import WARNINGS as WARNINGS
 from fsm._problems.warnings import WarningKind as WarningKind
+from fsm._problems.warnings import is_standing as is_standing

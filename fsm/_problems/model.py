@@ -75,6 +75,9 @@ class Problem(NamedTuple):
     """It usually ends or gets worse within seconds, so a notification waits longer."""
     topic: str = ""
     """Replaces the code in a problem's ID, so that the stages of one failure are one problem."""
+    standing: bool = False
+    """It is about how the site is set up, not about a failure. So an upgrade that brings it to light has not made the
+    site worse, and hosts that give the same warning share one problem."""
 
 
 UNLISTED = Problem("This version does not know the code.")

@@ -3,7 +3,7 @@
 from functools import partial
 from typing import TYPE_CHECKING
 
-from fsm._problems.model import Declaration, Level, Problem
+from fsm._problems.model import UNLISTED, Declaration, Level, Problem
 from fsm.text import printable
 
 if TYPE_CHECKING:  # `bgplb status` starts without loading the records
@@ -15,6 +15,10 @@ def _warning(key: str, meaning: str, text: str, fix: str, severity: Level = Leve
 
 
 _urgent = partial(_warning, severity=Level.DEGRADED)
+
+
+def _standing(key: str, meaning: str, text: str, fix: str) -> tuple[str, Problem]:
+    return key, Problem(meaning, fix, severity=Level.DEGRADED, text=text, standing=True)
 
 
 class WarningKind(Declaration):
@@ -103,6 +107,19 @@ class WarningKind(Declaration):
         "etcd's database is approaching its quota.",
         "etcd's database {state} its {size} MB quota",
         "defragment it (docs/health.md), or raise ETCD_QUOTA_BACKEND_BYTES in {file} and restart etcd",
+    )
+    ETCD_VERSION = _standing(
+        "etcd-version",
+        "A member of etcd lacks security fixes. This is only a note if it lets nobody write outside a role.",
+        "etcd {version} lacks security fixes: {effect}",
+        "run 'bgplb upgrade' on each member's host; if bgplb's packages did not set it up, see "
+        "docs/etcd.md#run-a-fixed-etcd",
+    )
+    ETCD_PLAINTEXT = _standing(
+        "etcd-plaintext",
+        "A daemon reaches etcd across a network without TLS.",
+        "etcd is reached without TLS, so the network can read and change its data and passwords",
+        "use https:// endpoints; if that network is encrypted, set etcd.allow_plaintext; see docs/etcd.md#tls",
     )
     NAT_CONFLICT = _warning(
         "nat-conflict",
@@ -240,3 +257,8 @@ class WarningKind(Declaration):
 
 WARNINGS = {str(kind): kind.problem for kind in WarningKind}
 """By the `kind` of a `HostWarning`, or by KIND/CASE. An `urgent` one also gives the reason HostWarning."""
+
+
+def is_standing(code: str) -> bool:
+    """Whether the warning of this kind is `standing`. One that this version does not know is not."""
+    return WARNINGS.get(code, UNLISTED).standing

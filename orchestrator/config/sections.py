@@ -10,7 +10,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validat
 
 from fsm._numbers import Mark, RouteTable, table_overlap
 from fsm.pool.desired import MAX_EDGES
-from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
+from orchestrator.config.problems import ConfigError, Problem, flag, raise_if_invalid, ranged, setting
 
 DNS_LABEL = r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"
 NAME_RULE = "a DNS label: 1 to 63 of a-z, 0-9 and '-', not beginning or ending with '-' (RFC 1123)"
@@ -48,6 +48,14 @@ def _etcd_endpoint(text: str) -> str:
     if match is None or not 1 <= int(match[3]) <= 65535:
         raise ValueError("http://HOST:PORT or https://HOST:PORT")
     return text if match[1] else f"http://{text}"
+
+
+def _is_loopback(endpoint: str) -> bool:
+    host = endpoint.partition("://")[2].rpartition(":")[0].strip("[]")
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
 
 
 def canonical(parse: Callable[[str], object], allowed: str) -> Callable[[str], str]:
@@ -117,6 +125,25 @@ class Etcd(Section):
         None, "File with the password of `username` in its first line", allowed="an absolute path"
     )
     discover: bool = flag(False, "Agents only: also use the other members that etcd lists, and remember them")
+    allow_plaintext: bool = flag(
+        False, "Accept http:// endpoints on other hosts. Only for a network that is encrypted, such as a VPN"
+    )
+
+    @property
+    def has_login(self) -> bool:
+        return self.cert is not None or self.username is not None
+
+    @property
+    def unprotected_endpoint(self) -> str | None:
+        """The first endpoint that is reached across a network without TLS, unless `allow_plaintext` accepts that."""
+        plain = (each for each in self.endpoints if each.startswith("http:") and not _is_loopback(each))
+        return None if self.allow_plaintext else next(plain, None)
+
+    def require_protection(self) -> None:
+        """Raise ConfigError if there is an `unprotected_endpoint`. Only what sets up a new site may ask for this."""
+        if endpoint := self.unprotected_endpoint:
+            allowed = "https:// or on loopback for a new site, unless etcd.allow_plaintext is set; see docs/etcd.md#tls"
+            raise ConfigError([Problem("", "", "etcd.endpoints", f"value '{endpoint}'", allowed)])
 
     @model_validator(mode="after")
     def _check_relations(self) -> Self:

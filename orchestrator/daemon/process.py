@@ -17,6 +17,7 @@ import uvloop
 from birdctl.errors import BirdError
 from dataplane._watchdog.container import fork_if_first
 from dataplane.errors import DataplaneError, FeatureMissing, KeyFileError, ProgramMissing
+from orchestrator.config.problems import ConfigError
 from orchestrator.daemon._garbage import collect_garbage
 from orchestrator.daemon._progress import with_progress
 from orchestrator.daemon.admin_client import AdminError
@@ -40,6 +41,7 @@ DONE, BAD_INPUT, UNREACHABLE, REFUSED, PREREQUISITE = 0, 3, 5, 6, 8
 _EXIT_CODES: tuple[tuple[type[Exception], int], ...] = (
     (NameTaken, REFUSED),
     (InstanceError, REFUSED),
+    (ConfigError, BAD_INPUT),
     (KeyFileError, BAD_INPUT),
     (StateFileError, BAD_INPUT),
     (ProgramMissing, PREREQUISITE),

@@ -73,6 +73,8 @@ def check_revocation_list(etc: Path) -> list[Finding]:
         return []
     repeat = "repeat 'bgplb init' here, or 'bgplb site apply' and 'bgplb site join'"
     if not (name := settings.get(CRL_SETTING, "").strip("\"' ")):
+        if not (etc / "joined.json").exists():  # a manual setup has no command that revokes
+            return []
         return [warn(REVOCATION_PART, "etcd has no revocation list, so a removed gateway passes TLS", repeat)]
     try:
         revoked, status = load_der_x509_crl((file := Path(name)).read_bytes()), file.stat()

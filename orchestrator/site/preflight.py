@@ -20,8 +20,10 @@ from orchestrator.daemon.network_lock import require_no_container
 from orchestrator.site import address_plan, firewall, local_network, systemd
 from orchestrator.site._kernel import check_kernel
 from orchestrator.site.environment import SetupEnv
+from orchestrator.site.etcd._versions import installed, shown
 from orchestrator.site.etcd.settings import CLIENT_PORT, DATA_DIR, PEER_PORT
 from orchestrator.site.host_bundle import UNITS
+from orchestrator.store.etcd.advisories import FIX, describe
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import StoreError
 
@@ -106,6 +108,12 @@ async def _check_etcd(env: SetupEnv, is_new: bool) -> None:
         if any(local_network.is_port_in_use(port, each) for port in (CLIENT_PORT, PEER_PORT) for each in addresses):
             text = f"another program uses etcd's TCP port {CLIENT_PORT} or {PEER_PORT}; {fix}"
             raise BgplbError(ExitCode.REFUSED, text)
+
+
+async def check_etcd_fixes() -> None:
+    """Raise BgplbError if a new member would run the host's own etcd, and that lacks security fixes."""
+    if etcd_service() == HOST and (version := await installed(HOST.name)) and (text := describe(shown(version))):
+        raise BgplbError(ExitCode.PREREQUISITE, f"{text}. Nothing was changed: use bgplb's packages, or {FIX}")
 
 
 async def check_server(env: SetupEnv, new_port: int | None, kubernetes: bool) -> dict[str, str]:

@@ -2,9 +2,9 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import zip_longest
+from itertools import islice, zip_longest
 
-from fsm._problems import REASONS, Layer, default_fix
+from fsm._problems import REASONS, Layer, default_fix, is_standing
 from fsm.text import MAX_PROBLEMS, name_list
 from orchestrator.status._reasons import identified, problem_id, source_id
 from orchestrator.status.document import AcknowledgementStatus, ProblemStatus, RawStatus, ReasonCode, WarningStatus
@@ -26,10 +26,19 @@ def reported_reasons(status: RawStatus) -> Iterator[Reason]:
             id_ = source_id(code, text, seen)
             brief = "" if id_ in seen else f"a further error ({id_})"  # its number may pass to another text
             yield identified(Reason(Layer.CONFIGURATION, code, text, brief), [id_])
-    for each in urgent[:MAX_PROBLEMS]:
-        text = f"{each['host']}: {each['detail']}; {each['fix']}"
-        reason = Reason(Layer.CONFIGURATION, ReasonCode.HOST_WARNING, text, fix=each["fix"])
-        yield identified(reason, [warning_id(each)])
+    for text, alike in islice(urgent_warnings(urgent), MAX_PROBLEMS):
+        reason = Reason(Layer.CONFIGURATION, ReasonCode.HOST_WARNING, text, fix=alike[0]["fix"])
+        yield identified(reason, map(warning_id, alike))
+
+
+def urgent_warnings(warnings: Iterable[WarningStatus]) -> Iterator[tuple[str, list[WarningStatus]]]:
+    """Yield the text of each problem, with its warnings. Hosts that give the same standing one share a problem."""
+    problems: dict[object, list[WarningStatus]] = {}
+    for index, each in enumerate(warnings):
+        if each["urgent"]:
+            problems.setdefault(each["detail"] if is_standing(each["kind"]) else index, []).append(each)
+    for alike in problems.values():
+        yield f"{name_list(each['host'] for each in alike)}: {alike[0]['detail']}; {alike[0]['fix']}", alike
 
 
 def acknowledgement(status: RawStatus, ids: Sequence[str], *, urgent: bool = True) -> AcknowledgementStatus | None:

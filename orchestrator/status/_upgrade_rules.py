@@ -4,12 +4,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import sha256
 
+from fsm._problems import is_standing
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.shards import pool_name
 from fsm.types import ON_BACKUP, SETTLED, Health, PoolState
 from orchestrator.status._optional import pools_off, without_pools_off
 from orchestrator.status._reasons import subject_of
-from orchestrator.status.document import ReasonCode, Status
+from orchestrator.status.document import ProblemStatus, ReasonCode, Status
 from orchestrator.status.host_reasons import has_condition
 from orchestrator.status.shards import by_shard
 from orchestrator.status.verdict import is_live, unconfirmed_pools, unserved_pools
@@ -53,8 +54,12 @@ def _lasting_part(id_: str) -> str:
     return id_ if parts[0] in (ReasonCode.PROBLEM, ReasonCode.EDGE_PROBLEM) else "/".join(parts[:2])
 
 
+def _is_standing(problem: ProblemStatus) -> bool:
+    return any(is_standing(id_.partition("/")[0]) for id_ in problem["ids"])
+
+
 def _faults(status: Status, name: str) -> set[str]:
-    urgent = [each for each in status["verdict"].get("problems", ()) if each["urgent"]]
+    urgent = [each for each in status["verdict"].get("problems", ()) if each["urgent"] and not _is_standing(each)]
     problems = (each for each in urgent if "acknowledged_until" not in each)
     known = {subject_of(id_) for each in urgent if "acknowledged_until" in each for id_ in each["ids"]}
     required = without_pools_off(status)

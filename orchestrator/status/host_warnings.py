@@ -6,6 +6,7 @@ from dataclasses import replace
 from fsm.records.host import HostWarning
 from fsm.text import limit_problems, name_list
 from orchestrator.status._clients import limit_notes
+from orchestrator.status._problem_list import urgent_warnings
 from orchestrator.status.document import RawStatus, ReasonCode, WarningStatus
 from orchestrator.status.host_reasons import left_to_others
 
@@ -19,15 +20,16 @@ def add_host_warnings(status: RawStatus, reported: Iterable[tuple[str, Iterable[
     pairs = sorted(((host, x) for host, warnings in reported for x in warnings), key=lambda pair: bool(pair[1].subject))
     unique = list({(host, replace(each, subject="")): (host, each) for host, each in pairs}.values())
     problems = dict.fromkeys(status.get("problems", ()), str(ReasonCode.PROBLEM))
-    urgent = [f"{host}: {warning.detail}; {warning.fix}" for host, warning in unique if warning.urgent]
+    listed = [_warning_status(host, warning) for host, warning in unique]
+    urgent = [text for text, _ in urgent_warnings(listed)]
     problems |= dict.fromkeys(limit_problems(urgent), str(ReasonCode.HOST_WARNING))
     if problems:
         status["problems"], status["problem_codes"] = list(problems), list(problems.values())
     skipped = [f"{server}: {fault['detail']}; another server serves it" for server, fault in left_to_others(status)]
     if notes := [*_notes(unique), *skipped, *limit_notes(status)]:
         status["notes"] = [*status.get("notes", ()), *notes]
-    if unique:
-        status["warnings"] = [_warning_status(host, warning) for host, warning in unique]
+    if listed:
+        status["warnings"] = listed
     return status
 
 

@@ -256,9 +256,14 @@ class Replica:
             self._is_elected,
             self.election.guard,
             self._agents_with_generation,
-            lambda: Meta(new_id(), utc_timestamp(), format=FORMAT),
+            self._new_site,
             log_event,
         )
+
+    def _new_site(self) -> Meta:
+        """Raises ConfigError. Only the store shows that a site is new: a pod keeps no state of its own."""
+        self.config.etcd.require_protection()
+        return Meta(new_id(), utc_timestamp(), format=FORMAT)
 
     def _describe(self, instance: str) -> AgentRecord:
         ends_ms = certificate_expiry_ms(self.config.etcd)

@@ -8,6 +8,7 @@ import pytest
 
 from fsm.records import Identity
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config import sections
 from orchestrator.pki.keys import MEMBER
 from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd import users
@@ -223,7 +224,7 @@ async def test_a_servers_roles_go_before_its_users_so_that_a_repeat_still_finds_
 async def test_no_user_is_created_that_could_never_log_in(etcd, monkeypatch, scheme, passwords, missing):
     etcd.ensure_users = AsyncMock(return_value=[])
     monkeypatch.setattr(users, "_connect", AsyncMock(return_value=etcd))
-    section, given = SimpleNamespace(endpoints=[f"{scheme}://etcd"]), dict.fromkeys(passwords, "p")
+    section, given = sections.Etcd(endpoints=(f"{scheme}://localhost:2379",)), dict.fromkeys(passwords, "p")
     if missing:
         with pytest.raises(BgplbError, match=f"no password for {missing},") as refused:
             await users.bootstrap(None, section, [USER], given, True)

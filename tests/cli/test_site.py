@@ -22,6 +22,7 @@ from orchestrator.cli.main import app
 from orchestrator.cli.operate.config import config_model
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config._etcd_service import BUNDLED, HOST
 from orchestrator.config.files import load, parse
 from orchestrator.daemon.clock import wall_ms
 from orchestrator.intent.folder import read_folder
@@ -251,6 +252,8 @@ def test_site_apply_and_manual_setup_give_the_same_configuration(site: Path) -> 
         said = parse(by_hand.section(section).blocks("yaml")[0].encode(), config_model(role), "by hand")
         assert parse(made[f"{role}.yaml"].text.encode(), config_model(role), "made") == said
     settings = set(by_hand.blocks("ini")[0].replace("/etc/etcd", str(ETC)).splitlines())
+    settings.remove(f"ETCD_DATA_DIR={BUNDLED.data_dir}")
+    settings.add(f"ETCD_DATA_DIR={HOST.data_dir}")  # until a host with the packages installs the bundle
     made = bundle_files(read_bundle(site.parent / "machines" / "orch-1.yaml"), ETC)
     settings.add(f"ETCD_CLIENT_CRL_FILE={ETC}/etcd.crl")  # a manual setup has no command that revokes
     assert {line for line in made["etcd.env"].text.splitlines() if line.startswith("ETCD_")} == settings

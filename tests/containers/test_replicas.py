@@ -57,7 +57,8 @@ def test_killed_leader_container_is_replaced_by_another(engine: docker.DockerCli
     folder = tmp_path / "etc"
     (folder / "manifests").mkdir(parents=True)
     for name in NAMES:
-        config = {"name": name, "etcd": {"endpoints": ["http://etcd:2379"]}, "manifests": "/etc/bgplb/manifests"}
+        section = {"endpoints": ["http://etcd:2379"], "allow_plaintext": True}
+        config = {"name": name, "etcd": section, "manifests": "/etc/bgplb/manifests"}
         (folder / f"{name}.yaml").write_text(yaml.safe_dump(config))
     with ExitStack() as ends:
         network = ends.enter_context(Network())

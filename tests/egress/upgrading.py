@@ -19,7 +19,7 @@ from bgplb_lab.egress.workload import run_workload
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import LOCAL_PROGRAMS
 
-from tests.lab.versions import change_all, in_order
+from tests.lab.versions import change_all, for_other_version, in_order
 
 
 def print_line(text: str) -> None:
@@ -29,7 +29,7 @@ def print_line(text: str) -> None:
 
 def main(other: str, record: Path) -> None:
     """Run the upgrade and the rollback, and record the tenants' probes, datagrams and connections for each."""
-    lab = Lab("upgrade", print_line, egress.topology(replace(LOCAL_PROGRAMS, bgplb=other)))
+    lab = Lab("upgrade", print_line, for_other_version(egress.topology(replace(LOCAL_PROGRAMS, bgplb=other))))
     done = []
     with running_lab(lab):
         observe.wait_ready(lab, SETTLE_TIMEOUT_S)

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import REPOSITORY
+from tests.docs.pages import REPOSITORY, read_page
 from tests.packages.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER
 from tests.packages.quick_start import COMMANDS, QuickStart
-from tests.pinned import BUILD_TIMEOUT_S, outside_time_limit
+from tests.pinned import BUILD_TIMEOUT_S, bundled_etcd, outside_time_limit
 from tests.trust.systemd_machine import SystemdMachine
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
@@ -38,10 +38,14 @@ def printed_rules(output: str) -> str:
 
 
 def test_quick_start_installed_from_python_wheels_serves_clients_behind_one_to_one_nat(tmp_path: Path) -> None:
-    files = wheels(tmp_path)
+    files, fixed = wheels(tmp_path), Path(bundled_etcd())
+    (replace_etcd,) = read_page("docs/etcd.md").section("Run a fixed etcd").blocks("sh")
 
     def install(host: SystemdMachine) -> None:
         host.run("apt-get", "install", "bird2", "nftables", "wireguard-go", *(host.name == SERVER) * ["etcd-server"])
+        if host.name == SERVER:
+            host.receive([fixed], "/root")
+            host.type(f"mv {fixed.name} etcd\n{replace_etcd}")
         host.receive(files, "/root/wheels")
         host.type(INSTALL)
 

@@ -1,15 +1,17 @@
 """Rolling upgrades of a lab's daemons to another bgplb version, under probe traffic."""
 
 import time
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import yaml
 from bgplb_lab import control, observe
 from bgplb_lab.demo import MOVE_TIMEOUT_S, READY_TIMEOUT_S, move_pool
 from bgplb_lab.errors import LabError
 from bgplb_lab.faults.services import is_stopped
 from bgplb_lab.lab import Lab
-from bgplb_lab.topology import Role, Service
+from bgplb_lab.topology import LOCAL_PROGRAMS, Auth, Host, Role, Service, Topology
 
 from tests.compat.releases import PREVIOUS, install
 from tests.pinned import outside_time_limit
@@ -42,9 +44,31 @@ def stop_daemon(lab: Lab, machine: str) -> None:
     control.wait_for(f"{name} on {machine} to end", partial(is_stopped, lab, machine, name), END_S)
 
 
+def _fitted(text: str, is_current: bool) -> str:
+    """Take the manual's steps for an etcd without TLS: only this version knows `etcd.allow_plaintext`."""
+    if not isinstance(config := yaml.safe_load(text), dict) or "etcd" not in config:
+        return text
+    config["etcd"].pop("allow_plaintext", None)
+    config["etcd"] |= {"allow_plaintext": True} if is_current else {}
+    return yaml.safe_dump(config)
+
+
+def for_other_version(topology: Topology) -> Topology:
+    """Return a topology whose daemons can start as an earlier release."""
+
+    def fitted(host: Host) -> Host:
+        files = {path: _fitted(text, False) if path.endswith(".yaml") else text for path, text in host.files.items()}
+        return replace(host, files=files)
+
+    return replace(topology, machines={name: fitted(host) for name, host in topology.machines.items()})
+
+
 def start_daemon(lab: Lab, machine: str, bgplb: str) -> None:
     """Start that version of our daemon, and wait until it has registered."""
     service, before = _daemon(lab, machine), registrations(lab, machine)
+    if lab.topology.auth is Auth.NONE:
+        for file in lab.path_in(machine, "/etc/bgplb").glob("*.yaml"):
+            file.write_text(_fitted(file.read_text(), is_current=bgplb == LOCAL_PROGRAMS.bgplb))
     argv = [bgplb if Path(word).name == "bgplb" else word for word in service.command]
     lab.command(machine, {"cmd": "add", "service": {"name": service.name, "argv": argv, "restart_after_s": 1.0}})
     until(lambda: registrations(lab, machine) > before, f"{machine} to register", 2 * END_S)

@@ -9,7 +9,7 @@ from orchestrator.version import build_version
 from tests.packages.built import packages
 from tests.packages.home_site import GATEWAYS, SERVER, SERVICE
 from tests.packages.quick_start import COMMANDS, QuickStart
-from tests.packages.upgrading import WITH_HOST_ETCD, released_packages, upgrade_all_at_once
+from tests.packages.upgrading import WITH_HOST_ETCD, released_packages, upgrade_all_at_once, wait_healthy_on_any_etcd
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
 
@@ -64,7 +64,7 @@ def test_the_upgrade_keeps_both_ports_and_their_mtu(site, release):
     mtu = 1280 if release == WITHOUT_AFFINITY else tunnel_mtu(site, site.owner())
     site.install_packages()
     upgrade_all_at_once(site, "--keep-etcd" if release == WITH_HOST_ETCD else "")
-    site.wait_healthy()
+    wait_healthy_on_any_etcd(site[SERVER])
     assert sources(site)
     assert [tunnel_mtu(site, name) for name in GATEWAYS] == [mtu, mtu]
     for name in site.hosts:
@@ -73,7 +73,7 @@ def test_the_upgrade_keeps_both_ports_and_their_mtu(site, release):
 
 def test_a_move_ends_a_split(site):
     site.enter(SERVER, f"bgplb pool drain expose-tcp-{PORTS[1]} --reason join")
-    site.wait_healthy()
+    wait_healthy_on_any_etcd(site[SERVER])
     assert len(sources(site)) == 1
 
 
@@ -83,7 +83,7 @@ def test_setting_max_mtu_raises_the_mtu_and_moves_no_pool(site):
     group["spec"].setdefault("tunnel", {})["maxMtu"] = 1380
     site[SERVER].write(path, yaml.safe_dump(group))
     site.wait(lambda: sources(site) and site.status()["edges"][0].get("path_mtu") == 1380, "the larger MTU")
-    site.wait_healthy()
+    wait_healthy_on_any_etcd(site[SERVER])
     assert site.epochs() == before
 
 
@@ -93,5 +93,5 @@ def test_both_ports_fail_over_and_the_gateway_returns_after_a_boot(site):
     site.wait(lambda: all(map(site.fetch, PORTS)), "the failover")
     assert len(sources(site) - before) == 1
     site.power_on(owner)
-    site.wait_healthy()
+    wait_healthy_on_any_etcd(site[SERVER])
     assert site[owner].property("bgplb-bird", "NRestarts") == "0"

@@ -6,7 +6,7 @@ from contextlib import closing, contextmanager
 import pytest
 
 from tests.compat.releases import PREVIOUS
-from tests.packages.upgrading import ALL_AT_ONCE, WITH_HOST_ETCD, released_packages
+from tests.packages.upgrading import ALL_AT_ONCE, WITH_HOST_ETCD, released_packages, wait_healthy_on_any_etcd
 from tests.trust.installation import ORCHESTRATORS, Installation
 from tests.trust.test_running_page import no_packet_lost
 from tests.wiring.box import need
@@ -37,7 +37,7 @@ def site(tmp_path_factory):
     with installed_over(WITH_HOST_ETCD, tmp_path_factory) as site:
         for name in sorted(site.machines, key=lambda name: name not in ORCHESTRATORS):
             site[name].run(*ALL_AT_ONCE.split(), "--keep-etcd")
-        site["orch-1"].type("bgplb status --wait 100")
+        wait_healthy_on_any_etcd(site["orch-1"])
         yield site
 
 
@@ -54,7 +54,7 @@ def upgrade_together_without_losing_a_packet(site):
 
     with no_packet_lost(site), ThreadPoolExecutor(len(site.machines)) as pool:
         assert set(pool.map(upgrade, site.machines.values())) == {0}
-    site["orch-1"].type("bgplb status; bgplb doctor --all")
+    site["orch-1"].type("bgplb status --wait 60; bgplb doctor --all")
 
 
 def test_hosts_of_the_previous_release_take_turns(tmp_path_factory):

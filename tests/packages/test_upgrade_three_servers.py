@@ -74,7 +74,7 @@ def test_members_that_start_together_move_without_losing_a_packet_or_a_key(site)
     assert site.members(SERVER) == (3, 0)
     assert site.keys <= site.lasting_keys()
     assert "unrecognized environment" not in site[SECOND].journal("bgplb-etcd")
-    site.enter(SERVER, "bgplb status; bgplb doctor --all")
+    site.enter(SERVER, "bgplb status --wait 60; bgplb doctor --all")
 
 
 def test_afterwards_the_way_back_needs_an_etcd_of_the_new_version(site):

@@ -1,5 +1,6 @@
 """A site that an earlier release has set up from its packages."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -36,6 +37,17 @@ def upgrade_all_at_once(site, options=""):
         site.enter(name, f"{ALL_AT_ONCE} {options}")
 
 
+def wait_healthy_on_any_etcd(host):
+    """Wait until the site is OK, or is impaired only by the distribution's etcd."""
+
+    def is_healthy():
+        verdict = json.loads(host.ask("bgplb", "status", "-o", "json").stdout or "{}").get("verdict", {})
+        kinds = {id_.split("/")[0] for each in verdict.get("problems", ()) if each["urgent"] for id_ in each["ids"]}
+        return verdict.get("word") == "OK" or (verdict.get("word"), kinds) == ("DEGRADED", {"etcd-version"})
+
+    host.wait(is_healthy, "a healthy site", 100)
+
+
 def downgrade(site, name, released):
     """Install a release's packages on a host, which restarts nothing."""
     kind = "gateway" if name.startswith("gw-") else "server"
@@ -45,6 +57,9 @@ def downgrade(site, name, released):
 
 class UpgradedSite(SeveralServers):
     command_s = 600
+
+    def wait_healthy(self):
+        wait_healthy_on_any_etcd(self[self.asked])
 
     def lasting_keys(self):
         """The revision at which each key without a lease was created, and the value of each history entry."""

@@ -42,7 +42,7 @@ class ManualInstallation(Installation):
                 else line.replace("orch-1", name).replace("10.99.0.11", f"10.99.0.1{name[-1]}")
                 for line in settings.splitlines()
             ]
-            self[name].write("/etc/default/etcd", "\n".join(lines) + "\n")
+            self[name].write("/etc/bgplb/etcd.env", "\n".join(lines) + "\n")
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda name: self[name].type(restart), ORCHESTRATORS))
         self["orch-1"].write("/root/etcd-root.yaml", blocks("etcd", "yaml")[0])

@@ -15,7 +15,7 @@ from typing import ClassVar
 from bgplb_lab.lab import LOGS_VARIABLE
 from bgplb_lab.standard import DISTRIBUTION_SYSCTLS
 
-from tests.pinned import unavailable
+from tests.pinned import bundled_etcd, unavailable
 from tests.waiting import until
 from tests.wiring.box import REPOSITORY, need
 
@@ -154,6 +154,11 @@ class SystemdMachine:
         self.run("mkdir", "-p", folder)
         for file in files:
             shutil.copy(file, f"/proc/{self.pid}/root{folder}")
+
+    def use_fixed_etcd(self) -> None:
+        """Cover the distribution's etcd, which a new site refuses, with that of the packages."""
+        self.receive([fixed := Path(bundled_etcd())], "/opt/etcd")
+        self.run("mount", "--bind", f"/opt/etcd/{fixed.name}", "/usr/bin/etcd")
 
     def read(self, path: str) -> str:
         """Read a file on the host."""

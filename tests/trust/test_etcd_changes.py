@@ -43,6 +43,7 @@ class Hosts(Installation):
             self.machines[name] = SystemdMachine(self.folder, name)
             self.net.connect(self[name])
             self[name].type(INSTALL_UNITS)
+            self[name].use_fixed_etcd()
             if name in GATEWAYS:
                 echo = "/opt/bgplb/deploy/lab/guest/echo.py"
                 self[name].start("/opt/python/bin/python3", "-I", echo, "udp", PORT, SERVICE)

@@ -16,7 +16,7 @@ from orchestrator.client.errors import ExitCode
 from tests.contract.kernel.refusing_nft import wrapper_script
 from tests.pinned import bundled_etcd
 from tests.trust.small_internet import NetworkNamespace
-from tests.trust.systemd_machine import SystemdMachine
+from tests.trust.systemd_machine import PROGRAM, SystemdMachine
 from tests.wiring.box import REPOSITORY
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(600)]
@@ -48,6 +48,10 @@ FOOTPRINT = """find /etc/bgplb /etc/systemd/system /var/lib/bgplb* /var/lib/etcd
     grep -v manifests.old | sort; nft list ruleset; ip -brief link; ip rule; pgrep -l 'bgplb|bird|wireguard' || true"""
 ASK_ETCD = f"""cd /etc/bgplb; curl -sf --noproxy '*' -m 10 --cacert ca.pem --cert bgplb-node-*.pem \\
     --key bgplb-node-*.key https://{NAME}:2379/version || echo refused"""
+WITHOUT_VERSION_CHECK = """from unittest.mock import AsyncMock
+from orchestrator.site import preflight
+preflight.check_etcd_fixes = AsyncMock()"""
+"""Sets a site up as if it predated the check."""
 
 
 class Host(SystemdMachine):
@@ -94,6 +98,7 @@ def hosts(tmp_path: Path) -> Iterator[dict[str, Host]]:
                 mkdir /var/upper /var/scratch  # doctor rejects state on a tmpfs
                 mount -t overlay -o lowerdir=/var/lib,upperdir=/var/upper,workdir=/var/scratch disk /var/lib
                 install -d -o etcd /var/lib/etcd""")
+            host.use_fixed_etcd()
         yield found
 
 
@@ -195,14 +200,19 @@ def test_site_survives_interrupted_setup_renewal_removal_and_reset(hosts: dict[s
 def test_documented_commands_replace_debians_etcd_under_a_running_site(hosts: dict[str, Host]) -> None:
     server, first, second = hosts.values()
     server.receive([fixed := Path(bundled_etcd())], "/root")
-    server.type(f"""mv {fixed.name} etcd; mkdir -p /var/bin /var/bin-work /var/lib/dpkg/updates
+    server.type(f"""umount /usr/bin/etcd; mv {fixed.name} etcd; mkdir -p /var/bin /var/bin-work /var/lib/dpkg/updates
         touch /var/lib/dpkg/status
         mount -t overlay -o lowerdir=/usr/bin,upperdir=/var/bin,workdir=/var/bin-work bin /usr/bin""")
-    join = join_line(server.bgplb(f"init --address {NAME}"))
+    pristine = server.type(FOOTPRINT)
+    assert "docs/etcd.md#run-a-fixed-etcd" in server.bgplb(f"init --address {NAME}", ExitCode.PREREQUISITE)
+    assert server.type(FOOTPRINT) == pristine
+    server.write("/root/unchecked", PROGRAM.replace("\nmain()", f"\n{WITHOUT_VERSION_CHECK}\nmain()"), 0o755)
+    join = join_line(server.type(f"/root/unchecked init --address {NAME} 2>&1"))
     for host in (first, second):
         host.bgplb(join)
     server.write("/etc/bgplb/manifests/web.yaml", POOL)
-    server.wait(lambda: "OK: 1 of 1" in server.ask("bgplb", "status").stdout, "a served pool", 90)
+    server.wait(lambda: "DEGRADED: 1 of 1" in server.ask("bgplb", "status").stdout, "a served pool", 90)
+    assert "etcd-version/server" in server.ask("bgplb", "problem", "list").stdout
     assert "lacks security fixes" in server.bgplb("doctor")
     before = owner(server)
     (commands,) = re.findall(r"(?s)```sh\n(dpkg-divert.*?)```", (REPOSITORY / "docs/etcd.md").read_text())

@@ -19,7 +19,7 @@ from tests.wiring.box import REPOSITORY, need
 pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 
 UNITS = REPOSITORY / "deploy" / "systemd"
-ETCD = {"endpoints": ["http://10.99.0.1:2379"]}
+ETCD = {"endpoints": ["http://10.99.0.1:2379"], "allow_plaintext": True}
 ETCD_UNIT = """\
 [Service]
 Type=notify

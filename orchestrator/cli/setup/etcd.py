@@ -65,8 +65,6 @@ def bootstrap_auth(
 
     changes = asyncio.run(bootstrap(env, section, desired, read_passwords(passwords), enable))
     print(*changes, f"{count(len(changes), 'change')} applied" if changes else "nothing to do", sep="\n")
-    if section.endpoints[0].startswith("http:"):
-        print("warning: the endpoints are http: passwords cross the network unencrypted")
 
 
 app.command("enroller")(enroller)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from orchestrator.client.environment import Environment, cli_config, unreadable_credentials
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config.problems import ConfigError
 from orchestrator.config.sections import Etcd
 from orchestrator.site.join.access import EtcdAccess
 from orchestrator.site.server import ROOT_LOGIN, SITE_FILE
@@ -29,8 +30,12 @@ async def bootstrap(
     """Create or update etcd users and roles, and return a description of each change. Raises BgplbError."""
     try:
         async with aclosing(await _connect(env, section)) as access:
-            _reject_lockout(section, principals, await access.read(), passwords)
+            if not (current := await access.read()).users:  # no password has crossed the network yet
+                section.require_protection()
+            _reject_lockout(section, principals, current, passwords)
             return list(map(str, await access.ensure_users(principals, passwords, enable=enable)))
+    except ConfigError as error:
+        raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
     except Refused as error:
         raise BgplbError(ExitCode.REFUSED, str(error)) from error
     except StoreError as error:

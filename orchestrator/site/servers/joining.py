@@ -126,6 +126,7 @@ async def _check_host(env: SetupEnv, host: ControlHost, reply: JoinReply) -> Non
     if any((env.etc / MANIFESTS).glob("*")):
         raise BgplbError(ExitCode.REFUSED, f"{env.etc / MANIFESTS} is not empty; move its files away")
     await preflight.check_server(env, join.port, join.kubernetes)
+    await preflight.check_etcd_fixes()
     preflight.check_added_edge(reply.ranges, join.tunnel_port)
     for other in (each for each in servers if each.name != host.name):
         if (error := await _path_error(other)) and not other.voter:

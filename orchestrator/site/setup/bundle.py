@@ -50,6 +50,8 @@ def join_with_bundle(env: SetupEnv, file: Path, failures: HealthCheck) -> str:
 
     async def start() -> str:
         await _check_host(bundle, file)
+        if bundle.role == "orchestrator" and not (env.etc / ENV_FILE).exists():
+            await preflight.check_etcd_fixes()
         await check_agents_kernel(env, bundle.roles)
         await check_version(env, bundle)
         await install_and_start(env, bundle)

@@ -101,6 +101,7 @@ async def _plan_new_site(env: SetupEnv, host: ControlHost, options: ServerOption
     require_unconfigured(env)
     join = Join(host=host.name, port=options.port or JOIN_PORT, kubernetes=options.kubernetes)
     units = await preflight.check_server(env, join.port, join.kubernetes)
+    await preflight.check_etcd_fixes()
     return site_text(host, join.model_copy(update={"tunnel_port": await preflight.plan_tunnels(env)})), units
 
 

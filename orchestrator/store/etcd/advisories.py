@@ -11,11 +11,15 @@ class Advisory(NamedTuple):
     id: str
     effect: str
     fixed: Mapping[int, int]
+    allows_writes: bool = False
+    """It lets a user change what its role does not cover."""
 
 
 ADVISORIES = (
-    Advisory("CVE-2026-33343", "any site certificate can read and write all keys", {4: 42, 5: 28, 6: 9}),
-    Advisory("CVE-2026-33413", "several calls skip authorisation", {4: 42, 5: 28, 6: 9}),
+    Advisory(
+        "CVE-2026-33343", "any site certificate can read and write all keys", {4: 42, 5: 28, 6: 9}, allows_writes=True
+    ),
+    Advisory("CVE-2026-33413", "several calls skip authorisation", {4: 42, 5: 28, 6: 9}, allows_writes=True),
     Advisory("CVE-2026-44283", "a transaction can read keys outside its role", {4: 44, 5: 30, 6: 11}),
     Advisory("GHSA-xg4h-6gfc-h4m8", "a watch can read keys outside its role", {5: 33, 6: 14, 7: 1}),
     Advisory("empty range_end", "a read can return keys outside its role", {5: 37, 6: 18, 7: 5}),

@@ -188,20 +188,11 @@ class EtcdStore:
         return response.TTL
 
     async def status(self) -> Status:
-        async def invoke(member: Member, metadata: Metadata, timeout_s: float) -> Status:
-            response = await member.maintenance.Status(pb.StatusRequest(), metadata=metadata, timeout=timeout_s)
-            head = response.header
-            return Status(
-                member.endpoint,
-                response.version,
-                head.cluster_id,
-                head.member_id,
-                response.leader,
-                head.revision,
-                response.dbSize,
-            )
+        return await self._members.call("status", _status, write=False)
 
-        return await self._members.call("status", invoke, write=False)
+    async def versions(self) -> set[str]:
+        """Return the versions of the members that answer."""
+        return {status.version for status in await self._members.ask_each(_status)}
 
     async def silent_members(self) -> tuple[str, ...]:
         return await self._members.unreachable()
@@ -219,6 +210,20 @@ class EtcdStore:
         """Return etcd's cluster id and current revision, by querying `prefix`, which this client may read."""
         response = await self._range(f"revision for {prefix}", pb.RangeRequest(key=prefix.encode(), count_only=True))
         return response.header.cluster_id, response.header.revision
+
+
+async def _status(member: Member, metadata: Metadata, timeout_s: float) -> Status:
+    response = await member.maintenance.Status(pb.StatusRequest(), metadata=metadata, timeout=timeout_s)
+    head = response.header
+    return Status(
+        member.endpoint,
+        response.version,
+        head.cluster_id,
+        head.member_id,
+        response.leader,
+        head.revision,
+        response.dbSize,
+    )
 
 
 def prefix_end(prefix: bytes) -> bytes:

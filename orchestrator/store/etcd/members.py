@@ -406,6 +406,17 @@ class MemberPool:
         results = await asyncio.gather(*map(is_unreachable, members))
         return tuple(member.endpoint for member, down in zip(members, results, strict=True) if down)
 
+    async def ask_each(self, invoke: Callable[[Member, Metadata, float], Awaitable[Result]]) -> list[Result]:
+        """Run the read `invoke` once on every member, concurrently. Return the replies of those that gave one."""
+
+        async def ask(member: Member) -> list[Result]:
+            with suppress(grpc.aio.AioRpcError, NotConnected, Refused):
+                await self.wait_ready(member, self.attempt_timeout_s)
+                return [await invoke(member, await self.metadata(member), self.call_timeout_s)]
+            return []
+
+        return [reply for replies in await asyncio.gather(*map(ask, list(self._members))) for reply in replies]
+
     async def close(self) -> None:
         """Close all channels; calls under way end with an error."""
         await self._authenticator.close()

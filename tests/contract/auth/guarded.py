@@ -2,11 +2,14 @@
 
 import secrets
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Literal
 
+import grpc
 import trustme
 import yaml
 from bgplb_lab import standard
@@ -15,6 +18,8 @@ from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock
 from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.stubs import etcd_pb2 as pb
+from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 from tests.contract.store.cluster import EtcdCluster
 from tests.wiring.box import BGPLB, REPOSITORY
 from tests.wiring.orchestrators import (
@@ -116,6 +121,19 @@ class SecuredEtcd:
     def store(self, user: str) -> EtcdStore:
         """A store client that logs in as this user. Needs a running event loop."""
         return open_store(section_of(self.section(user)), BootClock())
+
+    @contextmanager
+    def session(self, user: str) -> Iterator[tuple[grpc.Channel, list[tuple[str, str]]]]:
+        """A plain gRPC channel and the metadata that log in as this user, for requests that the store never makes."""
+        suffixes = ("key", "pem") if self.login == "certificate" else ()
+        files = [(self.folder / name).read_bytes() for name in ("ca.pem", *(f"{user}.{each}" for each in suffixes))]
+        target, credentials = self.cluster.endpoints[0].removeprefix("https://"), grpc.ssl_channel_credentials(*files)
+        with grpc.secure_channel(target, credentials, [("grpc.enable_http_proxy", 0)]) as channel:
+            metadata = []
+            if self.login == "password":
+                login = pb.AuthenticateRequest(name=user, password=self.passwords[user])
+                metadata.append(("token", rpc.AuthStub(channel).Authenticate(login, timeout=10).token))
+            yield channel, metadata
 
     def bgplb(self, *arguments: str, config: Path | None = None) -> subprocess.CompletedProcess[str]:
         """Run a `bgplb` command and wait for it to exit."""

@@ -4,10 +4,11 @@ import asyncio
 import json
 import signal
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Any, cast
 
+import grpc
 import pytest
 import yaml
 
@@ -23,6 +24,8 @@ from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE
+from orchestrator.store.stubs import etcd_pb2 as pb
+from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 from orchestrator.wiring import agents
 from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd
 from tests.waiting import eventually
@@ -32,6 +35,8 @@ from tests.wiring.orchestrators import (
 
 KEYS = Keys()
 LIMIT_S = 30.0
+NESTED_TXN = b"\x22"
+"""Field 4 of a `RequestOp`, which our stubs leave out."""
 
 
 class StubAgent:
@@ -211,3 +216,43 @@ async def test_daemon_with_a_wrong_etcd_password_exits_5_without_printing_the_pa
     assert done.returncode == 5, done.stderr
     assert "log-in of 'bgplb-orchestrator-orch-1'" in done.stderr
     assert "not the password" not in done.stderr + done.stdout
+
+
+def writes_outside_its_role(etcd: SecuredEtcd, user: str, key: str) -> bool:
+    """Whether etcd takes a write that is nested in a second transaction."""
+    write = pb.RequestOp(request_put=pb.PutRequest(key=key.encode(), value=b"{}"))
+    inner = pb.TxnRequest(success=[write]).SerializeToString()
+    request = pb.TxnRequest(success=[pb.RequestOp.FromString(NESTED_TXN + bytes([len(inner)]) + inner)])
+    with etcd.session(user) as (channel, metadata):
+        try:
+            return bool(rpc.KVStub(channel).Txn(request, timeout=10, metadata=metadata).succeeded)
+        except grpc.RpcError as error:
+            assert error.code() is grpc.StatusCode.PERMISSION_DENIED
+            return False
+
+
+async def test_a_site_is_not_ok_exactly_if_its_etcd_lets_a_gateway_write_all_keys(
+    auth_enabled: SecuredEtcd, root: EtcdStore, orchestrators: OrchestratorProcesses
+) -> None:
+    is_open = writes_outside_its_role(auth_enabled, "bgplb-node-gw-a", foreign := KEYS.request("foreign"))
+    assert (await root.get(foreign) is not None) == is_open
+    await root.delete(foreign)
+    names = ("orch-1", "orch-2")
+    for name in names:
+        orchestrators.start(name)
+    config = auth_enabled.config("bgplb-operator-alice", "operator")
+
+    async def problems() -> list[list[str]] | None:
+        status = json.loads((await asyncio.to_thread(auth_enabled.bgplb, "status", "-o", "json", config=config)).stdout)
+        found = [
+            x["ids"] for x in status["verdict"].get("problems", ()) if x["urgent"] and "etcd-version" in x["ids"][0]
+        ]
+        return found if status["leader"] else None
+
+    async def is_judged() -> bool:
+        return await problems() == [[f"etcd-version/{name}" for name in names]] * is_open
+
+    await reach(is_judged, orchestrators)
+    orchestrator = auth_enabled.store("bgplb-orchestrator-orch-1")
+    async with aclosing(orchestrator):
+        assert await orchestrator.versions() == {(await root.status()).version}

@@ -3,7 +3,6 @@
 import asyncio
 from contextlib import aclosing
 
-import grpc
 import pytest
 
 from orchestrator.store.etcd.advisories import open_advisories
@@ -11,7 +10,6 @@ from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import CreatedAt, Delete, LeaseLost, Put, Refused
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.stubs import etcd_pb2 as pb
-from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 from tests.contract.auth.conftest import Client
 from tests.contract.auth.guarded import SecuredEtcd
 
@@ -122,14 +120,7 @@ async def test_agent_role_reads_only_its_own_desired_state(client: Client, prefi
 
 def keys_read_with_empty_range_end(etcd: SecuredEtcd, user: str, key: str) -> list[str]:
     """Read one key as a client that sends the empty field, which Python's protobuf would leave out."""
-    suffixes = ("key", "pem") if etcd.login == "certificate" else ()
-    files = [(etcd.folder / name).read_bytes() for name in ("ca.pem", *(f"{user}.{each}" for each in suffixes))]
-    target, credentials = etcd.cluster.endpoints[0].removeprefix("https://"), grpc.ssl_channel_credentials(*files)
-    with grpc.secure_channel(target, credentials, [("grpc.enable_http_proxy", 0)]) as channel:
-        metadata = []
-        if etcd.login == "password":
-            login = pb.AuthenticateRequest(name=user, password=etcd.passwords[user])
-            metadata.append(("token", rpc.AuthStub(channel).Authenticate(login, timeout=10).token))
+    with etcd.session(user) as (channel, metadata):
         read = channel.unary_unary("/etcdserverpb.KV/Range", None, pb.RangeResponse.FromString)
         request = pb.RangeRequest(key=key.encode()).SerializeToString() + EMPTY_RANGE_END
         return [each.key.decode() for each in read(request, timeout=10, metadata=metadata).kvs]

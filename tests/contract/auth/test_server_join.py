@@ -82,7 +82,11 @@ async def test_a_join_waits_for_a_server_that_is_joining_too_but_not_forever(sit
     await store.txn((), [StoredRoster(store, site.key).put(Roster([Entry("second", HOST, HOST)]))])
     reply = await site.client.join(site.ca.decode(), replace(request(server_token(site)), dry_run=True))
     (port,), host = free_ports(1), ControlHost(name="new", address="192.0.2.9")
-    for name, value in {"CLIENT_PORT": port, "PEER_PORT": port, "preflight": Mock(check_server=AsyncMock())}.items():
+    for name, value in {
+        "CLIENT_PORT": port,
+        "PEER_PORT": port,
+        "preflight": Mock(check_server=AsyncMock(), check_etcd_fixes=AsyncMock()),
+    }.items():
         monkeypatch.setattr(joining, name, value)
     env = Mock(etc=tmp_path, clock=Mock(now=count().__next__, sleep=AsyncMock()))
     with pytest.raises(Unreachable, match="server remove second"):
