@@ -219,10 +219,13 @@ class NftTable:
     CLIENTS = "bgplb_clients"
     """The limits of port mappings, and the budgets of busy clients. It exists only while there are any."""
     FRAGMENTS = "bgplb_fragments"
-    """The only one in the family `netdev`. It keeps the tunnel's MTU on a gateway where Cilium translates Services."""
+    """In the family `netdev`. It keeps the tunnel's MTU on a gateway where Cilium translates Services."""
+    DEVICES = "bgplb_devices"
+    """In the family `netdev`. It lets clients' packets leave a gateway only for their backend's MAC addresses."""
 
 
 NFT_TABLES: tuple[str, ...] = tuple(table for name, table in vars(NftTable).items() if name.isupper())
+NETDEV_TABLES = (NftTable.FRAGMENTS, NftTable.DEVICES)
 ROUTED_HOST_NFT_PREFIX = "bgplb_routes_"
 
 

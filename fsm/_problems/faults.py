@@ -196,6 +196,12 @@ class FaultKind(Declaration):
         "let connections from before the address was in use end; put a server that listens on the pool "
         "address itself behind DNAT to the gateway's LAN address",
     )
+    BACKEND_TAKEN = _fault(
+        "backend-taken",
+        "Another device has taken a backend's address, and gets no clients (docs/expose.md#fixed-addresses).",
+        "give the backend its address back, or run 'bgplb expose confirm HOST MAC' if this device replaces it",
+        breaks=_CLIENTS,
+    )
     BACKEND_UNREACHABLE = _fault(
         "backend-unreachable", "A standby has no route to a backend.", "add a route to the backend on every gateway"
     )

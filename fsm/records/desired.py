@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from fsm.records._egress import InnerClaim, PathProbe
 from fsm.records._lans import LanSurvey
 from fsm.records.cluster import Backend, PodTarget
+from fsm.records.devices import DeviceRuling
 from fsm.records.forwarding import Forward, PortMapping, digest
 from fsm.records.outbound import SourceNat
 from fsm.records.schema import SCHEMA
@@ -87,6 +88,7 @@ class TunnelConfig:
     lan_survey: LanSurvey | None = None
     lans: tuple[tuple[str, ...], ...] = ()
     """The gateways of each LAN, if there are several."""
+    devices: tuple[DeviceRuling, ...] = ()
 
     @property
     def device_mtu(self) -> int:

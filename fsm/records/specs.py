@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from fsm.records._egress import DEFAULT_CONNECTION_LIMIT
 from fsm.records._lans import Lan
 from fsm.records.cluster import Backend, PodTarget
+from fsm.records.devices import DeviceRuling
 from fsm.records.forwarding import NO_CHECK, Forward, PortMapping
 from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.policy import PolicyTransition, RetiredRoute
@@ -79,11 +80,14 @@ class EdgeGatewaySpec:
     """Gateways that have never reported on their LAN. One that is neither here nor in `lans` is undecided."""
     declared_lans: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     """The manifest's LANs with their gateways. They override what the leader learns."""
+    devices: tuple[DeviceRuling, ...] = ()
+    """The devices that the user has confirmed as backends, and those that gateways have found to be none."""
 
     def as_declared(self) -> "EdgeGatewaySpec":
         """Return the spec as its manifest states it, without what the leader added, such as tunnel indices."""
         declared = tuple(gateway for gateway in self.gateways if gateway not in self.leaving)
         spec = replace(self, cordoned={}, nodes_not_ready=(), pods=None, host_backends={}, lans=(), lan_unknown=())
+        spec = replace(spec, devices=())
         return replace(spec, gateways=declared, leaving=(), slots={}, edge_numbers={}, deleted=False, ipv6=False)
 
     @property
@@ -96,8 +100,10 @@ class EdgeGatewaySpec:
         return self.decided_by == "edges" and len(self.edges) > 1
 
     def with_lans_of(self, stored: "EdgeGatewaySpec | None") -> "EdgeGatewaySpec":
-        """Return this declared spec with what the leader has learned about the LANs."""
-        return self if stored is None else replace(self, lans=stored.lans, lan_unknown=stored.lan_unknown)
+        """Return this declared spec with what the leader has learned about the LANs and their devices."""
+        if stored is None:
+            return self
+        return replace(self, lans=stored.lans, lan_unknown=stored.lan_unknown, devices=stored.devices)
 
     def lan_of(self, gateway: str) -> Lan | None:
         return next((lan for lan in self.lans if gateway in lan.gateways), None)

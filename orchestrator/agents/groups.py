@@ -48,5 +48,6 @@ class GroupConfigs:
             sync_peers=tuple(dict.fromkeys(peer for peers in peer_lists for peer in peers)) if peer_lists else None,
             pods=tuple(dict.fromkeys(pod for pods in pod_lists for pod in pods)) if pod_lists else None,
             lans=tuple(lan for config in configs for lan in config.lans),
+            devices=tuple(each for config in configs for each in config.devices),
             host_backends=tuple(dict.fromkeys(each for config in configs for each in config.host_backends)),
         )

@@ -28,7 +28,9 @@ WARNINGS = frozenset(
     {
         "Kubernetes API write failed",
         "another device has a backend's address",
+        "cannot pin the backends to their devices",
         "cannot remember the backends' devices",
+        "cannot watch the backends' devices",
         "command refused",
         "etcd write failed",
         "kernel state restored",

@@ -5,6 +5,7 @@ from hashlib import sha256
 import msgspec
 
 _NEWER_DEFAULTS = (
+    b',"devices":[]',
     b',"deny":[],"allow_lists":[],"deny_lists":[],"client_connections":0,"client_rate":0,"client_rate_period_s":1',
     b',"backup":"","backup_port":0',
     b',"gateways":[],"lan":""',

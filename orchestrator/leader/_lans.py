@@ -10,6 +10,7 @@ from fsm.pool.effects import Write
 from fsm.records import EdgeGatewaySpec, NodeReport
 from fsm.records._lans import LanSurvey
 from fsm.types import SyncState
+from orchestrator.leader.devices import with_reported_devices
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND
 
@@ -29,6 +30,7 @@ def with_lans(
     specs, surveys = list[Write](), dict[tuple[str, AgentId], LanSurvey]()
     for name, group in groups.items():
         if not group.deleted:
+            group = with_reported_devices(group, cache)
             group, requests = learn(group, _witnesses(cache, group), _untold(cache), now_ms)
             surveys |= {(name, (NODE, gateway)): request for gateway, request in requests.items()}
         if group != cache.groups().get(name):

@@ -11,6 +11,7 @@ from fsm.pool.effects import Write
 from fsm.pool.view import PoolView
 from fsm.records import EdgeReport, Request, TunnelConfig
 from fsm.records._claims import RELEASE_VERB
+from fsm.records.devices import CONFIRM_VERB
 from fsm.shards import machine_name, pool_name
 from fsm.types import PING_VERB
 from orchestrator.leader import deleted_pools, egress
@@ -151,10 +152,11 @@ class Housekeeping:
             key = self._keys.request(request.id)
             revision = self._cache.mod_revision(key)
             self.expiry.observe(request, revision, now)
-            if pool_name(request.subject) in subjects or len(subjects) == REQUEST_BATCH_SIZE:
+            subject = CONFIRM_VERB if request.verb == CONFIRM_VERB else pool_name(request.subject)  # these share a key
+            if subject in subjects or len(subjects) == REQUEST_BATCH_SIZE:
                 waiting = True
                 continue
-            subjects.add(pool_name(request.subject))
+            subjects.add(subject)
             if self.expiry.has_expired(request, now):  # a client that still waits sends it again
                 batch = Batch((Write(RequestKey(request.id), None),))
             elif request.verb == PING_VERB:

@@ -14,10 +14,11 @@ from fsm.pool.handover import handover_obstacle
 from fsm.pool.selection import candidates, is_automatic, reachable_gateways
 from fsm.pool.view import PoolView
 from fsm.records import FailureDrill, GatewayDrain, PoolRecord, Request
+from fsm.records.devices import CONFIRM_VERB
 from fsm.shards import machine_name, pool_name, shard_label
 from fsm.text import name_list
 from fsm.types import MANUAL, POOL_VERBS, STABLE, PoolState, Probe
-from orchestrator.leader import _server_requests, egress
+from orchestrator.leader import _server_requests, devices, egress
 from orchestrator.leader._egress_recovery import forget_writes
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import DRAIN_KIND
@@ -57,6 +58,9 @@ def decide(request: Request, cache: StoreCache, views: Mapping[MachineId, PoolVi
     if request.verb in _server_requests.VERBS:
         answer, write = _server_requests.decide_server(request, _cause(request), cache)
         return Decision(True, answer, writes=(write,)) if write else refuse(answer)
+    if request.verb == CONFIRM_VERB:
+        answer, writes = devices.confirm(request, cache)
+        return Decision(bool(writes), answer, writes=writes)
     if request.verb == "gateway-silence":
         return _drill(request, cache)
     if request.verb == "egress-reassign":

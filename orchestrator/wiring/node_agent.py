@@ -25,7 +25,6 @@ from dataplane.probe.kube_proxy import KubeProxy
 from dataplane.probe.lan import LanProbe
 from dataplane.probe.pods import PodProbe
 from dataplane.probe.responder import ProbeNamespace
-from dataplane.rtnetlink._link_addresses import LinkAddresses
 from dataplane.rtnetlink._surroundings import LanSurroundings
 from dataplane.wireguard.keys import read_private_key
 from fsm._numbers import DeviceGroup
@@ -41,7 +40,7 @@ from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge._state_views import probe_sources
 from orchestrator.agents.edge.state import probe_source
 from orchestrator.agents.metrics import CountingLog
-from orchestrator.agents.node._backend_devices import BackendDevices
+from orchestrator.agents.node._backend_devices import BackendDevices, Gateway
 from orchestrator.agents.node._backend_names import BackendNames
 from orchestrator.agents.node._egress_firewall import TenantFirewall
 from orchestrator.agents.node._egress_limits import TenantLimits
@@ -140,17 +139,17 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     )
     runtime.controllers += (LanWitness(config.lan, pools, LanSurroundings(), Beacons, new_id()),)
     guard = _client_guard(config, pools)
-    devices = _backend_devices(config, pools)
-    runtime.controllers += (guard, devices)
+    runtime.controllers += (guard,)
     store = open_store(config.etcd, clock)
-    sources = [each for each in runtime.controllers if isinstance(each, RedirectedReplies | BackendNames | FabricBfd)]
+    warns = RedirectedReplies | BackendNames | BackendDevices | FabricBfd
+    sources = [each for each in runtime.controllers if isinstance(each, warns)]
     responder, reconnect = ProbeNamespace().name, partial(_refresh_connections, store)
     runtime.controllers += (LineChanges(runtime, pools.tunnels, parts.wireguard, responder, probe_source, reconnect),)
     host = HostMonitor(
         config,
         wall_ms,
         store.status,
-        more=lambda: (*guard.warnings(), *(x for each in sources for x in each.warnings), *devices.warnings()),
+        more=lambda: (*guard.warnings(), *(x for each in sources for x in each.warnings)),
     )
 
     def describe() -> AgentRecord:
@@ -191,15 +190,23 @@ async def _refresh_connections(store: Store) -> None:
         await store.refresh_connections()
 
 
-def _backend_devices(config: NodeAgentConfig, pools: GatewayPoolController) -> BackendDevices:
-    backend_names = pools.runtime.controller_of(BackendNames)
-
-    def forwards() -> Iterable[Forward]:
+def _backend_devices(config: NodeAgentConfig, pools: GatewayPoolController, names: BackendNames) -> BackendDevices:
+    def forwards() -> Iterable[tuple[Forward, str]]:
         """Also those to a backend that is not in use: a primary's address may change hands while it is down."""
-        stated = to_each_target(each for pool in pools.state.pools.values() for each in pool.forwards)
-        return map(backend_names.resolved, stated) if backend_names else stated
+        stated = (each for name, pool in pools.state.pools.items() for each in names.forwards_of(name, pool))
+        return ((each, names.resolved(each).to) for each in to_each_target(stated))
 
-    return BackendDevices(forwards, LinkAddresses(), config.state_dir / BACKEND_DEVICES, wall_ms, pools.runtime.log)
+    runtime = pools.runtime
+    gateway = Gateway(
+        forwards,
+        lambda: pools.state.base.devices,
+        pools.lan_device,
+        runtime.wake.set,
+        runtime.clock,
+        wall_ms,
+        runtime.log,
+    )
+    return BackendDevices(gateway, config.state_dir / BACKEND_DEVICES)
 
 
 async def _wait_for_certificate(etcd: Etcd, stop: asyncio.Event, clock: BootClock) -> bool:
@@ -284,7 +291,8 @@ def _extra_controllers(
     )
     drill = Drill(runtime, pools.devices, silence.block, silence.unblock)
     backend_names = BackendNames(config, pools)
-    ports = PortForwards(config, pools, backend_names.resolved, backend_names.forwards_of)
+    devices = _backend_devices(config, pools, backend_names)
+    ports = PortForwards(config, pools, backend_names.resolved, backend_names.forwards_of, devices.refusal)
     replacement = ProxyReplacement(config, pools, KubeProxy(), has_ingress_program)
     filters = replacement, GatewayTunnelFilter(config, pools, lambda: ports.active, lambda: replacement.translating)
     fragmenter = Fragmenter(ProbeNamespace())
@@ -311,7 +319,7 @@ def _extra_controllers(
     routed_ports = RoutedPorts(config, pools, session_addresses, lambda: ports.active)
     outbound = OutboundSources(config, pools, routed_ports.explains)
     routed = routed_ports, outbound, GatewayPods(config, pools), ReturnRoutes(config, pools, session_addresses)
-    forwarding = backend_names, ports, *filters
+    forwarding = backend_names, devices, ports, *filters
     return (*egress, conntrack_sync, drill, *forwarding, replies, path_controller, session_addresses, *routed)
 
 

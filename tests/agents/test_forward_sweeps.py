@@ -46,6 +46,22 @@ async def test_untranslated_flows_end_whenever_the_rules_appear(tmp_path, monkey
         await ports.close()
 
 
+async def test_a_refused_address_loses_its_rule_and_its_flows_and_fails_its_check(tmp_path, monkeypatch):
+    served = flow("198.51.100.9:5001", "192.0.2.1:53", dnat="10.10.0.20:53", protocol=wire.UDP)
+    table, world, refusals = flow_table(monkeypatch, served), NodeWorld(tmp_path), {}
+    async with gateway(world) as agent:
+        world.deliver(("dns", replace(node_pool(True, 2, ("192.0.2.1/32",)), forwards=(FORWARD,))))
+        await eventually(lambda: "dns" in agent.state.pools, "the pool")
+        ports = PortForwards(world.config, agent, refusal=lambda address: refusals.get(address, ""))
+        await ports.prepare()
+        assert (ports.active, table) == ((FORWARD,), {served})
+        refusals[FORWARD.to] = "taken"
+        await ports.prepare()
+        assert (ports.active, ports.desired_state().kernel.nft, table) == ((), None, set())
+        assert ports._checks["dns"].unresolved == {(FORWARD, "taken")}
+        await ports.close()
+
+
 def test_a_port_that_moves_to_the_gateway_keeps_the_flows_that_have_followed_it(monkeypatch):
     old, followed = (
         flow(f"198.51.100.9:{5000 + host}", "192.0.2.1:53", dnat=f"10.10.0.{host}:53", protocol=wire.UDP)

@@ -41,7 +41,8 @@ class PortForwards(Controller):
     """Installs the pools' port forwarding rules from the gateway's saved state, so they also work without etcd.
 
     `resolved` replaces a forward's host name by its address. A name that it leaves has none, and gets no rule.
-    `forwards_of` returns the forwards to install for the pool of a given name.
+    `forwards_of` returns the forwards to install for the pool of a given name. `refusal` says why an address must get
+    no clients, if so. It then gets no rule either, and its check fails.
     """
 
     def __init__(
@@ -50,8 +51,9 @@ class PortForwards(Controller):
         pools: GatewayPoolController,
         resolved: Callable[[Forward], Forward] = lambda forward: forward,
         forwards_of: Callable[[str, NodePool], tuple[Forward, ...]] = lambda _, pool: pool.forwards,
+        refusal: Callable[[str], str] = lambda _: "",
     ) -> None:
-        self._resolved, self._forwards_of = resolved, forwards_of
+        self._resolved, self._forwards_of, self._refusal = resolved, forwards_of, refusal
         self._pools, self._runtime = pools, pools.runtime
         self._services = ServiceChecks(self._runtime.clock, _RESPONDER.name, self._publish, pools.check_context)
         self._targets = tuple(map(Target.parse, config.allowed_targets))
@@ -196,6 +198,7 @@ class PortForwards(Controller):
         """Return the check of these forwards, which have no backup, with addresses in place of their hosts."""
         resolved = tuple(map(self._resolved, rules))
         unresolved = frozenset((x, f"{x.to} has no usable address") for x in resolved if is_name(x.to))
+        unresolved |= {(x, reason) for x in resolved if (reason := self._refusal(x.to))}
         forwards = tuple(replace(x, to=x.to or self._local_target(x, bound)) for x in resolved)
         here = frozenset(each for each, rule in zip(forwards, resolved, strict=True) if each.to and rule.to in own)
         limited = (each for each in forwards if _has_address(each) and self._targets)
@@ -225,7 +228,8 @@ def _has_address(forward: Forward) -> bool:
 
 
 def _with_address(checks: Iterable[ForwardCheck]) -> tuple[Forward, ...]:
-    return tuple(each for check in checks for each in check.forwards if _has_address(each))
+    usable = (each for check in checks for each in check.forwards if each not in dict(check.unresolved))
+    return tuple(filter(_has_address, usable))
 
 
 def _path(forward: Forward) -> tuple[str, str]:

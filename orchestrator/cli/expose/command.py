@@ -17,6 +17,7 @@ from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose import _flags, lan
 from orchestrator.cli.expose._access import Access
 from orchestrator.cli.expose._add import AddCommand
+from orchestrator.cli.expose.confirm import confirm
 from orchestrator.cli.expose.options import Address, DryRun, Group, Ipv6, Manifests, Wait, user_input
 from orchestrator.cli.expose.report import outbound_rows, print_list, rows
 from orchestrator.cli.output import Format, OutputOption, print_structured
@@ -254,6 +255,7 @@ def remove(
         print(f"On {host}, run what 'bgplb expose routes {host}' now prints, to remove the route of its replies.")
 
 
+app.command()(confirm)
 app.command("range")(lan.range_)
 app.command()(lan.routes)
 app.command("outbound")(lan.outbound_)

@@ -10,7 +10,7 @@ import pytest
 
 from dataplane import _fragmenter
 from dataplane.host import programs
-from dataplane.nft import counters, handshakes, inventory, program, silence
+from dataplane.nft import counters, device_pins, handshakes, inventory, program, silence
 from dataplane.nft._owned import OwnedTable
 from dataplane.nft._path_table import for_edge
 from dataplane.nft.foreign import MarkUsage
@@ -84,6 +84,11 @@ async def test_every_table_can_be_listed_by_the_other_version(namespace, use, wr
         assert f"table inet {table} {{" in nft(reader, namespace, "list ruleset")
 
 
+def pin_sample():
+    macs, ports = frozenset({"00:00:5e:00:53:01", "00:00:5e:00:53:02"}), frozenset({("udp", 53, 54)})
+    return device_pins.pin_table([device_pins.Pin("lo", each, macs, ports) for each in ("192.0.2.1", "2001:db8::1")])
+
+
 @pytest.mark.parametrize(("writer", "reader"), [(NEW, OLD), (OLD, NEW)])
 async def test_the_netdev_tables_can_be_listed_by_the_other_version(namespace, use, writer, reader):
     use(writer)
@@ -93,6 +98,9 @@ async def test_the_netdev_tables_can_be_listed_by_the_other_version(namespace, u
         await program.load(_fragmenter.TABLE, script, namespace)
         assert _fragmenter.TABLE in nft(reader, namespace, "list ruleset")
         assert "bgplb_fragments" in nft(reader, namespace, "-j", "list ruleset")
+    await program.load(device_pins.TABLE, pin_sample(), namespace)
+    assert not inventory.incompatible_tables(namespace)
+    assert "bgplb_devices" in nft(reader, namespace, "-j", "list ruleset")
 
 
 async def test_the_samples_reach_every_line_that_declares_a_chain_set_or_map(namespace, use):
@@ -107,6 +115,7 @@ async def test_the_samples_reach_every_line_that_declares_a_chain_set_or_map(nam
     try:
         async for _ in nft_samples.write_each(namespace):
             pass
+        pin_sample()
     finally:
         sys.settrace(previous)
     declaring = {(path, node.lineno) for path, node in product_nodes() if declares(node) and path != PRINTED_SCRIPT}

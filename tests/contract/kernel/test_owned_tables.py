@@ -14,7 +14,7 @@ import pytest
 from dataplane._fragmenter import TunnelLimit, host_table
 from dataplane.errors import KernelError
 from dataplane.host.programs import path_of
-from dataplane.nft import program, silence
+from dataplane.nft import device_pins, program, silence
 from dataplane.nft._allow_sets import set_name
 from dataplane.nft._client_limits import ClientLimits, limit_rules
 from dataplane.nft._limits import ConnectionLimits, Limit
@@ -27,7 +27,7 @@ from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.table import Nft
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.removals import RemovalMonitor
-from fsm._numbers import NFT_TABLES, NftTable
+from fsm._numbers import NETDEV_TABLES, NFT_TABLES, NftTable
 from fsm.records._address_lists import ListRef
 from fsm.records.forwarding import PortMapping
 from orchestrator.agents.node.drill import Drill
@@ -111,6 +111,12 @@ def fragments(namespace):
     return lambda n: table.ensure(host_table(TunnelLimit("lo", "10.77.0.0", n, 1280), responder, 1, 1) if n else None)
 
 
+def devices(namespace):
+    table, ports = OwnedTable(device_pins.TABLE, namespace), frozenset({("tcp", 22, 22)})
+    pins = [device_pins.Pin("lo", f"192.0.2.{n}", frozenset({"00:00:5e:00:53:01"}), ports) for n in (1, 2)]
+    return lambda n: table.ensure(device_pins.pin_table(pins[:n]))
+
+
 def drill(namespace):
     """It follows the repairs of the main table, which every reload also replaces."""
     table, devices, state = OwnedTable(f"inet {NftTable.DRILL}", namespace), [], SimpleNamespace(repairs=0)
@@ -134,6 +140,7 @@ FEATURES = {
     NftTable.TRAFFIC: traffic,
     NftTable.PATH: path,
     NftTable.FRAGMENTS: fragments,
+    NftTable.DEVICES: devices,
     NftTable.DRILL: drill,
 }
 
@@ -164,7 +171,7 @@ def host(namespace):
 
 @pytest.fixture(params=NFT_TABLES)
 async def reconcile(request, namespace, host):
-    if request.param == NftTable.FRAGMENTS and await OwnedTable("netdev t", namespace).refusal_of(
+    if request.param in NETDEV_TABLES and await OwnedTable("netdev t", namespace).refusal_of(
         'table netdev t { chain c { type filter hook egress device "lo" priority 0; fwd to "lo"; }; }'
     ):
         pytest.skip("needs CONFIG_NETFILTER_EGRESS and CONFIG_NFT_FWD_NETDEV")

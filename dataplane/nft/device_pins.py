@@ -1,0 +1,57 @@
+"""Builds the table that lets forwarded packets leave for a backend only in frames to its own MAC addresses. No I/O.
+
+The kernel resolves the address as ever, so the host's own traffic reaches whichever device has it. Only the egress
+hook sees the result of that resolution, and it needs Linux 5.16.
+"""
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+
+from dataplane.nft import program
+from fsm._numbers import NftTable, Priority
+
+TABLE = f"netdev {NftTable.DEVICES}"
+_FAMILIES = {4: "ip", 6: "ip6"}
+_LATER_FRAGMENTS = ("ip frag-off & 0x1fff != 0", "frag frag-off != 0")
+
+
+@dataclass(frozen=True, slots=True)
+class Pin:
+    """A backend's address on `interface`, its MAC addresses, and its exposed (protocol, first port, last port)."""
+
+    interface: str
+    address: str
+    macs: frozenset[str]
+    ports: frozenset[tuple[str, int, int]]
+
+    @property
+    def version(self) -> int:
+        return 6 if ":" in self.address else 4
+
+
+def pin_table(pins: Collection[Pin]) -> str | None:
+    if not pins:
+        return None
+    ordered = sorted(pins, key=lambda pin: pin.address)
+    families = {ip: same for v, ip in _FAMILIES.items() if (same := [pin for pin in ordered if pin.version == v])}
+    lines = [line for ip, same in families.items() for line in _sets(ip, same)]
+    lines += ["chain backend {", *(f"{ip} daddr . ether daddr @known_{ip} accept" for ip in families)]
+    lines += ["meta skuid >= 0 accept", *(f"{match} drop" for match in _LATER_FRAGMENTS)]  # only local packets have one
+    lines += [*(rule for pin in ordered for rule in _drops(pin)), "}"]
+    for number, interface in enumerate(sorted({pin.interface for pin in pins})):
+        lines += [f"chain link{number} {{", f'type filter hook egress device "{interface}" priority {Priority.FILTER};']
+        lines += [*(f"{ip} daddr @backends_{ip} goto backend" for ip in families), "}"]
+    return "\n".join([f"{program.removal(TABLE)}table {TABLE} {{", *lines, "}\n"])
+
+
+def _sets(ip: str, pins: Collection[Pin]) -> Iterator[str]:
+    addresses = ", ".join(pin.address for pin in pins)
+    pairs = ", ".join(f"{pin.address} . {mac}" for pin in pins for mac in sorted(pin.macs))
+    yield f"set backends_{ip} {{ typeof {ip} daddr; elements = {{ {addresses} }}; }}"
+    yield f"set known_{ip} {{ typeof {ip} daddr . ether daddr; elements = {{ {pairs} }}; }}"
+
+
+def _drops(pin: Pin) -> Iterator[str]:
+    for protocol, first, last in sorted(pin.ports):
+        ports = first if first == last else f"{first}-{last}"
+        yield f"{_FAMILIES[pin.version]} daddr {pin.address} {protocol} dport {ports} drop"
