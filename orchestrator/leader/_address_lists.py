@@ -1,6 +1,6 @@
 """Gives each edge the long address lists of its pools. An edge may read only its own keys, so each has a copy."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 from fsm.derived import Derived
 from fsm.keys import DesiredKey
@@ -15,13 +15,16 @@ class ListDistributor:
         self._cache = cache
         self._users = Derived[str, PoolSpec](lambda pool: pool if any(x.lists for x in pool.port_mappings) else None)
 
-    def with_lists(self, intended: Sequence[Write], lists: Lists, *, may_delete: bool) -> list[Write]:
-        """Add the lists' writes to those of the specs. `lists` are those of the manifests.
+    def with_lists(
+        self, intended: Sequence[Write], lists: Lists, further: Collection[DesiredKey] = (), *, may_delete: bool
+    ) -> list[Write]:
+        """Add the lists' writes to those of the specs. `lists` are the manifests', and `further` the gateways' keys.
 
         A pool's spec is left for a later pass until its lists are stored, so that no command precedes its list.
         """
         stored = self._cache.address_lists
         wanted = {key for pool in self._users.of(self._cache.pool_specs()).values() for key in self._keys(pool)}
+        wanted.update(further)
         writes = []
         for write in intended:
             needed = set(self._keys(write.value)) if isinstance(write.value, PoolSpec) else set()

@@ -20,6 +20,7 @@ from orchestrator.leader._claims import end_released_claims, expire_claims, rele
 from orchestrator.leader._lans import with_lans
 from orchestrator.leader.backoff import Backoff
 from orchestrator.leader.epochs import last_epoch
+from orchestrator.leader.gateway_filters import GatewayFilters
 from orchestrator.leader.intent import (
     IntentReconciler,
     departed_agent_writes,
@@ -71,6 +72,7 @@ class Housekeeping:
         self.shutdowns = ShutdownTracker(cache)
         self._keys, self.expiry = keys, RequestExpiry()
         self._lists = ListDistributor(cache)
+        self.gateway_filters = GatewayFilters(cache)
         self._answered_s: dict[str, float] = {}
         self._pool_inputs = Derived[str, object](tunnel_inputs)
         self._tunnel_inputs: object = None
@@ -94,7 +96,8 @@ class Housekeeping:
         expire_claims(self._claims, wall_ms)
         is_readable = not _has_unreadable_spec(self._cache)
         specs = self._intent.writes(self._cache, wall_ms)
-        intended = self._lists.with_lists(specs, self._intent.address_lists, may_delete=is_readable)
+        on_gateways = self.gateway_filters.list_keys()
+        intended = self._lists.with_lists(specs, self._intent.address_lists, on_gateways, may_delete=is_readable)
         status = status_writes(self._cache, self._problems(), flapping, wall_ms, self.shutdowns.phases)
         if not is_readable:
             # It would look deleted, and its tunnels or prefixes would be removed. Its manifest may still repair it.
@@ -105,6 +108,7 @@ class Housekeeping:
         gone = [deletion for deletion in finished_deletions(self._cache) if deletion.key not in restored]
         writes: list[Write] = [*intended, *identity_writes(self._cache), *gone, *departed_agent_writes(self._cache)]
         writes += egress.desired_writes(self._cache)
+        writes += self.gateway_filters.writes()
         writes += status
         stored = self._cache.tunnel_configs
         desired: dict[DesiredKey, TunnelConfig] = {}

@@ -10,6 +10,7 @@ from fsm.pool.effects import Committed, Failed, FailureKind, Outcome, Write
 from fsm.records import EdgePool, GatewayEgress, PoolSpec, TunnelConfig
 from fsm.records._address_lists import PackedList
 from fsm.records._claims import ClaimBucket
+from fsm.records.gateway_filters import GatewayFilter
 from orchestrator.leader.writes import Batch
 from orchestrator.store.port import (
     MAX_TXN_OPS,
@@ -80,7 +81,7 @@ def _op_count(write: Write) -> int:
         reserved = len(snat.reserved.prefixes) + len(snat.reserved.hosts) if snat.reserved else 0
         listed = len(snat.tenants) + len(snat.released) + len(snat.unverified) + reserved
         return 1 + (listed + 3 * len(snat.holders)) // PREFIXES_PER_OP
-    if isinstance(write.value, EdgePool | PoolSpec):
+    if isinstance(write.value, EdgePool | PoolSpec | GatewayFilter):
         mappings = write.value.port_mappings  # without its lists, one is about as long as five prefixes
         listed = sum(5 + len(each.sources) + len(each.deny) + 3 * len(each.lists) for each in mappings)
         return 1 + listed // PREFIXES_PER_OP

@@ -58,6 +58,7 @@ from fsm.records._address_lists import PackedList
 from fsm.records._claims import CLAIMS_KIND, ClaimBucket
 from fsm.records._egress import NO_EGRESS, RECOVERY_KIND, EgressRecovery
 from fsm.records._servers import PROBES_KIND, RECORD_TYPES, STATE_KIND, PortProbes, ServerMark, ServerRecord
+from fsm.records.gateway_filters import GatewayFilter
 from fsm.shards import pool_name, shard_index, shard_names
 from fsm.types import Heartbeat
 from orchestrator.migrations.releases import is_too_old
@@ -140,6 +141,7 @@ class StoreCache:
         self.meta = Meta("")
         """The store's identity; its generation is empty until it is known."""
         self.address_lists: dict[DesiredKey, PackedList] = {}
+        self.gateway_filters: dict[DesiredKey, GatewayFilter] = {}
         self.drills: dict[DesiredKey, FailureDrill] = {}
         """Pending requests for gateways to simulate a failure."""
         self.standby_answers: dict[DesiredKey, StandbyAnswer] = {}
@@ -356,6 +358,8 @@ class StoreCache:
                 return _put(self.egress, key, value, {Job.CONFIG})
             case DesiredKey(type="list"):
                 return _put(self.address_lists, key, value, {Job.CONFIG})
+            case DesiredKey(type="filter"):
+                return _put(self.gateway_filters, key, value, {Job.CONFIG})
             case DesiredKey(type="drill"):
                 return _put(self.drills, key, value, {Job.CONFIG})
             case DesiredKey(type="standby"):

@@ -27,6 +27,7 @@ from fsm.records._address_lists import PackedList
 from fsm.records._claims import CLAIMS_KIND, ClaimBucket
 from fsm.records._egress import RECOVERY_KIND, EgressRecovery
 from fsm.records._servers import RECORD_TYPES
+from fsm.records.gateway_filters import GatewayFilter
 from fsm.records.outages import OUTAGE_TYPE, Outage
 from orchestrator.migrations.releases import BARRIER_NAME
 
@@ -82,6 +83,8 @@ LAYOUT: Mapping[type[Key], tuple[str, Mapping[str, type]]] = {
         {
             "edge group": records.TunnelConfig,
             "edge list": PackedList,
+            "node filter": GatewayFilter,
+            "node list": PackedList,
             "node group": records.TunnelConfig,
             "node egress": records.GatewayEgress,
             "node tenant": records.EgressRoute,
