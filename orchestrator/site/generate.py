@@ -1,7 +1,7 @@
 """Derives the certificates and host bundles of a site from its site file and manifests."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -120,10 +120,8 @@ def read(file: Path) -> SitePlan:
         for name, group in pairs
         if name not in declared[field] and not (servers or (site.join and field == "gateways"))  # joined by token
     ]
-    for index, name in enumerate(declared["gateways"]):
-        if (revoked := revoked_certificate(file, name)).exists():
-            allowed = f"a new name: this one would make {revoked} valid again; delete that file once it has expired"
-            problems.append(Problem(str(file), "", f"gateways[{index}].name", quoted(name), allowed))
+    problems += _revived_names(file, "gateways", "node", declared["gateways"])
+    problems += _revived_names(file, "operators", "operator", [each.name for each in site.operators])
     if not intent.edge_gateways:
         allowed = "a folder with an EdgeGateway and an EIPPool at least"
         problems.append(Problem(str(file), "", "manifests", quoted(site.manifests), allowed))
@@ -140,9 +138,16 @@ def read(file: Path) -> SitePlan:
     return SitePlan(site, {name: decode(data) for name, data in files.items()}, tuple(idle), intent.notes, servers)
 
 
-def revoked_certificate(file: Path, gateway: str) -> Path:
-    """Return where `gateway remove` keeps the certificate of a gateway that was in the site file `file`."""
-    return file.parent / "pki" / f"{NAME_PREFIX}node-{gateway}.revoked"
+def revoked_certificate(file: Path, name: str, role: str = "node") -> Path:
+    """Return where the certificate of a gateway or an operator is kept after its removal from the site file `file`."""
+    return file.parent / "pki" / f"{NAME_PREFIX}{role}-{name}.revoked"
+
+
+def _revived_names(file: Path, field: str, role: str, names: Iterable[str]) -> Iterator[Problem]:
+    for index, name in enumerate(names):
+        if (revoked := revoked_certificate(file, name, role)).exists():
+            allowed = f"a new name: this one would make {revoked} valid again; delete that file once it has expired"
+            yield Problem(str(file), "", f"{field}[{index}].name", quoted(name), allowed)
 
 
 def _files_to_ship(folder: Path, intent: Intent) -> dict[str, bytes]:

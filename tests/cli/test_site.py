@@ -220,10 +220,10 @@ def test_site_apply_repairs_a_key_that_does_not_match_its_certificate(site: Path
     assert read_bundle(site.parent / "machines" / "gw-a.yaml").name == "gw-a"
 
 
-def test_site_apply_warns_that_a_removed_user_can_still_log_in(site: Path) -> None:
+def test_site_apply_names_a_certificate_of_a_host_that_the_site_file_lacks(site: Path) -> None:
     assert "may still log in" not in apply(site)[1]
-    site.write_text(SITE.replace("name: alice", "name: bob"))
-    assert "note: bgplb-operator-alice may still log in to etcd" in apply(site)[1]
+    (site.parent / "pki/bgplb-edge-old.pem").write_bytes((site.parent / "pki/bgplb-edge-edge-1.pem").read_bytes())
+    assert "note: bgplb-edge-old may still log in to etcd" in apply(site)[1]
 
 
 def test_site_apply_names_an_obstructing_file_and_the_fix(site: Path) -> None:

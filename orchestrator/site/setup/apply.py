@@ -18,14 +18,16 @@ from orchestrator.site.errors import expected_errors, folder_errors
 from orchestrator.site.etcd.certificates import issue_certificates
 from orchestrator.site.etcd.members import probe_port, update_cluster
 from orchestrator.site.etcd.settings import CLIENT_PORT, etcd_section
-from orchestrator.site.etcd.users import bootstrap
-from orchestrator.site.generate import SitePlan, read
+from orchestrator.site.etcd.users import bootstrap, root_access
+from orchestrator.site.generate import SitePlan, read, revoked_certificate
 from orchestrator.site.host_bundle import as_yaml
 from orchestrator.site.server import ROOT_LOGIN
 from orchestrator.site.setup.host import utc_now
 from orchestrator.store.auth import NAME_PREFIX, ROOT, principal_of
 from orchestrator.store.known_members import member_name
 from orchestrator.store.schema.keys import Keys
+
+_OPERATOR = f"{NAME_PREFIX}operator-"
 
 
 @expected_errors()
@@ -79,7 +81,8 @@ def _issue_certificates(env: SetupEnv, plan: SitePlan, description: Path, pki: P
         issue_certificates(description, pki, desired, utc_now(env), env.report)
         if member_name(local) in desired:
             make_timeless(pki, member_name(local))
-        if others := [each.name for each in folder.issued() if each.name not in (CA, *desired)]:
+        known = {CA, *desired, *_removed_operators(plan, description)}
+        if others := [each.name for each in folder.issued() if each.name not in known]:
             text = f"{name_list(others)} may still log in to etcd, and is not in {description}: see docs/operations.md"
             env.report(f"note: {text}")
 
@@ -101,7 +104,22 @@ async def update_etcd(env: SetupEnv, plan: SitePlan, description: Path) -> str:
     users = [principal_of(Keys(section.prefix), name) for name in plan.certificates() if name.startswith(NAME_PREFIX)]
     changes = await bootstrap(env, section, users, {}, enable=True)
     env.report(f"etcd: access control enabled, users {'updated' if changes else 'up to date'}")
+    for user in _removed_operators(plan, description):
+        await root_access(env, description).delete_users([user])
+        revoked = revoked_certificate(description, user.removeprefix(_OPERATOR), "operator")
+        revoked.with_suffix(".key").unlink(missing_ok=True)
+        revoked.with_suffix(".pem").rename(revoked)  # last, so that a repeat finds an interrupted removal
+        env.report(f"etcd: {user} is no longer in {description}, and has lost its access")
     return "" if plan.servers else await update_cluster(env, section, plan.site.orchestrators)
+
+
+def _removed_operators(plan: SitePlan, description: Path) -> list[str]:
+    """Return the operators that have a certificate but have left the site file, as etcd users.
+
+    Each of several servers has a site file of its own, and another may still list the name.
+    """
+    issued = {file.stem for file in (description.parent / "pki").glob(f"{_OPERATOR}*.pem")}
+    return [] if plan.servers else sorted(issued - plan.certificates().keys())
 
 
 def _absent_hosts(env: SetupEnv, plan: SitePlan, description: Path) -> str:

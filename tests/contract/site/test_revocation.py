@@ -4,8 +4,9 @@ import asyncio
 import json
 import os
 import pwd
+import shutil
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import aclosing, closing
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from orchestrator.site.setup.bundle import install_and_start, read_bundle
 from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.ports import server_version, tls_context
 from orchestrator.store.etcd_faults import tls_fault
+from orchestrator.store.port import Refused
 from tests.contract.auth.joinable_site import invoke
 from tests.contract.site.members import LoopbackSite
 from tests.contract.site.test_etcd_cluster import KEYS, assert_gateway_is_confined
@@ -109,6 +111,32 @@ def test_removed_gateway_is_refused_with_a_certificate_from_before_its_renewal(s
     files = {field: site.folder / f"gw-b/bgplb-node-gw-b.{kind}" for field, kind in (("cert", "pem"), ("key", "key"))}
     assert "this host was removed" in asyncio.run(tls_fault(site.gateway().model_copy(update=files), 0))
     assert asyncio.run(tls_fault(site.gateway(), 0)) == ""
+
+
+def test_an_operator_who_leaves_the_site_file_loses_access_and_the_name_stays_taken(site: RevokingSite) -> None:
+    def appoint(name: str) -> None:
+        site.describe(1)
+        site.file.write_text(f"{site.file.read_text()}operators: [{{name: {name}, machine: orch-1}}]\n")
+
+    async def read_as(name: str, folder: Path) -> None:
+        files = {"cert": folder / f"bgplb-operator-{name}.pem", "key": folder / f"bgplb-operator-{name}.key"}
+        async with aclosing(open_store(site.gateway().model_copy(update=files), BootClock())) as store:
+            await store.get(KEYS.meta)
+
+    site.set_up(1)
+    appoint("bob")
+    site.apply()
+    copies = shutil.copytree(site.folder / "pki", site.folder / "copies")
+    asyncio.run(read_as("bob", copies))
+    appoint("alice")
+    assert "bgplb-operator-bob is no longer in" in site.apply()
+    asyncio.run(read_as("alice", site.folder / "pki"))
+    with pytest.raises(Refused):
+        asyncio.run(read_as("bob", copies))
+    assert "bob" not in site.apply()
+    appoint("bob")
+    code, output = invoke(site.folder, f"site apply {site.file}")
+    assert code == 3 and "operators[0].name" in output
 
 
 @pytest.mark.chaos
