@@ -26,6 +26,16 @@ def entries(status: int, mask: int, namespace: str | None = None) -> Iterator[Co
                 yield content
 
 
+def tcp_connections(address: str, port: int, namespace: str | None = None) -> Iterator[Connection]:
+    """Yield the entries of the TCP connections to a port, as they were addressed before NAT."""
+    target = ip_address(address)
+    wanted = wire.TCP, target.packed, port.to_bytes(2)
+    with closing(NetlinkSocket(NETLINK_NETFILTER, namespace)) as sock:
+        for content in map(wire.decode, sock.stream(wire.dumping_port(target.version, wire.TCP, port))):
+            if content is not None and (content.protocol, content.target, content.target_port) == wanted:
+                yield content
+
+
 def destination(protocol: int, source: tuple[str, int], target: tuple[str, int]) -> tuple[str, int]:
     """Return the (address, port) that a flow has as its destination after NAT; `target` if it has no entry."""
     ends = [part for address, port in (source, target) for part in (ip_address(address).packed, port.to_bytes(2))]

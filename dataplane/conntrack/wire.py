@@ -21,13 +21,17 @@ ERROR, DONE = 2, 3
 SEEN_REPLY, ASSURED, CONFIRMED, SEQ_ADJUST = 0x2, 0x4, 0x8, 0x40
 ESTABLISHED, CLOSED = 3, 8
 """TCP states (enum tcp_conntrack); 4 to 8 are closing states."""
+HALF_CLOSED = 4, 5
+"""FIN_WAIT and CLOSE_WAIT: only one side has closed."""
 
 _FAMILY = struct.Struct("=BBH")
 _ATTRIBUTE = struct.Struct("=HH")
 _BODY = HEADER.size + _FAMILY.size
 _NESTED = 0x8000
 _ORIGINAL, _REPLY, _STATUS, _PROTOCOL_STATE, _NAT_SOURCE, _TIMEOUT, _NAT_TARGET, _ZONE = 1, 2, 3, 4, 6, 7, 13, 18
-_MARK, _MARK_MASK = 8, 21
+_MARK, _MARK_MASK, _FILTER = 8, 21, 25
+_BY_PROTOCOL_AND_PORT = 0x8 | 0x20
+"""CTA_FILTER_F_CTA_PROTO_NUM and CTA_FILTER_F_CTA_PROTO_DST_PORT"""
 _TUPLES = {
     52: struct.Struct("=HHHHHH4sHH4sHHHHB3xHH2s2xHH2s2x"),
     76: struct.Struct("=HHHHHH16sHH16sHHHHB3xHH2s2xHH2s2x"),
@@ -227,6 +231,13 @@ def _placeholders(protocol: int, address_bytes: int) -> tuple[int, bytes, bytes,
 def dumping(filters: bytes = b"") -> bytes:
     """Encode a ctnetlink request for all conntrack entries that match the attributes in `filters`."""
     return message(GET, DUMP, 0, filters)
+
+
+def dumping_port(version: int, protocol: int, port: int) -> bytes:
+    """Encode a ctnetlink request for the entries with this original destination port. Linux before 5.8 sends all."""
+    ports = attribute(_NESTED | 2, attribute(1, bytes([protocol])) + attribute(3, port.to_bytes(2)))
+    flags = attribute(1, struct.pack("=I", _BY_PROTOCOL_AND_PORT))
+    return message(GET, DUMP, version, attribute(_NESTED | _ORIGINAL, ports) + attribute(_NESTED | _FILTER, flags))
 
 
 def get_request(flow: Connection) -> bytes:

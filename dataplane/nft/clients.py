@@ -17,16 +17,25 @@ from dataplane.rtnetlink.transport import NetlinkSocket
 from fsm._numbers import Priority
 
 LIFETIME_S, MAX_PORTS = 300, 4096
-_SETS = ("requested", "answered", "sent_data")
+_SETS = ("requested", "answered", "sent_data", "sent_http", "sent_tls")
+_OPENINGS = {"sent_http": (32, 0x48545450), "sent_tls": (16, 0x1603)}
+"""The length in bits and the value with which a payload begins: "HTTP", and a TLS handshake record."""
+_HEADER_WORDS = 5, 8
+"""The lengths of a TCP header without and with timestamps. Older kernels cannot find the payload by themselves."""
 _FAMILIES = {4: ("ip", socket.AF_INET), 6: ("ip6", socket.AF_INET6)}
 
 
 class Activity(NamedTuple):
-    """Seconds since a port's last request (SYN or datagram), answer (SYN-ACK or datagram) and TCP payload."""
+    """Seconds since a port's last request (SYN or datagram), answer (SYN-ACK or datagram) and TCP payload.
+
+    The last two are since a payload that began like an HTTP response, and like a TLS handshake.
+    """
 
     requested_s: float = inf
     answered_s: float = inf
     sent_data_s: float = inf
+    sent_http_s: float = inf
+    sent_tls_s: float = inf
 
 
 Activities = dict[tuple[str, str], dict[int, Activity]]
@@ -40,23 +49,29 @@ def declarations(prefix: str, last_rule: str = "", group: int = 0, other_rule: s
     for `group`. `other_rule` sees those that leave by a tunnel and are no answers.
     """
     options = f"size {MAX_PORTS}; flags dynamic,timeout; timeout {LIFETIME_S}s;"
-    sets, requests, replies = [], [], []
+    sets, requests, replies, openings = [], [], [], []
     for v, (ip, _) in _FAMILIES.items():
         sets += [f"set {name}{v} {{ type ipv{v}_addr . inet_proto . inet_service; {options} }}" for name in _SETS]
         target, source = (f"{ip} {side}addr . meta l4proto . th {side}port" for side in "ds")
         # Only for ports that have answered, so that a port scan cannot fill the set.
         requested = f"{target} @answered{v} update @requested{v} {{ {target} }} accept"
         requests += [f"{match} {requested}" for match in ("meta l4proto udp", "tcp flags & (syn|rst|ack) == syn")]
-        for match, name in (
-            ("meta l4proto udp", "answered"),
-            ("tcp flags & (syn|rst|psh) == psh", "sent_data"),
-            ("tcp flags & (syn|rst|ack) == syn|ack", "answered"),
+        for match, name, verdict in (
+            ("meta l4proto udp", "answered", "accept"),
+            ("tcp flags & (syn|rst|psh) == psh", "sent_data", "goto client_data"),
+            ("tcp flags & (syn|rst|ack) == syn|ack", "answered", "accept"),
         ):
-            replies.append(f"{match} ct direction reply update @{name}{v} {{ {source} }} accept")
+            replies.append(f"{match} ct direction reply update @{name}{v} {{ {source} }} {verdict}")
+        openings += [
+            f"@th,{32 * words},{bits} {value:#x} tcp doff {words} update @{name}{v} {{ {source} }} accept"
+            for name, (bits, value) in _OPENINGS.items()
+            for words in _HEADER_WORDS
+        ]
     plain, elsewhere = "tcp flags & (syn|psh) == 0 accept", tunnel_match("o", f"{prefix}e*", group, negated=True)
     return [
         *sets,
         *("chain client_requests {", *requests, "}"),
+        *("chain client_data {", *openings, "}"),
         f"chain client_replies {{ type filter hook postrouting priority {Priority.COUNT_LAST};",
         *(plain, last_rule, f"{elsewhere} accept", *replies, other_rule, "}"),
     ]

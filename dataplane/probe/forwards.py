@@ -3,14 +3,17 @@
 import asyncio
 import os
 import socket
-from contextlib import closing, suppress
+from collections.abc import Callable
+from contextlib import ExitStack, closing, suppress
 from ipaddress import ip_address
+from typing import NamedTuple
 
 from dataplane.conntrack import query, wire
 from dataplane.errors import KernelRefused
 from dataplane.host.accept_queue import AcceptQueue
 from dataplane.host.namespace import in_namespace
 from dataplane.host.readable import Readable
+from dataplane.probe.application import Conversation
 from dataplane.probe.connect import Rejected, connect, handshake
 from dataplane.probe.host import is_up
 from dataplane.probe.service import CheckResult, Reach, path_error, reach_of
@@ -23,6 +26,13 @@ _GREETING_BYTES = 4096
 _MAX_FORMER_BACKENDS = 8
 
 _Endpoint = tuple[str, int]
+
+
+class Handover(NamedTuple):
+    """Asks for a full TCP connection to `port` in place of a handshake. `take` gets it, and must close it."""
+
+    port: int
+    take: Callable[[Conversation], None]
 
 
 class ForwardProbe:
@@ -49,7 +59,7 @@ class ForwardProbe:
         """Check the forwarded ports and return the reason for a failure, or ""."""
         return (await self.run(timeout_s)).error
 
-    async def run(self, timeout_s: float, *, one_port: bool = False) -> CheckResult:
+    async def run(self, timeout_s: float, *, one_port: bool = False, handover: Handover | None = None) -> CheckResult:
         """Check the forwarded ports, or with `one_port` only one of them. `timeout_s` applies to each reply.
 
         All ports are tried at first and after a failure; later attempts take PORTS_PER_ATTEMPT in turn. A failed port
@@ -62,9 +72,9 @@ class ForwardProbe:
             return CheckResult("")
         if forward.check == HOST:
             return await self._check_host(timeout_s)
-        if one_port or self._failed_port:
-            port = self._failed_port or forward.port
-            result = await self._check_ports(range(port, port + 1), timeout_s)
+        if one_port or self._failed_port or handover:
+            port = self._failed_port or (handover.port if handover else forward.port)
+            result = await self._check_ports(range(port, port + 1), timeout_s, handover)
             if result.error or one_port or len(self._ports) == 1:
                 return result
         while not (result := await self._check_ports(self._ports[self._next :][:PORTS_PER_ATTEMPT], timeout_s)).error:
@@ -75,9 +85,9 @@ class ForwardProbe:
                 break
         return result
 
-    async def _check_ports(self, ports: range, timeout_s: float) -> CheckResult:
+    async def _check_ports(self, ports: range, timeout_s: float, handover: Handover | None = None) -> CheckResult:
         forward = self._forward
-        results = await asyncio.gather(*(self._check_port(port, timeout_s) for port in ports))
+        results = await asyncio.gather(*(self._check_port(port, timeout_s, handover) for port in ports))
         for port, result in zip(ports, results, strict=True):
             if result.error:
                 self._failed_port, self._next, self._complete = port, 0, False
@@ -106,7 +116,7 @@ class ForwardProbe:
             return CheckResult(error, reach=Reach.UNKNOWN)
         return CheckResult(f"{target}: the host does not answer", reach=Reach.NOTHING)
 
-    async def _check_port(self, port: int, timeout_s: float) -> CheckResult:
+    async def _check_port(self, port: int, timeout_s: float, handover: Handover | None = None) -> CheckResult:
         """Check one forwarded port. A silent UDP port gives Reach.UNKNOWN, unless the check requires a reply."""
         forward, tcp = self._forward, self._forward.protocol == "tcp"
         must_reply = tcp or bool(forward.udp_request)
@@ -118,7 +128,12 @@ class ForwardProbe:
                 if forward.check == CONNECT:
                     stays_open = await self._stays_open(port, timeout_s)
                     return CheckResult("" if stays_open else "closed at once, without a response")
-                source = await handshake(forward.address, port, timeout_s, namespace=self._namespace)
+                if handover and handover.port == port:
+                    sock = await self._connect(port, timeout_s)
+                    source = sock.getsockname()[:2]
+                    handover.take(Conversation(sock))
+                else:
+                    source = await handshake(forward.address, port, timeout_s, namespace=self._namespace)
         except TimeoutError:
             return CheckResult("no reply", reach=Reach.NOTHING) if must_reply else CheckResult("", reach=Reach.UNKNOWN)
         except OSError as error:
@@ -133,15 +148,23 @@ class ForwardProbe:
 
         Raises OSError if the connection fails or is reset.
         """
-        loop, forward = asyncio.get_running_loop(), self._forward
-        with in_namespace(self._namespace):
-            sock = socket.socket(socket.AF_INET if forward.version == 4 else socket.AF_INET6)
-        with sock:
-            sock.setblocking(False)
-            await asyncio.wait_for(connect(sock, forward.address, port), timeout_s * (1 - _WAIT_FRACTION))
-            with suppress(TimeoutError):
-                return bool(await asyncio.wait_for(loop.sock_recv(sock, _GREETING_BYTES), timeout_s * _WAIT_FRACTION))
+        loop = asyncio.get_running_loop()
+        with await self._connect(port, timeout_s * (1 - _WAIT_FRACTION)) as sock, suppress(TimeoutError):
+            return bool(await asyncio.wait_for(loop.sock_recv(sock, _GREETING_BYTES), timeout_s * _WAIT_FRACTION))
         return True
+
+    async def _connect(self, port: int, timeout_s: float) -> socket.socket:
+        """Return a connected, non-blocking TCP socket. Raises OSError."""
+        with ExitStack() as stack:
+            with in_namespace(self._namespace):
+                sock = stack.enter_context(
+                    socket.socket(socket.AF_INET if self._forward.version == 4 else socket.AF_INET6)
+                )
+            sock.setblocking(False)
+            async with asyncio.timeout(timeout_s):
+                await connect(sock, self._forward.address, port)
+            stack.pop_all()
+        return sock
 
     async def _is_stalled(self, source: _Endpoint, port: int) -> bool:
         """Return whether the handshake from `source` was answered by a local socket whose program accepts nothing.

@@ -32,7 +32,7 @@ def health_for_pool(
     A gateway with a forwarding fault keeps the pool, but is not ready as a standby unless all gateways have such a
     fault.
     """
-    gateways = with_service(with_partial_paths(gateways, spec, group), spec, reports)
+    gateways = with_service(with_partial_paths(gateways, spec, group), spec, reports, group)
     faulty = [view for view in gateways.values() if view.faults and any(blocks(f, spec.addresses) for f in view.faults)]
     if len(faulty) in (0, len(gateways)):
         return gateways

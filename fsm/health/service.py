@@ -6,7 +6,7 @@ from dataclasses import replace
 from fsm._backend.comparison import discounted_results, with_backends
 from fsm.health._names import comparable_reports
 from fsm.health.gateway import UNREACHABLE, GatewayView
-from fsm.records import Condition, NodePoolReport, PoolSpec
+from fsm.records import Condition, EdgeGatewaySpec, NodePoolReport, PoolSpec
 from fsm.records.checks import CheckBasis
 from fsm.records.return_routes import gateway_digest
 from fsm.types import (
@@ -32,7 +32,10 @@ def worst_result(*results: tuple[str, str]) -> tuple[str, str]:
 
 
 def with_service(
-    gateways: Mapping[str, GatewayView], spec: PoolSpec, reports: Mapping[str, NodePoolReport]
+    gateways: Mapping[str, GatewayView],
+    spec: PoolSpec,
+    reports: Mapping[str, NodePoolReport],
+    group: EdgeGatewaySpec | None = None,
 ) -> Mapping[str, GatewayView]:
     """Return the gateways' health with the results of the pool's health check added.
 
@@ -48,6 +51,7 @@ def with_service(
         if name in reports and (view.heartbeat_fresh or reports[name].service == Probe.FAILING):
             results[name] = reports[name].service
     results |= dict.fromkeys(_premature(results, reports), Probe.DOUBTFUL)
+    results |= dict.fromkeys(_no_better(results, reports, group), Probe.DOUBTFUL)
     results |= discounted_results(results, gateways, reports)
     # Only the owner has clients, so they say nothing against a standby whose check fails like the owner's.
     checks = results | {name: Probe.FAILING for name, report in reports.items() if report.basis.overruled}
@@ -69,6 +73,20 @@ def _premature(results: Mapping[str, str], reports: Mapping[str, NodePoolReport]
         for name, report in reports.items()
         if results.get(name) == Probe.PASSING and not report.announcing
         if (owner.tentative and report.basis.backed_off) or (owner.backed_off and report.basis.tentative)
+    ]
+
+
+def _no_better(
+    results: Mapping[str, str], reports: Mapping[str, NodePoolReport], group: EdgeGatewaySpec | None
+) -> list[str]:
+    """Return the passing gateways that may only have failed to notice why an owner's application fails."""
+    owners = {name: x.basis for name, x in reports.items() if x.announcing and results.get(name) == Probe.FAILING}
+    return [
+        name
+        for owner, basis in owners.items()
+        for name, result in results.items()
+        if result == Probe.PASSING
+        if basis.unsettled or (basis.shared and not (group and name in group.apart_from(owner)))
     ]
 
 

@@ -41,7 +41,7 @@ class BackendReport:
     hold_down_s: int = 0
     """For how long the primary must pass before new connections return to it."""
     backed_off: bool = False
-    """The primary is checked only now and then, so the result may be older than another gateway's."""
+    """The primary's result is no comparison: it is checked only now and then, or its application fails."""
 
     @property
     def on_backup(self) -> bool:

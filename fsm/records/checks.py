@@ -17,6 +17,10 @@ class CheckBasis:
     """A gateway that has backed off is no comparison: the result is too new, or clients have used up a rate limit."""
     filtered: bool = False
     """The pool's health check fails because its connections are dropped or rejected, as by a network policy."""
+    unsettled: bool = False
+    """The application has only just begun to fail or to recover, and other gateways may not have asked it since."""
+    shared: bool = False
+    """The application that fails is on another host, where all gateways of this LAN reach the same one."""
 
     def __or__(self, other: "CheckBasis") -> "CheckBasis":
         return CheckBasis(
@@ -25,6 +29,8 @@ class CheckBasis:
             self.backed_off or other.backed_off,
             self.tentative or other.tentative,
             self.filtered or other.filtered,
+            self.unsettled or other.unsettled,
+            self.shared or other.shared,
         )
 
 

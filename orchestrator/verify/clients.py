@@ -12,6 +12,7 @@ from dataplane.errors import KernelRefused
 from dataplane.host.namespace import in_namespace
 from dataplane.host.sockets import default_source
 from dataplane.model import ALIAS_PREFIX
+from dataplane.probe.application import guess_protocol
 from dataplane.rtnetlink.reader import RtnetlinkReader
 from fsm.records import HealthCheck
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -81,10 +82,8 @@ def application_probe(pool: PoolStatus, attempts: ConnectAttempts, protocol: Pro
     check = msgspec.convert(pool.get("health_check_spec"), HealthCheck | None)
     if check and check.path and check.port == port and check.address in (address, *(x["address"] for x in forwards)):
         return partial(application.run_check, replace(check, address=address), attempts.namespace)
-    # A forwarded port may be a disguise, such as SSH on 443, so the target's port decides if it is a system port.
-    targets = [port - x["port"] + x["to_port"] for x in forwards]
-    guessed = application.guess_protocol(*(targets if any(target < 1024 for target in targets) else (*targets, port)))
-    return partial(application.probe, address, port, guessed, attempts.namespace, guessed=True)
+    guess = guess_protocol(next((port - x["port"] + x["to_port"] for x in forwards), port), port)
+    return partial(application.probe, address, port, protocol, attempts.namespace, guess)
 
 
 def is_edge_of(pool: PoolStatus) -> bool:

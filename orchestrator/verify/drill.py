@@ -142,8 +142,8 @@ class Drill:
             self.record_step("baseline", str(self.background))
         first_reply = self.probe_application() if self.probe_application else None
         if first_reply is not None and first_reply.result is Result.FAILED:
-            hint = "if it speaks another protocol, give --protocol"
-            raise BgplbError(ExitCode.REFUSED, f"pool {self.pool}: {first_reply.text}: test not started; {hint}")
+            hint = "" if first_reply.is_error else "; if it speaks another protocol, give --protocol"
+            raise BgplbError(ExitCode.REFUSED, f"pool {self.pool}: {first_reply.text}: test not started{hint}")
         self._record_reply(original, first_reply, required=False)
         siblings = self._siblings()
         try:

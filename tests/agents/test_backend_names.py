@@ -54,7 +54,7 @@ def flows(monkeypatch):
 def probed(monkeypatch):
     hosts = set()
 
-    async def run(probe, timeout_s, one_port):
+    async def run(probe, timeout_s, **_options):
         hosts.add(probe._forward.to)
         return CheckResult("")
 

@@ -40,7 +40,9 @@ class Gateway:
         self.pool = NodePool(("10.79.0.1/32",), owner, 1, forwards=forwards, health_check=http)
         self.clients, self.refused = {}, {}
         self.limits = RateLimits(known, lambda keys: setattr(self, "known", keys))
-        self.context = CheckContext(ClientEvidence(clock, self._activity), self.limits, lambda _: self.pool)
+        self.context = CheckContext(
+            ClientEvidence(clock, self._activity, AsyncMock(return_value=set())), self.limits, lambda _: self.pool
+        )
         self.context = replace(self.context, errors=ClientErrors(clock, self._closed_ports))
         self.checks = ServiceChecks(clock, None, lambda _: None, self.context)
         ASKING.set(self)

@@ -185,7 +185,7 @@ def test_agent_rejects_an_invalid_health_check(check):
 async def test_port_range_health_check_finds_a_closed_port_and_fails_until_it_reopens(monkeypatch):
     closed, tried = {1090}, []
 
-    async def port(_self, number, _timeout_s):
+    async def port(_self, number, _timeout_s, _handover):
         tried.append(number)
         return CheckResult("refused" if number in closed else "")
 
@@ -254,7 +254,7 @@ async def test_health_check_types_host_and_none_send_no_packet_to_a_udp_service(
 async def test_port_forward_health_checks_start_fast_and_then_use_their_own_intervals(monkeypatch):
     clock, times = VirtualClock(), {80: [], 22: []}
 
-    async def port(_self, number, _timeout_s):
+    async def port(_self, number, _timeout_s, _handover):
         times[number].append(clock.now())
         return CheckResult("refused" if number == 22 and len(times[22]) > 3 else "")
 

@@ -71,7 +71,7 @@ async def test_a_forward_outside_the_allowed_targets_fails_its_check_without_a_p
     """A probe falls back to a ping from the gateway itself, whose result would let the server scan the LAN."""
     probed = set()
 
-    async def attempt(probe, timeout_s, one_port):
+    async def attempt(probe, timeout_s, **_options):
         probed.add(probe._forward.to)
         return CheckResult("")
 

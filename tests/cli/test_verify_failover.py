@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 import typer
 
+from dataplane.probe.application import Speaks
 from orchestrator.cli.verify import command
 from orchestrator.client.errors import BgplbError
 from orchestrator.verify import application, clients, drill
@@ -251,6 +252,14 @@ def http(connection):
     connection.sendall(b"HTTP/1.1 " + status + b"\r\n\r\n")
 
 
+def answering(status):
+    def handle(connection):
+        connection.recv(4096)
+        connection.sendall(b"HTTP/1.1 %d X\r\n\r\n" % status)
+
+    return handle
+
+
 def hang_up(_connection):
     pass
 
@@ -260,23 +269,28 @@ def hang_up(_connection):
     [
         (ssh, Protocol.AUTO, Result.ANSWERED, "with SSH-2.0-OpenSSH_9.2"),
         (http, Protocol.HTTP, Result.ANSWERED, "with HTTP/1.1 200"),
+        (answering(404), Protocol.HTTP, Result.ANSWERED, "with HTTP/1.1 404"),
+        (answering(503), Protocol.HTTP, Result.UNPROVEN, "with HTTP/1.1 503"),
+        (answering(502), Protocol.HTTP, Result.FAILED, "with HTTP/1.1 502, so the backend behind that proxy fails"),
         (http, Protocol.TLS, Result.FAILED, "which is not TLS"),
         (hang_up, Protocol.BANNER, Result.FAILED, "closed without an answer"),
         (hang_up, Protocol.AUTO, Result.UNPROVEN, "closed without an answer"),
     ],
 )
-def test_application_probe_classifies_each_kind_of_reply(handle, protocol, result, text):
+def test_application_probe_classifies_each_kind_of_reply(monkeypatch, handle, protocol, result, text):
+    if handle not in (ssh, hang_up):
+        monkeypatch.setattr("dataplane.probe.application.LISTEN_S", 0)
     with serving(handle) as service:
         reply = application.probe(*service, protocol)
     assert reply.result is result and reply.text.endswith(text)
 
 
-@pytest.mark.parametrize(("protocol", "result"), [(Protocol.AUTO, Result.UNPROVEN), (Protocol.TLS, Result.FAILED)])
-def test_application_probe_counts_an_unaccepted_connection_as_no_answer(monkeypatch, protocol, result):
+@pytest.mark.parametrize(("guess", "result"), [(Speaks.UNKNOWN, Result.UNPROVEN), (Speaks.HTTPS, Result.FAILED)])
+def test_application_probe_counts_an_unaccepted_connection_as_no_answer(monkeypatch, guess, result):
     """Podman reserves a published port with such a socket."""
     monkeypatch.setattr(application, "TIMEOUT_S", 0.2)
     with serving(None) as service:
-        assert application.probe(*service, protocol, guessed=True).result is result
+        assert application.probe(*service, Protocol.AUTO, guess=guess).result is result
 
 
 def test_application_probe_sends_no_data_for_an_unknown_protocol():
@@ -317,7 +331,7 @@ def test_application_probe_runs_the_pools_http_health_check_against_the_public_a
 
 @pytest.mark.parametrize(
     ("port", "target", "protocol"),
-    [(443, 22, Protocol.AUTO), (443, 9443, Protocol.TLS), (8443, 80, Protocol.HTTP), (9100, 9100, Protocol.AUTO)],
+    [(443, 22, Speaks.OTHER), (443, 7443, Speaks.HTTPS), (8443, 80, Speaks.HTTP), (8080, 9100, Speaks.UNKNOWN)],
 )
 def test_application_protocol_is_guessed_from_the_ports(port, target, protocol):
     found = pool(forwards=[UDP | {"protocol": "tcp", "port": port, "end_port": port, "to_port": target}])

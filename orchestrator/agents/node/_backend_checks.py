@@ -12,12 +12,13 @@ from itertools import count
 from operator import or_
 from zlib import crc32
 
+from dataplane.nft.clients import Activity
 from fsm.health.service import worst_result
 from fsm.ports import Clock
 from fsm.records import HealthCheck, NodePool
 from fsm.records.checks import CheckBasis
 from fsm.records.forwarding import CHECK_INTERVAL_S, EVERY_PORT, FIRST_PORT, Forward, format_ports
-from orchestrator.agents.node.client_evidence import ClientEvidence
+from orchestrator.agents.node.client_evidence import CACHE_S, ClientEvidence, Clients
 from orchestrator.agents.node.service_checks import Check, CheckContext, ForwardCheck, ServiceChecks
 
 ALIASES = {4: ip_network("169.254.192.0/18"), 6: ip_network("fd62:6770:6c62:2::/114")}
@@ -109,6 +110,12 @@ class _AliasEvidence(ClientEvidence):
     async def has_replied(self, address: str, ports: range) -> bool:
         return await self._clients.has_replied(self.addresses.get(address, address), ports)
 
+    async def of_tcp(self, address: str, cache_s: float = CACHE_S) -> tuple[float, Mapping[int, Activity]]:
+        return await self._clients.of_tcp(self.addresses.get(address, address), cache_s)
+
+    async def waiting(self, address: str, port: int, silent_s: float) -> Clients:
+        return await self._clients.waiting(self.addresses.get(address, address), port, silent_s)
+
 
 class BackendChecks:
     """Runs the checks of backends, which are known by a key, and calls `on_change(pool)` when a result changes.
@@ -127,7 +134,9 @@ class BackendChecks:
         self._has_clients, self._on_change = has_clients, on_change
         self._backends: Mapping[str, Backend] = {}
         self._evidence = _AliasEvidence(clock, context.clients)
-        own = CheckContext(self._evidence, context.limits, self._as_pool, errors=context.errors)
+        own = CheckContext(
+            self._evidence, context.limits, self._as_pool, errors=context.errors, protocols=context.protocols
+        )
         self._services = ServiceChecks(clock, namespace, self._on_result, own)
 
     def configure(self, backends: Mapping[str, Backend], aliases: Aliases) -> None:

@@ -106,11 +106,12 @@ class Backends:
             fields = {"from": str(source), "to": str(dest), "trigger": str(event), "error": primary[1] or backup[1]}
             self._runtime.log("backend chosen", pool=name, **fields)
             self._save()
-        state, backed_off = str(choice.draft.state), bool(self._checks.basis(primary_key).backed_off)
+        state, basis = str(choice.draft.state), self._checks.basis(primary_key)
+        is_incomparable = bool(basis.backed_off) or basis.unsettled or basis.shared
         # Until a switch is in the kernel, clients and the pool's own checks still get the other backend.
         is_installed = choice.on_backup == (self._choices[name][0] in self._installed_on_backup)
         shown = state if is_installed else str(BackendState.PRIMARY if choice.on_backup else BackendState.BACKUP)
-        report = BackendReport(shown, *primary, *backup, choice.draft.hold_down_s, backed_off)
+        report = BackendReport(shown, *primary, *backup, choice.draft.hold_down_s, is_incomparable)
         self._pools.reports.on_backend_chosen(name, report)
         if state not in (BackendState.PRIMARY, BackendState.BACKUP):
             self._timer.schedule((self._runtime.clock.now() // TICK_S + 1) * TICK_S)

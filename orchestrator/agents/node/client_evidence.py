@@ -1,13 +1,16 @@
-"""Decides whether a service is answering its clients, which outranks a check that cannot reach it."""
+"""Tells what a service's clients get. Their answers outrank a check that cannot reach it."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from ipaddress import ip_address
 from math import inf
 
+from dataplane.conntrack import query, wire
 from dataplane.errors import DataplaneError
 from dataplane.nft import clients
 from dataplane.nft.clients import Activities, Activity
 from dataplane.nft.handshakes import TABLE
+from dataplane.probe.responder import ProbeNamespace
 from fsm.ports import Clock
 
 CACHE_S = 1.0
@@ -17,6 +20,13 @@ REPLY_S = 0.5
 RECENT_S = 30.0
 _WATCH_S = 10.0
 """Longer than the pause between two rounds of a check, or of the forwarding checks."""
+_ACKNOWLEDGED_S = 2.0
+"""A client's packet this soon after data only acknowledges it."""
+_MAX_WAIT_S = 60.0
+_CHECK_SOURCES = frozenset(ip_address(ProbeNamespace().with_ipv6().inside_address(v)).packed for v in (4, 6))
+
+Clients = set[tuple[bytes, bytes]]
+"""Connections, by their source address and port."""
 
 
 async def read_activity(namespace: str | None = None) -> Activities:
@@ -27,11 +37,33 @@ async def read_activity(namespace: str | None = None) -> Activities:
         return {}
 
 
+async def read_waiting(address: str, port: int, silent_s: float, namespace: str | None = None) -> Clients:
+    """Return the clients that wait for a TCP port which has sent no data for `silent_s`, or that have given up.
+
+    A program that works would have closed the connections of those.
+    """
+
+    def read() -> Clients:
+        flows = [x for x in query.tcp_connections(address, port, namespace) if x.source not in _CHECK_SOURCES]
+        recent = query.active(flows, min(silent_s - _ACKNOWLEDGED_S, _MAX_WAIT_S), namespace)
+        return {(x.source, x.source_port) for x in (*recent, *(x for x in flows if x.state in wire.HALF_CLOSED))}
+
+    try:
+        return await asyncio.to_thread(read)
+    except (DataplaneError, OSError):
+        return set()
+
+
 class ClientEvidence:
     """Answers for any port of a pool address, whatever delivers its traffic. It reads the kernel only when asked."""
 
-    def __init__(self, clock: Clock, read: Callable[[], Awaitable[Activities]] = read_activity) -> None:
-        self._clock, self._read, self._lock = clock, read, asyncio.Lock()
+    def __init__(
+        self,
+        clock: Clock,
+        read: Callable[[], Awaitable[Activities]] = read_activity,
+        waiting: Callable[[str, int, float], Awaitable[Clients]] = read_waiting,
+    ) -> None:
+        self._clock, self._read, self._waiting, self._lock = clock, read, waiting, asyncio.Lock()
         self._activities: Activities = {}
         self._read_s = self._watch_until_s = -inf
 
@@ -63,8 +95,20 @@ class ClientEvidence:
         """Return whether one of these UDP ports has sent a client a datagram within RECENT_S."""
         return any(each.answered_s < RECENT_S for each in await self._of(address, "udp", ports))
 
+    async def of_tcp(self, address: str, cache_s: float = CACHE_S) -> tuple[float, Mapping[int, Activity]]:
+        """Return the time of a reading that is at most `cache_s` old, and the activity of each TCP port in it."""
+        await self._refresh(cache_s)
+        return self._read_s, self._activities.get((address, "tcp"), {})
+
+    async def waiting(self, address: str, port: int, silent_s: float) -> Clients:
+        """See `read_waiting`. The kernel walks its whole conntrack table for this."""
+        return await self._waiting(address, port, silent_s)
+
     async def _of(self, address: str, protocol: str, ports: range) -> list[Activity]:
-        async with self._lock:
-            if (now := self._clock.now()) - self._read_s >= CACHE_S:
-                self._activities, self._read_s = await self._read(), now
+        await self._refresh(CACHE_S)
         return [each for port, each in self._activities.get((address, protocol), {}).items() if port in ports]
+
+    async def _refresh(self, cache_s: float) -> None:
+        async with self._lock:
+            if (now := self._clock.now()) - self._read_s >= cache_s:
+                self._activities, self._read_s = await self._read(), now

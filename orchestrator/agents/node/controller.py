@@ -27,6 +27,7 @@ from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node._backend_choice import with_backend_in_use
 from orchestrator.agents.node._closed_ports import ClientErrors
 from orchestrator.agents.node.announcer import Announcer
+from orchestrator.agents.node.application_checks import KnownProtocols
 from orchestrator.agents.node.check_backoff import RateLimits
 from orchestrator.agents.node.client_evidence import ClientEvidence
 from orchestrator.agents.node.egress_state import Uplink
@@ -106,6 +107,9 @@ class GatewayPoolController(Controller):
             ),
             self._pool_in_use,
             errors=ClientErrors(self._clock),
+            protocols=KnownProtocols(
+                state.port_protocols, lambda x: self.persisted.save_async(replace(self.state, port_protocols=x))
+            ),
         )
         self._services = ServiceChecks(self._clock, responder.name, self._on_service_change, self.check_context)
         self.reports = PoolReports(runtime, self._pools, self._services)

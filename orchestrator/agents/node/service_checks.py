@@ -16,9 +16,10 @@ from fsm.health.service import worst_result
 from fsm.ports import Clock
 from fsm.records import HealthCheck, NodePool
 from fsm.records.checks import PLAIN, CheckBasis
-from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, HOST, NO_CHECK, Forward
+from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, FIRST_PORT, HOST, NO_CHECK, Forward
 from fsm.types import Probe
 from orchestrator.agents.node._closed_ports import ClientErrors
+from orchestrator.agents.node.application_checks import ApplicationChecks, KnownProtocols
 from orchestrator.agents.node.check_backoff import MAX_TRIAL_INTERVAL_S, WINDOW_S, Backoff, RateLimits
 from orchestrator.agents.node.client_evidence import ClientEvidence
 
@@ -71,6 +72,7 @@ class CheckContext:
     from_host: set[str] = field(default_factory=set)
     """The pools whose address a CNI plugin translates within connect(), perhaps only in the host's namespace."""
     errors: ClientErrors | None = None
+    protocols: KnownProtocols = field(default_factory=KnownProtocols)
 
 
 @dataclass(slots=True)
@@ -85,6 +87,7 @@ class _Target:
     tests_program: bool
     """Whether it asks for more than a TCP handshake."""
     is_health_check: bool = False
+    applications: ApplicationChecks | None = None
     errors: deque[str] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
     last: CheckResult = field(default_factory=lambda: CheckResult(""))
     failing_since_s: float = inf
@@ -152,7 +155,12 @@ class ServiceChecks:
             run = partial(self._run_check, pool, check, [self._namespace, None])
             ports = range(public.port, public.port + 1)
             targets = [_Target(run, check.interval_s, public.address, "tcp", ports, bool(check.path), True)]
-        await asyncio.gather(*(self._repeat(pool, target, targets) for target in targets))
+        try:
+            await asyncio.gather(*(self._repeat(pool, target, targets) for target in targets))
+        finally:
+            for target in targets:
+                if target.applications:
+                    target.applications.close()
 
     def _forward_target(self, pool: str, forward: Forward, check: ForwardCheck) -> _Target:
         probe = ForwardProbe(forward, self._namespace, self._slots, local=forward in check.local)
@@ -164,10 +172,14 @@ class ServiceChecks:
         if reason := dict(check.unresolved).get(forward):
             run = partial(_failure, reason)
         connects = (forward.check, forward.protocol) == (CONNECT, "tcp")
-        return _Target(run, forward.check_interval_s, forward.address, forward.protocol, forward.ports, connects)
+        target = _Target(run, forward.check_interval_s, forward.address, forward.protocol, forward.ports, connects)
+        if forward.protocol == "tcp" and forward.check in (EVERY_PORT, FIRST_PORT):
+            clients, known = self._context.clients, self._context.protocols
+            target.applications = ApplicationChecks(forward, self._clock, clients, known, local=forward in check.local)
+        return target
 
     async def _run_udp_check(
-        self, pool: str, forward: Forward, run: Callable[..., Awaitable[CheckResult]], *, one_port: bool
+        self, pool: str, forward: Forward, run: Callable[..., Awaitable[CheckResult]], *, one_port: bool, **_: object
     ) -> CheckResult:
         """A silent port fails on the owner if it refuses clients."""
         sent_s, result = self._clock.now(), await run(one_port=one_port)
@@ -176,7 +188,7 @@ class ServiceChecks:
             return await errors.failure(forward, sent_s) or result
         return result
 
-    async def _run_check(self, pool: str, check: HealthCheck, namespaces: list[str | None], **_: bool) -> CheckResult:
+    async def _run_check(self, pool: str, check: HealthCheck, namespaces: list[str | None], **_: object) -> CheckResult:
         """`namespaces` has the probe's and the host's. The one that last reached the service is kept first."""
         timeout_s = TIMEOUT_FRACTION * check.interval_s
         async with self._slots:
@@ -204,7 +216,7 @@ class ServiceChecks:
             now, forward = max(wake_s, self._clock.now()), _forward_of(target, self._context.pool(pool))
             backoff = self._backoff(target, forward)
             if now >= max(due_s, backoff.due_s if backoff else due_s):
-                await self._attempt(target, backoff)
+                await self._attempt(pool, target, backoff)
                 due_s = now + (tick_s if len(target.errors) < CONSECUTIVE_RESULTS else target.interval_s)
             wake_s = min(due_s, now + tick_s) if due_s > now else now + tick_s
             await self._judge(pool, target, forward, backoff)
@@ -224,8 +236,12 @@ class ServiceChecks:
             return None
         return self._context.limits.of(forward, http=target.is_health_check)
 
-    async def _attempt(self, target: _Target, backoff: Backoff | None) -> None:
-        result = await target.run(one_port=backoff is not None and backoff.is_slow)
+    async def _attempt(self, pool: str, target: _Target, backoff: Backoff | None) -> None:
+        applications = target.applications
+        handover = applications.handover(_checked_port(target, self._context.pool(pool))) if applications else None
+        result = await target.run(one_port=backoff is not None and backoff.is_slow, handover=handover)
+        if applications and result.reach is Reach.RESET:
+            applications.on_port_closed(result.port)
         copies = 1
         if backoff is not None:
             if backoff.on_trial and not result.error and target.interval_s <= MAX_TRIAL_INTERVAL_S:
@@ -262,6 +278,12 @@ class ServiceChecks:
         elif last.reach is Reach.HOST and target.protocol == "udp":
             proven = owner and await clients.has_replied(target.address, target.ports)
             basis = PLAIN if proven else CheckBasis(unproven=name)
+        if target.applications:
+            period_s = max(target.interval_s, WINDOW_S if slow else 0)
+            await target.applications.update(period_s, has_clients=owner)
+            found, reason, of_application = target.applications.result(period_s)
+            if state is Probe.PASSING or (state is Probe.DOUBTFUL and found is Probe.FAILING):
+                state, error, basis = found, reason, basis if found is Probe.PASSING else of_application
         if state != target.result[0]:
             target.changed_s = self._clock.now()
         if backoff is not None:
@@ -277,12 +299,18 @@ def _forward_of(target: _Target, pool: NodePool | None) -> Forward | None:
     return next((each for each in same if target.ports[0] in each.ports), None)
 
 
-async def _refusal(forward: Forward, **_: bool) -> CheckResult:
+def _checked_port(target: _Target, pool: NodePool | None) -> int | None:
+    """Return the port of the target's address that the pool's own health check tests, if any."""
+    check = pool.health_check if pool else None
+    return check.port if check and check.address == target.address else None
+
+
+async def _refusal(forward: Forward, **_: object) -> CheckResult:
     """A probe would also ping the target from the gateway itself, which no filter limits."""
     return CheckResult(f"{forward.target}/{forward.protocol} is not among the gateway's allowed targets")
 
 
-async def _failure(reason: str, **_: bool) -> CheckResult:
+async def _failure(reason: str, **_: object) -> CheckResult:
     return CheckResult(reason)
 
 

@@ -488,6 +488,8 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "backed_off": text,
         "tentative": unchecked,
         "filtered": unchecked,
+        "unsettled": unchecked,
+        "shared": unchecked,
     },
     Request: {
         "id": name,

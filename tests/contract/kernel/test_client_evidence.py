@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from math import inf
 
 import pytest
@@ -15,7 +15,7 @@ from dataplane.probe.service import Reach, run_check
 from fsm.records import HealthCheck
 from fsm.records.forwarding import Forward
 from orchestrator.agents.node._closed_ports import read_closed_ports
-from orchestrator.agents.node.client_evidence import read_activity
+from orchestrator.agents.node.client_evidence import read_activity, read_waiting
 from orchestrator.agents.node.session_audit import SessionAudit
 from tests.contract.kernel.forward_path import SERVICES, forward_path
 from tests.contract.store.clocks import VirtualClock
@@ -76,6 +76,44 @@ async def test_only_a_reply_of_the_service_to_a_client_is_recorded(site, public,
         assert await recorded() == {"answered_s", "requested_s", *(["sent_data_s"] if protocol == "tcp" else [])}
     site.run("gateway", "nft flush ruleset")
     assert await recorded() == set()
+
+
+@pytest.mark.parametrize("timestamps", [0, 1])
+async def test_replies_that_begin_like_http_or_tls_are_recorded(site, public, pod, timestamps):
+    site.run("client", f"sysctl -q net.ipv4.tcp_timestamps={timestamps}")
+    seen = []
+    with socket_on(site, "pod", pod, "tcp") as server, socket_on(site, "client", public, "tcp") as client:
+        server.bind((pod, 8080))
+        server.listen()
+        client.connect((public, 80))
+        client.send(b"HTTP")
+        with server.accept()[0] as accepted:
+            for reply in (b"220 HTTP", b"HTTP/1.1 502", b"\x16\x03\x03\0"):
+                accepted.send(reply)
+                client.recv(99)
+                found = (await read_activity(site.hosts["gateway"]))[public, "tcp"][80]
+                seen.append((found.sent_http_s < inf, found.sent_tls_s < inf))
+    assert seen == [(False, False), (True, False), (True, True)]
+
+
+async def test_clients_count_as_waiting_but_scans_checks_and_idle_sessions_do_not(site, public, pod):
+    async def waiting(silent_s=60):
+        return len(await read_waiting(public, 80, silent_s, site.hosts["gateway"]))
+
+    site.listen("pod", 8080)
+    with ExitStack() as stack:
+        check, patient, gone = (
+            stack.enter_context(socket_on(site, host, public, "tcp")) for host in ("probe", "client", "client")
+        )
+        check.connect((public, 80))
+        await handshake(public, 80, 20, namespace=site.hosts["client"])
+        stack.enter_context(socket_on(site, "client", public, "tcp")).connect((public, 443))
+        assert await waiting() == 0
+        patient.connect((public, 80))
+        assert (await waiting(), await waiting(silent_s=1)) == (1, 0)
+        gone.connect((public, 80))
+        gone.close()
+        assert await waiting() == 2
 
 
 @pytest.mark.parametrize("case", ["masqueraded", "seen by the host", "banned on the gateway"])
