@@ -18,7 +18,7 @@ from fsm.records import EdgeGatewaySpec, EgressPolicySpec, NetworkGatewaySpec, P
 from fsm.records._address_lists import Ranges
 from orchestrator.config.problems import NO_VALUE, Problem, cap_problems, path_text, problems_of, quoted, split_path
 from orchestrator.config.yaml_text import Document, YamlError, documents, escaped
-from orchestrator.intent import limits, rules
+from orchestrator.intent import limits, removals, rules
 from orchestrator.intent._address_lists import LIST_KIND, UNKNOWN_RULE, AddressList, reference_violations, resolved
 from orchestrator.intent._digest import digest_of
 from orchestrator.intent.hints import hint
@@ -33,6 +33,7 @@ from orchestrator.intent.manifests import (
     Object,
 )
 from orchestrator.intent.objects import UNNAMED, flatten_lists, has_misspelt_group, is_foreign, name_of
+from orchestrator.intent.removals import PendingRemoval
 from orchestrator.intent.rules import ObjectRef
 from orchestrator.intent.skipped import Skipped, objects_in
 
@@ -69,6 +70,7 @@ class Intent:
     """By name."""
     closed: Mapping[str, tuple[str, ...]] | None = None
     """`PoolServices.closed` by pool, also for those whose stored specs stay; None if unknown."""
+    removals: tuple[PendingRemoval, ...] = ()
 
     def pools_of(self, group: EdgeGatewaySpec) -> list[PoolSpec]:
         return [pool for pool in self.pools if pool.gateway_ref == group.name]
@@ -149,6 +151,7 @@ def read_intent(
     are the folder's files that are not applied. `cache` is updated in place.
     """
     cache = cache or ParseCache()
+    recorded, files = files.get(removals.FILE), {file: data for file, data in files.items() if file != removals.FILE}
     cache.files = {file: cached for file, cached in cache.files.items() if file in files}
     state = _ParseState(skipped=list(skipped), validated=cache.objects, parsed=cache.files)
     json_files = {file: data for file, data in sorted(files.items()) if file.endswith(".json")}
@@ -163,7 +166,12 @@ def read_intent(
         state.add_problem(folder, "", "", NO_VALUE, f"holds no {expected}; an empty folder deletes nothing")
     state.problems += [each.problem(state.origins) for each in _violations([state], lease_ttl_ms)]
     cache.objects = {obj: cached for obj, cached in cache.objects.items() if obj in state.seen}
-    return _result(state)
+    pending: tuple[PendingRemoval, ...] = ()
+    try:
+        pending = removals.decode(recorded) if recorded else ()
+    except ValueError as error:  # the manifests count all the same, and what they lack is reported as missing
+        state.notes.append(f"{removals.FILE}: skipped: {error}")
+    return replace(_result(state), removals=pending)
 
 
 def read_single(file: str, data: bytes, lease_ttl_ms: int = 3000) -> Intent:

@@ -49,9 +49,9 @@ ObjectId = tuple[str, str]
 class IntentReconciler:
     """Computes the writes that make the specs in etcd match the latest valid manifests, from a folder or Kubernetes.
 
-    With a folder, an object is deleted only if this leader saw it present and then removed. An empty, unreadable or
-    half-written folder deletes nothing, and a new leader only reports objects that its folder lacks. With Kubernetes
-    only explicit deletions count, and a new leader carries them out too.
+    With a folder, an object is deleted if this leader saw it present and then removed, or if a command has recorded
+    its removal there. An empty, unreadable or half-written folder deletes nothing, and a new leader only reports the
+    other objects that its folder lacks. With Kubernetes only explicit deletions count, and every leader obeys them.
     """
 
     def __init__(self) -> None:
@@ -67,6 +67,8 @@ class IntentReconciler:
         self._files: dict[ObjectId, str] = {}
         """The file in which each object was last seen."""
         self._retained: Mapping[ObjectId, str] = {}
+        self._recorded: Mapping[ObjectId, str] = {}
+        """The removals that commands have recorded in the folder, with their causes."""
         self._suspect_removals: Mapping[ObjectId, str] = {}
         """Absent objects whose removal may be an accident, with the reason. Only a prune request deletes them."""
         self._missing_cache: tuple[Mapping[str, object], tuple[ObjectId, ...]] | None = None
@@ -90,6 +92,8 @@ class IntentReconciler:
         removed = self._absent(self._seen) if intent.deleting is None else intent.deleting
         self._retained = intent.retained()
         self._files |= {**intent.origins, **self._retained}
+        self._recorded = {each.ref: each.cause for each in intent.removals if not each.only_ports}
+        self._deleted |= self._recorded.keys()
         self._suspect_removals = _suspect_removals(intent, removed - self._deleted - self._retained.keys(), self._files)
         self._deleted = self._absent(self._deleted | removed).difference(self._retained, self._suspect_removals)
         self._seen |= self._other_ids
@@ -99,13 +103,14 @@ class IntentReconciler:
         """Forget observed manifest removals when leadership changes: a leader acts only on those of its own term."""
         self._seen = self._pool_ids | self._other_ids
         self._deleted = set(self._intent.deleting or ()) if self._intent is not None else set()
+        self._deleted |= self._absent(set(self._recorded)).difference(self._retained)
         self._missing_cache = None
 
     def clear(self) -> None:
         """Discard the loaded manifests because their source is unavailable. The specs in etcd stay unchanged."""
         self._intent, self.problems, self._valid = None, (), False
         self.outdated = False
-        self._retained, self._suspect_removals = {}, {}
+        self._retained, self._recorded, self._suspect_removals = {}, {}, {}
         self._pools, self._pool_ids, self._other_ids = {}, set(), set()
         self.reset_term()
 
@@ -217,6 +222,8 @@ class IntentReconciler:
     def _deletion_cause(self, object_id: ObjectId) -> str:
         if self._intent is not None and self._intent.deleting is not None:
             return "deleted through the Kubernetes API"
+        if object_id in self._recorded:
+            return self._recorded[object_id]
         return f"manifest removed (was in {self._files[object_id]})" if object_id in self._files else "manifest removed"
 
     def _absent(self, objects: set[ObjectId]) -> set[ObjectId]:

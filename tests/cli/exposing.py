@@ -5,6 +5,7 @@ from typer.testing import CliRunner
 from fsm.records import Identity
 from orchestrator.cli.main import app
 from orchestrator.client.environment import Environment
+from orchestrator.intent import removals
 from orchestrator.intent.folder import read_folder
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
@@ -27,7 +28,8 @@ def expose(folder, words, code=0, lan_address=""):
 
 
 def files(folder):
-    return {file.name: file.read_text() for file in folder.iterdir()}
+    """Without the record of removals, which stays because no leader runs."""
+    return {file.name: file.read_text() for file in folder.iterdir() if file.name != removals.FILE}
 
 
 def routes(folder):

@@ -1,10 +1,8 @@
 """What `bgplb expose remove` may delete, and when it is done. test_expose_remove.py runs the whole command."""
 
-import asyncio
 from dataclasses import asdict, replace
 from pathlib import Path
-from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
@@ -98,22 +96,23 @@ SAVED = (Skipped("saved.txt", "not YAML", frozenset({("EIPPool", "shop")})),)
 
 def test_expose_remove_refuses_a_pool_kept_by_a_skipped_file_or_undeclared_and_not_a_single_forward():
     manifests = folder(DIRECT)
-    removal._delete(Mock(), manifests, [DIRECT, SHOP], {})
-    manifests.delete_all.assert_called_once_with([DIRECT], {})
+    removal._delete(Mock(), manifests, [DIRECT, SHOP], {}, [])
+    deleted, edited, recorded = manifests.delete_all.call_args.args
+    assert (deleted, edited, [each.ref[1] for each in recorded]) == ([DIRECT], {}, [DIRECT.name, SHOP.name])
     for manifests, pool, text in ((folder(UDP), DIRECT, "not just this"), (folder(UDP, skipped=SAVED), SHOP, "saved")):
         with pytest.raises(BgplbError, match=text) as raised:
-            removal._delete(Mock(), manifests, [UDP, pool], {})
+            removal._delete(Mock(), manifests, [UDP, pool], {}, [])
         assert (raised.value.code, manifests.delete_all.called) == (ExitCode.REFUSED, False)
 
 
-def status(*pools, condition="Other", age_ms=0, agent=None, **fields):
+def status(*pools, age_ms=0, agent=None, **fields):
     def described(pool):
         rules = {name: [asdict(each) for each in getattr(pool, name)] for name in ("port_mappings", "forwards")}
         return {
             "name": pool.name,
             "group": "group",
             "prefixes": pool.addresses,
-            "conditions": [{"type": condition}],
+            "conditions": [],
             **rules,
         }
 
@@ -122,32 +121,10 @@ def status(*pools, condition="Other", age_ms=0, agent=None, **fields):
     return {"pools": list(map(described, pools)), **base, **fields}
 
 
-@pytest.fixture
-def site(monkeypatch):
-    """A store with the keys `stored` and a folder with `intent`. `asked` collects the requests to the leader."""
-    site = SimpleNamespace(stored=["EIPPool/shop", "Identity/node.gw-a"], intent=Intent(), asked=[])
-
-    def listing(prefix):
-        assert prefix == "/bgplb/spec/"
-        return SimpleNamespace(items=[SimpleNamespace(key=prefix + each) for each in site.stored])
-
-    def with_store(env, config, action):
-        assert (env, config) == ("env", "config")
-        cli = SimpleNamespace(etcd=SimpleNamespace(prefix="/bgplb/"))
-        return asyncio.run(action(Mock(list=AsyncMock(side_effect=listing)), cli))
-
-    monkeypatch.setattr(removal, "with_store", with_store)
-    monkeypatch.setattr(removal, "read_folder", lambda path: {FOLDER: site.intent}[path])
-    monkeypatch.setattr(removal, "send_request", lambda *arguments: site.asked.append(arguments[:4]))
-    return site
-
-
 def timeout_reason(*statuses, asked=None):
     """Return why the removal of `shop` timed out, or None if it was confirmed."""
     try:
-        removal.await_removal(
-            "env", "config", removal.Removal(FOLDER, [], [], {"shop"}, asked, ["edge-1"]), statuses, 2
-        )
+        removal.await_removal(removal.Removal(FOLDER, [], [], {"shop"}, asked, ["edge-1"]), statuses, 2)
     except BgplbError as error:
         assert error.code == ExitCode.TIMED_OUT
         return str(error).splitlines()[1:]
@@ -174,8 +151,8 @@ UNCONFIRMED = ["the edge edge-1 has not confirmed it", "no leader"]
         ([status(agent={"role": "node"})], UNCONFIRMED),
     ],
 )
-def test_expose_remove_is_confirmed_only_by_a_fresh_status_without_the_pool_and_its_ports(site, statuses, expected):
-    assert (timeout_reason(*statuses, asked=request()), site.asked) == (expected, [])
+def test_expose_remove_is_confirmed_only_by_a_fresh_status_without_the_pool_and_its_ports(statuses, expected):
+    assert timeout_reason(*statuses, asked=request()) == expected
 
 
 @pytest.mark.parametrize(
@@ -199,27 +176,10 @@ def test_expose_skips_only_a_server_that_is_gone(state, agent, dead, is_skipped)
     assert progress._left_out(shown, edges, SHOP) == ({"edge-1"} if is_skipped else set())
 
 
-@pytest.mark.parametrize(
-    ("stored", "intent", "pruned", "lacking"),
-    [
-        ([], Intent(), True, False),
-        (["EIPPool/web"], Intent(origins={("EIPPool", "web"): "web.yaml"}), True, False),
-        (["EIPPool/web"], Intent(), False, True),
-        (["EdgeGateway/group"], Intent(), False, True),
-        ([], Intent(skipped=SAVED), False, False),
-    ],
-)
-def test_expose_remove_requests_a_prune_only_if_no_other_object_would_be_deleted(site, stored, intent, pruned, lacking):
-    site.stored, site.intent = [*site.stored, *stored], intent
-    reasons = timeout_reason(status(SHOP, condition="IntentMissing"))
-    assert site.asked == [("env", "config", "prune", "intent")] * pruned
-    assert ("the folder also lacks" in reasons[0]) == lacking
-
-
 def test_a_port_of_a_shared_pool_is_closed_only_once_the_edge_has_the_new_mappings():
     shared = replace(SHOP, port_mappings=UDP.port_mappings + SHOP.port_mappings)
     assert request().indices(shared) == {1}
     pending, edit = status(UDP), removal.Removal(FOLDER, [], [], set(), None, ["edge-1"], {UDP.name})
     pending["pools"][0]["conditions"] = [{"reason": NOT_MAPPED, "message": "edge-1 has not applied it"}]
     with pytest.raises(BgplbError, match="edge-1 has not applied it"):
-        removal.await_removal("env", "config", edit, [pending], 2)
+        removal.await_removal(edit, [pending], 2)

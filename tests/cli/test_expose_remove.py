@@ -1,17 +1,22 @@
 """`bgplb expose remove` never succeeds while a port that the user may mean stays open."""
 
+import json
 from dataclasses import asdict, replace
+from unittest.mock import Mock
 
 import pytest
 
 from fsm.records import AgentRecord, Condition, PathFault, PoolRecord
+from orchestrator.cli.operate import manifests
+from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.intent import removals
 from orchestrator.intent.folder import read_folder
 from orchestrator.intent.manifests import API_VERSION
-from orchestrator.site.expose import workflow
+from orchestrator.site.expose import closing, workflow
 from orchestrator.site.expose.progress import Outcome, State
 from orchestrator.store.port import Delete
 from tests.cli.exposing import expose, files, routes
-from tests.cli.fakes import KEYS, POOL
+from tests.cli.fakes import KEYS
 from tests.cli.test_expose import folder
 from tests.cli.test_manifests import POOL as POOL_MANIFEST
 
@@ -96,9 +101,9 @@ def running(folder, cli_site):
 
 
 @pytest.mark.parametrize("what", ["443/tcp", "shop"])
-def test_expose_remove_prunes_a_pool_whose_manifest_is_already_gone(running, bgplb, what):
+def test_expose_remove_records_a_pool_whose_manifest_is_already_gone(running, folder, bgplb, what):
     result = bgplb("expose", "remove", what, "--wait=2")
-    assert (result.exit_code, {each.verb for each in running.leader.requests}) == (7, {"prune"})
+    assert (result.exit_code, [each.ref for each in read_folder(folder).removals]) == (7, [("EIPPool", "shop")])
     assert "the pool shop remains" in result.stderr
     running.server.commit([Delete(KEYS.spec("EIPPool", "shop")), Delete(KEYS.machine("pool", "shop"))])
     assert bgplb("expose", "remove", what, "--wait=2").exit_code == 0
@@ -112,11 +117,44 @@ def test_expose_remove_by_name_can_be_repeated_but_a_typing_error_fails(folder, 
     assert codes == [0, 4, 4]
 
 
-def test_expose_remove_prunes_nothing_while_another_pools_manifest_is_missing(running, folder, bgplb):
+def listed(bgplb):
+    return {row["ports"]: row["state"] for row in json.loads(bgplb("expose", "list", "-o", "json").stdout)["exposures"]}
+
+
+def test_a_port_is_listed_until_its_removal_is_carried_out_and_confirmed(running, folder, bgplb):
+    assert listed(bgplb) == {"443/tcp": "kept"}
     (folder / "pool.yaml").unlink()
-    result = bgplb("expose", "remove", "443/tcp", "--wait=2")
-    assert (result.exit_code, running.leader.requests) == (7, [])
-    assert f"also lacks EIPPool/{POOL}" in result.stderr
+    assert bgplb("expose", "remove", "443/tcp", "--wait=2").exit_code == 7
+    assert [each.object for each in read_folder(folder).removals] == ["EIPPool/shop"], "not the other missing pool"
+    assert listed(bgplb) == {"443/tcp": "closing"}
+    running.store.heartbeat_keys.remove(edge := KEYS.heartbeat("edge", "edge-1"))
+    running.server.commit([Delete(KEYS.spec("EIPPool", "shop")), Delete(KEYS.machine("pool", "shop"))])
+    assert listed(bgplb) == {"443/tcp": "closing"}
+    assert "the edge edge-1 has not confirmed it" in bgplb("expose", "list").stdout
+    running.store.heartbeat_keys.append(edge)
+    assert (listed(bgplb), (folder / removals.FILE).exists()) == ({}, False)
+
+
+def test_removed_ports_are_listed_while_nothing_answers_unless_they_are_exposed_again(folder):
+    expose(folder, "80,443 --to gateway --share-pool")
+    expose(folder, "22,25 --to gateway")
+    for ports in ("80", "22", "25"):
+        expose(folder, f"remove {ports}")
+    expose(folder, "25 --to gateway")
+    intent = read_folder(folder)
+    assert [x.label for each in closing.leftovers(intent, None) for x in each.pool.port_mappings] == [
+        "80/tcp",
+        "22/tcp",
+    ]
+    assert [each.object for each in intent.removals if not each.only_ports] == ["EIPPool/expose-tcp-22"]
+
+
+def test_a_prune_that_finds_no_leader_is_left_to_the_next(running, folder, bgplb, monkeypatch):
+    monkeypatch.setattr(manifests, "send_request", Mock(side_effect=BgplbError(ExitCode.TIMED_OUT, "no answer")))
+    result = bgplb("manifests", "apply", str(folder), "--prune", "--reason=gone")
+    assert result.exit_code == 7 and "deletes EIPPool/shop" in result.stderr
+    ((name, cause),) = ((each.object, each.cause) for each in read_folder(folder).removals)
+    assert name == "EIPPool/shop" and cause.endswith(": gone")
 
 
 def test_expose_remove_fails_while_the_port_is_still_forwarded(running, folder, bgplb):

@@ -27,7 +27,7 @@ from orchestrator.client.interrupts import noting_interrupt
 from orchestrator.client.status import fetch_status
 from orchestrator.intent import _client_options, exposures
 from orchestrator.intent.exposures import Ports
-from orchestrator.site.expose import adding, removal, selection, server, workflow
+from orchestrator.site.expose import adding, closing, removal, selection, server, workflow
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose.folder import locate, locked
 from orchestrator.site.expose.progress import SAVED, Outcome, State, outcome, poll_status
@@ -181,7 +181,7 @@ def list_(
     with locked(locate(env, manifests), read_only=True) as folder:
         pools = [pool for pool in folder.intent.pools if pool.port_mappings or pool.outbound_sources]
     try:
-        status = fetch_status(env, None, config, None) if pools else None
+        status = fetch_status(env, None, config, None)
     except BgplbError as error:
         status = None
         print(f"warning: the state is unknown: {error}", file=sys.stderr)
@@ -191,6 +191,12 @@ def list_(
         endpoints |= server.edge_addresses(env)
     access = Access(pools, endpoints, folder.lists)
     entries = [row for result in results for row in rows(*result, access)]
+    for left in closing.leftovers(folder.intent, status):
+        entries += (
+            x | {"state": left.state} for x in rows(left.pool, Outcome(State.PENDING, left.reasons, left.owner))
+        )
+    if status is not None:
+        closing.forget_complete(folder.path, folder.intent, status)
     sources = [row for result in results for row in outbound_rows(*result)]
     if not print_structured({"schema": 1, "exposures": entries, "outbound": sources}, output):
         print_list(entries, sources)
@@ -213,6 +219,8 @@ def remove(
     config: ConfigOption = None,
 ) -> None:
     """Close exposed ports, end their connections and delete their manifest. Succeeds if they are not exposed.
+
+    If a daemon is down, the removal is saved and completes after its return; the exit code is 7 meanwhile.
 
     If a port that you may mean would stay open, it changes nothing and names that exposure: for example, a range that
     contains the port, or a UDP port if you gave no protocol.
@@ -239,7 +247,7 @@ def remove(
     done = removal.remove(env, config, path, selector, waits=bool(wait))
     if wait:
         with noting_interrupt(SAVED):
-            dead = removal.await_removal(env, config, done, poll_status(env, config, wait), wait)
+            dead = removal.await_removal(done, poll_status(env, config, wait), wait)
         if dead:
             print(f"note: {name_list(dead)} is down, and closes the ports after its return", file=sys.stderr)
         print(f"{ports} is {'no longer' if done.deleted else 'not'} exposed")

@@ -148,7 +148,7 @@ def outbound_(
         done = removal.remove_source(env, locate(env, manifests), group, prefix)
         if wait and done.names:
             with noting_interrupt(SAVED):
-                removal.await_removal(env, config, done, poll_status(env, config, wait), wait)
+                removal.await_removal(done, poll_status(env, config, wait), wait)
         print(f"{source} is not listed. If it has bgplb's route, run on it what 'bgplb expose routes' now prints.")
         return
     with user_input():

@@ -3,7 +3,7 @@
 import os
 import sys
 from collections.abc import Collection
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -13,7 +13,7 @@ import typer
 from fsm.records.return_routes import return_routes
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, command_group, environment
-from orchestrator.client.environment import default_config_file, with_store
+from orchestrator.client.environment import Environment, default_config_file, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.manifests import ManifestDiff, address_conflicts, compare, wait_until_applied
 from orchestrator.client.requests import send_request
@@ -21,6 +21,8 @@ from orchestrator.config.yaml_text import escaped
 from orchestrator.intent.folder import read_folder
 from orchestrator.intent.limits import MAX_FILE_BYTES
 from orchestrator.intent.loader import Intent, read_single
+from orchestrator.intent.removals import PendingRemoval
+from orchestrator.site.expose.folder import locked
 
 STDIN = Path("-")
 
@@ -95,8 +97,8 @@ def apply(
 
     DIR must be the folder that the orchestrators read (`manifests` in their configuration). The leader applies new and
     changed objects by itself. It deletes an object only if it saw the removal from the folder. Objects that were
-    removed while no leader ran are listed, with exit code 6; --prune deletes them. An object that is still in a skipped
-    file, such as one in a subfolder, is never deleted; the exit code is 6 then, too.
+    removed while no leader ran are listed, with exit code 6; --prune deletes them, or has the next leader do so. An
+    object that is still in a skipped file, such as one in a subfolder, is never deleted; the exit code is 6 then, too.
 
     \b
     Examples:
@@ -109,7 +111,7 @@ def apply(
     _raise_if_errors(before.conflicts)
     print_diff(before)
     if before.missing and prune:
-        print(send_request(env, config, "prune", "intent", reason))
+        _prune(env, config, directory, before.missing, reason)
     remaining = with_store(env, config, lambda store, cli: wait_until_applied(env, store, cli, intent, pruned=prune))
     if remaining.retained:
         raise BgplbError(ExitCode.REFUSED, "\n".join(remaining.retained))
@@ -123,7 +125,27 @@ def apply(
             text = f"not deleted within 10 s: {names}; does the leader's folder hold them?"
             raise BgplbError(ExitCode.TIMED_OUT, text)
         raise BgplbError(ExitCode.REFUSED, f"in force and not in {directory}: {names}; delete them with --prune")
+    if intent.removals:
+        with suppress(BgplbError), locked(directory) as folder:  # a pool's is kept until the edges have confirmed it
+            folder.forget_removals([each for each in intent.removals if not each.port_mappings])
     print("accepted")
+
+
+def _prune(env: Environment, config: Path | None, directory: Path, missing: Collection[str], reason: str) -> None:
+    """Ask the leader to delete what is `missing`. If none answers, leave that to the next. Raises BgplbError."""
+    try:
+        print(send_request(env, config, "prune", "intent", reason))
+    except BgplbError as error:
+        if error.code not in (ExitCode.TIMED_OUT, ExitCode.UNREACHABLE):
+            raise
+        cause = f"pruned by {env.user()}: {reason.strip()}"
+        try:
+            with locked(directory) as folder:
+                folder.replace_all({}, [PendingRemoval(each, cause) for each in missing])
+        except BgplbError:
+            raise error from None
+        text = f"no leader answers; the next one that reads {directory} deletes {name_list(missing)}"
+        raise BgplbError(error.code, text) from error
 
 
 def print_diff(diff: ManifestDiff) -> None:

@@ -1,7 +1,7 @@
 """Edits the manifest folder for `bgplb expose`, one whole file at a time. All functions raise BgplbError."""
 
 import os
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 
@@ -18,11 +18,12 @@ from orchestrator.config.files import load
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import documents
-from orchestrator.intent import shared, skipped
+from orchestrator.intent import removals, shared, skipped
 from orchestrator.intent._address_lists import unused_files
 from orchestrator.intent.exposures import Json, is_editable
 from orchestrator.intent.folder import FolderUnreadable, read_files
 from orchestrator.intent.loader import Intent, ParseCache, read_intent
+from orchestrator.intent.removals import PendingRemoval
 from orchestrator.site.server import SITE_FILE, read_server
 from orchestrator.store.port import StoreError
 
@@ -155,9 +156,14 @@ class Folder:
         """Return a pool's file as it was when the folder was read, or None if there was none."""
         return self._files.get(self.file_of(name).name)
 
-    def delete_all(self, pools: Collection[PoolSpec], edited: Mapping[str, Json] | None = None) -> None:
-        """Delete these pools' manifests and save the `edited` ones, unless another file needs or repeats one."""
-        self.preview_all(edited or {})
+    def delete_all(
+        self, pools: Collection[PoolSpec], edited: Mapping[str, Json], recorded: Sequence[PendingRemoval]
+    ) -> None:
+        """Delete these pools' manifests and save the `edited` ones, unless another file needs or repeats one.
+
+        `recorded` makes every later leader carry it out.
+        """
+        self.preview_all(edited)
         for pool in pools:
             self.document(pool)
         deleted = {self.file_of(pool.name).name for pool in pools}
@@ -167,16 +173,24 @@ class Folder:
             if file := defined.get(("EIPPool", pool.name)):
                 text = f"{self.path / file} also defines {pool.name}, which would keep its ports open"
                 raise BgplbError(ExitCode.REFUSED, f"{text}; move that file out of the folder first")
-        contents = {name: render(document).encode() for name, document in (edited or {}).items()}
-        self.replace_all({**contents, **dict.fromkeys(pool.name for pool in pools)})
+        contents = {name: render(document).encode() for name, document in edited.items()}
+        self.replace_all({**contents, **dict.fromkeys(pool.name for pool in pools)}, recorded)
 
-    def replace_all(self, contents: Mapping[str, bytes | None]) -> None:
+    def replace_all(self, contents: Mapping[str, bytes | None], recorded: Sequence[PendingRemoval] = ()) -> None:
         """Write the files of these pools, or delete those given as None. If one fails, the others are restored."""
+        changed = self._with_lists({self.file_of(name).name: data for name, data in contents.items()})
+        returning = {*self.intent.origins, *(("EIPPool", name) for name, data in contents.items() if data)}
+        earlier = (each for each in self.intent.removals if each.only_ports or each.ref not in returning)
+        if (pending := tuple(dict.fromkeys((*earlier, *recorded)))) != self.intent.removals:
+            changed = {removals.FILE: removals.encode(pending), **changed}  # first, in case this process dies
         with ExitStack() as undo:
-            for file, data in self._with_lists({self.file_of(x).name: data for x, data in contents.items()}).items():
+            for file, data in changed.items():
                 _put(self.path / file, data)
                 undo.callback(_put, self.path / file, self._files.get(file))
             undo.pop_all()
+
+    def forget_removals(self, complete: Collection[PendingRemoval]) -> None:
+        _put(self.path / removals.FILE, removals.encode([x for x in self.intent.removals if x not in complete]))
 
     def _with_lists(self, changed: dict[str, bytes | None]) -> dict[str, bytes | None]:
         """Put new lists before the `changed` files and unused ones after them, so that every step is valid."""

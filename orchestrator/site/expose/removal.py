@@ -1,33 +1,26 @@
 """Deletes the manifests of exposures, and follows the running site until the edges have closed their ports."""
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
-
-import msgspec
 
 from fsm.keys import SpecKey
 from fsm.records import PoolSpec
-from fsm.records.forwarding import Forward, PortMapping
 from fsm.text import name_list
 from fsm.types import NOT_MAPPED
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.pool_names import KnownPool, resolve_pool
-from orchestrator.client.requests import send_request
 from orchestrator.client.status import fetch_status
 from orchestrator.config.cli import CliConfig
 from orchestrator.intent.exposures import Json, Ports, is_single_forward, without_ports
 from orchestrator.intent.folder import read_folder
-from orchestrator.intent.manifests import KINDS
+from orchestrator.intent.removals import PendingRemoval
 from orchestrator.site.environment import SetupEnv
-from orchestrator.site.expose import adding, outbound, server
+from orchestrator.site.expose import adding, closing, outbound, server
 from orchestrator.site.expose.folder import Folder, locked
 from orchestrator.site.expose.selection import RemovalRequest, by_name, open_ports
-from orchestrator.status._servers import is_gone
-from orchestrator.status.document import PoolStatus, Status
-from orchestrator.status.verdict import STALE_CACHE_MS
+from orchestrator.status.document import Status
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import DELETED_POOL_KIND, Keys
 
@@ -62,7 +55,7 @@ class Removal:
 def running_pools(env: Environment, config: Path | None) -> list[PoolSpec]:
     """Return the addresses and ports of the pools in force, or nothing if the site's status is unavailable."""
     try:
-        return list(map(_spec, fetch_status(env, None, config, None)["pools"]))
+        return list(map(closing.spec_of, fetch_status(env, None, config, None)["pools"]))
     except BgplbError:
         return []  # the manifests can still be deleted, and `await_removal` reports the error
 
@@ -104,17 +97,6 @@ def _is_known(env: Environment, config: Path | None, name: str) -> bool:
         return False
 
 
-def _spec(pool: PoolStatus) -> PoolSpec:
-    return PoolSpec(
-        name=pool["name"],
-        aggregate="",
-        gateway_ref=pool["group"] or "",
-        addresses=tuple(pool["prefixes"]),
-        port_mappings=msgspec.convert(pool.get("port_mappings", ()), tuple[PortMapping, ...]),
-        forwards=msgspec.convert(pool.get("forwards", ()), tuple[Forward, ...]),
-    )
-
-
 def delete_manifests(env: SetupEnv, path: Path, selector: Selector, running: Sequence[PoolSpec]) -> Removal:
     """Delete the manifests that `selector` means. `running` are the pools in force, which may have none."""
     with locked(path) as folder:
@@ -123,19 +105,18 @@ def delete_manifests(env: SetupEnv, path: Path, selector: Selector, running: Seq
         request = None if selector.name else _request(env, folder, selector)
         named = [] if request else by_name(selector.name or "", pools, was_deleted=selector.was_deleted)
         chosen = list(dict.fromkeys(request.select(pools))) if request else named
-        closing = {pool.name: request.indices(pool) for pool in chosen if request and pool.name in declared}
-        shared = [x for x in chosen if x.name in closing and (x.outbound or len(x.forwards) > len(closing[x.name]))]
-        edited = {pool.name: without_ports(folder.document(pool), closing[pool.name]) for pool in shared}
-        _delete(env, folder, [pool for pool in chosen if pool.name not in edited], edited)
+        ports = {pool.name: request.indices(pool) for pool in chosen if request and pool.name in declared}
+        shared = [x for x in chosen if x.name in ports and (x.outbound or len(x.forwards) > len(ports[x.name]))]
+        edited = {pool.name: without_ports(folder.document(pool), ports[pool.name]) for pool in shared}
+        parts = [_part(pool, ports[pool.name], listed=True) for pool in shared]
+        _delete(env, folder, [pool for pool in chosen if pool.name not in edited], edited, parts)
     if any(pool.name in declared for pool in chosen):
         server.note_other_orchestrators(env)
     groups = {request.group} if request else {pool.gateway_ref for pool in chosen}
     edges = [x.name for each in folder.intent.edge_gateways if each.name in groups or not groups for x in each.edges]
     names = {selector.name} if selector.name else {pool.name for pool in chosen} - edited.keys()
-    deleted = [_part(x, closing[x.name], listed=True) if x.name in edited else x for x in chosen]
-    remaining = [
-        _part(x, closing[x.name], listed=False) if x.name in edited else x for x in pools if x.name not in names
-    ]
+    deleted = [_part(x, ports[x.name], listed=True) if x.name in edited else x for x in chosen]
+    remaining = [_part(x, ports[x.name], listed=False) if x.name in edited else x for x in pools if x.name not in names]
     return Removal(path, deleted, remaining, names, request, edges, set(edited))
 
 
@@ -155,7 +136,7 @@ def remove_source(env: SetupEnv, path: Path, group: str | None, source: str) -> 
             adding.save(folder, [change])
             env.report(f"{folder.file_of(pool.name)}: updated")
         elif pool:
-            _delete(env, folder, deleted := [pool], {})
+            _delete(env, folder, deleted := [pool], {}, [])
     if pool:
         server.note_other_orchestrators(env)
     return Removal(path, deleted, [], {each.name for each in deleted}, None, [edge.name for edge in edges.edges])
@@ -171,52 +152,51 @@ def _request(env: Environment, folder: Folder, selector: Selector) -> RemovalReq
     return RemovalRequest(selector.ranges, group.name, address, selector.versions, edge_addresses)
 
 
-def _delete(env: SetupEnv, folder: Folder, pools: Sequence[PoolSpec], edited: dict[str, Json]) -> None:
-    """Delete the manifests of `pools`, and save the `edited` ones. A pool without one must be just an exposure."""
+def _delete(
+    env: SetupEnv, folder: Folder, pools: Sequence[PoolSpec], edited: dict[str, Json], parts: Sequence[PoolSpec]
+) -> None:
+    """Delete the manifests of `pools`, and save the `edited` ones, which lose the ports in `parts`.
+
+    A pool without a manifest must be just an exposure.
+    """
     declared = [pool for pool in pools if pool in folder.intent.pools]
-    retained = folder.intent.retained()
+    retained, earlier = folder.intent.retained(), {each.ref for each in folder.intent.removals if not each.only_ports}
     for pool in (pool for pool in pools if pool not in declared):
         if file := retained.get(("EIPPool", pool.name)):
             text = f"{folder.path / file} keeps {pool.name} in force; move it out of the folder"
             raise BgplbError(ExitCode.REFUSED, text)
-        if not is_single_forward(pool):
+        if not is_single_forward(pool) and ("EIPPool", pool.name) not in earlier:
             text = f"{pool.name} has no manifest, and is not just this exposure"
             raise BgplbError(ExitCode.REFUSED, f"{text}; 'bgplb manifests apply --prune' deletes it")
-    folder.delete_all(declared, edited)
+    new = [pool for pool in pools if pool in declared or ("EIPPool", pool.name) not in earlier]
+    causes = {x.name: f"manifest removed (was in {folder.file_of(x.name).name})" for x in declared}
+    recorded = [PendingRemoval.of_pool(x, causes.get(x.name, "removed by 'bgplb expose remove'")) for x in new]
+    folder.delete_all(declared, edited, [*recorded, *(PendingRemoval.of_pool(x, "", only_ports=True) for x in parts)])
     for name in edited:
         env.report(f"{folder.file_of(name)}: updated")
     for pool in declared:
         env.report(f"{folder.file_of(pool.name)}: deleted")
 
 
-def await_removal(
-    env: Environment, config: Path | None, removal: Removal, statuses: Iterable[Status], wait_s: int
-) -> set[str]:
+def await_removal(removal: Removal, statuses: Iterable[Status], wait_s: int) -> set[str]:
     """Return once one of `statuses`, which last `wait_s`, shows the pools gone and the ports closed. Raises BgplbError.
 
-    If the leader missed the deletion, it is asked to prune the pools, unless that would delete other objects too.
     The result names the dead servers, which were not waited for.
     """
     names, request, reasons = removal.names, removal.request, list[str]()
     for status in statuses:
         remaining = [pool for pool in status["pools"] if pool["name"] in names]
-        running = open_ports(list(map(_spec, status["pools"])))
+        running = open_ports(list(map(closing.spec_of, status["pools"])))
         reasons = [f"{x} is still forwarded" for x in running if request is not None and request.is_served_by(x)]
-        reasons += _unconfirmed_reasons(status, names, removal.edges)
+        reasons += closing.unconfirmed_reasons(status, names, removal.edges)
         changed = (x for pool in status["pools"] if pool["name"] in removal.edited for x in pool["conditions"])
         reasons += [condition["message"] for condition in changed if condition["reason"] == NOT_MAPPED]
         if not remaining and not reasons:
-            return _dead_edges(status)
+            closing.forget_complete(removal.path, read_folder(removal.path), status)
+            return closing.dead_edges(status)
         _refuse_if_exposed_again(removal)
-        if any(condition["type"] == "IntentMissing" for pool in remaining for condition in pool["conditions"]):
-            missing = with_store(env, config, partial(_without_manifest, removal.path))
-            if others := missing - {f"EIPPool/{name}" for name in names}:  # pruning deletes all that is missing
-                text = "restore their manifests, or delete them too with 'bgplb manifests apply --prune'"
-                reasons.append(f"not pruned, because the folder also lacks {name_list(others)}; {text}")
-            elif missing:
-                send_request(env, config, "prune", "intent", "bgplb expose remove")
         reasons += [f"the pool {pool['name']} remains" for pool in remaining] + status["verdict"]["reasons"]
-    text = f"the manifest is deleted, but the ports may still be open after {wait_s} s"
+    text = f"the ports may still be open after {wait_s} s; the removal is saved, and completes once this is corrected:"
     raise BgplbError(ExitCode.TIMED_OUT, "\n".join([text, *reasons]))
 
 
@@ -227,32 +207,3 @@ def _refuse_if_exposed_again(removal: Removal) -> None:
     if again:
         text = f"another change has followed this one, and exposes it again: {name_list(again)}"
         raise BgplbError(ExitCode.REFUSED, text)
-
-
-def _dead_edges(status: Status) -> set[str]:
-    return {edge["name"] for edge in status.get("edges", ()) if is_gone(status, edge)}
-
-
-def _unconfirmed_reasons(status: Status, names: Collection[str], edges: Collection[str]) -> Iterator[str]:
-    """Yield the reasons why a pool that is absent from `status` may still be in force on an edge.
-
-    An edge that does not follow the store keeps forwarding from its saved state.
-    """
-    if "machine" in status or not 0 <= status["store"]["age_ms"] <= STALE_CACHE_MS:
-        yield "etcd cannot be read"
-        return
-    for name in sorted(set(names).intersection(status.get("unreadable_pools", ()))):
-        yield f"the record of {name} cannot be read"
-    agents = (agent for agent in status["agents"] if agent["role"] == "edge")
-    in_sync = {agent["name"] for agent in agents if agent["agent"] == "fresh" and not agent.get("refuses")}
-    for edge in sorted(set(edges) - in_sync - _dead_edges(status)):
-        yield f"the edge {edge} has not confirmed it"
-
-
-async def _without_manifest(path: Path, store: Store, cli: CliConfig) -> set[str]:
-    """Return the KIND/NAME of every manifest object that is stored in etcd but missing from the folder `path`."""
-    prefix = Keys(cli.etcd.prefix).specs_prefix
-    stored = {kv.key.removeprefix(prefix) for kv in (await store.list(prefix)).items}
-    intent = read_folder(path)
-    defined = set(map("/".join, (*intent.origins, *intent.retained())))
-    return {name for name in stored if name.partition("/")[0] in KINDS} - defined

@@ -11,7 +11,7 @@ import msgspec
 
 from dataplane.host import atomic_file
 from orchestrator.config import _schema
-from orchestrator.intent import skipped
+from orchestrator.intent import removals, skipped
 from orchestrator.intent._address_lists import LIST_KIND
 from orchestrator.intent.folder import read_files
 from orchestrator.intent.loader import Intent, ParseCache, read_intent
@@ -142,7 +142,7 @@ class ManifestFolder(SharedFolder):
                     text = "is not a bgplb object and may hold a secret; move it to a file of its own"
                     raise ValueError(f"{name}:{document.line}: {document.value['kind']} {text}")
         _check_removals(read_intent(agreed, str(self.path), cache=cache), intent)
-        return applied
+        return applied | ({removals.FILE: files[removals.FILE]} if intent.removals else {})
 
 
 def _check_removals(before: Intent, after: Intent) -> None:
