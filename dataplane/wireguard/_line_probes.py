@@ -15,28 +15,13 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
-from dataplane.host.namespace import in_namespace, namespace_path
-from dataplane.host.socket_filter import attach
-from dataplane.probe.icmp import checksum
-from dataplane.wireguard._raw_udp import (
-    NEXT_1,
-    NEXT_4,
-    SKIP_IPV4_HEADER,
-    Datagram,
-    Peer,
-    Tap,
-    all_of,
-    family_of,
-    open_sender,
-    send,
-    watching,
-)
+from dataplane.probe.echo_requests import RequestListener, send_request
+from dataplane.wireguard._raw_udp import Datagram, Peer, Tap, family_of, open_sender, send, watching
 
 TIMEOUT_S = 2.5
 """For the flows to arrive: 300 ms of round trip plus a one-second queue each way."""
 _MAGIC = b"bgl1"
-_ECHO_REQUEST = 8
-_ICMP, _REQUEST = struct.Struct("!BBH4s"), struct.Struct("!4s12s12sB")
+_REQUEST = struct.Struct("!4s12s12sB")
 _IP_PKTINFO, _READ_LIMIT = 8, 64
 
 
@@ -57,14 +42,9 @@ class LineProbe:
 
     async def sources(self, device: str, source: str, responder: str) -> list[str]:
         """Send the request from `source` into the tunnel `device`, and return the address of each flow that arrives."""
-        body, identity = _REQUEST.pack(_MAGIC, *self._request), os.urandom(4)
-        sum_ = checksum(_ICMP.pack(_ECHO_REQUEST, 0, 0, identity) + body)
         with Tap(self._family, self._port, _MAGIC) as tap:
             tap.deliver(self._receive)
-            with socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMP) as sock:
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
-                sock.bind((source, 0))
-                sock.sendto(_ICMP.pack(_ECHO_REQUEST, 0, sum_, identity) + body, (responder, 0))
+            send_request(device, source, responder, _REQUEST.pack(_MAGIC, *self._request))
             await _wait(self._complete, TIMEOUT_S)
         return [each.source[0] for each in self._arrived.values()]
 
@@ -83,47 +63,14 @@ class LineProbe:
                 send(sender, Datagram(each.destination, each.source, _MAGIC + self._request.consent))
 
 
-class RequestListener:
-    """Passes the requests that reach a gateway's probe responder to `on_request`, with their source addresses."""
+def request_listener(namespace: str, on_request: Callable[[str, Request], None]) -> RequestListener:
+    """Return a listener for the requests that reach a gateway's probe responder, with their source addresses."""
 
-    def __init__(self, namespace: str, on_request: Callable[[str, Request], None]) -> None:
-        self._namespace, self._on_request = namespace, on_request
-        self._inode: int | None = None
-        self._cleanup = ExitStack()
+    def decode(source: str, body: bytes) -> None:
+        if len(body) == _REQUEST.size:
+            on_request(source, Request(*_REQUEST.unpack(body)[1:]))
 
-    def ensure(self) -> None:
-        """Listen in the responder's namespace, also if that has been replaced. Without one, stop listening."""
-        path = namespace_path(self._namespace)
-        inode = path.stat().st_ino if path.exists() else None
-        if inode != self._inode:
-            self.close()
-            if inode is not None:
-                self._open()
-            self._inode = inode
-
-    def close(self) -> None:
-        self._cleanup.close()
-        self._inode = None
-
-    def _open(self) -> None:
-        with ExitStack() as stack:
-            with in_namespace(self._namespace):
-                sock = stack.enter_context(socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP))
-            sock.setblocking(False)
-            conditions = (NEXT_1, 0, _ECHO_REQUEST), (NEXT_4, _ICMP.size, int.from_bytes(_MAGIC))
-            attach(sock, all_of(SKIP_IPV4_HEADER, *conditions))  # the other probes must not wake the agent
-            stack.enter_context(watching(sock, lambda: self._read(sock)))
-            self._cleanup = stack.pop_all()
-
-    def _read(self, sock: socket.socket) -> None:
-        for _ in range(_READ_LIMIT):
-            try:
-                data, (source, _) = sock.recvfrom(256)
-            except OSError:
-                return
-            body = data[(data[0] & 0x0F) * 4 + _ICMP.size :]
-            if len(body) == _REQUEST.size and body.startswith(_MAGIC):
-                self._on_request(source, Request(*_REQUEST.unpack(body)[1:]))
+    return RequestListener(namespace, _MAGIC, decode)
 
 
 class NewFlow:

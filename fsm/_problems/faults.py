@@ -58,6 +58,12 @@ class FaultKind(Declaration):
         "accept these packets in that firewall: docs/firewall.md",
         breaks=(Part.FORWARDING, *_CLIENTS),
     )
+    BLOCKED = _outage(
+        "blocked",
+        "Neither the gateways nor a client reach a public port from outside (docs/outside-check.md). It "
+        "is an outage if the gateways did before, and otherwise UNKNOWN.",
+        "allow the port in the provider's firewall; if only the gateways are kept out, connect once from elsewhere",
+    )
     CLOSED = _fault(
         "closed",
         "An input chain blocks WireGuard, BGP, BFD or conntrack sync.",

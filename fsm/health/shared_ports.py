@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 
+from fsm._problems import FaultKind
 from fsm.records import Condition, PathFault, PoolSpec
 from fsm.records.services import PortClaim
 
@@ -12,6 +13,8 @@ SERVICE_REFUSED = "ServiceRefused"
 def claim_faults(spec: PoolSpec, faults: Iterable[tuple[str, PathFault]]) -> Iterator[tuple[PortClaim, str, PathFault]]:
     """Yield (claim, edge, fault) for each of the (edge, fault) pairs by which an edge declines a Service's port."""
     for edge, fault in faults:
+        if fault.kind == FaultKind.BLOCKED and not fault.certain:
+            continue  # its clients may be admitted
         for claim in spec.services.claims if spec.services is not None else ():
             target = [prefix.partition("/")[0] for prefix in fault.prefixes] == [claim.mapping.to]
             if target and fault.mapping == claim.mapping.label:

@@ -169,6 +169,8 @@ class PoolHealth(TypedDict, total=False):
     health_check_spec: dict[str, str | int | bool]
     health_check: str
     service_probe: str
+    outside: NotRequired[dict[str, str]]
+    """Each edge's result for the public ports, unless it has seen them reached from outside."""
     service_expected_on: list[str]
     blocked_at: NotRequired[list[str]]
     """The independent edges at which a fault blocks the pool."""

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from fsm._problems import FAULTS, REASONS, UNLISTED, Layer, Level, Part
+from fsm._problems import FAULTS, REASONS, UNLISTED, FaultKind, Layer, Level, Part
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.health.causes import DEAD_OR_CUT_OFF, GATEWAY_STATES, Shutdown
 from fsm.overlap import intersects, span
@@ -196,9 +196,22 @@ def _is_absent(pool: PoolStatus, gateway: str) -> bool:
     return has_condition(pool, SERVICE_ABSENT) and gateway not in (pool["owner"], *pool.get("service_expected_on", ()))
 
 
+def _known_closed(status: RawStatus) -> list[tuple[str, FaultStatus]]:
+    """Return (server, fault) for each port never reached that the server's state already shows as closed."""
+    closed = {(server["name"], service) for server in status.get("servers", ()) for service in server["closed"]}
+    return [
+        (edge["name"], fault)
+        for edge in (status["edges"] if closed else ())
+        for fault in edge.get("faults", ())
+        if fault["kind"] == FaultKind.BLOCKED
+        and not fault["certain"]
+        and (edge["name"], fault.get("subject")) in closed
+    ]
+
+
 def _path_reasons(status: RawStatus, lost: Sequence[PoolStatus]) -> Iterator[Reason]:
     """Yield a reason for each forwarding fault of an edge or gateway, and each gateway probe that has not passed."""
-    unused = [*unused_ports(status), *left_to_others(status), *noted_faults(status)]
+    unused = [*unused_ports(status), *left_to_others(status), *noted_faults(status), *_known_closed(status)]
     unserved = {pool["name"] for pool in lost}
     generic = REASONS[ReasonCode.PATH_FAULT]
     for role, hosts in (("edge", status["edges"]), ("gateway", status["gateways"])):
@@ -232,7 +245,7 @@ def _cuts_off(fault: FaultStatus, pool: PoolStatus) -> bool:
 
 def _edge_fault_scope(status: RawStatus, edge: HostStatus, fault: FaultStatus) -> Scope:
     gateways = [each["name"] for each in status["gateways"] if each["group"] == edge["group"]]
-    spares_tunnels = fault.get("mapping") or fault["kind"] in (NO_FAMILY, KEPT_PORT)
+    spares_tunnels = fault.get("mapping") or fault["kind"] in (NO_FAMILY, KEPT_PORT, FaultKind.BLOCKED)
     return {} if spares_tunnels else {Part.ALL_TUNNELS: [edge["name"]], Part.SESSION: gateways}
 
 

@@ -45,6 +45,7 @@ from orchestrator.status.host_reasons import (
 )
 from orchestrator.status.incidents import Incident, Reason, fold
 from orchestrator.status.labels import full_names, labels_of, short_names
+from orchestrator.status.outside import UNPROVEN_NOTE, is_unproven_outside, is_unreached
 from orchestrator.status.service_probe import is_unproven, service_probe_reasons
 from orchestrator.status.shards import by_shard, spread_notes
 from orchestrator.status.survival import survival
@@ -191,6 +192,8 @@ def pool_notes(status: RawStatus) -> list[str]:
                 pool.get("optional") and condition["type"] in BACKEND_CONDITIONS
             ):
                 names.setdefault(condition["message"], []).append(pool["name"])
+        if is_unproven_outside(pool):
+            names.setdefault(UNPROVEN_NOTE, []).append(pool["name"])
         if pool.get("health_check") == UNCHECKED:
             names.setdefault("the service is not checked", []).append(pool["name"])
         if (host := pool.get("client_address_needs")) and "spread" not in pool:
@@ -319,7 +322,8 @@ def _served_pools(status: RawStatus) -> list[PoolStatus]:
 def unconfirmed_pools(status: RawStatus) -> dict[str, str]:
     """Map each pool that may be rejecting new connections to its owner. Pools known to be down are left out."""
     served = _served_pools(status)
-    return _failing_tcp_probe(status, served) | {x["name"]: x["owner"] or "" for x in served if is_unproven(x)}
+    doubted = (pool for pool in served if is_unproven(pool) or is_unreached(status, pool))
+    return _failing_tcp_probe(status, served) | {pool["name"]: pool["owner"] or "" for pool in doubted}
 
 
 def _failing_tcp_probe(status: RawStatus, pools: Sequence[PoolStatus]) -> dict[str, str]:

@@ -11,7 +11,7 @@ from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError
 from orchestrator.status.document import EdgeStatus, PoolStatus
 from orchestrator.status.shards import by_shard
-from orchestrator.verify import clients, drill
+from orchestrator.verify import clients, drill, outside
 from orchestrator.verify.application import Protocol
 
 
@@ -54,9 +54,20 @@ class FailoverTest:
                 run.probe_application = clients.application_probe(pool, attempts, self.protocol)
                 run.replies_via_session_address = clients.replies_via_session_address(pool)
                 run.run(unplanned=unplanned)
+            if pool.get("port_mappings"):
+                self._check_outside(run, pool_name(name))
             self.gaps = list(dict.fromkeys(filter(None, (*self.gaps, gap, *run.gaps))))
             self.steps += [replace(step, name=f"{name} {step.name}") if len(pools) > 1 else step for step in run.steps]
             self.picture = run.picture or self.picture
+
+    def _check_outside(self, run: drill.Drill, name: str) -> None:
+        """Add to the drill a failed step for each public port that is blocked, or a gap if that cannot be told."""
+        status = outside.await_result(self.env, self.config, name)
+        for text in outside.failures(status, status["pools"][0]):
+            run.steps.append(drill.Step("outside", text, ok=False))
+            self._show(run.steps[-1])
+        if outside.is_inconclusive(status, status["pools"][0]):
+            run.gaps.append(f"{name} is not proven from outside")
 
     def check_service(self, pool: PoolStatus) -> None:
         """Report the application's answer through the owner of a pool that cannot be moved. It is no test step."""

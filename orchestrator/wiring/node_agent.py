@@ -63,6 +63,7 @@ from orchestrator.agents.node.fabric_bfd import FabricBfd
 from orchestrator.agents.node.forwards import PortForwards
 from orchestrator.agents.node.one_way import OneWayTunnels
 from orchestrator.agents.node.outbound import OutboundSources
+from orchestrator.agents.node.outside_probes import OutsideProbes
 from orchestrator.agents.node.pod_outbound import GatewayPods
 from orchestrator.agents.node.replacement import ProxyReplacement
 from orchestrator.agents.node.return_routes import ReturnRoutes
@@ -145,6 +146,8 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     sources = [each for each in runtime.controllers if isinstance(each, warns)]
     responder, reconnect = ProbeNamespace().name, partial(_refresh_connections, store)
     runtime.controllers += (LineChanges(runtime, pools.tunnels, parts.wireguard, responder, probe_source, reconnect),)
+    tunnels = pools.tunnels.by_device
+    runtime.controllers += (OutsideProbes(clock, log, tunnels, parts.wireguard, responder, probe_source),)
     host = HostMonitor(
         config,
         wall_ms,

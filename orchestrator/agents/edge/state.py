@@ -15,6 +15,7 @@ from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import EdgePool, Tunnel, TunnelConfig
 from fsm.records._sources import SourceHistory
 from fsm.records.forwarding import PortRule
+from fsm.records.public_ports import PortProof
 from orchestrator.agents.controller import BirdFragment
 from orchestrator.agents.edge._ipv6 import without_ipv6
 from orchestrator.config.edge_agent import EdgeAgentConfig
@@ -52,6 +53,8 @@ class EdgeState:
     """The mapped ports that such a rule had first. It gets them whenever it exists."""
     sources: Mapping[str, SourceHistory] = field(default_factory=dict)
     """For each gateway whose source address has changed."""
+    public_ports: Mapping[str, PortProof] | None = None
+    """What the outside check has found; None until it first runs."""
 
 
 def with_tunnel_config(state: EdgeState, tunnel_config: TunnelConfig, groups: frozenset[str]) -> EdgeState:

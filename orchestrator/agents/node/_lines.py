@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 
 from dataplane.errors import DataplaneError
 from dataplane.host.sockets import ephemeral_ports
-from dataplane.wireguard._line_probes import NewFlow, Request, RequestListener
+from dataplane.wireguard._line_probes import NewFlow, Request, request_listener
 from dataplane.wireguard._raw_udp import Peer
 from dataplane.wireguard._relay import Relay
 from dataplane.wireguard.port import WireGuard
@@ -39,7 +39,7 @@ class LineChanges(Controller):
         """Requests come from a tunnel's `probe_source`. `after_move` takes other lasting flows to the new line."""
         self._probe_source, self._after_move = probe_source, after_move
         self._runtime, self._tunnels, self._wireguard = runtime, tunnels, wireguard
-        self._listener = RequestListener(responder, self._on_request)
+        self._listener = request_listener(responder, self._on_request)
         self._requests = asyncio.Queue[tuple[str, Tunnel, Request]]()
         self._running = Counter[str]()
         self._errors: dict[str, str] = {}

@@ -67,10 +67,6 @@ def report(
             print(f"Backup: {backups}. It returns to {first} after a hold-down of at least {group.failback_delay_s} s.")
         if result.keeps_connections:
             print(f"Connections survive a failover, through {', '.join(spec.session_addresses)}.")
-    for address in dict.fromkeys(each.address for spec, _ in served for each in spec.port_mappings):
-        extra = address and address not in own
-        provider = f"delivers {address} to the server" if extra else "lets this traffic reach the server"
-        print(f"Not checked: that your provider {provider}.")
     for reason in dict.fromkeys(reason for _, result in served for reason in result.reasons):
         print(f"warning: {reason}", file=sys.stderr)
     if failed := [(spec, result) for spec, result in results if result.state is not State.SERVED]:

@@ -35,8 +35,9 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
 from orchestrator.status._resets import MAX_PORTS, Site, describe
 from orchestrator.status.document import PoolStatus, Status
+from orchestrator.status.outside import is_unreached
 from orchestrator.status.shards import by_shard
-from orchestrator.verify import clients, drill
+from orchestrator.verify import drill, outside
 from orchestrator.verify.application import Protocol
 from orchestrator.verify.datapath import ECHO_PORT, run_site_tests
 from orchestrator.verify.failover import FailoverTest
@@ -188,9 +189,6 @@ def failover(
     print(f"{passed if good else 'FAILED'} in {took_s:.0f} s", flush=True)
     if good and not unplanned:
         print_progress("These were planned moves. To test a sudden power cut too, repeat this with --unplanned.")
-    if any(map(clients.is_edge_of, pools)):
-        note = "A test on the edge cannot see your provider's firewall or routing: also connect once from outside."
-        print_progress(note)
     write(junit, drill.junit(test.steps, took_s))
     if not good:
         raise typer.Exit(1)
@@ -214,6 +212,9 @@ def _testable_pools(test: FailoverTest, status: Status, names: list[str], *, nam
     """
     pools, skipped, refused = list[PoolStatus](), dict[str, str](), list[str]()
     for pool in (each for each in status["pools"] if each["name"] in names):
+        if is_unreached(status, pool):
+            refused.append(f"pool {pool['name']} is not reached from outside ({next(outside.failures(status, pool))})")
+            continue
         blocker = find_obstacle(pool, status["gateways"])
         if blocker is not None and blocker.kind is ObstacleKind.TRANSIENT and not named and not refused:
             later = _await_standby(test.env, test.config, pool["name"])

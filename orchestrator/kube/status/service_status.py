@@ -21,7 +21,7 @@ from orchestrator.store.cache import StoreCache
 
 SERVED_REASON = "Served"
 """The reason of a condition that is true."""
-_DECLINED = {"in-use": "PortInUse", "uplink": "NoPublicAddress"}
+_DECLINED = {"in-use": "PortInUse", "uplink": "NoPublicAddress", "blocked": "PortBlocked"}
 
 
 def public_address(pool: PoolSpec | None, group: EdgeGatewaySpec | None) -> str:

@@ -12,6 +12,7 @@ from fsm._problems import FaultKind, Level
 from fsm._reasons import FILTERS_PENDING
 from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
+from fsm.health.outside import Outside
 from fsm.records import HealthCheck, PathFault, PoolSpec
 from fsm.records._backends import ON_BACKUP
 from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortMapping
@@ -19,6 +20,7 @@ from fsm.types import CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotRea
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
+from orchestrator.status import outside
 from orchestrator.status._name_status import NameStatus
 from orchestrator.status._optional import is_off
 from orchestrator.status._resets import SESSION_FAULTS
@@ -108,6 +110,7 @@ def outcome(status: Status, spec: PoolSpec) -> Outcome:
 def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: PoolSpec) -> Outcome:
     """Return the outcome for the clients of `pool`, which is either `whole` or one of its shards."""
     edges = [x | {"faults": _faults(x, spec)} for x in status["edges"] if x["group"] == spec.gateway_ref]
+    edges = [x | {"faults": [f for f in x["faults"] if not outside.is_accepted(status, x["name"], f)]} for x in edges]
     gateways = [x | {"faults": _faults(x, spec)} for x in status["gateways"] if x["group"] == spec.gateway_ref]
     allowed = pool.get("allowed_gateways")
     gateways = [x for x in gateways if allowed is None or x["name"] in (*allowed, pool["owner"])]
@@ -120,6 +123,7 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
     on_path = {pool["owner"], *(edge["name"] for edge in edges)}
     refusals = (host for host, x in faults if x["kind"] == FaultKind.RULES_REFUSED and x["prefixes"])
     is_refused = not on_path.isdisjoint(refusals)
+    is_untried = outside.is_awaited(status, whole, [Outside.UNTRIED], left_out)
     is_closed = is_refused and overall["word"] == Level.OUTAGE
     if check == Probe.FAILING or is_closed or any(h in on_path and _is_fatal(f) for h, f in faults):
         state = State.DOWN
@@ -127,8 +131,10 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
         confirmed = check in (Probe.PASSING, UNCHECKED, UNPROVEN) and all(edge["agent"] == "fresh" for edge in edges)
         confirmed &= allowed is None or pool["owner"] in allowed
         confirmed &= not is_refused and not any(each["type"] == FILTERS_PENDING for each in pool["conditions"])
+        confirmed &= not is_untried
         state = State.SERVED if confirmed and overall["word"] in (Level.OK, Level.DEGRADED) else State.PENDING
-    reasons = tuple(overall["reasons"]) or (() if state is State.SERVED else (overall["text"],))
+    waiting = "the gateways have yet to reach it from outside" if is_untried else overall["text"]
+    reasons = tuple(overall["reasons"]) or (() if state is State.SERVED else (waiting,))
     absent = next((condition["message"] for condition in pool["conditions"] if condition["type"] == SERVICE_ABSENT), "")
     settling = any(
         gateway_problem(gateway) and gateway.get("not_ready_codes") == [NotReady.PROBES_SETTLING]
@@ -138,6 +144,8 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
     unprotected |= any(fault["kind"] in (*SESSION_FAULTS, FaultKind.RULES_REFUSED) for _, fault in faults)
     keeps = bool(pool.get("session_addresses")) and not unprotected
     notes = tuple(x["message"] for x in pool["conditions"] if x["type"] in (SERVICE_UNPROVEN, CHECK_BACKED_OFF))
+    if outside.is_unproven_outside(whole):
+        notes += (outside.UNPROVEN_NOTE,)
     failing, unproven = check == Probe.FAILING, check == UNPROVEN
     return Outcome(
         state,
@@ -158,7 +166,7 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
 
 
 def _is_fatal(fault: FaultStatus) -> bool:
-    return fault["certain"] or fault["kind"] == "dropped"
+    return fault["certain"] or fault["kind"] in (FaultKind.DROPPED, FaultKind.BLOCKED)
 
 
 def _left_out(status: Status, edges: Sequence[EdgeStatus], spec: PoolSpec) -> frozenset[str]:
