@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import TypeVar
 
-from dataplane.model import Address, KernelState
+from dataplane.model import Address, KernelState, Route
 from dataplane.nft.rules import parts_of, ruleset_of
 from fsm.keys import DesiredKey
 from fsm.records import PathFault, Precondition, TunnelConfig
@@ -125,13 +125,13 @@ def merge_desired(states: Mapping[str, DesiredState]) -> tuple[DesiredState, dic
     resolver = _ConflictResolver()
     kernels = {controller: part.kernel for controller, part in states.items()}
     links = resolver.resolve("interface", {c: ((x.name, x) for x in k.links) for c, k in kernels.items()})
-    routes = resolver.resolve("route", {c: ((r.key, r) for r in k.routes) for c, k in kernels.items()})
+    routes = _merge_routes(states, resolver)
     rules = resolver.resolve("rule", {c: ((replace(r, table=0), r) for r in k.rules) for c, k in kernels.items()})
     sysctls = resolver.resolve("sysctl", {c: ((s[0], s) for s in k.sysctls.items()) for c, k in kernels.items()})
     kernel = KernelState(
         links=frozenset(links),
         addresses=frozenset(address for kernel in kernels.values() for address in kernel.addresses),
-        routes=frozenset(routes),
+        routes=routes,
         rules=frozenset(rules),
         sysctls=dict(sysctls),
         nft=nft,
@@ -146,6 +146,15 @@ def merge_desired(states: Mapping[str, DesiredState]) -> tuple[DesiredState, dic
         is_complete=all(part.is_complete for part in parts),
     )
     return merged, resolver.conflicts | conflicts
+
+
+def _merge_routes(states: Mapping[str, DesiredState], resolver: "_ConflictResolver") -> frozenset[Route]:
+    """Controllers that each have their own tables cannot conflict, which spares comparing thousands of routes."""
+    parts = {controller: part for controller, part in states.items() if part.kernel.routes}
+    tables = [table for part in parts.values() for table in part.tables]
+    if all(part.tables for part in parts.values()) and len(tables) == len(set(tables)):
+        return frozenset[Route]().union(*(part.kernel.routes for part in parts.values()))
+    return frozenset(resolver.resolve("route", {c: ((r.key, r) for r in s.kernel.routes) for c, s in parts.items()}))
 
 
 @lru_cache(maxsize=1)  # a pool move changes routes, and leaves the rules as they are
