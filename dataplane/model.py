@@ -192,6 +192,8 @@ class Link:
     """Read only: the routing table, if the interface is a VRF."""
     group: int | None = field(default=None, compare=False)
     """Read only: the interface group, if it is known."""
+    mac: str = field(default="", compare=False)
+    """Read only: the MAC address, if the interface is a bridge."""
 
     @property
     def ours(self) -> bool:

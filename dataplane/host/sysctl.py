@@ -18,6 +18,7 @@ _PROC_SYS = Path("/proc/sys")
 NET = _PROC_SYS / "net"
 IPV4_FORWARDING = "net.ipv4.ip_forward"
 IPV6_FORWARDING = "net.ipv6.conf.all.forwarding"
+FORWARDING = {4: IPV4_FORWARDING, 6: IPV6_FORWARDING}
 IPVS_REROUTE = "net.ipv4.vs.snat_reroute"
 """Whether IPVS reroutes a reply after rewriting its source. Exists only while the ip_vs module is loaded."""
 _REDIRECTS = "net.ipv4.conf.all.accept_redirects"
@@ -109,6 +110,10 @@ class Sysctls:
             if IPV4_FORWARDING in changing:
                 changing |= self.read([_REDIRECTS])
             self._store.remember(changing)
+
+    def originals(self) -> dict[str, str]:
+        """Return the saved original values. Raises SysctlStoreError."""
+        return self._store.values() if self._store is not None else {}
 
     def restore(self) -> dict[str, str]:
         """Restore and return the saved original values, then clear the store.

@@ -42,7 +42,7 @@ _IFF_UP = 0x1
 _IFLA_IFNAME, _IFLA_MTU, _IFLA_LINKINFO, _IFLA_IFALIAS, _IFLA_INFO_KIND = 3, 4, 18, 20, 1
 _IFLA_MASTER, _IFLA_INFO_DATA, _IFLA_VRF_TABLE = 10, 2, 1
 _IFA_ADDRESS, _IFA_LOCAL = 1, 2
-_IFLA_GROUP = 27
+_IFLA_ADDRESS, _IFLA_GROUP = 1, 27
 _TUN_KINDS = ("tun", "wireguard")
 _UNSPECIFIED: dict[int, str] = {socket.AF_INET: "0.0.0.0", socket.AF_INET6: "::"}
 
@@ -224,6 +224,7 @@ def _link(body: bytes) -> tuple[int, Link, int]:
         up=bool(flags & _IFF_UP),
         group=_number(attrs[_IFLA_GROUP]) if _IFLA_GROUP in attrs else None,
         vrf_table=_number(vrf[_IFLA_VRF_TABLE]) if _IFLA_VRF_TABLE in vrf else 0,
+        mac=attrs.get(_IFLA_ADDRESS, b"").hex(":") if kind == "bridge" else "",
     )
     return index, link, _number(attrs[_IFLA_MASTER]) if _IFLA_MASTER in attrs else 0
 

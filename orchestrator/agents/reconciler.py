@@ -1,7 +1,7 @@
 """Reads the kernel state, compares it with the controllers' desired state and applies the difference."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 
 from dataplane.diff import DeleteLink, DeleteRoute, DeleteRule, Op, diff
@@ -33,6 +33,8 @@ class Reconciler:
         self._ruleset: str | None = None
         self.before_table: Callable[[], Awaitable[None]] | None = None
         """Writes the filters in another table without which the nft table must not be written."""
+        self.before_sysctls: Callable[[Collection[str]], Awaitable[None]] | None = None
+        """Writes the filters without which these sysctls must not be changed. Raises DataplaneError."""
         self.load_table: Callable[[], Awaitable[bool]] | None = None
         """Loads the desired nft table in place of `kernel.nft.ensure`, and may reduce the desired state to do so."""
         self.repairs = 0
@@ -161,6 +163,11 @@ class Reconciler:
             desired = self._desired_state().kernel.sysctls
             actual = self._kernel.sysctls.read(desired)
             names = {name for name in actual if actual[name] != desired[name]}
+            try:
+                if names and self.before_sysctls is not None:
+                    await self.before_sysctls(names)
+            except DataplaneError as error:
+                return [error]
             if names <= self._saved_sysctls:
                 return []
             save = asyncio.to_thread(self._kernel.sysctls.save_originals, desired)

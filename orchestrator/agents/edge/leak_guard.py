@@ -38,4 +38,4 @@ def leak_guard(
 
 def is_diverting(rule: Rule) -> bool:
     """Return whether `rule` is one of those that must exist only while the table marks their pool."""
-    return rule.ours and rule.priority == _DIVERT
+    return rule.ours and rule.priority == _DIVERT and rule.source is not None

@@ -11,6 +11,7 @@ from typing import Any
 
 from dataplane.conntrack import query
 from dataplane.errors import DataplaneError
+from dataplane.host.interfaces import GUEST_PREFIXES
 from dataplane.host.networks import routers
 from dataplane.host.programs import run
 from dataplane.host.sysctl import Sysctls
@@ -22,8 +23,6 @@ Link = dict[str, Any]
 """An interface as `ip -json -details address` prints it."""
 
 _TUNNELS = ("tun", "wireguard", "vxlan", "geneve", "gretap", "ip6gretap")
-_GUEST_NAME = re.compile(r"veth|lxc|cali|fwpr|v[bez]-|vboxnet|vmnet")
-"""The host's ends of links to guests. The kind does not tell, because a container's own eth0 is a veth too."""
 _SOURCE_NAT = re.compile(r'\b(masquerade|snat|xt target "?(MASQUERADE|SNAT))\b')
 _SRC_NAT_STATUS, _MAX_FLOWS = 0x10, 5000
 
@@ -77,7 +76,7 @@ def _is_physical(link: Link, links: Sequence[Link]) -> bool:
         return any(_is_physical(port, links) for port in links if port.get("master") == link["ifname"])
     if _kind(link) in ("vlan", "macvlan", "ipvlan") and "link" in link:
         return any(_is_physical(lower, links) for lower in links if lower["ifname"] == link["link"])
-    return not (_is_tunnel(link) or _kind(link) == "dummy" or _GUEST_NAME.match(link["ifname"]))
+    return not (_is_tunnel(link) or _kind(link) == "dummy" or link["ifname"].startswith(GUEST_PREFIXES))
 
 
 async def _translated(uplink: Network, others: Sequence[Network]) -> set[Network]:
