@@ -14,9 +14,12 @@ from typing import Any
 import structlog
 
 from dataplane.host import atomic_file
+from orchestrator.config.files import load
+from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.pod import NodeFiles, own_egress
 from orchestrator.config.problems import ConfigError
 from orchestrator.daemon.hardening import NODE, harden
+from orchestrator.wiring import pod_isolation
 from orchestrator.wiring.pod import supervise_agent
 from orchestrator.wiring.supervisor import STOP
 
@@ -34,13 +37,13 @@ def run(text: bytes, config_file: Path, node: NodeFiles, per_node: Path, own: di
 
     Raises InstanceError if the host has an agent of its own.
     """
-    arguments = json.loads(text), config_file, per_node, own
+    arguments = json.loads(text), config_file, node, per_node, own
     follower = threading.Thread(target=_follow, args=arguments, name="per-node values", daemon=True)
     return supervise_agent(text, config_file, node, follower.start)[0]
 
 
-def _follow(settings: dict[str, Any], config_file: Path, per_node: Path, own: dict[str, Any]) -> None:
-    """Write each new list of tenants into the agent's file; the agent validates and applies it.
+def _follow(settings: dict[str, Any], config_file: Path, node: NodeFiles, per_node: Path, own: dict[str, Any]) -> None:
+    """Write each new list of tenants into the file that the agent follows, and a valid one's tables for the next boot.
 
     Any other change ends the container, which the kubelet then starts again. The shared settings are not followed,
     because a rolling update applies those to a few nodes at a time.
@@ -58,8 +61,12 @@ def _follow(settings: dict[str, Any], config_file: Path, per_node: Path, own: di
                 return
             settings["egress"]["tenants"] = new.get("tenants", [])
             atomic_file.write(config_file, json.dumps(settings, indent=1).encode())
-            applied, last_error = content, ""
+            applied = content
+            if egress := load(config_file, NodeAgentConfig).egress:
+                pod_isolation.save_tables(node, (tenant.table for tenant in egress.tenants))
+            last_error = ""
         except (ConfigError, OSError) as error:
+            applied = b"" if isinstance(error, OSError) else applied
             if str(error) != last_error:
                 log.warning("the list of tenants stays as it is", error=str(error))
             last_error = str(error)

@@ -14,7 +14,7 @@ from orchestrator.daemon import _renewal_state
 from orchestrator.daemon.network_lock import lock_network
 from orchestrator.daemon.process import DONE, run
 from orchestrator.store import known_members
-from orchestrator.wiring import cleanup
+from orchestrator.wiring import cleanup, pod_isolation
 
 
 def purge(node: NodeFiles) -> int:
@@ -48,6 +48,7 @@ def remove_all(node: NodeFiles) -> int:
         for path in (config.wireguard.private_key_file, *state_files):
             path.unlink(missing_ok=True)
         node.saved_config.unlink()
+    pod_isolation.remove(node)
     if not any(node.certificates.glob("*.yaml")):  # otherwise an orchestrator or the CLI on the host may use them
         _remove_login(node.certificates)
     for folder in (node.state, node.certificates):

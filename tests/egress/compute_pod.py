@@ -86,9 +86,10 @@ def main() -> None:
         DemoRunner(lab, print_line).wait_settled()
         reach("the pod is ready and its tenant online", lambda: " 200 " in ready() and online())
         reach("the probes' interface", lambda: "probe-bgplb" in lab.run_on(NODE, "ip", "link"))
+        at_boot = lab.path_in(NODE, "/run/host/var/lib/bgplb/tenant-routes")
         write(tenants=own["tenants"] * 2)
         reach("an invalid list is reported", lambda: "egress.tenants[2].table" in ready())
-        assert online()
+        assert online() and at_boot.read_text().count("table 1002 ") == 2
         write(tenants=[])
         reach(
             "the tenants are removed",
@@ -96,6 +97,7 @@ def main() -> None:
         )
         reach("the probes have stopped", lambda: "probe-bgplb" not in lab.run_on(NODE, "ip", "link"))
         assert "4278198272" in lab.run_on(NODE, "ip", "route", "show", "table", "1001") and not online()
+        assert at_boot.read_text() == ""
         write()
         reach("the tenants are back", lambda: " 200 " in ready() and online())
         reach("the probes are back", lambda: "probe-bgplb" in lab.run_on(NODE, "ip", "link"))

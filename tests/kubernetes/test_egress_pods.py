@@ -94,6 +94,10 @@ def test_compute_pods_have_no_bird_tunnel_device_or_token() -> None:
         "readOnlyRootFilesystem": True,
         "capabilities": {"drop": ["ALL"], "add": ["NET_ADMIN", "NET_RAW", "SYS_ADMIN"]},
     }
+    (prepare,) = spec["initContainers"]
+    assert prepare["command"][-1] == "--compute"
+    assert prepare["volumeMounts"][0] == {"name": "host-etc", "mountPath": "/host/etc"}, "for the unit"
+    assert "host-etc" not in str(spec["containers"])
     assert spec["automountServiceAccountToken"] is False
     assert "/dev/net/tun" not in str(spec)
 

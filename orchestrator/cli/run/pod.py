@@ -80,7 +80,10 @@ def _run_compute(
 
 
 @app.command("prepare")
-def prepare(host: HostOption = _HOST) -> None:
+def prepare(
+    host: HostOption = _HOST,
+    compute: Annotated[bool, typer.Option("--compute", help="Also install the unit that isolates tenants.")] = False,
+) -> None:
     """Refuse a node whose host has an agent, and copy an earlier login from /etc/bgplb to /var/lib/bgplb/pki.
 
     \b
@@ -91,7 +94,11 @@ def prepare(host: HostOption = _HOST) -> None:
     from orchestrator.wiring import pod_prepare
 
     with _logged("pod", "prepare"):
-        pod_prepare.prepare(NodeFiles(host.absolute()))
+        pod_prepare.prepare(node := NodeFiles(host.absolute()))
+        if compute:
+            from orchestrator.wiring import pod_isolation
+
+            pod_isolation.install_unit(node)
 
 
 @app.command("bird")

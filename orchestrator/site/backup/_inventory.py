@@ -48,9 +48,10 @@ LOCAL_FILES = (
 )
 """Within the configuration directory."""
 STATE_FILES = (
-    *("instance", "wireguard.key", "sysctls.json", "store.json", "etcd-members", "etcd-members-removed"),
+    *("instance", "wireguard.key", "sysctls.json", "routing.json", "store.json"),
+    *("etcd-members", "etcd-members-removed"),
     *("edge.json", "edge.journal", "list-*.json", "servers.json", "notifications.json"),
-    *("node.json", "egress.json", "translations", "backend-devices.json"),
+    *("node.json", "egress.json", "tenant-routes", "translations", "backend-devices.json"),
 )
 """Within a daemon's state directory. No backup has these, so a new server must work without them."""
 REBUILT_SETTINGS = ("socket", "config_dir", "private_key_file", "state_dir", "run_dir", "net_sysctl_dir")

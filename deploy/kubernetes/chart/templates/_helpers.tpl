@@ -81,13 +81,15 @@ applied by a tool that would start the hooks at once. */}}
 {{- else if lookup "v1" "Namespace" "" "kube-system" }}true{{ end }}
 {{- end }}
 
-{{- /* The init container of the pods that use a node's certificates. Arguments: the context, and their volume. */}}
+{{- /* The init container of the pods that use a node's certificates. Arguments: the context, "compute" if it
+writes the unit that isolates tenants, and their volume. */}}
 {{- define "bgplb.prepare" }}
 {{- $values := include "bgplb.values" (first .) | fromYaml }}
+{{- $compute := has "compute" (rest .) }}
         - name: prepare
           image: {{ $values.image | quote }}
           {{- include "bgplb.fields" (list 10 (dict "imagePullPolicy" $values.imagePullPolicy "resources" $values.enrolmentResources)) }}
-          command: [bgplb, node-agent, pod, prepare]
+          command: [bgplb, node-agent, pod, prepare{{ if $compute }}, --compute{{ end }}]
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             runAsUser: 0
@@ -96,7 +98,7 @@ applied by a tool that would start the hooks at once. */}}
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           volumeMounts:
-            - {name: host-etc, mountPath: /host/etc, readOnly: true}
+            - {name: host-etc, mountPath: /host/etc{{ if not $compute }}, readOnly: true{{ end }}}
             - {name: {{ last . }}, mountPath: /host/var/lib/bgplb/pki}
 {{- end }}
 

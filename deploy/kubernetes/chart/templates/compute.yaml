@@ -51,7 +51,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
         seLinuxOptions: {type: spc_t}  # the default type may not write the host's files
       initContainers:
-        {{- include "bgplb.prepare" (list . "certificates") }}
+        {{- include "bgplb.prepare" (list . "compute" "certificates") }}
       containers:
         - name: agent
           image: {{ .Values.image | quote }}
