@@ -18,6 +18,8 @@ from fsm.records.outbound import INTERNAL_NETWORKS
 POD_ZONE = Zone.PODS
 NOT_ROUTED = ("224.0.0.0/3", "fe80::/10", "ff00::/8")
 """Multicast, broadcast and link-local destinations. With br_netfilter, a pod bridge passes them to these hooks."""
+NO_HOPS = ("0.0.0.0", "::")  # noqa: S104 - not bound
+"""The `next_hop` of pods in an IP version that their pool lacks."""
 _ACCEPT: Json = {"accept": None}
 _DROP: list[Json] = [{"counter": None}, {"drop": None}]
 _ORIGINAL = is_({"ct": {"key": "direction"}}, "original")
@@ -34,6 +36,11 @@ class PodGroup:
     """This node has the session address, so the traffic goes straight into its tunnel."""
 
     @property
+    def is_refused(self) -> bool:
+        """Whether the pods get no way to the internet. They keep the node's specific routes, such as to other pods."""
+        return self.next_hop in NO_HOPS
+
+    @property
     def usual_route(self) -> list[str]:
         """The destinations that are not steered."""
         return _of_version(self.next_hop, (*INTERNAL_NETWORKS, *NOT_ROUTED, *self.excluded))
@@ -48,9 +55,10 @@ def pod_rules(groups: Sequence[PodGroup], mask: int, pool_prefixes: Sequence[str
     """Render the rules. `pool_prefixes` are those of all pools on a gateway, and None on a worker."""
     if not groups:
         return None
-    routed = [group for group in groups if not group.held]
+    steered = [group for group in groups if not group.is_refused]
+    routed = [group for group in steered if not group.held]
     zones = [_zone(group, pool_prefixes) for group in routed] if pool_prefixes is not None else []
-    clashes = [_clash(group) for group in groups] if pool_prefixes is not None else []
+    clashes = [_clash(group) for group in steered] if pool_prefixes is not None else []
     return ruleset_of(
         [
             chain("pods_zone", "filter", "prerouting", Priority.ZONES),
@@ -62,7 +70,7 @@ def pod_rules(groups: Sequence[PodGroup], mask: int, pool_prefixes: Sequence[str
             *rules("pods_zone", zones),
             *rules("pods_mark", [rule for group in groups for rule in _marks(group, mask)]),
             *rules("pods_nat", map(_keep_source, routed)),
-            *rules("pods_guard", [*clashes, *(rule for group in groups for rule in _guard(group))]),
+            *rules("pods_guard", [*clashes, *(rule for group in steered for rule in _guard(group))]),
         ],
     )
 

@@ -22,6 +22,8 @@ class SourceNat:
     """The source is on the gateways' LAN and has its own route to the pool, unlike a pod."""
     node: str = ""
     """The Kubernetes node of a pod."""
+    refused: str = ""
+    """The pod's address of the other IP version, if the pool cannot serve that. It must not reach the internet."""
 
     @property
     def version(self) -> int:

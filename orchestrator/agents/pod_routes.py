@@ -4,7 +4,8 @@ The rules discard what nftables has not marked, and nftables drops what takes an
 line if another program flushes either. In order of priority:
 
     to INTERNAL goto END; fwmark USUAL goto END
-    from POD fwmark OUTBOUND lookup TABLE    the tunnel, or the session address as next hop
+    from POD lookup main suppress_prefixlength 7    only in an IP version that is refused
+    from POD fwmark OUTBOUND lookup TABLE    the tunnel, the session address as next hop, or unreachable
     from POD lookup SINK                     IPv4 only
     from POD blackhole
     END: nop
@@ -16,11 +17,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_interface
 
-from dataplane.model import ADDRESS_HOLDER, KernelState, Link, Route, Rule, canonical
-from dataplane.nft.pod_outbound import PodGroup, pod_marks
+from dataplane.model import ADDRESS_HOLDER, TABLE_MAIN, KernelState, Link, Route, Rule, canonical
+from dataplane.nft.pod_outbound import NO_HOPS, PodGroup, pod_marks
 from fsm._numbers import RouteTable
 from fsm.records.outbound import INTERNAL_NETWORKS
 
+_MIN_CLUSTER_PREFIX_LENGTH = 8
+"""A shorter route leads to the internet."""
 _BYPASSING = {"cilium_host": "Cilium", "bpfin.cali": "Calico's eBPF data plane"}
 """CNI plugins that can route and masquerade in eBPF, by one of their interfaces."""
 
@@ -39,6 +42,11 @@ def by_next_hop(addresses: Iterable[str], next_hops: Sequence[str], excluded: Se
     for hop in map(ip_address, next_hops):
         if same := tuple(str(each) for each in parsed if each.version == hop.version):
             yield PodGroup(same, str(hop), tuple(canonical(each)[0] for each in excluded))
+
+
+def refusing(addresses: Iterable[str], excluded: Sequence[str]) -> Iterator[PodGroup]:
+    """Group the addresses that must not reach the internet. Empty ones are skipped."""
+    return by_next_hop(filter(None, addresses), NO_HOPS, excluded)
 
 
 def lan_device(host: KernelState, next_hop: str) -> str:
@@ -63,13 +71,18 @@ def routing(
         rules |= {Rule(family, exempt, 0, fwmark=usual, fwmask=mask, goto=end), Rule(family, end, 0)}
         for pod in group.addresses:
             rules.add(Rule(family, block, 0, source=pod, blackhole=True))
+            if group.is_refused:
+                rules.add(Rule(family, exempt, TABLE_MAIN, source=pod, min_prefix_length=_MIN_CLUSTER_PREFIX_LENGTH))
             if table:
                 rules.add(Rule(family, steer, table, source=pod, fwmark=outbound, fwmask=mask))
             if family == "ipv4":
                 rules.add(Rule(family, sink, numbers.sink, source=pod))
                 routes.add(Route("0.0.0.0/0", numbers.sink, "lo"))
-        if not group.held and (device := lan_device(host, group.next_hop)):
-            routes.add(Route("0.0.0.0/0" if family == "ipv4" else "::/0", table, device, group.next_hop))
+        default = "0.0.0.0/0" if family == "ipv4" else "::/0"
+        if group.is_refused:
+            routes.add(Route(default, table, kind="unreachable"))
+        elif not group.held and (device := lan_device(host, group.next_hop)):
+            routes.add(Route(default, table, device, group.next_hop))
     return KernelState(routes=frozenset(routes), rules=frozenset(rules))
 
 
@@ -99,7 +112,7 @@ def obstacles(
     for link in host.links if groups else ():
         if link.name in _BYPASSING:
             yield f"{_BYPASSING[link.name]} may route pods past the rules for outbound traffic", "see docs/cni.md"
-    lans = {group.next_hop: lan_device(host, group.next_hop) for group in groups}
+    lans = {group.next_hop: lan_device(host, group.next_hop) for group in groups if not group.is_refused}
     for hop in (hop for hop, device in lans.items() if not device):
         yield f"the session address {hop} is on none of this node's subnets", "run the pod on the gateways' LAN"
     # Replies come from the owner by the cluster's pod network: over the LAN, or through an overlay.

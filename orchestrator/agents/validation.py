@@ -219,6 +219,8 @@ def _check_outbound(pool: EdgePool | NodePool) -> None:
         raise ValueError(f"it has more than {MAX_SOURCES} outbound sources or excluded destinations")
     for each in pool.outbound:
         _check_source_nat(each, needs_address=True)
+        if each.refused:
+            _check_plain_address(each.refused)
     for prefix in pool.outbound_excluded:
         _check_plain_prefix(prefix)
     for address in pool.next_hops:

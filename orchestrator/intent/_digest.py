@@ -15,6 +15,7 @@ _NEWER_DEFAULTS = (
     b',"cordoned":{},"nodes_not_ready":[]',
     b',"pods":null',
     b',"label":""',
+    b',"refused":""',
     b',"max_mtu":0',
     b',"sources":[]}',
     b',"outbound":null',

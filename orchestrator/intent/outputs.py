@@ -64,6 +64,9 @@ class OutboundPod(Manifest):
 
     address: str = setting(..., "One of its addresses", allowed="an IP address", max_length=45)
     node: str = setting(..., "Its node", allowed=NODE_NAME_RULE, max_length=253)
+    refused: str | None = setting(
+        None, "Its address of the IP version that the pool lacks", allowed="an IP address", max_length=45
+    )
 
 
 class OutboundStatus(Manifest):

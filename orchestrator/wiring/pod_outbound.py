@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from dataplane.errors import DataplaneError
 from dataplane.nft.pod_outbound import PodGroup
 from fsm.ports import Clock
-from orchestrator.agents.pod_routes import by_next_hop
+from orchestrator.agents.pod_routes import by_next_hop, refusing
 from orchestrator.agents.worker import WorkerPods
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.http import HttpServer
@@ -34,6 +34,7 @@ _DAEMON_SETS = Resource("apps/v1", "DaemonSet", "daemonsets", AGENT_NAMESPACE)
 class _Pod(msgspec.Struct, frozen=True):
     address: str
     node: str
+    refused: str = ""
 
 
 class _Outbound(msgspec.Struct, frozen=True, rename="camel"):
@@ -107,8 +108,9 @@ class OutboundAgent:
 def _groups(pools: Iterable[tuple[tuple[str, str], _Object]], node: str) -> Iterator[PodGroup]:
     for _, pool in sorted(pools, key=lambda item: item[0]):
         outbound = pool.status.outbound
-        own = (pod.address for pod in outbound.pods if pod.node == node)
-        yield from by_next_hop(own, outbound.next_hops, outbound.excluded)
+        own = [pod for pod in outbound.pods if pod.node == node]
+        yield from by_next_hop((pod.address for pod in own), outbound.next_hops, outbound.excluded)
+        yield from refusing((pod.refused for pod in own), outbound.excluded)
 
 
 async def main(node: str, listen: str, kubeconfig: Path | None, group: str) -> int:

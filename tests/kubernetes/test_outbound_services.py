@@ -91,6 +91,17 @@ def test_the_annotation_can_name_one_ip_version():
     assert leader.reasons() == {}
 
 
+def test_an_ip_version_that_the_pool_lacks_is_refused_unless_the_annotation_names_the_other():
+    both = pod("both", "10.244.1.5 fd10:244::5", "worker")
+    for value, expected in (("true", {"refused": "fd10:244::5"}), ("IPv4", {})):
+        leader = Leader(OPEN)
+        observe(leader, [service(value=value)], [both, agent("worker")])
+        assert leader.reasons() == {}
+        assert worker_status(leader.stored["web"], ())["pods"] == [
+            {"address": "10.244.1.5", "node": "worker"} | expected
+        ]
+
+
 def test_a_pod_of_two_services_leaves_from_the_older_one():
     services = [service("a", "10.79.0.2", second=1), service("b")]
     for order in (services, services[::-1]):

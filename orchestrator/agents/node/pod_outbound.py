@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from dataplane.conntrack.pods import copy_to_pod_zone
 from dataplane.model import POD_RULES, KernelState
-from dataplane.nft.pod_outbound import PodGroup, pod_marks, pod_rules
+from dataplane.nft.pod_outbound import NO_HOPS, PodGroup, pod_marks, pod_rules
 from dataplane.rtnetlink.lookup import Hop, RouteLookup
 from fsm._numbers import RouteTable, table_overlap
 from fsm._problems import FaultKind
@@ -81,14 +81,16 @@ class GatewayPods(Controller):
 
     def _local(self) -> Iterator[PodGroup]:
         for _, pool in sorted(self._gateway.state.pools.items()):
-            own = (each.source.partition("/")[0] for each in pool.outbound if each.node == self._config.name)
-            yield from pod_routes.by_next_hop(own, pool.floating_addresses, pool.outbound_excluded)
+            own = [each for each in pool.outbound if each.node == self._config.name]
+            addresses = (each.source.partition("/")[0] for each in own)
+            yield from pod_routes.by_next_hop(addresses, pool.floating_addresses, pool.outbound_excluded)
+            yield from pod_routes.refusing((each.refused for each in own), pool.outbound_excluded)
 
     def _route(self, address: str) -> Hop | None:
         return self._lookup.route("::" if ":" in address else "0.0.0.0", address, 0)  # noqa: S104 - not bound
 
     def _holds(self, address: str) -> bool:
-        hop = self._route(address)
+        hop = None if address in NO_HOPS else self._route(address)
         return hop is not None and hop.local
 
     def _obstacles(self, host: KernelState, remote: Sequence[str], mask: int) -> Iterator[tuple[str, str]]:
@@ -109,7 +111,7 @@ class GatewayPods(Controller):
         return self._desired
 
     async def after_apply(self) -> None:
-        routed = [group for group in self._groups if not group.held]
+        routed = [group for group in self._groups if not (group.held or group.is_refused)]
         with self._runtime.problems.capture("outbound pods"):
             if left := [group for group in routed if group.next_hop not in self._copied]:
                 await asyncio.to_thread(copy_to_pod_zone, left)

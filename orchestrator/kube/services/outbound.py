@@ -1,7 +1,7 @@
 """Chooses the pods whose internet traffic leaves from their Service's address, and explains each refusal. No I/O."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
 
 from fsm.overlap import span
@@ -71,6 +71,8 @@ def assign_sources(
         if unsteered := [node for node in nodes if node not in own and node not in agents]:
             text = f"pods are on {name_list(unsteered)}, where the DaemonSet {AGENT_NAMESPACE}/{AGENT_SET}"
             reasons.append(("OutboundAgentMissing", f"{text} has no ready pod; its log gives the reason"))
+    for listed in result.listed.values():  # another Service may serve a pod's other IP version
+        listed[:] = (replace(each, refused="") if each.refused in taken else each for each in listed)
     return result
 
 
@@ -98,15 +100,17 @@ def _add_pod(
     room = MAX_SOURCES - len(pool.outbound.hosts if pool.outbound else ())
     if pod.host_network:
         yield "OutboundHostNetwork", f"{name} uses the host's network, so its traffic keeps the node's address"
-    for address in pod.addresses:
+    versions = OUTBOUND_VALUES[service.outbound or ""]
+    asked = [each for each in pod.addresses if span(each)[0] in versions and index.has_address(pod, each)]
+    served = {span(each)[0] for each in member.addresses} & {span(each)[0] for each in pool.session_addresses}
+    steerable = [each for each in asked if span(each)[0] in served]
+    refused = next((each for each in asked if each not in steerable), "")
+    for address in steerable or asked:
         version = span(address)[0]
-        if version not in OUTBOUND_VALUES[service.outbound or ""] or not index.has_address(pod, address):
-            continue
         to = next((each for each in member.addresses if span(each)[0] == version), "")
-        if not to or not any(span(each)[0] == version for each in pool.session_addresses):
+        if not steerable:
             lacks = f"EIPPool {pool.name} has no IPv{version} session address" if to else "the Service has none"
-            other = f"to leave IPv{version} on its usual route, set the annotation to IPv{10 - version}"
-            yield "OutboundFamilyMissing", f"{name} has an IPv{version} address, but {lacks}; {other}"
+            yield "OutboundFamilyMissing", f"{name} has an IPv{version} address, but {lacks}"
         elif address in taken and taken[address][1] != to:
             yield "OutboundPodTaken", f"{name} leaves from the address of the older Service {taken[address][0]}"
         elif address not in taken and len(listed) >= room:
@@ -115,13 +119,17 @@ def _add_pod(
             nodes.add(pod.node)
             if address not in taken:
                 taken[address] = service.key, to
-                listed.append(SourceNat(str(ip_network(address)), to, node=pod.node))
+                listed.append(SourceNat(str(ip_network(address)), to, node=pod.node, refused=refused))
 
 
 def worker_status(pool: PoolSpec, gateways: Collection[str]) -> Json:
     """Return the pool's `status.outbound`, from which the outbound agents work; empty if they have nothing to do."""
     elsewhere = (each for each in pool.outbound_sources if each.node and each.node not in gateways)
-    pods = [{"address": each.source.partition("/")[0], "node": each.node} for each in elsewhere]
+    pods = [
+        {"address": each.source.partition("/")[0], "node": each.node}
+        | ({"refused": each.refused} if each.refused else {})
+        for each in elsewhere
+    ]
     if not pods or pool.outbound is None or pool.deleted:
         return {}
     return {"nextHops": list(pool.session_addresses), "excluded": list(pool.outbound.excluded), "pods": pods}

@@ -11,6 +11,7 @@ from dataplane.conntrack.pods import copy_to_pod_zone
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.table import Nft
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
+from orchestrator.agents.pod_routes import refusing
 from orchestrator.agents.worker import MASK, TABLE, WorkerPods
 from tests.contract.kernel.conftest import inside, ip, need, socket_in
 
@@ -120,6 +121,23 @@ async def test_nothing_leaves_when_a_part_is_removed_and_the_next_pass_restores_
         assert site.arrivals() == {}, command
         await site.worker.apply([site.group])
         assert site.arrivals() == {"owner": site.address}, command
+
+
+async def test_a_refused_ip_version_fails_at_once_and_keeps_replies_and_the_clusters_routes(site):
+    assert await site.worker.apply(list(refusing([site.address], ()))) == []
+    assert site.arrivals() == {}
+    client = site.stack.enter_context(socket_in(site.pod, site.family, socket.SOCK_STREAM))
+    client.settimeout(10)
+    with pytest.raises(OSError, match="No route to host|unreachable"):
+        client.connect((site.far, 7))
+    server = site.bind(site.pod, site.address, 80)
+    site.servers["home"].sendto(b"?", (site.address, 80))
+    server.sendto(b"!", received(server, 5))
+    assert received(site.servers["home"], 5)[0] == site.address
+    inside(site.node, "nft", "delete", "table", "inet", TABLE)
+    assert site.arrivals() == {}
+    ip("-n", site.node, "route", "add", site.far, "via", site.group.next_hop)
+    assert list(site.arrivals()) == ["owner"]
 
 
 async def test_obstacles_are_named(site):
