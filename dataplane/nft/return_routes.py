@@ -7,10 +7,11 @@ it works on standbys too, and the holder tests the service's route with a separa
 from collections.abc import Sequence
 from ipaddress import ip_address
 
-from dataplane.nft.matches import address, family, span
-from dataplane.nft.rules import Json, chain, is_, meta, rules, ruleset_of
-from fsm._numbers import Dnat, Snat
+from dataplane.nft.matches import address, family, one_of, span
+from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
+from fsm._numbers import Dnat, Priority, Snat
 from fsm.records.forwarding import Forward
+from fsm.records.outbound import INTERNAL_NETWORKS
 from fsm.records.return_routes import ReturnRoute
 
 _ALIASES = {4: ip_address("169.254.128.1"), 6: ip_address("fd62:6770:6c62:1::1")}
@@ -47,6 +48,21 @@ def return_route_rules(
             *rules("clients_input", unchanged),
         ],
     )
+
+
+def waiting_rules(forwards: Sequence[Forward], probe_device: str) -> str | None:
+    """Render the rules that drop the internet's new connections to `forwards`, whose replies may take the home line."""
+    listed = []
+    for each in forwards:
+        internal = [prefix_of(x) for x in INTERNAL_NETWORKS if (":" in x) == (each.version == 6)]
+        new = [is_({"ct": {"key": "state"}}, "new", "in"), is_(meta("iifname"), probe_device, "!=")]
+        ends = [
+            is_(address(each.version, "saddr"), one_of(internal), "!="),
+            is_(address(each.version, "daddr"), each.to),
+        ]
+        listed.append([*new, *ends, *_connections(each), {"drop": None}])
+    base = chain("clients_waiting", "filter", "forward", Priority.FILTER)
+    return ruleset_of([base], rules("clients_waiting", listed)) if listed else None
 
 
 def _connections(forward: Forward) -> list[Json]:

@@ -30,6 +30,12 @@ class WarningKind(Declaration):
         "the certificate {subject} {expires} on {date}",
         "run 'bgplb renew' there; 'journalctl -u bgplb-renew' shows why the timer did not",
     )
+    OUTBOUND_SCRIPT = _standing(
+        "outbound-script",
+        "An outbound host's script leaves its other IP version on the home line (docs/outbound.md).",
+        "the script on {subject} is outdated: that host's {other} traffic takes the home line",
+        "run on {subject} the script that 'bgplb expose routes {subject}' prints",
+    )
     RENEWAL_OFF = _warning(
         "renewal",
         "A unit that renews certificates is off.",

@@ -21,6 +21,7 @@ from orchestrator.agents.node._closed_ports import ClientErrors
 from orchestrator.agents.node.check_backoff import RateLimits
 from orchestrator.agents.node.client_evidence import ClientEvidence
 from orchestrator.agents.node.service_checks import CheckContext, ForwardCheck, ServiceChecks
+from orchestrator.agents.node.state import NodeState
 from tests.contract.store.clocks import VirtualClock
 from tests.fsm.test_availability import SPEC, gateway
 from tests.shares import first_in_check
@@ -239,7 +240,7 @@ async def test_clients_outrank_the_route_check_which_then_spares_the_port(monkey
     async with running(replace(SSH, masquerade=False, check="Host")) as gw:
         runtime = Mock(clock=gw.clock)
         agent = Mock(runtime=runtime, check_context=gw.context, own_addresses=tuple)
-        agent.state.pools = {"web": replace(gw.pool, next_hops=("192.168.1.200",))}
+        agent.state = NodeState(pools={"web": replace(gw.pool, next_hops=("192.168.1.200",))})
         addresses = Mock(held=lambda: {"192.168.1.200"}, taken=dict)
         routes = return_routes.ReturnRoutes(Mock(allowed_targets=()), agent, addresses)
         await routes.setup()

@@ -1,21 +1,26 @@
 """Keeps the clients' addresses for forwards without masquerading, and checks the routes that LAN hosts need for that.
 
 A missing route is a fault, not a failed health check: no other gateway would do better, so the pool must not move.
+A host without the route would answer from the home address, so a new forward gets no clients until its check passes.
 """
 
 import asyncio
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from ipaddress import ip_network
 from itertools import islice
 from math import inf
 
 from dataplane.model import KernelState
-from dataplane.nft.return_routes import check_alias, return_route_rules
+from dataplane.nft.return_routes import check_alias, return_route_rules, waiting_rules
+from dataplane.nft.rules import joined
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.probe.return_route import RouteResult, check_route
-from fsm._problems import FaultKind
+from fsm._problems import FaultKind, WarningKind
 from fsm.records import PathFault
+from fsm.records._two_way import ScriptCheck
 from fsm.records.forwarding import CHECK_INTERVAL_S, HOST, NO_CHECK, Forward
+from fsm.records.host import HostWarning
 from fsm.records.return_routes import ReturnRoute, direct_forwards, return_routes
 from fsm.targets import Target, permits
 from orchestrator.agents._rules.requests import all_or_nothing
@@ -28,6 +33,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 
 MAX_DETAILED, MAX_PREFIXES = 3, 64
 _PROBE = ProbeNamespace()
+_CURRENT_SCRIPT_INTERVAL_S = 60
 
 
 class ReturnRoutes(Controller):
@@ -44,6 +50,8 @@ class ReturnRoutes(Controller):
         self._desired = DesiredState()
         self._tasks: dict[tuple[ReturnRoute, str], asyncio.Task[None]] = {}
         self._results: dict[ReturnRoute, RouteResult] = {}
+        self._known: set[str] | None = None
+        """The `_name` of each route as of the last pass."""
 
     async def setup(self) -> None:
         self._compute()
@@ -65,14 +73,39 @@ class ReturnRoutes(Controller):
             for route in return_routes(pool.forwards, pool.outbound, pool.floating_addresses)
             if route.host not in own and self._may_check(route)
         }
-        if (inputs := (direct, list(self._routes))) == self._inputs:
+        outbound = {route: address for route, address in self._routes.items() if route.forward is None}
+        self._routes |= {ScriptCheck(x.host, x.next_hop, inverted=True): address for x, address in outbound.items()}
+        self._track_unproven()
+        waiting = [route.forward for route in self._routes if route.forward and self._must_wait(route)]
+        if (inputs := (direct, list(self._routes), waiting)) == self._inputs:
             return False
         before, self._inputs = self._desired, inputs
-        kernel = KernelState(nft=return_route_rules(*inputs, _PROBE.host_device))
+        device = _PROBE.host_device
+        nft = joined(return_route_rules(direct, list(self._routes), device), waiting_rules(waiting, device))
+        kernel = KernelState(nft=nft)
         served = (*(each.address for each in direct), *self._routes.values())
         source = all_or_nothing(kernel, "--keep-client-address", "services may not see their clients", served)
         self._desired = DesiredState(kernel, rules=source)
         return self._desired != before
+
+    def _track_unproven(self) -> None:
+        """Save which routes have appeared, and have not passed a check on this gateway since."""
+        state = self._gateway.state
+        names = {_name(route) for route in self._routes if route.forward}
+        appeared = set() if self._known is None else names - self._known
+        passed = {_name(route) for route, result in self._results.items() if result is RouteResult.PRESENT}
+        unproven = tuple(sorted(names.intersection((*state.unproven_routes, *appeared)) - passed))
+        self._known = names
+        if unproven != state.unproven_routes:
+            self._gateway.persisted.save_async(replace(state, unproven_routes=unproven))
+
+    def _is_unproven(self, route: ReturnRoute) -> bool:
+        return _name(route) in self._gateway.state.unproven_routes
+
+    def _must_wait(self, route: ReturnRoute) -> bool:
+        """A host that ignores ping can never prove the route of a silent UDP port."""
+        is_unprovable = route.checked_by_ping and self._results.get(route) is RouteResult.SILENT
+        return self._is_unproven(route) and not is_unprovable
 
     def _may_check(self, route: ReturnRoute) -> bool:
         """A check also sends from the gateway itself, which the filter of the allowed targets does not see."""
@@ -98,7 +131,9 @@ class ReturnRoutes(Controller):
         while True:
             result, before = await check_route(route, alias, _PROBE.name), self._results.get(route)
             failing_since_s = inf if result is RouteResult.PRESENT else min(failing_since_s, clock.now())
-            if forward is not None and result is not RouteResult.PRESENT and forward not in self._unused:
+            # The clients of an unproven route have connected before it, and are still masqueraded.
+            has_clients = forward not in self._unused and not self._is_unproven(route)
+            if forward is not None and result is not RouteResult.PRESENT and has_clients:
                 clients = self._gateway.check_context.clients
                 if await clients.is_serving(forward.address, forward.protocol, forward.ports, failing_since_s):
                     result = RouteResult.PRESENT
@@ -110,11 +145,20 @@ class ReturnRoutes(Controller):
 
     def _interval_s(self, route: ReturnRoute, result: RouteResult) -> int:
         """Only the port itself can show that its replies are routed, but one that is to be spared is asked rarely."""
+        if isinstance(route, ScriptCheck) and result is not RouteResult.PRESENT:
+            return _CURRENT_SCRIPT_INTERVAL_S
         if (forward := route.forward) is None:
             return CHECK_INTERVAL_S
         spared = forward.check == HOST and result is RouteResult.PRESENT
         slow = not route.checked_by_ping and (spared or self._gateway.check_context.limits.of(forward).is_slow)
         return max(forward.check_interval_s, WINDOW_S if slow else 0)
+
+    @property
+    def warnings(self) -> tuple[HostWarning, ...]:
+        """Name the outbound hosts whose script is outdated: the current one discards the reply to its check."""
+        answered = (route for route, result in self._results.items() if result is RouteResult.PRESENT)
+        hosts = sorted(route.host for route in answered if isinstance(route, ScriptCheck))[:MAX_DETAILED]
+        return tuple(WarningKind.OUTBOUND_SCRIPT.report(x, other=f"IPv{4 if ':' in x else 6}") for x in hosts)
 
     def faults(self) -> Sequence[PathFault]:
         """Return the first few faults, and one for all further ones that block clients."""
@@ -129,6 +173,8 @@ class ReturnRoutes(Controller):
         held, taken = self._addresses.held(), self._addresses.taken()
         for route, address in self._routes.items():
             result = self._results.get(route)
+            if isinstance(route, ScriptCheck):
+                continue
             if route.next_hop in taken:
                 text = f"its next hop {route.next_hop} belongs to {taken[route.next_hop]}"
                 yield _fault(route, address, text, "choose a free session address", certain=True)
@@ -149,6 +195,12 @@ class ReturnRoutes(Controller):
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+
+
+def _name(route: ReturnRoute) -> str:
+    """Name a route by what its host's script depends on."""
+    forward = route.forward
+    return f"{forward.target}/{forward.protocol} via {route.next_hop}" if forward else ""
 
 
 def _fault(route: ReturnRoute, pool_address: str, reason: str, fix: str, *, certain: bool) -> PathFault:

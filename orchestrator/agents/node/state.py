@@ -63,6 +63,8 @@ class NodeState:
     """The last good address of each host name in a forward, by NAME/IP_VERSION."""
     on_backup: tuple[str, ...] = ()
     """The `choice_key` of each pool whose new connections go to its backup backend."""
+    unproven_routes: tuple[str, ...] = ()
+    """The return routes that have never passed their check on this gateway, so that their ports get no clients."""
     port_protocols: Mapping[str, str] = field(default_factory=dict)
     """What the backends' ports speak; see `KnownProtocols`."""
 
