@@ -18,7 +18,7 @@ from fsm.records.outbound import INTERNAL_NETWORKS
 POD_ZONE = Zone.PODS
 NOT_ROUTED = ("224.0.0.0/3", "fe80::/10", "ff00::/8")
 """Multicast, broadcast and link-local destinations. With br_netfilter, a pod bridge passes them to these hooks."""
-NO_HOPS = ("0.0.0.0", "::")  # noqa: S104 - not bound
+NO_HOPS = ("0.0.0.0", "::")
 """The `next_hop` of pods in an IP version that their pool lacks."""
 _ACCEPT: Json = {"accept": None}
 _DROP: list[Json] = [{"counter": None}, {"drop": None}]

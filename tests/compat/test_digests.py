@@ -56,7 +56,8 @@ def changed(value):
 )
 def test_every_field_is_hashed(record):
     """The hashed fields are written out, so a new one could be forgotten: agents would confirm it without using it."""
-    variants = [record, *(replace(record, **{x.name: changed(getattr(record, x.name))}) for x in fields(record))]
+    hashed = [x for x in fields(record) if x.name != "refused"]  # of pods, which no edge gets as a source
+    variants = [record, *(replace(record, **{x.name: changed(getattr(record, x.name))}) for x in hashed)]
     digests = {digest((), False, (each,)) if record is SOURCE_NAT else digest((each,)) for each in variants}
     assert len(digests) == len(variants)
 

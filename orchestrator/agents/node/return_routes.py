@@ -33,7 +33,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 
 MAX_DETAILED, MAX_PREFIXES = 3, 64
 _PROBE = ProbeNamespace()
-_CURRENT_SCRIPT_INTERVAL_S = 60
+_OUTDATED_SCRIPT_INTERVAL_S, _CURRENT_SCRIPT_INTERVAL_S = 10, 60
 
 
 class ReturnRoutes(Controller):
@@ -145,8 +145,8 @@ class ReturnRoutes(Controller):
 
     def _interval_s(self, route: ReturnRoute, result: RouteResult) -> int:
         """Only the port itself can show that its replies are routed, but one that is to be spared is asked rarely."""
-        if isinstance(route, ScriptCheck) and result is not RouteResult.PRESENT:
-            return _CURRENT_SCRIPT_INTERVAL_S
+        if isinstance(route, ScriptCheck):
+            return _OUTDATED_SCRIPT_INTERVAL_S if result is RouteResult.PRESENT else _CURRENT_SCRIPT_INTERVAL_S
         if (forward := route.forward) is None:
             return CHECK_INTERVAL_S
         spared = forward.check == HOST and result is RouteResult.PRESENT

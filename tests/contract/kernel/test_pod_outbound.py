@@ -128,7 +128,7 @@ async def test_a_refused_ip_version_fails_at_once_and_keeps_replies_and_the_clus
     assert site.arrivals() == {}
     client = site.stack.enter_context(socket_in(site.pod, site.family, socket.SOCK_STREAM))
     client.settimeout(10)
-    with pytest.raises(OSError, match="No route to host|unreachable"):
+    with pytest.raises(OSError, match=r"No route to host|unreachable"):
         client.connect((site.far, 7))
     server = site.bind(site.pod, site.address, 80)
     site.servers["home"].sendto(b"?", (site.address, 80))

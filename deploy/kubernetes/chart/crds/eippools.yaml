@@ -1118,6 +1118,10 @@ spec:
                             63 characters at most.'
                           type: string
                           maxLength: 253
+                        refused:
+                          description: 'Its address of the IP version that the pool lacks. Allowed: an IP address.'
+                          type: string
+                          maxLength: 45
                       required:
                       - address
                       - node
