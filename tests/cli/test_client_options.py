@@ -18,7 +18,8 @@ OPTIONS = "allow", "allow_files", "deny", "undeny", "deny_files", "limits"
 
 def applied(port=PORT, lists=None, **options):
     parsed = _client_options.parse(*map(options.get, OPTIONS))
-    other, changed = parsed.applied({"spec": {"portMappings": [PORT, port]}}, 1, lists or {})["spec"]["portMappings"]
+    lists = {"foes": ranges_of(["203.0.113.0/24"]), **(lists or {})}
+    other, changed = parsed.applied({"spec": {"portMappings": [PORT, port]}}, 1, lists)["spec"]["portMappings"]
     assert other == PORT
     return changed
 
@@ -87,7 +88,9 @@ def test_a_list_that_is_too_long_for_a_rule_is_refused_rather_than_cut(monkeypat
 @pytest.mark.parametrize("kind", ["allow", "deny"])
 def test_a_cut_or_missing_download_replaces_no_list(tmp_path, kind):
     file, options = tmp_path / "zone.txt", {f"{kind}_files": [str(tmp_path / "zone.txt")]}
-    port, lists = PORT | {f"{kind}Lists": ["zone-1"]}, {"zone-1": ranges_of(f"192.0.2.{2 * n}/32" for n in range(101))}
+    ranges = ranges_of(f"192.0.2.{2 * n}/32" for n in range(101))
+    name = f"zone-{ranges.digest[:12]}"
+    port, lists = PORT | {f"{kind}Lists": [name]}, {name: ranges}
     with pytest.raises(ValueError, match=f"^--{kind}-file: .* cannot be read"):
         applied(port, lists, **options)
     file.write_text("192.0.2.0\n")
