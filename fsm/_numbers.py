@@ -71,6 +71,8 @@ class Priority:
     """Silences the tunnels during a failover drill."""
     GATEWAY_BUDGETS = -195
     """Refuses a gateway's clients under conntrack pressure, before they count as requests to a service."""
+    ARRIVALS = -192
+    """Records what reaches an edge's public ports, and drops the gateways' probes before anything counts them."""
     COUNT_TRACKED = -190
     """Counts packets after conntrack, which runs at -200, and before any DNAT."""
     MANGLE = -150
@@ -218,6 +220,8 @@ class NftTable:
     """The tenants' connection limits on a compute node."""
     CLIENTS = "bgplb_clients"
     """The limits of port mappings, and the budgets of busy clients. It exists only while there are any."""
+    ARRIVALS = "bgplb_arrivals"
+    """The probes and clients that reach an edge's public ports. It exists while the agent runs and maps a port."""
     FRAGMENTS = "bgplb_fragments"
     """In the family `netdev`. It keeps the tunnel's MTU on a gateway where Cilium translates Services."""
     DEVICES = "bgplb_devices"

@@ -187,6 +187,8 @@ class EdgePoolReport:
     """Whether the command's `service_targets` answer through `owner`."""
     unfiltered: str = ""
     """`mapped` without the lists and limits. It shows that the ports are still forwarded while those change."""
+    outside: str = ""
+    """The `Outside` result of its port mappings."""
 
 
 TUNNEL_KNOWN = "tunnel-known"

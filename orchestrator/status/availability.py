@@ -97,6 +97,8 @@ class Availability:
             health["blocked_at"] = sorted({edge for edge, fault in owner.edge_faults if blocks(fault, spec.addresses)})
         if spec.services is not None and (spec.services.targets or spec.services.unprobed):
             health["service_probe"] = pool_outcome(probes)
+        if outside := {edge: report.outside for edge, report in edge_reports.items() if report.outside}:
+            health["outside"] = outside
         if spec.session_addresses:
             health["session_addresses"] = list(spec.session_addresses)
         if answers:

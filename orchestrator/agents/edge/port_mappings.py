@@ -57,6 +57,7 @@ from orchestrator.agents.edge._state_views import guard_mark
 from orchestrator.agents.edge._usage import NatRules, Networks, read_usage
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.leak_guard import is_diverting, leak_guard
+from orchestrator.agents.edge.outside_check import PublicSide
 from orchestrator.agents.edge.reset_guard import ResetGuard
 from orchestrator.agents.pod_routes import strict_devices
 from orchestrator.config.edge_agent import EdgeAgentConfig
@@ -493,6 +494,9 @@ class PortMappings(Controller):
         if inputs is None or inputs != self._swept:
             await asyncio.to_thread(delete_outdated, self._applied, self._active, self._host.addresses)
             self._swept = inputs
+
+    def public_side(self) -> PublicSide:
+        return PublicSide(self._stated, self._active, self._host.addresses, self._host.sources, self._elsewhere)
 
     def faults(self) -> Sequence[PathFault]:
         return self._faults

@@ -68,6 +68,8 @@ class Reporter:
         self._unfiltered: dict[str, str] = {}
         self.service_probe: Callable[[str, EdgePool | None], ServiceProbeResult | None] = lambda pool, command: None
         """Returns the result of a pool's Service probe, given the command in force."""
+        self.outside: Callable[[str, EdgePool | None], str] = lambda pool, command: ""
+        """The same for the outside check of its public ports."""
         self.announcements = AnnouncementBatcher(clock, lambda: self._fence.pools, self.is_busy, self.report_pools)
         self.poller = RoutePoller(self.bird, clock, self.is_busy, self.announcements.on_change, on_error)
         self._reports = Backlog(self._publish, self._before_batch, self.tasks.start)
@@ -136,8 +138,9 @@ class Reporter:
         judge_service = partial(self.service_probe, pool, accepted.command if accepted else None)
         probe = self.runtime.problems.attempt(f"Service probe of {pool}", judge_service, None)
         mapped, unfiltered = self._digests(pool_name(pool))
-        if mapped or probe:
-            report = replace(report, mapped=mapped, unfiltered=unfiltered, service_probe=probe)
+        outside = str(self.outside(pool, accepted.command if accepted else None))
+        if mapped or probe or outside:
+            report = replace(report, mapped=mapped, unfiltered=unfiltered, service_probe=probe, outside=outside)
         self.runtime.publish(report, "pool", pool)
 
     def _digests(self, pool: str) -> tuple[str, str]:

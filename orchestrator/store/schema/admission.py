@@ -376,6 +376,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "mapped": name,
         "unfiltered": name,
         "service_probe": nested(ServiceProbeResult),
+        "outside": name,
         "error": text,
     },
     ServiceProbeResult: {

@@ -7,6 +7,7 @@ from functools import partial
 from dataplane.nft import (
     _limits,
     _two_way,
+    arrivals,
     counters,
     egress,
     forwarding,
@@ -145,6 +146,9 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
     yield NftTable.LISTS
     await _write_client_limits(ClientLimits(namespace=namespace))
     yield NftTable.CLIENTS
+    ports = [PortMapping("", "tcp", port, port + 9, to) for port in (20, 80) for to in ("10.0.0.1", "fd00::1")]
+    await OwnedTable(arrivals.TABLE, namespace).load(arrivals.script(ports, 7, PREFIX, PRIVATE_RANGES))
+    yield NftTable.ARRIVALS
     limits = [_limits.Limit(zone, "0a", 100) for zone in (1, 2, 3)]
     for wanted in (limits[:2], limits[1:]):
         await _limits.ConnectionLimits("fab0", namespace).ensure(wanted, partial(asyncio.sleep, 0, {3: 50}))

@@ -14,13 +14,14 @@ import pytest
 from dataplane._fragmenter import TunnelLimit, host_table
 from dataplane.errors import KernelError
 from dataplane.host.programs import path_of
-from dataplane.nft import device_pins, program, silence
+from dataplane.nft import arrivals, device_pins, program, silence
 from dataplane.nft._allow_sets import set_name
 from dataplane.nft._client_limits import ClientLimits, limit_rules
 from dataplane.nft._limits import ConnectionLimits, Limit
 from dataplane.nft._list_table import ListTable
 from dataplane.nft._owned import OwnedTable, RulesRefused
 from dataplane.nft.allow_lists import allow_list_rules
+from dataplane.nft.arrivals import Arrivals
 from dataplane.nft.counters import CountersDamaged, PrefixCounters, edge_counts
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
@@ -73,6 +74,11 @@ def lists(namespace):
 def clients(namespace):
     table = ClientLimits(namespace=namespace)
     return lambda n: table.ensure(limit_rules("web", [replace(PORT, client_connections=n)]))
+
+
+def public_ports(namespace):
+    table = Arrivals(namespace)
+    return lambda n: table.ensure(arrivals.script([PORT], n, "bgplb-", ()) if n else None)
 
 
 def limits(namespace):
@@ -136,6 +142,7 @@ FEATURES = {
     NftTable.WORKER_PODS: worker_pods,
     NftTable.LISTS: lists,
     NftTable.CLIENTS: clients,
+    NftTable.ARRIVALS: public_ports,
     NftTable.LIMITS: limits,
     NftTable.TRAFFIC: traffic,
     NftTable.PATH: path,
