@@ -14,6 +14,7 @@ from dataplane.rtnetlink.wire import attribute
 
 SOURCE_NAT, DESTINATION_NAT = 0x10, 0x20
 """IPS_SRC_NAT and IPS_DST_NAT"""
+_CLOSING_STATES = {4: "fin_wait", 5: "close_wait", 6: "last_ack", 7: "time_wait", 8: "close"}
 
 
 def entries(status: int, mask: int, namespace: str | None = None) -> Iterator[Connection]:
@@ -62,14 +63,24 @@ def active(connections: Iterable[Connection], within_s: float, namespace: str | 
 
     The time of the last packet is inferred from the entry's remaining timeout.
     """
-    with in_namespace(namespace):
-        timeouts = [
-            int(Path(f"/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_{name}").read_text())
-            for name in ("established", "unacknowledged")
-        ]
+    timeouts = _tcp_timeouts(("established", "unacknowledged"), namespace)
     return [
         entry
         for entry in connections
         if entry.protocol == wire.UDP
         or (entry.state == wire.ESTABLISHED and any(abs(full - entry.timeout_s) < within_s for full in timeouts))
     ]
+
+
+def closing_lately(
+    connections: Iterable[Connection], within_s: float, namespace: str | None = None
+) -> list[Connection]:
+    """Return the TCP flows that were established, and that either side has closed in the last `within_s` seconds."""
+    timeouts = dict(zip(_CLOSING_STATES, _tcp_timeouts(_CLOSING_STATES.values(), namespace), strict=True))
+    completed = (entry for entry in connections if entry.status & wire.ASSURED and entry.state in timeouts)
+    return [entry for entry in completed if timeouts[entry.state] - entry.timeout_s < within_s]
+
+
+def _tcp_timeouts(names: Iterable[str], namespace: str | None) -> list[int]:
+    with in_namespace(namespace):
+        return [int(Path(f"/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_{name}").read_text()) for name in names]

@@ -21,8 +21,6 @@ ERROR, DONE = 2, 3
 SEEN_REPLY, ASSURED, CONFIRMED, SEQ_ADJUST = 0x2, 0x4, 0x8, 0x40
 ESTABLISHED, CLOSED = 3, 8
 """TCP states (enum tcp_conntrack); 4 to 8 are closing states."""
-HALF_CLOSED = 4, 5
-"""FIN_WAIT and CLOSE_WAIT: only one side has closed."""
 
 _FAMILY = struct.Struct("=BBH")
 _ATTRIBUTE = struct.Struct("=HH")

@@ -16,7 +16,7 @@ from fsm.records import EdgeGatewaySpec, HealthCheck, NodePool, NodePoolReport
 from fsm.records._lans import Lan
 from fsm.records.forwarding import Forward, digest
 from orchestrator.agents.node.application_checks import KnownProtocols
-from orchestrator.agents.node.client_evidence import ClientEvidence
+from orchestrator.agents.node.client_evidence import ClientEvidence, Unanswered
 from orchestrator.agents.node.service_checks import CheckContext, ForwardCheck, ServiceChecks
 from tests.agents.test_check_evidence import ASKING
 from tests.contract.store.clocks import VirtualClock
@@ -71,7 +71,7 @@ class Gateway:
     def __init__(self, clock, forward, backend, *, owner=True, local=False, check=None, known=None):
         self.clock, self.forward, self.backend, self.known = clock, forward, backend, known
         self.pool = NodePool(("10.79.0.1/32",), owner, 1, forwards=(forward,), health_check=check)
-        self.questions, self.connections, self.events, self.waiting = [], 0, {}, set()
+        self.questions, self.connections, self.events, self.waiting = [], 0, {}, Unanswered()
         self.client_port = forward.port
         protocols = KnownProtocols(known, lambda saved: setattr(self, "known", saved))
         clients = ClientEvidence(clock, self._activity, self._waiting)
@@ -88,11 +88,11 @@ class Gateway:
         return self.waiting
 
     def served(self, *kinds):
-        self.waiting = set()
+        self.waiting = Unanswered()
         self.events |= {f"{name}_s": self.clock.now() for name in ("answered", "sent_data", *kinds)}
 
-    def unanswered(self, count):
-        self.waiting = {(b"", bytes([n])) for n in range(count)}
+    def unanswered(self, count, *, may_be_selective=True, source=b""):
+        self.waiting = Unanswered(frozenset((source, bytes([n])) for n in range(count)), may_be_selective)
         self.events["answered_s"] = self.clock.now()
 
     async def states(self, seconds, each_step=lambda: None):
@@ -309,6 +309,18 @@ async def test_a_program_whose_clients_get_nothing_fails_after_two_connections_w
         assert await gw.after(18) == "passing"
 
 
+@pytest.mark.parametrize(("may_be_selective", "state"), [(False, "failing"), (True, "passing")])
+async def test_a_tcp_proxy_that_closes_every_connection_fails(may_be_selective, state):
+    async with running(forward_to(5432), backend := Backend(DROPPED)) as gw:
+        await gw.after(10)
+        gw.unanswered(2, may_be_selective=may_be_selective)
+        assert await gw.after(44) == await gw.after(300) == state
+        backend.answer = ENDED
+        assert await gw.after(36) == "passing"
+        asked = len(gw.questions)
+        assert (await gw.after(300), len(gw.questions)) == ("passing", asked)
+
+
 @pytest.mark.parametrize("port", [2003, 9100])
 async def test_a_port_that_only_reads_need_not_answer(port):
     async with running(forward_to(port), Backend(HUNG)) as gw:
@@ -322,8 +334,16 @@ async def test_a_port_that_only_reads_need_not_answer(port):
 async def test_scanners_that_get_nothing_cause_few_questions_and_no_alarm(answer, most):
     async with running(forward_to(3306), Backend(answer)) as gw:
         await gw.after(10)
-        assert await gw.states(600, lambda: gw.unanswered(9)) == {"passing"}
-        assert 1 <= len(gw.questions) <= most
+        assert await gw.states(600, lambda: gw.unanswered(9, source=b"%d" % gw.clock.now())) == {"passing"}
+        assert most / 2 <= len(gw.questions) <= most
+
+
+async def test_the_keepalives_of_idle_sessions_cause_one_question():
+    """MariaDB blocks a host after 100 such connections without a login between them."""
+    async with running(forward_to(3306), Backend(GREETING)) as gw:
+        await gw.after(10)
+        await gw.states(2000, lambda: gw.unanswered(5))
+        assert len(gw.questions) == 1
 
 
 async def test_a_web_server_on_an_unusual_port_is_learned_from_a_client_and_remembered():

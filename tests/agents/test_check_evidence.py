@@ -19,7 +19,7 @@ from fsm.records.forwarding import Forward, digest
 from orchestrator.agents.node import return_routes, service_checks
 from orchestrator.agents.node._closed_ports import ClientErrors
 from orchestrator.agents.node.check_backoff import RateLimits
-from orchestrator.agents.node.client_evidence import ClientEvidence
+from orchestrator.agents.node.client_evidence import ClientEvidence, Unanswered
 from orchestrator.agents.node.service_checks import CheckContext, ForwardCheck, ServiceChecks
 from orchestrator.agents.node.state import NodeState
 from tests.contract.store.clocks import VirtualClock
@@ -42,7 +42,9 @@ class Gateway:
         self.clients, self.refused = {}, {}
         self.limits = RateLimits(known, lambda keys: setattr(self, "known", keys))
         self.context = CheckContext(
-            ClientEvidence(clock, self._activity, AsyncMock(return_value=set())), self.limits, lambda _: self.pool
+            ClientEvidence(clock, self._activity, AsyncMock(return_value=Unanswered())),
+            self.limits,
+            lambda _: self.pool,
         )
         self.context = replace(self.context, errors=ClientErrors(clock, self._closed_ports))
         self.checks = ServiceChecks(clock, None, lambda _: None, self.context)

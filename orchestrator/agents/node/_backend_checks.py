@@ -18,7 +18,7 @@ from fsm.ports import Clock
 from fsm.records import HealthCheck, NodePool
 from fsm.records.checks import CheckBasis
 from fsm.records.forwarding import CHECK_INTERVAL_S, EVERY_PORT, FIRST_PORT, Forward, format_ports
-from orchestrator.agents.node.client_evidence import CACHE_S, ClientEvidence, Clients
+from orchestrator.agents.node.client_evidence import CACHE_S, ClientEvidence, Unanswered
 from orchestrator.agents.node.service_checks import Check, CheckContext, ForwardCheck, ServiceChecks
 
 ALIASES = {4: ip_network("169.254.192.0/18"), 6: ip_network("fd62:6770:6c62:2::/114")}
@@ -113,7 +113,7 @@ class _AliasEvidence(ClientEvidence):
     async def of_tcp(self, address: str, cache_s: float = CACHE_S) -> tuple[float, Mapping[int, Activity]]:
         return await self._clients.of_tcp(self.addresses.get(address, address), cache_s)
 
-    async def waiting(self, address: str, port: int, silent_s: float) -> Clients:
+    async def waiting(self, address: str, port: int, silent_s: float) -> Unanswered:
         return await self._clients.waiting(self.addresses.get(address, address), port, silent_s)
 
 

@@ -16,7 +16,7 @@ from fsm.records.checks import PLAIN, CheckBasis
 from fsm.records.forwarding import EVERY_PORT, Forward, format_ports
 from fsm.types import Probe
 from orchestrator.agents.node.application_state import CONFIRM_S, INTERVAL_S, ApplicationState
-from orchestrator.agents.node.client_evidence import REPLY_S, ClientEvidence, Clients
+from orchestrator.agents.node.client_evidence import REPLY_S, ClientEvidence
 
 SECOND_S = 6.0
 """When a second connection joins one that has no answer, since that may be lost. There is never a third: a program
@@ -27,6 +27,7 @@ LOOK_S, LOOK_CACHE_S = 15.0, 3.0
 """How often the owner reads what clients get. All ports do so at the same time, and share the reading."""
 SEVERAL = 2
 """The unanswered connections of clients that cause a question."""
+MAX_EXPLAINED = 4096
 MAX_PORTS = 32
 """The most ports of a range whose applications are checked."""
 
@@ -87,7 +88,9 @@ class _Port:
         self.asked: list[_Asked] = []
         self.was_asked = False
         self.silent_since_s = inf
-        self.waiting: Clients = set()
+        self.waiting: set[tuple[bytes, bytes]] = set()
+        self.explained: set[tuple[bytes, bytes]] = set()
+        """The connections that have caused a question already. The keepalives of idle ones must not cause more."""
         self.looked_s = -inf
 
     def wants_connection(self, now_s: float) -> bool:
@@ -242,9 +245,13 @@ class ApplicationChecks:
         is_new = read_s - activity.answered_s > port.looked_s - REPLY_S
         port.looked_s = read_s
         if is_new and activity.answered_s < activity.sent_data_s and port.state.may_be_suspected(read_s):
-            port.waiting |= await self._clients.waiting(self._forward.address, number, activity.sent_data_s)
+            found = await self._clients.waiting(self._forward.address, number, activity.sent_data_s)
+            port.waiting |= found.clients - port.explained
             if len(port.waiting) >= SEVERAL:
-                port.state.on_suspicion(read_s)
+                port.explained = port.waiting | (
+                    port.explained if len(port.explained) < MAX_EXPLAINED else found.clients
+                )
+                port.state.on_suspicion(read_s, may_be_selective=found.may_be_selective)
 
 
 def _looks_like(activity: Activity) -> Speaks:

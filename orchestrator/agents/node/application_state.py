@@ -81,8 +81,9 @@ class ApplicationState:
         """A port that has never sent data need not answer its clients."""
         return self.speaks in (Speaks.OTHER, Speaks.TLS) and self.due_s == inf and now_s >= self._suspicion_s
 
-    def on_suspicion(self, now_s: float) -> None:
-        self.due_s = now_s
+    def on_suspicion(self, now_s: float, *, may_be_selective: bool) -> None:
+        """Ask, because clients get nothing. Unless the server `may_be_selective`, it must not drop the question."""
+        self.due_s, self._has_served = now_s, not may_be_selective
 
     def on_client_data(self, looks_like: Speaks, now_s: float) -> None:
         """Try the protocol that a client seems to get. That is only a hint, because it may be inside another one."""
@@ -107,7 +108,7 @@ class ApplicationState:
     def on_answer(self, question: Question, answer: Answer, took_s: float, now_s: float, *, has_say: bool) -> None:
         """Learn from an answer, and plan the next question. See `ApplicationChecks.update` for `has_say`."""
         is_dropped = answer.reaction is Reaction.DROPPED
-        counts = question.speaks.is_web and (has_say or bool(self.error) or not is_dropped)
+        counts = (has_say or bool(self.error)) if is_dropped else question.speaks.is_web
         error = self._error_of(answer, took_s) if counts else ""
         self.dropping_since_s = min(self.dropping_since_s, now_s) if is_dropped and error else inf
         if answer.reaction is Reaction.ANSWERED or not error:
@@ -116,11 +117,12 @@ class ApplicationState:
             self._bad_since_s, self._good_since_s = min(self._bad_since_s, now_s), inf
             if self.error or not self.is_decided or now_s - self._bad_since_s >= CONFIRM_S:
                 self._fail(error, now_s)
-            self.due_s = now_s - took_s + RETRY_S
+            self.due_s = now_s - took_s + (RETRY_S if self.speaks.is_web else INTERVAL_S)
             return
         if not self.speaks.is_web:
             pause_s = GREETED_PAUSE_S if answer.reaction is Reaction.ANSWERED else CLOSED_PAUSE_S
             self.due_s, self._suspicion_s = inf, now_s if self.error else now_s + pause_s
+            self._has_served = False
         elif is_dropped and not self._has_served:
             self.due_s = now_s + REFUSED_PAUSE_S
         else:

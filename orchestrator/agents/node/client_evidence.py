@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from ipaddress import ip_address
 from math import inf
+from typing import NamedTuple
 
 from dataplane.conntrack import query, wire
 from dataplane.errors import DataplaneError
@@ -25,8 +26,13 @@ _ACKNOWLEDGED_S = 2.0
 _MAX_WAIT_S = 60.0
 _CHECK_SOURCES = frozenset(ip_address(ProbeNamespace().with_ipv6().inside_address(v)).packed for v in (4, 6))
 
-Clients = set[tuple[bytes, bytes]]
-"""Connections, by their source address and port."""
+
+class Unanswered(NamedTuple):
+    """The connections to a port that have got no data, by their source address and port."""
+
+    clients: frozenset[tuple[bytes, bytes]] = frozenset()
+    may_be_selective: bool = True
+    """The server holds a connection or sees its clients' addresses, so it may refuse some and serve others."""
 
 
 async def read_activity(namespace: str | None = None) -> Activities:
@@ -37,21 +43,20 @@ async def read_activity(namespace: str | None = None) -> Activities:
         return {}
 
 
-async def read_waiting(address: str, port: int, silent_s: float, namespace: str | None = None) -> Clients:
-    """Return the clients that wait for a TCP port which has sent no data for `silent_s`, or that have given up.
+async def read_waiting(address: str, port: int, silent_s: float, namespace: str | None = None) -> Unanswered:
+    """Return the clients that have connected to a TCP port, or closed, in the `silent_s` since it last sent data."""
 
-    A program that works would have closed the connections of those.
-    """
-
-    def read() -> Clients:
+    def read() -> Unanswered:
         flows = [x for x in query.tcp_connections(address, port, namespace) if x.source not in _CHECK_SOURCES]
-        recent = query.active(flows, min(silent_s - _ACKNOWLEDGED_S, _MAX_WAIT_S), namespace)
-        return {(x.source, x.source_port) for x in (*recent, *(x for x in flows if x.state in wire.HALF_CLOSED))}
+        within_s = min(silent_s - _ACKNOWLEDGED_S, _MAX_WAIT_S)
+        recent = *query.active(flows, within_s, namespace), *query.closing_lately(flows, within_s, namespace)
+        is_selective = any(x.state == wire.ESTABLISHED or x.answered == x.source for x in flows)
+        return Unanswered(frozenset((x.source, x.source_port) for x in recent), is_selective)
 
     try:
         return await asyncio.to_thread(read)
     except (DataplaneError, OSError):
-        return set()
+        return Unanswered()
 
 
 class ClientEvidence:
@@ -61,7 +66,7 @@ class ClientEvidence:
         self,
         clock: Clock,
         read: Callable[[], Awaitable[Activities]] = read_activity,
-        waiting: Callable[[str, int, float], Awaitable[Clients]] = read_waiting,
+        waiting: Callable[[str, int, float], Awaitable[Unanswered]] = read_waiting,
     ) -> None:
         self._clock, self._read, self._waiting, self._lock = clock, read, waiting, asyncio.Lock()
         self._activities: Activities = {}
@@ -100,7 +105,7 @@ class ClientEvidence:
         await self._refresh(cache_s)
         return self._read_s, self._activities.get((address, "tcp"), {})
 
-    async def waiting(self, address: str, port: int, silent_s: float) -> Clients:
+    async def waiting(self, address: str, port: int, silent_s: float) -> Unanswered:
         """See `read_waiting`. The kernel walks its whole conntrack table for this."""
         return await self._waiting(address, port, silent_s)
 

@@ -98,7 +98,7 @@ async def test_replies_that_begin_like_http_or_tls_are_recorded(site, public, po
 
 async def test_clients_count_as_waiting_but_scans_checks_and_idle_sessions_do_not(site, public, pod):
     async def waiting(silent_s=60):
-        return len(await read_waiting(public, 80, silent_s, site.hosts["gateway"]))
+        return len((await read_waiting(public, 80, silent_s, site.hosts["gateway"])).clients)
 
     site.listen("pod", 8080)
     with ExitStack() as stack:
@@ -113,7 +113,24 @@ async def test_clients_count_as_waiting_but_scans_checks_and_idle_sessions_do_no
         assert (await waiting(), await waiting(silent_s=1)) == (1, 0)
         gone.connect((public, 80))
         gone.close()
-        assert await waiting() == 2
+        assert (await waiting(), await waiting(silent_s=1)) == (2, 0)
+
+
+@pytest.mark.parametrize(("masqueraded", "holds_one"), [(True, False), (True, True), (False, False)])
+async def test_clients_that_are_closed_at_once_count_too(site, public, pod, masqueraded, holds_one):
+    if masqueraded:
+        site.run("gateway", "nft 'table inet out { chain c { type nat hook postrouting priority 0; masquerade; }; }'")
+    with socket_on(site, "pod", pod, "tcp") as server, socket_on(site, "client", public, "tcp") as held:
+        server.bind((pod, 8080))
+        server.listen()
+        with socket_on(site, "client", public, "tcp") as client:
+            client.connect((public, 80))
+            server.accept()[0].close()
+            assert client.recv(9) == b""
+        if holds_one:
+            held.connect((public, 80))
+        found = await read_waiting(public, 80, 60, site.hosts["gateway"])
+    assert (len(found.clients), found.may_be_selective) == (1 + holds_one, holds_one or not masqueraded)
 
 
 @pytest.mark.parametrize("case", ["masqueraded", "seen by the host", "banned on the gateway"])
