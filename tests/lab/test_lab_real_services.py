@@ -57,10 +57,12 @@ def test_health_checks_leave_real_services_unharmed_and_detect_a_stopped_one(lab
     before = logs()
     assert "--keep-client-address prevents" in expose(lab, f"22,80,3306/tcp --to {SERVICE}")
     time.sleep(IDLE_S)
-    assert logs() == before
+    after = logs()
+    assert after | {"access": ""} == before | {"access": ""}
+    assert all('"HEAD / HTTP/1.1" 200' in line for line in after["access"].splitlines())
     wait_verdict(lab, "OK", "3 of 3")
     use_all()
-    assert all(logs()[name] != before[name] for name in ("sshd", "access")), "these are the logs in use"
+    assert logs()["sshd"] != before["sshd"] and "GET /" in logs()["access"], "these are the logs in use"
 
     for name, served in (("sshd", "2 of 3"), ("nginx", "1 of 3"), ("mariadb", "0 of 3")):
         lab.command(SERVICE_HOST, {"cmd": "stop", "name": name})

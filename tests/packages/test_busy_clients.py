@@ -21,11 +21,13 @@ pytestmark = [pytest.mark.root, pytest.mark.system, pytest.mark.timeout(900)]
 
 BUSY, ROOM, ATTEMPTS = "198.51.100.66", 8000, 16_000
 HOLD = """
-import resource, socket
+import contextlib, resource, socket
 resource.setrlimit(resource.RLIMIT_NOFILE, (20000, 20000))
 server, held = socket.create_server(("", 81), backlog=4096), []
 while True:
-    held.append(server.accept())
+    held.append(connection := server.accept()[0])
+    with contextlib.suppress(OSError):
+        connection.send(b"hello")
 """
 FLOOD = f"""
 import resource, socket, sys, time
