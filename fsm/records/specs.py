@@ -224,6 +224,10 @@ class PoolSpec:
     """The only gateways that may hold it, most preferred first; empty for no such limit."""
     lan: str = ""
     """A LAN, or one of its gateways: only that LAN's gateways may hold the pool."""
+    open_ports: tuple[str, ...] = ()
+    """The labels of the port mappings that admit everyone by choice; see `fsm.same_service`."""
+    inheriting_ports: tuple[str, ...] = ()
+    """The labels of those whose allow-list is a copy of their service's other ports'."""
 
     def as_declared(self) -> "PoolSpec":
         """Return the spec without `services` and the port mappings that were derived from them."""

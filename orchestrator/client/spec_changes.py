@@ -17,6 +17,7 @@ from fsm.records.outbound import Outbound
 from fsm.records.services import PortRange
 from fsm.records.specs import LabelRequirement
 from orchestrator.config.yaml_text import escaped
+from orchestrator.intent.port_marks import INHERITING, OPEN
 
 MAX_LISTED_RANGES = 20
 """Of those that the AddressLists of a port mapping gain, and of those that they lose."""
@@ -29,6 +30,8 @@ PATHS: Mapping[type, Mapping[str, str | None]] = {
         "namespace_selectors": "serviceAllocation.namespaceSelectors",
         "service_selectors": "serviceAllocation.serviceSelectors",
         "priority": "serviceAllocation.priority",
+        "open_ports": f"annotations.{OPEN}",
+        "inheriting_ports": f"annotations.{INHERITING}",
         **dict.fromkeys(("manual", "per_edge")),
     },
     EdgeGatewaySpec: {
@@ -54,6 +57,7 @@ PATHS: Mapping[type, Mapping[str, str | None]] = {
         "session_ranges": "sessionAddressRanges",
         "declared_lans": "lans",
         "lans": None,
+        "devices": None,
     },
     NetworkGatewaySpec: {"pool": "poolRef", "locator": "egressSID", "max_connections": "maxConnectionsPerTenant"},
     EgressPolicySpec: {"vpc": "vpcRef", "attachment": "vpcAttachmentRef"},

@@ -16,6 +16,8 @@ from orchestrator.intent._spelling import has_padded_group, tidy
 from orchestrator.intent.exposures import ANYONE, Json, parse_allow_list, with_fields
 
 NONE = "none"
+INHERIT = "inherit"
+"""The value of --allow that gives a port the lists of its service's other ports."""
 _Values = Sequence[str] | None
 _NOBODY = Ranges.merging(())
 _UNSPECIFIED = "0.0.0.0", "::"  # noqa: S104 - not bound
@@ -49,6 +51,8 @@ class ClientOptions:
     """The defaults leave a port mapping as it is."""
 
     allow: _AllowList | None = None
+    inherits: bool = False
+    """`allow` is then empty, and only drops the port's own list."""
     clears_deny: bool = False
     deny: Ranges = field(default_factory=lambda: _NOBODY)
     undeny: Ranges = field(default_factory=lambda: _NOBODY)
@@ -70,6 +74,11 @@ class ClientOptions:
         return [*(self.allow.files if self.allow else ()), *self.deny_files]
 
     @property
+    def opens(self) -> bool:
+        """Whether the user has admitted everyone."""
+        return self.allow is not None and not (self.allow.typed or self.allow.files or self.inherits)
+
+    @property
     def changes_lists(self) -> bool:
         changes_files = self.clears_deny_files or bool(self.deny_files or self.undeny_files)
         return self.allow is not None or changes_files or self.clears_deny or bool(self.deny.total or self.undeny.total)
@@ -84,8 +93,7 @@ class ClientOptions:
 
     def applied(self, document: Json, index: int, lists: ByName) -> Json:
         """Return a copy of a manifest with these options in port mapping `index`. `lists` are the folder's."""
-        mappings = list(document["spec"]["portMappings"])
-        mapping = dict(mappings[index])
+        mapping = dict(document["spec"]["portMappings"][index])
         version = 6 if ":" in mapping["to"] else 4
         if self.allow is not None:
             mapping["sources"] = self.allow.sources(version)
@@ -96,8 +104,7 @@ class ClientOptions:
         if denied.bounds[version] != before.bounds[version]:
             mapping["deny"] = _inline("--deny", denied, version)
         mapping["limit"] = _drop_empty((mapping.get("limit") or {}) | self.limit)
-        mappings[index] = _drop_empty(mapping)
-        return with_fields(document, {"portMappings": mappings})
+        return with_mapping_fields(document, index, mapping)
 
     def _deny_lists(self, before: Sequence[str], lists: ByName, version: int) -> list[str]:
         """A file replaces only the port's list that came from a file of the same name."""
@@ -121,6 +128,13 @@ class ClientOptions:
         return any(each == name or is_from_file(name, digest, each) for each in self.undeny_files)
 
 
+def with_mapping_fields(document: Json, index: int, fields: Json) -> Json:
+    """Return a copy of a manifest with these fields in port mapping `index`. An empty value removes a field."""
+    mappings = list(document["spec"]["portMappings"])
+    mappings[index] = _drop_empty(mappings[index] | fields)
+    return with_fields(document, {"portMappings": mappings})
+
+
 def parse(
     allow: _Values,
     allow_files: _Values,
@@ -138,6 +152,7 @@ def parse(
         raise ValueError("--allow-file and --deny-file: standard input ('-') can be read only once")
     return ClientOptions(
         allow=_allow_list(allow or (), allow_files) if allow or allow_files else None,
+        inherits=INHERIT in map(str.strip, allow or ()),
         clears_deny=NONE in deny,
         deny=_ranges("--deny", [each for each in deny if each != NONE]),
         undeny=_ranges("--undeny", undeny or ()),
@@ -155,9 +170,9 @@ def parse(
 
 def _allow_list(texts: Sequence[str], files: Sequence[str]) -> _AllowList:
     words = [word.strip() for text in texts for word in text.split(",")]
-    if ANYONE in words:
+    if keyword := next((word for word in words if word in (ANYONE, INHERIT)), None):
         if files or len(words) > 1:
-            raise ValueError(f"--allow: '{ANYONE}' must stand alone, without other ranges or --allow-file")
+            raise ValueError(f"--allow: '{keyword}' must stand alone, without other ranges or --allow-file")
         return _AllowList((), _NOBODY, ())
     if NONE in files:
         raise ValueError(f"--allow-file: '{NONE}': must be a file; --allow {ANYONE} removes the allow-list")

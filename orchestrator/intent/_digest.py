@@ -1,5 +1,6 @@
 """Hashes desired state. Orchestrators compare the result, so a field with its default value must not change it."""
 
+import re
 from hashlib import sha256
 
 import msgspec
@@ -33,10 +34,12 @@ _NEWER_DEFAULTS = (
     b',"deleted_by":""',
 )
 """Removed in this order. An unmatched brace, which stays, limits an entry to the end of an object."""
+_PORT_MARKS = re.compile(rb',"open_ports":\[("[^"]*",?)*\],"inheriting_ports":\[("[^"]*",?)*\]')
+"""They come from annotations, and change nothing that the agents do."""
 
 
 def digest_of(specs: object) -> str:
-    encoded = msgspec.json.encode(specs, order="deterministic")
+    encoded = _PORT_MARKS.sub(b"", msgspec.json.encode(specs, order="deterministic"))
     for fields in _NEWER_DEFAULTS:
         encoded = encoded.replace(fields, b"}" * (fields.count(b"}") - fields.count(b"{")))
     return sha256(encoded).hexdigest()[:12]

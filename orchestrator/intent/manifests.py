@@ -14,6 +14,7 @@ from orchestrator.intent.egress import NetworkEgressPolicyManifestSpec, NetworkG
 from orchestrator.intent.fields import Manifest, Name, matching
 from orchestrator.intent.groups import EdgeGatewayManifestSpec
 from orchestrator.intent.pools import EIPPoolSpec
+from orchestrator.intent.port_marks import INHERITING, OPEN, marked
 
 GROUP, VERSION = "networking.example.net", "v1alpha1"
 API_VERSION = f"{GROUP}/{VERSION}"
@@ -53,6 +54,7 @@ class EIPPool(Manifest):
 
     def record(self) -> PoolSpec:
         spec, allocation = self.spec, self.spec.service_allocation
+        mappings, annotations = tuple(each.record() for each in spec.port_mappings), self.metadata.annotations
         return PoolSpec(
             name=self.metadata.name,
             aggregate=spec.aggregate or "",
@@ -74,7 +76,9 @@ class EIPPool(Manifest):
             manual=spec.failover == "Manual",
             per_edge=spec.failover == "PerEdge",
             health_check=spec.health_check.record() if spec.health_check else None,
-            port_mappings=tuple(each.record() for each in spec.port_mappings),
+            port_mappings=mappings,
+            open_ports=marked(annotations, OPEN, mappings),
+            inheriting_ports=marked(annotations, INHERITING, mappings),
             shared_ports=tuple(each.record() for each in spec.shared_ports),
             forwards=tuple(each.record() for each in spec.forwards),
             proxy_neighbors=spec.proxy_neighbors,

@@ -20,6 +20,15 @@ def names_status(owner: str, answers: "Answers") -> list[NameStatus]:
     return result
 
 
+def name_addresses(pools: Iterable[PoolStatus]) -> dict[str, set[str]]:
+    """Return the addresses that any gateway has for each backend's name."""
+    found: dict[str, set[str]] = {}
+    for name in (each for pool in pools for each in pool.get("names", ())):
+        for address in filter(None, name["gateways"].values()):
+            found.setdefault(name["name"], set()).add(address)
+    return found
+
+
 def address_of(names: Iterable[NameStatus], host: str, version: int) -> str | None:
     """Return the address that a pool's owner uses for `host`, if that is one of its `names` and has one."""
     return next((each["address"] for each in names if (each["name"], each["ip_version"]) == (host, version)), None)

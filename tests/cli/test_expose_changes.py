@@ -1,11 +1,11 @@
 """Plays random sequences of `bgplb expose` commands against a model that knows only the manual.
 
 A command is refused with nothing saved, or leaves the exposure that one command with all its options would create.
-Other exposures stay as they are, and what it prints about who may connect is true.
+Other exposures stay as they are, except that no port admits a client that another of its service keeps out. What it
+prints about who may connect is true.
 """
 
 import random
-import re
 import shutil
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -17,7 +17,8 @@ import pytest
 import typer.main
 import typer.testing
 
-from fsm._access import bypasses
+from fsm._access import has_allow_list
+from fsm.same_service import Surroundings, unsettled
 from orchestrator.cli.main import app
 from orchestrator.intent.folder import read_folder
 from orchestrator.site.expose import workflow
@@ -111,16 +112,24 @@ class Wanted:
         return (allowed - self.denied).difference(*(covered(each, self.version) for each in self.deny_files))
 
 
-def ways_around(model):
-    """Yield the pairs of exposures in which the second admits a client that the first is meant to keep out."""
-    for (public, wanted), (other, wider) in permutations(model.items(), 2):
-        same_target = wanted.options["to"] == wider.options["to"]
-        same_port = public.port == other.port
-        if public.version != other.version:
-            if (same_target or same_port) and wanted.has_allow_list and not wider.has_allow_list:
-                yield public, other
-        elif (same_target or (same_port and other.address)) and wider.admitted - wanted.admitted:
+def same_service(model):
+    """Yield the pairs of exposures in which the lists of the first hold for the second too."""
+    for (public, wanted), (other, second) in permutations(model.items(), 2):
+        stands_in = public.port == other.port and (other.address or public.version != other.version)
+        if stands_in or wanted.options["to"] == second.options["to"]:
             yield public, other
+
+
+def check_no_way_around(model, actual):
+    for public, other in same_service(model):
+        if not model[other].options.keys() & {"allow", "allow-file"}:
+            if public.version == other.version and model[public].has_allow_list:
+                assert actual[other].admitted <= actual[public].admitted
+            assert actual[other].has_allow_list or not model[public].has_allow_list
+        if public.version == other.version and all(model[x].options.get("allow") != "any" for x in (public, other)):
+            assert not actual[other].admitted & actual[public].denied
+    around = unsettled([each.pool for each in actual.values()], Surroundings({SERVER})).values()
+    assert not [source.name for source in around if source and not source.inherits], "unless the original has left"
 
 
 def words_of(options):
@@ -166,17 +175,18 @@ def saved(folder):
 class Exposed(NamedTuple):
     pool: object
     admitted: set
+    denied: set
+
+    @property
+    def has_allow_list(self):
+        return has_allow_list(self.pool.port_mappings[0])
 
     def behaviour(self):
-        """Leave out what depends on the order of commands: the allocated addresses, and how `deny` is written."""
-        mapping = replace(
-            self.pool.port_mappings[0],
-            deny=(),
-            deny_lists=sorted(x.digest for x in self.pool.port_mappings[0].deny_lists),
-        )
+        """Leave out the lists, and the allocated addresses, which depend on the order of commands."""
+        mapping = replace(self.pool.port_mappings[0], sources=(), allow_lists=(), deny=(), deny_lists=())
         sessions = ("session",) * len(self.pool.session_addresses)
         pool = replace(self.pool, aggregate="", session_addresses=sessions, port_mappings=(mapping,))
-        return repr(pool).replace(mapping.to, "pool"), self.admitted
+        return repr(replace(pool, inheriting_ports=())).replace(mapping.to, "pool")
 
 
 def exposed(folder):
@@ -185,9 +195,13 @@ def exposed(folder):
     lists = {each.digest: each for each in intent.address_lists.values()}
     mappings = [(pool, each) for pool in intent.pools for each in pool.port_mappings]
     assert {ref.name for _, each in mappings for ref in each.lists} == set(intent.address_lists)
+
+    def clients(mapping, **fields):
+        return {each for each in CLIENTS[mapping.version] if replace(mapping, **fields).allows(each, lists)}
+
     return {
         Public(x.port, x.version, x.address): Exposed(
-            pool, {each for each in CLIENTS[x.version] if x.allows(each, lists)}
+            pool, clients(x), {*CLIENTS[x.version]} - clients(x, sources=(), allow_lists=())
         )
         for pool, x in mappings
     }
@@ -211,23 +225,12 @@ def created_directly(folder, public, wanted):
 
 
 def check_messages(output, model, changed, actual):
-    publics = {each.pool.name: public for public, each in actual.items()}
-
-    def pairs(text):
-        found = re.findall(r"of (\S+) .*open to.*, unlike \S+ of (\S+)", text)
-        return {(publics[restricted], publics[wider]) for wider, restricted in found}
-
-    expected = set(ways_around(model))
-    assert pairs(output) == {pair for pair in expected if changed.intersection(pair)}
-    tight = [model[each] for each in changed - {restricted for restricted, _ in expected}]
-    assert output.count("Only these clients may connect") == sum(each.has_allow_list for each in tight)
-    denying = [each for each in tight if each.denied or each.deny_files]
-    assert output.count("These clients are blocked") == len(denying)
+    assert output.count("Only these clients may connect") == sum(actual[each].has_allow_list for each in changed)
+    mappings = [actual[each].pool.port_mappings[0] for each in changed]
+    assert output.count("These clients are blocked") == sum(bool(x.deny or x.deny_lists) for x in mappings)
     assert output.count("Each client may") == sum(len(model[each].limits) for each in changed)
-    assert ("no client may connect" in output) == any(not model[each].admitted for each in changed)
-
-    notes = [each.text for each in bypasses([each.pool for each in actual.values()], {SERVER}, {})]
-    assert pairs("\n".join(x for x in notes if "may be" not in x)) <= expected <= pairs("\n".join(notes))
+    closed = [x for x in changed if not actual[x].admitted and not actual[x].pool.inheriting_ports]
+    assert "no client may connect" in output or not closed
 
 
 @pytest.mark.parametrize("seed", first_in_check(2, range(20)))
@@ -240,6 +243,7 @@ def test_changes_behave_like_one_command_and_print_the_truth(folder, served, see
         run(folder, "range 192.168.1.240-250 fd00::f0-fd00::ff")
     model = {}
     actual = {}
+    sharing = set()
     accepted = 0
     for _ in range(STEPS):
         public = rng.choice(PUBLICS)
@@ -248,6 +252,7 @@ def test_changes_behave_like_one_command_and_print_the_truth(folder, served, see
             assert invoke(folder, words).exit_code == 0
             assert exposed(folder) == actual
             del model[public]
+            sharing.discard(public)
         given = random_options(rng, public)
         files = saved(folder)
         print(words := f"{public.words()} {words_of(given)}")
@@ -257,12 +262,16 @@ def test_changes_behave_like_one_command_and_print_the_truth(folder, served, see
             continue
         accepted += 1
         changed = {public} if "to" in given else set(filter(public.selects, model))
-        untouched = {each: actual[each] for each in actual.keys() - changed}
-        actual = exposed(folder)
-        assert {each: actual[each] for each in actual.keys() - changed} == untouched
+        before, actual = actual, exposed(folder)
         for each in changed:
             model[each] = model.get(each, Wanted(each.version)).after(given)
-            assert actual[each].admitted == model[each].admitted
             assert actual[each].behaviour() == created_directly(folder, each, model[each]).behaviour()
-        check_messages(result.output, model, changed, actual)
+        sharing |= {each for _, each in same_service(model)}
+        followers = {each for each in actual.keys() - changed if actual[each] != before[each]}
+        assert followers <= sharing
+        assert all(actual[each].behaviour() == before[each].behaviour() for each in followers)
+        for each in changed - sharing:
+            assert actual[each].admitted == model[each].admitted
+        check_no_way_around(model, actual)
+        check_messages(result.output, model, changed | followers, actual)
     assert accepted > STEPS / 3

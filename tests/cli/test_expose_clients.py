@@ -7,7 +7,6 @@ import pytest
 from typer.testing import CliRunner
 
 from dataplane.host import atomic_file
-from fsm._access import bypasses
 from orchestrator.cli.main import app
 from orchestrator.client.errors import ExitCode
 from orchestrator.site.expose import progress, server, workflow
@@ -135,14 +134,12 @@ def test_a_dry_run_a_failed_write_and_a_port_in_use_leave_the_old_list(folder, m
     assert files(folder) == before
 
 
-def test_the_list_shows_lists_limits_and_ways_around_them(folder):
+def test_the_list_shows_lists_and_limits(folder):
     assert "DENY" not in run(folder, "list")
     expose(folder, f"443 --deny {CLIENT} --deny-file drop.txt --limit 100,20/m")
-    expose(folder, f"8440-8449 --to {HOST}")
     table = run(folder, "list")
     assert f"(1 range), {CLIENT}/32  100,20/m" in table
-    assert table.count("8440-8449/tcp of expose-tcp-8440-8449 is still open to everyone") == 1
-    row, _ = json.loads(run(folder, "list -o json"))["exposures"]
+    (row,) = json.loads(run(folder, "list -o json"))["exposures"]
     assert row["limit"] == {"connections": 100, "rate": "20/m"}
     assert row["mapping"]["deny"] == [f"{CLIENT}/32"]
 
@@ -151,17 +148,6 @@ def test_listing_needs_no_access_to_the_configuration(folder, monkeypatch):
     monkeypatch.setattr(server, "edge_addresses", Mock(side_effect=PermissionError))
     result = CliRunner().invoke(app, ["expose", "list", f"--manifests={folder}"], obj=environment(folder))
     assert (result.exit_code, "443/tcp" in result.output) == (0, True)
-
-
-def test_another_service_on_an_extra_address_or_protocol_is_no_way_around_a_list(folder):
-    expose(folder, f"443 --allow {CLIENT}")
-    for words in ("443 --to 192.168.1.21 --address 203.0.113.77", f"443/udp --to {HOST}:8443"):
-        assert "warning" not in expose(folder, words)
-
-
-def test_the_status_has_no_note_on_ports_with_the_same_long_list(folder):
-    expose(folder, f"443,444 --to {HOST}:8443,8443 --allow-file drop.txt --deny 192.0.2.9")
-    assert not list(bypasses(pools(folder).values(), (), {}))
 
 
 @pytest.mark.parametrize("option", [f"--deny {CLIENT}", "--deny-file drop.txt", "--limit 5", "--limit 5/m"])

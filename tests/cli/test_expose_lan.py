@@ -140,12 +140,6 @@ def test_one_port_of_a_host_cannot_reply_through_two_pools(folder):
     assert len(set(re.findall("meta mark set .*", run(folder, f"routes {HOST}")))) == 1
 
 
-def test_an_allow_list_warns_of_the_same_port_in_the_other_ip_version(folder):
-    expose(folder, "22 --to fd00::20")
-    assert "still open to everyone over IPv6" in expose(folder, f"22 --to {HOST} --allow 203.0.113.0/24")
-    assert "still open" not in expose(folder, "22 --to fd00::20 --allow 2001:db8::/32")
-
-
 def test_an_allow_list_is_replaced_kept_and_lifted(folder):
     def allowed(options):
         expose(folder, f"22 --to {HOST} {options}")

@@ -37,10 +37,13 @@ def paths_of(model, prefix=""):
         yield from paths_of(inner[0], f"{path}.") if inner else ()
 
 
+ANNOTATIONS = "annotations.bgplb/open-ports annotations.bgplb/inheriting-ports"
+
+
 @pytest.mark.parametrize(
     ("record", "model", "not_declared"),
     [
-        (POOL, EIPPoolSpec, "name deleted empty leaving locator schema deletedBy services"),
+        (POOL, EIPPoolSpec, "name deleted empty leaving locator schema deletedBy services " + ANNOTATIONS),
         (
             GROUP,
             EdgeGatewayManifestSpec,

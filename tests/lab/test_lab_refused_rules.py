@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 def home():
     with home_lab("refused") as lab:
         expose(lab, "range 192.168.1.240-249")
-        expose(lab, f"443/tcp --to {ECHO} --no-keep-connections --check-interval 1")
+        expose(lab, f"443/tcp --to {ECHO} --allow any --no-keep-connections --check-interval 1")
         yield lab
 
 

@@ -23,7 +23,7 @@ OTHERS = [str(IPv4Address("172.16.0.0") + 2 * each) for each in range(3000)]
 @pytest.fixture(scope="module")
 def lab():
     with home_lab("reports") as lab:
-        expose(lab, f"{OPEN}/tcp --to {ECHO}")
+        expose(lab, f"{OPEN}/tcp --to {ECHO} --allow any")
         expose(lab, f"{BANNED}/tcp --to {ECHO} --limit 50")
         ban(lab, CLIENT)
         yield lab
@@ -109,7 +109,7 @@ def test_refused_statistics_stop_no_port(lab):
         refuse(lab, host, "counter name", "limit rate")
         lab.run_on(host, "nft", "flush", "ruleset")
     until_equal(lambda: served(lab), [OPEN])
-    expose(lab, f"445/tcp --to {ECHO}")
+    expose(lab, f"445/tcp --to {ECHO} --allow any")
     assert lab.ask(445)
     until_equal(lambda: "nft_objref" in lab.bgplb("status").stdout, True)
     assert re.search("kernel: .*nft_objref", lab.bgplb("doctor", on=EDGE).stdout)

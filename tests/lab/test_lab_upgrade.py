@@ -128,7 +128,7 @@ def test_all_hosts_at_once_is_a_way_out_of_any_release(tmp_path: Path, release: 
 def home() -> Iterator[HomeLab]:
     """A current site. Port 443 is open to all, and the client is not on the allow-list of FILTERED."""
     with home_lab("old") as lab:
-        assert lab.expose("443/tcp", "--to", ECHO).returncode == 0
+        assert lab.expose("443/tcp", "--to", ECHO, "--allow", "any").returncode == 0
         assert lab.expose(f"{FILTERED}/tcp", "--to", ECHO, "--allow", FRIENDS).returncode == 0
         yield lab
 

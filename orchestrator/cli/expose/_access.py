@@ -1,34 +1,23 @@
-"""Says who may connect to an exposure, in view of all the others."""
+"""Says who may connect to an exposure."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from fsm._access import Admitted, bypasses, has_allow_list, related, without
-from fsm.records import PoolSpec
+from fsm._access import Admitted, has_allow_list, without
 from fsm.records._address_lists import ListRef, Lists, Ranges
 from fsm.records.forwarding import RATE_PERIODS_S, PortMapping
+from fsm.same_service import NOBODY, ports_of
 from fsm.text import name_list
 from orchestrator.intent._client_options import ClientOptions
-from orchestrator.intent.exposures import Json
+from orchestrator.intent.exposures import ANYONE, Json
 from orchestrator.site.expose.workflow import Planned
 from orchestrator.status.units import count
 
 
 class Access:
-    """`own` are the edges' addresses."""
+    """`lists` are the long lists of the mappings."""
 
-    def __init__(self, pools: Sequence[PoolSpec], own: Collection[str], lists: Lists) -> None:
+    def __init__(self, lists: Lists) -> None:
         self._lists = lists
-        self._bypasses = list(bypasses(pools, own, lists))
-        self._dual_stack = {x.mapping for x, other in related(pools, own) if x.mapping.version != other.mapping.version}
-
-    @classmethod
-    def after(cls, planned: Planned) -> "Access":
-        own = {*planned.own, *(edge.endpoint for edge in planned.group.edges)}
-        return cls(planned.pools, own, planned.folder.lists)
-
-    def warnings(self, mappings: Collection[PortMapping]) -> list[str]:
-        """Return the ways around these mappings' lists, and those that they open around others'."""
-        return [each.text for each in self._bypasses if each.restricted in mappings or each.wider in mappings]
 
     def surprises(self, mappings: Collection[PortMapping], clients: ClientOptions) -> Iterator[str]:
         """Yield where the options do less, or more, than their user probably expects."""
@@ -49,14 +38,10 @@ class Access:
 
     def lines(self, mapping: PortMapping) -> Iterator[str]:
         """Yield the sentences on a served mapping's lists and limits."""
-        is_bypassed = any(each.restricted == mapping for each in self._bypasses)
         if has_allow_list(mapping):
-            over = f" over IPv{mapping.version}" * (mapping in self._dual_stack)
-            claim = "Allowed here, but see the warning" if is_bypassed else f"Only these clients may connect{over}"
-            yield f"{claim}: {list_text(mapping.sources, mapping.allow_lists)}."
+            yield f"Only these clients may connect: {list_text(mapping.sources, mapping.allow_lists)}."
         if mapping.deny or mapping.deny_lists:
-            claim = "Denied here, but see the warning" if is_bypassed else "These clients are blocked"
-            yield f"{claim}: {list_text(mapping.deny, mapping.deny_lists)}."
+            yield f"These clients are blocked: {list_text(mapping.deny, mapping.deny_lists)}."
         limit = limit_fields(mapping)
         if limit["connections"]:
             yield f"Each client may have {count(limit['connections'], 'open connection')}."
@@ -64,11 +49,28 @@ class Access:
             yield f"Each client may open connections at {limit['rate']}."
 
 
+def inheritance_notes(planned: Planned) -> Iterator[str]:
+    """Yield a note for each port that has begun to follow another's allow-list, or is closed by it."""
+    for change in planned.changes:
+        earlier = {each.mapping.label: each for each in ports_of([change.before] if change.before else ())}
+        for port in (each for each in ports_of([change.spec]) if each.inherits):
+            before, version = earlier.get(port.mapping.label), port.mapping.version
+            if port.inherits_nobody and not (before and before.inherits_nobody):
+                text = f"the allow-lists of its service have no IPv{version} client in common, so nobody may connect"
+            elif not (before and before.inherits):
+                text = "it leads to a restricted service, and has the same allow-list"
+            else:
+                continue
+            yield f"{port.name}: {text}; for other clients, give this port its own --allow, or --allow {ANYONE}"
+
+
 def _overlap(one: Ranges, other: Ranges, version: int) -> bool:
     return without(one, other).bounds[version] != one.bounds[version]
 
 
 def list_text(prefixes: Collection[str], refs: Iterable[ListRef]) -> str:
+    if any(each in NOBODY.values() for each in prefixes) and len(prefixes) == 1:
+        return "nobody"
     named = [f"{each.name} ({count(each.ranges, 'range')})" for each in refs]
     return ", ".join([*named, name_list(prefixes)] if prefixes else named)
 

@@ -7,7 +7,8 @@ from functools import partial
 
 import typer
 
-from orchestrator.cli.expose._access import Access
+from fsm.text import name_list
+from orchestrator.cli.expose._access import Access, inheritance_notes
 from orchestrator.cli.expose._list_changes import list_changes
 from orchestrator.cli.expose.options import user_input
 from orchestrator.cli.expose.report import print_route_hints, print_warnings, report
@@ -37,31 +38,34 @@ class AddCommand:
         """Raises BgplbError."""
         with user_input():
             plan = self._for_exposed_ports() if self.to is None else self._for_target(self.to)
+            hosts, homes = self.options.hosts, self.options.homes
+            hosts.connect(env, target.config, homes)
+            apply = partial(workflow.apply, env, target, plan, dry_run=dry_run, servers=self.servers, homes=homes)
             try:
-                planned = workflow.apply(
-                    env,
-                    target,
-                    plan,
-                    dry_run=dry_run,
-                    open_firewall=open_firewall,
-                    servers=self.servers,
-                    homes=self.options.homes,
-                )
+                planned = apply(open_firewall=open_firewall)
             except _changing.MissingTarget as error:  # a usage error
                 raise typer.BadParameter(str(error)) from None
-        access = Access.after(planned)
+            if hosts.awaited and not dry_run:
+                env.progress("waiting for the gateways to look up the name")
+                if unknown := hosts.await_names():
+                    effect = "if it may be a restricted service, it stays closed until you repeat this command"
+                    print(f"warning: {name_list(unknown)} has no address yet; {effect}", file=sys.stderr)
+                else:
+                    planned = planned.followed_by(apply())
+        access = Access(planned.folder.lists)
         self._print_plan(planned, access, dry_run=dry_run)
         if dry_run:
             return
         print_route_hints(planned, self.options.homes)
         if wait_s:
             latest, outcomes = workflow.await_results(env, target, planned, wait_s)
-            results = list(zip(latest.specs, outcomes, strict=True))
+            paired = zip(latest.changes, outcomes, strict=True)
+            results = [(x.spec, outcome) for x, outcome in paired if not (x.follows and outcome.service_failing)]
             report(
                 results,
                 planned.group,
                 planned.own,
-                access if latest is planned else Access.after(latest),
+                access if latest is planned else Access(latest.folder.lists),
                 planned.created,
             )
 
@@ -84,6 +88,8 @@ class AddCommand:
     def _print_plan(self, planned: Planned, access: Access, *, dry_run: bool) -> None:
         """Print the notes and warnings, and in a dry run the manifests."""
         for note in self.servers.notes([mapping for change in planned.changes for mapping in change.new_mappings]):
+            _note(note)
+        for note in inheritance_notes(planned):
             _note(note)
         group = planned.group
         if (

@@ -48,7 +48,8 @@ Allow = Annotated[
     list[str] | None,
     typer.Option(
         metavar="RANGE",
-        help="Admit only these clients, in place of the present allow-list; repeatable. 'any' admits all.",
+        help="Admit only these clients, in place of the present allow-list; repeatable. 'any' admits all, and "
+        "'inherit' takes the lists of the service's other ports.",
     ),
 ]
 AllowFile = Annotated[

@@ -16,8 +16,6 @@ _EXAMPLES = 3
 
 def list_changes(planned: Planned, clients: ClientOptions) -> tuple[list[str], list[str]]:
     """Return the effect on the ports that were exposed already, and warnings of lists that are mostly dropped."""
-    if not clients.changes_lists:
-        return [], []
     admitted = Admitted(planned.folder.lists)
     effects: dict[tuple[int, str], list[str]] = {}
     losses: list[str] = []
@@ -26,6 +24,8 @@ def list_changes(planned: Planned, clients: ClientOptions) -> tuple[list[str], l
         for after in change.spec.port_mappings:
             before = earlier.get(after.label)
             if before is None or (before == after and len(earlier) > 1):  # the command may not mean all of a pool
+                continue
+            if not clients.changes_lists and admitted.by(before) == admitted.by(after):
                 continue
             effects.setdefault((after.version, _effect(before, after, admitted)), []).append(after.label)
             losses += _losses(before, after, admitted, clients)

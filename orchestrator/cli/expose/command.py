@@ -2,7 +2,6 @@
 
 import re
 import sys
-from contextlib import suppress
 from enum import StrEnum
 from functools import partial
 from typing import Annotated, Any
@@ -15,7 +14,6 @@ from fsm.records.return_routes import return_routes
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose import _flags, lan
-from orchestrator.cli.expose._access import Access
 from orchestrator.cli.expose._add import AddCommand
 from orchestrator.cli.expose.confirm import confirm
 from orchestrator.cli.expose.options import Address, DryRun, Group, Ipv6, Manifests, Wait, user_input
@@ -27,7 +25,7 @@ from orchestrator.client.interrupts import noting_interrupt
 from orchestrator.client.status import fetch_status
 from orchestrator.intent import _client_options, exposures
 from orchestrator.intent.exposures import Ports
-from orchestrator.site.expose import adding, closing, removal, selection, server, workflow
+from orchestrator.site.expose import adding, closing, removal, selection, workflow
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose.folder import locate, locked
 from orchestrator.site.expose.progress import SAVED, Outcome, State, outcome, poll_status
@@ -186,11 +184,7 @@ def list_(
         status = None
         print(f"warning: the state is unknown: {error}", file=sys.stderr)
     results = [(pool, outcome(status, pool) if status else Outcome(State.UNKNOWN)) for pool in pools]
-    endpoints = {edge.endpoint for each in folder.intent.edge_gateways for edge in each.edges}
-    with suppress(PermissionError):  # with --manifests, listing needs no access to the host's configuration
-        endpoints |= server.edge_addresses(env)
-    access = Access(pools, endpoints, folder.lists)
-    entries = [row for result in results for row in rows(*result, access)]
+    entries = [row for result in results for row in rows(*result)]
     for left in closing.leftovers(folder.intent, status):
         entries += (
             x | {"state": left.state} for x in rows(left.pool, Outcome(State.PENDING, left.reasons, left.owner))

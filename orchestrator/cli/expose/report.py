@@ -51,7 +51,7 @@ def report(
 
     `own` are the edge's addresses, if they are known. `created` are the command's new pools, as it saved them.
     """
-    access = access or Access([spec for spec, _ in results], own, {})
+    access = access or Access({})
     for spec in (spec for spec, result in results if result.is_off):
         print(f"The service of {spec.name} is off. It is optional, and will be served once it answers.")
     results = [(spec, result) for spec, result in results if not result.is_off]
@@ -190,7 +190,6 @@ def warnings(planned: Planned) -> Iterator[str]:
                     f"the firewall of {route.host} must now admit the clients themselves, and the checks from "
                     f"{CHECK_SOURCES[route.forward.version]} without a rate limit{unseen}"
                 )
-    yield from Access.after(planned).warnings([each for spec in planned.specs for each in spec.port_mappings])
 
 
 def _notes_on_spread(planned: Planned) -> Iterator[str]:
@@ -313,7 +312,7 @@ def outbound_rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
         }
 
 
-def rows(pool: PoolSpec, result: Outcome, access: Access | None = None) -> Iterator[Json]:
+def rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
     """Yield the entry of `bgplb expose list` for each port mapping of a pool."""
     for mapping in pool.port_mappings:
         forwards = list(filter(replace(mapping, address=mapping.to).overlaps, pool.forwards))
@@ -335,7 +334,7 @@ def rows(pool: PoolSpec, result: Outcome, access: Access | None = None) -> Itera
             "shards": list(result.shards),
             "check": "; ".join(check_text(pool, forward) for forward in forwards),
             "reasons": list(result.reasons),
-            "notes": [*result.notes, *(access.warnings([mapping]) if access else ())],
+            "notes": list(result.notes),
             "limit": _access.limit_fields(mapping),
             "mapping": asdict(mapping),
             "session_addresses": list(pool.session_addresses),

@@ -10,6 +10,7 @@ from fsm.pool._homes import find_lan, lan_hosts, possible_lans
 from fsm.pool.affinity import backend_lan
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
 from fsm.records._lans import Lan
+from fsm.same_service import place_of
 from fsm.text import name_list
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError
@@ -107,6 +108,12 @@ class Homes:
             for lan in {each.name for name in names if (each := find_lan(group, name))} or found:
                 found[lan].append(pool)
         return found
+
+    def place(self, pool: PoolSpec, group: EdgeGatewaySpec) -> frozenset[str]:
+        """Return the gateways that reach the pool's hosts; see `fsm.same_service.place_of`."""
+        if self._learned is None or self._learned.name != group.name:
+            return place_of(group, "")
+        return place_of(self._learned, backend_lan(pool, self._learned, self._records))
 
     def pools_at(self, group: EdgeGatewaySpec, host: str, pools: Iterable[PoolSpec]) -> list[PoolSpec]:
         """Return the pools from which a host's script is made. Raises ValueError if that depends on an unclear LAN.

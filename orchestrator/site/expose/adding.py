@@ -13,6 +13,7 @@ from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
 from fsm.records.forwarding import PortMapping
 from fsm.records.return_routes import return_routes
+from fsm.same_service import PortId
 from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
@@ -24,6 +25,8 @@ from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import Folder, locked, render
 from orchestrator.site.expose.host_routes import conflict
+from orchestrator.site.expose.inheritance import Inheritance
+from orchestrator.site.expose.known_hosts import KnownHosts
 from orchestrator.status.document import FaultStatus
 
 
@@ -62,6 +65,7 @@ class Options:
     clients: ClientOptions = field(default_factory=ClientOptions)
     optional: bool | None = None
     homes: Homes = field(default_factory=Homes)
+    hosts: KnownHosts = field(default_factory=KnownHosts)
 
 
 @dataclass(frozen=True)
@@ -72,6 +76,8 @@ class Change:
     spec: PoolSpec
     before: PoolSpec | None
     content_before: bytes | None
+    follows: bool = False
+    """The command names none of its ports, and only passes its lists on to them."""
 
     @property
     def adds_ports(self) -> bool:
@@ -214,6 +220,7 @@ class Planner:
     in_use: Callable[[], Sequence[networks.Network]]
     servers: Servers
     manifests: dict[str, Json] = field(default_factory=dict)
+    named: list[PortId] = field(default_factory=list)
 
     def add(self, item: Exposure) -> None:
         ports, host = item.ports, item.target[0]
@@ -242,7 +249,7 @@ class Planner:
             _check_target("--backup", backup, self.addresses.public, self.folder, self.group)
             address = document["spec"]["forwards"][index]["address"]
             _refuse_pool_on_lan("--backup", backup, document["metadata"]["name"], address, item.ports.label)
-        document = self.options.clients.applied(document, index, self.folder.intent.address_lists)
+        self.named.append((document["metadata"]["name"], index))
         if self.options.label is not None:
             document = exposures.with_fields(document, {"label": self.options.label or None})
         if self.options.optional is not None:
@@ -259,9 +266,12 @@ class Planner:
 
     def finish(self) -> list[Change]:
         """Settle what depends on all ports of a pool, and validate the result."""
-        self.options.clients.require_effect({_version(each) for each in self.manifests.values()})
+        manifests = {name: self._with_session_address(document) for name, document in self.manifests.items()}
         self.folder.offer_lists(self.options.clients.files)
-        return changes(self.folder, map(self._with_session_address, self.manifests.values()), self.options.homes)
+        Inheritance(self.folder, manifests, self.named, self.options.clients, self.options.hosts).apply(self.own)
+        self.options.clients.require_effect({_version(each) for each in manifests.values()})
+        found = changes(self.folder, manifests.values(), self.options.homes)
+        return [replace(each, follows=each.spec.name not in self.manifests) for each in found]
 
     def _check_change(self, pool: PoolSpec, mapping: PortMapping, host: str) -> None:
         """Raise BgplbError if the ports would have to leave their pool, which would end their connections."""

@@ -57,6 +57,14 @@ class Planned:
         pools = {pool.name: pool for pool in (*self.folder.intent.pools, *self.specs)}
         return [pool for pool in pools.values() if pool.gateway_ref == self.group.name]
 
+    def followed_by(self, later: "Planned") -> "Planned":
+        """Return the changes of both, as if they had been made at once."""
+        merged = {each.spec.name: each for each in self.changes}
+        for change in later.changes:
+            first = merged.get(change.spec.name, change)
+            merged[change.spec.name] = replace(first, document=change.document, spec=change.spec)
+        return replace(self, changes=list(merged.values()))
+
 
 def apply(
     env: SetupEnv,
