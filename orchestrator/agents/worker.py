@@ -11,8 +11,10 @@ from dataplane.conntrack.pods import delete_stale
 from dataplane.diff import AddRule, DeleteRoute, DeleteRule, diff
 from dataplane.host.sysctl import Sysctls
 from dataplane.kernel import LinuxKernel
-from dataplane.model import ROUTE_PROTOCOL, KernelState
+from dataplane.model import POD_RULES, ROUTE_PROTOCOL, KernelState
+from dataplane.nft.pod_hold import Hold, hold_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
+from dataplane.nft.rules import joined
 from dataplane.nft.table import Nft
 from dataplane.rtnetlink.netlink import Netlink
 from fsm._numbers import Mark, NftTable, RouteTable, RulePriority, table_overlap
@@ -32,13 +34,13 @@ class WorkerPods:
         self._applied: Sequence[PodGroup] | None = None
         self._tables = {NUMBERS.sink}
 
-    async def apply(self, groups: Sequence[PodGroup]) -> list[str]:
+    async def apply(self, groups: Sequence[PodGroup], hold: Hold | None = None) -> list[str]:
         """Steer exactly these pods, and return what keeps that from working. Raises DataplaneError or OSError.
 
-        Without pods, nothing of bgplb's stays in the kernel.
+        Without pods or a `hold`, nothing of bgplb's stays in the kernel.
         """
         if not groups and self._applied == groups:
-            await self._kernel.nft.ensure(None)
+            await self._kernel.nft.ensure(hold_rules(hold))
             return []
         kernel = self._kernel
         host = await kernel.netlink.read(())
@@ -51,7 +53,7 @@ class WorkerPods:
         self._tables = (self._tables | pod_routes.tables_in_use((*rules, *desired.rules), NUMBERS)) - taken
         routes = frozenset([route for table in self._tables for route in await kernel.netlink.routes(table)])
         changes = diff(KernelState(routes=routes), replace(desired, rules=frozenset()))
-        rewritten = await kernel.nft.ensure(pod_rules(groups, MASK))
+        rewritten = await kernel.nft.ensure(joined(pod_rules(groups, MASK), hold_rules(hold)))
         await kernel.apply(
             (
                 *(op for op in changes if not isinstance(op, DeleteRoute)),
@@ -66,6 +68,11 @@ class WorkerPods:
         if overlap:
             return [f"outbound pods need the routing tables from {NUMBERS.sink}, but {overlap}; renumber it"]
         return [f"{detail}; {fix}" for detail, fix in pod_routes.obstacles(groups, host, kernel.sysctls.read)]
+
+    async def steered_by_gateway(self) -> set[str]:
+        """Return the addresses of the pods for which a node agent on this host has its rules."""
+        rules = (await self._kernel.netlink.read(())).rules
+        return {x.source.partition("/")[0] for x in rules if x.source and x.blackhole and x.priority in POD_RULES}
 
     async def close(self) -> None:
         await self._kernel.close()

@@ -5,6 +5,7 @@ It only reads from the API server. The leader learns of its state from the pod's
 
 import asyncio
 from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -12,6 +13,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from dataplane.errors import DataplaneError
+from dataplane.nft.pod_hold import Hold
 from dataplane.nft.pod_outbound import PodGroup
 from fsm.ports import Clock
 from orchestrator.agents.pod_routes import by_next_hop, refusing
@@ -21,13 +23,17 @@ from orchestrator.daemon.http import HttpServer
 from orchestrator.daemon.process import DONE, shutdown_event, wait_first
 from orchestrator.kube.api.client import Api
 from orchestrator.kube.api.informer import Informer
-from orchestrator.kube.api.resources import POOLS, BasicMetadata, Resource
-from orchestrator.kube.inputs.pods import AGENT_NAMESPACE, AGENT_SET
+from orchestrator.kube.api.resources import POOLS, SERVICES, BasicMetadata, Resource
+from orchestrator.kube.inputs.pods import AGENT_NAMESPACE, AGENT_SET, PODS, RUNNING, read_pod
+from orchestrator.kube.services.new_pods import NodePods, node_pods
+from orchestrator.kube.services.service import read_service
 from orchestrator.store._main_loops import main_loop
 from orchestrator.store.tasks import wait_for_event
 
 RESYNC_S = 2.0
 """The interval at which rules that another program has removed are restored."""
+WAITING_S = 0.5
+"""The same while a pod waits for its rules, which on a gateway another agent installs."""
 _DAEMON_SETS = Resource("apps/v1", "DaemonSet", "daemonsets", AGENT_NAMESPACE)
 
 
@@ -62,14 +68,23 @@ class OutboundAgent:
         read = msgspec.json.Decoder(_Object).decode
         self._pools = Informer(api, POOLS, read, clock, self._on_change)
         self._own = Informer(api, _DAEMON_SETS, read, clock, self._on_change, selector=f"metadata.name={AGENT_SET}")
+        on_node, services = f"spec.nodeName={node},{RUNNING}", partial(read_service, group=api.group)
+        self._pods = Informer(api, PODS, read_pod, clock, self._on_change, selector=on_node)
+        self._services = Informer(api, SERVICES, services, clock, self._on_change, selector="spec.type=LoadBalancer")
+        self._local: NodePods | None = None
+        self._is_stale = True
+        """Whether `_local` must be computed again."""
+        self._groups: list[PodGroup] = []
+        self._hold: Hold | None = None
         self._problem = "the EIPPools have not been read yet"
 
-    def _on_change(self, _old: _Object | None, _new: _Object | None) -> None:
+    def _on_change(self, _old: object, _new: object) -> None:
+        self._is_stale = True
         self._wake.set()
 
     def unready_reason(self) -> str:
         """Why new or listed pods are not steered; empty if they are."""
-        return self._problem or self._pools.error
+        return self._problem or self._pools.error or self._pods.error or self._services.error
 
     @property
     def _uninstalled(self) -> bool:
@@ -82,27 +97,44 @@ class OutboundAgent:
             asyncio.create_task(stop.wait(), name="stop"),
             asyncio.create_task(self._pools.run(), name="pools"),
             asyncio.create_task(self._own.run(), name="DaemonSet"),
+            asyncio.create_task(self._pods.run(), name="pods"),
+            asyncio.create_task(self._services.run(), name="Services"),
             asyncio.create_task(self._loop(), name="rules"),
         )
         if self._uninstalled:
             await self._worker.apply([])
+        elif self._local is not None and not self._local.has_outbound:
+            await self._worker.apply(self._groups)  # the node may have left the DaemonSet, and would hold all new pods
 
     @main_loop()
     async def _loop(self) -> None:
         while True:
-            await wait_for_event(self._wake, RESYNC_S)
+            await wait_for_event(self._wake, WAITING_S if self._hold and self._hold.waiting else RESYNC_S)
             self._wake.clear()
-            if not self._pools.listed:
+            if not self._pools.listed or not all(each.listed or each.error for each in (self._pods, self._services)):
                 continue
+            if self._is_stale and self._pods.listed:
+                self._local = node_pods(self._pods.objects.values(), self._services.objects.values())
+                self._is_stale = False
             try:
-                groups = [] if self._uninstalled else list(_groups(self._pools.objects.items(), self._node))
-                problem = "; ".join(await self._worker.apply(groups))
+                problem = "; ".join(await self._apply())
             except (DataplaneError, OSError, ValueError) as error:
                 problem = str(error)
             if problem != self._problem:
                 log = structlog.get_logger()
                 log.warning("outbound pods are not served", reason=problem) if problem else log.info("ready")
                 self._problem = problem
+
+    async def _apply(self) -> list[str]:
+        if self._uninstalled:
+            return await self._worker.apply([])
+        self._groups, self._hold = list(_groups(self._pools.objects.items(), self._node)), None
+        if self._local is not None:
+            steered = {address for group in self._groups for address in group.addresses}
+            if self._local.outbound - steered:
+                steered |= await self._worker.steered_by_gateway()
+            self._hold = self._local.hold(steered)
+        return await self._worker.apply(self._groups, self._hold)
 
 
 def _groups(pools: Iterable[tuple[tuple[str, str], _Object]], node: str) -> Iterator[PodGroup]:

@@ -44,7 +44,7 @@ for far, public in zip(sys.argv[2:4], sys.argv[4:6]):
         time.sleep(0.02)
 print(round(time.monotonic() - started, 2))
 """
-"""The init container: it waits until the far end sees the Service's addresses."""
+"""The init container: it waits until the far end sees the Service's addresses, which a pod needs after a boot."""
 SEND = f"""
 import socket, sys, threading, time
 def echo(link):
@@ -67,12 +67,13 @@ while True:
 class FarEnd:
     """A server on the internet. `sources` counts the addresses from which the application's datagrams came.
 
-    `senders` has the pairs of pod and address since it was last cleared.
+    `senders` has the pairs of pod and address since it was last cleared, and `askers` the init containers' addresses.
     """
 
     def __init__(self, lab: Lab, stack: ExitStack) -> None:
         self.sources, self.links, self._stack = Counter[str](), list[socket.socket](), stack
         self.senders = set[tuple[str, str]]()
+        self.askers = set[str]()
         for far in FAR:
             for kind, serve in ((socket.SOCK_DGRAM, self._receive), (socket.SOCK_STREAM, self._accept)):
                 with in_namespace(f"/proc/{lab.pid('client')}/ns/net"):
@@ -85,6 +86,7 @@ class FarEnd:
             while True:
                 data, peer = server.recvfrom(99)
                 if data == b"who":
+                    self.askers.add(peer[0])
                     server.sendto(peer[0].encode(), peer)
                 else:
                     self.sources.update(peer[:1])
@@ -196,6 +198,7 @@ def test_pods_on_owner_standby_and_worker_leave_from_their_services_address(lab:
         print(f"gap on {node}: {kubectl.kubectl(lab, 'logs', NAMESPACE, f'mail-{node}', '--container=wait').strip()} s")
     assert len(far.links) == 2 * CONNECTIONS * len(NODES), "\n".join(steering(lab, node) for node in NODES)
     assert {link.getpeername()[0] for link in far.links} == set(PUBLIC)
+    assert far.askers == set(PUBLIC), "a new pod has used its node's route"
     assert_intact(lab, far)
     wait_for_reason(lab, "Served")
 

@@ -25,6 +25,7 @@ from dataplane.nft._path_table import for_edge, for_gateway
 from dataplane.nft.allow_lists import allow_list_rules
 from dataplane.nft.bfd import source_port_rules
 from dataplane.nft.outbound import OutboundPool, outbound_rules
+from dataplane.nft.pod_hold import Hold, hold_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.return_routes import return_route_rules
 from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel
@@ -92,6 +93,7 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield _two_way.error_rules(hosts, TUNNELS)
     yield _two_way.edge_choice_rules([each.forward for each in routed], marked, (), MASK, with_output=True)
     yield pod_rules(pods, MASK, prefixes)
+    yield hold_rules(Hold(frozenset(hosts), frozenset((pool, public))))
     fabric, inner = ("fab0", TUNNELS, SEGMENTS, (egress.SnatMapping(prefixes[0], public),)), tuple(hosts)
     yield egress.GatewayEgressRules(*fabric, prefixes, inner, inner, inner, ((pool, session),)).ruleset()
     yield source_port_rules("2001:db8::a", "2001:db8::1")

@@ -25,6 +25,8 @@ metadata:
   labels: {app.kubernetes.io/part-of: bgplb}
 rules:
   - {apiGroups: [networking.example.net], resources: [eippools], verbs: [list, watch]}
+  # To hold a new pod before it sends. The agent watches only its own node's pods, but RBAC cannot say that.
+  - {apiGroups: [""], resources: [pods, services], verbs: [list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
