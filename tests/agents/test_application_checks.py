@@ -310,15 +310,16 @@ async def test_a_program_whose_clients_get_nothing_fails_after_two_connections_w
 
 
 @pytest.mark.parametrize(("may_be_selective", "state"), [(False, "failing"), (True, "passing")])
-async def test_a_tcp_proxy_that_closes_every_connection_fails(may_be_selective, state):
-    async with running(forward_to(5432), backend := Backend(DROPPED)) as gw:
-        await gw.after(10)
+@pytest.mark.parametrize("port", [80, 5432])
+async def test_a_tcp_proxy_that_closes_every_connection_fails(port, may_be_selective, state):
+    async with running(forward_to(port), backend := Backend(DROPPED)) as gw:
+        await gw.after(70)
         gw.unanswered(2, may_be_selective=may_be_selective)
         assert await gw.after(44) == await gw.after(300) == state
         backend.answer = ENDED
         assert await gw.after(36) == "passing"
         asked = len(gw.questions)
-        assert (await gw.after(300), len(gw.questions)) == ("passing", asked)
+        assert await gw.after(300) == "passing" and (port == 80 or len(gw.questions) == asked)
 
 
 @pytest.mark.parametrize("port", [2003, 9100])

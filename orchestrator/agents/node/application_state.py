@@ -49,6 +49,7 @@ class ApplicationState:
         self._request_s = self._hint_s = self._suspicion_s = -inf
         """From when to send a request, to follow a client's hint, and to follow a suspicion."""
         self._last_took_s = 0.0
+        self._was_dropped = False
         self._bad_since_s = self._good_since_s = inf
         self.dropping_since_s = inf
         """Since when it has closed connections at once, as it did not before."""
@@ -75,11 +76,13 @@ class ApplicationState:
 
     def needs_clients(self, now_s: float) -> bool:
         """Return whether what clients get could add to the questions."""
-        return not self.speaks.is_web or now_s < self._request_s
+        return not self.speaks.is_web or now_s < self._request_s or self._was_dropped
 
     def may_be_suspected(self, now_s: float) -> bool:
         """A port that has never sent data need not answer its clients."""
-        return self.speaks in (Speaks.OTHER, Speaks.TLS) and self.due_s == inf and now_s >= self._suspicion_s
+        if self.speaks.is_web:
+            return self._was_dropped and not self._has_served and now_s >= self._suspicion_s
+        return self.speaks is not Speaks.UNKNOWN and self.due_s == inf and now_s >= self._suspicion_s
 
     def on_suspicion(self, now_s: float, *, may_be_selective: bool) -> None:
         """Ask, because clients get nothing. Unless the server `may_be_selective`, it must not drop the question."""
@@ -107,7 +110,7 @@ class ApplicationState:
 
     def on_answer(self, question: Question, answer: Answer, took_s: float, now_s: float, *, has_say: bool) -> None:
         """Learn from an answer, and plan the next question. See `ApplicationChecks.update` for `has_say`."""
-        is_dropped = answer.reaction is Reaction.DROPPED
+        is_dropped = self._was_dropped = answer.reaction is Reaction.DROPPED
         counts = (has_say or bool(self.error)) if is_dropped else question.speaks.is_web
         error = self._error_of(answer, took_s) if counts else ""
         self.dropping_since_s = min(self.dropping_since_s, now_s) if is_dropped and error else inf
@@ -124,7 +127,7 @@ class ApplicationState:
             self.due_s, self._suspicion_s = inf, now_s if self.error else now_s + pause_s
             self._has_served = False
         elif is_dropped and not self._has_served:
-            self.due_s = now_s + REFUSED_PAUSE_S
+            self.due_s, self._suspicion_s = now_s + REFUSED_PAUSE_S, now_s + CLOSED_PAUSE_S
         else:
             interval_s = INTERVAL_S if has_say else STANDBY_INTERVAL_S
             self.due_s = now_s - took_s + (interval_s if self._is_sure else RETRY_S)

@@ -15,7 +15,16 @@ from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
 from fsm.health.outside import Outside
 from fsm.records import HealthCheck, PathFault, PoolSpec
 from fsm.records._backends import ON_BACKUP
-from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, PortMapping
+from fsm.records.forwarding import (
+    CHECK_INTERVAL_S,
+    CONNECT,
+    EVERY_PORT,
+    FIRST_PORT,
+    HOST,
+    NO_CHECK,
+    Forward,
+    PortMapping,
+)
 from fsm.types import CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, PoolState, Probe
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -247,6 +256,8 @@ def check_text(spec: PoolSpec, forward: Forward) -> str:
     if check and check.path and forward.protocol == "tcp":
         trust = ", with a trusted certificate" if check.verify_certificate else ", with any certificate"
         texts.append(f"HTTPS GET {check.path}{trust}" if check.tls else f"GET {check.path}")
+    elif forward.protocol == "tcp" and forward.check in (EVERY_PORT, FIRST_PORT) and not check:
+        texts.append("its answers")
     elif check and not texts:
         texts.append(f"the pool's healthCheck of port {check.port}")
     interval = "" if forward.check_interval_s == CHECK_INTERVAL_S else f", every {forward.check_interval_s} s"
