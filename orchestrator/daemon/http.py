@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
+from ipaddress import ip_address
 from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry
@@ -28,6 +29,8 @@ class Reply(NamedTuple):
 
 BAD_REQUEST = Reply(400, TEXT, b"expected an HTTP/1.1 request\n")
 HEAD_TOO_LARGE = Reply(431, TEXT, b"the request's headers, with its cookies, exceed %d bytes\n" % MAX_HEAD_BYTES)
+PRIVATE = Reply(403, TEXT, b"only on loopback: use kubectl port-forward, or set the chart's value publicHttp\n")
+PROBE_PATHS = ("/healthz", "/readyz")
 
 RouteHandler = Callable[[str, Mapping[str, str]], Awaitable[Reply | None]]
 """Handler for additional routes. Takes the path and the headers (lower-case names); returns None for a 404."""
@@ -41,7 +44,7 @@ class HttpServer:
     """Serves HTTP on one address until closed.
 
     `ready` is called for each /readyz request and returns why the daemon is not ready, or "". /healthz succeeds as long
-    as the event loop runs. `handler` handles all other paths.
+    as the event loop runs. `handler` handles all other paths. If it is `private`, other hosts get only those two.
     """
 
     def __init__(
@@ -51,6 +54,8 @@ class HttpServer:
         ready: Callable[[], str],
         clock: Clock,
         handler: RouteHandler | None = None,
+        *,
+        private: bool = False,
     ) -> None:
         """Set up a server for `listen`: ADDRESS:PORT, with IPv6 in brackets. Port 0 lets the kernel choose."""
         host, _, port = listen.rpartition(":")
@@ -60,6 +65,7 @@ class HttpServer:
         self._metrics = Exposition(registry, clock)
         self._unready_reason = ready
         self._handler = handler
+        self._private = private
         self._server: asyncio.Server | None = None
         self._connections: dict[asyncio.StreamWriter, None] = {}
         """Open connections, oldest first."""
@@ -88,7 +94,7 @@ class HttpServer:
         self._connections[writer] = None
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
-                reply, head_only = await self._reply(reader)
+                reply, head_only = await self._reply(reader, probes_only=self._private and not _is_local(writer))
                 if writer.is_closing():
                     return  # the client is gone, and uvloop would raise RuntimeError on write
                 writer.writelines((_head(reply),) if head_only else (_head(reply), reply.body))  # no copy of the body
@@ -110,7 +116,7 @@ class HttpServer:
         del self._connections[oldest]
         oldest.transport.abort()
 
-    async def _reply(self, reader: asyncio.StreamReader) -> tuple[Reply, bool]:
+    async def _reply(self, reader: asyncio.StreamReader, *, probes_only: bool) -> tuple[Reply, bool]:
         """Read one request. Returns the response, and whether the method was HEAD."""
         try:
             request_line, *header_lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
@@ -124,7 +130,9 @@ class HttpServer:
         if parts[0] not in ("GET", "HEAD"):
             return Reply(405, TEXT, b"GET or HEAD\n"), False
         fields = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in header_lines)}
-        return await self._route(parts[1].split("?", 1)[0], fields), parts[0] == "HEAD"
+        path = parts[1].split("?", 1)[0]
+        reply = PRIVATE if probes_only and path not in PROBE_PATHS else await self._route(path, fields)
+        return reply, parts[0] == "HEAD"
 
     async def _route(self, path: str, fields: Mapping[str, str]) -> Reply:
         if path == "/metrics":
@@ -136,6 +144,11 @@ class HttpServer:
             return Reply(503, TEXT, f"{reason}\n".encode()) if reason else Reply(200, TEXT, b"ready\n")
         reply = await self._handler(path, fields) if self._handler is not None else None
         return reply or Reply(404, TEXT, b"/metrics, /healthz or /readyz\n")
+
+
+def _is_local(writer: asyncio.StreamWriter) -> bool:
+    peer = writer.get_extra_info("peername")  # None if the client is already gone
+    return peer is not None and ip_address(peer[0]).is_loopback
 
 
 def _head(reply: Reply) -> bytes:

@@ -403,7 +403,7 @@ class EIPPoolSpec(Manifest):
     shared_ports: Annotated[tuple[SharedPortsSpec, ...], Field(strict=False)] = setting(
         (),
         "Ports of the edges' own addresses that the pool's Kubernetes Services may claim. A Service gets those of its "
-        "ports that are listed and free",
+        "ports that are listed and free. Needs namespaces or namespaceSelectors in `serviceAllocation`",
         allowed="a list of up to 64 mappings with protocol and port",
         max_length=64,
     )

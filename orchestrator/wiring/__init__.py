@@ -12,11 +12,11 @@ from orchestrator.daemon.hardening import EDGE, NODE, ORCHESTRATOR
 from orchestrator.daemon.process import run, run_daemon
 
 
-def run_orchestrator(config: OrchestratorConfig, folder: Path | None = None) -> int:
+def run_orchestrator(config: OrchestratorConfig, folder: Path | None = None, private_http: bool = False) -> int:
     """Run an orchestrator until SIGTERM. `folder` holds its configuration file."""
     from orchestrator.wiring.orchestrator import main
 
-    return run_daemon(main(config, folder), ORCHESTRATOR)
+    return run_daemon(main(config, folder, private_http=private_http), ORCHESTRATOR)
 
 
 def run_edge_agent(config: EdgeAgentConfig) -> int:

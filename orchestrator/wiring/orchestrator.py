@@ -252,7 +252,7 @@ async def _until_stopped(stop: asyncio.Event, notifier: Notifier | None) -> None
         await notifier.drain()
 
 
-async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
+async def main(config: OrchestratorConfig, folder: Path | None = None, *, private_http: bool = False) -> int:
     """Run an orchestrator until a signal arrives, then resign leadership.
 
     `folder` holds its configuration file, and with it the receivers of notifications and the live page's switch.
@@ -291,8 +291,9 @@ async def main(config: OrchestratorConfig, folder: Path | None = None) -> int:
     admin = AdminServer(config.admin_socket, handlers)
     registry.register(CallbackCollector(supervisor.metrics))
     registry.register(CallbackCollector(partial(common_metrics, config.etcd)))
-    listen = config.http.listen
-    http = HttpServer(listen, registry, supervisor.unready_reason, clock, site.reply) if listen else None
+    http = None
+    if listen := config.http.listen:
+        http = HttpServer(listen, registry, supervisor.unready_reason, clock, site.reply, private=private_http)
     try:
         with suppress(OSError):  # on failure, binding the socket reports the error
             make_folder(config.run_dir)

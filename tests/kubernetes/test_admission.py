@@ -3,13 +3,14 @@
 import json
 from collections.abc import Iterator
 from copy import deepcopy
+from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
 from orchestrator.intent.pools import MAX_PREFIXES
-from tests.config.texts import POOL
+from tests.config.texts import EDGE_GATEWAY, POOL
 from tests.kubernetes.chart import objects
 from tests.kubernetes.cluster import ControlPlane, Refused
 from tests.waiting import until
@@ -253,3 +254,77 @@ def test_a_namespace_owns_a_vpc_only_in_the_case_of_its_label(guarded: ControlPl
     )
     until(lambda: refusal(guarded, policy("0jU3kLm9Zx")) == "", within_s=60, interval_s=0.2)
     assert "a case-sensitive id" in refusal(guarded, policy("0jU3_kLm9Zx"))
+
+
+@pytest.mark.parametrize(
+    ("allocation", "is_refused"),
+    [
+        ({}, True),
+        ({"namespaces": [], "priority": 1}, True),
+        ({"serviceSelectors": [{"matchLabels": {"tier": "front"}}]}, True),  # tenants label their own Services
+        ({"namespaces": ["adm-web"]}, False),
+        ({"namespaceSelectors": [{}]}, False),
+    ],
+)
+def test_a_pool_with_shared_ports_must_say_who_may_take_them(guarded: ControlPlane, allocation, is_refused) -> None:
+    ports = [{"protocol": "TCP", "port": 443}]
+    said = refusal(guarded, pool("adm-shared", "192.0.2.192/27", sharedPorts=ports, serviceAllocation=allocation))
+    assert "spec.serviceAllocation: required with sharedPorts" in said if is_refused else said == ""
+
+
+class Kubelet:
+    """A node's own requests to the API server, under NodeRestriction."""
+
+    name = "adm-node"
+
+    def __init__(self, api: ControlPlane) -> None:
+        self.api, self.config = api, api.kubeconfig(f"system:node:{self.name}", "system:nodes")
+
+    def register(self, labels: dict[str, str]) -> str:
+        node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": self.name, "labels": labels}}
+        return self.api.run("create", "-f", "-", given=json.dumps(node), config=self.config).stderr
+
+    def label(self, labels: dict[str, str | None], *options: str, config: Path | None = None) -> str:
+        patch = ("--type=merge", "--patch", json.dumps({"metadata": {"labels": labels}}))
+        return self.api.run("patch", "node", self.name, *patch, *options, config=config or self.config).stderr
+
+    def report(self, labels: dict[str, str], config: Path | None = None) -> str:
+        """Update the status, which also takes the labels that come with it."""
+        node = self.api.get("node", self.name)
+        node["metadata"]["labels"] |= labels
+        words = ("replace", f"--raw=/api/v1/nodes/{self.name}/status", "-f", "-")
+        return self.api.run(*words, given=json.dumps(node), config=config or self.config).stderr
+
+
+@pytest.fixture
+def kubelet(guarded: ControlPlane) -> Iterator[Kubelet]:
+    yield Kubelet(guarded)
+    guarded.kubectl("delete", "--ignore-not-found", f"node/{Kubelet.name}", "edgegateway/adm-group")
+
+
+@pytest.mark.parametrize("label", ["networking.example.net/gateway", "networking.example.net/compute"])
+def test_a_node_cannot_give_itself_a_role_but_keeps_one_that_it_was_given(kubelet: Kubelet, label: str) -> None:
+    refused, admin = f"may not give itself the label {label}", kubelet.api.kubeconfig()
+    assert refused in kubelet.register({label: "true"})
+    assert kubelet.register({label: "false"}) == ""
+    assert refused in kubelet.label({label: "true"})
+    assert refused in kubelet.report({label: "true"})
+    assert refused in kubelet.report({label: "true"}, admin), "as a CNI plugin's pod"
+
+    assert kubelet.label({label: "true"}, config=admin) == ""
+    assert kubelet.report({"example.net/rack": "1"}) == ""
+    assert "(Forbidden)" in kubelet.register({label: "true"}), "after which a restarted kubelet uses its Node"
+    assert kubelet.api.run("uncordon", kubelet.name, config=kubelet.config).returncode == 0, "as Talos does"
+
+
+def test_a_node_cannot_make_itself_match_a_node_selector(kubelet: Kubelet) -> None:
+    group = yaml.safe_load(EDGE_GATEWAY) | {"metadata": {"name": "adm-group"}}
+    del group["spec"]["gateways"]
+    group["spec"]["nodeSelector"] = {"kubernetes.io/os": "linux", "example.net/uplink": "fibre"}
+    kubelet.api.apply(group)
+    assert kubelet.register({"kubernetes.io/os": "linux"}) == ""
+    matching = {"example.net/uplink": "fibre"}
+    until(lambda: "EdgeGateway/adm-group selects" in kubelet.label(matching, "--dry-run=server"), interval_s=0.2)
+    assert kubelet.label({"example.net/uplink": "dsl"}) == ""
+    assert kubelet.label(matching, config=kubelet.api.kubeconfig()) == ""
+    assert kubelet.label({"example.net/rack": "1"}) == ""

@@ -16,6 +16,7 @@ from tests.kubernetes.test_admission import LABELLED, OURS, THEIRS, advertisemen
 from tests.waiting import until
 
 ADDRESSES = "metallb.io/loadBalancerIPs"
+OPEN_PREFIX = "192.0.2.96/27"
 RESERVATION = {"address": "192.0.2.9", "namespace": "default", "name": "mail"}
 POOLS = [
     pool("web", "192.0.2.0/27", reservations=[RESERVATION]),
@@ -34,6 +35,7 @@ VIOLATORS = [
     named("by-name", advertisement({"ipAddressPools": ["web"]})),
     named("by-label", advertisement({"ipAddressPoolSelectors": [LABELLED]})),
     pool("overlapping", "192.0.2.16/28"),
+    pool("open", OPEN_PREFIX, sharedPorts=[{"protocol": "TCP", "port": 443}]),
     named("malformed", service("default", "web", "x")),
     named("outside", service("default", "web", "198.51.100.1")),
     named("occupier", service("default", "web", "192.0.2.9")),
@@ -63,10 +65,10 @@ def shipped() -> list[Any]:
 
 
 def rules(policies: list[Any]) -> Iterator[tuple[str, Any]]:
-    """Each validation that sees updates, with a name for it."""
+    """Each validation that sees an administrator's updates, with a name for it. test_admission.py has a node's."""
     for each in policies:
         matched = each["spec"].get("matchConstraints", {}).get("resourceRules", ())
-        if any({"UPDATE", "*"} & {*rule["operations"]} for rule in matched):
+        if any({"UPDATE", "*"} & {*rule["operations"]} for rule in matched if "nodes" not in rule["resources"]):
             for number, validation in enumerate(each["spec"].get("validations", ())):
                 yield f"<{each['metadata']['name']} {number}>", validation
 
@@ -74,6 +76,7 @@ def rules(policies: list[Any]) -> Iterator[tuple[str, Any]]:
 def broken_rules(cluster: ControlPlane) -> list[str]:
     """The rules that reject new copies of the violators."""
     copies = yaml.safe_dump_all(named("copy", each) for each in VIOLATORS)
+    copies = copies.replace(OPEN_PREFIX, "192.0.2.128/27")  # or it would be refused for its overlap
     return re.findall(r"<\S+ \d+>", cluster.run("create", "--dry-run=server", "-f", "-", given=copies).stderr)
 
 

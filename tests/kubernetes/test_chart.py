@@ -9,6 +9,7 @@ import yaml
 
 from orchestrator.config.files import parse
 from orchestrator.config.orchestrator import OrchestratorConfig
+from orchestrator.daemon.http import PROBE_PATHS
 from orchestrator.notify import receivers
 from orchestrator.version import RELEASE
 from tests.kubernetes.chart import CHART, helm, objects
@@ -158,3 +159,28 @@ def test_chart_mounts_the_notification_secret_in_the_orchestrators_config_volume
         "optional": True,
         "items": [{"key": file, "path": file} for file in (receivers.FILE, "dns.yaml")],
     }
+
+
+@pytest.mark.parametrize(
+    ("options", "is_private"),
+    [
+        ("--set=nodes=true", True),
+        ("--set=server=192.0.2.1,orchestratorConfig.http.page=true", True),
+        ("--set=podMonitor.enabled=true,publicHttp=false", True),
+        ("--set=podMonitor.enabled=true", False),
+        ("--set=publicHttp=true", False),
+        ("--set=networkPolicies.metricsFrom[0].podSelector.matchLabels.app=prometheus", False),
+        (r"--set-string=podAnnotations.prometheus\.io/scrape=true", False),
+        ("--set=server=192.0.2.1,orchestratorConfig.http.page_names={status.example.net}", False),
+    ],
+)
+def test_other_pods_read_the_orchestrators_only_where_the_values_ask_for_it(options: str, is_private: bool) -> None:
+    (pod,) = (each["spec"]["template"]["spec"] for each in objects(options) if each["kind"] == "StatefulSet")
+    (container,) = pod["containers"]
+    assert ({"name": "BGPLB_PRIVATE_HTTP", "value": "true"} in container["env"]) == is_private
+    assert {container[probe]["httpGet"]["path"] for probe in ("readinessProbe", "livenessProbe")} == set(PROBE_PATHS)
+
+
+def test_nodes_may_label_themselves_on_request() -> None:
+    assert "bgplb-node-" in str(objects())
+    assert "bgplb-node-" not in str(objects("--set=nodesLabelThemselves=true"))

@@ -148,7 +148,10 @@ async def test_a_port_of_the_servers_address_waits_for_its_service(operator, clu
     async def told(name, text):
         await operator.until(OURS, name, lambda found: reason(found, SERVED) and text in str(found["status"]), text)
 
-    sharing = SMALL | {"sharedPorts": [{"protocol": "TCP", "port": 80}]}
+    sharing = SMALL | {
+        "sharedPorts": [{"protocol": "TCP", "port": 80}],
+        "serviceAllocation": {"namespaces": ["default"]},
+    }
     shop, admin = manifest("shop", "web"), manifest("admin", "web")
     await with_pool(operator, sharing)
     await created(operator, shop, admin)

@@ -133,6 +133,7 @@ def test_a_cordoned_node_does_not_hold_up_a_rolling_update(lab: RentedServerLab)
 def test_kubernetes_service_is_reachable_on_a_shared_port_of_the_edge_servers_address(lab: RentedServerLab) -> None:
     ports = [{"protocol": "UDP", "port": addresses.UDP_PORT}]
     spec = {"gatewayRef": "default", "addresses": ["10.80.0.0/24"], "sharedPorts": ports}
+    spec["serviceAllocation"] = {"namespaces": [cluster.NAMESPACE]}
     service = cluster.service(1, ())
     service["metadata"]["annotations"] = {"networking.example.net/eip-pool": "shared"}
     service["spec"] |= {"ipFamilyPolicy": "SingleStack", "ports": ports}

@@ -206,8 +206,8 @@ def test_documented_commands_replace_debians_etcd_under_a_running_site(hosts: di
     pristine = server.type(FOOTPRINT)
     assert "docs/etcd.md#run-a-fixed-etcd" in server.bgplb(f"init --address {NAME}", ExitCode.PREREQUISITE)
     assert server.type(FOOTPRINT) == pristine
-    server.write("/root/unchecked", PROGRAM.replace("\nmain()", f"\n{WITHOUT_VERSION_CHECK}\nmain()"), 0o755)
-    join = join_line(server.type(f"/root/unchecked init --address {NAME} 2>&1"))
+    server.write("/usr/local/bin/unchecked", PROGRAM.replace("\nmain()", f"\n{WITHOUT_VERSION_CHECK}\nmain()"), 0o755)
+    join = join_line(server.type(f"/usr/local/bin/unchecked init --address {NAME} 2>&1"))
     for host in (first, second):
         host.bgplb(join)
     server.write("/etc/bgplb/manifests/web.yaml", POOL)

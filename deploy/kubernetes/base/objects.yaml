@@ -1135,8 +1135,8 @@ spec:
                   rule: 'self.map(m, has(m.deny) ? size(m.deny) : 0).sum() <= 4096'
               sharedPorts:
                 description: 'Ports of the edges'' own addresses that the pool''s Kubernetes Services may claim. A Service
-                  gets those of its ports that are listed and free. Allowed: a list of up to 64 mappings with protocol and
-                  port.'
+                  gets those of its ports that are listed and free. Needs namespaces or namespaceSelectors in `serviceAllocation`.
+                  Allowed: a list of up to 64 mappings with protocol and port.'
                 type: array
                 maxItems: 64
                 items:
@@ -3248,6 +3248,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: BGPLB_CONFIG  # for commands run with kubectl exec
               value: /etc/bgplb/$(NAME).yaml
+            - {name: BGPLB_PRIVATE_HTTP, value: "true"}  # the kubelet's probes need the pod's address
           ports:
             - {name: http, containerPort: 9177}
           readinessProbe:
@@ -3313,6 +3314,61 @@ spec:
       messageExpression: "'EIPPool/' + params.metadata.name + ' is announced by bgplb; remove it from this advertisement'"
       reason: Forbidden
 ---
+# Source: bgplb/templates/admission/nodes.yaml
+# NodeRestriction lets a node set these labels on itself, which would get it a certificate and the pools' traffic. Labels
+# can also be changed through `status`, which the pods of CNI plugins on every node may patch. A label that is set stays.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: bgplb-node-roles
+  labels: {app.kubernetes.io/part-of: bgplb}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [CREATE, UPDATE], resources: [nodes, nodes/status]}
+  matchConditions:
+    - name: by-a-node
+      expression: "'system:nodes' in request.userInfo.?groups.orValue([]) || request.?subResource.orValue('') == 'status'"
+  variables:
+    - name: before
+      expression: "oldObject == null ? {} : oldObject.metadata.?labels.orValue({})"
+    - name: added
+      expression: "['networking.example.net/gateway', 'networking.example.net/compute'].filter(k, object.metadata.?labels.orValue({})[?k].orValue('') == 'true' && variables.before[?k].orValue('') != 'true')"
+  validations:
+    - expression: "size(variables.added) == 0"
+      messageExpression: "'a node may not give itself the label ' + variables.added[0] + '; set it with kubectl label, or set nodesLabelThemselves in the chart of bgplb'"
+      reason: Forbidden  # after this reason, a restarted kubelet looks for its existing Node
+---
+# Source: bgplb/templates/admission/nodes.yaml
+# The same for the labels of any `nodeSelector`. It may name labels that every kubelet registers with, so it does not
+# apply to a new Node, which has no certificate for etcd yet.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: bgplb-node-selectors
+  labels: {app.kubernetes.io/part-of: bgplb}
+spec:
+  failurePolicy: Ignore  # with Fail, no node could report until the API server has loaded the EdgeGateways
+  paramKind: {apiVersion: networking.example.net/v1alpha1, kind: EdgeGateway}
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [nodes, nodes/status]}
+  matchConditions:
+    - name: a-node-changes-its-labels
+      expression: "'system:nodes' in request.userInfo.?groups.orValue([]) && object.metadata.?labels.orValue({}) != oldObject.metadata.?labels.orValue({})"
+  variables:
+    - name: selector
+      expression: "params.spec.?nodeSelector.orValue({})"
+    - name: isSelected
+      expression: "variables.selector.all(k, k in object.metadata.?labels.orValue({}) && object.metadata.labels[k] == variables.selector[k])"
+    - name: wasSelected
+      expression: "variables.selector.all(k, k in oldObject.metadata.?labels.orValue({}) && oldObject.metadata.labels[k] == variables.selector[k])"
+  validations:
+    - expression: "!variables.isSelected || variables.wasSelected"
+      messageExpression: "'a node may not give itself the labels that EdgeGateway/' + params.metadata.name + ' selects; set them with kubectl label, or set nodesLabelThemselves in the chart of bgplb'"
+      reason: Forbidden
+---
 # Source: bgplb/templates/admission/pools.yaml
 # EIPPool checks that the CRD schema cannot express.
 apiVersion: admissionregistration.k8s.io/v1
@@ -3341,6 +3397,28 @@ spec:
   validations:
     - expression: "size(variables.taken) == 0"
       messageExpression: "'spec.addresses: must be a prefix that does not overlap ' + variables.taken[0] + ' of EIPPool/' + params.metadata.name"
+      reason: Invalid
+---
+# Source: bgplb/templates/admission/pools.yaml
+# Whoever takes a free port of the servers' address serves it under the site's names. A pool that is open may stay so.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: bgplb-shared-ports
+  labels: {app.kubernetes.io/part-of: bgplb}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [networking.example.net], apiVersions: [v1alpha1], operations: [CREATE, UPDATE], resources: [eippools]}
+  variables:
+    - name: isOpen
+      expression: "object != null && size(object.spec.?sharedPorts.orValue([])) > 0 && size(object.spec.?serviceAllocation.?namespaces.orValue([])) == 0 && size(object.spec.?serviceAllocation.?namespaceSelectors.orValue([])) == 0"
+    - name: wasOpen
+      expression: "oldObject != null && size(oldObject.spec.?sharedPorts.orValue([])) > 0 && size(oldObject.spec.?serviceAllocation.?namespaces.orValue([])) == 0 && size(oldObject.spec.?serviceAllocation.?namespaceSelectors.orValue([])) == 0"
+  validations:
+    - expression: "!variables.isOpen || variables.wasOpen"
+      message: "spec.serviceAllocation: required with sharedPorts; list the namespaces that may take these ports, as in {namespaces: [default]}, or admit all with {namespaceSelectors: [{}]}"
       reason: Invalid
 ---
 # Source: bgplb/templates/admission/pools.yaml
@@ -3493,6 +3571,28 @@ spec:
   paramRef: {selector: {}, parameterNotFoundAction: Allow}
 
 ---
+# Source: bgplb/templates/admission/nodes.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: bgplb-node-roles
+  labels: {app.kubernetes.io/part-of: bgplb}
+spec:
+  policyName: bgplb-node-roles
+  validationActions: [Deny]
+---
+# Source: bgplb/templates/admission/nodes.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: bgplb-node-selectors
+  labels: {app.kubernetes.io/part-of: bgplb}
+spec:
+  policyName: bgplb-node-selectors
+  validationActions: [Deny]
+  paramRef: {selector: {}, parameterNotFoundAction: Allow}
+
+---
 # Source: bgplb/templates/admission/pools.yaml
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
@@ -3503,6 +3603,16 @@ spec:
   policyName: bgplb-pools
   validationActions: [Deny]
   paramRef: {selector: {}, parameterNotFoundAction: Allow}
+---
+# Source: bgplb/templates/admission/pools.yaml
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: bgplb-shared-ports
+  labels: {app.kubernetes.io/part-of: bgplb}
+spec:
+  policyName: bgplb-shared-ports
+  validationActions: [Deny]
 ---
 # Source: bgplb/templates/admission/pools.yaml
 apiVersion: admissionregistration.k8s.io/v1

@@ -65,6 +65,10 @@ notificationsSecret: ""
 # Without `server`: issue the gateways' certificates for etcd in the cluster; needs the Secret `enroller`.
 nodes: false
 
+# Let kubelets set the gateway and compute labels, as node pools and Talos' nodeLabels do. Any node can then make itself
+# a gateway.
+nodesLabelThemselves: false
+
 # Prefix of the label that makes a namespace the owner of a VPC; empty: every namespace may use every VPC.
 # Must be the same as kubernetes.vpc_label of the orchestrators.
 vpcLabel: vpc.networking.example.net/
@@ -97,6 +101,10 @@ resources:
 enrolmentResources:
   requests: {cpu: 10m, memory: 80Mi}
   limits: {memory: 200Mi}
+
+# Serve the orchestrators' metrics and live page to other pods, not only to `kubectl port-forward`. null: only with
+# `podMonitor`, `networkPolicies.metricsFrom`, the pod annotation prometheus.io/scrape, or http.page_names.
+publicHttp: null
 
 # Scrape the orchestrators; needs the Prometheus Operator's CRDs. `labels` must match Prometheus' podMonitorSelector.
 podMonitor:

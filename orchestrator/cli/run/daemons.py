@@ -37,6 +37,14 @@ def orchestrator(
         Path | None,
         typer.Option("--manifests", metavar="DIR", help="Folder of manifests; overrides the configuration file."),
     ] = None,
+    private_http: Annotated[
+        bool,
+        typer.Option(
+            "--private-http",
+            envvar="BGPLB_PRIVATE_HTTP",
+            help="Serve the metrics and the live page only to this host, and to others only /healthz and /readyz.",
+        ),
+    ] = False,
 ) -> None:
     """Run an orchestrator: it decides which gateway owns each pool. Run three; they elect a leader.
 
@@ -52,7 +60,7 @@ def orchestrator(
         loaded = loaded.model_copy(update={"manifests": manifests.absolute()})
     from orchestrator import wiring
 
-    _run(wiring.run_orchestrator, loaded, config.absolute().parent if config else environment(ctx).etc)
+    _run(wiring.run_orchestrator, loaded, config.absolute().parent if config else environment(ctx).etc, private_http)
 
 
 @edge_app.callback()

@@ -475,8 +475,8 @@ spec:
                   rule: 'self.map(m, has(m.deny) ? size(m.deny) : 0).sum() <= 4096'
               sharedPorts:
                 description: 'Ports of the edges'' own addresses that the pool''s Kubernetes Services may claim. A Service
-                  gets those of its ports that are listed and free. Allowed: a list of up to 64 mappings with protocol and
-                  port.'
+                  gets those of its ports that are listed and free. Needs namespaces or namespaceSelectors in `serviceAllocation`.
+                  Allowed: a list of up to 64 mappings with protocol and port.'
                 type: array
                 maxItems: 64
                 items:

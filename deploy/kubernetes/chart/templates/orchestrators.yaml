@@ -1,5 +1,8 @@
 {{- if .Values.orchestrators }}
 {{- $values := include "bgplb.values" . | fromYaml }}
+{{- $scraped := or (dig "podMonitor" "enabled" false $values) (dig "networkPolicies" "metricsFrom" list $values) (eq (get ($values.podAnnotations | default dict) "prometheus.io/scrape") "true") }}
+{{- $named := dig "http" "page_names" list ($values.orchestratorConfig | default dict) }}
+{{- $public := ternary $values.publicHttp (or $scraped $named) (kindIs "bool" $values.publicHttp) }}
 # The orchestrators orch-1 to orch-3. Without a server, their configuration and etcd credentials come from the Secret
 # `orchestrators`.
 apiVersion: apps/v1
@@ -46,6 +49,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: BGPLB_CONFIG  # for commands run with kubectl exec
               value: /etc/bgplb/$(NAME).yaml
+            {{- if not $public }}
+            - {name: BGPLB_PRIVATE_HTTP, value: "true"}  # the kubelet's probes need the pod's address
+            {{- end }}
             {{- if .Values.server }}
             - {name: BGPLB_RUN_DIR, value: /dev/shm/run}
             {{- end }}

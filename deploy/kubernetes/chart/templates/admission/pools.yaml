@@ -37,6 +37,36 @@ spec:
   validationActions: [Deny]
   paramRef: {selector: {}, parameterNotFoundAction: Allow}
 ---
+# Whoever takes a free port of the servers' address serves it under the site's names. A pool that is open may stay so.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: bgplb-shared-ports
+  labels: {app.kubernetes.io/part-of: bgplb}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [networking.example.net], apiVersions: [v1alpha1], operations: [CREATE, UPDATE], resources: [eippools]}
+  variables:
+    {{- range $name, $object := dict "isOpen" "object" "wasOpen" "oldObject" }}
+    - name: {{ $name }}
+      expression: "{{ $object }} != null && size({{ $object }}.spec.?sharedPorts.orValue([])) > 0 && size({{ $object }}.spec.?serviceAllocation.?namespaces.orValue([])) == 0 && size({{ $object }}.spec.?serviceAllocation.?namespaceSelectors.orValue([])) == 0"
+    {{- end }}
+  validations:
+    - expression: "!variables.isOpen || variables.wasOpen"
+      message: "spec.serviceAllocation: required with sharedPorts; list the namespaces that may take these ports, as in {namespaces: [default]}, or admit all with {namespaceSelectors: [{}]}"
+      reason: Invalid
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: bgplb-shared-ports
+  labels: {app.kubernetes.io/part-of: bgplb}
+spec:
+  policyName: bgplb-shared-ports
+  validationActions: [Deny]
+---
 # Deleting a pool makes MetalLB revoke its addresses, and a finalizer cannot undo a deletion.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
