@@ -3,7 +3,20 @@
 from zlib import crc32
 
 from dataplane.rtnetlink._surroundings import Surroundings
+from orchestrator.agents.controller import Controller
 from tests.sim.virtual_time import current_host
+
+
+class SimDevices(Controller):
+    """Replaces `BackendDevices`, which would use the real kernel. No simulated address changes hands."""
+
+    warnings = ()
+
+    def __init__(self, *_parts):
+        pass
+
+    def refusal(self, _address):
+        return ""
 
 
 class SimSurroundings:

@@ -148,6 +148,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "LanProbe"): inputs.make_lan_probe,
     (agents, "LanSurroundings"): lans.SimSurroundings,
     (agents, "Beacons"): lans.SimBeacons,
+    (agents, "BackendDevices"): lans.SimDevices,
     (node_agent, "new_id"): lambda: f"id-{current_host().name}-{current_host().starts}-{current_host().loop.now}",
     (agents, "ConntrackSyncController"): lambda *_parts, **_options: (
         Controller()
