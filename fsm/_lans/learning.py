@@ -42,7 +42,7 @@ def learn(
     """
     progress = survey.progress(witnesses, now_ms)
     revision = _Revision(group, witnesses, is_surveyed=not progress.waiting_for)
-    for linked in components(witnesses, progress.id, revision.may_route):
+    for linked in components(witnesses, progress.id, revision.may_route, revision.trusts_router):
         revision.place(linked)
     lans = revision.result()
     decided = {name for lan in lans for name in lan.gateways}
@@ -107,11 +107,21 @@ class _Revision:
                 return False
         return True
 
+    def trusts_router(self, one: str, other: str) -> bool:
+        """Return whether two gateways with the same router need no beacon: they were together, or are Nodes."""
+        if self._group.pods is not None or one in self._group.lan_unknown or other in self._group.lan_unknown:
+            return True
+        first, second = (
+            self._lan_of[x].name if x in self._lan_of else self._witnesses[x].evidence.remembered for x in (one, other)
+        )
+        return first == second != ""
+
     def place(self, linked: list[str]) -> None:
         """Decide on gateways that are proven to be together, as far as the evidence allows."""
         proven = self._proven_lans(linked)
         for name in filter(self._declared.__contains__, linked):
-            if self._lan_of[name] in proven or not proven or name not in self._lan_of[name].routers:
+            is_alone = not proven and (self._is_surveyed or not self.has_questions())
+            if self._lan_of[name] in proven or is_alone or name not in self._lan_of[name].routers:
                 self._record(name)
         movable = [x for x in linked if x not in self._declared]
         movable = [x for x in movable if x not in self._lan_of or not self._witnesses[x].evidence.cut_off]
@@ -146,7 +156,8 @@ class _Revision:
         are_new = not any(name in self._lan_of for name in linked)
         for lan in self._lans:
             running = {x for x in lan.gateways if x in self._witnesses and x not in linked and not self._is_stranded(x)}
-            objecting = running & self._settled if are_new else running
+            present = {x for x in running if x in self._settled or self._group.lan_of(x) is None}  # or just placed
+            objecting = present if are_new else running
             if not objecting and any(seen & routers for routers in lan.routers.values()):
                 return [lan]
         return []

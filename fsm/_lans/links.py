@@ -52,12 +52,16 @@ def overlap(one: Iterable[str], other: Collection[str]) -> bool:
 
 
 def components(
-    witnesses: Mapping[str, Witness], survey_id: str, may_route: Callable[[str, str], bool]
+    witnesses: Mapping[str, Witness],
+    survey_id: str,
+    may_route: Callable[[str, str], bool],
+    trusts_router: Callable[[str, str], bool],
 ) -> list[list[str]]:
     """Divide the gateways into those that are linked by proof, directly or through others. Both levels keep order.
 
     A gateway with routes to two houses links only one of them if they have the same range. `may_route` can veto the
-    link between two gateways in different subnets.
+    link between two gateways in different subnets. The routers of two houses may have one MAC address, so that links
+    only the gateways for which `trusts_router` holds.
     """
     member_of = {name: [name] for name in witnesses}
 
@@ -69,7 +73,7 @@ def components(
             united = member_of[one] + member_of[other]
             member_of.update(dict.fromkeys(united, united))
 
-    for one, other in _same_router(witnesses):
+    for one, other in _same_router(witnesses, trusts_router):
         unite(one, other)
     routed = []
     for one, other in _in_contact(witnesses, survey_id):
@@ -86,11 +90,13 @@ def components(
     return list(result.values())
 
 
-def _same_router(witnesses: Mapping[str, Witness]) -> Iterator[tuple[str, str]]:
-    first_seen_by: dict[str, str] = {}
+def _same_router(witnesses: Mapping[str, Witness], trusts: Callable[[str, str], bool]) -> Iterator[tuple[str, str]]:
+    seen_by: dict[str, list[str]] = {}
     for name, witness in witnesses.items():
         for router in () if witness.evidence.cut_off else sorted(distinctive(witness.evidence.routers)):
-            yield first_seen_by.setdefault(router, name), name
+            earlier = seen_by.setdefault(router, [])
+            yield next((other for other in earlier if trusts(other, name)), name), name
+            earlier.append(name)
 
 
 def _in_contact(witnesses: Mapping[str, Witness], survey_id: str) -> Iterator[tuple[str, str]]:

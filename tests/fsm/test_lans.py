@@ -102,14 +102,15 @@ TOGETHER = {
     "racks": (Gateway(), Gateway(router=TWO, address="10.0.2.2")),
     "public addresses": (Gateway(address="192.0.2.1"), Gateway(router=TWO, address="198.51.100.1")),
     "IPv6": (Gateway(address="fd00:1::1"), Gateway(router=TWO, address="fd00:1::2")),
-    "isolated ports": (Gateway(), Gateway(place="port 2")),
-    "isolated VLANs of one router": (Gateway(), Gateway(place="DMZ", address="10.0.2.2")),
+    "isolated ports, after a loss of etcd": (Gateway(remembered="a"), Gateway(place="port 2", remembered="a")),
     "behind a second NAT": (Gateway(), cabin(address="10.0.2.2", reaches=("a",))),
     "only conntrack sync passes": (Gateway(synced=("b",)), cabin(address="10.0.2.2", synced=("a",))),
 }
 APART = {
     "the same range and address": (Gateway(), cabin()),
     "different ranges": (Gateway(), cabin(address="192.168.178.2")),
+    "routers with one MAC address": (Gateway(), cabin(router=ONE)),
+    "isolated VLANs of one router": (Gateway(), Gateway(place="DMZ", address="10.0.2.2")),
     "VRRP in both": (Gateway(router=VRRP), cabin(router=VRRP)),
     "both are routers": (Gateway(router=""), cabin(router="")),
     "a home reaches a public address": (Gateway(address="192.0.2.1"), cabin(reaches=("a",))),
@@ -136,8 +137,25 @@ def test_two_lans(layout):
     assert all(lans["a"] == "a" for lans in site.history)
 
 
-def test_gateways_with_one_router_need_no_survey_then_or_later():
+@pytest.mark.parametrize("remembered", ["", "b"])
+def test_routers_with_one_mac_address_unite_no_houses_that_start_together(remembered):
+    site = LanSite()
+    site.gateways = {"a": Gateway(), "b": cabin(router=ONE, remembered=remembered)}
+    assert site.settle() == {"a": "a", "b": "b"}
+
+
+def test_a_learned_lan_and_an_upgraded_gateway_need_no_beacon():
     site = LanSite(a=Gateway(), b=Gateway())
+    assert site.change("b", place="port 2", session="2") == {"a": "ab"}
+    site.too_old = {"c"}
+    site.add("c", Gateway(place="port 3"))
+    site.too_old = set()
+    assert site.settle() == {"a": "abc"}
+
+
+def test_gateways_with_one_router_need_no_further_survey():
+    site = LanSite(a=Gateway(), b=Gateway())
+    site.surveys.clear()
     site.now_ms += 5 * REPEAT_MS
     site.change("b", session="2")
     assert not site.surveys

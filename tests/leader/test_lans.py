@@ -16,6 +16,7 @@ def start(world, name, router, **evidence):
     address = f"10.10.0.{NAMES.index(name) + 1}"
     record = AgentRecord(name, "node", f"i-{name}", "1", key_of(name), address, (TELLS_LAN,), sync_certificate="AAAA")
     world.put(KEYS.agent("node", name), record)
+    evidence = {"remembered": "gw-a" if router == 1 else ""} | evidence  # so that the first house needs no survey
     found = LanEvidence("1", ("10.10.0.0/24",), (f"02:00:00:00:00:0{router}",) if router else (), **evidence)
     world.lan[name] = NodeReport(f"i-{name}", True, (), 1, 1, lan_answering=(ROUTER,), standby_query="q", lan=found)
 
