@@ -166,12 +166,6 @@ class Fragmenter:
                 raise kernel_error(error, f"set forwarding in {self._responder.name}") from error
 
 
-def remove_table(namespace: str | None = None) -> None:
-    """Remove the only part that outlives the tunnels and the responder. A kernel may lack its family."""
-    if TABLE in inventory.tables(namespace):
-        inventory.delete(TABLE, namespace)
-
-
 def _index(device: str, namespace: str | None) -> int:
     with in_namespace(namespace):
         try:

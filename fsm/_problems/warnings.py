@@ -133,12 +133,11 @@ class WarningKind(Declaration):
         "the exposed port {subject} takes the clients of the NAT rule {rule}",
         "give one of them another port or address",
     )
-    BACKEND_DEVICE = _warning(
+    BACKEND_DEVICE = _urgent(
         "backend-device",
-        "Another device has taken a backend's address within the last week (docs/expose.md).",
+        "A device took a backend's address in the week before the gateway's upgrade, and keeps its clients.",
         "another device took the backend address {address} on {date} (MAC address from {old} to {new})",
-        "give the backend a fixed address; if you have replaced it, this note ends after {days} days, or accept it "
-        "with 'bgplb problem ack backend-device --for {days}d --reason TEXT'",
+        "give the backend its address back, or run 'bgplb expose confirm {host} {new}' if this device replaces it",
     )
     LAN_UNDECIDED = _warning(
         "lan",

@@ -23,7 +23,3 @@ class DeviceRuling:
 
 def is_mac(text: str) -> bool:
     return _MAC.fullmatch(text) is not None
-
-
-def confirm_command(host: str, mac: str) -> str:
-    return f"bgplb expose confirm {host} {mac}"

@@ -5,18 +5,18 @@ from contextlib import suppress
 
 import structlog
 
-from dataplane import _fragmenter
 from dataplane.conntrack._log_files import FOLDER, remove_log
 from dataplane.diff import diff
 from dataplane.host.sysctl import forwarding_at_boot
 from dataplane.kernel import LinuxKernel
 from dataplane.model import TABLE_MAIN, KernelState
+from dataplane.nft import inventory
 from dataplane.nft._owned import OwnedTable
 from dataplane.nft.table import Nft
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.proxies import ensure_proxies
-from fsm._numbers import NFT_TABLES, NftTable
+from fsm._numbers import NETDEV_TABLES, NFT_TABLES, NftTable
 from orchestrator.agents.edge._address_lists import list_files
 from orchestrator.agents.node import egress_state
 from orchestrator.agents.node._egress_removal import remove_egress
@@ -83,9 +83,10 @@ async def _clean(
         if egress is not None:
             await remove_egress(egress, kernel.netlink)
         ensure_proxies(set())
-        for table in (f"inet {name}" for name in NFT_TABLES if name not in (NftTable.WORKER_PODS, NftTable.FRAGMENTS)):
+        for table in (f"inet {name}" for name in NFT_TABLES if name not in (NftTable.WORKER_PODS, *NETDEV_TABLES)):
             await OwnedTable(table).remove()
-        _fragmenter.remove_table()
+        for table in {f"netdev {name}" for name in NETDEV_TABLES}.intersection(inventory.tables()):
+            inventory.delete(table)  # a kernel may lack the family
         routes_others = any(link.kind in _ROUTED_KINDS for link in (await kernel.netlink.read(())).links)
         if kept := kernel.sysctls.keep_forwarding((4, 6) if routes_others else forwarding_at_boot()):
             log.info("IP forwarding stays on, for this host's bridges, VPNs or sysctl settings", sysctls=kept)

@@ -8,12 +8,12 @@ import pytest
 
 from dataplane.errors import KernelRefused
 from dataplane.model import KernelState
-from fsm._numbers import NFT_TABLES, NftTable
+from fsm._numbers import NETDEV_TABLES, NFT_TABLES, NftTable
 from orchestrator.wiring import cleanup
 
 MOCKS = (
     *("Instance", "lock_network", "LinuxKernel", "Netlink", "Nft", "sysctls", "tables_in_use", "diff", "os"),
-    *("remove_egress", "ensure_proxies", "OwnedTable", "_fragmenter", "forwarding_at_boot", "structlog"),
+    *("remove_egress", "ensure_proxies", "OwnedTable", "inventory", "forwarding_at_boot", "structlog"),
     *("state_files", "list_files", "remove_drop_ins"),
 )
 FIRST_STEPS = "Instance", "lock_network", "kernel.apply", "responder.remove", "kernel.nft.ensure", "remove_egress"
@@ -47,8 +47,9 @@ async def test_no_filter_is_removed_while_an_agent_runs_or_a_tunnel_is_left(host
 
 
 async def test_only_the_agents_own_routes_and_tables_are_removed(host):
+    host.inventory.tables.return_value = ["netdev other", f"netdev {NftTable.DEVICES}"]
     await cleanup._clean(host.config, {9}, host.responder, egress="egress")
-    kernel, own = host.kernel, [x for x in NFT_TABLES if x not in (NftTable.WORKER_PODS, NftTable.FRAGMENTS)]
+    kernel, own = host.kernel, [x for x in NFT_TABLES if x not in (NftTable.WORKER_PODS, *NETDEV_TABLES)]
     host.Instance.assert_called_once_with(host.config.state_dir, cleanup.new_id)
     host.sysctls.assert_called_once_with(host.config)
     host.LinuxKernel.assert_called_once_with(host.Netlink(), host.Nft(), host.sysctls())
@@ -60,6 +61,7 @@ async def test_only_the_agents_own_routes_and_tables_are_removed(host):
     host.responder.remove.assert_called_once_with(kernel.netlink)
     kernel.nft.ensure.assert_called_once_with(None)
     host.remove_egress.assert_called_once_with("egress", kernel.netlink)
+    host.inventory.delete.assert_called_once_with(f"netdev {NftTable.DEVICES}")
     host.ensure_proxies.assert_called_once_with(set())
     assert host.OwnedTable.call_args_list == [call(f"inet {name}") for name in own]
     host.os.close.assert_called_once_with(host.lock_network())

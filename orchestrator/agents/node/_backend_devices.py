@@ -18,7 +18,7 @@ from fsm.health._backend_devices import Findings, Holder
 from fsm.ports import Clock
 from fsm.records import SCHEMA, PathFault
 from fsm.records._host_names import is_name
-from fsm.records.devices import DeviceRuling, confirm_command, is_mac
+from fsm.records.devices import DeviceRuling, is_mac
 from fsm.records.forwarding import Forward
 from fsm.records.host import HostWarning
 from orchestrator.agents.controller import Controller
@@ -270,7 +270,8 @@ class BackendDevices(Controller):
         instead = f" from {holder.mac}" if holder.mac else ""
         detail = f"another device ({holder.stranger}) has taken the address {address}{named}{instead}"
         prefixes = sorted({str(ip_network(each.address)) for each in self._forwards[address]})
-        fix, subject = _fix(host, holder.stranger), f"{host}/{holder.stranger}"
+        fix = FaultKind.BACKEND_TAKEN.problem.fix.replace("HOST MAC", f"{host} {holder.stranger}")
+        subject = f"{host}/{holder.stranger}"
         return FaultKind.BACKEND_TAKEN.report(
             f"{detail}, and gets no clients", tuple(prefixes[:MAX_PREFIXES]), fix=fix, subject=subject
         )
@@ -283,11 +284,6 @@ class BackendDevices(Controller):
             confirmed = self._ruled(address, confirmed=True)
             if takeover := rules.unconfirmed_takeover(holder, confirmed, self._gateway.wall_ms()):
                 old, new, date = takeover.old, takeover.new, datetime.fromtimestamp(takeover.at_ms / 1000, UTC).date()
-                fix = _fix(self._hosts(address)[0], new)
                 yield WarningKind.BACKEND_DEVICE.report(
-                    f"{address}/{new}", urgent=True, fix=fix, address=address, old=old, new=new, date=date
+                    f"{address}/{new}", address=address, host=self._hosts(address)[0], old=old, new=new, date=date
                 )
-
-
-def _fix(host: str, mac: str) -> str:
-    return f"give the backend its address back, or run '{confirm_command(host, mac)}' if this device replaces it"
