@@ -5,27 +5,53 @@ from itertools import groupby
 from shlex import join, quote
 
 from dataplane.host._distribution import shell_name
+from dataplane.nft import ufw
 from dataplane.nft._commands import typed_command
-from dataplane.nft.firewall import Drop
+from dataplane.nft.firewall import Drop, Firewall
 from dataplane.nft.host_rules import (
     RELOAD,
     Rule,
     forwarding_rules,
     input_rules,
     iptables_match,
+    is_ufw_rule,
     manager,
+    missing_rules,
     unmarked,
     with_reload,
 )
 from dataplane.nft.listing import STRICT_RPF
 from dataplane.nft.openings import TUNNEL_PREFIX, Flow, Opening, Transit, versions
 
+_UFW_DELETION = (
+    "ufw status numbered  # then 'ufw delete NUMBER'; a port that is to stay closed needs 'bgplb expose remove'"
+)
+
 
 def allow_forwarding(drop: Drop, prefix: str) -> str:
     """Return a shell command that makes the firewall forward traffic to and from interfaces named `prefix`*."""
     if manager(drop.base) == "firewalld" and drop.rule and STRICT_RPF.search(drop.rule.text):
         return f"sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=no/' /etc/firewalld/firewalld.conf; {typed_command(RELOAD)}"
-    return one_line(forwarding_rules(drop, prefix)) if drop.base.hook == "forward" else _remove(drop)
+    if drop.base.hook != "forward":
+        return _remove(drop)
+    if drop.rule and manager(drop.base) == "ufw" and is_ufw_rule(drop) and ufw.is_selective(drop.rule):
+        return _UFW_DELETION  # a rule for all of the tunnels' traffic before it would undo every other deny rule
+    return one_line(forwarding_rules(drop, prefix))
+
+
+def allow_probes(drop: Drop, prefix: str, device: str) -> str:
+    """Like `allow_forwarding`, if only the edge's probes of the responder behind `device` are dropped."""
+    is_denied = manager(drop.base) == "ufw" and is_ufw_rule(drop)
+    return f"ufw route prepend allow out on {device}" if is_denied else allow_forwarding(drop, prefix)
+
+
+def follow_ufw_rules(firewall: Firewall, prefix: str) -> str:
+    """Return how to make the `ufw route deny` rules count that follow a `ufw route allow` rule for the tunnels."""
+    rules = missing_rules(ufw.without_tunnel_rules(firewall.listing, prefix), ())
+    if prefix != TUNNEL_PREFIX or any(rule.program == "ufw" for rule in rules):  # they must stay before some rule
+        return "delete it, and add it again with 'ufw route prepend'"
+    deletions = (f"ufw route delete allow {each} on {prefix}+" for each in ufw.open_directions(firewall, prefix))
+    return "; ".join([*([one_line(rules)] if rules else []), *deletions])
 
 
 def allow_input(drop: Drop, protocol: str, port: int, interface: str, *, last: int = 0) -> str:
@@ -53,7 +79,7 @@ def one_line(rules: Iterable[Rule]) -> str:
     unique = list(dict.fromkeys(map(unmarked, rules)))
     unique = [rule for rule in unique if rule.add != RELOAD.add]
     if any(rule.add[0] != "--permanent" for rule in unique):
-        return "; ".join(map(typed_command, with_reload(unique)))
+        return "; ".join(dict.fromkeys(map(typed_command, with_reload(unique))))
     commands = ['f() { firewall-cmd --permanent "$@"; }']
     for subject, group in groupby((rule.add[1:] for rule in unique), key=lambda words: words[0]):
         if len(options := [word for words in group for word in words[1:]]) > 2:

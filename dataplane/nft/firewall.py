@@ -101,11 +101,11 @@ class Firewall:
         self._contains = contains
         self.chains = base_chains(listing)
         self._untracked = bool(re.search(r'notrack|NOTRACK|target "?CT', listing))
-        self._listing = listing
+        self.listing = listing
 
     @cached_property
     def _redirects(self) -> list[tuple[str, FilterRule]]:
-        return list(port_redirects(self._listing))
+        return list(port_redirects(self.listing))
 
     def redirects(self, packets: Packets, ports: range) -> Iterator[tuple[int, str, FilterRule]]:
         """Yield (port, description, rule) for the NAT rules that may redirect `packets` to one of `ports`."""

@@ -14,6 +14,7 @@ from dataplane.nft.openings import TUNNEL_PREFIX, Flow, Opening, Transit, blocki
 from fsm.ranges import TUNNEL_RANGES
 
 DOCKER_USER = "DOCKER-USER"
+UFW_FOLDER = Path("/etc/ufw")
 NFT_COMMENT = 'comment "added by bgplb"'
 _IPTABLES_COMMENT = "-m", "comment", "--comment", "added-by-bgplb"
 
@@ -82,13 +83,13 @@ def missing_rules(
     openings: Sequence[Opening | Flow],
     *,
     forwarding: bool = True,
-    ufw_folder: Path | None = None,
+    ufw_folder: Path = UFW_FOLDER,
     has_ufw: bool = True,
     thorough: bool = False,
 ) -> list[Rule]:
     """Return the commands that make each blocking chain accept `openings` and forward to and from the tunnels.
 
-    With `ufw_folder`, ufw's forwarding rules go into its after.rules, where they follow every `ufw route` rule.
+    ufw's forwarding rules go into the after.rules in `ufw_folder`, where they follow every `ufw route` rule.
     Without `has_ufw`, neither its command nor its files are at hand, and iptables changes its chains.
     With `thorough`, a chain also blocks if it forwards only what was opened for other programs, or if it would after
     a boot at which Docker starts first.
@@ -107,10 +108,10 @@ def missing_rules(
             if drops and isinstance(opening, Flow):
                 rules += _flow_rules(drops[0], opening, has_ufw)
             elif drops and isinstance(opening, Opening):
-                rules += input_rules(max(drops, key=_is_ufw_rule), opening, has_ufw=has_ufw)
+                rules += input_rules(max(drops, key=is_ufw_rule), opening, has_ufw=has_ufw)
         has_transit = forwarding and base.hook == "forward"
         if has_transit and (drops := list(_forwarding_drops(firewall, base, ordinary=thorough))):
-            rules += forwarding_rules(max(drops, key=_is_ufw_rule), ufw_folder=ufw_folder, has_ufw=has_ufw)
+            rules += forwarding_rules(max(drops, key=is_ufw_rule), ufw_folder=ufw_folder, has_ufw=has_ufw)
     return with_reload(rules)
 
 
@@ -143,7 +144,7 @@ def _forwarding_drops(firewall: Firewall, base: Chain, *, ordinary: bool) -> Ite
                 yield from filter(None, drops)
 
 
-def _is_ufw_rule(drop: Drop) -> bool:
+def is_ufw_rule(drop: Drop) -> bool:
     """Whether an operator's ufw rule blocks, not the default policy. Only then must bgplb's rule come first."""
     return "-user-" in drop.chain.name
 
@@ -164,7 +165,7 @@ def input_rules(drop: Drop, opening: Opening, *, has_ufw: bool = True) -> Iterat
     match manager(drop.base):
         case "ufw" if has_ufw:
             where = f"on {interface.replace('*', '+')}" if interface else f"from {lan}" if lan else ""
-            yield _ufw("", f"allow in {where} to any port {opening.ports(':')} proto {protocol}", _is_ufw_rule(drop))
+            yield _ufw("", f"allow in {where} to any port {opening.ports(':')} proto {protocol}", is_ufw_rule(drop))
         case "firewalld":
             yield from _firewalld_input(drop, opening)
         case "nftables":
@@ -208,7 +209,7 @@ def _flow_rules(drop: Drop, flow: Flow, has_ufw: bool) -> Iterator[Rule]:
     match manager(base), flow.kind:
         case "ufw", "srv6" if has_ufw:  # its command has no words for the other kinds
             rule = f"allow {direction} on {flow.device} to {flow.segments}"
-            yield _ufw("route" if flow.hook == "forward" else "", rule, _is_ufw_rule(drop))
+            yield _ufw("route" if flow.hook == "forward" else "", rule, is_ufw_rule(drop))
         case "firewalld", "srv6":
             rich = f"rich-rule=rule family=ipv6 destination address={flow.segments} accept"
             if flow.hook == "input":
@@ -234,13 +235,13 @@ def _flow_rules(drop: Drop, flow: Flow, has_ufw: bool) -> Iterator[Rule]:
 
 
 def forwarding_rules(
-    drop: Drop, prefix: str = TUNNEL_PREFIX, *, ufw_folder: Path | None = None, has_ufw: bool = True
+    drop: Drop, prefix: str = TUNNEL_PREFIX, *, ufw_folder: Path = UFW_FOLDER, has_ufw: bool = True
 ) -> Iterator[Rule]:
     """Yield the rules that take packets to and from the tunnels past `drop`. For the options, see `missing_rules`."""
     base = drop.base
     for transit in (Transit("in", prefix), Transit("out", prefix)):
         match manager(base):
-            case "ufw" if has_ufw or not _is_ufw_rule(drop):
+            case "ufw" if has_ufw or not is_ufw_rule(drop):
                 yield from _ufw_forwarding(drop, transit, ufw_folder, has_ufw)
             case "firewalld":
                 policy = f"bgplb-{transit.direction}"
@@ -258,13 +259,13 @@ def forwarding_rules(
                 yield _iptables(base.siblings[DOCKER_USER] if other == "Docker" else base, transit, drop)
 
 
-def _ufw_forwarding(drop: Drop, transit: Transit, folder: Path | None, has_ufw: bool) -> Iterator[Rule]:
+def _ufw_forwarding(drop: Drop, transit: Transit, folder: Path, has_ufw: bool) -> Iterator[Rule]:
     suffix = "6" if drop.base.family == "ip6" else ""
-    if by_command := has_ufw and (folder is None or _is_ufw_rule(drop)):
-        yield _ufw("route", f"allow {transit.direction} on {transit.prefix}+", _is_ufw_rule(drop))
+    if by_command := has_ufw and is_ufw_rule(drop):
+        yield _ufw("route", f"allow {transit.direction} on {transit.prefix}+", is_ufw_rule(drop))
     else:
         rule = f"ufw{suffix}-after-forward", *iptables_match(transit), *_IPTABLES_COMMENT, "-j", "ACCEPT"
-        file = str(folder / f"after{suffix}.rules") if folder else ""
+        file = str(folder / f"after{suffix}.rules") if has_ufw else ""
         yield Rule("ip6tables" if suffix else "iptables", ("-A", *rule), ("-D", *rule), file)
     # DOCKER-USER comes before ufw's chains. If it drops, as with ufw-docker, leave it and let ufw decide.
     docker = drop.base.siblings.get(DOCKER_USER)
@@ -321,5 +322,7 @@ def _iptables(chain: Chain, traffic: Opening | Transit | Flow, drop: Drop, targe
 
 def unmarked(rule: Rule) -> Rule:
     """Return the rule without the comment by which bgplb recognises its own, for an operator to add."""
+    if rule.file:
+        return rule
     words = [word.removesuffix(f" {NFT_COMMENT}") for word in rule.placed or rule.add if word not in _IPTABLES_COMMENT]
     return Rule(rule.program, tuple(words[2:] if words[:2] == ["-t", "filter"] else words))

@@ -202,6 +202,11 @@ class FaultKind(Declaration):
         "let connections from before the address was in use end; put a server that listens on the pool "
         "address itself behind DNAT to the gateway's LAN address",
     )
+    DENY_SHADOWED = _fault(
+        "deny-shadowed",
+        "A `ufw route deny` rule stops no client, because a `ufw route allow` rule for the tunnels comes first.",
+        "accept the tunnels' traffic in ufw's after.rules instead: docs/firewall.md#rules",
+    )
     BACKEND_TAKEN = _fault(
         "backend-taken",
         "Another device has taken a backend's address, and gets no clients (docs/expose.md#fixed-addresses).",

@@ -10,7 +10,6 @@ from dataplane.nft.advice import one_line
 from dataplane.nft.handshakes import Handshakes
 from dataplane.nft.host_rules import DOCKER_USER, missing_rules
 from dataplane.nft.listing import base_chains
-from dataplane.nft.ufw import shadowed_rules
 from fsm.ports import Clock
 from fsm.records import Tunnel
 from orchestrator.agents import host_conflicts
@@ -87,17 +86,6 @@ def _tunnels(config: AgentConfig) -> tuple[Tunnel, ...]:
     if isinstance(config, NodeAgentConfig):
         return load(config.state_dir / NODE_STATE, NodeState, NodeState()).base.tunnels
     return EdgeJournal(config.state_dir / "edge.json").load(EdgeState("")).base.tunnels
-
-
-async def check_ufw_order(namespace: str | None = None) -> list[Finding]:
-    """Warn about `ufw route deny` rules that the rules for bgplb's tunnels override."""
-    fix = "delete it and add it with 'ufw route prepend', or repeat 'bgplb init' or 'join' with --open-firewall"
-    with suppress(DataplaneError):  # other checks report a missing nft
-        rules = shadowed_rules(await Handshakes(namespace).listing())
-        return [
-            warn("firewall", f"ufw's rule '{rule}' comes after bgplb's, and has no effect on it", fix) for rule in rules
-        ]
-    return []
 
 
 async def check_docker_order(namespace: str | None = None) -> list[Finding]:

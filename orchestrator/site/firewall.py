@@ -14,16 +14,17 @@ from dataplane.host.programs import run
 from dataplane.nft import program as nft
 from dataplane.nft.advice import allow_in_legacy
 from dataplane.nft.handshakes import Handshakes
-from dataplane.nft.host_rules import NFT_COMMENT, Rule, missing_rules, with_reload
+from dataplane.nft.host_rules import NFT_COMMENT, UFW_FOLDER, Rule, missing_rules, with_reload
 from dataplane.nft.listing import Chain, base_chains
 from dataplane.nft.openings import TUNNEL_PREFIX, Flow, Opening
+from dataplane.nft.ufw import without_tunnel_rules
 from orchestrator.site import _firewalld
 
 ADDED_FILE = "firewall.json"
 """The file in the configuration directory that lists the added rules."""
 CLOSED_FILE = "firewall.closed.json"
 """Takes the place of ADDED_FILE while the rules are withdrawn."""
-UFW = Path("/etc/ufw")
+UFW = UFW_FOLDER
 _TIMEOUT_S, _MAX_RULES = 60.0, 100
 BFD, BGP = Opening("udp", 3784, in_tunnel=True), Opening("tcp", 1179, in_tunnel=True)
 
@@ -165,8 +166,7 @@ async def move_behind_ufw_rules(etc: Path, ufw_folder: Path = UFW, namespace: st
     routes = (rule for rule in added_rules(etc) if rule.program == "ufw" and rule.add[0] == "route")
     old = [rule for rule in routes if f"{TUNNEL_PREFIX}+" in rule.undo]
     ruleset = await list_ruleset(namespace) if old else ""
-    without = re.sub(rf'(?m)^\s*[io]ifname "{TUNNEL_PREFIX}\*" counter accept.*\n', "", ruleset)
-    new = missing_rules(without, (), ufw_folder=ufw_folder, thorough=True)
+    new = missing_rules(without_tunnel_rules(ruleset, TUNNEL_PREFIX), (), ufw_folder=ufw_folder, thorough=True)
     if not any(rule.file for rule in new) or any(rule.program == "ufw" for rule in new):  # ufw would block everything
         return []
     await add(etc, new, namespace)

@@ -5,10 +5,11 @@ from dataclasses import replace
 from ipaddress import ip_network
 from itertools import groupby
 
-from dataplane.nft.advice import allow_forwarding, allow_input
+from dataplane.nft.advice import allow_forwarding, allow_input, allow_probes, follow_ufw_rules
 from dataplane.nft.firewall import Drop, Firewall, Packets, is_private
 from dataplane.nft.host_rules import manager
 from dataplane.nft.listing import STRICT_RPF
+from dataplane.nft.ufw import shadowed_rules
 from dataplane.probe import connect
 from fsm._problems import FaultKind, WarningKind
 from fsm.health.availability import blocks
@@ -16,6 +17,7 @@ from fsm.overlap import span
 from fsm.records import PathFault
 from fsm.records.forwarding import PortMapping, PortRule
 from fsm.records.host import HostWarning
+from fsm.text import printable
 from orchestrator.agents.path.layout import RESPONDER, Layout, Port
 
 _FORWARD = ("forward",)
@@ -52,6 +54,15 @@ def closed_ports(
             detail = f"{port.protocol.upper()} port {port.number} ({port.purpose}) is closed by {cause(drop)}"
             fix = allow_input(drop, port.protocol, port.number, device)
             yield FaultKind.CLOSED.report(detail, fix=fix, subject=f"{port.protocol}/{port.number}")
+
+
+def idle_denials(firewall: Firewall, interface_prefix: str) -> Iterator[PathFault]:
+    """Yield one fault if a rule of ufw for the tunnels overrides the operator's deny rules."""
+    if rule := next(shadowed_rules(firewall, interface_prefix), None):
+        detail = (
+            f"ufw's rule '{printable(rule.text)[:120]}' comes after the one for bgplb's tunnels, and stops no client"
+        )
+        yield FaultKind.DENY_SHADOWED.report(detail, fix=follow_ufw_rules(firewall, interface_prefix), subject="ufw")
 
 
 def nat_conflicts(firewall: Firewall, mappings: Iterable[PortMapping], own: Sequence[str]) -> Iterator[HostWarning]:
@@ -264,4 +275,9 @@ def gateway_faults(firewall: Firewall, layout: Layout, version: int, *, forwards
     if found and (forwards or closed):
         yield drop_fault(layout, f"IPv{version} {found[0]}", found[1], prefixes, certain=True)
     elif probe := ping or syn:
-        yield drop_fault(layout, f"the edge's IPv{version} probes", probe[1], prefixes, certain=False)
+        fault = drop_fault(layout, f"the edge's IPv{version} probes", probe[1], prefixes, certain=False)
+        yield (
+            fault
+            if found
+            else replace(fault, fix=allow_probes(probe[1], layout.interface_prefix, RESPONDER.host_device))
+        )

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_network
-from itertools import islice
+from itertools import chain, islice
 
 from dataplane.host._distribution import shell_name
 from dataplane.host._uplinks import default_devices
@@ -102,7 +102,8 @@ class Inspector:
             return ()
         if self._closed[0] != (inputs := (self._firewall, layout.ports)):
             closed = filters.closed_ports(*inputs, layout.interface_prefix, self._zoned_devices(layout))
-            self._closed = inputs, await _collect_in_thread(closed)
+            shadowed = filters.idle_denials(self._firewall, layout.interface_prefix)
+            self._closed = inputs, await _collect_in_thread(chain(closed, shadowed))
         faults, lost = list(self._closed[1]), list[PathFault]()
         links, counters = self._lookup.read_links(), self._nft.counters()
         suspected = set[Side]()

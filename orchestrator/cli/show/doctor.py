@@ -233,7 +233,6 @@ async def _check_daemon(role: str, config: DaemonConfig) -> AsyncIterator[Iterab
         yield await daemons.check_bird(config)
         yield network.check_networkd()
         yield await network.check_unreadable_rules(config)
-        yield await conflicts.check_ufw_order()
         yield await conflicts.check_docker_order()
         yield conflicts.check_conflicts(config)
     if isinstance(config, NodeAgentConfig) and not compute:

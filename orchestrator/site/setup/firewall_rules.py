@@ -44,7 +44,7 @@ async def check_firewall(env: SetupEnv, openings: Sequence[Opening | Flow], *, a
         await _add_rules(env, openings, tunnels)
     elif rules := missing_rules(await firewall.list_ruleset(), openings, forwarding=tunnels):
         head = "\nThis host's firewall blocks bgplb. Run these commands, or repeat this one with --open-firewall:"
-        env.report("\n    ".join([head, *(typed_command(unmarked(rule)) for rule in rules)]))
+        env.report("\n    ".join([head, *dict.fromkeys(typed_command(unmarked(rule)) for rule in rules)]))
         if not all(rule.persistent for rule in rules):
             env.report(_NOT_PERSISTENT)
         return False

@@ -7,12 +7,14 @@ from dataclasses import replace
 
 import pytest
 
+from dataplane.nft.advice import one_line
 from dataplane.nft.host_rules import missing_rules
-from fsm.records.forwarding import PortMapping
+from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.doctor.conflicts import check_docker_order
 from orchestrator.site import firewall
 from orchestrator.site.setup.firewall_rules import commands_to_open
 from tests.contract.kernel.forward_path import SERVICES, forward_path
+from tests.docs.pages import read_page
 from tests.pinned import unavailable
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
@@ -106,6 +108,48 @@ async def test_dropping_all_public_clients_is_certain_and_the_fix_follows_deny_r
     configure(site, "edge", fault.fix)
     assert served(site) == (10, 0)
     assert await site.faults("edge") == ()
+
+
+def manual_rules():
+    return next(x for x in read_page("docs/firewall.md").section("Rules").blocks("sh") if x.startswith("ufw")).strip()
+
+
+@pytest.mark.parametrize("host", ["edge", "gateway"])
+@pytest.mark.parametrize("source", ["added", "printed", "manual"])
+@pytest.mark.parametrize("deny_first", [True, False])
+async def test_ufw_route_deny_works_in_either_order_and_only_denying_everyone_is_a_fault(
+    site, host, source, deny_first
+):
+    if host == "gateway":
+        site.layouts[host] = replace(site.layouts[host], forwards=(Forward(POOL, "tcp", 443, 443, "10.10.0.2", 443),))
+    deny = f"ufw route deny from {DENIED}; ufw route deny to any port 25"
+    configure(site, host, f"ufw --force enable; {deny if deny_first else 'true'}")
+    if source == "added":
+        await open_firewall(site, host)
+    else:
+        printed = one_line(missing_rules(await firewall.list_ruleset(site.hosts[host]), ()))
+        configure(site, host, printed if source == "printed" else manual_rules())
+    configure(site, host, "true" if deny_first else deny)
+    assert served(site) == (10, 0)
+    assert await site.faults(host, lambda: site.connect(SERVICES[:1], [443] * 10), rounds=6) == (), "only DENIED asks"
+
+    configure(site, host, "ufw route deny to any port 443 proto tcp")
+    assert served(site) == (0, 0)
+    (fault,) = (each for each in await site.faults(host) if each.certain)
+    assert "443/tcp" in fault.detail
+    assert "ufw delete" in fault.fix and "allow" not in fault.fix
+
+
+@pytest.mark.parametrize("host", ["edge", "gateway"])
+@pytest.mark.parametrize("kind", ["ufw", "ufw-docker"])
+async def test_a_deny_behind_route_allow_rules_is_one_fault_whose_fix_spares_the_other_clients(site, host, kind):
+    configure(site, host, f"ufw route allow in on bgplb-+; ufw route allow out on bgplb-+; {FIREWALLS[kind]}")
+    assert served(site) == (10, 10)
+    (fault,) = await site.faults(host)
+    assert (fault.kind, fault.certain, DENIED in fault.detail) == ("deny-shadowed", False, True)
+    configure(site, host, fault.fix)
+    assert served(site) == (10, 0)
+    assert await site.faults(host) == ()
 
 
 async def test_rules_in_after_rules_alone_are_an_outage_that_a_repeat_repairs(site):

@@ -12,7 +12,6 @@ import pytest
 from dataplane.nft.firewall import redirected_port
 from dataplane.nft.host_rules import Rule, missing_rules
 from dataplane.nft.openings import Opening
-from dataplane.nft.ufw import shadowed_rules
 from orchestrator.daemon.clock import BootClock
 from orchestrator.site import firewall, firewall_service
 from orchestrator.site.firewall import BFD, BGP
@@ -119,13 +118,11 @@ async def test_a_later_ufw_route_deny_takes_effect(make_namespace, tmp_path, mon
         await site.served()
         confined(f"ufw route deny to {SERVICES[0]}; ufw reload")
         assert (site.connect(SERVICES[:1]), site.connect(SERVICES[1:2])) == (0, 1)
-        assert shadowed_rules(await firewall.list_ruleset(edge)) == []
         assert await firewall.remove_added(tmp_path, edge) == []
         assert (settings / "after.rules").read_text() == stock
         assert "bgplb-" not in inside(edge, "iptables", "-S").stdout
         confined("ufw route prepend allow out on bgplb-+")
-        (shadowed,) = shadowed_rules(await firewall.list_ruleset(edge))
-        assert SERVICES[0] in shadowed
+        assert any(SERVICES[0] in each.detail for each in await site.faults("edge") if each.kind == "deny-shadowed")
 
         old = Rule("ufw", ("route", "prepend", "allow", "out"), ("route", "delete", "allow", "out", "on", "bgplb-+"))
         (tmp_path / firewall.ADDED_FILE).write_bytes(msgspec.json.encode([old]))
@@ -140,7 +137,7 @@ async def test_a_later_ufw_route_deny_takes_effect(make_namespace, tmp_path, mon
 
         monkeypatch.setattr(firewall, "run", run)
         assert await firewall.move_behind_ufw_rules(tmp_path, settings, edge)
-        assert shadowed_rules(await firewall.list_ruleset(edge)) == []
+        assert "deny-shadowed" not in [each.kind for each in await site.faults("edge")]
         assert (site.connect(SERVICES[:1]), site.connect(SERVICES[1:2])) == (0, 1)
 
 

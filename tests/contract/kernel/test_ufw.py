@@ -53,7 +53,6 @@ async def test_the_rules_printed_for_ufw_serve_clients(make_namespace, tmp_path,
         assert site.connect() == site.connect([address], [1179], host=peer) == 0
         faults = await site.faults(host)
         assert [(fault.kind, fault.certain) for fault in faults] == 2 * [("closed", False)] + 2 * [("dropped", True)]
-        assert all(fault.fix.startswith("ufw ") for fault in faults)
         confined("; ".join(dict.fromkeys(fault.fix for fault in faults)))
         assert await site.faults(host, lambda: site.connect(ports=range(20, 30))) == ()
         await site.served()
