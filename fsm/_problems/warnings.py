@@ -121,6 +121,18 @@ class WarningKind(Declaration):
         "run 'bgplb upgrade' on each member's host; if bgplb's packages did not set it up, see "
         "docs/etcd.md#run-a-fixed-etcd",
     )
+    ETCD_ACCESS = _standing(
+        "etcd-access",
+        "The daemons have logins for etcd, but its access control is off.",
+        "etcd's access control is off, so any client can change all keys",
+        "run 'bgplb site apply' and follow its steps; for a manual setup see docs/etcd.md#secure-the-peer-port",
+    )
+    OPEN_PORTS = _standing(
+        "open-ports",
+        "A pool has `sharedPorts`, but does not say which namespaces may use it. The fix lists those that have a port.",
+        "any namespace can take a free port of the server's address through EIPPool {pool}",
+        "kubectl patch eippool {pool} --type merge --patch {patch}",
+    )
     ETCD_PLAINTEXT = _standing(
         "etcd-plaintext",
         "A daemon reaches etcd across a network without TLS.",

@@ -24,7 +24,7 @@ from orchestrator.config.sections import DaemonConfig
 from orchestrator.daemon._renewal_warnings import OutageFilter, renewal_warnings, renews_itself, server_time
 from orchestrator.daemon.certificates import expiry_warning, renewal_units
 from orchestrator.daemon.clock import BootClock
-from orchestrator.daemon.etcd_versions import EtcdVersions
+from orchestrator.daemon.etcd_roles import RoleEnforcement
 from orchestrator.store._certificate_dates import RENEWS
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.port import Status, StoreError
@@ -66,7 +66,7 @@ class HostMonitor:
         ignored: Collection[Path | None] = (),
         more: Callable[[], Collection[HostWarning]] = tuple,
         uptime_s: Callable[[], float] | None = None,
-        etcd_versions: EtcdVersions | None = None,
+        etcd_roles: RoleEnforcement | None = None,
     ) -> None:
         self.capabilities: tuple[str, ...] = ()
         """For the daemon's registration."""
@@ -82,8 +82,8 @@ class HostMonitor:
         self._levels: dict[str, int] = {}
         self._renewal: list[HostWarning] = []
         self._quota: list[HostWarning] = []
-        self._etcd_versions = etcd_versions
-        self._unfixed: list[HostWarning] = []
+        self._etcd_roles = etcd_roles
+        self._unenforced: list[HostWarning] = []
         self.warnings: tuple[HostWarning, ...] = ()
         """The result of the last check, urgent warnings first."""
         self._publish(self._read())  # before the daemon registers, so that a restart does not clear a warning
@@ -108,8 +108,8 @@ class HostMonitor:
                 self._renewal = await self._check_renewal()
         with suppress(StoreError):
             self._quota = await self._check_quota()
-        if self._etcd_versions is not None:
-            self._unfixed = await self._etcd_versions.check()
+        if self._etcd_roles is not None:
+            self._unenforced = await self._etcd_roles.check()
         warnings = await asyncio.to_thread(self._read)
         self._publish(await self._outages.apply(warnings) if self._outages else warnings)
         return self.warnings
@@ -117,7 +117,7 @@ class HostMonitor:
     def _read(self) -> list[HostWarning]:
         self.capabilities = (RENEWS,) if renews_itself(self._config.etcd) else ()
         warnings = [*self._certificates(), *self._conntrack(), *self._disks(), *self._renewal, *self._quota]
-        warnings += (*self._unfixed, *self._more())
+        warnings += (*self._unenforced, *self._more())
         if self._config.etcd.unprotected_endpoint:
             warnings.append(WarningKind.ETCD_PLAINTEXT.report())
         warnings += map(WarningKind.HUNG.report, restarts.recent())

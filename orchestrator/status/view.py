@@ -63,6 +63,7 @@ from orchestrator.status.exposures import outbound_sources
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.mtu import too_big_notes
 from orchestrator.status.mute import acknowledgements, mute_notes
+from orchestrator.status.open_pools import open_pool_warnings
 from orchestrator.status.outages import OutageReport
 from orchestrator.status.records import Reader
 from orchestrator.status.service_history import service_changes
@@ -344,7 +345,7 @@ def status(
         document["acknowledged"] = acknowledged
     add_lans(document, cache)
     reported = ((name, x.warnings) for (_, name), x in sorted(cache.agents.items()))
-    return add_host_warnings(document, (*reported, *lan_warnings(cache)))
+    return add_host_warnings(document, (*reported, *lan_warnings(cache), *open_pool_warnings(cache)))
 
 
 def _gateways(

@@ -23,7 +23,7 @@ from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemon.admin import AdminServer, Command
 from orchestrator.daemon.admin_client import CommandRefused
 from orchestrator.daemon.clock import BootClock, wall_ms
-from orchestrator.daemon.etcd_versions import EtcdVersions
+from orchestrator.daemon.etcd_roles import RoleEnforcement
 from orchestrator.daemon.hardening import make_folder
 from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.daemon.http import HttpServer
@@ -262,8 +262,8 @@ async def main(config: OrchestratorConfig, folder: Path | None = None, *, privat
     store, keys, registry = open_store(config.etcd, clock), Keys(config.etcd.prefix), CollectorRegistry()
     interpreter = InstrumentedWriter(store, keys, clock, registry)
     store_identity = load_store_identity(config.state_dir, keys, keys.meta)
-    versions = EtcdVersions(store.versions, clock) if config.etcd.has_login else None  # else no role is to be enforced
-    host = HostMonitor(config, wall_ms, store.status, forwards=False, more=sync_warnings, etcd_versions=versions)
+    roles = RoleEnforcement(store, clock) if config.etcd.has_login else None
+    host = HostMonitor(config, wall_ms, store.status, forwards=False, more=sync_warnings, etcd_roles=roles)
     servers: ServerWatch | None = None
     views = ServerViews(lambda: servers.records() if servers else (), lambda: servers.local_view() if servers else None)
 

@@ -8,11 +8,12 @@ from fsm._problems import WarningKind
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config._etcd_service import BUNDLED, HOST
 from orchestrator.config.sections import Etcd
-from orchestrator.daemon.etcd_versions import INTERVAL_S, EtcdVersions
+from orchestrator.daemon.etcd_roles import INTERVAL_S, RoleEnforcement
 from orchestrator.site import preflight
 from orchestrator.status._upgrade_rules import site_state
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.verdict import with_verdict
+from orchestrator.store.port import Unavailable
 from tests.cli.documents import gateway, pool, site
 
 DEBIAN, READS_ONLY, FIXED = "3.4.23", "3.5.36", "3.5.37"
@@ -22,14 +23,14 @@ class Members:
     """Also the clock."""
 
     def __init__(self):
-        self.now_s, self.ask = 0.0, AsyncMock()
-        self.watched = EtcdVersions(self.ask, self)
+        self.now_s, self.versions, self.has_access_control = 0.0, AsyncMock(), AsyncMock(return_value=True)
+        self.watched = RoleEnforcement(self, self)
 
     def now(self):
         return self.now_s
 
     async def levels(self, *versions):
-        self.ask.return_value = set(versions)
+        self.versions.return_value = set(versions)
         return [each.urgent for each in await self.watched.check()]
 
 
@@ -51,6 +52,12 @@ async def test_fixed_members_are_seldom_asked():
     assert await members.levels(FIXED) == await members.levels(DEBIAN) == []
     members.now_s += INTERVAL_S
     assert await members.levels(DEBIAN) == [True]
+
+
+async def test_access_control_is_asked_for_until_it_is_on():
+    members = Members()
+    members.has_access_control.side_effect = [Unavailable("down"), False, Unavailable("down"), True]
+    assert [await members.levels(FIXED) for _ in range(5)] == [[], [True], [True], [], []]
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import shlex
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -23,6 +24,7 @@ from tests.kubernetes.kubectl import (
     address,
     annotations,
     delete_all_objects,
+    query_orchestrator,
     ready,
     reason,
     wait_for_address,
@@ -347,3 +349,44 @@ async def test_events_explain_metallbs_warning_of_no_available_ips(operator: Ope
     await serve(operator, "shop", "web")
     await wait_for_address(operator, "shop", "192.0.2.0")
     assert "EIPPool web; an earlier 'no available IPs' no longer applies" in await note(before, "PoolSelected")
+
+
+async def test_the_command_for_an_open_pool_keeps_its_services_and_shuts_others_out(
+    operator: Operator, cluster: ControlPlane
+) -> None:
+    async def warnings() -> list[Any]:
+        status = await query_orchestrator(operator, {"cmd": "status"})
+        return [each for each in status.get("warnings", ()) if each["kind"] == "open-ports"]
+
+    async def names_the_namespace() -> bool:
+        return '["default"]' in str(await warnings())
+
+    async def is_settled() -> bool:
+        return not await warnings()
+
+    async def stranger(name: str) -> None:
+        spec = {"type": "LoadBalancer", "loadBalancerClass": "metallb.io/metallb", "ports": [{"port": 443}]}
+        metadata = {"name": name, "namespace": "ingress-system", "annotations": {POOL_ANNOTATION: "web"}}
+        await asyncio.to_thread(
+            cluster.apply, {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}
+        )
+
+    await operator.apply(GROUPS, "group", GROUP)
+    sharing = pool_of("192.0.2.0/26") | {"sharedPorts": [{"protocol": "TCP", "port": 80, "endPort": 443}]}
+    await operator.apply(POOLS, "web", sharing)
+    await serve(operator, "shop", "web")
+    before = address(await operator.until(OURS, "shop", address, "it has an address"))
+    await eventually(names_the_namespace, "the problem has its command")
+    (warning,) = await warnings()
+    assert warning["urgent"]
+
+    await asyncio.to_thread(cluster.kubectl, *shlex.split(warning["fix"])[1:])
+    await eventually(is_settled, "the problem has ended")
+    await operator.until(METALLB, "web", lambda found: found["spec"]["serviceAllocation"]["namespaces"], "it is closed")
+    await stranger("late")
+    assert not address(await operator.until(INGRESS, "late", lambda found: reason(found, WAITING), "it is refused"))
+    assert address(await operator.get(OURS, "shop")) == before
+
+    await operator.apply(POOLS, "web", sharing | {"serviceAllocation": {"namespaces": [], "namespaceSelectors": [{}]}})
+    await operator.until(INGRESS, "late", address, "all namespaces are admitted")
+    assert (address(await operator.get(OURS, "shop")), await warnings()) == (before, [])

@@ -104,7 +104,8 @@ def test_etcd_security_migration_loses_no_packet(hosts: Hosts, tmp_path: Path) -
     subprocess.run(["nsenter", f"--target={pid}", "--net", *apply], check=True)
     for name in hosts.machines:
         hosts.join(name)
-    hosts.enter("orch-1", "bgplb status --wait 60")
+    hosts.wait(hosts.settled, "a healthy pool with a ready standby", 60)
+    hosts.wait(lambda: "etcd-access/" in str(hosts.status()["verdict"]), "the problem")
     assert hosts.warnings("gw-a") == [True, True]
     with no_packet_lost(hosts):
         for step, left in (("round 1 of 2", [False, True]), ("last round", [False, False])):

@@ -58,7 +58,7 @@ class EtcdAuth:
         """Return a client that uses the password only if etcd has auth enabled. Raises `Unavailable`, `Refused`."""
         probe = MemberPool(endpoints, clock, Credentials(tls), _ATTEMPT_S, _CALL_S)
         try:
-            enabled = await _is_enabled(probe)
+            enabled = await has_access_control(probe)
         finally:
             await probe.close()
         if not enabled:
@@ -162,7 +162,7 @@ def _send(
             return auth.AuthEnable(pb.AuthEnableRequest(), metadata=metadata, timeout=timeout_s)
 
 
-async def _is_enabled(members: MemberPool) -> bool:
+async def has_access_control(members: MemberPool) -> bool:
     """Return whether etcd's access control is on, by trying a login without a password: etcd 3.4 has no status call."""
 
     async def invoke(member: Member, _metadata: Metadata, timeout_s: float) -> bool:

@@ -6,6 +6,7 @@ from functools import partial
 from os.path import commonprefix
 
 from fsm.ports import Clock
+from orchestrator.store.etcd.auth import has_access_control
 from orchestrator.store.etcd.cluster import EtcdCluster
 from orchestrator.store.etcd.keepalive import EtcdKeepalive
 from orchestrator.store.etcd.login import Credentials, ReloadCredentials, Tls
@@ -193,6 +194,9 @@ class EtcdStore:
     async def versions(self) -> set[str]:
         """Return the versions of the members that answer."""
         return {status.version for status in await self._members.ask_each(_status)}
+
+    async def has_access_control(self) -> bool:
+        return await has_access_control(self._members)
 
     async def silent_members(self) -> tuple[str, ...]:
         return await self._members.unreachable()

@@ -1,10 +1,13 @@
 """`bgplb etcd bootstrap-auth` on a real etcd: what it makes, a second run, what it corrects and what it refuses."""
 
+import asyncio
 import stat
+from contextlib import aclosing
 
 import pytest
 
 from orchestrator.daemon.clock import BootClock
+from orchestrator.daemon.etcd_roles import RoleEnforcement
 from orchestrator.store.auth import Access, GrantPermission, GrantRole, Range, agent, operator, prefix_range
 from orchestrator.store.connect import read_tls
 from orchestrator.store.etcd.auth import EtcdAuth
@@ -132,3 +135,11 @@ async def test_only_etcd_3_4_writes_plaintext_passwords_to_disk(auth_enabled: Se
     version = (await store.status()).version
     await store.close()
     assert found == ({"wal"} if auth_enabled.passwords and version.startswith("3.4.") else set()), version
+
+
+async def test_an_orchestrator_warns_until_access_control_is_on(etcd_without_auth: SecuredEtcd) -> None:
+    async with aclosing(etcd_without_auth.store("bgplb-orchestrator-orch-1")) as store:
+        roles = RoleEnforcement(store, BootClock())
+        assert "etcd-access" in [each.kind for each in await roles.check() if each.urgent]
+        await asyncio.to_thread(etcd_without_auth.bootstrap, *PRINCIPAL_FLAGS, "--enable")
+        assert "etcd-access" not in [each.kind for each in await roles.check()]
