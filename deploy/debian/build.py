@@ -43,6 +43,8 @@ UNITS = {
     **{f"bgplb-{daemon}": package for package, daemon in ROLES.items()},
     "bgplb-isolation": "bgplb-gateway",
     "bgplb-join": "bgplb-orchestrator",
+    "bgplb-backup": "bgplb-orchestrator",
+    "bgplb-revoke": "bgplb-orchestrator",
     "bgplb-sync": "bgplb-orchestrator",
     "bgplb-server": "bgplb-orchestrator",
     "bgplb-etcd": "bgplb-orchestrator",

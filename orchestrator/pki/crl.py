@@ -9,6 +9,7 @@ from datetime import datetime
 from pathlib import Path
 
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from dataplane.host import atomic_file
@@ -17,6 +18,8 @@ from orchestrator.pki.folder import Folder
 
 FILE, PENDING_FILE = "revoked.crl", "revoked.pending"
 """The signed list, and the serial numbers that still wait for the CA key, in hexadecimal."""
+LIFTED_FILE = "revoked.lifted"
+"""The serial numbers that were dropped, each with that Unix time, so that an old list cannot revoke them again."""
 
 
 def read_crl(pki: Path) -> str:
@@ -33,9 +36,32 @@ def read_crl(pki: Path) -> str:
 
 def revoked_serials(pki: Path) -> set[int]:
     """Return the serial numbers in the CRL. Raises OSError and ValueError."""
-    return (
-        {entry.serial_number for entry in x509.load_pem_x509_crl(text.encode())} if (text := read_crl(pki)) else set()
-    )
+    return set(entries(text)) if (text := read_crl(pki)) else set()
+
+
+def entries(pem: str, signer: x509.Certificate | None = None) -> dict[int, datetime]:
+    """Return each serial number with its time of revocation. Raises ValueError, also unless `signer` has signed it."""
+    try:
+        crl = x509.load_pem_x509_crl(pem.encode())
+    except x509.InvalidVersion as error:
+        raise ValueError(str(error)) from None
+    if signer is not None:
+        key = signer.public_key()
+        if not (isinstance(key, ec.EllipticCurvePublicKey | rsa.RSAPublicKey) and crl.is_signature_valid(key)):
+            raise ValueError("another CA has signed it")
+    return {entry.serial_number: entry.revocation_date_utc for entry in crl}
+
+
+def parse_pending(data: bytes) -> set[int]:
+    return {int(word, 16) for word in data.split()}
+
+
+def format_pending(serials: Iterable[int]) -> bytes:
+    return "".join(f"{serial:x}\n" for serial in sorted(serials)).encode()
+
+
+def parse_lifted(data: bytes) -> dict[int, int]:
+    return {int(serial, 16): int(time_s) for serial, time_s in map(bytes.split, data.splitlines())}
 
 
 def update_crl(pki: Path, now: datetime, *, add: Iterable[int] = (), drop: Iterable[int] = ()) -> str:
@@ -44,14 +70,18 @@ def update_crl(pki: Path, now: datetime, *, add: Iterable[int] = (), drop: Itera
     Call it with the folder locked. An unchanged list is not signed again, so host bundles stay the same.
     """
     pending = pki / PENDING_FILE
-    add = {*add, *(int(word, 16) for word in (atomic_file.read(pending).split() if pending.exists() else ()))}
+    add = {*add, *parse_pending(atomic_file.read(pending) if pending.exists() else b"")}
     if add:  # so that a failure below does not lose them
-        atomic_file.write(pending, "".join(f"{serial:x}\n" for serial in sorted(add)).encode())
+        atomic_file.write(pending, format_pending(add))
     text = read_crl(pki)
     old = x509.load_pem_x509_crl(text.encode()) if text else None
     before = {entry.serial_number: entry.revocation_date_utc for entry in old or ()}
     dropped = set(drop)
     after = {serial: since for serial, since in (dict.fromkeys(add, now) | before).items() if serial not in dropped}
+    if lifted := dropped & before.keys():
+        earlier = atomic_file.read(pki / LIFTED_FILE) if (pki / LIFTED_FILE).exists() else b""
+        lines = "".join(f"{serial:x} {int(now.timestamp())}\n" for serial in sorted(lifted))
+        atomic_file.write(pki / LIFTED_FILE, earlier + lines.encode())
     if not text or after != before:
         # Based on the time, so that a list that is changed after a restore supersedes those of the lost server.
         number = max(int(now.timestamp() * 1000), 0 if old is None else _number(old) + 1)

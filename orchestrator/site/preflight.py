@@ -127,7 +127,7 @@ async def check_server(env: SetupEnv, new_port: int | None, kubernetes: bool) ->
         raise BgplbError(ExitCode.REFUSED, f"TCP port {new_port} is in use; choose another with --port")
     own = systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE
     control = ("etcd",) if kubernetes else UNITS["orchestrator"]
-    return await systemd.missing_units((*control, *UNITS["edge-agent"], *own))
+    return await systemd.missing_units((*control, *UNITS["edge-agent"], *own, *systemd.RECOVERY_UNITS))
 
 
 async def check_kernel_before_reset() -> None:

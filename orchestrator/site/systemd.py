@@ -10,6 +10,7 @@ from pathlib import Path
 from dataplane.host import atomic_file
 from dataplane.host.programs import run
 from orchestrator.config._etcd_service import HOST, etcd_service
+from orchestrator.daemon.backup_state import REVOKE_SERVICE, SAVE_SERVICE
 from orchestrator.resources import resource_directory
 from orchestrator.site.host_bundle import ORCHESTRATOR_DIRECTORY
 
@@ -18,6 +19,8 @@ HEADER = "# Installed by bgplb, which may replace or remove this file. Use 'syst
 DROP_IN = "bgplb-site.conf"
 JOIN_SOCKET, JOIN_SERVICE, JOIN_USER = "bgplb-join.socket", "bgplb-join.service", "bgplb-join"
 RENEW_TIMER, RENEW_SERVICE = "bgplb-renew.timer", "bgplb-renew.service"
+RECOVERY_UNITS = (SAVE_SERVICE, REVOKE_SERVICE)
+"""A server's edge agent starts them, so they are never enabled."""
 SYNC_SERVICE = "bgplb-sync.service"
 FIREWALL_SERVICE = "bgplb-firewall.service"
 SERVER_SERVICE = "bgplb-server.service"

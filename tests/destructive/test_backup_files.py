@@ -11,6 +11,7 @@ import pytest
 from orchestrator.cli.setup import backup as command
 from orchestrator.client.errors import ExitCode
 from orchestrator.site.backup import archive, create, restore
+from orchestrator.site.join.records import Records
 from orchestrator.site.server import read_server
 from orchestrator.site.setup.host import utc_now
 from tests.compat.backup_samples import CURRENT
@@ -22,8 +23,8 @@ BACKUP = archive.unpack(CURRENT.read_bytes())
 @pytest.mark.parametrize("fault", [None, "unreadable", "restoring"])
 def test_a_backup_is_offered_for_saving_only_if_it_could_be_restored(host, site, fault):
     async def collect(*arguments):
-        assert arguments[:4] == (host.etc, read_server(host.etc), site, utc_now(host.env))
-        arguments[4]("a file is skipped")
+        assert arguments[:5] == (host.etc, read_server(host.etc), Records(), site, utc_now(host.env))
+        arguments[5]("a file is skipped")
         return BACKUP
 
     data = CURRENT.read_bytes()[: -100 if fault == "unreadable" else None]
@@ -35,7 +36,8 @@ def test_a_backup_is_offered_for_saving_only_if_it_could_be_restored(host, site,
     with refusal, create.backup_of(host.env, "f") as offered:
         assert (offered, host.reports) == (("a", data), ["warning: a file is skipped"])
         host.record("save")
-    assert host.events[1:] == ["lock /etc/bgplb", *["save"] * (not fault), "unlock /etc/bgplb"]
+    reading = ["lock /etc/bgplb/join", "unlock /etc/bgplb/join"] * (fault != "restoring")
+    assert host.events[1:] == ["lock /etc/bgplb", *reading, *["save"] * (not fault), "unlock /etc/bgplb"]
 
 
 def test_a_site_that_a_restore_could_not_rebuild_gets_no_backup(host):
@@ -87,10 +89,19 @@ def test_a_backup_replaces_only_a_plain_file_outside_the_configuration(host, bac
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_a_backup_goes_to_a_pipe_after_the_lock_and_never_to_a_terminal(host, back_up, is_terminal):
     pipe = SimpleNamespace(write=host.step("send", b"k" * 2000), flush=host.step("flush"))
-    host.patch(command, "sys", SimpleNamespace(stdout=SimpleNamespace(isatty=lambda: is_terminal, buffer=pipe)))
+    stdout = SimpleNamespace(isatty=lambda: is_terminal, buffer=pipe, fileno=Mock(side_effect=OSError))
+    host.patch(command, "sys", SimpleNamespace(stdout=stdout))
     with refused(ExitCode.BAD_INPUT, "terminal") if is_terminal else nullcontext():
         back_up("-")
     assert host.events == ([] if is_terminal else ["lock for -", "unlock", "send", "flush"])
+
+
+def test_a_file_that_the_shell_has_opened_for_the_backup_becomes_private(host, back_up):
+    with (file := write(host.root / "redirected")).open("w") as stdout:
+        file.chmod(0o644)
+        host.patch(command, "sys", SimpleNamespace(stdout=stdout))
+        back_up("-")
+    assert (file.read_text(), file.stat().st_mode & 0o777) == ("k" * 2000, 0o600)
 
 
 @pytest.mark.parametrize("number", [errno.EPERM, errno.EOPNOTSUPP, errno.ENOSPC])

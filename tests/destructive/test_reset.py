@@ -18,11 +18,13 @@ UNITS = (
     *("bgplb-renew.service", "bgplb-firewall.service", "bgplb-node-agent", "bgplb-edge-agent", "bgplb-bird"),
     "bgplb-orchestrator",
 )
+ON_DEMAND = ("bgplb-backup.service", "bgplb-revoke.service")
 ETCD = {
     *(f"var/lib/etcd/bgplb{end}/db" for end in ("", ".prepare", ".previous", ".restored")),
     *("var/lib/bgplb-etcd/data/db", "var/lib/bgplb-etcd/before-upgrade.db"),
 }
 SERVER = {f"etc/bgplb/{name}" for name in ("join/registry.json", "site/pki/ca.key", "site/machines/a.yaml")}
+SERVER |= {"var/lib/bgplb-backup/parcel", "var/lib/bgplb-join/receipt"}
 ANY_HOST = {
     *(f"{parent}/{name}/state" for parent in ("var/lib", "run") for name in ("bgplb", "bgplb-orchestrator")),
     *(f"etc/bgplb/{name}" for name in ("suspended/x", "dns.yaml", "notifications.yaml", "x.conflict-1.orig")),
@@ -70,11 +72,11 @@ def test_a_server_stops_then_cleans_the_kernel_then_deletes_and_keeps_its_manife
     write(_alias.DROP_IN)
     host.broken.add("bgplb-bird")
     run(host)
-    stops = [f"systemctl stop {unit}" for unit in (*UNITS, "etcd")]
-    stops.insert(-2, "systemctl reset-failed bgplb-bird")
-    assert host.events[:20] == [
+    stops = [f"systemctl stop {unit}" for unit in (*UNITS, "etcd", *ON_DEMAND)]
+    stops.insert(-4, "systemctl reset-failed bgplb-bird")
+    assert host.events[:22] == [
         *("this stops bgplb on this host and deletes the site's CA and data", "lock /etc/bgplb", *stops),
-        f"systemctl disable --quiet {' '.join(UNITS)} etcd",
+        f"systemctl disable --quiet {' '.join(UNITS)} etcd {' '.join(ON_DEMAND)}",
         *("quiet", "clean the edge", "clean the gateway", "close the firewall"),
     ]
     deletions = host.only("systemctl daemon-reload", "delete /etc/bgplb/site")
@@ -111,7 +113,7 @@ def test_a_server_whose_setup_was_interrupted_is_reset_without_touching_etcd(hos
     (host.root / MANIFEST).unlink()
     if not has_folder:
         (host.etc / "manifests").rmdir()
-    for unit in UNITS:
+    for unit in (*UNITS, *ON_DEMAND):
         host.units[unit.removesuffix(".service")]["LoadState"] = "not-found"
     run(host)
     assert host.files() == FOREIGN | ETCD and not host.only("systemctl disable", "rename")

@@ -406,8 +406,8 @@ GROUPS = {
     ),
     "backup-file": Group(
         {
-            "orchestrator/cli/setup/backup.py": ("backup", "_save", "_check_destination"),
-            "orchestrator/site/backup/create.py": ("backup_of", "_open"),
+            "orchestrator/cli/setup/backup.py": ("backup", "_protect_output", "_save", "_check_destination"),
+            "orchestrator/site/backup/create.py": ("backup_of", "require_supported", "checked_archive", "_open"),
         },
         ("tests/destructive/test_backup_files.py",),
         sandbox=True,
@@ -423,7 +423,7 @@ GROUPS = {
         sandbox=True,
     ),
     "new-keys": Group(
-        {"orchestrator/site/backup/_new_keys.py": ("with_new_keys", "_installed_copies", "_without_peers")},
+        {"orchestrator/site/backup/_new_keys.py": ("with_new_keys", "_installed_copies", "without_peers")},
         ("tests/destructive/test_replaced_keys.py",),
     ),
     "lock-out": Group(
@@ -432,11 +432,7 @@ GROUPS = {
         sandbox=True,
     ),
     "gateway-removal": Group(
-        {
-            "orchestrator/site/setup/revocation.py": (
-                *("remove_gateway", "_GatewayRemoval._cut_off", "_GatewayRemoval._forget_bundle"),
-            )
-        },
+        {"orchestrator/site/setup/revocation.py": (*("remove_gateway", "_GatewayRemoval._cut_off", "_forget_bundle"),)},
         ("tests/cli/test_revocation_steps.py",),
         sandbox=True,
     ),

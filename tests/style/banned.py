@@ -76,7 +76,7 @@ BANS = (
         "is left to chance",
         "take the value, or what makes it, as a parameter",
         ("random.", "secrets.", "os.urandom", "uuid.uuid1", "uuid.uuid4"),
-        ("dataplane/*.py", "orchestrator/site/setup/tokens.py", *OUTERMOST),
+        ("dataplane/*.py", "orchestrator/site/setup/tokens.py", "orchestrator/site/recovery/keys.py", *OUTERMOST),
     ),
     Ban(
         "opens a socket",

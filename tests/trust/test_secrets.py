@@ -109,6 +109,7 @@ HOST_SETUP = (
     "container",
     "backup",
     "restore",
+    *("recovery key", "recovery save", "recovery revoke"),
     "renew",
     "reset",
     "gateway remove",
@@ -117,7 +118,7 @@ HOST_SETUP = (
     "token list",
     "token revoke",
 )
-"""They change their host, so `test_init_join.py`, `test_restore.py` and `test_lab_container.py` search their output."""
+"""They change their host, so tests on whole hosts, such as `test_init_join.py`, search their output."""
 SERVERS = ("etcd recover", "server follow", "server list", "server remove", "site sync", "upgrade")
 """They need several servers or the packages, so `test_three_servers.py` searches their output."""
 WRONG_USAGE = 2

@@ -60,7 +60,10 @@ def test_systemd_unit_restarts_promptly_and_disables_core_dumps(unit: Path) -> N
     if unit.stem in ("bgplb-join", "bgplb-renew"):  # started on demand
         wanted = {**wanted, "Restart": "on-failure", "CapabilityBoundingSet": "", "ProtectSystem": "strict"}
         del wanted["RestartSec"]
-    if unit.stem == "bgplb-isolation":  # it runs once
+    if unit.stem == "bgplb-backup":  # it may read everything, and write nothing
+        wanted |= {"CapabilityBoundingSet": "CAP_DAC_READ_SEARCH", "ProtectSystem": "strict"}
+        assert not setting(text, "ReadWritePaths")
+    if unit.stem in ("bgplb-isolation", "bgplb-backup", "bgplb-revoke"):  # they run once
         del wanted["Restart"], wanted["RestartSec"]
     if unit.stem == "bgplb-etcd":  # a removed member ends
         wanted |= {"Restart": "on-failure", "RestartSec": "3"}

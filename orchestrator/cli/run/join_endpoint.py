@@ -31,8 +31,10 @@ def serve(ctx: typer.Context) -> None:
 
     from orchestrator.daemon import hardening, log
     from orchestrator.daemon._progress import with_progress
+    from orchestrator.daemon.backup_state import ServerFolders
     from orchestrator.site.join.admission import Admission
     from orchestrator.site.join.endpoint import Endpoint, server_context
+    from orchestrator.site.recovery.depot import Depot
     from orchestrator.site.setup.host import utc_now
     from orchestrator.site.shared.secret_files import Inbox
 
@@ -45,7 +47,7 @@ def serve(ctx: typer.Context) -> None:
     except (OSError, ValueError) as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"cannot load the site's CA: {error}") from error
     admission = Admission(env.etc, ca, key, env.clock, partial(utc_now, env))
+    depot = Depot(ServerFolders.beside(env.etc), ca)
+    endpoint = Endpoint(admission.process, ca, tls, env.clock, Inbox(env.etc, key).put, depot.respond)
     with socket.socket(fileno=LISTEN_FD) as listener:
-        uvloop.run(
-            with_progress(Endpoint(admission.process, ca, tls, env.clock, Inbox(env.etc, key).put).serve(listener))
-        )
+        uvloop.run(with_progress(endpoint.serve(listener)))

@@ -9,8 +9,10 @@ from typing import Annotated
 
 import typer
 
+from orchestrator.cli._terminal import is_typed
 from orchestrator.cli.environment import environment
 from orchestrator.cli.setup.common import as_root
+from orchestrator.cli.setup.recovery import key_message, new_key
 from orchestrator.client.errors import BgplbError, ExitCode
 
 
@@ -70,6 +72,9 @@ def upgrade(
             asyncio.run(upgrade_host(env, options))
         finally:
             signal.signal(signal.SIGHUP, before)
+        # A script's output may go to a log. Its site reports that the key is missing, with the command.
+        if not (dry_run or revert_etcd) and is_typed() and (key := new_key(env)):
+            print(key_message(key))
 
 
 def _try_print(printer: Callable[[str], None], text: str) -> None:

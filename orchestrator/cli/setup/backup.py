@@ -1,8 +1,11 @@
 """`bgplb backup`: save a server's state in one file."""
 
 import errno
+import os
 import re
+import stat
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -27,13 +30,14 @@ def backup(
 ) -> None:
     """Save all that 'bgplb restore' needs to rebuild this server: /etc/bgplb and the content of etcd.
 
-    The site keeps running. FILE is replaced only by a complete backup. It holds the CA's key and is not encrypted, so
-    only root may read it. Keep a copy on another host.
+    The server also backs itself up to the gateways, without this command. FILE needs no recovery key: it holds the
+    CA's key and is not encrypted, so only its owner may read it. The site keeps running, and FILE is replaced only by a
+    complete backup.
 
     \b
     Examples:
       bgplb backup /root/bgplb.tar.gz
-      ssh root@server bgplb backup - > bgplb.new && mv bgplb.new bgplb.tar.gz
+      new=$(mktemp -p .) && ssh root@server bgplb backup - > $new && mv $new bgplb.tar.gz
     """
     with as_root(environment(ctx)) as env:
         from orchestrator.site.backup.create import backup_of
@@ -44,8 +48,16 @@ def backup(
                 _save(Path(file), data)
                 print(f"{Path(file).absolute()}: backup of {name}, {len(data) // 1000 + 1} kB; it holds the CA's key")
                 return
+        _protect_output()
         sys.stdout.buffer.write(data)  # outside the lock: the reader may be slow
         sys.stdout.buffer.flush()
+
+
+def _protect_output() -> None:
+    """If the shell has redirected the output to a file, take the rights that its umask gave to other users."""
+    with suppress(OSError):  # a stream without a descriptor, or a file system without modes
+        if stat.S_ISREG(os.fstat(descriptor := sys.stdout.fileno()).st_mode):
+            os.fchmod(descriptor, 0o600)
 
 
 def _save(path: Path, data: bytes) -> None:

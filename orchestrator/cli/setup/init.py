@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import Annotated
 
@@ -10,7 +11,9 @@ from pydantic import TypeAdapter
 
 from dataplane.nft.openings import Opening
 from orchestrator.cli.environment import environment
+from orchestrator.cli.output import Format, FormatOption, print_structured
 from orchestrator.cli.setup.common import OpenFirewallOption, as_root
+from orchestrator.cli.setup.recovery import key_message, new_key
 from orchestrator.cli.setup.token import DEFAULT_TTL, HAS_CLUSTER, invitation
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -44,8 +47,9 @@ def init(
     kubernetes: Annotated[
         bool, typer.Option("--kubernetes", help="Serve a Kubernetes cluster, and print the helm command for it.")
     ] = False,
+    output: FormatOption = Format.TABLE,
 ) -> None:
-    """Make this host the server of a new site, and print the command that joins a gateway.
+    """Make this host the server of a new site, and print its recovery key and the command that joins a gateway.
 
     It starts etcd, an orchestrator and the edge. You may edit /etc/bgplb/site/site.yaml and the manifests in
     /etc/bgplb/manifests. Running it again applies site.yaml and completes an interrupted run, but creates no further
@@ -63,10 +67,15 @@ def init(
         from orchestrator.site.setup.server import ServerOptions, init_server
 
         public = address and parse_endpoint(address)
+        if output in (Format.JSON, Format.YAML):
+            env = replace(env, report=env.progress)
         done = init_server(env, ServerOptions(public, local_address, open_firewall, name, port, kubernetes))
-        print(running_message(done.server, done.openings))
-        moved = move_instructions(done.before, done.server)
-        print(moved or _next_steps(env, done.server, open_firewall))
+        env.report(running_message(done.server, done.openings))
+        steps = move_instructions(done.before, done.server) or _next_steps(env, done.server, open_firewall)
+        key = new_key(env)  # last, so that no failure keeps it from being shown
+        result = {"server": done.server.name, "address": done.server.endpoint, "next_steps": steps}
+        if not print_structured(result | {"recovery_key": key.text() if key else None}, output):
+            print(f"{key_message(key)}\n{steps}" if key else steps)
 
 
 def _next_steps(env: Environment, server: Server, open_firewall: bool) -> str:

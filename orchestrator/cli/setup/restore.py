@@ -1,27 +1,39 @@
 """`bgplb restore`: rebuild a server from a backup, with the steps of `bgplb init`."""
 
+import os
+import select
 import sys
 import uuid
 from functools import partial
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from orchestrator.cli._terminal import is_typed, read_secret
 from orchestrator.cli.environment import environment
 from orchestrator.cli.setup.backup import STANDARD_STREAM
 from orchestrator.cli.setup.common import OpenFirewallOption, as_root
 from orchestrator.cli.setup.init import LocalAddressOption, move_instructions, parse_endpoint, running_message
+from orchestrator.cli.setup.recovery import key_message, new_key
 from orchestrator.cli.setup.reset import reset
 from orchestrator.cli.setup.token import DEFAULT_TTL, invitation
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.servers import ListedServer
+from orchestrator.site.description import JOIN_PORT
+from orchestrator.site.recovery.keys import PREFIX, RecoveryKey
 from orchestrator.site.server import Server
+
+_MAX_KEY_BYTES = 1024
 
 
 def restore(
     ctx: typer.Context,
-    file: Annotated[str, typer.Argument(metavar="FILE", help="What 'bgplb backup' wrote, or - for standard input.")],
+    file: Annotated[
+        str | None,
+        typer.Argument(metavar="[FILE]", help="What 'bgplb backup' wrote, a gateway's copy, or - for standard input."),
+    ] = None,
     address: Annotated[
         str | None,
         typer.Option(
@@ -37,32 +49,69 @@ def restore(
     new_keys: Annotated[
         bool, typer.Option("--new-keys", help="After a leak: replace the CA and all keys. Other hosts must join again.")
     ] = False,
+    trusted: Annotated[
+        str | None,
+        typer.Option("--from", metavar="GATEWAY", help="Without FILE: take this gateway's word if no other calls."),
+    ] = None,
+    port: Annotated[
+        int | None,
+        typer.Option("--port", metavar="PORT", min=1, max=65535, help="Without FILE: the join port. Default: 7443."),
+    ] = None,
+    timeout_s: Annotated[
+        int,
+        typer.Option("--timeout", metavar="SECONDS", min=0, help="Without FILE: maximum time to wait for gateways."),
+    ] = 600,
 ) -> None:
-    """Make this host the server of a backup's site, with its CA, gateways, exposures and history.
+    """Make this host the server of a lost server's site, with its CA, gateways, exposures and history.
 
-    Stop the old server first. The gateways return by themselves if the address or host name is the same; otherwise
-    this prints the command to run on each. A damaged or newer backup changes nothing. Running it again completes an
+    Without FILE, it asks for the recovery key, or reads it from standard input, and takes the newest backup that the
+    gateways bring. They call by themselves if the address or host name is the same; otherwise run 'bgplb join' with
+    this host's address on each. Hosts that were removed after the backup stay removed.
+
+    Stop the old server first. A wrong key, or a damaged or newer backup, changes nothing. Running it again completes an
     interrupted run.
 
     \b
     Examples:
+      bgplb restore --open-firewall
       bgplb restore bgplb.tar.gz --open-firewall
       bgplb restore bgplb.tar.gz --address edge.example.net
     """
+    if file is not None and (trusted or port):
+        raise BgplbError(ExitCode.BAD_INPUT, "--from and --port are for a restore from the gateways; leave FILE out")
+    if file is None and force:
+        raise BgplbError(ExitCode.BAD_INPUT, "--force needs FILE; for the gateways' backup, run 'bgplb reset' first")
+    if file is not None and file.upper().startswith(f"{PREFIX}-") and not Path(file).exists():
+        raise BgplbError(ExitCode.BAD_INPUT, "FILE looks like the recovery key; leave it out, and it is asked for")
     with as_root(environment(ctx)) as env:
-        from orchestrator.site.setup.restore import notes_after_restore, read_backup, restore_server, saved_servers
+        from orchestrator.site.recovery import saving
+        from orchestrator.site.recovery.gathering import Hearing
+        from orchestrator.site.setup import restore as steps
         from orchestrator.site.setup.server import ServerOptions
 
-        if file == STANDARD_STREAM and sys.stdin.isatty():
-            raise BgplbError(ExitCode.BAD_INPUT, f"FILE {file!r}: standard input is a terminal; redirect it")
-        backup, digest = read_backup(file, sys.stdin.buffer if file == STANDARD_STREAM else None)
         options = ServerOptions(address and parse_endpoint(address), local_address, open_firewall)
-        reset_first = partial(reset, ctx, yes=True) if force else None
-        done = restore_server(env, backup, digest, options, str(uuid.uuid4()), reset_first, new_keys)
-        print(running_message(done.server, done.openings), *notes_after_restore(env, done.server, new_keys), sep="\n")
+        is_confirmed = _has_pressed_enter if is_typed() else None
+        hearing, lists = Hearing(str(uuid.uuid4()), open_firewall, timeout_s, trusted or "", is_confirmed), None
+        if file is None:
+            backup, digest, lists = steps.backup_from_gateways(env, _ask_key, port or JOIN_PORT, hearing)
+        elif file != STANDARD_STREAM:
+            backup, digest = steps.read_backup(file, None, _ask_key)
+        elif sys.stdin.isatty():
+            raise BgplbError(ExitCode.BAD_INPUT, f"FILE {file!r}: standard input is a terminal; redirect it")
+        else:
+            backup, digest = steps.read_backup(file, sys.stdin.buffer)
+        reset_first, generation = partial(reset, ctx, yes=True) if force else None, str(uuid.uuid4())
+        done = steps.restore_server(env, backup, digest, options, generation, reset_first, new_keys, lists, hearing)
+        notes = steps.notes_after_restore(env, done.server, new_keys)
+        print(running_message(done.server, done.openings), *notes, sep="\n")
+        if (new_keys or is_typed()) and (key := new_key(env)):  # a script's output may go to a log
+            print(key_message(key), flush=True)
+        elif file is not None and not saving.lacks_key(env):
+            print("The recovery key is that of the backup's time. If you lack it, run: bgplb recovery key --replace")
+        saving.save(env)  # its notice makes each returning gateway hand its revocations back
         if new_keys:
             print(_rejoin_message(env, done.server, open_firewall))
-    if done.server.kubernetes and len(saved_servers(backup)) > 1:
+    if done.server.kubernetes and len(steps.saved_servers(backup)) > 1:
         print(_as_only_server(done.server))
     elif not new_keys:
         print(move_instructions(done.before, done.server) or _reconnect_message(done.server))
@@ -73,6 +122,21 @@ def restore(
     if not done.passable:
         text = "restored, but no client is served until you add the firewall rules above"
         raise BgplbError(ExitCode.CHECK_FAILED, text)
+
+
+def _ask_key() -> RecoveryKey:
+    try:
+        return RecoveryKey.parse(read_secret("Recovery key", _MAX_KEY_BYTES))
+    except ValueError as error:
+        raise BgplbError(ExitCode.BAD_INPUT, f"the recovery key {error}; nothing was changed") from None
+
+
+def _has_pressed_enter() -> bool:
+    """Consume all lines that have been typed."""
+    typed = b""
+    while select.select([sys.stdin], [], [], 0)[0] and (line := os.read(sys.stdin.fileno(), _MAX_KEY_BYTES)):
+        typed += line
+    return bool(typed)
 
 
 def _rejoin_message(env: Environment, server: Server, open_firewall: bool) -> str:

@@ -9,6 +9,7 @@ from pathlib import PurePosixPath
 
 from orchestrator.config._etcd_service import BUNDLED, ETC, HOST
 from orchestrator.daemon import _renewal_state
+from orchestrator.daemon.backup_state import SHELF
 from orchestrator.intent import shared
 from orchestrator.notify.servers._providers.hook import FOLDER as HOOKS
 from orchestrator.site import firewall
@@ -65,6 +66,7 @@ INVENTORY: dict[Handling, tuple[str, ...]] = {
     Handling.SAVED: (str(ETC), str(BUNDLED.data_dir), str(HOST.data_dir)),
     Handling.REBUILT: (
         *(f"/var/lib/{folder}/{name}" for folder in ("bgplb", "bgplb-orchestrator") for name in STATE_FILES),
+        *("/var/lib/bgplb-backup", "/var/lib/bgplb-join", f"/var/lib/bgplb/{SHELF}"),
         *(f"{BUNDLED.data_dir}.*", f"{HOST.data_dir}.*", f"{BUNDLED.data_dir.parent}/before-*.db"),
         *("/run", "/var/run", "/usr/lib/bgplb", "/usr/lib/systemd", "/usr/share/doc"),
         *(f"{_UNITS}/*.wants", f"{_UNITS}/bgplb-activate.service"),

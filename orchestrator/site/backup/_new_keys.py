@@ -4,7 +4,7 @@ The keys that seal and sign the servers' shared files derive from the CA's. A re
 and the edge creates a new WireGuard key.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
@@ -45,7 +45,7 @@ def with_new_keys(backup: Backup, now: datetime) -> Backup:
         old = _schema.decode(backup.read(_REGISTRY), Records)
         records = Records(revoked=old.revoked, returning=sorted({*old.returning, *old.gateways}))
         files[_REGISTRY] = replace(backup.files[_REGISTRY], data=msgspec.json.encode(records))
-    etcd = msgspec.structs.replace(backup.etcd, keys=_without_peers(backup.etcd.keys), users={})
+    etcd = msgspec.structs.replace(backup.etcd, keys=without_peers(backup.etcd.keys), users={})
     return replace(backup, etcd=etcd, files=files)
 
 
@@ -62,13 +62,15 @@ def _installed_copies(backup: Backup) -> Iterator[str]:
             yield from (path.name, f"{path.stem}.key")
 
 
-def _without_peers(keys: dict[str, bytes]) -> dict[str, bytes]:
-    """Give each agent a public key that nobody holds. With the old CA, a stranger could have registered one."""
+def without_peers(keys: dict[str, bytes], gateways: Collection[str] | None = None) -> dict[str, bytes]:
+    """Give these gateways a public key that nobody holds. By default all agents get one, as after a leak of the CA."""
     result = dict(keys)
     commands = [key for key in keys if key.startswith(KEYS.desired_all_prefix) and key.split("/")[-2] == "group"]
     for key in (each for each in keys if each.startswith(KEYS.prefix_of(SpecKey, IDENTITY_KIND))):
         with suppress(RecordError):  # the leader ignores it too
             old = decode(keys[key], Identity, key)
+            if gateways is not None and (old.role != "node" or old.name not in gateways):
+                continue
             new = replace(old, public_key=parking_key(), sync_certificate="", certificate_ends_ms=0)
             result[key] = encode(new)
             for command in commands if old.public_key else ():

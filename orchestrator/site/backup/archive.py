@@ -32,6 +32,7 @@ from orchestrator.site.install import RECORD_FILE, InstallRecord
 from orchestrator.site.join.access import KEYS, principal_for
 from orchestrator.site.join.records import FILE as REGISTRY
 from orchestrator.site.join.records import Records
+from orchestrator.site.recovery import sealed
 from orchestrator.site.server import REGISTRY_DIR, SITE_FILE
 from orchestrator.store.identity.generation import Meta, read_meta
 from orchestrator.store.schema.records import RecordError, UnsupportedFormat, decode, require_supported
@@ -179,7 +180,7 @@ def unpack(data: bytes) -> Backup:
 def read_file(stream: BinaryIO) -> bytes:
     """Read a backup file to its end. Raises BadBackup, before much is read if it begins as another kind of file."""
     head = stream.read(_HEAD_BYTES)
-    if len(head) == _HEAD_BYTES:
+    if len(head) == _HEAD_BYTES and not head.startswith(sealed.MAGIC):
         _check_head(head)
     try:
         return b"".join([head, *_chunks(stream, MAX_BYTES, len(head))])

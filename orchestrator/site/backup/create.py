@@ -6,15 +6,16 @@ import grp
 import os
 import pwd
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
 
 from dataplane.host.atomic_file import NO_LINK
-from fsm.keys import HistoryKey
+from fsm.keys import DesiredKey, HistoryKey
 from fsm.text import printable
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.daemon.backup_state import NOTICE_TYPE
 from orchestrator.site.backup import _host_files, archive
 from orchestrator.site.backup._inventory import LOCAL_FILES, Handling, handling_of
 from orchestrator.site.backup.archive import FORMAT, MAX_BYTES, Backup, Entry, EtcdContent, Header, manifest_problem
@@ -23,9 +24,11 @@ from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.etcd.users import root_access
 from orchestrator.site.join.access import KEYS, EtcdAccess
+from orchestrator.site.join.records import Records
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import REGISTRY_DIR, Server
 from orchestrator.site.setup.host import require_server, setup_lock, utc_now
+from orchestrator.store import auth
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.identity.generation import read_meta
 from orchestrator.store.identity.revisions import entry_revision
@@ -35,6 +38,7 @@ from orchestrator.version import build_version
 MAX_DEPTH = 16
 READ_TIMEOUT_S = 60.0
 """For one page. etcd counts all keys of the range for it, and a site at the pool limit has millions."""
+_NODES_PREFIX = KEYS.prefix_of(DesiredKey, "node")
 
 Warn = Callable[[str], None]
 
@@ -43,36 +47,52 @@ Warn = Callable[[str], None]
 def backup_of(env: SetupEnv, destination: str) -> Iterator[tuple[str, bytes]]:
     """Yield the server's name and its packed backup. Other setup commands wait until the block has saved it."""
     with expected_errors():
-        if len(require_server(env).site.orchestrators) > 1:
-            text = "this site has several etcd members; back it up as in docs/operations.md#backup-and-restore"
-            raise BgplbError(ExitCode.REFUSED, text)
+        require_supported(require_server(env))
         with setup_lock(env):
             require_finished(env.etc)
             server, access = require_server(env), root_access(env)
-            backup = collect(env.etc, server, access, utc_now(env), lambda text: env.progress(f"warning: {text}"))
-            try:
-                archive.unpack(data := archive.pack(asyncio.run(backup)))
-            except archive.BadBackup as error:
-                text = f"{destination} was not written, because the backup could not be restored: {error}"
-                raise BgplbError(ExitCode.CHECK_FAILED, text) from error
-            yield server.name, data
+            with Registry(env.etc / REGISTRY_DIR).locked() as records:
+                backup = asyncio.run(
+                    collect(env.etc, server, records, access, utc_now(env), lambda x: env.progress(f"warning: {x}"))
+                )
+            yield server.name, checked_archive(backup, destination)
 
 
-async def collect(etc: Path, server: Server, access: EtcdAccess, now: datetime, warn: Warn) -> Backup:
-    """Read the server's files and etcd. The caller must keep other setup commands out. Raises OSError, StoreError.
+def is_supported(server: Server) -> bool:
+    return len(server.site.orchestrators) == 1
 
-    etcd is read at one revision, and no gateway can join or be removed meanwhile. Manifests are replaced atomically,
-    and are read last: the leader applies a manifest that is newer than etcd.
+
+def require_supported(server: Server) -> None:
+    if not is_supported(server):
+        text = "this site has several etcd members; back it up as in docs/operations.md#backup-and-restore"
+        raise BgplbError(ExitCode.REFUSED, text)
+
+
+def checked_archive(backup: Backup, destination: str) -> bytes:
+    """Return the packed backup. Raises BgplbError if it could not be restored."""
+    try:
+        archive.unpack(data := archive.pack(backup))
+    except archive.BadBackup as error:
+        text = f"{destination} was not written, because the backup could not be restored: {error}"
+        raise BgplbError(ExitCode.CHECK_FAILED, text) from error
+    return data
+
+
+async def collect(etc: Path, server: Server, records: Records, access: EtcdAccess, now: datetime, warn: Warn) -> Backup:
+    """Read the server's files and etcd. Raises OSError and StoreError.
+
+    The caller must keep other setup commands out, and hold the lock of the `records`, so that no gateway joins or is
+    removed meanwhile. etcd is read at one revision. Manifests are replaced atomically, and are read last: the leader
+    applies a manifest that is newer than etcd.
     """
-    with Registry(etc / REGISTRY_DIR).locked() as records:
-        roles = await access.roles_by_user()  # first, because it fails quickly if etcd is down
-        store = EtcdStore(
-            access.endpoints, access.clock, access.tls, attempt_timeout_s=READ_TIMEOUT_S, call_timeout_s=READ_TIMEOUT_S
-        )
-        async with aclosing(store):
-            items = (await store.list(KEYS.prefix)).items
-        etcd = EtcdContent(durable_keys(items), roles, transition_revisions(items))
-        files = _read_files(etc, warn)
+    roles = await access.roles_by_user()  # first, because it fails quickly if etcd is down
+    store = EtcdStore(
+        access.endpoints, access.clock, access.tls, attempt_timeout_s=READ_TIMEOUT_S, call_timeout_s=READ_TIMEOUT_S
+    )
+    async with aclosing(store):
+        items = (await store.list(KEYS.prefix)).items
+    etcd = EtcdContent(durable_keys(items), roles, transition_revisions(items))
+    files = _read_files(etc, warn)
     if KEYS.meta not in etcd.keys and not (server.kubernetes and records.cluster is None):
         raise Refused("etcd is empty, so there is nothing to back up; 'bgplb status' says why")
     if problem := "" if server.kubernetes else manifest_problem(files):
@@ -90,7 +110,20 @@ async def collect(etc: Path, server: Server, access: EtcdAccess, now: datetime, 
 def durable_keys(items: Iterable[KeyValue]) -> dict[str, bytes]:
     """Return the keys that outlive the daemons. Agents write their registrations and reports again."""
     transient = KEYS.agents_prefix, KEYS.heartbeats_prefix, KEYS.observed_all_prefix, KEYS.shared_files
-    return {kv.key: kv.value for kv in items if not (kv.lease or kv.key.startswith(transient)) and kv.key.isprintable()}
+    durable = (kv for kv in items if not (kv.lease or kv.key.startswith(transient) or is_notice(kv.key)))
+    return {kv.key: kv.value for kv in durable if kv.key.isprintable()}
+
+
+def is_notice(key: str) -> bool:
+    """Whether the key announces an automatic backup to a gateway."""
+    return key.startswith(_NODES_PREFIX) and key.split("/")[-2] == NOTICE_TYPE
+
+
+def gateways_by_user(keys: Iterable[str], roles: Mapping[str, str]) -> dict[str, str]:
+    """Return the gateway of each etcd user that belongs to one. A compute node has no tunnels among the `keys`."""
+    desired = (key.removeprefix(_NODES_PREFIX).split("/") for key in keys if key.startswith(_NODES_PREFIX))
+    names = {auth.agent(KEYS, "node", name).role: name for name, *rest in desired if name and rest[:1] == ["group"]}
+    return {user: names[role] for user, role in roles.items() if role in names}
 
 
 def transition_revisions(items: Sequence[KeyValue]) -> dict[str, int]:

@@ -72,7 +72,7 @@ def lock_out(env: SetupEnv, site_file: Path, access: EtcdAccess, certificates: C
             f"certificates whose serial numbers were not recorded may pass TLS until {until:%Y-%m-%d}; "
             "if the host was stolen, see docs/etcd.md#certificates-from-earlier-versions"
         )
-    if not certificates.users:
+    if not (certificates.users or certificates.serials):
         return outcome
     try:
         with Folder(pki).lock():

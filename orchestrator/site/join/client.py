@@ -100,9 +100,15 @@ class JoinClient:
         """Give another server a message of `orchestrator.site.shared.secret_files`."""
         await self._request("POST", SEALED_PATH, sealed, _verifying(ca))
 
-    async def _request(self, method: str, path: str, body: bytes | None, tls: ssl.SSLContext | bool) -> bytes:
-        url, data = f"https://{self._authority}{path}", b""
-        limit = _MAX_REPLY_BYTES if tls else MAX_BODY_BYTES
+    async def exchange(self, method: str, path: str, body: bytes = b"", *, ca: str = "", limit: int = 0) -> bytes:
+        """Send a request of `orchestrator.site.recovery.protocol`. Without `ca`, the server is not verified."""
+        return await self._request(method, path, body or None, _verifying(ca) if ca else False, limit)
+
+    async def _request(
+        self, method: str, path: str, body: bytes | None, tls: ssl.SSLContext | bool, limit: int = 0
+    ) -> bytes:
+        url, data = f"https://{self._authority}{path}", bytearray()
+        limit = limit or (_MAX_REPLY_BYTES if tls else MAX_BODY_BYTES)
         timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT_S)
         try:
             with may_wait(REQUEST_TIMEOUT_S):
@@ -122,7 +128,7 @@ class JoinClient:
             text = f"no bgplb server answers at {self._authority} ({describe_error(error)})"
             raise Unreachable(f"{text}; check the address, and 'journalctl -u bgplb-join' there") from error
         if response.status == 200:
-            return data
+            return bytes(data)
         text = printable(data.decode(errors="replace"), 300)
         if response.status == 403 and tls:
             raise Denied(text)

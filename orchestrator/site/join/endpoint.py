@@ -42,6 +42,17 @@ IDLE_TIMEOUT_S = WINDOW_S
 """Not below WINDOW_S, because the request counters end with the process."""
 
 
+Responder = Callable[[web.BaseRequest], Awaitable[web.StreamResponse | None]]
+"""Answers a request, or returns None to pass it on. It may raise Denied and OSError."""
+
+
+def listen_on(port: int) -> socket.socket:
+    """Listen as bgplb-join.socket does. Raises OSError."""
+    if socket.has_dualstack_ipv6():
+        return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
+    return socket.create_server(("", port))
+
+
 def server_context(ca: bytes, ca_key: bytes, now: datetime) -> ssl.SSLContext:
     """Return TLS settings with a new certificate. Its key never reaches a disk, so it need not end."""
     authority = Authority(CA, now, TIMELESS_DAYS, (ca, ca_key), backdate=True)
@@ -61,16 +72,21 @@ def source_of(address: str) -> str:
 
 
 class Endpoint:
-    """Serves the CA certificate and passes join requests to `process`, one request per connection."""
+    """Serves the CA certificate and passes join requests to `process`, one request per connection.
+
+    `more` sees each request first. Without `process`, it must answer all.
+    """
 
     def __init__(
         self,
-        process: Callable[[JoinRequest], Awaitable[JoinReply]],
+        process: Callable[[JoinRequest], Awaitable[JoinReply]] | None,
         ca: bytes,
         tls: ssl.SSLContext,
         clock: Clock,
         on_sealed: Callable[[bytes], None] | None = None,
+        more: Responder | None = None,
     ) -> None:
+        self._more = more
         self._on_sealed = on_sealed
         """Takes the files that another server sends."""
         self._process, self._ca, self._tls, self._clock = process, ca, tls, clock
@@ -124,20 +140,22 @@ class Endpoint:
                 if not transport.is_closing():
                     transport.abort()
 
-    async def _handle(self, request: web.BaseRequest) -> web.Response:
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         limit = MAX_SEALED_BYTES if request.path == SEALED_PATH else MAX_BODY_BYTES
         response = await self._respond(request.clone(client_max_size=limit))
         response.force_close()
         return response
 
-    async def _respond(self, request: web.BaseRequest) -> web.Response:
+    async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
         if request.remote is None or self._request_counts[source_of(request.remote)] > MAX_REQUESTS_PER_WINDOW:
             return web.Response(status=429, text=f"too many requests from this address; wait {WINDOW_S:.0f} s")
+        if self._more and (response := await _ask(self._more, request)) is not None:
+            return response
         if (request.method, request.path) == ("GET", CA_PATH):
             return web.Response(body=self._ca, content_type="application/x-pem-file")
         if (request.method, request.path) == ("POST", SEALED_PATH) and self._on_sealed:
             return await _take_sealed(request, self._on_sealed)
-        if (request.method, request.path) != ("POST", JOIN_PATH):
+        if (request.method, request.path) != ("POST", JOIN_PATH) or self._process is None:
             return web.Response(status=404, text="not found")
         try:
             body = await request.read()
@@ -158,6 +176,17 @@ class Endpoint:
             part = "etcd" if isinstance(error, StoreError) else "manifests or files"
             text = f"the server has a problem with its {part}; 'journalctl -u bgplb-join' there names it"
             return web.Response(status=503, text=text)
+
+
+async def _ask(responder: Responder, request: web.BaseRequest) -> web.StreamResponse | None:
+    try:
+        return await responder(request)
+    except web.HTTPRequestEntityTooLarge:
+        return web.Response(status=413, text="the request is too large")
+    except Denied as error:
+        return web.Response(status=403, text=str(error))
+    except (OSError, web.RequestPayloadError):
+        return web.Response(status=503, text="the server could not store that; is its disk full?")
 
 
 async def _take_sealed(request: web.BaseRequest, on_sealed: Callable[[bytes], None]) -> web.Response:

@@ -35,6 +35,7 @@ from orchestrator.site.host_bundle import UNITS, HostBundle, as_yaml, bundle_fil
 from orchestrator.site.join.client import JoinClient, connect, first_reachable
 from orchestrator.site.join.membership import Membership
 from orchestrator.site.join.protocol import Denied, Token
+from orchestrator.site.recovery.handing_over import serve_restore
 from orchestrator.site.server import DISTRIBUTE_MANIFESTS
 from orchestrator.site.setup import _fabric
 from orchestrator.site.setup._lan import find_lan
@@ -115,6 +116,7 @@ async def enrol_only(env: SetupEnv, options: GatewayOptions, more: Mapping[str, 
 
 
 async def _plan(env: SetupEnv, options: GatewayOptions) -> _Plan:
+    await serve_restore(env, options.server)
     member, server_ip = await _identity(env, options.server, options.token, options.name)
     tunnel_range = await _check_with_server(env, member, options.token, options.compute)
     choice = None if options.compute else partial(find_lan, env, targets=options.targets, can_ask=options.can_ask)

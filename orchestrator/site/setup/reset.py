@@ -15,6 +15,7 @@ from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.files import load
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon import _renewal_state, log
+from orchestrator.daemon.backup_state import SHELF, ServerFolders
 from orchestrator.daemon.container import GUIDE, RESET, in_container
 from orchestrator.daemon.network_lock import LOCK_FILE
 from orchestrator.intent.shared import ENABLED_FILE
@@ -56,6 +57,8 @@ def reset_host(env: SetupEnv, confirm: Callable[[str], bool], cleanup: Cleanup) 
     installed = {*record.files, *record.coming} if record else set()
     has_etcd = "etcd.env" in installed
     lost = "the site's CA and data" if is_server else "its keys and etcd data" if has_etcd else "its keys"
+    if any((STATE_DIRS[0] / SHELF).glob("*.backup")):
+        lost += ", and its copies of the server's backup"
     question = f"this stops bgplb on this host and deletes {lost}"
     if record and len(servers.read_servers(env.etc)) > 1:
         env.report(f"note: on a server that stays, unless you have already: bgplb server remove {record.machine}")
@@ -84,6 +87,7 @@ async def _stop(env: SetupEnv, has_etcd: bool, cleanup: Cleanup) -> None:
     units = [systemd.SERVER_SERVICE, systemd.SYNC_SERVICE]
     units += [systemd.JOIN_SOCKET, systemd.JOIN_SERVICE, systemd.RENEW_TIMER, systemd.RENEW_SERVICE]
     units += [systemd.FIREWALL_SERVICE, *systemd.AGENT_UNITS, "bgplb-orchestrator", *["etcd"] * has_etcd]
+    units += systemd.RECOVERY_UNITS  # after the edge agent, which starts them
     loaded = await systemd.loaded_units(units)
     for unit in loaded:  # in order: a node agent needs BIRD and etcd to hand its pools over
         await systemd.systemctl("stop", unit)
@@ -108,6 +112,8 @@ def _delete(env: SetupEnv, has_etcd: bool, is_server: bool) -> None:
     folders = [*STATE_DIRS, env.etc / SUSPENDED, *data * has_etcd]
     manifests, site = env.etc / MANIFESTS, (env.etc / SITE_FILE).parent
     if is_server:
+        recovery = ServerFolders.beside(env.etc)
+        folders += [recovery.saved, recovery.received]
         folders += [env.etc / REGISTRY_DIR, site / "pki", site / "machines", site]
         if manifests.is_dir() and any(manifests.iterdir()):
             archived = manifests.rename(mkdtemp(prefix=f"{MANIFESTS}.old-", dir=env.etc))

@@ -79,6 +79,37 @@ def _certificates_of(env: SetupEnv, logins: Iterable[Login]) -> Certificates:
     return Certificates(set(until), unlisted_until=list(until.values()))
 
 
+def cluster_serial(key: str) -> int:
+    """Return the entry by which the revocation list names a removed cluster, whose own key has no certificate."""
+    return serial_of(f"cluster {key}")
+
+
+def forget_gateway(file: Path, site: Site, gateway: str) -> None:
+    """Take a gateway out of the site file and the manifests of a server that does not run yet."""
+    _forget_bundle(file, site, gateway)
+    _unlist(file.parent / site.manifests, gateway)
+
+
+def _forget_bundle(file: Path, site: Site, gateway: str) -> None:
+    """Remove the gateway from the site file, and delete the key and bundle that `site apply` generated for it.
+
+    Its certificate is renamed to mark it as revoked.
+    """
+    revoked = revoked_certificate(file, gateway)
+    if (certificate := revoked.with_suffix(".pem")).exists():
+        certificate.rename(revoked)
+    revoked.with_suffix(".key").unlink(missing_ok=True)
+    if any(each.name == gateway for each in site.gateways):
+        (file.parent / "machines" / f"{gateway}.yaml").unlink(missing_ok=True)
+        remove_from_site(file, gateway)
+
+
+def _unlist(manifests: Path, gateway: str) -> None:
+    for group in valid_manifests(manifests).edge_gateways:
+        if gateway in group.gateways:
+            edit_group(manifests, group.name, gateway, member=False)
+
+
 class _GatewayRemoval:
     """The steps that remove one gateway from the site in `file`. Each can be repeated."""
 
@@ -129,7 +160,7 @@ class _GatewayRemoval:
                 report_revoked(self._env, tokens, self._gateway)
             logins = [Login(member.key, user_of(self._gateway, member.key), member.unlisted_until)] if member else []
             outcome = self._cut_off(logins)
-            self._forget_bundle()
+            _forget_bundle(self._file, self._site, self._gateway)
             if records.gateways.pop(self._gateway, None):
                 registry.save(records)
         return outcome
@@ -180,26 +211,11 @@ class _GatewayRemoval:
                 self._registry.save(records)
         return outcome
 
-    def _forget_bundle(self) -> None:
-        """Remove the gateway from the site file, and delete the key and bundle that `site apply` generated for it.
-
-        Its certificate is renamed to mark it as revoked.
-        """
-        revoked = revoked_certificate(self._file, self._gateway)
-        if (certificate := revoked.with_suffix(".pem")).exists():
-            certificate.rename(revoked)
-        revoked.with_suffix(".key").unlink(missing_ok=True)
-        if any(each.name == self._gateway for each in self._site.gateways):
-            (self._file.parent / "machines" / f"{self._gateway}.yaml").unlink(missing_ok=True)
-            remove_from_site(self._file, self._gateway)
-
     def unlist(self) -> None:
         """Remove the gateway from the manifests, which the join endpoint edits too."""
         try:
             with self._registry.locked() if (self._env.etc / REGISTRY_DIR).exists() else nullcontext():
-                for group in valid_manifests(self._manifests).edge_gateways:
-                    if self._gateway in group.gateways:
-                        edit_group(self._manifests, group.name, self._gateway, member=False)
+                _unlist(self._manifests, self._gateway)
         except ConfigError as error:
             text = "etcd user is deleted, but it is still in the manifests; correct them and run this again"
             raise BgplbError(ExitCode.BAD_INPUT, f"{error}\n{self._gateway}'s {text}") from error
@@ -247,7 +263,9 @@ def remove_cluster(env: SetupEnv) -> None:
         outcome = None
         if cluster := records.cluster:
             logins = (*cluster.orchestrators.values(), *cluster.nodes.values(), *cluster.replaced)
-            outcome = lock_out(env, env.etc / SITE_FILE, access, _certificates_of(env, logins))
+            certificates = _certificates_of(env, logins)
+            certificates.serials.add(cluster_serial(cluster.key))
+            outcome = lock_out(env, env.etc / SITE_FILE, access, certificates)
         asyncio.run(revoke_users(records))
         records.cluster = None
         registry.save(records)

@@ -3,15 +3,21 @@
 import asyncio
 import errno
 import os
+import re
 import stat
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import aclosing
 from dataclasses import replace
 from datetime import UTC, datetime
+from itertools import permutations
 
 import pytest
 
+from dataplane.host.folder_lock import locked_folder
 from orchestrator.cli.setup.common import reporting
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
+from orchestrator.daemon.backup_state import Notice, ServerFolders
 from orchestrator.daemon.clock import BootClock
 from orchestrator.intent.limits import MAX_POOLS
 from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES
@@ -30,6 +36,8 @@ from orchestrator.site.join.protocol import Denied, JoinRequest, Token, make_csr
 from orchestrator.site.join.records import Cluster, Records
 from orchestrator.site.join.records import Login as ClusterLogin
 from orchestrator.site.join.registry import Registry
+from orchestrator.site.recovery import protocol, saving, sealed
+from orchestrator.site.recovery.keys import RecoveryKey
 from orchestrator.site.server import SITE_FILE, read_server
 from orchestrator.site.setup.apply import generate
 from orchestrator.store.etcd.auth import EtcdAuth
@@ -38,7 +46,7 @@ from orchestrator.store.etcd.cluster import open_cluster
 from orchestrator.store.etcd.login import Credentials
 from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Unavailable
-from orchestrator.store.schema.records import encode
+from orchestrator.store.schema.records import decode, encode
 from tests.compat.backup_samples import ADDRESS, CURRENT
 from tests.contract.auth.joinable_site import HOST, invoke
 from tests.contract.auth.server import cluster_server
@@ -115,6 +123,52 @@ def test_restored_backup_round_trips_through_a_new_backup(etc):
     assert {token.revoked for token in records.tokens.values()} == {True}
     assert len(records.gateways) == 2
     assert records.etcd_users().items() <= again.etcd.users.items()
+
+
+def test_the_automatic_backup_is_announced_to_the_gateways_and_opens_only_with_the_latest_key(etc, monkeypatch):
+    def saved():
+        parcel = protocol.decode(ServerFolders.beside(etc).parcel.read_bytes(), protocol.Parcel)
+        return parcel.backup
+
+    async def notices():
+        async with aclosing(root_access(Environment(etc=etc)).store()) as store:
+            items = (await store.list(KEYS.prefix)).items
+        return {each.key: decode(each.value, Notice).parcel for each in items if "/backup/" in each.key}
+
+    monkeypatch.setattr(saving, "RECEIPT_TIMEOUT_S", 0)
+    monkeypatch.setattr(saving, "install_units", lambda: None)
+    load(etc)
+    put(etc, KEYS.desired("node", "removed", "backup", "server"), b"{}")
+    put(etc, KEYS.desired("node", "gw-a", "backup", "removed"), b"{}")
+    assert invoke(etc, "recovery save --no-wait")[0] == ExitCode.PREREQUISITE
+    assert saved() == b""
+    old, refusal, new = (invoke(etc, f"recovery key {option}") for option in ("", "", "--replace"))
+    assert (old[0], refusal[0], new[0]) == (0, ExitCode.REFUSED, 0)
+    assert "no gateway has fetched it" in new[1]
+    old_key, key = (RecoveryKey.parse(re.search(r"BGPLB1\S+", output)[0]) for _, output in (old, new))
+    with pytest.raises(sealed.BadCopy, match="another recovery key"):
+        sealed.unseal(saved(), old_key)
+    backup, last = unpack(sealed.unseal(saved(), key)), ServerFolders.beside(etc).last_save()
+    assert backup.etcd.keys.keys() == SAMPLE.etcd.keys.keys() | {KEYS.checkpoint}
+    assert backup.files.keys() - SAMPLE.files.keys() == {"join/recovery.json", "site/pki/revoked.crl"}
+    assert asyncio.run(notices()) == {
+        KEYS.desired("node", x, "backup", "server"): last.parcel for x in ("gw-a", "gw-b")
+    }
+    monkeypatch.setattr(saving, "MAX_BACKUP_BYTES", 1000)
+    assert "it exceeds" in invoke(etc, "recovery save --no-wait")[1]
+
+
+@pytest.mark.system
+def test_the_automatic_backup_never_holds_one_lock_while_a_command_has_the_other(etc):
+    load(etc)
+    with ThreadPoolExecutor(1) as thread:
+        for first, second in permutations((etc, etc / "join")):
+            with locked_folder(first):
+                running = thread.submit(saving.save, reporting(Environment(etc=etc)))
+                assert wait([running], 0.3).not_done
+                with locked_folder(second):
+                    pass
+            assert running.result().gateways == 2
 
 
 @pytest.mark.chaos
