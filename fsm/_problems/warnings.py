@@ -114,6 +114,12 @@ class WarningKind(Declaration):
         "etcd's database {state} its {size} MB quota",
         "defragment it (docs/health.md), or raise ETCD_QUOTA_BACKEND_BYTES in {file} and restart etcd",
     )
+    SECOND_PORT = _standing(
+        "second-port",
+        "A port leads around the lists of another port of the same service (docs/allow-lists.md).",
+        "{detail}",
+        "for each such port, run either '{command} --allow inherit' or '{command} --allow any'",
+    )
     ETCD_VERSION = _standing(
         "etcd-version",
         "A member of etcd lacks security fixes. This is only a note if it lets nobody write outside a role.",

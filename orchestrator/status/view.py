@@ -10,7 +10,6 @@ from typing import Any, cast
 
 from msgspec import json, to_builtins
 
-from fsm._access import bypasses
 from fsm.health.causes import Shutdown
 from fsm.health.edges import dead_edges
 from fsm.health.gateway import GatewayView, HealthSnapshot, assess_gateway, mark_flapping
@@ -66,6 +65,7 @@ from orchestrator.status.mute import acknowledgements, mute_notes
 from orchestrator.status.open_pools import open_pool_warnings
 from orchestrator.status.outages import OutageReport
 from orchestrator.status.records import Reader
+from orchestrator.status.second_ports import second_port_warnings
 from orchestrator.status.service_history import service_changes
 from orchestrator.status.shards import nest_shards, shard_keys, spread_pools
 from orchestrator.status.telemetry import add_telemetry
@@ -345,7 +345,10 @@ def status(
         document["acknowledged"] = acknowledged
     add_lans(document, cache)
     reported = ((name, x.warnings) for (_, name), x in sorted(cache.agents.items()))
-    return add_host_warnings(document, (*reported, *lan_warnings(cache), *open_pool_warnings(cache)))
+    return add_host_warnings(
+        document,
+        (*reported, *lan_warnings(cache), *second_port_warnings(cache, document["pools"]), *open_pool_warnings(cache)),
+    )
 
 
 def _gateways(
@@ -380,9 +383,7 @@ def _stored_problems(reader: Reader, cache: StoreCache, snapshot: HealthSnapshot
 
 
 def _pool_notes(cache: StoreCache, records: Mapping[str, PoolRecord], snapshot: HealthSnapshot) -> list[str]:
-    endpoints = {edge.endpoint for group in cache.groups().values() for edge in group.edges}
     return [
-        *(each.text for each in bypasses(cache.pool_specs().values(), endpoints, {})),
         *split_notes(cache.specs_of("pool").values(), records, cache.groups()),
         *session_address_notes(cache.pool_specs().values()),
         *uneven_spread_notes(cache.pool_specs().values()),

@@ -191,11 +191,19 @@ async def test_retargeted_port_joins_the_others_and_leaves_them_in_place():
     assert set(owners(world)) == {first}
 
 
-async def test_status_notes_an_open_port_that_leads_to_the_target_of_a_restricted_one():
+async def test_the_open_ports_of_a_restricted_service_are_one_problem_with_its_command():
     def exposure(number, sources):
         forward = replace(port(number).forwards[0], to_port=22)
         mapping = PortMapping("", "tcp", forward.port, forward.port, forward.address, sources)
         return replace(port(number), port_mappings=(mapping,), forwards=(forward,))
 
-    world, _ = await settled(group(), exposure(1, ("198.51.100.7/32",)), exposure(2, ()))
-    assert "2/tcp of p2 is still open to everyone, unlike 1/tcp of p1" in status(world)["notes"]
+    restricted, second, third = exposure(1, ("198.51.100.7/32",)), exposure(2, ()), exposure(3, ())
+    world, leader = await settled(group(), restricted, second, third)
+    (problem,) = (each for each in status(world)["problems"] if "lists" in each)
+    assert problem == (
+        "site: 2/tcp leads around the lists of 1/tcp; 3/tcp leads around the lists of 1/tcp; for each such port, run "
+        "either 'bgplb expose 2/tcp --allow inherit' or 'bgplb expose 2/tcp --allow any'"
+    )
+    leader.offer(group(), restricted, replace(second, open_ports=("2/tcp",)), exposure(3, ("0.0.0.0/0",)))
+    await wait(world, leader)
+    assert "warnings" not in status(world)
