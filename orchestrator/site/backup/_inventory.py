@@ -52,7 +52,7 @@ STATE_FILES = (
     *("instance", "wireguard.key", "sysctls.json", "routing.json", "store.json"),
     *("etcd-members", "etcd-members-removed"),
     *("edge.json", "edge.journal", "list-*.json", "servers.json", "notifications.json"),
-    *("node.json", "egress.json", "tenant-routes", "translations", "backend-devices.json"),
+    *("node.json", "filters.json", "egress.json", "tenant-routes", "translations", "backend-devices.json"),
 )
 """Within a daemon's state directory. No backup has these, so a new server must work without them."""
 REBUILT_SETTINGS = ("socket", "config_dir", "private_key_file", "state_dir", "run_dir", "net_sysctl_dir")
