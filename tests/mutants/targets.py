@@ -260,12 +260,8 @@ GROUPS = {
     "deletion": Group({"orchestrator/leader/intent.py": ()}, ("tests/leader/test_intent_writes.py",)),
     "expose": Group(
         {
-            "orchestrator/site/expose/removal.py": (
-                "_delete",
-                "await_removal",
-                "_unconfirmed_reasons",
-                "_without_manifest",
-            ),
+            "orchestrator/site/expose/removal.py": ("_delete", "await_removal"),
+            "orchestrator/site/expose/closing.py": ("unconfirmed_reasons",),
             "orchestrator/site/expose/selection.py": ("open_ports", "RemovalRequest", "by_name"),
         },
         ("tests/cli/test_expose_guards.py",),
