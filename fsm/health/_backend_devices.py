@@ -40,6 +40,8 @@ class Holder:
     """The other device that has taken the address. It stays until the backend is back, or it is confirmed."""
     name: str = ""
     """The host name that has led to the address, unless a forward states the address itself."""
+    lan: str = ""
+    """The name of the gateway's LAN, once that is known."""
     has_own_address: bool = False
     """Its host has a further address, so this one may float."""
     beside: tuple[str, ...] = ()

@@ -263,7 +263,8 @@ def tunnel_configs(
         config = replace(config, pods=group.pods, host_backends=group.host_backends.get(name, ()), lans=lans)
         # A restore with new keys leaves a gateway without a certificate until it registers again.
         sync_peers = tuple(peer for peer in peers if synced and peer.certificate)
-        configs[NODE, name] = replace(config, sync_peers=sync_peers, lan=lan.name if lan else "", devices=group.devices)
+        devices = tuple(each for each in group.devices if lan is None or each.lan in ("", lan.name))
+        configs[NODE, name] = replace(config, sync_peers=sync_peers, lan=lan.name if lan else "", devices=devices)
     return configs
 
 

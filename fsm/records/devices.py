@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 CONFIRM_VERB = "device-confirm"
 MAX_RULINGS = 256
-"""Of one EdgeGateway. The oldest is dropped first; the gateways remember their backends themselves."""
+"""Of one EdgeGateway. A confirmation then displaces the oldest; the gateways remember their backends themselves."""
 _MAC = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 
 
@@ -19,6 +19,8 @@ class DeviceRuling:
     host: str
     mac: str
     confirmed: bool = False
+    lan: str = ""
+    """The only LAN on which it holds, if any. In another house, the same address may be that device's own."""
 
 
 def is_mac(text: str) -> bool:

@@ -30,8 +30,8 @@ def with_lans(
     specs, surveys = list[Write](), dict[tuple[str, AgentId], LanSurvey]()
     for name, group in groups.items():
         if not group.deleted:
-            group = with_reported_devices(group, cache)
             group, requests = learn(group, _witnesses(cache, group), _untold(cache), now_ms)
+            group = with_reported_devices(group, cache)
             surveys |= {(name, (NODE, gateway)): request for gateway, request in requests.items()}
         if group != cache.groups().get(name):
             specs.append(Write(SpecKey(EDGE_GATEWAY_KIND, name), group))

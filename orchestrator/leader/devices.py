@@ -36,22 +36,26 @@ def confirm(request: Request, cache: StoreCache) -> tuple[str, tuple[Write, ...]
 
 
 def with_reported_devices(group: EdgeGatewaySpec, cache: StoreCache) -> EdgeGatewaySpec:
-    """Add the strangers that the gateways report, and drop what concerns no backend any more."""
-    known = {(each.host, each.mac) for each in group.devices}
-    new = [DeviceRuling(*each) for each in dict.fromkeys(_strangers(cache, group.gateways)) if each not in known]
-    if not (known or new):
+    """Add the strangers that the gateways report, and drop what concerns no backend any more.
+
+    What was found on a LAN that has lost its name holds on all.
+    """
+    if not (rulings := (*group.devices, *_strangers(cache, group.gateways))):
         return group
-    backends = _backends(cache, group.name)
-    devices = tuple(each for each in (*group.devices, *new) if each.host in backends)[-MAX_RULINGS:]
+    backends, lans = _backends(cache, group.name), {lan.name for lan in group.lans}
+    confirmed = {(each.host, each.mac) for each in group.devices if each.confirmed}
+    current = (x for x in rulings if x.host in backends and (x.confirmed or (x.host, x.mac) not in confirmed))
+    devices = tuple(dict.fromkeys(x if x.lan in lans else replace(x, lan="") for x in current))[:MAX_RULINGS]
     return group if devices == group.devices else replace(group, devices=devices)
 
 
-def _strangers(cache: StoreCache, gateways: Iterable[str]) -> Iterator[tuple[str, str]]:
+def _strangers(cache: StoreCache, gateways: Iterable[str]) -> Iterator[DeviceRuling]:
+    """The subject of such a fault is HOST/MAC, followed by /LAN if the gateway knows that."""
     for report in (cache.reports.get((NODE, name)) for name in gateways):
         for fault in report.faults if isinstance(report, NodeReport) else ():
-            host, _, mac = fault.subject.rpartition("/")
+            host, mac, lan, *_ = f"{fault.subject}//".split("/")
             if fault.kind == FaultKind.BACKEND_TAKEN and is_mac(mac):
-                yield host, mac
+                yield DeviceRuling(host, mac, lan=lan)
 
 
 def _backends(cache: StoreCache, group: str) -> set[str]:

@@ -203,6 +203,7 @@ def _backend_devices(config: NodeAgentConfig, pools: GatewayPoolController, name
     gateway = Gateway(
         forwards,
         lambda: pools.state.base.devices,
+        lambda: pools.state.base.lan,
         pools.lan_device,
         runtime.wake.set,
         runtime.clock,

@@ -1,5 +1,7 @@
 """The leader tells every gateway which devices the user has confirmed as backends, and which others have refused."""
 
+from dataclasses import replace
+
 import pytest
 
 from fsm._problems import FaultKind
@@ -18,8 +20,8 @@ def rulings(world, gateway="gw-b"):
     return world._tunnel_config("node", gateway).devices
 
 
-def report_stranger(world):
-    fault = FaultKind.BACKEND_TAKEN.report("taken", ("192.0.2.1/32",), subject=f"{NAS}/{MAC}")
+def report_stranger(world, lan=""):
+    fault = FaultKind.BACKEND_TAKEN.report("taken", ("192.0.2.1/32",), subject=f"{NAS}/{MAC}{lan}")
     world.lan["gw-a"] = NodeReport("i-gw-a", True, (), 1, 1, faults=(fault,))
 
 
@@ -37,6 +39,17 @@ async def test_a_stranger_stays_known_to_all_gateways_until_it_is_confirmed():
     heir.offer(group(), pool("web", "192.0.2.1/32"))
     await world.round(heir, ticks=6)
     assert not rulings(world)
+
+
+async def test_a_stranger_is_none_in_another_house_and_stays_one_if_its_lan_is_renamed():
+    houses = replace(group(), declared_lans={"home": ("gw-a",), "cabin": ("gw-b",)})
+    world, replica = await settled(houses, WEB)
+    report_stranger(world, "/home")
+    await world.round(replica, ticks=4)
+    assert (rulings(world, "gw-a"), rulings(world)) == ((DeviceRuling(NAS, MAC, lan="home"),), ())
+    replica.offer(replace(houses, declared_lans={"town": ("gw-a",), "cabin": ("gw-b",)}), WEB)
+    await world.round(replica, ticks=6)
+    assert rulings(world, "gw-a") == (DeviceRuling(NAS, MAC),)
 
 
 async def test_confirmations_and_a_report_in_one_pass_all_count():

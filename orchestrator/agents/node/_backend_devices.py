@@ -43,6 +43,7 @@ class Gateway:
 
     forwards: Callable[[], Iterable[tuple[Forward, str]]]
     rulings: Callable[[], Sequence[DeviceRuling]]
+    lan: Callable[[], str]
     lan_device: Callable[[], str | None]
     wake: Callable[[], None]
     clock: Clock
@@ -162,12 +163,14 @@ class BackendDevices(Controller):
             self._surveys.pop(address)[1].cancel()
 
     def _holder(self, address: str) -> Holder | None:
-        """A name that has moved to the address of another name brings its own device."""
-        hosts, holder = self._hosts(address), self._holders.get(address)
+        """A name that has moved to another name's address brings its own device, and another house has its own."""
+        hosts, holder, lan = self._hosts(address), self._holders.get(address), self._gateway.lan()
         if holder is None or (holder.name and address not in hosts and holder.name not in hosts):
             return None
-        name = "" if address in hosts else hosts[0]
-        return holder if holder.name == name else replace(holder, name=name)
+        if lan and holder.lan not in ("", lan):
+            return None
+        name, lan = "" if address in hosts else hosts[0], lan or holder.lan
+        return holder if (holder.name, holder.lan) == (name, lan) else replace(holder, name=name, lan=lan)
 
     def _observed(self, address: str, holder: Holder | None, neighbour: Neighbour) -> Holder | None:
         mac, now_ms = neighbour.mac, self._gateway.wall_ms()
@@ -194,14 +197,14 @@ class BackendDevices(Controller):
         hosts = self._hosts(address)
         name = "" if address in hosts else hosts[0]
         if neighbour.mac in self._ruled(address, confirmed=False):
-            return Holder("", stranger=neighbour.mac, name=name)
+            return Holder("", stranger=neighbour.mac, name=name, lan=self._gateway.lan())
         if neighbour.is_proxied:
             return None
         if not neighbour.is_confirmed:  # an old entry may be that of the address's previous holder
             self._neighbours.resolve(address, neighbour.ifindex)
             return holder
         self._findings(address, neighbour, "")
-        return Holder(neighbour.mac, name=name)
+        return Holder(neighbour.mac, name=name, lan=self._gateway.lan())
 
     def _findings(self, address: str, neighbour: Neighbour, instead_of: str) -> Findings | None:
         """Return the result of the neighbour's survey, or None until there is one. `instead_of` is the known MAC."""
@@ -271,7 +274,7 @@ class BackendDevices(Controller):
         detail = f"another device ({holder.stranger}) has taken the address {address}{named}{instead}"
         prefixes = sorted({str(ip_network(each.address)) for each in self._forwards[address]})
         fix = FaultKind.BACKEND_TAKEN.problem.fix.replace("HOST MAC", f"{host} {holder.stranger}")
-        subject = f"{host}/{holder.stranger}"
+        subject = "/".join(filter(None, (host, holder.stranger, holder.lan)))
         return FaultKind.BACKEND_TAKEN.report(
             f"{detail}, and gets no clients", tuple(prefixes[:MAX_PREFIXES]), fix=fix, subject=subject
         )

@@ -70,7 +70,7 @@ class Lan:
         self.make_namespace, self.path, self.stack = make_namespace, path, stack
         self.gateway, self.client = make_namespace(), make_namespace()
         self.now_ms, self.targets, self.rulings, self.logged = 1_800_000_000_000, {V4: V4}, [], []
-        self.woken, self.devices = asyncio.Event(), None
+        self.woken, self.devices, self.name = asyncio.Event(), None, ""
         shell(self.client, NO_DAD)
         shell(
             self.gateway,
@@ -99,7 +99,14 @@ class Lan:
         if self.devices:
             await self.devices.close()
         gateway = Gateway(
-            forwards, lambda: self.rulings, lambda: "lan0", self.woken.set, CLOCK, lambda: self.now_ms, log
+            forwards,
+            lambda: self.rulings,
+            lambda: self.name,
+            lambda: "lan0",
+            self.woken.set,
+            CLOCK,
+            lambda: self.now_ms,
+            log,
         )
         self.devices = BackendDevices(gateway, self.path, self.gateway)
 
@@ -250,6 +257,17 @@ async def test_a_device_that_claims_the_address_beside_the_backend_is_no_bond(la
     printer = lan.device(PRINTER, V4)
     shell(lan.gateway, f"ip neighbour replace {V4} dev lan0 lladdr {PRINTER} nud permanent")
     assert not await lan.serves(printer)
+
+
+async def test_a_gateway_that_is_carried_to_another_house_learns_its_devices(lan):
+    lan.name, nas = "home", lan.device(NAS, V4)
+    await lan.learn()
+    nas.leave()
+    other = lan.device(PRINTER, V4)
+    await lan.send(V4)
+    assert await lan.settle() == [f"{V4}/{PRINTER}/home"]
+    lan.name = "cabin"
+    assert await lan.serves(other)
 
 
 async def test_names_may_swap_their_addresses(lan):
