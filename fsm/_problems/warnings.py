@@ -54,6 +54,30 @@ class WarningKind(Declaration):
         "certificate renewal has been due since {date}",
         "run 'bgplb renew' there; 'journalctl -u bgplb-renew' shows why the timer did not",
     )
+    NO_RECOVERY_KEY = _warning(
+        "backup/no-key",
+        "The site has no recovery key (docs/backup.md).",
+        "the site has no recovery key, so the server is not backed up",
+        "run 'bgplb recovery key' there, and save the key that it prints",
+    )
+    BACKUP_OVERDUE = _urgent(
+        "backup/overdue",
+        "A server's automatic backup has failed for an hour.",
+        "the automatic backup is overdue: {error}",
+        "correct that; 'bgplb recovery save' tries again at once",
+    )
+    BACKUP_UNHELD = _urgent(
+        "backup/unheld",
+        "For an hour, no gateway has stored a server's latest backup.",
+        "no gateway has the latest backup",
+        "the gateways need this version and the server's join port; their node agents log what fails",
+    )
+    REVOCATIONS_PENDING = _urgent(
+        "backup/revocations",
+        "A restored server cannot repeat a removal that a gateway has told it of.",
+        "a host that was removed after the restored backup may still have access",
+        "run 'bgplb recovery revoke' there, and correct what it reports",
+    )
     CLOCK = _warning(
         "clock",
         "At the last renewal, a host's clock and the server's differed by a day or more.",

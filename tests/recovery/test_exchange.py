@@ -12,16 +12,30 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.daemon.backup_state import KeeperJob, LastSave, Notice, ServerFolders, ShelfIndex
 from orchestrator.daemon.clock import BootClock
+from orchestrator.site.environment import SetupEnv
 from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.endpoint import Endpoint, server_context
 from orchestrator.site.join.protocol import Denied
 from orchestrator.site.recovery import protocol
 from orchestrator.site.recovery.depot import Depot
+from orchestrator.site.recovery.handing_over import serve_restore
 from orchestrator.site.recovery.keys import RecoveryKey
 from orchestrator.site.recovery.listener import ONE_ROUND_S, PATIENCE_S, Listener
 from orchestrator.site.recovery.shelf import Shelf
 from orchestrator.wiring.keeper_process import run_keeper
-from tests.recovery.sample import BACKUP, CA_KEY, CA_PEM, KEY, NOW, STRANGER, USERS, copy_of, gateway, revoking
+from tests.recovery.sample import (
+    BACKUP,
+    CA_KEY,
+    CA_PEM,
+    KEY,
+    NOW,
+    STRANGER,
+    USERS,
+    FastClock,
+    copy_of,
+    gateway,
+    revoking,
+)
 
 WITHOUT_A = revoking(USERS["gw-a"])
 
@@ -186,3 +200,21 @@ async def test_a_restore_from_a_file_waits_for_revocations_but_needs_no_caller(t
     await restore.called_by(*(gateway(tmp_path, name, [copy_of(5)], [lists[name]]) for name in callers))
     await restore.listener.wait(0)
     assert (restore.now_s, restore.minute(), restore.listener.lists) == (waited_s, 0, {lists[x] for x in callers})
+
+
+async def test_join_at_a_new_address_serves_the_restore_and_returns_once_that_server_runs(tmp_path):
+    async def respond(request):
+        return None if restore.listener.witnesses() else await restore.listener.respond(request)
+
+    gateway(tmp_path, "gw-a", [copy_of(4)], [revoking()])
+    home, said, restore = tmp_path / "gw-a", [], Restore(key=KEY)
+    (home / "login.key").chmod(0o600)
+    login = {"ca": str(home / "ca.pem"), "cert": str(home / "login.pem"), "key": str(home / "login.key")}
+    settings = {"name": "gw-a", "state_dir": str(home), "lan": {"address": "192.168.1.11"}}
+    etcd = {"endpoints": ["https://203.0.113.10:2379"], **login}
+    (home / "node-agent.yaml").write_bytes(msgspec.json.encode(settings | {"etcd": etcd}))
+    env = SetupEnv(etc=home, clock=FastClock(), report=said.append, progress=said.append)
+    async with serving(respond) as server:
+        for _ in range(2):  # the second time, it meets a running server
+            await serve_restore(env, server)
+    assert (restore.minute(), restore.listener.witnesses(), len(said)) == (4, {"gw-a"}, 1)
