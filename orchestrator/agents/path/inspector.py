@@ -30,6 +30,7 @@ from orchestrator.agents.path._attention import Attention
 from orchestrator.agents.path._foreign_marks import foreign_mark_faults
 from orchestrator.agents.path.layout import MAX_PREFIXES, RESPONDER, Layout
 from orchestrator.agents.path.routes import EdgeRoutes, Routes
+from orchestrator.agents.path.taken_ports import taken_ports
 from orchestrator.agents.path.traffic import Traffic
 from orchestrator.migrations import drill_table
 
@@ -83,6 +84,7 @@ class Inspector:
         self._closed: tuple[object, tuple[PathFault, ...]] = None, ()
         self._previous_faults: set[tuple[str, str]] = set()
         self._nat_inputs: object = None
+        self._taken: tuple[PathFault, ...] = ()
         self.warnings: tuple[HostWarning, ...] = ()
         """What the last round found that costs no client of a pool."""
 
@@ -104,7 +106,7 @@ class Inspector:
             closed = filters.closed_ports(*inputs, layout.interface_prefix, self._zoned_devices(layout))
             shadowed = filters.idle_denials(self._firewall, layout.interface_prefix)
             self._closed = inputs, await _collect_in_thread(chain(closed, shadowed))
-        faults, lost = list(self._closed[1]), list[PathFault]()
+        faults, lost = [*self._closed[1], *self._taken], list[PathFault]()
         links, counters = self._lookup.read_links(), self._nft.counters()
         suspected = set[Side]()
         faults += routes.lan_faults(self._lookup, layout, links)
@@ -148,7 +150,11 @@ class Inspector:
         applied = [mapping for mapping in layout.mappings if mapping not in layout.declined]
         if self._nat_inputs != (inputs := (self._firewall, applied)):
             addresses = self._lookup.read_addresses(self._lookup.read_links()) if layout.mappings else ()
-            found = filters.nat_conflicts(*inputs, sorted(each.cidr.partition("/")[0] for each in addresses))
+            uplinks = tuple(default_devices(self._namespace)) if applied else ()
+            self._taken = await _collect_in_thread(taken_ports(self._listing, applied, uplinks, addresses))
+            applied = [each for each in applied if not any(fault.mapping == each.label for fault in self._taken)]
+            own = sorted(each.cidr.partition("/")[0] for each in addresses)
+            found = filters.nat_conflicts(self._firewall, applied, own)
             self.warnings = await asyncio.to_thread(lambda: tuple(islice(found, MAX_WARNINGS)))
             self._nat_inputs = inputs
 
