@@ -26,7 +26,7 @@ SYSTEM = (
     *_files("contract/kernel", "connect_probe conntrack_sync dead_ends endpoint_names forward_path lan_probe"),
     *_files("contract/kernel", "leased_addresses probe_path session_addresses traffic_counters ufw uplink_client"),
     *_files("contract/kernel", "backend_devices client_evidence line_probes shipped_tunnel spread_neighbours"),
-    *_files("contract/kernel", "tenant_flows"),
+    *_files("contract/kernel", "real_applications tenant_flows"),
     *_files("contract/kernel", "client_limits kernel_trials nft_features other_programs stopped_process"),
     "tests/contract/site/",
     *_files("contract/store", "election_etcd faults slow_path"),

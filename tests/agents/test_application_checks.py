@@ -4,6 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,9 +16,11 @@ from fsm.health.service import service_conditions, with_service
 from fsm.records import EdgeGatewaySpec, HealthCheck, NodePool, NodePoolReport
 from fsm.records._lans import Lan
 from fsm.records.forwarding import Forward, digest
+from orchestrator.agents.node import _backends
 from orchestrator.agents.node.application_checks import KnownProtocols
 from orchestrator.agents.node.client_evidence import ClientEvidence, Unanswered
 from orchestrator.agents.node.service_checks import CheckContext, ForwardCheck, ServiceChecks
+from orchestrator.agents.node.state import NodeState
 from tests.agents.test_check_evidence import ASKING
 from tests.contract.store.clocks import VirtualClock
 from tests.fsm.test_availability import SPEC, gateway
@@ -75,8 +78,8 @@ class Gateway:
         self.client_port = forward.port
         protocols = KnownProtocols(known, lambda saved: setattr(self, "known", saved))
         clients = ClientEvidence(clock, self._activity, self._waiting)
-        context = CheckContext(clients, pool=lambda _: self.pool, protocols=protocols)
-        self.checks = ServiceChecks(clock, None, lambda _: None, context)
+        self.context = CheckContext(clients, pool=lambda _: self.pool, protocols=protocols)
+        self.checks = ServiceChecks(clock, None, lambda _: None, self.context)
         ASKING.set(self)
         self.checks.configure({"web": ForwardCheck((forward,), "", local=frozenset([forward] if local else ()))})
 
@@ -377,3 +380,31 @@ def test_protocols_of_ports_that_are_no_longer_exposed_are_forgotten():
     known.retain([forward_to(80, end_port=82), forward_to(80, to="fd00::1")])
     assert saved == [{"192.168.1.20:81": "http", "[fd00::1]:80": "new"}]
     assert (known.get("192.168.1.20:81"), known.get("[fd00::1]:80")) == (Speaks.HTTP, None)
+
+
+@pytest.mark.parametrize(("port", "fault"), [(80, HUNG), (80, http(502)), (22, HUNG)], ids=["hung", "502", "sshd"])
+async def test_a_backup_takes_over_from_a_failing_application_and_the_leader_awaits_no_move(monkeypatch, port, fault):
+    forward, healthy = forward_to(port, backup="192.168.1.21", backup_port=port), http(200) if port == 80 else GREETING
+    primary, backup, reports, run = Backend(healthy), Backend(healthy), [], ScriptedConversation.run
+
+    async def run_on_host(conversation, question):
+        ASKING.set(SimpleNamespace(**vars(gw) | {"backend": primary if forward.to in question.host else backup}))
+        return await run(conversation, question)
+
+    monkeypatch.setattr(ScriptedConversation, "run", run_on_host)
+    async with running(forward, primary) as gw:
+        await gw.checks.close()
+        pools = Mock(check_context=gw.context, state=NodeState(), runtime=Mock(clock=gw.clock, observed_clock=gw.clock))
+        pools.reports.on_backend_chosen = lambda _, report: reports.append(report)
+        monkeypatch.setattr(_backends, "Timer", Mock())
+        backends = _backends.Backends(pools, None)
+        backends.plan({"web": gw.pool}, (), lambda forwards: ForwardCheck(forwards, ""))
+        backends.start_checks()
+        await gw.after(10)
+        assert (reports[-1].primary, reports[-1].backup, reports[-1].backed_off) == ("passing", "passing", False)
+        primary.answer = fault
+        gw.unanswered(2)
+        await gw.after(50)
+        await backends.close()
+    assert (reports[-1].primary, reports[-1].backup, reports[-1].backed_off) == ("failing", "passing", True)
+    assert pools.persisted.save_async.call_args.args[0].on_backup == ("web 192.168.1.20",)

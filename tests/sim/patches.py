@@ -19,8 +19,8 @@ from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge import _lines, health, tcp_probe
 from orchestrator.agents.edge import controller as edge
 from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.node import client_evidence, forwards, service_checks
 from orchestrator.agents.node import egress as node_egress
-from orchestrator.agents.node import forwards, service_checks
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.intent.loader import Intent
@@ -185,6 +185,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (replica, "utc_timestamp"): lambda: "2030-01-01T00:00:00Z",
     (replica, "wall_ms"): lambda: current_host().world.wall_ms(),
     (edge, "RouteEvents"): inputs.SimRouteEvents,
+    (client_evidence, "clients"): SimpleNamespace(read=lambda *_: {}),
     (service_checks, "ForwardProbe"): inputs.SimForwardProbe,
     (forwards, "delete_outdated"): lambda *_forwards: None,
     (forwards, "ephemeral_ports"): lambda: range(32768, 61000),
