@@ -211,8 +211,8 @@ def test_documented_commands_replace_debians_etcd_under_a_running_site(hosts: di
     for host in (first, second):
         host.bgplb(join)
     server.write("/etc/bgplb/manifests/web.yaml", POOL)
-    server.wait(lambda: "DEGRADED: 1 of 1" in server.ask("bgplb", "status").stdout, "a served pool", 90)
-    assert "etcd-version/server" in server.ask("bgplb", "problem", "list").stdout
+    degraded = re.compile(r"(?s)DEGRADED(?=.*1 of 1 pools served)(?=.*lacks security fixes)")
+    server.wait(lambda: degraded.search(server.ask("bgplb", "status").stdout), "a served pool", 90)
     assert "lacks security fixes" in server.bgplb("doctor")
     before = owner(server)
     (commands,) = re.findall(r"(?s)```sh\n(dpkg-divert.*?)```", (REPOSITORY / "docs/etcd.md").read_text())
