@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -53,6 +54,26 @@ async def test_missing_srv6_support_affects_readiness_only_with_tenants(tmp_path
         assert fabric.ok, "nothing is known against it"
         assert not found.ok and "2001:db8:5000::/36" in found.detail
         await duty.close()
+
+
+async def test_a_removed_attachment_stays_isolated_while_its_tenant_can_send(tmp_path: Path) -> None:
+    vrf, port = Link(LAN.vrf, "vrf", 1500, vrf_table=LAN.table), Link(LAN.interface, "veth", 1500, master=LAN.vrf)
+
+    async def isolated(egress: TenantEgress, *links: Link) -> set[str]:
+        egress.runtime.kernel.netlink.read = AsyncMock(return_value=KernelState(links=frozenset(links)))
+        await egress.prepare()
+        found = egress.desired_state().kernel.routes
+        return {route.prefix for route in found if (route.table, route.kind) == (LAN.table, "unreachable")}
+
+    async with gateway(NodeWorld(tmp_path)) as answers:
+        shell = answers.runtime
+        restarted = TenantEgress(
+            shell, FABRIC, lambda: None, LanProbe(shell.clock), LanProbe(shell.clock), joined, lambda: None,
+            EgressState({}, {}, tables=(LAN.table,)), lambda _: None,
+        )  # fmt: skip
+        assert await isolated(restarted, vrf, port) == {"0.0.0.0/0", "::/0"}
+        assert await isolated(restarted, vrf, replace(port, up=False)) == await isolated(restarted) == set()
+        await restarted.close()
 
 
 def routes(state: EgressState, *networks: TenantNetwork, outside: Uplink | None = None) -> KernelState:

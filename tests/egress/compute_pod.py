@@ -91,6 +91,9 @@ def main() -> None:
         reach("an invalid list is reported", lambda: "egress.tenants[2].table" in ready())
         assert online() and at_boot.read_text().count("table 1002 ") == 2
         write(tenants=[])
+        reach("the tenant is offline", lambda: "seg6" not in lab.run_on(NODE, "ip", "route", "show", "table", "1001"))
+        assert "unreachable default proto 77" in lab.run_on(NODE, "ip", "route", "show", "table", "1001")
+        lab.run_on(NODE, "ip", "link", "set", "tenant1", "down")
         reach(
             "the tenants are removed",
             lambda: "proto 77" not in lab.run_on(NODE, "ip", "route", "show", "table", "1001"),
@@ -98,6 +101,7 @@ def main() -> None:
         reach("the probes have stopped", lambda: "probe-bgplb" not in lab.run_on(NODE, "ip", "link"))
         assert "4278198272" in lab.run_on(NODE, "ip", "route", "show", "table", "1001") and not online()
         assert at_boot.read_text() == ""
+        lab.ip_batch(NODE, ["link set tenant1 up", "addr replace fd00::1/64 dev tenant1 nodad"])
         write()
         reach("the tenants are back", lambda: " 200 " in ready() and online())
         reach("the probes are back", lambda: "probe-bgplb" in lab.run_on(NODE, "ip", "link"))

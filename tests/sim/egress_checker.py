@@ -120,7 +120,9 @@ class EgressChecker(InvariantChecker):
         wanted = {f"translator of {each.pool}": [world.record(each.pool).owner] for each in gateways.values()}
         for name, node in world.nodes.items():
             actual |= {f"{name}: route of {tenant}": route for tenant, route in default_routes(node).items()}
-            actual[f"{name}: tables"] = {r.table - 1000 for r in node.kernel.state.routes if 1000 < r.table < 1010}
+            # A removed attachment's interface stays up here, so its table may keep the routes that isolate it.
+            routes = ((r.table - 1000, r.kind) for r in node.kernel.state.routes if 1000 < r.table < 1010)
+            actual[f"{name}: tables"] = {n for n, kind in routes if n in node.attached or kind != "unreachable"}
             wanted[f"{name}: tables"] = node.attached
         for tenant, policy in world.policies.items():
             assigned = stored.get(policy.name, policy).gateway

@@ -91,6 +91,8 @@ class TenantEgress(Controller):
         """What the last search for outdated translations was based on, and its time."""
         self._flushed: Mapping[str, int] = {}
         self._unfiltered_vrfs: set[str] = set()
+        self._occupied: frozenset[int] = frozenset()
+        """The tables of present and removed attachments from which a tenant can still send."""
         self.networks = list(config.tenants)
         """The current attachments; updated in place."""
         self.path_faults: Callable[[], Sequence[PathFault]] = tuple
@@ -237,7 +239,8 @@ class TenantEgress(Controller):
         state, uplink = self._admitted, self._uplink()
         if faults := self.path_faults():
             state = without_probes(state, {fault.subject for fault in faults if fault.kind == "dropped"})
-        inputs = state, self.persisted.state.tables, uplink, self._config, self._broken_vrfs, self._unfiltered_vrfs
+        vrfs = self._broken_vrfs, self._unfiltered_vrfs, self._occupied
+        inputs = state, self.persisted.state.tables, uplink, self._config, vrfs
         if inputs != self._inputs:
             self._inputs = inputs
             tables = project.tables(self._config).union(self.persisted.state.tables)
@@ -249,6 +252,7 @@ class TenantEgress(Controller):
     def _kernel_state(self, uplink: Uplink | None, config: Egress, state: EgressState) -> KernelState:
         kernel = project.kernel_state(config, state, uplink)
         routes = frozenset(route for route in kernel.routes if route.device not in self._broken_vrfs)
+        routes |= egress_routes.isolating_routes(self._occupied)
         # Replies arrive on the VRF, but the route to their source leaves by another interface.
         sysctls = {**kernel.sysctls, **dict.fromkeys(map(project.reverse_path_sysctl, self._unfiltered_vrfs), "0")}
         return replace(kernel, routes=routes, sysctls=sysctls)
@@ -256,12 +260,14 @@ class TenantEgress(Controller):
     async def prepare(self) -> None:
         """Create the egress interface, and report tenant networks whose VRF or interface is unusable."""
         errors, self._prepared = {}, self._ledger
-        if desired := self.desired_state().kernel.links:
+        desired, tables = self.desired_state().kernel.links, set(self.persisted.state.tables) - {PROBE_TABLE}
+        if desired or tables:
             netlink = self.runtime.kernel.netlink
             links = {link.name: link for link in (await netlink.read(())).links}
             missing = [link for link in desired if link.name not in links]
             await netlink.apply(op for link in missing for op in (CreateLink(link), SetLink(link)))
             errors = {each.vrf: error for each in self.networks if (error := egress_routes.link_error(each, links))}
+            self._occupied = egress_routes.occupied_tables(links.values()) & tables
             usable = {(link.name, link.vrf_table) for link in links.values() if link.up}
             self._broken_vrfs = frozenset(each.vrf for each in self.networks if (each.vrf, each.table) not in usable)
         self.runtime.problems.set_or_clear(BROKEN_ATTACHMENT, "; ".join(errors.values()))

@@ -11,11 +11,33 @@ from dataplane.model import KernelState, Link, Route
 from fsm.policy import srv6
 from fsm.policy.view import route_id
 from fsm.records import Attachment, EgressRoute
-from orchestrator.agents.node.egress_state import DEVICE, EgressState, attachments, routes_by_table
+from orchestrator.agents.node.egress_state import (
+    DEFAULT_PREFIXES,
+    DEVICE,
+    LAST_RESORT_METRIC,
+    EgressState,
+    attachments,
+    routes_by_table,
+)
 from orchestrator.config.egress import Egress, TenantNetwork
 
 ALL_RP_FILTER = "net.ipv4.conf.all.rp_filter"
 """The kernel uses the higher of this and an interface's own value. Lowering it would weaken every other interface."""
+
+
+def occupied_tables(links: Collection[Link]) -> frozenset[int]:
+    """Return the tables of the VRFs that have an interface which is up."""
+    masters = {link.master for link in links if link.up}
+    return frozenset(link.vrf_table for link in links if link.vrf_table and link.name in masters)
+
+
+def isolating_routes(tables: Iterable[int]) -> frozenset[Route]:
+    """Without these, the tenant of a removed attachment would fall through to the node's own networks."""
+    return frozenset(
+        Route(prefix, table, kind="unreachable", metric=LAST_RESORT_METRIC)
+        for table in tables
+        for prefix in DEFAULT_PREFIXES
+    )
 
 
 def link_error(network: TenantNetwork, links: Mapping[str, Link]) -> str:
