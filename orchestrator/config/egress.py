@@ -9,6 +9,7 @@ from typing import Annotated, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
+from fsm.overlap import span
 from fsm.policy import srv6 as segments
 from orchestrator.config.problems import raise_if_invalid, ranged, setting
 from orchestrator.config.sections import MAX_RULES, RESERVED_TABLES, Interface, Ipv6Address, Section
@@ -30,6 +31,20 @@ def _prefix(text: str) -> str:
     raise ValueError("a prefix without host bits, such as 10.0.0.0/8")
 
 
+def _contains(outer: str, inner: str) -> bool:
+    (version, first, last), other = span(outer), span(inner)
+    return version == other[0] and first <= other[1] and other[2] <= last
+
+
+def _without(prefix: str, exception: str) -> list[str]:
+    """Return the prefixes that cover what `prefix` has outside `exception`."""
+    if _contains(exception, prefix):
+        return []
+    if not _contains(prefix, exception):
+        return [prefix]
+    return [rest for half in ip_network(prefix).subnets() for rest in _without(str(half), exception)]
+
+
 Prefix = Annotated[str, AfterValidator(_prefix)]
 Locator = Annotated[str, AfterValidator(_locator)]
 PRIVATE_RANGES = (
@@ -37,6 +52,8 @@ PRIVATE_RANGES = (
     *("224.0.0.0/3", "::/16", "fc00::/7", "fe80::/10", "ff00::/8"),
 )
 """Special-purpose ranges that are not routed on the internet (RFC 6890)."""
+MAX_OPEN = 32
+"""Each exception splits a closed network into many."""
 INTERFACE_RULE = "the name of an interface, 1 to 15 characters"
 VPC_ID = r"^[A-Za-z0-9]([-A-Za-z0-9]{0,61}[A-Za-z0-9])?$"
 """Also for attachments. Every such id is a valid name in a label's key, which records a VPC's owner in Kubernetes."""
@@ -74,10 +91,15 @@ class Egress(Section):
     router_asn: int = setting(64512, "The router's AS number", allowed="1 to 4294967294", ge=1, lt=2**32 - 1)
     mtu: int = setting(1500, "MTU of the fabric, in bytes", allowed="1320 to 65535", ge=1320)
     closed: Annotated[tuple[Prefix, ...], Field(strict=False)] = setting(
-        PRIVATE_RANGES,
-        "On a gateway: networks that tenants must not reach. Default: all that are not part of the internet",
+        (),
+        "On a gateway: networks that tenants must not reach, besides all that are not part of the internet",
         allowed=f"a list of IPv4 and IPv6 prefixes, at most {MAX_RULES}",
         max_length=MAX_RULES,
+    )
+    open: Annotated[tuple[Prefix, ...], Field(strict=False, max_length=MAX_OPEN)] | None = setting(
+        None,
+        "On a gateway: networks that tenants may reach although they are not part of the internet",
+        allowed=f"a list of IPv4 and IPv6 prefixes, at most {MAX_OPEN}",
     )
     log_size_mb: int = ranged(
         0, "On a gateway: disk space for the log that `bgplb egress lookup` reads. 0 keeps no log", 0, 1_000_000, "MiB"
@@ -90,12 +112,22 @@ class Egress(Section):
         example=[{"vpc": "vpc-1", "name": "lan", "interface": "tenant1", "vrf": "vrf1", "table": 1001}],
     )
 
+    def closed_networks(self) -> tuple[str, ...]:
+        """Return all that tenants must not reach: the private ranges without `open`, and `closed`."""
+        private = list(PRIVATE_RANGES)
+        for exception in self.open or ():
+            private = [rest for prefix in private for rest in _without(prefix, exception)]
+        return tuple(dict.fromkeys((*private, *self.closed)))
+
     @model_validator(mode="after")
     def _check_relations(self) -> Self:
         errors = []
         fabric, own = segments.locator(self.segments), segments.locator(self.locator)
         if not own.subnet_of(fabric):
             errors.append(("locator", f"a prefix within segments, {fabric}"))
+        for index, exception in enumerate(self.open or ()):
+            if holder := next((each for each in self.closed if _contains(each, exception)), None):
+                errors.append((f"open.{index}", f"a prefix outside closed, which has {holder}"))
         for field in ("table", "interface"):
             values = [getattr(tenant, field) for tenant in self.tenants]
             errors += [

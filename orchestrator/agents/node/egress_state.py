@@ -15,6 +15,7 @@ from fsm._numbers import RulePriority
 from fsm.policy import srv6
 from fsm.records import Attachment, EgressRoute, GatewayEgress
 from fsm.records._egress import InnerClaim
+from fsm.records.host import HostWarning
 from fsm.text import name_list
 from orchestrator.agents.controller import DesiredState, merge_desired
 from orchestrator.config.egress import PRIVATE_RANGES, Egress
@@ -54,6 +55,8 @@ class EgressState:
     """Until then, the `ProbeTarget.key` of those that have. Only they count: a firewall may drop only probes."""
     inherited: InnerClaim | None = None
     """On a gateway, the addresses of a lost store's records that are gone, until the new store's leader has them."""
+    only_listed: bool | None = None
+    """True on a gateway whose tenants may rely on the private networks that `egress.closed` leaves out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +228,8 @@ def _gateway_state(config: Egress, state: EgressState, uplink: Uplink) -> Kernel
         for name in ("tenants", "probes", "direct_probes")
     )
     fabric = config.interface, uplink.tunnels, config.segments
-    nft = GatewayEgressRules(*fabric, tuple(exits), config.closed, sources, probes, direct, uplink.ends).ruleset()
+    closed = config.closed if state.only_listed else config.closed_networks()
+    nft = GatewayEgressRules(*fabric, tuple(exits), closed, sources, probes, direct, uplink.ends).ruleset()
     return KernelState(routes=frozenset(routes), rules=frozenset(rules), sysctls=SYSCTLS, nft=nft)
 
 
@@ -279,6 +283,11 @@ def port_usage_warning(sync_status: SyncStatus | None) -> str:
         f"{sync_status.busiest} uses {min(tenths, 10) * 10} % of its {MAX_SNAT_PORTS:,} ports, then new connections "
         "fail: give some policies another NetworkGateway"
     )
+
+
+def closed_warnings(state: EgressState) -> list[HostWarning]:
+    fix = "set egress.open to those that they need, or to [], and restart its agent"
+    return [HostWarning("egress-open", "its tenants reach private networks", fix)] if state.only_listed else []
 
 
 def mtu_warning(config: Egress, actual: KernelState) -> str:
