@@ -174,7 +174,8 @@ class RulePriority:
     ROUTED_HOST = range(20076, 20083)
     """A routed host. Each kind of rule has its own, or the kernel would take one for a duplicate of a narrower one."""
     LAST = (32764, 32765)
-    """An edge's leak guard and a gateway's loop guard, after other programs' rules and just before the main table."""
+    """An edge's leak guard, a gateway's loop guard and the routing guard, after other programs' rules and just before
+    the main table."""
     ROUTED_HOST_FALLBACK = 32770
     """Gives a routed host's replies a route if the main table has none."""
 
@@ -199,6 +200,8 @@ class RouteTable:
     """Leads into a tunnel what a gateway's own services send from UDP ports that map both ways."""
     FRAGMENTS = 100_771_001
     """Only in the probe responder's namespace: has the route that fragments Cilium's large replies."""
+    ROUTING_SINK = 100_771_010
+    """Discards what a host would route from one of its IPv4 subnets to another."""
 
 
 class NftTable:
@@ -222,6 +225,8 @@ class NftTable:
     """The limits of port mappings, and the budgets of busy clients. It exists only while there are any."""
     ARRIVALS = "bgplb_arrivals"
     """The probes and clients that reach an edge's public ports. It exists while the agent runs and maps a port."""
+    ROUTING = "bgplb_routing"
+    """The routing guard. It exists only if bgplb has turned IP forwarding on."""
     FRAGMENTS = "bgplb_fragments"
     """In the family `netdev`. It keeps the tunnel's MTU on a gateway where Cilium translates Services."""
     DEVICES = "bgplb_devices"

@@ -112,7 +112,7 @@ class FaultKind(Declaration):
     FORWARDING_OFF = _outage(
         "forwarding-off",
         "IP forwarding is off on an edge's uplink or tunnel.",
-        "turn it on with sysctl, also in /etc/sysctl.d",
+        "turn it on with sysctl, and find what turns it off (grep -r forward /etc/sysctl.d)",
     )
     ON_LINK = _fault(
         "on-link",

@@ -35,6 +35,7 @@ from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.store_session import StoreSession
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig
+from orchestrator.daemon import routing_state
 from orchestrator.daemon.admin_client import AdminError
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.hardening import make_folder
@@ -292,4 +293,4 @@ async def _drain(pools: "GatewayPoolController", linger_ms: int) -> None:
 
 def state_files(config: AgentConfig) -> tuple[Path, ...]:
     edge, *others = (config.state_dir / name for name in (EDGE_STATE, NODE_STATE, EGRESS_STATE, STORE_STATE))
-    return edge, journal_path(edge), config.state_dir / BACKEND_DEVICES, *others
+    return edge, journal_path(edge), config.state_dir / BACKEND_DEVICES, config.state_dir / routing_state.FILE, *others

@@ -7,16 +7,18 @@ import structlog
 
 from dataplane.conntrack._log_files import FOLDER, remove_log
 from dataplane.diff import diff
+from dataplane.host.interfaces import guests
 from dataplane.host.sysctl import forwarding_at_boot
 from dataplane.kernel import LinuxKernel
 from dataplane.model import TABLE_MAIN, KernelState
 from dataplane.nft import inventory
 from dataplane.nft._owned import OwnedTable
+from dataplane.nft.routing_guard import GuardTable
 from dataplane.nft.table import Nft
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.proxies import ensure_proxies
-from fsm._numbers import NETDEV_TABLES, NFT_TABLES, NftTable
+from fsm._numbers import NETDEV_TABLES, NFT_TABLES, NftTable, RouteTable
 from orchestrator.agents.edge._address_lists import list_files
 from orchestrator.agents.node import egress_state
 from orchestrator.agents.node._egress_removal import remove_egress
@@ -26,15 +28,17 @@ from orchestrator.agents.pod_routes import tables_in_use
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig
+from orchestrator.daemon import routing_state
 from orchestrator.daemon._network_managers import remove_drop_ins
 from orchestrator.daemon.instance import Instance
 from orchestrator.daemon.network_lock import lock_network
 from orchestrator.daemon.process import DONE, new_id
+from orchestrator.daemon.routing_state import RoutingState
 from orchestrator.daemon.state_file import StateFileError, load
 from orchestrator.wiring.agents import EGRESS_STATE, state_files, sysctls
 from orchestrator.wiring.node_agent import session_sync
 
-_ROUTED_KINDS = ("bridge", "tun", "wireguard")
+_OTHER_TABLES = NftTable.WORKER_PODS, NftTable.ROUTING, *NETDEV_TABLES
 _HOST_STATE = AgentConfig.model_fields["state_dir"].default
 """An agent with another folder, such as a lab's, shares /etc with the host's own and must leave its drop-ins."""
 
@@ -72,7 +76,7 @@ async def _clean(
     instance, network_lock = Instance(config.state_dir, new_id), lock_network()
     kernel = LinuxKernel(Netlink(), Nft(), sysctls(config))
     try:
-        tables |= tables_in_use((await kernel.netlink.read(())).rules, GATEWAY_NUMBERS)
+        tables |= tables_in_use((await kernel.netlink.read(())).rules, GATEWAY_NUMBERS) | {RouteTable.ROUTING_SINK}
         ops = diff(await kernel.netlink.read(sorted(tables)), KernelState())
         for op in ops:
             log.debug("removing", what=str(op))
@@ -83,17 +87,18 @@ async def _clean(
         if egress is not None:
             await remove_egress(egress, kernel.netlink)
         ensure_proxies(set())
-        for table in (f"inet {name}" for name in NFT_TABLES if name not in (NftTable.WORKER_PODS, *NETDEV_TABLES)):
+        for table in (f"inet {name}" for name in NFT_TABLES if name not in _OTHER_TABLES):
             await OwnedTable(table).remove()
         for table in {f"netdev {name}" for name in NETDEV_TABLES}.intersection(inventory.tables()):
             inventory.delete(table)  # a kernel may lack the family
-        routes_others = any(link.kind in _ROUTED_KINDS for link in (await kernel.netlink.read(())).links)
+        routes_others = guests((await kernel.netlink.read(())).links).difference(_unrouted(config))
         if kept := kernel.sysctls.keep_forwarding((4, 6) if routes_others else forwarding_at_boot()):
             log.info("IP forwarding stays on, for this host's bridges, VPNs or sysctl settings", sysctls=kept)
         for name, value in kernel.sysctls.restore().items():
             log.info("restored", sysctl=name, value=value)
             if value == "0" and name in ("net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"):
                 log.warning(f"IP forwarding is off again; if Docker or a VPN needs it: sysctl {name}=1")
+        await GuardTable().ensure(None)  # not before forwarding is off
         saved = () if resumable else (*state_files(config), *list_files(config.state_dir).values())
         for path in (config.bird.config_file, config.bird.announce_file, *saved):
             path.unlink(missing_ok=True)
@@ -104,3 +109,10 @@ async def _clean(
         os.close(network_lock)
         instance.close()
     return DONE
+
+
+def _unrouted(config: AgentConfig) -> tuple[str, ...]:
+    """Return the bridges and VPN interfaces that did without forwarding before bgplb."""
+    with suppress(StateFileError):
+        return load(config.state_dir / routing_state.FILE, RoutingState, RoutingState()).unrouted
+    return ()

@@ -9,6 +9,7 @@ from birdctl.commands import Bird
 from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft._list_table import ListTable
 from dataplane.nft.counters import PrefixCounters, edge_counts
+from dataplane.nft.routing_guard import GuardTable
 from dataplane.wireguard.keys import parking_key
 from fsm._numbers import DeviceGroup
 from fsm.records import AgentRecord
@@ -32,6 +33,7 @@ from orchestrator.agents.metrics import CountingLog
 from orchestrator.agents.path._served import served_layout
 from orchestrator.agents.path.controller import PathController
 from orchestrator.agents.path.inspector import Inspector
+from orchestrator.agents.routing_guard import RoutingGuard
 from orchestrator.agents.telemetry.meter import Meter
 from orchestrator.agents.telemetry.traffic import TrafficCounters
 from orchestrator.agents.telemetry.tunnels import TunnelMonitor
@@ -96,11 +98,15 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     runtime.controllers = (pools, OwnerNotices(config, pools), guard, mappings, lists, path_controller)
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
     runtime.controllers += (ClosedPrefixes(pools), *_edge_telemetry(config, pools, lines), EdgeSnapshots(config, pools))
-    runtime.controllers += (lines,)
+    routing = RoutingGuard(runtime, config, GuardTable(), wall_ms)
+    runtime.controllers += (lines, routing)
     runtime.is_vital = lambda controller: controller is pools
     store = open_store(config.etcd, clock)
     host = HostMonitor(
-        config, wall_ms, store.status, more=lambda: (*inspector.warnings, *guard.warnings(), *lines.warnings())
+        config,
+        wall_ms,
+        store.status,
+        more=lambda: (*inspector.warnings, *guard.warnings(), *lines.warnings(), *routing.warnings()),
     )
 
     def describe() -> AgentRecord:

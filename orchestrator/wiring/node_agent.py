@@ -1,7 +1,7 @@
 """Assembles and runs the node agent."""
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,6 +17,7 @@ from dataplane.nft import silence
 from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft._limits import ConnectionLimits
 from dataplane.nft.counters import PrefixCounters, gateway_counts
+from dataplane.nft.routing_guard import GuardTable
 from dataplane.probe._beacons import Beacons
 from dataplane.probe._encapsulated import EncapsulatedPings
 from dataplane.probe._tenant import StandInTenant
@@ -33,6 +34,7 @@ from fsm.records._egress import EGRESS_CHECKS, NO_EGRESS
 from fsm.records._forwards import to_each_target
 from fsm.records._lans import TELLS_LAN
 from fsm.records.forwarding import Forward
+from fsm.records.host import HostWarning
 from fsm.records.services import OUTBOUND_PODS
 from orchestrator._build import read_build
 from orchestrator.agents._clients.controller import ClientGuard
@@ -58,12 +60,13 @@ from orchestrator.agents.node.drill import Drill
 from orchestrator.agents.node.edge_views import EdgeViews
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.agents.node.egress_reload import AttachmentReloader
-from orchestrator.agents.node.egress_state import DEVICE, EgressState
+from orchestrator.agents.node.egress_state import DEVICE, EgressState, closed_warnings
 from orchestrator.agents.node.fabric_bfd import FabricBfd
 from orchestrator.agents.node.forwards import PortForwards
 from orchestrator.agents.node.one_way import OneWayTunnels
 from orchestrator.agents.node.outbound import OutboundSources
 from orchestrator.agents.node.outside_probes import OutsideProbes
+from orchestrator.agents.node.own_traffic import GatewayTraffic
 from orchestrator.agents.node.pod_outbound import GatewayPods
 from orchestrator.agents.node.replacement import ProxyReplacement
 from orchestrator.agents.node.return_routes import ReturnRoutes
@@ -74,6 +77,7 @@ from orchestrator.agents.node.tunnel_filter import GatewayTunnelFilter
 from orchestrator.agents.path import layout
 from orchestrator.agents.path.controller import PathController
 from orchestrator.agents.path.inspector import Inspector
+from orchestrator.agents.routing_guard import RoutingGuard
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.meter import Meter
 from orchestrator.agents.telemetry.traffic import TrafficCounters
@@ -89,6 +93,7 @@ from orchestrator.daemon.process import DONE, VERSION, new_id, shutdown_event
 from orchestrator.daemon.registry import registry_of
 from orchestrator.daemon.sharing import SyncSupervisor
 from orchestrator.daemon.state_file import load, save
+from orchestrator.migrations.closed_networks import with_closed_meaning
 from orchestrator.migrations.releases import NODE_CAPABILITIES
 from orchestrator.store.connect import certificate_expiry_ms, open_store
 from orchestrator.store.etcd.client import EtcdStore
@@ -141,6 +146,9 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     runtime.controllers += (LanWitness(config.lan, pools, LanSurroundings(), Beacons, new_id()),)
     guard = _client_guard(config, pools)
     runtime.controllers += (guard,)
+    routing = RoutingGuard(runtime, config, GuardTable(), wall_ms, GatewayTraffic(pools))
+    runtime.controllers += (routing,)
+    egress = runtime.controller_of(TenantEgress)
     store = open_store(config.etcd, clock)
     warns = RedirectedReplies | BackendNames | BackendDevices | FabricBfd
     sources = [each for each in runtime.controllers if isinstance(each, warns)]
@@ -148,12 +156,12 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     runtime.controllers += (LineChanges(runtime, pools.tunnels, parts.wireguard, responder, probe_source, reconnect),)
     tunnels = pools.tunnels.by_device
     runtime.controllers += (OutsideProbes(clock, log, tunnels, parts.wireguard, responder, probe_source),)
-    host = HostMonitor(
-        config,
-        wall_ms,
-        store.status,
-        more=lambda: (*guard.warnings(), *(x for each in sources for x in each.warnings)),
-    )
+
+    def warnings() -> Sequence[HostWarning]:
+        closed = closed_warnings(egress.persisted.state) if egress is not None else ()
+        return *guard.warnings(), *routing.warnings(), *closed, *(x for each in sources for x in each.warnings)
+
+    host = HostMonitor(config, wall_ms, store.status, more=warnings)
 
     def describe() -> AgentRecord:
         record = AgentRecord(config.name, "node", parts.instance.id, VERSION, parts.public_key, pools.lan_address)
@@ -162,7 +170,6 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
         return replace(record, sync_certificate=certificate, certificate_ends_ms=certificate_expiry_ms(config.etcd))
 
     attach_store_session(config, store, clock, describe, runtime, host=host, pace=runtime.pace)
-    egress = runtime.controller_of(TenantEgress)
     if egress is not None and config_file is not None:
         runtime.controllers += (AttachmentReloader(runtime, config_file, config, egress.set_attachments),)
     networks = egress.networks if egress is not None else ()
@@ -244,6 +251,7 @@ def _egress_controllers(
     state = saved_state(log, partial(load, path, EgressState), EgressState(), path)
     if config.egress is None:
         return (RemovedEgress(runtime, state, partial(save, path)),)
+    state = with_closed_meaning(state, config.egress)
     fabric, full_size = (
         LanProbe(runtime.clock, source=config.egress.address, device=config.egress.interface, packet_bytes=size)
         for size in (None, config.egress.mtu)

@@ -101,8 +101,8 @@ IN_PODS = tuple(
     f"node-agent pod {verb}" for verb in ("run", "bird", "purge", "stop-all", "await-purge", "outbound", "prepare")
 )
 """`test_pod.py` and `test_pod_prepare.py` search the output of `run`, `purge` and `prepare`; the rest read no key."""
-FIREWALL = ("firewall close", "firewall open", "firewall reload", "firewall watch", "watchdog")
-"""They read no key, and no file but the list of added rules, or /proc and etcd.env."""
+FIREWALL = ("firewall close", "firewall open", "firewall reload", "firewall routing", "firewall watch", "watchdog")
+"""They read no key, and no file but the list of added rules, the agent's configuration, or /proc and etcd.env."""
 HOST_SETUP = (
     "init",
     "join",

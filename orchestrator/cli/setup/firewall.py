@@ -1,6 +1,8 @@
 """`bgplb firewall`: withdraw and restore the rules that --open-firewall has added."""
 
 import asyncio
+from enum import StrEnum
+from typing import Annotated
 
 import typer
 
@@ -64,6 +66,28 @@ def reload(ctx: typer.Context) -> None:
     with as_root(environment(ctx)):
         asyncio.run(_firewalld.reload())
     print("firewalld is reloaded, and has its runtime rules again")
+
+
+class _Switch(StrEnum):
+    ON = "on"
+    OFF = "off"
+
+
+@app.command()
+def routing(
+    ctx: typer.Context,
+    setting: Annotated[_Switch, typer.Argument(metavar="on|off", help="Whether this host routes for its neighbours.")],
+) -> None:
+    """Let this host route between its networks, or stop that. Traffic of bgplb, containers and VPNs always passes.
+
+    \b
+    Example:
+      bgplb firewall routing off
+    """
+    from orchestrator.site.routing import set_routing
+
+    with as_root(environment(ctx)) as env:
+        set_routing(env, enabled=setting is _Switch.ON)
 
 
 @app.command()

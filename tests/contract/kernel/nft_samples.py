@@ -28,6 +28,7 @@ from dataplane.nft.outbound import OutboundPool, outbound_rules
 from dataplane.nft.pod_hold import Hold, hold_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.return_routes import return_route_rules
+from dataplane.nft.routing_guard import GuardRules, OwnTraffic
 from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel
 from dataplane.nft.service_check import with_checks
 from dataplane.nft.sessions import SessionNat, SessionRules
@@ -162,5 +163,11 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
         content = "\n".join(host_routes(host, [pool], 1280).containers)
         await program.load(table, f"{program.removal(table)}\ntable {table} {{\n{content}\n}}\n", namespace)
         yield table.split()[1]
+    own = OwnTraffic("br0", frozenset({"10.79.0.1", "10.79.1.0/24", "fd79::1", "fd79:1::/64"}))
+    names = ("br0", "wg0"), (("br0", "02:00:00:00:00:01"),), ("docker0", "docker_gwbridge")
+    await OwnedTable(f"inet {NftTable.ROUTING}", namespace).load(
+        GuardRules((4,), (6,), (PREFIX,), own, *names).script()
+    )
+    yield NftTable.ROUTING
     await program.load(f"inet {silence.TABLE}", silence.ruleset(TUNNELS, 30_000), namespace)
     yield silence.TABLE

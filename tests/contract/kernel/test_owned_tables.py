@@ -25,6 +25,7 @@ from dataplane.nft.arrivals import Arrivals
 from dataplane.nft.counters import CountersDamaged, PrefixCounters, edge_counts
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
+from dataplane.nft.routing_guard import GuardRules, GuardTable
 from dataplane.nft.table import Nft
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.removals import RemovalMonitor
@@ -137,7 +138,13 @@ def drill(namespace):
     return reconcile
 
 
+def routing(namespace):
+    table = GuardTable(namespace)
+    return lambda n: table.ensure(GuardRules((4, 6), (), (f"t{n}-",)) if n else None)
+
+
 FEATURES = {
+    NftTable.ROUTING: routing,
     NftTable.MAIN: main,
     NftTable.WORKER_PODS: worker_pods,
     NftTable.LISTS: lists,
