@@ -49,7 +49,8 @@ class DeviceGroup:
     """Interface groups, as `ip link` shows them."""
 
     TUNNELS = 10077
-    """An agent's tunnels. Rules that only count match this, because it is cheaper than a name. Filters match names."""
+    """An agent's tunnels. Rules that only count match this, because it is cheaper than a name. Filters match names.
+    On an edge with allow or deny lists, the bits above the low 14 hold a hash of those lists."""
 
 
 class Priority:
@@ -125,6 +126,8 @@ class Dnat:
 class Snat:
     """Priorities of source NAT chains. Only a connection's first one counts, and other programs use `srcnat`, 100."""
 
+    GENERATION = 93
+    """Drops new connections to an edge's mapped ports while its rules are a copy with other lists."""
     TWO_WAY = 94
     """Gives what a service sends from an exposed UDP port the pool's port on a gateway, and the public one on an edge.
     A routed host gives a container's datagrams their published port."""
@@ -210,7 +213,8 @@ class NftTable:
     MAIN = "bgplb"
     """Marks, NAT and filters. The agent replaces it as a whole, in one transaction."""
     LISTS = "bgplb_lists"
-    """An edge's long address lists. While it exists, it also has all allow and deny rules."""
+    """An edge's long address lists. While it exists, it also has all allow and deny rules. A gateway has it while it
+    enforces the lists that an edge has missed."""
     DRILL = "bgplb_silence"
     """Exists only during a failover drill."""
     PATH = "bgplb_path"
