@@ -94,7 +94,7 @@ def test_the_join_records(etc):
         registry.save(records)
     saved = json.loads(file.read_text())
     assert (saved["schema"], saved["later"], saved["cluster"]["replaced"][0]["later"]) == (1, 1, 3)
-    assert saved["tokens"][TOKEN.id] == document["tokens"][TOKEN.id] | {"revoked": True}
+    assert saved["tokens"][TOKEN.id] == document["tokens"][TOKEN.id] | {"revoked": True, "known_to": []}
 
     file.write_text(json.dumps(LATER))
     with pytest.raises(OSError, match=REFUSAL):
