@@ -17,7 +17,8 @@ class Mark:
 
     DEFAULT_MASK = 0xFF00_0000
     """The default of `marks.mask`. A gateway gives the value J + 1 to the connections from edge J and to their replies,
-    and the two highest values to outbound pods. An edge gives the value N to the packets of shard N."""
+    and the two highest values to outbound pods and to packets that its reply guard releases. An edge gives the value N
+    to the packets of shard N."""
     CNI_SAFE_MASK = 0x70
     """Bits that Calico, Cilium and kube-proxy leave alone. A gateway beside those plugins uses them by default, and a
     worker marks its outbound pods with them."""
@@ -31,6 +32,8 @@ class Mark:
     bits between them, which kube-proxy, Podman and Tailscale use, are 0."""
     OWN_CONNECTION = 0x1000
     """A routed host sets this bit on a TCP connection that it opens from an exposed port, which keeps its route."""
+    TUNNEL_CLIENT = 0x80_0000
+    """A routed host sets this bit in the connection mark of a client that it has answered through a gateway."""
 
 
 class Zone:
@@ -91,6 +94,8 @@ class Priority:
     """Marks outbound pods and counts an edge's traffic, both by the translated destination."""
     CLIENT_LIMITS = -89
     """Applies an edge's limits and budgets, before the forwarding checks could take the drops for a firewall's."""
+    REPLY_GUARD = -88
+    """Releases a service's packets that no other chain has marked for a tunnel, and remembers its clients."""
     FILTER = 0
     """Drops packets by their route or their final destination."""
     BEFORE_SNAT = 90
@@ -176,9 +181,11 @@ class RulePriority:
     """A routed host's exposed ports. These rules need neither conntrack nor nftables."""
     ROUTED_HOST = range(20076, 20083)
     """A routed host. Each kind of rule has its own, or the kernel would take one for a duplicate of a narrower one."""
+    CONFINED_HOST = (20083, 20084)
+    """Refuses an outbound host's internet traffic in the other IP version, and from its other IPv6 addresses."""
     LAST = (32764, 32765)
-    """An edge's leak guard, a gateway's loop guard and the routing guard, after other programs' rules and just before
-    the main table."""
+    """An edge's leak guard, a gateway's loop and reply guards and the routing guard, after other programs' rules and
+    just before the main table."""
     ROUTED_HOST_FALLBACK = 32770
     """Gives a routed host's replies a route if the main table has none."""
 
@@ -197,12 +204,16 @@ class RouteTable:
     """The same on a worker."""
     ROUTED_HOST = range(77_000_000, 77_065_536)
     """A routed host has one for each session address."""
+    CONFINED_HOST = range(77_100_000, 77_165_536)
+    """An outbound host has one for each listed address. It has no route to the internet."""
     PROBES = range(100_770_000, 100_770_251)
     """A compute node's path probes: the table of their VRF, then one for each path."""
     GATEWAY_SERVICES = 100_771_000
     """Leads into a tunnel what a gateway's own services send from UDP ports that map both ways."""
     FRAGMENTS = 100_771_001
     """Only in the probe responder's namespace: has the route that fragments Cilium's large replies."""
+    REPLY_GUARD = 100_771_002
+    """Leads what exposed services send to the internet to a dead end, unless nftables has marked it."""
     ROUTING_SINK = 100_771_010
     """Discards what a host would route from one of its IPv4 subnets to another."""
 
@@ -231,6 +242,8 @@ class NftTable:
     """The probes and clients that reach an edge's public ports. It exists while the agent runs and maps a port."""
     ROUTING = "bgplb_routing"
     """The routing guard. It exists only if bgplb has turned IP forwarding on."""
+    REPLIES = "bgplb_replies"
+    """The clients of a gateway's own services. After `cleanup` it stays until the next boot, if it has any."""
     FRAGMENTS = "bgplb_fragments"
     """In the family `netdev`. It keeps the tunnel's MTU on a gateway where Cilium translates Services."""
     DEVICES = "bgplb_devices"

@@ -100,3 +100,11 @@ async def test_an_outbound_host_with_an_outdated_script_is_one_warning_with_its_
         check.side_effect = lambda x, *_: RouteResult.MISSING if isinstance(x, ScriptCheck) else RouteResult.PRESENT
         await gateway.check()
         assert (gateway.routes.warnings, list(gateway.routes.faults())) == ((), [])
+
+
+async def test_a_host_that_may_have_only_a_default_route_is_not_asked_for_a_script(check):
+    check.return_value = RouteResult.PRESENT
+    async with started() as gateway:
+        await gateway.serve(replace(POOL, forwards=(WEB,), outbound=(SourceNat(HOST, "10.79.0.1", on_lan=True),)))
+        await gateway.check()
+        assert gateway.routes.warnings == ()

@@ -106,7 +106,7 @@ def test_keeping_client_addresses_needs_a_range_and_prints_the_hosts_script_when
     (row,) = json.loads(run(folder, "list -o json"))["exposures"]
     assert (row["keeps_client_address"], row["session_addresses"]) == (True, ["192.168.1.240"])
     assert "add --no-keep-client-address" in expose(folder, f"2222 --to {HOST}:22 --no-keep-connections", 3)
-    assert "rm -f $routes $unit" in expose(folder, f"2222 --to {HOST}:22 --no-keep-client-address")
+    assert "rm -f $unit" in expose(folder, f"2222 --to {HOST}:22 --no-keep-client-address")
     assert pools(folder)["expose-tcp-2222"].forwards[0].masquerade
 
 

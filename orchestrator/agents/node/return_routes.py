@@ -73,7 +73,9 @@ class ReturnRoutes(Controller):
             for route in return_routes(pool.forwards, pool.outbound, pool.floating_addresses)
             if route.host not in own and self._may_check(route)
         }
-        outbound = {route: address for route, address in self._routes.items() if route.forward is None}
+        # A host without a script has the session address as its default gateway, and so one pool for both directions.
+        scripted = {address for pool in pools if not pool.forwards for address in pool.floating_addresses}
+        outbound = {route: address for route, address in self._routes.items() if route.next_hop in scripted}
         self._routes |= {ScriptCheck(x.host, x.next_hop, inverted=True): address for x, address in outbound.items()}
         self._track_unproven()
         waiting = [route.forward for route in self._routes if route.forward and self._must_wait(route)]

@@ -8,17 +8,21 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 
+from dataplane.host.sockets import REMOTE
 from fsm._numbers import Mark, RouteTable, RulePriority, Snat
 from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
-from fsm.records._two_way import ScriptCheck, host_ports, is_routed_by_port
+from fsm.records._two_way import ScriptCheck, covers, host_ports, is_routed_by_port
 from fsm.records.forwarding import Forward
 from fsm.records.outbound import INTERNAL_NETWORKS
-from fsm.records.return_routes import ReturnRoute, next_hop, return_routes
+from fsm.records.return_routes import CHECK_SOURCES, ReturnRoute, next_hop, return_routes
 
 _LOCAL_REPLIES, _REPLIES, _LOCAL, _LISTED, _OTHER_SOURCES, _UNBOUND, _END = RulePriority.ROUTED_HOST
 _LOCAL_PORTS, _BOUND_PORTS, _OTHER_PORTS, _UNBOUND_PORTS, _PORTS_END = RulePriority.ROUTED_PORTS
+_NOT_CONFINED, _CONFINED = RulePriority.CONFINED_HOST
 _OWN_ROUTES = "lookup main suppress_prefixlength 7"
+_BIT = hex(Mark.TUNNEL_CLIENT)
+_FLAG = f"ct mark & {_BIT}"
 _PROTOCOLS = {"tcp": 6, "udp": 17}
 _AFTER_MAIN = RulePriority.ROUTED_HOST_FALLBACK
 _MAX_RULE_PORT = 65534
@@ -45,6 +49,12 @@ class HostRoutes:
     """The ranges of ports, as FIRST-LAST, that the kernel should not give to the host's own clients."""
     lookups: tuple[tuple[str, str], ...] = ()
     """Arguments of `ip route get`, each with the next hop that it must show."""
+    other_version: tuple[str, ...] = ()
+    """Lines for `ip -batch` in the other IP version, which keep an outbound host off the home line there too."""
+    refused: str = ""
+    """An address of that version to which the host must then have no route by the home line."""
+    remembering: tuple[str, ...] = ()
+    """nftables rules after routing, which keep the clients' connections off the home line once their route is gone."""
 
 
 def host_routes(host: str, pools: Iterable[PoolSpec], mtu: int) -> HostRoutes:
@@ -55,10 +65,14 @@ def host_routes(host: str, pools: Iterable[PoolSpec], mtu: int) -> HostRoutes:
     usable = [route for i, route in enumerate(routes) if not any(conflict(route, y) for y in routes[:i])]
     excluded = [x for route, pool in needed if pool.outbound and not route.forward for x in pool.outbound.excluded]
     udp = [(route, route.forward) for route in usable if route.forward and route.forward.protocol == "udp"]
+    version, is_outbound = ip_address(host).version, any(route.forward is None for route in routes)
+    other_version = _confinement(host, 10 - version, excluded) if is_outbound else ()
     commands = (
         *(f"route add {x} proto kernel" for x in tables),
         *(f"rule add {x} protocol kernel" for route, _ in needed for x in _rules(route)),
         *(f"rule add {x} protocol kernel" for route in usable for x in _port_rules(route, excluded)),
+        # An IPv6 host has further addresses that nobody has chosen, and programs such as browsers bind to each.
+        *(_confinement(host, 6, excluded) if is_outbound and version == 6 else ()),
     )
     return HostRoutes(
         host,
@@ -68,6 +82,9 @@ def host_routes(host: str, pools: Iterable[PoolSpec], mtu: int) -> HostRoutes:
         tuple(_containers(host, udp)),
         tuple(_ports(forward) for _, forward in udp if forward.port != forward.end_port),
         tuple(dict.fromkeys((x, route.next_hop) for route in usable for x in _lookups(route))),
+        tuple(dict.fromkeys(other_version)),
+        remote if is_outbound and not covers(excluded, remote := REMOTE[10 - version]) else "",
+        tuple(_remembering(host, usable)),
     )
 
 
@@ -103,6 +120,17 @@ def _table(route: ReturnRoute, excluded: Iterable[str], mtu: int) -> Iterator[st
     yield f"default via {route.next_hop} src {route.host} mtu {mtu} {table}"
 
 
+def _confinement(host: str, version: int, excluded: Iterable[str]) -> Iterator[str]:
+    """Yield the commands that refuse what would take the default route. Another script's routes come before them."""
+    table = RouteTable.CONFINED_HOST[int(ip_address(host)) % len(RouteTable.CONFINED_HOST)]
+    for prefix in (*_NOT_ROUTED, CHECK_SOURCES[version], *excluded):
+        if (":" in prefix) == (version == 6):
+            yield f"route add throw {prefix} table {table} proto kernel"
+    yield f"route add unreachable default metric 4096 table {table} proto kernel"
+    yield f"rule add {_OWN_ROUTES} pref {_NOT_CONFINED} protocol kernel"
+    yield f"rule add lookup {table} pref {_CONFINED} protocol kernel"
+
+
 def _rules(route: ReturnRoute) -> Iterator[str]:
     lookup = f"lookup {_table_number(route)}"
     if forward := route.forward:
@@ -111,9 +139,13 @@ def _rules(route: ReturnRoute) -> Iterator[str]:
         # A reply needs some route before it can be marked, and a home without IPv6 has no default route.
         if ports := _selector(forward):
             yield f"{ports} {lookup} pref {_AFTER_MAIN}"
+            if not is_routed_by_port(forward):
+                yield f"{ports} lookup main pref {_NOT_CONFINED}"
         if route.checked_by_ping:
             yield f"to {route.check_source} {lookup} pref {_AFTER_MAIN}"
         return
+    current = ScriptCheck(route.host, route.next_hop, inverted=True)
+    yield f"to {current.check_source} blackhole pref {_LOCAL_PORTS}"
     yield f"{_OWN_ROUTES} pref {_LOCAL}"
     yield f"from {route.host} {lookup} pref {_LISTED}"
     if ":" in route.host:  # no IPv6 rule matches just the sockets that have no source yet
@@ -197,6 +229,31 @@ def _marks(route: ReturnRoute) -> Iterator[str]:
         bit = hex(Mark.OWN_CONNECTION)
         yield f"{own} tcp flags & (syn|ack) == syn ct mark set ct mark | {bit}"
         yield f"{own} ct mark & {bit} != 0 meta mark set meta mark | {bit}"
+
+
+def _remembering(host: str, routes: Sequence[ReturnRoute]) -> Iterator[str]:
+    """Yield the rules that flag each client's connection, and drop its packets on any way but a session address.
+
+    A UDP client may come back from the same port by a forward of the home router, which clears the flag.
+    """
+    forwards = [route.forward for route in routes if route.forward]
+    if not forwards:
+        return
+    family, version = _family(host), ip_address(host).version
+    for route in dict.fromkeys(ReturnRoute(host, route.next_hop) for route in routes if route.forward):
+        reply = f"meta mark {_mark(route)} ct direction reply rt {family} nexthop {route.next_hop}"
+        yield f"{reply} {_FLAG} == 0 {family} daddr != {CHECK_SOURCES[version]} counter ct mark set ct mark | {_BIT}"
+    yield from (f"rt {family} nexthop {hop} accept" for hop in dict.fromkeys(route.next_hop for route in routes))
+    udp = (each for each in forwards if each.protocol == "udp")
+    yield from former_clients(host, (f"ct original proto-dst != {_ports(each)}" for each in udp))
+
+
+def former_clients(host: str, closed: Iterable[str] = ()) -> Iterator[str]:
+    """Yield the rules for flagged connections that have no route via a gateway. `closed` narrows the UDP ports."""
+    flagged = f"{_FLAG} != 0 ct original {_family(host)} daddr {host}"
+    yield f"{flagged} ct direction reply drop"
+    request = " ".join((f"{flagged} ct direction original ct protocol {_PROTOCOLS['udp']}", *closed))
+    yield f"{request} ct mark set ct mark & {~Mark.TUNNEL_CLIENT & 0xFFFFFFFF:#x}"
 
 
 def _started_from(forward: Forward) -> str:

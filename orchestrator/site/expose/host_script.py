@@ -5,16 +5,17 @@ rules with a reload of its firewall. Running a newer script removes what is no l
 """
 
 import re
+from collections.abc import Iterable
 from ipaddress import ip_address
 
 from fsm._numbers import ROUTED_HOST_NFT_PREFIX, Priority
-from orchestrator.site.expose.host_routes import HostRoutes
+from orchestrator.site.expose.host_routes import HostRoutes, former_clients
 
 _HEAD = """\
 #!/bin/sh
 # Routes of {host} through bgplb. Run as root on that host, and again after each change.
 set -e
-routes=/etc/{name}.conf marks=/etc/{name}.nft ports=/etc/{name}.ports
+routes=/etc/{name}.conf other=/etc/{name}.other marks=/etc/{name}.nft ports=/etc/{name}.ports
 unit=/etc/systemd/system/{name}.service
 """
 _CHECK_IP = """\
@@ -28,13 +29,19 @@ _CHECK_NFT = """\
 command -v nft >/dev/null || {{ echo "Install the package nftables first." >&2; exit 1; }}
 """
 _ROUTES = """\
-cat > $routes.new <<'END'
+apply() {{
+  cat > $2.new
+  ip -$1 -force -batch $2.new 2>/dev/null || true
+  touch $2
+  stale=$(grep -vxFf $2.new $2 | sed 's/ add / del /')
+  mv $2.new $2
+  {{ echo "$stale"; cat $2; }} | ip -$1 -force -batch - 2>/dev/null || true
+  [ -s $2 ] || rm $2
+}}
+apply {version} $routes <<'END'
 {commands}END
-{batch} $routes.new 2>/dev/null || true
-touch $routes
-stale=$(grep -vxFf $routes.new $routes | sed 's/ add / del /')
-mv $routes.new $routes
-{{ echo "$stale"; cat $routes; }} | {batch} - 2>/dev/null || true
+apply {other_version} $other <<'END'
+{other_commands}END
 """
 _MARKS = """\
 cat > $marks <<'END'
@@ -45,8 +52,14 @@ table {table} {{
 {marks}  }}
   chain own {{ type route hook output priority {priority}; jump replies; }}
   chain containers {{ type filter hook prerouting priority {priority}; jump replies; }}
-}}
+{clients}}}
 END
+"""
+_CLIENTS = """\
+  chain clients {{
+{rules}  }}
+  chain leaving {{ type filter hook postrouting priority {priority}; jump clients; }}
+  chain arriving {{ type filter hook input priority {priority}; ct direction original jump clients; }}
 """
 # These lines replace the table's closing brace, because nft 0.9.8 crashes if they are in a second block.
 _CONTAINERS = """\
@@ -61,7 +74,20 @@ _LOAD_MARKS = """\
 nft -f $marks
 """
 _NO_MARKS = """\
-[ ! -e $marks ] || {{ rm $marks; nft delete table {table} 2>/dev/null || true; }}
+if [ -e $marks ]; then
+  rm $marks
+  if nft list chain {table} clients 2>/dev/null | grep -q 'counter packets [1-9]'; then
+    nft -f - <<'END'
+table {table}
+delete table {table}
+table {table} {{
+{former_clients}}}
+END
+    echo "Until the next boot, the table {table} keeps open connections off the home line." >&2
+  else
+    nft delete table {table} 2>/dev/null || true
+  fi
+fi
 """
 # The kernel merges all reservations into one list, so each script's file records which ports are its own.
 _RESERVE = """\
@@ -108,8 +134,17 @@ prove() {{
   exit 1
 }}
 {proofs}"""
+# A route that another script of ours has added shows its table.
+_PROVE_CONFINED = """\
+if found=$(ip -o route get {other_client} 2>/dev/null) && ! echo "$found" | grep -q ' table 77[0-9]\\{{6\\}} '; then
+  echo "IPv{other_version} still reaches the internet: $found" >&2
+  echo "Look for an earlier rule in 'ip -{other_version} rule'." >&2
+  exit 1
+fi
+"""
 _INSTALL = """\
 restore="{batch} $routes 2>/dev/null{retries}"
+[ ! -e $other ] || restore="$restore; ip -{other_version} -force -batch $other 2>/dev/null"
 restore="$restore; [ ! -e $marks ] || nft list table {table} >/dev/null 2>&1 || nft -f $marks"
 [ ! -e $ports ] || restore="$restore; cat $reserved $ports | grep . | paste -sd, - 2>/dev/null > $reserved"
 cat > $unit <<END
@@ -139,8 +174,12 @@ _STOP = """\
 [ ! -d /run/systemd/system ] || [ ! -e $unit ] || systemctl disable --now {name}.service
 """
 _UNINSTALL = """\
-rm -f $routes $unit
+rm -f $unit
 """
+
+
+def _clients(rules: Iterable[str]) -> str:
+    return _CLIENTS.format(rules="".join(f"    {line}\n" for line in rules), priority=Priority.GUARDS)
 
 
 def script(needed: HostRoutes) -> str:
@@ -154,11 +193,18 @@ def script(needed: HostRoutes) -> str:
         parts = [_CHECK_IP, _CHECK_HOST, _CHECK_NFT, _ROUTES, *marks, ports, _INSTALL, _PROVE]
     else:
         parts = [_CHECK_IP, _CHECK_HOST, _ROUTES, _NO_MARKS, ports, _INSTALL, _PROVE]
+    if needed.refused:
+        parts.append(_PROVE_CONFINED)
     return "".join((_HEAD, *parts)).format(
         host=needed.host,
         hop=next(iter(needed.next_hops), ""),
         name=name,
         version=version,
+        other_version=10 - version,
+        other_client=needed.refused,
+        other_commands="".join(f"{line}\n" for line in needed.other_version),
+        clients=_clients(needed.remembering),
+        former_clients=_clients(former_clients(needed.host)),
         udp_ranges=",".join(needed.udp_ranges),
         retries="".join(_RETRY_HOP.format(hop) for hop in dict.fromkeys(needed.next_hops) if version == 6),
         proofs="".join(f'prove "{lookup}" {hop}\n' for lookup, hop in needed.lookups),

@@ -30,7 +30,8 @@ class Host:
     def __init__(self, namespace, folder, family):
         pattern, length, pool, self.client = FAMILIES[family]
         self.namespace, self.folder, self.lan, self.option = namespace, folder, pattern.format, f"-{family[-1]}"
-        self.ip("link set lo up", "link add lan0 up type veth peer name guests", "link set guests up")
+        if "lan0" not in self.ip("link"):
+            self.ip("link set lo up", "link add lan0 up type veth peer name guests", "link set guests up")
         for number in (20, 21):
             self.ip(f"address add {self.lan(number)}{length} dev lan0 {'nodad' * (family == 'ipv6')}")
         self.ip(f"route add default via {self.lan(1)}")
@@ -55,6 +56,9 @@ class Host:
         routes = [line for line in self.ip("route show table all").splitlines() if "table 77" in line]
         files = sorted(file.name for file in self.folder.iterdir())
         return sorted(self.ip("rule").splitlines()), sorted(routes), self.namespace.run("nft", "list ruleset"), files
+
+    def route(self, destination, options=""):
+        return self.namespace.run("sh", "-c", f"ip {self.option} route get {destination} {options} 2>&1 || true")
 
     def next_hop(self, options=""):
         return self.ip(f"route get {self.client} {options}").split(" via ")[1].split()[0]
@@ -86,8 +90,58 @@ def test_only_the_listed_address_and_unbound_sockets_leave_by_the_session_addres
     assert [host.next_hop(f"ipproto udp sport {port}") for port in (53, 54)] == [host.lan(240), host.lan(1)]
     assert host.next_hop(f"from {host.lan(21)} ipproto udp sport 53") == host.lan(1)
     host.install(host.inbound, host.outbound)
-    sources = ("", f"from {host.lan(20)}", f"from {host.lan(21)}")
-    assert list(map(host.next_hop, sources)) == [host.lan(241), host.lan(241), host.lan(1)]
+    assert list(map(host.next_hop, ("", f"from {host.lan(20)}"))) == [host.lan(241)] * 2
+    other_address = host.route(host.client, f"from {host.lan(21)}")
+    assert ("No route to host" if ":" in host.client else f"via {host.lan(1)} ") in other_address
+
+
+@pytest.fixture
+def other(host):
+    """The same host in the other IP version."""
+    return Host(host.namespace, host.folder, "ipv4" if ":" in host.client else "ipv6")
+
+
+def test_an_outbound_host_reaches_only_its_own_networks_in_the_other_ip_version_until_it_is_removed(host, other):
+    on_link, private = ("2001:db8:1::7", "fd08::1") if ":" in other.client else ("203.0.113.7", "10.8.0.1")
+    other.ip(f"route add {on_link} dev lan0")
+    before = other.state()
+    done = host.install(host.outbound)
+    assert done.returncode == 0, done.stderr
+    other.ip("route del default", f"route add default via {other.lan(2)} proto ra")
+    assert "No route to host" in other.route(other.client)
+    assert "dev lan0" in other.route(on_link) and f"via {other.lan(2)} " in other.route(private)
+    other.ip("rule del pref 20084")
+    assert other.next_hop() == other.lan(2)
+    host.namespace.run("sh", "-c", done.stderr.partition("once the LAN is up: ")[2])
+    assert "No route to host" in other.route(other.client)
+    host.install()
+    assert other.next_hop() == other.lan(2) and other.state() == before
+
+
+def test_the_other_ip_version_goes_through_the_server_where_that_is_set_up(host, other):
+    assert other.install(other.inbound).returncode == host.install(host.outbound).returncode == 0
+    assert other.next_hop(f"from {other.lan(20)} ipproto tcp sport 53") == other.lan(240)
+    assert other.install(other.outbound).returncode == host.install(host.outbound).returncode == 0
+    assert (host.next_hop(), other.next_hop()) == (host.lan(241), other.lan(241))
+
+
+def test_excluded_destinations_keep_the_home_line_in_the_other_ip_version(host, other):
+    everything = "::/0" if ":" in other.client else "0.0.0.0/0"
+    pool = replace(host.outbound, outbound=replace(host.outbound.outbound, excluded=(everything,)))
+    assert host.install(pool).returncode == 0
+    assert other.next_hop() == other.lan(1)
+
+
+def test_the_script_fails_if_the_other_ip_version_still_reaches_the_internet(host, other):
+    other.ip("rule add lookup main pref 100")
+    done = host.install(host.outbound)
+    assert done.returncode == 1 and "still reaches the internet" in done.stderr
+
+
+def test_an_outbound_host_asks_a_public_resolver_through_the_server_and_the_router_directly(host):
+    host.install(host.outbound)
+    assert host.next_hop("ipproto udp dport 53") == host.lan(241)
+    assert " via " not in host.route(host.lan(1), "ipproto udp dport 53")
 
 
 def test_a_host_without_a_default_route_can_reply(host):
