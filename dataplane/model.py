@@ -33,7 +33,7 @@ TABLE_MAIN = 254
 TABLE_LOCAL = 255
 
 Family = Literal["ipv4", "ipv6"]
-RouteKind = Literal["unicast", "blackhole", "unreachable"]
+RouteKind = Literal["unicast", "blackhole", "unreachable", "throw"]
 LinkKind = Literal["wireguard", "veth", "dummy", "bridge"]
 
 _IPV6_DEFAULT_METRIC = 1024
@@ -72,6 +72,8 @@ class Route:
     """The route's SRv6 encapsulation or action; see :mod:`dataplane.rtnetlink.srv6`."""
     nexthop: int = field(default=0, compare=False)
     """The id of the `Nexthop` that supplies `device`, or 0. It does not change where packets go."""
+    onlink: bool = field(default=False, compare=False)
+    """Write only: `via` need not be in a subnet of `device`."""
 
     def __post_init__(self) -> None:
         prefix, family = canonical(self.prefix)
@@ -111,7 +113,7 @@ class Nexthop:
 
 @dataclass(frozen=True)
 class Rule:
-    """One policy rule. ``fwmark`` is compared under ``fwmask`` (None: all 32 bits).
+    """One policy rule. ``fwmark`` is compared under ``fwmask`` (None: all 32 bits). A mask alone matches 0.
 
     ``iif`` is the input interface. ``min_prefix_length`` is the shortest prefix that a matching route may have, so 1
     excludes the default route. It equals ``suppress_prefixlength`` plus one.
@@ -138,6 +140,8 @@ class Rule:
     """Whether it discards what it matches. `table` and `goto` are then 0."""
     udp: bool = False
     """Whether it matches only UDP."""
+    icmp: bool = False
+    """Whether it matches only the ICMP of its family."""
 
     def __post_init__(self) -> None:
         for name in ("source", "to"):

@@ -67,6 +67,10 @@ class RouteLookup(RtnetlinkReader):
         via = socket.inet_ntop(family, attrs[_RTA_GATEWAY]) if _RTA_GATEWAY in attrs else ""
         return Hop(index, table, via, RTMSG.unpack_from(body)[7] == _RTN_LOCAL)
 
+    def device(self, hop: Hop) -> str | None:
+        """Return the name of the hop's interface, or None if that has gone."""
+        return self._device(hop.index)
+
     def has_carrier(self, index: int) -> bool:
         """Return whether the interface with this index has carrier. Its routes stay installed even when it has none."""
         (body,) = self._socket.ask(RTM_GETLINK, IFINFOMSG.pack(0, 0, index, 0, 0), {})

@@ -29,7 +29,7 @@ from dataplane.rtnetlink.wire import (
     dump_request,
 )
 
-_KINDS: dict[int, RouteKind] = {1: "unicast", 6: "blackhole", 7: "unreachable"}
+_KINDS: dict[int, RouteKind] = {1: "unicast", 6: "blackhole", 7: "unreachable", 9: "throw"}
 _NUMBER, _ATTRIBUTE = struct.Struct("=I"), struct.Struct("=HH")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY, _RTA_PREFSRC, _RTA_METRICS, _RTA_TABLE = 1, 4, 5, 6, 7, 8, 15
 _RTA_NH_ID = 30
@@ -203,6 +203,7 @@ def _rule(body: bytes) -> Rule:
         goto=_number(attrs[_FRA_GOTO]) if _FRA_GOTO in attrs else 0,
         tcp=attrs.get(_FRA_IP_PROTO) == bytes((socket.IPPROTO_TCP,)),
         udp=attrs.get(_FRA_IP_PROTO) == bytes((socket.IPPROTO_UDP,)),
+        icmp=attrs.get(_FRA_IP_PROTO) in (bytes((socket.IPPROTO_ICMP,)), bytes((socket.IPPROTO_ICMPV6,))),
         source_ports=struct.unpack("=HH", attrs[_FRA_SPORT_RANGE]) if _FRA_SPORT_RANGE in attrs else None,
         blackhole=action == _FR_ACT_BLACKHOLE,
         destination_port=struct.unpack("=HH", attrs[_FRA_DPORT_RANGE])[0] if _FRA_DPORT_RANGE in attrs else None,

@@ -28,7 +28,7 @@ _VERBS: dict[Verb, tuple[int, int]] = {
     "replace": (wire.RTM_NEWROUTE, wire.ACK | wire.CREATE | wire.REPLACE),
     "del": (wire.RTM_DELROUTE, wire.ACK),
 }
-_TYPES = {"unicast": 1, "blackhole": 6, "unreachable": 7}
+_TYPES = {"unicast": 1, "blackhole": 6, "unreachable": 7, "throw": 9}
 _SCOPE_UNIVERSE, _SCOPE_LINK, _SCOPE_NOWHERE = 0, 253, 255
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY, _RTA_PREFSRC, _RTA_METRICS, _RTA_TABLE = 1, 4, 5, 6, 7, 8, 15
 _RTAX_LOCK, _RTAX_MTU = 1, 2
@@ -36,7 +36,7 @@ _FRA_DST, _FRA_SRC, _FRA_IIFNAME, _FRA_PRIORITY, _FRA_FWMARK = 1, 2, 3, 6, 10
 _FRA_SUPPRESS_PREFIXLEN, _FRA_TABLE, _FRA_FWMASK, _FRA_PROTOCOL = 14, 15, 16, 21
 _FR_ACT_TO_TBL, _FR_ACT_GOTO, _FR_ACT_NOP, _FRA_GOTO = 1, 2, 3, 4
 _FR_ACT_BLACKHOLE, _FRA_IP_PROTO, _FRA_SPORT_RANGE, _FRA_DPORT_RANGE = 6, 22, 23, 24
-_RTA_NH_ID = 30
+_RTA_NH_ID, _RTNH_F_ONLINK = 30, 4
 _BATCH = 100
 """Messages per send. Each acknowledgement uses up to 1 kB, including overhead, of a 208 kB receive buffer."""
 _ABSENT = frozenset({errno.ENOENT, errno.ESRCH, errno.ENODEV})
@@ -51,7 +51,8 @@ def encode(verb: Verb, route: Route, index: int, sequence: int) -> bytes:
         scope = _SCOPE_NOWHERE  # any
     elif family == socket.AF_INET and route.kind == "unicast" and route.via is None:
         scope = _SCOPE_LINK  # without it the kernel wants a next hop
-    body = RTMSG.pack(family, length, 0, 0, 0, route.protocol, scope, _TYPES[route.kind], 0)
+    hop_flags = _RTNH_F_ONLINK if route.onlink else 0
+    body = RTMSG.pack(family, length, 0, 0, 0, route.protocol, scope, _TYPES[route.kind], hop_flags)
     body += attribute(_RTA_DST, address)
     if route.nexthop:  # the kernel refuses an interface beside it, even in a deletion
         body, index = body + number(_RTA_NH_ID, route.nexthop), 0
@@ -106,12 +107,15 @@ def encode_rule(verb: Verb, rule: Rule, sequence: int) -> bytes:
     body += number(_FRA_GOTO, rule.goto) if rule.goto else b""
     body += number(_FRA_TABLE, rule.table) + number(_FRA_PRIORITY, rule.priority)
     body += attribute(_FRA_PROTOCOL, bytes((rule.protocol,)))
-    if rule.fwmark is not None:
-        body += number(_FRA_FWMARK, rule.fwmark) + number(_FRA_FWMASK, rule.fwmask or 0)
+    if rule.fwmask is not None:
+        body += number(_FRA_FWMARK, rule.fwmark or 0) + number(_FRA_FWMASK, rule.fwmask)
     if rule.iif is not None:
         body += attribute(_FRA_IIFNAME, rule.iif.encode() + b"\0")
     if rule.tcp or rule.udp:
         body += attribute(_FRA_IP_PROTO, bytes((socket.IPPROTO_TCP if rule.tcp else socket.IPPROTO_UDP,)))
+    if rule.icmp:
+        icmp = socket.IPPROTO_ICMP if rule.family == "ipv4" else socket.IPPROTO_ICMPV6
+        body += attribute(_FRA_IP_PROTO, bytes((icmp,)))
     if rule.source_ports:
         body += attribute(_FRA_SPORT_RANGE, struct.pack("=HH", *rule.source_ports))
     if rule.destination_port:

@@ -7,6 +7,7 @@ import structlog
 
 from dataplane.conntrack._log_files import FOLDER, remove_log
 from dataplane.diff import diff
+from dataplane.errors import DataplaneError
 from dataplane.host.interfaces import guests
 from dataplane.host.sysctl import forwarding_at_boot
 from dataplane.kernel import LinuxKernel
@@ -24,6 +25,8 @@ from orchestrator.agents.node import egress_state
 from orchestrator.agents.node._egress_removal import remove_egress
 from orchestrator.agents.node.egress_state import EgressState
 from orchestrator.agents.node.pod_outbound import GATEWAY_NUMBERS
+from orchestrator.agents.node.reply_guard import end_flows
+from orchestrator.agents.node.state import NODE_STATE, NodeState
 from orchestrator.agents.pod_routes import tables_in_use
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
@@ -38,7 +41,7 @@ from orchestrator.daemon.state_file import StateFileError, load
 from orchestrator.wiring.agents import EGRESS_STATE, state_files, sysctls
 from orchestrator.wiring.node_agent import session_sync
 
-_OTHER_TABLES = NftTable.WORKER_PODS, NftTable.ROUTING, *NETDEV_TABLES
+_OTHER_TABLES = NftTable.WORKER_PODS, NftTable.ROUTING, NftTable.REPLIES, *NETDEV_TABLES
 _HOST_STATE = AgentConfig.model_fields["state_dir"].default
 """An agent with another folder, such as a lab's, shares /etc with the host's own and must leave its drop-ins."""
 
@@ -54,6 +57,7 @@ async def node(config: NodeAgentConfig, *, resumable: bool = False) -> int:
     `resumable` is for a container that stops. Its state files stay, as over a reboot.
     """
     tables = {TABLE_MAIN, *config.tables.gateway_tables, *(egress_state.tables(config.egress) if config.egress else ())}
+    tables.add(RouteTable.REPLY_GUARD)
     egress = EgressState()
     with suppress(StateFileError):  # it has the attachments that were removed while the agent was down
         egress = load(config.state_dir / EGRESS_STATE, EgressState, egress)
@@ -62,6 +66,20 @@ async def node(config: NodeAgentConfig, *, resumable: bool = False) -> int:
     if not resumable:
         remove_log(config.state_dir / FOLDER)
     return code
+
+
+async def _end_flows(config: AgentConfig) -> bool:
+    """Return whether a gateway's table stays to guard its clients. A failure must not stop the cleanup."""
+    if not isinstance(config, NodeAgentConfig):
+        return False
+    state = NodeState()
+    with suppress(StateFileError):
+        state = load(config.state_dir / NODE_STATE, NodeState, state)
+    try:
+        return await end_flows(config, state)
+    except DataplaneError as error:
+        structlog.get_logger().warning("replies to connected clients may take the home line", error=str(error))
+        return False
 
 
 async def _clean(
@@ -76,6 +94,7 @@ async def _clean(
     instance, network_lock = Instance(config.state_dir, new_id), lock_network()
     kernel = LinuxKernel(Netlink(), Nft(), sysctls(config))
     try:
+        await _end_flows(config)
         tables |= tables_in_use((await kernel.netlink.read(())).rules, GATEWAY_NUMBERS) | {RouteTable.ROUTING_SINK}
         ops = diff(await kernel.netlink.read(sorted(tables)), KernelState())
         for op in ops:
@@ -83,6 +102,8 @@ async def _clean(
         await kernel.apply(ops)
         if responder is not None:
             await responder.remove(kernel.netlink)
+        if await _end_flows(config):  # again, for those that began before the tunnels went
+            log.warning(f"until the next boot, the table inet {NftTable.REPLIES} keeps replies off the home line")
         await kernel.nft.ensure(None)
         if egress is not None:
             await remove_egress(egress, kernel.netlink)

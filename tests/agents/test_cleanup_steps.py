@@ -51,7 +51,7 @@ async def test_only_the_agents_own_routes_and_tables_are_removed(host):
     host.inventory.tables.return_value = ["netdev other", f"netdev {NftTable.DEVICES}"]
     await cleanup._clean(host.config, {9}, host.responder, egress="egress")
     kernel, own = host.kernel, [x for x in NFT_TABLES if x not in (NftTable.WORKER_PODS, *NETDEV_TABLES)]
-    own.remove(NftTable.ROUTING)
+    own = [each for each in own if each not in (NftTable.ROUTING, NftTable.REPLIES)]
     host.Instance.assert_called_once_with(host.config.state_dir, cleanup.new_id)
     host.sysctls.assert_called_once_with(host.config)
     host.LinuxKernel.assert_called_once_with(host.Netlink(), host.Nft(), host.sysctls())

@@ -61,6 +61,8 @@ class PortForwards(Controller):
         self._desired = DesiredState()
         self.active: tuple[Forward, ...] = ()
         """The forwards of all pools to the backends in use, with addresses in place of names and empty targets."""
+        self.local: frozenset[Forward] = frozenset()
+        """The forwards that lead to the gateway itself, or to a container that it publishes."""
         self._backends = Backends(pools, _RESPONDER.name)
         self._unused: Mapping[str, tuple[Forward, ...]] = {}
         """The same for the other backend of each pool that has a backup."""
@@ -170,6 +172,7 @@ class PortForwards(Controller):
                 others[name] = resolve(unused)
         self._backends.plan(pools, state.on_backup, resolve)
         local = frozenset(x for check in (*checks.values(), *self._backends.aliased) for x in check.local)
+        self.local = local
         await self._ranges.refresh(local)
         active, aliased = _with_address(checks.values()), _with_address(self._backends.aliased)
         guarded = [

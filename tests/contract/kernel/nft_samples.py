@@ -27,13 +27,15 @@ from dataplane.nft.bfd import source_port_rules
 from dataplane.nft.outbound import OutboundPool, outbound_rules
 from dataplane.nft.pod_hold import Hold, hold_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
-from dataplane.nft.return_routes import return_route_rules
+from dataplane.nft.reply_guard import reply_guard_rules
+from dataplane.nft.return_routes import return_route_rules, waiting_rules
 from dataplane.nft.routing_guard import GuardRules, OwnTraffic
 from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel
 from dataplane.nft.service_check import with_checks
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.spread import spread_rules
 from dataplane.nft.table import Nft
+from dataplane.nft.tunnel_clients import Element, TunnelClients
 from fsm._budgets import OTHERS, Holder
 from fsm._numbers import ROUTED_HOST_NFT_PREFIX, NftTable
 from fsm.records import PoolSpec
@@ -86,6 +88,8 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
         yield tunnel_filter.gateway_filter(ends, prefixes, replacement.translated_requests(plugin) + on_host)
     yield with_checks(None, PROBE, hosts)
     yield return_route_rules(forwards, [], PROBE)
+    yield waiting_rules(forwards, PROBE)
+    yield reply_guard_rules(hosts, (pool, public), f"{PREFIX}e*", MASK, 0x60)
     yield outbound_rules([OutboundPool(source_nat, prefixes, (session, public))], TUNNELS, MASK)
     routed = [RoutedPort(forwards[1], session), RoutedPort(Forward(public, "udp", 70, 79, hosts[1], 70), session)]
     marked = [MarkedTunnel(TUNNELS[0], 0x10), MarkedTunnel(TUNNELS[1], 0x20)]
@@ -149,6 +153,10 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
     yield NftTable.LISTS
     await _write_client_limits(ClientLimits(namespace=namespace))
     yield NftTable.CLIENTS
+    await (clients := TunnelClients(f"{PREFIX}e*", namespace)).ensure(("10.0.0.1", "10.0.0.3", "fd00::1"), MASK)
+    yield NftTable.REPLIES
+    await clients.leave([Element("192.0.2.1", 6, 443), Element("2001:db8::1", 17, 53)], MASK)
+    yield NftTable.REPLIES
     ports = [PortMapping("", "tcp", port, port + 9, to) for port in (20, 80) for to in ("10.0.0.1", "fd00::1")]
     await OwnedTable(arrivals.TABLE, namespace).load(arrivals.script(ports, 7, PREFIX, PRIVATE_RANGES))
     yield NftTable.ARRIVALS

@@ -36,6 +36,7 @@ from fsm.records.outbound import Outbound, SourceNat
 from orchestrator.agents.node import _script_checks
 from orchestrator.agents.node._routed_ports import RoutedPorts
 from orchestrator.agents.node.outbound import OutboundSources
+from orchestrator.agents.node.reply_guard import ReplyGuard
 from orchestrator.agents.node.state import NodeState, _loop_guard
 from orchestrator.config.sections import Marks
 from orchestrator.site.expose.host_routes import host_routes
@@ -103,7 +104,7 @@ class RoutedSite(ExitStack):
         self.pool = f"{pool}1"
         self.outbound_pool = f"{pool}2"
         self.guest = f"{guests}2"
-        bits = 24 if self.version == 4 else 64
+        bits = self.bits = 24 if self.version == 4 else 64
 
         def link(device, peer, name):
             return f"link add {device} up type veth peer name {name} netns {peer}"
@@ -165,6 +166,10 @@ class RoutedSite(ExitStack):
     def restart(self):
         self.ports = RoutedPorts(self.config, self.agent, Mock(held=lambda: self.held), self._resolved)
         self._sources = OutboundSources(self.config, self.agent, self.ports.explains)
+        self.guard = ReplyGuard(self.config, self.agent, lambda: (self._resolved(), self._local()), self.gateway)
+
+    def _local(self):
+        return [each for each in self._resolved() if each.to != self.service]
 
     def _resolved(self):
         return [replace(each, to=each.to or default_source(self.version)) for each in self.forwards]
@@ -217,7 +222,7 @@ class RoutedSite(ExitStack):
             listed = {"outbound": self._listed(), "next_hops": (self.outbound_session,)}
             pools["out"] = NodePool((prefix(self.outbound_pool),), True, 1, **listed)
         self.agent.state = replace(self.agent.state, pools=pools)
-        controllers = self.ports, self._sources
+        controllers = self.ports, self._sources, self.guard
         for each in controllers:
             await each.prepare()
         marks = self.config.marks
@@ -231,12 +236,12 @@ class RoutedSite(ExitStack):
             GatewayRules(
                 tuple(MarkedTunnel(f"bgplb-e{n}", marks.value(n)) for n in (0, 1)), marks.mask, 1380
             ).ruleset(),
-            forward_rules(self._resolved(), [each for each in self._resolved() if each.to != self.service]),
+            forward_rules(self._resolved(), self._local()),
             return_route_rules([each for each in forwards if not each.masquerade], (), "bgplb-p0"),
             *(each.nft for each in parts),
         )
         routes = guard.routes.union(*(each.routes for each in parts))
-        tables = [LOOP_TABLE, *self.ports.desired_state().tables]
+        tables = [LOOP_TABLE, *self.ports.desired_state().tables, *self.guard.desired_state().tables]
         desired = KernelState(routes=routes, rules=guard.rules.union(by_mark, *(x.rules for x in parts)), nft=nft)
         kernel = LinuxKernel.of(self.gateway)
         try:

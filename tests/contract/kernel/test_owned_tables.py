@@ -27,6 +27,7 @@ from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.routing_guard import GuardRules, GuardTable
 from dataplane.nft.table import Nft
+from dataplane.nft.tunnel_clients import TunnelClients
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.removals import RemovalMonitor
 from fsm._numbers import NETDEV_TABLES, NFT_TABLES, NftTable
@@ -80,6 +81,11 @@ def clients(namespace):
 def public_ports(namespace):
     table = Arrivals(namespace)
     return lambda n: table.ensure(arrivals.script([PORT], n, "bgplb-", ()) if n else None)
+
+
+def replies(namespace):
+    table = TunnelClients("bgplb-e*", namespace)
+    return lambda n: table.ensure([f"10.79.0.{n}", "fd79::1"], 0x70) if n else table.remove()
 
 
 def limits(namespace):
@@ -150,6 +156,7 @@ FEATURES = {
     NftTable.LISTS: lists,
     NftTable.CLIENTS: clients,
     NftTable.ARRIVALS: public_ports,
+    NftTable.REPLIES: replies,
     NftTable.LIMITS: limits,
     NftTable.TRAFFIC: traffic,
     NftTable.PATH: path,
