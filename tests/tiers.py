@@ -139,7 +139,7 @@ AREAS = {
     "busy-clients": _files("packages", "busy_clients"),
     "publishing": _files("packages", "release"),
     "container": _labs("container docker"),
-    "restore": _files("packages", "restore"),
+    "restore": _files("packages", "recovery restore"),
     "certificates": _files("packages", "ca_extension certificates"),
     "lasting-faults": _files("packages", "lasting_faults"),
     "neglect": _files("packages", "neglect"),

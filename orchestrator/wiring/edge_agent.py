@@ -6,6 +6,7 @@ from functools import partial
 
 from birdctl.client import BirdClient
 from birdctl.commands import Bird
+from dataplane.host.programs import run
 from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft._list_table import ListTable
 from dataplane.nft.counters import PrefixCounters, edge_counts
@@ -21,6 +22,7 @@ from orchestrator.agents.edge._address_lists import AddressLists
 from orchestrator.agents.edge._closed import ClosedPrefixes
 from orchestrator.agents.edge._lines import TunnelLines
 from orchestrator.agents.edge._state_views import probe_sources
+from orchestrator.agents.edge.backup_schedule import BackupSchedule
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.journal import EdgeJournal, journal_path
 from orchestrator.agents.edge.owner_notices import OwnerNotices
@@ -100,13 +102,21 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     runtime.controllers += (ClosedPrefixes(pools), *_edge_telemetry(config, pools, lines), EdgeSnapshots(config, pools))
     routing = RoutingGuard(runtime, config, GuardTable(), wall_ms)
     runtime.controllers += (lines, routing)
+    backups = BackupSchedule(config.etcd, clock, partial(run, "systemctl", "start", "--no-block"))
+    runtime.controllers += (backups,)
     runtime.is_vital = lambda controller: controller is pools
     store = open_store(config.etcd, clock)
     host = HostMonitor(
         config,
         wall_ms,
         store.status,
-        more=lambda: (*inspector.warnings, *guard.warnings(), *lines.warnings(), *routing.warnings()),
+        more=lambda: (
+            *inspector.warnings,
+            *guard.warnings(),
+            *lines.warnings(),
+            *backups.warnings,
+            *routing.warnings(),
+        ),
     )
 
     def describe() -> AgentRecord:

@@ -53,6 +53,7 @@ from orchestrator.agents.node._lan_witness import LanWitness
 from orchestrator.agents.node._lines import LineChanges
 from orchestrator.agents.node._redirected_replies import RedirectedReplies
 from orchestrator.agents.node._routed_ports import RoutedPorts
+from orchestrator.agents.node.backup_keeper import BackupKeeper
 from orchestrator.agents.node.cluster import ClusterChecks
 from orchestrator.agents.node.conntrack_sync import ConntrackSyncController, translation_log_config
 from orchestrator.agents.node.controller import GatewayPoolController
@@ -108,6 +109,7 @@ from orchestrator.wiring.agents import (
     serve,
     unready_reason,
 )
+from orchestrator.wiring.keeper_process import run_keeper
 from orchestrator.wiring.metrics import gateway_metrics_of
 
 CERTIFICATE_POLL_S = 0.25
@@ -169,7 +171,8 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
         record = replace(record, capabilities=(*record.capabilities, *NODE_CAPABILITIES, TELLS_LAN))
         return replace(record, sync_certificate=certificate, certificate_ends_ms=certificate_expiry_ms(config.etcd))
 
-    attach_store_session(config, store, clock, describe, runtime, host=host, pace=runtime.pace)
+    session = attach_store_session(config, store, clock, describe, runtime, host=host, pace=runtime.pace)
+    runtime.controllers += (BackupKeeper(config, clock, lambda: session.lease_remaining_s() > 0, run_keeper, log),)
     if egress is not None and config_file is not None:
         runtime.controllers += (AttachmentReloader(runtime, config_file, config, egress.set_attachments),)
     networks = egress.networks if egress is not None else ()

@@ -116,9 +116,11 @@ def remove(
       bgplb gateway remove gw-a --force
     """
     with as_root(environment(ctx)) as env:
+        from orchestrator.cli.setup.recovery import deliver_revocations
         from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE
         from orchestrator.site.setup.revocation import remove_gateway
 
         if len(gateway) > 63 or not re.fullmatch(NODE_NAME, gateway):
             raise BgplbError(ExitCode.BAD_INPUT, f"GATEWAY {gateway!r}: must be {NODE_NAME_RULE}")
         remove_gateway(env, gateway, site_file, force=force, timeout_s=timeout_s)
+        deliver_revocations(env)
