@@ -119,6 +119,8 @@ class PortForwards(Controller):
         self._backends.start_checks()
         stated = to_each_target(each for pool in self._pools.state.pools.values() for each in pool.forwards)
         self._pools.check_context.limits.retain((*stated, *self._backends.stated()))
+        checks = *self._checks.values(), *self._backends.aliased
+        self._pools.check_context.protocols.retain(each for check in checks for each in check.forwards)
 
     def faults(self) -> Sequence[PathFault]:
         """A backend that is not in use has none: its check fails instead."""
