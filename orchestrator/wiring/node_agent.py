@@ -70,6 +70,7 @@ from orchestrator.agents.node.outside_probes import OutsideProbes
 from orchestrator.agents.node.own_traffic import GatewayTraffic
 from orchestrator.agents.node.pod_outbound import GatewayPods
 from orchestrator.agents.node.replacement import ProxyReplacement
+from orchestrator.agents.node.reply_guard import ReplyGuard
 from orchestrator.agents.node.return_routes import ReturnRoutes
 from orchestrator.agents.node.session_addresses import SessionAddresses
 from orchestrator.agents.node.standby import StandbyQuery
@@ -152,7 +153,7 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     runtime.controllers += (routing,)
     egress = runtime.controller_of(TenantEgress)
     store = open_store(config.etcd, clock)
-    warns = RedirectedReplies | BackendNames | BackendDevices | FabricBfd
+    warns = ReturnRoutes | RedirectedReplies | BackendNames | BackendDevices | FabricBfd
     sources = [each for each in runtime.controllers if isinstance(each, warns)]
     responder, reconnect = ProbeNamespace().name, partial(_refresh_connections, store)
     runtime.controllers += (LineChanges(runtime, pools.tunnels, parts.wireguard, responder, probe_source, reconnect),)
@@ -334,7 +335,8 @@ def _extra_controllers(
     routed_ports = RoutedPorts(config, pools, session_addresses, lambda: ports.active)
     outbound = OutboundSources(config, pools, routed_ports.explains)
     routed = routed_ports, outbound, GatewayPods(config, pools), ReturnRoutes(config, pools, session_addresses)
-    forwarding = backend_names, devices, ports, *filters
+    reply_guard = ReplyGuard(config, pools, lambda: (ports.active, ports.local))
+    forwarding = backend_names, devices, ports, reply_guard, *filters
     return (*egress, conntrack_sync, drill, *forwarding, replies, path_controller, session_addresses, *routed)
 
 
