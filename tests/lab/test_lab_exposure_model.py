@@ -7,8 +7,10 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from bgplb_lab.control import wait_for
 
-from tests.lab.exposure_model.home_site import running_site
+from tests.lab.exposure_model.home_site import PRINTER, running_site
+from tests.lab.exposure_model.model import CLIENTS, PUBLIC, Probe
 from tests.lab.exposure_model.player import Player
 from tests.lab.exposure_model.steps import next_step
 
@@ -17,6 +19,11 @@ STEPS = int(os.environ.get("BGPLB_STEPS", "50"))
 KEEP_GOING = bool(os.environ.get("BGPLB_KEEP_GOING"))
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600 + 30 * STEPS)]
+
+BYPASS_THE_GUARD = f"""
+ip rule add to {CLIENTS[4][0]} sport 7000 lookup main pref 9
+nft 'table ip untracked {{ chain c {{ type filter hook output priority -300; tcp sport 7000 notrack; }}; }}'
+"""
 
 SEQUENCES = {
     "service-speaks-first": """
@@ -88,6 +95,17 @@ SEQUENCES = {
         expose add 7100-7102/tcp --to 192.168.1.20 --limit 12 --check-interval 1
         flush-ruleset edge-1
         gain-module edge-1 nft_connlimit
+    """,
+    "downloads-in-flight": """
+        expose add 7000/tcp+udp --to gateway --check-interval 1
+        expose add 7001/tcp+udp --to 192.168.1.20 --keep-client-address --check-interval 1
+        flush-conntrack gw-a
+        flush-ruleset gw-a
+        expose remove 7000/tcp+udp
+        flush-ruleset gw-a
+        take-address worker-1
+        expose remove 7001/tcp+udp
+        expose outbound 192.168.1.21
     """,
     "order-of-gateways": """
         expose add 7000/tcp+udp --to 192.168.1.20 --via gw-b,gw-a --check-interval 1
@@ -161,6 +179,23 @@ def play(player, steps, origin):
         file = "two-houses.txt" if player.site.houses > 1 else "steps.txt"
         hint = f"To replay {origin}, save these steps in {file}, and run with BGPLB_REPLAY={file} and -k fixed:"
         pytest.fail("\n".join([*violations[:20], hint, *played]), pytrace=False)
+
+
+def test_the_captures_catch_a_leak_and_a_stray_packet(site_with):
+    site = site_with(1)
+    with closing(Player(site)) as player:
+        play(player, ["expose add 7000/tcp --to gateway --check-interval 1"], "control")
+        owner = next(iter(player.state.placements.values())).owners[0]
+        site.lab.run_on(owner, "sh", "-ec", BYPASS_THE_GUARD)
+        time.sleep(1)
+        site.lab.run_on(owner, "sh", "-c", "ip rule del pref 9; nft delete table ip untracked")
+        assert any(each.startswith("home line: ") for each in player.play("save-ruleset edge-1"))
+    site.lab.ip_batch(PRINTER, ["address add 192.168.1.30/24 dev lan0"])
+    site.expose("add", "7001/udp", "--to", "192.168.1.30", "--check", "none").check_returncode()
+    flow = site.traffic.open(Probe("udp", CLIENTS[4][0], 0, PUBLIC[4], 7001))
+    wait_for("a packet at the printer", lambda: site.traffic.take_strays() or None, 30)
+    site.traffic.end(flow)
+    site.lab.ip_batch(PRINTER, ["address flush dev lan0 scope global"])
 
 
 @pytest.mark.parametrize("name", SEQUENCES)

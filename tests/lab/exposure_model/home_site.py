@@ -1,4 +1,4 @@
-"""The home lab with a second LAN host, IPv6 and several clients, and what its owner and its faults do to it.
+"""The home lab with a second LAN host, a printer, IPv6 and several clients, and what its owner and its faults do to it.
 
 It can have a second house with the same range, router address and host addresses, and gw-c at the address of gw-a.
 """
@@ -42,6 +42,13 @@ LAN = GATEWAYS | WORKERS
 HOUSE_OF = HOUSES | {name: 1 + index // 2 for index, name in enumerate(WORKERS)}
 ROUTERS = (ROUTER, "nat-b")
 FAILBACK_DELAY_S = 3
+PRINTER, PRINTER_MAC = "printer", "00:00:5e:00:53:30"
+"""A device in the first house that nobody has exposed. Its manufacturer has chosen its MAC address."""
+TAKEN_FOR_S = 4
+UNPLUG = """table netdev unplugged {
+  chain in { type filter hook ingress device lan0 priority 0; policy drop; }
+  chain out { type filter hook egress device lan0 priority 0; policy drop; }
+}"""
 DAEMONS = {EDGE: "edge-agent", "orch-1": "orchestrator", **dict.fromkeys(GATEWAYS, "node-agent")}
 RELOAD = "cat >/run/nftables.conf && nft -f /run/nftables.conf"
 UNLIMITED_ICMP = {"net.ipv4.icmp_ratelimit": "0", "net.ipv6.icmp.ratelimit": "0"}
@@ -84,6 +91,8 @@ def _extended(topology, houses):
         port = replace(hosts[name].ports[0], addresses=(f"{addresses[4]}/24", f"{addresses[6]}/64"))
         hosts[name] = replace(hosts[name], ports=(port,))
         add_routes(name, "default via fd00::1")
+    unaddressed = replace(hosts[SERVICE_HOST].ports[0], addresses=())
+    hosts[PRINTER] = replace(hosts[SERVICE_HOST], name=PRINTER, ports=(unaddressed,), routes=(), nft="")
     outer, inner = hosts[ROUTER].ports
     inner = replace(inner, addresses=(*inner.addresses, "fd00::1/64"))
     hosts[ROUTER] = replace(hosts[ROUTER], ports=(outer, inner))
@@ -225,6 +234,8 @@ class ExposedSite:
             case "start-service":
                 self._stopped.remove(host)
                 self.serve(host)
+            case "take-address":
+                self._lend_addresses(host)
             case "give-name":
                 for gateway in self.lab.topology.gateways:
                     path = self.lab.disk_folder / gateway / "etc/bgplb/hosts"
@@ -232,6 +243,21 @@ class ExposedSite:
                     path.with_suffix(".new").replace(path)
             case _:
                 raise ValueError(f"no such step: {fault}")
+
+    def _lend_addresses(self, host):
+        """Unplug a backend while the printer has its addresses. The gateways ask for them anew at both changes."""
+        addresses = f"{WORKERS[host][4]}/24", f"{WORKERS[host][6]}/64 nodad"
+        self.lab.run_on(host, "nft", UNPLUG)
+        self.lab.ip_batch(PRINTER, [f"address add {each} dev lan0" for each in addresses])
+        self._forget_neighbour(host)
+        time.sleep(TAKEN_FOR_S)  # no event shows that a packet was dropped
+        self.lab.ip_batch(PRINTER, ["address flush dev lan0 scope global"])
+        self.lab.run_on(host, "nft", "delete table netdev unplugged")
+        self._forget_neighbour(host)
+
+    def _forget_neighbour(self, host):
+        for gateway in {"gw-a", "gw-b"} - {self.powered_off}:
+            self.lab.ip_batch(gateway, [f"neighbour flush to {each}" for each in WORKERS[host].values()])
 
     def _restart(self, host):
         def is_noticed():
@@ -272,6 +298,7 @@ class ExposedSite:
         control.wait_for("the pools' deletion", lambda: not self.status()["pools"] or None, 120)
         self.lab.wait_until_ok(120)
         self.traffic.take_leaks()
+        self.traffic.take_strays()
         time.sleep(1)  # a pool's record goes before the gateways have stopped its checks
         self.take_visits()
 
@@ -289,6 +316,8 @@ def running_site(lab_id, houses=1):
                 traffic.attach(address, lab.pid("client"), [PEER_PORT])
             for router in ROUTERS[:houses]:
                 traffic.tap(lab.pid(router), "in0")
+            lab.ip_batch(PRINTER, [f"link set lan0 address {PRINTER_MAC}"])
+            traffic.tap_strays(lab.pid(PRINTER), "lan0")
             for path, ranges in LIST_FILES.items():
                 lab.path_in(EDGE, path).write_text("\r\n".join(("# as downloaded", *ranges, "")))
             site.expose("range", "192.168.1.200-250", "fd00::c0-fd00::ff").check_returncode()

@@ -397,6 +397,10 @@ class Model:
     def routed_hosts(self):
         return {*self.outbound, *(each.host for each in self._backends() if each.is_routed)}
 
+    def confined(self):
+        """outbound.md: return the addresses of the listed hosts, in both IP versions."""
+        return {x for pair in zip(*HOSTS.values(), strict=True) if set(pair) & self.outbound.keys() for x in pair}
+
     def _backends(self):
         return [backend for each in self.exposures.values() for backend in each.backends]
 

@@ -1,7 +1,8 @@
-"""Executes steps, and checks five invariants after each. A violation begins with the name of its invariant:
+"""Executes steps, and checks six invariants after each. A violation begins with the name of its invariant:
 
 served     exactly the permitted clients are served, from the right address and port, on old flows and new
 home line  no packet for a client reaches a home router
+printer    no client's packet reaches a device that has taken a backend's address
 house      no packet reaches a device in a house where the user has not exposed it
 untouched  flows that the step does not concern lose nothing, and their pools stay
 output     the status, `expose list` and the command's own output are true
@@ -22,6 +23,7 @@ from tests.lab.exposure_model.model import (
     NAME,
     ON_GATEWAY,
     PEER_PORT,
+    SERVICE_PORTS,
     UNSPECIFIED,
     Delivery,
     Model,
@@ -38,6 +40,7 @@ FLOW_PATIENCE_S = 10
 STATUS_PATIENCE_S = 75
 BACKEND_HOLD_DOWN_S = 10
 """It doubles with each failure of a service."""
+RECOVERIES = ("start-service", "take-address")
 BURST = 20
 """More connections than any TCP limit of the steps."""
 REFUSED = (2, 3, 4, 6)
@@ -65,11 +68,14 @@ class Player:
         self._earlier = self.state
         self._step = ""
         self._flows = []
+        self._downloads = [], []
+        """Those of the last step but one, and of the last."""
         self._unchecked_round = 0
         self._violations = []
 
     def close(self):
         self._end(self._flows)
+        self._end_downloads(*self._downloads)
 
     def play(self, step):
         """Execute a step, and return its violations."""
@@ -86,11 +92,15 @@ class Player:
             self._mark_backup(*words, is_backup=action == "backup")
         else:
             self._inject(action, *words)
-        hold_down_s = BACKEND_HOLD_DOWN_S * 2 ** self.totals[action] if action == "start-service" else 0
+        hold_down_s = BACKEND_HOLD_DOWN_S * 2 ** sum(self.totals[x] for x in RECOVERIES) if action in RECOVERIES else 0
         patience_s = 0 if self._violations else STATUS_PATIENCE_S + hold_down_s
         self._report("output", _until_none(self._read_status, patience_s, 0.5))
         if self.state.placements.keys() == {*self.state.model.exposures, *self.state.model.outbound}:
+            if action == "take-address":  # the pools may have gone to a backup or another house meanwhile
+                self._before = self.state
             self._check_flows()
+            self._renew_downloads()
+        self._report("printer", (f"{n} of {x}" for x, n in Counter(self.traffic.take_strays()).items()))
         self._report("house", self._wrong_visits())
         return self._violations
 
@@ -114,7 +124,13 @@ class Player:
             self._change_model(named=list(WORKERS).index(host))
         self._mute_streams(self._before.model, self.state.model)
         self._end(flow for flow in self._flows if self.state.model.expects(flow.probe) == UNSPECIFIED)
+        if action == "flush-conntrack" and host in WORKERS:
+            # reference/exposures.md: only its conntrack entry tells a routed host that a flow is a client's.
+            self._end_downloads(*self._downloads)
         self.site.inject(action, host, *words)
+        if action == "take-address":
+            self._end(self._flows)
+            self._end_downloads(*self._downloads)
 
     def _mark_backup(self, gateway, is_backup):
         others = self.state.model.backup_gateways - {gateway}
@@ -301,7 +317,11 @@ class Player:
         )
         tcp = ((old, new) for probe, old, new in changes if probe.protocol == "tcp" and isinstance(old, Delivery))
         has_older = any(old.sources and isinstance(new, Delivery) and not new.sources for old, new in tcp)
-        return has_older and reasons and all("they do not use the session address" in each for each in reasons)
+        return (
+            (has_older or any(self._downloads))
+            and reasons
+            and all("they do not use the session address" in each for each in reasons)
+        )
 
     # Packets
 
@@ -326,7 +346,7 @@ class Player:
         self._end(flow for flow in self._flows if kept.get(flow.probe) is not flow)
         self._report("served", self._wrong_limits())
         self._report("output", _until_none(self._missing_replicas, 2 * FLOW_PATIENCE_S, 0.5))
-        unlisted = {*HOSTS[4], *HOSTS[6]} - model.outbound.keys()
+        unlisted = {*HOSTS[4], *HOSTS[6]} - model.confined()
         seen = {leak.source for leak in self._check_home_line(model)}
         self._report("served", (f"the other traffic of {host} has lost its route" for host in unlisted - seen))
 
@@ -497,39 +517,36 @@ class Player:
     def _check_home_line(self, *scripts):
         """Check and return what the router got since the last call, while the hosts had these models' scripts."""
         leaks = Counter(self.traffic.take_leaks())
+        # outbound.md: a host that is taken off the list may use the home line at once, also in mid-translation.
+        unlisted = self._before.model.outbound.keys() - self.state.model.outbound.keys()
         for leak, count in leaks.items():
-            if self._is_lost_by_gateway(leak):
-                continue
             is_host = leak.source in (*HOSTS[4], *HOSTS[6])
-            # outbound.md: a host that is taken off the list may use the home line at once, also in mid-translation.
-            unlisted = self._before.model.outbound.keys() - self.state.model.outbound.keys()
-            if leak.port == PEER_PORT and unlisted and (leak.source in unlisted or not is_host):
-                continue
-            service = leak[:3]
-            is_own_traffic = leak.port == PEER_PORT and is_host
-            # client-addresses.md: a port uses the home line before the script adds its route, and after it removes it.
-            is_changing = self._before.model.routes(*service) != self.state.model.routes(*service)
-            if all(each.routes(*service) for each in scripts) or not (is_own_traffic or is_changing):
+            is_free = is_host and not all(leak.source in each.confined() for each in scripts)
+            is_released = unlisted and (leak.source in unlisted or not is_host)
+            if not (leak.port == PEER_PORT and (is_free or is_released)):
                 self._report("home line", [f"{count} of {leak}"])
         return leaks
 
-    def _is_lost_by_gateway(self, leak):
-        """reference/exposures.md: a service on a gateway uses the home line without its conntrack entry or rules."""
-        gateway = [name for name, addresses in GATEWAYS.items() if leak.source in addresses.values()]
-        if self._step in (f"flush-ruleset {name}" for name in GATEWAYS) and not gateway:
-            # A reply that crosses the kernel during the flush may lack its mark, and yet have the pool's address.
-            local = (ports for ports, each in self._before.model.exposures.items() if each.host == ON_GATEWAY)
-            is_local = any(x.protocol == leak.protocol and x.first <= leak.source_port <= x.last for x in local)
-            return is_local and leak.source not in (*HOSTS[4], *HOSTS[6])
-        faults = ("flush-ruleset", "reload-ruleset", "flush-conntrack")
-        is_flushed = self._step in (f"{fault} {name}" for fault in faults for name in gateway)
-        for ports, old in self._before.model.exposures.items():
-            maps_both_ways = old.keeps_address and ports.protocol == "udp"
-            if gateway and not maps_both_ways and old.leads_to(ON_GATEWAY, leak.protocol, leak.source_port):
-                new = self.state.model.exposures.get(ports)
-                if is_flushed or new is None or (new.host, new.to_port) != (old.host, old.to_port):
-                    return True
-        return False
+    def _renew_downloads(self):
+        """Start a download from each served port. It stays in flight for the next two steps."""
+        model = self.state.model
+        self._end_downloads(self._downloads[0])
+        started = []
+        for ports in model.exposures:
+            probes = (Probe(ports.protocol, x, 0, ports.public, ports.first) for x in CLIENTS[ports.version])
+            probe = next((x for x in probes if isinstance(model.expects(x), Delivery)), None)
+            if probe and ports.first in SERVICE_PORTS:
+                started.append(self.traffic.open(probe, is_download=True))
+        self._downloads = self._downloads[1], started
+        if not self._violations:
+            waiting = _until_none(lambda: (x for x in started if not x.streamed), FLOW_PATIENCE_S)
+            self._report("served", (f"the download {each} does not start" for each in waiting))
+        self.totals["downloads"] += len(started)
+
+    def _end_downloads(self, *groups):
+        for group in groups:
+            while group:
+                self.traffic.end(group.pop())
 
 
 def _ports_of(row):

@@ -69,6 +69,7 @@ def _any_step(random, model, placements, missing):
     if count and not powered_off:
         choices += [
             (10, lambda: f"move {random.choice(sorted({each.pool for each in placements.values()}))}"),
+            (5, lambda: f"take-address worker-{random.choice((1, 2))}"),
             (1.5 * model.houses**2, lambda: f"power-off {random.choice(gateways)}"),
         ]
         choices += [

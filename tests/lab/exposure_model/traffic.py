@@ -1,7 +1,7 @@
-"""Both ends of all flows, and taps on the home routers. One thread serves their sockets in the hosts' namespaces.
+"""Both ends of all flows, and taps on the home routers and a printer. One thread serves all their sockets.
 
 Every flow sends a numbered request in each round, which the other end answers. On every second flow that end also
-streams, so that it is the first to speak after a fault.
+streams, so that it is the first to speak after a fault. A download's end always streams, in full-sized packets.
 """
 
 import ctypes
@@ -18,11 +18,14 @@ from functools import partial
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
-from tests.lab.exposure_model.model import Probe
+from tests.lab.exposure_model.model import SERVICE_PORTS, Probe
 
 ROUND_S = 0.2
 MESSAGE = struct.Struct("!cII")
 REQUEST, ANSWER, STREAM = b"?", b"!", b">"
+DOWNLOAD_MESSAGES = {"tcp": 2000, "udp": 130}
+"""What a download gets in each round."""
+INITIAL_TTL = 64
 TCP_REPAIR = 19
 SO_ATTACH_FILTER = 26
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -57,6 +60,7 @@ class Flow:
     far_end: tuple | None = None
     is_muted: bool = False
     """The far end does not stream."""
+    is_download: bool = False
     error: str = ""
     sent: list = field(default_factory=list)
     arrivals: dict = field(default_factory=dict)
@@ -94,6 +98,7 @@ class Traffic:
         self._houses = WeakKeyDictionary()
         """By socket. Both houses have the same addresses; clients count as the first."""
         self._leaks = []
+        self._strays = []
         self._numbers = itertools.count()
         self._ports = itertools.cycle(range(10000, 32000))
         self._selector = selectors.DefaultSelector()
@@ -141,6 +146,20 @@ class Traffic:
                 sock.bind((device, ethertype))
                 self._selector.register(sock, selectors.EVENT_READ, self._record_leak)
 
+    def tap_strays(self, pid, device):
+        """Record the packets for the services' ports that a router has forwarded to a host."""
+        for ethertype in (0x0800, 0x86DD):
+            with self.lock, _network_of(pid):
+                sock = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+                sock.bind((device, ethertype))
+                self._selector.register(sock, selectors.EVENT_READ, self._record_stray)
+
+    def take_strays(self):
+        with self.lock:
+            self._serve()
+            strays, self._strays = self._strays, []
+        return strays
+
     def take_leaks(self):
         with self.lock:
             self._serve()
@@ -148,7 +167,7 @@ class Traffic:
             self._leaks = []
         return leaks
 
-    def open(self, probe):
+    def open(self, probe, is_download=False):
         with self.lock:
             in_use = {flow.own_port for flow in self._flows.values()}
             port = next(each for each in self._ports if each not in in_use)
@@ -158,9 +177,12 @@ class Traffic:
             else:
                 sock = owned = self._bind(probe.source, probe.protocol, port)
             flow = Flow(probe, next(self._numbers), port, sock, (probe.destination, probe.port or port), [owned])
+            flow.is_download = is_download
             if probe.protocol == "tcp":
                 sock.connect_ex(flow.destination)
                 self._selector.modify(sock, selectors.EVENT_READ, partial(self._read_stream, flow=flow))
+            if is_download:
+                self._selector.modify(sock, selectors.EVENT_READ, partial(self._read_download, flow=flow))
             self._flows[flow.number] = flow
             return flow
 
@@ -176,7 +198,9 @@ class Traffic:
             assert self._thread.is_alive()
             self._round += 1
             for flow in self._flows.values():
-                if flow.far_end and flow.number % 2 and not flow.is_muted:
+                if flow.far_end and flow.is_download:
+                    self._send(*flow.far_end, bytes(MESSAGE.size * DOWNLOAD_MESSAGES[flow.probe.protocol]))
+                elif flow.far_end and flow.number % 2 and not flow.is_muted:
                     self._send(*flow.far_end, MESSAGE.pack(STREAM, flow.number, self._round))
                 self._send(flow.sock, flow.destination, MESSAGE.pack(REQUEST, flow.number, self._round))
                 flow.sent.append(self._round)
@@ -247,6 +271,16 @@ class Traffic:
             if flow:
                 flow.error = str(error)
 
+    def _read_download(self, sock, flow):
+        try:
+            if not (data := sock.recv(65536)):
+                raise ConnectionError("closed")
+            flow.streamed[self._round] = len(data)
+        except BlockingIOError:
+            raise
+        except OSError:
+            self._discard(sock)
+
     def _read_datagram(self, sock):
         data, peer = sock.recvfrom(99)
         if len(data) == MESSAGE.size:
@@ -269,14 +303,25 @@ class Traffic:
 
     def _record_leak(self, sock):
         packet, (_, _, kind, *_) = sock.recvfrom(128)
-        if kind != socket.PACKET_HOST:  # flooded by the switch
-            return
-        if packet[0] >> 4 == 4:
-            number, source, destination, *ports = struct.unpack_from("!9xB2x4s4sHH", packet)
-        else:
-            number, source, destination, *ports = struct.unpack_from("!6xBx16s16sHH", packet)
-        text = partial(socket.inet_ntop, socket.AF_INET if len(source) == 4 else socket.AF_INET6)
-        protocol = {6: "tcp", 17: "udp"}.get(number, "icmp")
-        if protocol == "icmp":
-            ports = divmod(ports[0], 256)  # type and code
-        self._leaks.append(Leak(text(source), protocol, ports[0], text(destination), ports[1]))
+        if kind == socket.PACKET_HOST:  # and not flooded by the switch
+            self._leaks.append(_parse(packet)[0])
+
+    def _record_stray(self, sock):
+        packet, (_, _, kind, *_) = sock.recvfrom(128)
+        if kind == socket.PACKET_HOST:
+            stray, ttl = _parse(packet)
+            if stray.port in SERVICE_PORTS and ttl < INITIAL_TTL:
+                self._strays.append(stray)
+
+
+def _parse(packet):
+    """Return a packet's addresses and ports, and its TTL."""
+    if packet[0] >> 4 == 4:
+        ttl, number, source, destination, *ports = struct.unpack_from("!8xBB2x4s4sHH", packet)
+    else:
+        number, ttl, source, destination, *ports = struct.unpack_from("!6xBB16s16sHH", packet)
+    text = partial(socket.inet_ntop, socket.AF_INET if len(source) == 4 else socket.AF_INET6)
+    protocol = {6: "tcp", 17: "udp"}.get(number, "icmp")
+    if protocol == "icmp":
+        ports = divmod(ports[0], 256)  # type and code
+    return Leak(text(source), protocol, ports[0], text(destination), ports[1]), ttl
