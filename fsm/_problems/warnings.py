@@ -187,6 +187,18 @@ class WarningKind(Declaration):
         "its LAN is not known: {reason}",
         "correct that, or list the gateway under 'lans' in the EdgeGateway (docs/homes.md)",
     )
+    OPEN_ROUTER = _warning(
+        "routing",
+        "Neighbours route through a host on which bgplb has turned IP forwarding on (docs/firewall.md).",
+        "it routes between all its networks because bgplb turned IP forwarding on, and a neighbour uses that",
+        "on that host, stop it with 'bgplb firewall routing off', or keep it with 'bgplb firewall routing on'",
+    )
+    PRIVATE_NETWORKS_OPEN = _warning(
+        "egress-open",
+        "A gateway's tenants reach the private networks that its `egress.closed` leaves out (docs/egress.md).",
+        "its tenants reach the private networks that egress.closed leaves out",
+        "set egress.open to those that they need, or to [], and restart its agent",
+    )
     FABRIC_BFD = _warning(
         "fabric-bfd",
         "A gateway's BGP session with the fabric's router has no BFD, so egress fails over slowly (docs/egress.md).",

@@ -12,6 +12,7 @@ from dataplane.host._boot_sysctls import boot_sources
 from dataplane.host.sysctl import FORWARDING, forwarding_at_boot
 from dataplane.model import KernelState
 from dataplane.nft.routing_guard import GuardRules, GuardTable, OwnTraffic
+from fsm._problems import WarningKind
 from fsm.records import Precondition
 from fsm.records.host import HostWarning
 from orchestrator.agents.controller import Controller, DesiredState
@@ -179,8 +180,7 @@ class RoutingGuard(Controller):
         return rules, KernelState() if interfaces.is_cluster_node(links) else backstop(subnets, enforced)
 
     def warnings(self) -> list[HostWarning]:
-        fix = "on that host, stop it with 'bgplb firewall routing off', or keep it with 'bgplb firewall routing on'"
-        return [HostWarning("routing", "a neighbour routes through it", fix)] if self._having(Routing.IN_USE) else []
+        return [WarningKind.OPEN_ROUTER.report()] if self._having(Routing.IN_USE) else []
 
 
 def _subnets(host: KernelState, guests: Collection[str]) -> dict[str, set[Subnet]]:

@@ -12,6 +12,7 @@ from dataplane.nft.bfd import source_port_rules
 from dataplane.nft.egress import PORTS, PROBE_ZONE, ComputeEgressRules, GatewayEgressRules, SnatMapping
 from dataplane.probe import _tenant as stand_in
 from fsm._numbers import RulePriority
+from fsm._problems import WarningKind
 from fsm.policy import srv6
 from fsm.records import Attachment, EgressRoute, GatewayEgress
 from fsm.records._egress import InnerClaim
@@ -286,8 +287,7 @@ def port_usage_warning(sync_status: SyncStatus | None) -> str:
 
 
 def closed_warnings(state: EgressState) -> list[HostWarning]:
-    fix = "set egress.open to those that they need, or to [], and restart its agent"
-    return [HostWarning("egress-open", "its tenants reach private networks", fix)] if state.only_listed else []
+    return [WarningKind.PRIVATE_NETWORKS_OPEN.report()] if state.only_listed else []
 
 
 def mtu_warning(config: Egress, actual: KernelState) -> str:
