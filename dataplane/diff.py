@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from dataplane.errors import Conflict
 from dataplane.model import DEFAULT_RULES, Address, KernelState, Link, Route, Rule
+from dataplane.nft._tunnel_match import is_in_group
 
 
 @dataclass(frozen=True)
@@ -20,6 +21,14 @@ class SetLink:
     """Set an interface's MTU, alias and administrative state, and a tunnel's group."""
 
     link: Link
+
+
+@dataclass(frozen=True)
+class SetGroup:
+    """Set a tunnel's group to one with a generation; see `dataplane.nft.generation`."""
+
+    name: str
+    group: int
 
 
 @dataclass(frozen=True)
@@ -94,7 +103,7 @@ class ReplaceNft:
 RouteOp = AddRoute | ReplaceRoute | DeleteRoute | AddRule | DeleteRule
 """The operations that can be batched in one netlink call."""
 
-Op = CreateLink | SetLink | DeleteLink | AddAddress | DeleteAddress | RouteOp | SetSysctl | ReplaceNft
+Op = CreateLink | SetLink | SetGroup | DeleteLink | AddAddress | DeleteAddress | RouteOp | SetSysctl | ReplaceNft
 
 
 def diff(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
@@ -193,7 +202,7 @@ def _link_ops(actual: KernelState, desired: KernelState) -> list[Op]:
 
 
 def _lacks_group(link: Link) -> bool:
-    return link.wanted_group is not None and link.group not in (None, link.wanted_group)
+    return link.wanted_group is not None and link.group is not None and not is_in_group(link.group, link.wanted_group)
 
 
 def _settable(link: Link) -> tuple[int, str, bool]:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from dataplane.nft._allow_sets import set_name
 from dataplane.nft.matches import address, arrives_at, ct_state, from_tunnel, not_hairpin, one_of, port, span, syn
-from dataplane.nft.rules import Json, chain, is_, prefix_of, regular_chains, rules
+from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, regular_chains, rules
 from fsm._numbers import Priority
 from fsm.records._address_lists import ListRef, Lists
 from fsm.records.forwarding import PortMapping, merged
@@ -53,6 +53,31 @@ def allow_list_rules(
         listed += rules(name, [*_hairpin(each, source_nat, interface_prefix, lists), *_drops(each, "saddr", sets)])
         listed += rules(f"{name}_out", _drops(each, "daddr", sets))
     return chains, listed
+
+
+def gateway_list_rules(
+    filters: Sequence[tuple[Sequence[str], Sequence[PortMapping]]], exempt: Sequence[str], sets: Collection[str]
+) -> list[Json]:
+    """Return a gateway's chains and rules that apply the lists of mappings to the packets from some tunnels.
+
+    `filters` pairs the tunnels with one pool's mappings. They check every packet, so that a flow that has slipped in
+    ends. A gateway cannot tell apart the mappings of one port of the pool, so there a client passes if any admits it.
+    """
+    accept: Json = {"accept": None}
+    own_connection = [is_(meta("l4proto"), "tcp"), is_({"ct": {"key": "direction"}}, "reply"), accept]
+    checks = [own_connection, *([is_(address(6 if ":" in x else 4, "saddr"), prefix_of(x)), accept] for x in exempt)]
+    names: list[str] = []
+    listed: list[Json] = []
+    for devices, mappings in (each for each in filters if each[0]):
+        tunnel = is_(meta("iifname"), one_of(sorted(devices)))
+        for each in mappings:
+            names.append(name := f"allow_{len(names)}")
+            refusals = ([*rule[:-1], {"return": None}] for rule in _drops(each, "saddr", sets))
+            listed += rules(name, [*refusals, [accept]])
+            checks.append([tunnel, *_at_pool_address(each, "d"), {"jump": {"target": name}}])
+        checks += ([tunnel, *_at_pool_address(each, "d"), {"drop": None}] for each in mappings)
+    base = chain("allow_lists", "filter", "prerouting", Priority.ALLOW_LISTS)
+    return [base, *regular_chains(*names), *rules("allow_lists", checks), *listed]
 
 
 def _filter_of(mapping: PortMapping) -> object:

@@ -50,6 +50,11 @@ def set_link(link: Link, index: int) -> bytes:
     return wire.message(wire.RTM_NEWLINK, wire.ACK, body)
 
 
+def set_group(index: int, group: int) -> bytes:
+    body = IFINFOMSG.pack(socket.AF_UNSPEC, 0, index, 0, 0) + number(_IFLA_GROUP, group)
+    return wire.message(wire.RTM_NEWLINK, wire.ACK, body)
+
+
 def delete_link(index: int) -> bytes:
     return wire.message(wire.RTM_DELLINK, wire.ACK, IFINFOMSG.pack(socket.AF_UNSPEC, 0, index, 0, 0))
 

@@ -23,6 +23,7 @@ from dataplane.diff import (
     Op,
     ReplaceRoute,
     RouteOp,
+    SetGroup,
     SetLink,
 )
 from dataplane.errors import Conflict, KernelError, KernelRefused, KernelTimeout
@@ -164,6 +165,8 @@ class Netlink:
                 await self._make_link(link)
             case SetLink(link):
                 await self._set_link(link)
+            case SetGroup(name, group):
+                await self._call(op, lambda: link_requests.set_group(self._index(name), group))
             case DeleteLink(name):
                 await self.delete_link(name)
             case _:

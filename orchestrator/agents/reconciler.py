@@ -31,8 +31,8 @@ class Reconciler:
         self._nft_done = False
         """Whether the nft table was already reconciled in this pass."""
         self._ruleset: str | None = None
-        self.before_table: Callable[[], Awaitable[None]] | None = None
-        """Writes the filters in another table without which the nft table must not be written."""
+        self.before_table: list[Callable[[], Awaitable[None]]] = []
+        """Each writes the filters in another table without which the nft table must not be written."""
         self.before_sysctls: Callable[[Collection[str]], Awaitable[None]] | None = None
         """Writes the filters without which these sysctls must not be changed. Raises DataplaneError."""
         self.load_table: Callable[[], Awaitable[bool]] | None = None
@@ -52,8 +52,8 @@ class Reconciler:
             await self._ensure_table(desired.kernel.nft)
 
     async def _ensure_table(self, ruleset: str | None) -> bool:
-        if self.before_table is not None:
-            await self.before_table()
+        for write in self.before_table:
+            await write()
         written = await (self.load_table() if self.load_table else self._kernel.nft.ensure(ruleset))
         self.repairs += bool(written) and ruleset == self._ruleset
         self._ruleset = ruleset

@@ -59,7 +59,7 @@ from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.heartbeat import HeartbeatWriter
 from orchestrator.store.session.lease import LeaseSession
 from orchestrator.store.session.registration import Registration
-from orchestrator.wiring._state_names import BACKEND_DEVICES
+from orchestrator.wiring._state_names import BACKEND_DEVICES, EDGE_FILTERS
 from orchestrator.wiring.agent_socket import agent_socket
 from orchestrator.wiring.duplicates import run_unless_duplicate
 
@@ -293,4 +293,11 @@ async def _drain(pools: "GatewayPoolController", linger_ms: int) -> None:
 
 def state_files(config: AgentConfig) -> tuple[Path, ...]:
     edge, *others = (config.state_dir / name for name in (EDGE_STATE, NODE_STATE, EGRESS_STATE, STORE_STATE))
-    return edge, journal_path(edge), config.state_dir / BACKEND_DEVICES, config.state_dir / routing_state.FILE, *others
+    return (
+        edge,
+        journal_path(edge),
+        config.state_dir / BACKEND_DEVICES,
+        config.state_dir / EDGE_FILTERS,
+        config.state_dir / routing_state.FILE,
+        *others,
+    )

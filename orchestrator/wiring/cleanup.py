@@ -20,7 +20,7 @@ from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.proxies import ensure_proxies
 from fsm._numbers import NETDEV_TABLES, NFT_TABLES, NftTable, RouteTable
-from orchestrator.agents.edge._address_lists import list_files
+from orchestrator.agents.list_store import list_files
 from orchestrator.agents.node import egress_state
 from orchestrator.agents.node._egress_removal import remove_egress
 from orchestrator.agents.node.egress_state import EgressState

@@ -1,6 +1,7 @@
 """Assembles and runs the edge agent."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 
@@ -11,6 +12,7 @@ from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft._list_table import ListTable
 from dataplane.nft.counters import PrefixCounters, edge_counts
 from dataplane.nft.routing_guard import GuardTable
+from dataplane.rtnetlink.lookup import RouteLookup
 from dataplane.wireguard.keys import parking_key
 from fsm._numbers import DeviceGroup
 from fsm.records import AgentRecord
@@ -25,6 +27,7 @@ from orchestrator.agents.edge._state_views import probe_sources
 from orchestrator.agents.edge.backup_schedule import BackupSchedule
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.journal import EdgeJournal, journal_path
+from orchestrator.agents.edge.list_generation import ListGeneration
 from orchestrator.agents.edge.owner_notices import OwnerNotices
 from orchestrator.agents.edge.port_mappings import PortMappings
 from orchestrator.agents.edge.service_probes import ServiceProbes
@@ -97,7 +100,8 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     )
     guard, lines = _client_guard(pools), TunnelLines(pools, wall_ms)
     mappings.enforces_limits = lambda pool, stated: guard.enforces(pool, stated)
-    runtime.controllers = (pools, OwnerNotices(config, pools), guard, mappings, lists, path_controller)
+    runtime.controllers = (pools, OwnerNotices(config, pools), guard, _list_generation(config, pools))
+    runtime.controllers += (mappings, lists, path_controller)
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
     runtime.controllers += (ClosedPrefixes(pools), *_edge_telemetry(config, pools, lines), EdgeSnapshots(config, pools))
     routing = RoutingGuard(runtime, config, GuardTable(), wall_ms)
@@ -136,6 +140,19 @@ async def edge_main(config: EdgeAgentConfig) -> int:
 def _prefixes(controller: EdgePoolController) -> Iterator[tuple[str, Sequence[str]]]:
     accepted = {name: each for name, each in controller.state.fence.pools.items() if not each.command.shard}
     return ((name, entry.command.prefixes) for name, entry in accepted.items() if not entry.command.deleted)
+
+
+def _list_generation(config: EdgeAgentConfig, pools: EdgePoolController) -> ListGeneration:
+    def mappings() -> list[PortMapping]:
+        commands = (each.command for _, each in sorted(pools.state.fence.pools.items()) if each.command.port_mappings)
+        return [mapping for each in commands if not (each.shard or each.deleted) for mapping in each.port_mappings]
+
+    def groups() -> dict[str, int]:
+        devices = {link.device for link in pools.tunnels.links.values()}
+        with closing(RouteLookup()) as lookup:
+            return {x.name: x.group for x in lookup.read_links().values() if x.name in devices and x.group is not None}
+
+    return ListGeneration(pools.runtime, config.wireguard.interface_prefix, mappings, groups)
 
 
 def _client_guard(controller: EdgePoolController) -> ClientGuard:

@@ -16,6 +16,7 @@ from dataplane.host.traffic import traffic
 from dataplane.nft import silence
 from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft._limits import ConnectionLimits
+from dataplane.nft._list_table import ListTable
 from dataplane.nft.counters import PrefixCounters, gateway_counts
 from dataplane.nft.routing_guard import GuardTable
 from dataplane.probe._beacons import Beacons
@@ -41,6 +42,7 @@ from orchestrator.agents._clients.controller import ClientGuard
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge._state_views import probe_sources
 from orchestrator.agents.edge.state import probe_source
+from orchestrator.agents.list_store import ListStore
 from orchestrator.agents.metrics import CountingLog
 from orchestrator.agents.node._backend_devices import BackendDevices, Gateway
 from orchestrator.agents.node._backend_names import BackendNames
@@ -58,6 +60,7 @@ from orchestrator.agents.node.cluster import ClusterChecks
 from orchestrator.agents.node.conntrack_sync import ConntrackSyncController, translation_log_config
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.drill import Drill
+from orchestrator.agents.node.edge_filters import EdgeFilters, SavedFilters
 from orchestrator.agents.node.edge_views import EdgeViews
 from orchestrator.agents.node.egress import TenantEgress
 from orchestrator.agents.node.egress_reload import AttachmentReloader
@@ -79,6 +82,7 @@ from orchestrator.agents.node.tunnel_filter import GatewayTunnelFilter
 from orchestrator.agents.path import layout
 from orchestrator.agents.path.controller import PathController
 from orchestrator.agents.path.inspector import Inspector
+from orchestrator.agents.persistence import PersistedState
 from orchestrator.agents.routing_guard import RoutingGuard
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.telemetry.meter import Meter
@@ -100,7 +104,7 @@ from orchestrator.migrations.releases import NODE_CAPABILITIES
 from orchestrator.store.connect import certificate_expiry_ms, open_store
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Store
-from orchestrator.wiring._state_names import BACKEND_DEVICES
+from orchestrator.wiring._state_names import BACKEND_DEVICES, EDGE_FILTERS
 from orchestrator.wiring.agents import (
     EGRESS_STATE,
     acquire_host,
@@ -138,12 +142,18 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     certificate = TlsIdentity(read_private_key(config.wireguard.private_key_file)).certificate
     sync = session_sync(config, certificate)
     standby = StandbyQuery(runtime, new_id())
-    runtime.controllers = (pools, *_extra_controllers(config, runtime, pools, parts.bird, sync, log), standby)
+    filters = _edge_filters(config, pools, log)
+    runtime.controllers = (pools, filters, *_extra_controllers(config, runtime, pools, parts.bird, sync, log), standby)
     runtime.controllers += (ClusterChecks(runtime, KubeProxy(), PodProbe(clock), pools.report),)
     runtime.controllers += (_gateway_telemetry(config, pools), OneWayTunnels(runtime, pools.tunnels, parts.bird))
     runtime.controllers += (
         EdgeViews(
-            clock, pools.tunnels, pools.report, runtime.pace, lambda: pools.reports.down_services(pools.state.pools)
+            clock,
+            pools.tunnels,
+            pools.report,
+            runtime.pace,
+            lambda: pools.reports.down_services(pools.state.pools),
+            filters,
         ),
     )
     runtime.controllers += (LanWitness(config.lan, pools, LanSurroundings(), Beacons, new_id()),)
@@ -187,6 +197,24 @@ def _gateway_telemetry(config: NodeAgentConfig, pools: GatewayPoolController) ->
     counts = gateway_counts(config.wireguard.interface_prefix, DeviceGroup.TUNNELS)
     meter = Meter(PrefixCounters(counts), pools.runtime.clock)
     return TrafficCounters(pools.runtime, meter, lambda: ((n, p.prefixes) for n, p in pools.pools().items()))
+
+
+def _edge_filters(config: NodeAgentConfig, pools: GatewayPoolController, log: CountingLog) -> EdgeFilters:
+    runtime, path = pools.runtime, config.state_dir / EDGE_FILTERS
+    state = saved_state(log, partial(load, path, SavedFilters), SavedFilters(), path)
+
+    def edge_addresses() -> set[str]:
+        tunnels = pools.state.base.tunnels
+        return probe_sources(tunnels).union(x for each in tunnels for x in (each.edge_ipv4, each.edge_ipv6) if x)
+
+    return EdgeFilters(
+        runtime,
+        PersistedState(state, partial(save, path), runtime.problems),
+        ListStore(config.state_dir, log),
+        ListTable(),
+        lambda: {tunnel.name: device for device, tunnel in pools.tunnels.by_device().items()},
+        edge_addresses,
+    )
 
 
 def _client_guard(config: NodeAgentConfig, pools: GatewayPoolController) -> ClientGuard:

@@ -16,6 +16,7 @@ from fsm.keys import DesiredKey
 from fsm.records._address_lists import LIST_TYPE, ListRef
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
+from orchestrator.agents import list_store
 from orchestrator.agents._rules.isolation import RETRY_S
 from orchestrator.agents.controller import DesiredState
 from orchestrator.agents.edge import _address_lists
@@ -68,6 +69,7 @@ class Edge:
         self.nft = AsyncMock()
         self.reconciler = Reconciler(SimpleNamespace(nft=self.nft), asyncio.Lock(), lambda: self.desired, Mock())
         self.problems, self.clock = Problems(Mock()), SimpleNamespace(now=lambda: self.now)
+        self.log = Mock()
         self.runtime, self.state, self.command_queue = self, self, SimpleNamespace(pending={})
         config = SimpleNamespace(state_dir=folder, wireguard=SimpleNamespace(interface_prefix="bgplb-"))
         self.lists = _address_lists.AddressLists(config, self, self.table)
@@ -99,8 +101,8 @@ class Edge:
 def edge(tmp_path, monkeypatch):
     pools = SimpleNamespace(commands=lambda state: {"web": SimpleNamespace(port_mappings=state.stated)})
     monkeypatch.setattr(_address_lists, "edge_state", pools)
-    monkeypatch.setattr(_address_lists, "DISK_TIMEOUT_S", 3600)
-    monkeypatch.setattr(_address_lists.AddressLists, "_save", lambda *_: None)
+    monkeypatch.setattr(list_store, "DISK_TIMEOUT_S", 3600)
+    monkeypatch.setattr(list_store.ListStore, "_save", lambda *_: None)
     return Edge(tmp_path)
 
 
@@ -213,7 +215,7 @@ async def test_the_main_table_is_removed_only_by_an_agent_that_knows_its_state(e
 
 
 async def test_a_list_is_verified_once_and_a_pass_writes_the_main_table_once(edge, monkeypatch):
-    monkeypatch.setattr(edge.lists, "_unpack", unpack := AsyncMock(return_value=FOES))
+    monkeypatch.setattr(edge.lists._store, "unpack", unpack := AsyncMock(return_value=FOES))
     edge.reconciler.read, edge.reconciler._kernel = AsyncMock(return_value=KernelState()), AsyncMock(nft=edge.nft)
     edge.reconciler._kernel.sysctls.read = dict
     for _ in range(2):

@@ -102,6 +102,22 @@ def test_a_set_follows_its_list_after_it_is_emptied_or_restored(lab):
     assert served(lab) == [OPEN]
 
 
+def test_a_rule_set_from_before_a_ban_serves_nobody_until_it_is_repaired(lab):
+    """The agent is stopped, so that the moment before the repair lasts."""
+    ban(lab)
+    until_equal(lambda: listing(lab, EDGE).count("oifgroup !="), 2)
+    before_ban = listing(lab, EDGE)
+    ban(lab, CLIENT)
+    lab.command(EDGE, {"cmd": "kill", "name": agent_of(lab, EDGE), "hold": True})
+    load(lab, EDGE, f"flush ruleset\n{before_ban}")
+    assert served(lab) == []
+    load(lab, EDGE, "flush ruleset\n" + re.sub(r"(?m)^.*(oifgroup !=|meta mark set).*$", "", before_ban))
+    assert served(lab) == [OPEN], "a copy without the check gets no reply past the leak guard"
+    lab.command(EDGE, {"cmd": "start", "name": agent_of(lab, EDGE)})
+    lab.wait_until_ok()
+    assert served(lab) == [OPEN]
+
+
 def test_refused_statistics_stop_no_port(lab):
     """kubernetes/kubernetes#142068: one missing module for counters failed every sync, while the proxy was healthy."""
     expose(lab, f"{BANNED}/tcp --limit none")

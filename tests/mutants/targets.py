@@ -58,6 +58,7 @@ GROUPS = {
         (
             "tests/contract/kernel/test_allow_list_packets.py",
             "tests/contract/kernel/test_long_lists.py",
+            "tests/contract/kernel/test_edge_filters.py",
             "tests/dataplane/test_edge_flows.py",
         ),
     ),

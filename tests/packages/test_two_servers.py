@@ -1,9 +1,13 @@
 """Two servers from the packages: each is lost in turn, and the second continues alone. The tests run in order."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
 import pytest
 
 from orchestrator.client.errors import ExitCode
-from tests.packages.home_site import GATEWAYS, SERVER
+from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, SERVICE
 from tests.packages.quick_start import PRINTED_JOIN
 from tests.packages.several_servers import SECOND, SeveralServers
 
@@ -44,6 +48,42 @@ def test_either_server_fails_over_while_the_other_is_gone(site, lost, other):
         site.power_on(name)
     site.wait_healthy()
     site.wait_served(lost, other)
+
+
+def test_a_ban_holds_when_a_server_returns_without_etcd_and_ends_at_gateways_without_etcd(site):
+    """Port 443 is the control: its list changes too, but has other clients."""
+
+    def is_served(port):
+        with suppress(OSError), site.connect(SECOND, port, 1) as connection:
+            return bool(connection.sendall(b"x") or connection.recv(99))
+        return False
+
+    def has_filters():
+        return ["bgplb_lists" in site[name].run("nft", "list", "tables") for name in GATEWAYS]
+
+    site.tell_sources(8022)
+    site.enter(SERVER, f"bgplb expose 8022/tcp --to {SERVICE}; bgplb expose 443/tcp --deny 192.0.2.1")
+    site.wait(lambda: is_served(8022), "the port")
+    assert has_filters() == [False, False]
+    site.power_off(SECOND)
+    site.enter(SERVER, f"echo {CLIENT} | bgplb expose 8022/tcp --deny-file -; bgplb expose 443/tcp --deny 192.0.2.2")
+    site.wait(lambda: all(has_filters()), "the gateways' filters")
+    site.enter(SERVER, "systemctl stop bgplb-etcd")
+    with ThreadPoolExecutor() as threads:
+        back = threads.submit(lambda: (site.power_on(SECOND), site.wait_served(SECOND), time.sleep(3)))
+        answers = [is_served(8022) or time.sleep(0.05) for _ in iter(back.done, True)]
+    print(f"{sum(map(bool, answers))} of {len(answers)} banned connections were served; {back.result()}")
+    assert answers and not any(answers)
+    assert "8022" in site[SECOND].run("nft", "list", "table", "inet", "bgplb"), "it serves from its saved state"
+
+    cut = "table inet cut { chain out { type filter hook output priority 0; tcp dport 2379 drop; }; }"
+    site.in_parallel(lambda host: host.run("nft", cut), GATEWAYS)
+    site.enter(SERVER, "systemctl start bgplb-etcd; bgplb expose 8022/tcp --deny-file none --wait 0")
+    print(f"served after {site.wait(lambda: is_served(8022), 'the end of the ban'):.1f} s")
+    site.wait(lambda: not any(has_filters()), "the filters to end")
+    site.in_parallel(lambda host: host.run("nft", "delete table inet cut"), GATEWAYS)
+    site.wait_healthy()
+    site.enter(SERVER, "bgplb expose remove 8022/tcp; bgplb expose 443/tcp --deny none")
 
 
 def test_the_second_server_continues_from_its_copy(site):

@@ -347,6 +347,8 @@ class PortMappings(Controller):
         guarded = [*(each.source for each in source_nat), *spread_pools(self._controller.state.fence)]
         # Pools with only TCP ports are spared the cost of the marks: no client accepts a segment from their address.
         guarded += (str(ip_network(each.pool)) for each in self._two_way)
+        # A reloaded rule set that does not know of a list may also lack the check of its generation. It lacks the mark.
+        guarded += (str(ip_network(each.to)) for each in self._active if each.is_filtered)
         self._guards_ipv4 = any(":" not in prefix for prefix in guarded) and self._can_guard_ipv4()
         has_ipv6 = any(":" in address for address in self._host.tunnel_addresses)
         prefixes = [prefix for prefix in guarded if (has_ipv6 if ":" in prefix else self._guards_ipv4)]

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 
 from dataplane.edge_views import INTERVAL_S, ViewChannel
@@ -9,6 +10,7 @@ from fsm.health.servers import Witness
 from fsm.ports import Clock
 from fsm.records.reports import EdgeView
 from orchestrator.agents.controller import Controller
+from orchestrator.agents.node.edge_filters import EdgeFilters
 from orchestrator.agents.node.tunnels import POLL_INTERVAL_S, Tunnels
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.idle import Pace
@@ -30,8 +32,9 @@ class EdgeViews(Controller):
         on_change: Callable[[], None],
         pace: Pace | None = None,
         down_services: Callable[[], Iterable[str]] = tuple,
+        filters: EdgeFilters | None = None,
     ) -> None:
-        self._down_services = down_services
+        self._down_services, self._filters = down_services, filters
         self._clock, self._tunnels, self._on_change = clock, tunnels, on_change
         self._witness = Witness()
         self._view: EdgeView | None = None
@@ -56,12 +59,21 @@ class EdgeViews(Controller):
 
     def _send(self) -> None:
         tunnels = self._tunnels.by_device() if self._view else {}
-        wanted = {(device, tunnel.gateway_ipv4, tunnel.edge_ipv4) for device, tunnel in tunnels.items()}
-        for ends in self._channels.keys() - wanted:
+        wanted = {(device, x.gateway_ipv4, x.edge_ipv4): x.name for device, x in tunnels.items()}
+        for ends in self._channels.keys() - wanted.keys():
             self._channels.pop(ends).close()
         view = self._view and replace(self._view, down_services=tuple(islice(self._down_services(), _MAX_SERVICES)))
-        for ends in wanted:
-            self._channels.setdefault(ends, ViewChannel(*ends)).send(view)
+        for ends, edge in wanted.items():
+            channel = self._channels.setdefault(
+                ends, ViewChannel(*ends, None, partial(self._on_filters_ended, ends[0]))
+            )
+            channel.send(view)
+            if self._filters is not None and self._filters.doubts(edge):
+                channel.ask_about_filters()
+
+    def _on_filters_ended(self, device: str) -> None:
+        if self._filters is not None and (tunnel := self._tunnels.by_device().get(device)):
+            self._filters.release(tunnel.name)
 
     def report_sections(self) -> Sequence[object]:
         return (self._view,) if self._view else ()

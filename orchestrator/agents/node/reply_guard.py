@@ -83,7 +83,7 @@ class ReplyGuard(Controller):
         self._desired = DesiredState()
 
     async def setup(self) -> None:
-        self._runtime.reconciler.before_table = self._ensure_clients
+        self._runtime.reconciler.before_table.append(self._ensure_clients)
         with self._runtime.problems.capture("reply guard"):
             self._services = set(_guarded_by((await self._runtime.kernel.netlink.read(())).rules))
             self._compute()

@@ -74,6 +74,8 @@ class Evidence:
         now_s, reports = self._clock.now(), {}
         if cache is not None:
             self.layout = self.read_layout(cache)
+            for (gateway, _), channel in self._channels.items():
+                channel.answer_about_filters(partial(self._has_no_filter, cache, gateway))
             fresh = (agent for agent in cache.reports if cache.liveness(*agent, now_s).heartbeat == Heartbeat.FRESH)
             reports = {agent: cache.reports[agent] for agent in fresh}
         own = {name: each for (_, name), each in reports.items() if isinstance(each, EdgeReport)}
@@ -85,6 +87,11 @@ class Evidence:
             witnesses = {name: views[name] for name in self.layout.gateways[server.group] if name in views}
             reached[server.name] = is_reached(server.name, {"": direct} if direct else witnesses, own.get(server.name))
         return reached
+
+    def _has_no_filter(self, cache: StoreCache, gateway: str) -> bool:
+        """Whether the gateway need not enforce any list in place of this server's edge."""
+        edge = self._local_edge().name
+        return not any(key.agent == gateway and edge in each.edges for key, each in cache.gateway_filters.items())
 
     def read_layout(self, cache: StoreCache) -> Layout:
         groups = [group for _, group in sorted(cache.groups().items())]

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
 from functools import partial
 
 from dataplane.nft import (
@@ -22,15 +23,16 @@ from dataplane.nft._client_limits import ClientLimits, budget_rules, limit_rules
 from dataplane.nft._list_table import ListTable
 from dataplane.nft._owned import OwnedTable
 from dataplane.nft._path_table import for_edge, for_gateway
-from dataplane.nft.allow_lists import allow_list_rules
+from dataplane.nft.allow_lists import allow_list_rules, gateway_list_rules
 from dataplane.nft.bfd import source_port_rules
+from dataplane.nft.generation import generation_rules, tunnel_group
 from dataplane.nft.outbound import OutboundPool, outbound_rules
 from dataplane.nft.pod_hold import Hold, hold_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.reply_guard import reply_guard_rules
 from dataplane.nft.return_routes import return_route_rules, waiting_rules
 from dataplane.nft.routing_guard import GuardRules, OwnTraffic
-from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel
+from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, ruleset_of
 from dataplane.nft.service_check import with_checks
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.spread import spread_rules
@@ -73,6 +75,9 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     requested = MappingRules(mappings, PREFIX, (), (), (), (), {}, with_filters=True)
     yield requested.render(set(requested.requests()))
     yield forwarding.marking_rules(prefixes)
+    yield generation_rules([replace(mappings[0], to=each) for each in hosts], PREFIX, [tunnel_group(mappings)])
+    stand_in = gateway_list_rules([(TUNNELS, mappings)], hosts, ())
+    yield ruleset_of((x for x in stand_in if "chain" in x), (x for x in stand_in if "rule" in x))
     yield spread_rules(dict.fromkeys(prefixes, 3), MASK, TUNNELS)
     yield forwarding.forward_rules(forwards, nat_ports={forwards[0]: range(1024, 32768)})
     yield forwarding.forward_rules(forwards, local=forwards)

@@ -18,8 +18,9 @@ from fsm.records._address_lists import ListRef, Ranges
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 from orchestrator.agents.controller import DesiredState
-from orchestrator.agents.edge._address_lists import AddressLists, list_files
+from orchestrator.agents.edge._address_lists import AddressLists
 from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.list_store import list_files
 from orchestrator.agents.problems import Problems
 from orchestrator.intent._list_files import parse_ranges
 from orchestrator.store.port import Change
@@ -45,7 +46,7 @@ class Agent:
         self.edge = edge
         self.at = at
         self.config = SimpleNamespace(state_dir=folder, wireguard=SimpleNamespace(interface_prefix="t"))
-        self.runtime = SimpleNamespace(reconciler=SimpleNamespace(), log=lambda *_, **__: None)
+        self.runtime = SimpleNamespace(reconciler=SimpleNamespace(before_table=[]), log=lambda *_, **__: None)
         self.runtime.problems = Problems(self.runtime.log)
         self.command_queue = SimpleNamespace(pending={})
         self.desired_state = DesiredState
@@ -64,7 +65,7 @@ class Agent:
         command = EdgePool((), "gw-a", 1, port_mappings=mappings)
         self.state = EdgeState("key", fence=FenceState({"web": AcceptedCommand(command, 1)}))
         await self.lists.stage(mappings, hairpin)
-        await self.runtime.reconciler.before_table()
+        await self.runtime.reconciler.before_table[-1]()
         if installs:
             await self.lists.commit()
         await self.lists.after_apply()
@@ -137,7 +138,7 @@ async def test_only_damage_causes_a_write_and_an_allow_list_is_closed_until_its_
     await agent.reconcile(mapping)
     assert agent.table.writes == writes
     edge.run("nft", damage.format(*await agent.table.sets()))
-    await agent.runtime.reconciler.before_table()
+    await agent.runtime.reconciler.before_table[-1]()
     assert "stranger" not in agent.served()
     await agent.reconcile(mapping)
     assert agent.served() == ["friend"]
@@ -148,7 +149,7 @@ async def test_a_denied_client_stays_out_until_the_list_is_loaded_again(agent, e
     mapping = replace(agent.ssh, deny_lists=refs(BOGONS))
     await agent.reconcile(mapping)
     edge.run("nft", damage.format(*await agent.table.sets()))
-    await agent.runtime.reconciler.before_table()
+    await agent.runtime.reconciler.before_table[-1]()
     assert "stranger" not in agent.served()
     assert edge.send("wan", at.stranger, at.public, tcp(80))
     await agent.reconcile(mapping)

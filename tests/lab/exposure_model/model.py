@@ -86,6 +86,8 @@ class Exposure:
     allowed: frozenset | None = None
     denied: frozenset = frozenset()
     deny_files: frozenset = frozenset()
+    has_chosen: bool = False
+    """Whether a command has given it `--allow` or `--allow-file`."""
     limit: int = 0
     place: Place = ANYWHERE
     backup: str = ""
@@ -207,6 +209,8 @@ def _changed(exposure, command):
         fields.update(host=host, to_port=port or exposure.ports.first)
     if command.keep_client_address is not None:
         fields["keeps_address"] = command.keep_client_address
+    if command.allow or command.allow_file:
+        fields["has_chosen"] = True
     if command.allow:
         fields["allowed"] = None if command.allow == "any" else clients_in(command.allow.split(","), version)
     if command.allow_file:
@@ -312,6 +316,29 @@ class Model:
             inherited = (exposures[x].place for x in neighbours if exposures[x].place != ANYWHERE)
             place = place_of(command) or next(inherited, ANYWHERE)
             exposures |= {x: replace(exposures[x], place=place) for x in neighbours}
+        return replace(self, exposures=exposures)
+
+    def sharing_lists(self, mappings):
+        """Return the model with the lists that ports have got from others, according to the list's `mappings`.
+
+        The packets then show whether those hold, and `is_bypassed` whether they suffice.
+        """
+
+        def files(refs):
+            return frozenset(x for x in LIST_FILES for ref in refs if x == f"/run/{ref['name'].rpartition('-')[0]}.txt")
+
+        exposures = dict(self.exposures)
+        for ports in mappings.keys() & exposures.keys():
+            if any(each.protocol == ports.protocol and each != ports for each in exposures):
+                mapping, exposure = mappings[ports], exposures[ports]
+                allowed = [
+                    *mapping["sources"],
+                    *(x for each in files(mapping["allow_lists"]) for x in LIST_FILES[each]),
+                ]
+                if not exposure.has_chosen:
+                    exposure = replace(exposure, allowed=clients_in(allowed, ports.version) if allowed else None)
+                denied = clients_in(mapping["deny"], ports.version)
+                exposures[ports] = replace(exposure, denied=denied, deny_files=files(mapping["deny_lists"]))
         return replace(self, exposures=exposures)
 
     def selected(self, command, placements):
@@ -450,12 +477,12 @@ class Model:
         return Delivery(tuple(each.ports for each in exposures), probe.destination, 0, sources)
 
     def is_bypassed(self, exposure):
-        """Return whether a client that is not on the allow-list reaches the same public port or service anyway."""
-        if exposure.allowed is None:
+        """Return whether a client that is not on the allow-list reaches the same public port or service unasked."""
+        if exposure.allowed is None or not exposure.has_chosen:
             return False
         for other in self.exposures.values():
             ports = other.ports
-            if self.exposure_at(ports.public, ports.protocol, ports.first) is not other:
+            if other.has_chosen or self.exposure_at(ports.public, ports.protocol, ports.first) is not other:
                 continue
             same_port = (ports.public, ports.text) == (exposure.ports.public, exposure.ports.text)
             same_house = self.allowed_houses(ports) & self.allowed_houses(exposure.ports)

@@ -172,8 +172,9 @@ class Player:
                 self._report("output", ["the command was refused, but has changed the manifests"])
             return
         if command.verb == "add":
-            pools = {_ports_of(row): row["pool"] for row in self.site.listing()["exposures"]}
-            new = new.sharing_places(command, selected, pools)
+            rows = {_ports_of(row): row for row in self.site.listing()["exposures"]}
+            new = new.sharing_places(command, selected, {ports: row["pool"] for ports, row in rows.items()})
+            new = new.sharing_lists({ports: row["mapping"] for ports, row in rows.items()})
             unclear = (ports.text for ports, each in new.exposures.items() if new.is_unclear(each))
             self._report("house", (f"{each} was accepted, although either house may be meant" for each in unclear))
         self.state = State(new, placements)
@@ -224,11 +225,6 @@ class Player:
             self.site.run_script(host)
 
     def _false_claims(self, command, selected, done):
-        model = self.state.model
-        for ports in selected:
-            is_bypassed = model.is_bypassed(model.exposures[ports])
-            if is_bypassed and "open to" not in done.stderr:
-                yield f"others reach {ports.text} despite its allow-list, without a warning: {done.stdout}"
         if command.share_pool or command.spread or command.keep_connections is not None:
             rows = [row for row in self.site.listing()["exposures"] if _ports_of(row) in selected]
             if command.share_pool and len({row["pool"] for row in rows}) > 1:
@@ -262,7 +258,10 @@ class Player:
                 yield from self._wrong_row(key, row, placements[key].owners, row["pool"] in lacking)
         self.state = State(model, placements)
         is_degraded = model.powered_off or lacking or self._warns_of_older_flows(status["verdict"]["reasons"])
-        if status["verdict"]["word"] not in self._verdicts(is_degraded):
+        is_reported = any(each["kind"] == "second-port" for each in status.get("warnings", ()))
+        if not is_reported and (around := [x.ports.text for x in model.exposures.values() if model.is_bypassed(x)]):
+            yield f"others reach {around} despite the allow-list, and the status does not say so"
+        if status["verdict"]["word"] not in self._verdicts(is_degraded or is_reported):
             yield f"the status is {status['verdict']['word']}: {status['verdict']['reasons']}"
         if {each["name"] for each in status["gateways"] if each.get("backup")} != model.backup_gateways:
             yield f"the status does not show the backup gateways {set(model.backup_gateways)}"

@@ -1,0 +1,40 @@
+"""Makes a copy of an edge's rule set useless once the lists have changed. No I/O.
+
+`nft -f` may bring back any earlier rule set, and nothing in nftables outlasts that. The tunnels' interface group does.
+Its high bits therefore hold a hash of the lists, their *generation*, and a rule set admits new connections to its
+mapped ports only while the tunnels have one that it knows. The plain group means that there are no lists.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+
+from dataplane.nft._tunnel_match import GROUP_BITS
+from dataplane.nft.matches import address, one_of
+from dataplane.nft.rules import chain, is_, meta, rules, ruleset_of
+from fsm._numbers import DeviceGroup, Snat
+from fsm.overlap import span
+from fsm.records.forwarding import PortMapping, digest
+
+_GENERATIONS = (1 << (31 - GROUP_BITS)) - 1
+"""The highest bit stays clear, because `ip` prints a group as a signed number."""
+
+
+def tunnel_group(mappings: Iterable[PortMapping]) -> int:
+    """Return the interface group that stands for the lists of these mappings."""
+    if not (filtered := tuple(each for each in mappings if each.is_filtered)):
+        return DeviceGroup.TUNNELS
+    return (int(digest(filtered), 16) % _GENERATIONS + 1) << GROUP_BITS | DeviceGroup.TUNNELS
+
+
+def generation_rules(mappings: Sequence[PortMapping], interface_prefix: str, groups: Collection[int]) -> str | None:
+    """Render the rules that drop new connections to `mappings` unless the tunnel has one of `groups`, or the plain one.
+
+    They are in a NAT chain, which only a connection's first packet passes.
+    """
+    others = [is_(meta("oifgroup"), each, "!=") for each in sorted({DeviceGroup.TUNNELS, *groups})]
+    tunnel = is_(meta("oifname"), f"{interface_prefix}*")
+    listed = []
+    for version in (4, 6):
+        if targets := sorted({each.to for each in mappings if each.version == version}, key=span):
+            listed.append([tunnel, *others, is_(address(version, "daddr"), one_of(list(targets))), {"drop": None}])
+    base = chain("generation", "nat", "postrouting", Snat.GENERATION)
+    return ruleset_of([base], rules("generation", listed)) if listed else None
