@@ -152,7 +152,7 @@ class RoutedSite(ExitStack):
         agent.tunnels = Mock(by_device=lambda: tunnels, avoided=lambda: self.avoided)
         agent.uplink = lambda: SimpleNamespace(table=TABLE, tunnels=list(tunnels))
         clock = Mock(now=lambda: self.now_s, sleep=lambda _: asyncio.sleep(0.05))
-        agent.runtime = Mock(reconciler=AsyncMock(), clock=clock, problems=Mock(capture=nullcontext))
+        agent.runtime = Mock(reconciler=AsyncMock(before_table=[]), clock=clock, problems=Mock(capture=nullcontext))
         monkeypatch.setattr(_script_checks, "_PROBE", replace(_script_checks._PROBE, name=self.probe))
         to_thread = asyncio.to_thread
 
