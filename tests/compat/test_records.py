@@ -16,7 +16,7 @@ from fsm.records._sources import SourcesReport
 from fsm.records._usage import UsageReport
 from fsm.records.host import HostWarning
 from orchestrator._build import Build, read_build
-from orchestrator.agents.edge._address_lists import list_files
+from orchestrator.agents.list_store import list_files
 from orchestrator.intent.folder import read_folder
 from orchestrator.kube.enrolment import _report, _secrets
 from orchestrator.notify.servers import settings
