@@ -10,6 +10,7 @@ from birdctl.commands import Bird
 from dataplane.host.programs import run
 from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft._list_table import ListTable
+from dataplane.nft.arrivals import Arrivals
 from dataplane.nft.counters import PrefixCounters, edge_counts
 from dataplane.nft.routing_guard import GuardTable
 from dataplane.rtnetlink.lookup import RouteLookup
@@ -28,6 +29,7 @@ from orchestrator.agents.edge.backup_schedule import BackupSchedule
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.journal import EdgeJournal, journal_path
 from orchestrator.agents.edge.list_generation import ListGeneration
+from orchestrator.agents.edge.outside_check import OutsideCheck
 from orchestrator.agents.edge.owner_notices import OwnerNotices
 from orchestrator.agents.edge.port_mappings import PortMappings
 from orchestrator.agents.edge.service_probes import ServiceProbes
@@ -105,7 +107,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
     runtime.controllers += (ClosedPrefixes(pools), *_edge_telemetry(config, pools, lines), EdgeSnapshots(config, pools))
     routing = RoutingGuard(runtime, config, GuardTable(), wall_ms)
-    runtime.controllers += (lines, routing)
+    runtime.controllers += (lines, routing, _outside_check(config, pools, mappings, path_controller))
     backups = BackupSchedule(config.etcd, clock, partial(run, "systemctl", "start", "--no-block"))
     runtime.controllers += (backups,)
     runtime.is_vital = lambda controller: controller is pools
@@ -169,6 +171,12 @@ def _client_guard(controller: EdgePoolController) -> ClientGuard:
         mappings=mappings,
         exempt=lambda: probe_sources(controller.state.base.tunnels),
     )
+
+
+def _outside_check(
+    config: EdgeAgentConfig, pools: EdgePoolController, mappings: PortMappings, path: Controller
+) -> Controller:
+    return OutsideCheck(pools, config.wireguard.interface_prefix, mappings.public_side, path.faults, Arrivals())
 
 
 def _edge_telemetry(

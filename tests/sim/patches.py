@@ -165,6 +165,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "GatewayPoolController"): SimGatewayController,
     (agents, "PathController"): lambda *_parts: Controller(),  # the simulated kernels have no foreign rules
     (agents, "PortMappings"): lambda *_parts: Controller(),  # nor sockets or neighbour tables
+    (agents, "_outside_check"): lambda *_parts: Controller(),  # and so no public ports
     (agents, "OutsideProbes"): lambda *_parts: Controller(),
     (agents, "TrafficCounters"): lambda *_parts: Controller(),  # nor packet counters
     (agents, "OneWayTunnels"): lambda *_parts: Controller(),  # nor NAT entries
