@@ -18,6 +18,7 @@ from fsm.records._lans import Lan
 from fsm.records.forwarding import Forward, digest
 from orchestrator.agents.node import _backends
 from orchestrator.agents.node.application_checks import KnownProtocols
+from orchestrator.agents.node.application_state import DAY_S, REFUSED_PAUSE_S, ApplicationState
 from orchestrator.agents.node.client_evidence import ClientEvidence, Unanswered
 from orchestrator.agents.node.service_checks import CheckContext, ForwardCheck, ServiceChecks
 from orchestrator.agents.node.state import NodeState
@@ -217,6 +218,27 @@ async def test_requests_that_a_log_filter_may_count_are_rare(answer, requests):
     async with running(forward_to(80), Backend(answer)) as gw:
         await gw.after(900)
         assert sum(each.request for each in gw.questions) == requests
+
+
+@pytest.mark.parametrize("change", ["an answer", "a restart"])
+def test_a_server_that_counts_refused_requests_for_ever_gets_six_in_eight_months(change):
+    state = ApplicationState(80, 80, None)
+
+    def requests(answer, times):
+        sent = 0
+        for now_s in times:
+            question = state.question("192.168.1.20", now_s)
+            state.on_answer(question, answer if question.request else ENDED, 0, now_s, has_say=True)
+            sent += question.request
+        return sent
+
+    assert requests(http(401), range(0, int(243 * DAY_S), int(REFUSED_PAUSE_S))) == 6
+    later_s = 3000 * DAY_S
+    if change == "a restart":
+        state.on_port_closed()
+    else:
+        assert requests(http(200), [later_s]) == 1
+    assert requests(http(401), [later_s + 1, later_s + 2, later_s + 1 + REFUSED_PAUSE_S]) == 2
 
 
 async def test_questions_take_the_place_of_handshakes_and_a_standby_asks_less():

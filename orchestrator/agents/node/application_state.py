@@ -30,6 +30,8 @@ _REFUSALS = {
     **dict.fromkeys((401, 403, 407, 421, 429), REFUSED_PAUSE_S),
 }
 """The time without a request after a status that log filters count. Django mails its administrators about a 400."""
+REFUSAL_BACKOFF = 8
+"""Each refusal in a row multiplies that time, as some never forget: Transmission locks everyone out after 100."""
 CLOSED_PAUSE_S, GREETED_PAUSE_S = 60.0, 900.0
 """The time without a question after a false suspicion. A server that greets may count the connection."""
 
@@ -48,6 +50,7 @@ class ApplicationState:
         """When to ask next."""
         self._request_s = self._hint_s = self._suspicion_s = -inf
         """From when to send a request, to follow a client's hint, and to follow a suspicion."""
+        self._refusals_in_a_row = 0
         self._last_took_s = 0.0
         self._was_dropped = False
         self._bad_since_s = self._good_since_s = inf
@@ -103,6 +106,7 @@ class ApplicationState:
         if self._guess.is_web and not self.speaks.is_web:
             self.speaks = self._guess
         self._is_sure = self._has_served = False
+        self._refusals_in_a_row = 0
         self._hint_s = self._request_s = self._suspicion_s = -inf
         self.due_s, self.is_decided = -inf if self.speaks.is_web else inf, not self.speaks.is_web
         self.error = ""
@@ -171,10 +175,12 @@ class ApplicationState:
                 return
             self.speaks, self._is_sure = answer.speaks, True
             if answer.status in _REFUSALS or answer.reaction is Reaction.CLOSED:
-                self._request_s = now_s + _REFUSALS.get(answer.status or 0, REFUSED_PAUSE_S)
+                pause_s = _REFUSALS.get(answer.status or 0, REFUSED_PAUSE_S)
+                self._request_s = now_s + pause_s * REFUSAL_BACKOFF**self._refusals_in_a_row
+                self._refusals_in_a_row += 1
                 self._has_served = False
             elif answer.status and answer.status not in (*BACKEND_ERRORS, *SERVER_ERRORS):
-                self._has_served, self._hint_s = True, -inf
+                self._has_served, self._hint_s, self._refusals_in_a_row = True, -inf, 0
         elif answer.reaction is Reaction.ANSWERED:
             self.speaks, self._is_sure, self._has_served = answer.speaks, False, False
         elif answer.reaction is Reaction.DROPPED or (question.speaks is Speaks.HTTP and not question.request):
