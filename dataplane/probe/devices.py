@@ -35,29 +35,36 @@ Received = list[tuple[str, bytes]]
 
 
 class DeviceProbe:
-    """A survey takes about half a second, and raises KernelRefused."""
+    """A survey takes half a second to a second, and raises KernelRefused."""
 
     def __init__(self, clock: Clock, namespace: str | None = None) -> None:
         self._clock, self._namespace = clock, namespace
 
     async def survey(self, link: Link, address: str, mac: str, instead_of: str) -> Findings:
         """Examine the device `mac`, which answers for `address`, perhaps `instead_of` a known one."""
-        found = await asyncio.gather(
-            self._has_other_address(link, address, mac),
+        own, others, is_bond = await asyncio.gather(
+            self._other_addresses(link, address, mac),
             self._others(link, mac),
-            self._is_one_host(link, address, instead_of, mac),
+            self._is_bond(link, address, instead_of, mac),
         )
-        return Findings(*found)
+        return Findings(bool(own), others, is_bond or await self._is_second_card(link, instead_of, own))
 
-    async def _has_other_address(self, link: Link, address: str, mac: str) -> bool:
-        """Return whether the device `mac` has another address in the subnet of `address`."""
+    async def _other_addresses(self, link: Link, address: str, mac: str) -> list[str]:
+        """Return the further addresses of the device `mac` in the subnet of `address`."""
         subnet = ip_network(link.subnet)
         nearby = ip_network((address, max(subnet.prefixlen, subnet.max_prefixlen - NEARBY_BITS)), strict=False)
         candidates = [x for x in map(str, nearby.hosts()) if x not in (address, link.source)]
         answers = await self._ping(link, mac, [*candidates, *([_ALL_NODES] if subnet.version == 6 else [])])
-        return any(each != address and ip_address(each) in subnet for each in answers)
+        return [each for each in answers if each != address and ip_address(each) in subnet]
 
-    async def _is_one_host(self, link: Link, address: str, known: str, new: str) -> bool:
+    async def _is_second_card(self, link: Link, known: str, own: Sequence[str]) -> bool:
+        """Return whether a ping to `known` reaches one of a new MAC address's `own` addresses.
+
+        Linux answers ARP for all its addresses on each card, so either may be first. NDP is answered by only one.
+        """
+        return bool(known and own and ":" not in link.source and await self._ping(link, known, own))
+
+    async def _is_bond(self, link: Link, address: str, known: str, new: str) -> bool:
         """Return whether only `new` answers ARP for `address`, although a ping to `known` reaches that address too."""
         if not known or ":" in address:  # bonds balance only ARP
             return False

@@ -61,7 +61,7 @@ class Findings:
     beside: frozenset[str] = frozenset()
     """The other devices on the link."""
     shares_host: bool = False
-    """It alone answers for the address, yet the backend's known MAC address leads there too: a bond."""
+    """The backend's known MAC address leads to the same host, which has a bond or a second card."""
 
 
 def is_same_backend(holder: Holder, mac: str, found: Findings, now_ms: int, *, has_leases: bool) -> bool:

@@ -251,10 +251,25 @@ async def test_a_host_may_answer_through_another_port_as_a_balancing_bond_does(l
     assert ROUTER in shell(lan.gateway, f"ip neighbour show {V4}")
 
 
-async def test_a_device_that_claims_the_address_beside_the_backend_is_no_bond(lan):
-    lan.device(NAS, V4)
+async def test_a_host_may_get_a_second_card_which_answers_for_the_first_ones_address_too(lan):
+    nas = lan.device(NAS, V4)
     await lan.learn()
-    printer = lan.device(PRINTER, V4)
+    peer = f"peer name wlan0 address {ROUTER} netns {nas.namespace}"
+    shell(lan.gateway, f"ip link add wifi up master lan0 type veth {peer}")
+    shell(
+        nas.namespace,
+        f"""sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.wlan0.rp_filter=0
+        ip link set wlan0 up; ip address add {cidr(OWN[V4][0])} dev wlan0 metric 600""",
+    )
+    shell(lan.gateway, f"ip neighbour replace {V4} dev lan0 lladdr {ROUTER} nud permanent")
+    assert await lan.serves(nas)
+
+
+@pytest.mark.parametrize("own", [(), OWN[V4][:1]], ids=["alone", "with another address"])
+async def test_a_device_that_claims_the_address_beside_the_backend_is_not_its_host(lan, own):
+    shell(lan.device(NAS, V4).namespace, "sysctl -qw net.ipv4.ip_forward=1")
+    await lan.learn()
+    printer = lan.device(PRINTER, V4, *own)
     shell(lan.gateway, f"ip neighbour replace {V4} dev lan0 lladdr {PRINTER} nud permanent")
     assert not await lan.serves(printer)
 
