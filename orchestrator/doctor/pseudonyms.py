@@ -12,7 +12,8 @@ _ADDRESS = re.compile(
     rf"(?P<local>f[c-f][0-9a-f]{{2}}{_REST_OF_IPV6})"
     rf"|(?P<ipv6>[23][0-9a-f]{{3}}{_REST_OF_IPV6}|(?:64:ff9b::|::ffff:){_GROUP}:{_GROUP})"
     r"|(?<!\d)(?P<ipv4>\d{1,3}(?:\.\d{1,3}){3})(?!\d)"
-    r"|(?<![0-9a-f]{2}:)(?P<mac>[0-9a-f]{2}(?::[0-9a-f]{2}){5})(?!:[0-9a-f])",
+    r"|(?<![0-9a-f]{2}:)(?P<mac>[0-9a-f]{2}(?::[0-9a-f]{2}){5})(?!:[0-9a-f])"
+    r"|(?:(?<=enx)|(?<=wlx)|(?<=wwx))(?P<in_name>[0-9a-f]{12})",  # udev names interfaces after their MAC address
     re.IGNORECASE | re.ASCII,
 )
 _KEPT_IPV4 = tuple(
@@ -45,6 +46,8 @@ class Pseudonyms:
         address = found[0].lower()
         if found["mac"]:
             return found[0] if address in _KEPT_MACS else self._name("mac", address)
+        if found["in_name"]:
+            return "-" + self._name("mac", bytes.fromhex(address).hex(":"))
         if found["ipv4"]:
             return self._name("public-ipv4", address) if _is_public_ipv4(address) else found[0]
         with suppress(ValueError):  # too many groups: a port follows without brackets

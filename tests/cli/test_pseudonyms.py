@@ -32,6 +32,7 @@ def test_a_public_address_is_replaced_whole_and_nothing_around_it_changes(text, 
         ("::ffff:c633:6407 64:ff9b::c633:6407", "public-ipv6-1 public-ipv6-2"),
         ("2001:db8:1:2:3:4::5:4500", "public-ipv6-1"),
         ('"mac": ["02:42:AC:11:00:02"], router 02:42:ac:11:00:02', '"mac": ["mac-1"], router mac-1'),
+        ('00:00:5e:00:53:01 "enx00005e005301" wlx00005e005302.7', 'mac-1 "enx-mac-1" wlx-mac-2.7'),
         ("via fe80::42:acff:fe11:2%eth0", "via local-ipv6-1%eth0"),
     ],
 )
