@@ -171,6 +171,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "OneWayTunnels"): lambda *_parts: Controller(),  # nor NAT entries
     (agents, "AddressLists"): lambda *_parts: Controller(),  # nor sets
     (agents, "ClientGuard"): NoClientGuard,
+    (agents, "RoutingGuard"): NoClientGuard,  # it would load its table into the real kernel
     (agents, "TunnelMonitor"): lambda *_parts: Controller(),
     (agents, "agent_socket"): NoSocket,
     (agents, "tune_gc"): lambda: None,
