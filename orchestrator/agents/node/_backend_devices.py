@@ -273,10 +273,14 @@ class BackendDevices(Controller):
         instead = f" from {holder.mac}" if holder.mac else ""
         detail = f"another device ({holder.stranger}) has taken the address {address}{named}{instead}"
         prefixes = sorted({str(ip_network(each.address)) for each in self._forwards[address]})
+        command = f"bgplb expose confirm {host} {holder.stranger}"  # the status shows no fixes
         fix = FaultKind.BACKEND_TAKEN.problem.fix.replace("HOST MAC", f"{host} {holder.stranger}")
         subject = "/".join(filter(None, (host, holder.stranger, holder.lan)))
         return FaultKind.BACKEND_TAKEN.report(
-            f"{detail}, and gets no clients", tuple(prefixes[:MAX_PREFIXES]), fix=fix, subject=subject
+            f"{detail}, and gets no clients unless you run '{command}'",
+            tuple(prefixes[:MAX_PREFIXES]),
+            fix=fix,
+            subject=subject,
         )
 
     def _warnings(self) -> Iterator[HostWarning]:

@@ -172,7 +172,7 @@ async def test_another_device_gets_no_packet_of_a_client_until_the_backend_retur
     assert await lan.settle() == [f"{address}/{PRINTER}"]
     (fault,) = lan.devices.faults()
     assert NAS in fault.detail
-    assert f"'bgplb expose confirm {address} {PRINTER}'" in fault.fix
+    assert all(f"'bgplb expose confirm {address} {PRINTER}'" in text for text in (fault.detail, fault.fix))
 
     shell(lan.gateway, "nft flush ruleset; ip neighbour flush dev lan0")  # a reboot
     await lan.restart()
