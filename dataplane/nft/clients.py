@@ -20,8 +20,8 @@ LIFETIME_S, MAX_PORTS = 300, 4096
 _SETS = ("requested", "answered", "sent_data", "sent_http", "sent_tls")
 _OPENINGS = {"sent_http": (32, 0x48545450), "sent_tls": (16, 0x1603)}
 """The length in bits and the value with which a payload begins: "HTTP", and a TLS handshake record."""
-_HEADER_WORDS = 5, 8
-"""The lengths of a TCP header without and with timestamps. Older kernels cannot find the payload by themselves."""
+_HEADER_WORDS = 8, 5
+"""The lengths of a TCP header with and without timestamps. Older kernels cannot find the payload by themselves."""
 _FAMILIES = {4: ("ip", socket.AF_INET), 6: ("ip6", socket.AF_INET6)}
 
 
@@ -42,6 +42,13 @@ Activities = dict[tuple[str, str], dict[int, Activity]]
 """By the (address, protocol) and the port that clients connect to."""
 
 
+def _no_opening(header_words: int) -> str:
+    """Return the rule that spares most payloads those for each opening and IP version."""
+    first_bytes = (value >> (bits - 8) for bits, value in _OPENINGS.values())
+    others = " ".join(f"@th,{32 * header_words},8 != {byte:#x}" for byte in first_bytes)
+    return f"{others} tcp doff {header_words} accept"
+
+
 def declarations(prefix: str, last_rule: str = "", group: int = 0, other_rule: str = "") -> list[str]:
     """Render the sets and chains, for tunnels whose names start with `prefix`. See also `request_rule`.
 
@@ -49,7 +56,7 @@ def declarations(prefix: str, last_rule: str = "", group: int = 0, other_rule: s
     for `group`. `other_rule` sees those that leave by a tunnel and are no answers.
     """
     options = f"size {MAX_PORTS}; flags dynamic,timeout; timeout {LIFETIME_S}s;"
-    sets, requests, replies, openings = [], [], [], []
+    sets, requests, replies, openings = [], [], [], [*map(_no_opening, _HEADER_WORDS)]
     for v, (ip, _) in _FAMILIES.items():
         sets += [f"set {name}{v} {{ type ipv{v}_addr . inet_proto . inet_service; {options} }}" for name in _SETS]
         target, source = (f"{ip} {side}addr . meta l4proto . th {side}port" for side in "ds")

@@ -154,7 +154,7 @@ async def test_a_gateways_path_grows_with_no_exposure_and_by_two_rules_at_most_f
         await count_traffic(host, tunnels, counters.gateway_counts(PREFIX, GROUP), pools.values())
         assert costs(host, (tunnels[-1], CLIENT, POOL), ("eth0", SERVER, OWN)) == {
             "request": Cost(6, 12 + 2 * edges),
-            "reply": Cost(6, 11 + edges),
+            "reply": Cost(6, 13 + edges),
             "WireGuard in": Cost(3, 4 + edges),
             "WireGuard out": Cost(5, 6 + edges),
         }
