@@ -40,7 +40,7 @@ def path(host):
 def delete(path, *names, **edited):
     folder = Folder(path)
     pools = {pool.name: pool for pool in folder.intent.pools}
-    folder.delete_all([pools[name] for name in names], edited or None)
+    folder.delete_all([pools[name] for name in names], edited, recorded=())
 
 
 def content(path):

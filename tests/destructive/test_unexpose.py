@@ -84,11 +84,11 @@ def test_a_pool_keeps_its_outbound_sources_without_its_last_port(host, put):
     assert close(host, 80).edited == {"web"} and ports(declared(host)) == {"web": []}
 
 
-def test_a_pool_that_runs_without_a_manifest_is_reported_and_no_file_changes(host, put):
+def test_a_pool_that_runs_without_a_manifest_is_only_recorded_for_removal(host, put):
     running = declared(host)
     (host.etc / "web.yaml").unlink()
     host.events.clear()
-    assert (close(host, 80, running).names, host.only("delete", "write", "note")) == ({"web"}, [])
+    assert (close(host, 80, running).names, host.only("delete", "write")) == ({"web"}, ["write _removals.yaml"])
 
 
 def test_the_manifest_counts_if_the_running_pool_differs(host, put):

@@ -49,6 +49,7 @@ COMMANDS: dict[str, tuple[str, ...]] = {
     "gateway backup": ("gw-a --no-backup --manifests {manifests}",),
     "gateway undrain": ("gw-a {why} {cli}",),
     "expose add": ("443/tcp --to 192.168.1.20 --dry-run --manifests {manifests} {cli}",),
+    "expose confirm": ("192.168.1.20 00:00:5e:00:53:02 {cli}",),
     "expose list": ("--manifests {manifests} {cli}",),
     "expose outbound": ("192.168.1.20 --dry-run --manifests {manifests} {cli}",),
     "expose range": ("--manifests {manifests} {cli}",),
