@@ -93,4 +93,5 @@ def _server(edge: Host) -> Host:
     # Debian 13's wireguard-go replies from the route's source address; NAT passes only the endpoint address.
     routes = (f"default via {SITES[0].transit}", f"{ISP}.0/26 dev nat-a0 src {PUBLIC}")
     services = tuple(service for service in edge.services if service.daemon_of_ours)
-    return replace(edge, ports=(uplink, *retained), routes=routes, services=services)
+    sysctls = {**edge.sysctls, "net.ipv4.ip_forward": "1"}  # it also routes the home line, to etcd and the client
+    return replace(edge, ports=(uplink, *retained), routes=routes, services=services, sysctls=sysctls)
