@@ -21,6 +21,8 @@ class CheckBasis:
     """The application has only just begun to fail or to recover, and other gateways may not have asked it since."""
     shared: bool = False
     """The application that fails is on another host, where all gateways of this LAN reach the same one."""
+    application: bool = False
+    """The port is open, and the application behind it fails."""
 
     def __or__(self, other: "CheckBasis") -> "CheckBasis":
         return CheckBasis(
@@ -31,6 +33,7 @@ class CheckBasis:
             self.filtered or other.filtered,
             self.unsettled or other.unsettled,
             self.shared or other.shared,
+            self.application or other.application,
         )
 
 

@@ -101,6 +101,7 @@ from orchestrator.daemon.sharing import SyncSupervisor
 from orchestrator.daemon.state_file import load, save
 from orchestrator.migrations.closed_networks import with_closed_meaning
 from orchestrator.migrations.releases import NODE_CAPABILITIES
+from orchestrator.migrations.untried_primaries import with_untried_primaries
 from orchestrator.store.connect import certificate_expiry_ms, open_store
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Store
@@ -127,7 +128,7 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
         return DONE
     parts = await acquire_host(config, clock)
     path = config.state_dir / NODE_STATE
-    state = saved_state(log, partial(load, path, NodeState), NodeState(), path)
+    state = with_untried_primaries(saved_state(log, partial(load, path, NodeState), NodeState(), path))
     runtime = create_runtime("node", config, parts, clock, log)
     runtime.tunnel_guard = TunnelGuard(state.base.tunnels, edge=False)
     pools = GatewayPoolController(

@@ -22,6 +22,7 @@ from orchestrator.agents.node.application_state import DAY_S, REFUSED_PAUSE_S, A
 from orchestrator.agents.node.client_evidence import ClientEvidence, Unanswered
 from orchestrator.agents.node.service_checks import CheckContext, ForwardCheck, ServiceChecks
 from orchestrator.agents.node.state import NodeState
+from orchestrator.migrations.untried_primaries import with_untried_primaries
 from tests.agents.test_check_evidence import ASKING
 from tests.contract.store.clocks import VirtualClock
 from tests.fsm.test_availability import SPEC, gateway
@@ -430,3 +431,31 @@ async def test_a_backup_takes_over_from_a_failing_application_and_the_leader_awa
         await backends.close()
     assert (reports[-1].primary, reports[-1].backup, reports[-1].backed_off) == ("failing", "passing", True)
     assert pools.persisted.save_async.call_args.args[0].on_backup == ("web 192.168.1.20",)
+
+
+async def test_an_upgrade_gives_the_backup_no_clients_until_the_primarys_application_has_once_passed(monkeypatch):
+    forward = forward_to(80, backup="192.168.1.21", backup_port=80)
+    primary, backup, run = Backend(http(502)), Backend(http(200)), ScriptedConversation.run
+
+    async def run_on_host(conversation, question):
+        ASKING.set(SimpleNamespace(**vars(gw) | {"backend": primary if forward.to in question.host else backup}))
+        return await run(conversation, question)
+
+    async def is_on_backup_with(status):
+        primary.answer = http(status)
+        await gw.after(60)
+        return bool(pools.state.on_backup)
+
+    monkeypatch.setattr(ScriptedConversation, "run", run_on_host)
+    monkeypatch.setattr(_backends, "Timer", Mock())
+    async with running(forward, primary) as gw:
+        await gw.checks.close()
+        state = with_untried_primaries(NodeState(pools={"web": gw.pool}))
+        pools = Mock(check_context=gw.context, state=state, runtime=Mock(clock=gw.clock, observed_clock=gw.clock))
+        pools.persisted.save_async = lambda saved: setattr(pools, "state", saved)
+        backends = _backends.Backends(pools, None)
+        backends.plan({"web": gw.pool}, (), lambda forwards: ForwardCheck(forwards, ""))
+        backends.start_checks()
+        assert [await is_on_backup_with(status) for status in (502, 200, 502)] == [False, False, True]
+        await backends.close()
+    assert with_untried_primaries(pools.state).untried_primaries == ()

@@ -100,13 +100,16 @@ class Backends:
             return
         choice, primary_key = self._choices[name][1], _key(name, on_backup=False)
         primary, backup = self._read(primary_key), self._read(_key(name, on_backup=True))
+        basis = self._checks.basis(primary_key)
+        if self._is_untried(name, primary[0]) and basis.application and not choice.on_backup:
+            primary = Probe.DOUBTFUL, primary[1]  # its clients may get what they always did
         advice = pool.backend_advice if self._pools.has_lease() else ""
         evidence = Evidence(primary[0], backup[0], advice, pool.announce)
         for event, source, dest in choice.update(evidence, self._runtime.observed_clock.now()):
             fields = {"from": str(source), "to": str(dest), "trigger": str(event), "error": primary[1] or backup[1]}
             self._runtime.log("backend chosen", pool=name, **fields)
             self._save()
-        state, basis = str(choice.draft.state), self._checks.basis(primary_key)
+        state = str(choice.draft.state)
         is_incomparable = bool(basis.backed_off) or basis.unsettled or basis.shared
         # Until a switch is in the kernel, clients and the pool's own checks still get the other backend.
         is_installed = choice.on_backup == (self._choices[name][0] in self._installed_on_backup)
@@ -115,6 +118,14 @@ class Backends:
         self._pools.reports.on_backend_chosen(name, report)
         if state not in (BackendState.PRIMARY, BackendState.BACKUP):
             self._timer.schedule((self._runtime.clock.now() // TICK_S + 1) * TICK_S)
+
+    def _is_untried(self, name: str, result: str) -> bool:
+        """Return whether the pool is in `NodeState.untried_primaries`, which it leaves once its primary passes."""
+        key, untried = self._choices[name][0], self._pools.state.untried_primaries or ()
+        if key in untried and result == Probe.PASSING:
+            untried = tuple(each for each in untried if each != key)
+            self._pools.persisted.save_async(replace(self._pools.state, untried_primaries=untried))
+        return key in untried
 
     def _read(self, key: str) -> tuple[str, str]:
         """Return a backend's result and error. If it has begun to fail, a pass takes its flows away."""

@@ -204,7 +204,7 @@ class ApplicationChecks:
             # By then every other gateway would have asked, and would fail too if the cause were behind them all.
             settle_s = max(INTERVAL_S, period_s) + period_s + CONFIRM_S
             unsettled = state.is_recovering or self._clock.now() - state.failing_since_s < settle_s
-            basis = CheckBasis(unsettled=unsettled, shared=not self._local)
+            basis = CheckBasis(unsettled=unsettled, shared=not self._local, application=True)
             return Probe.FAILING, f"{failing.target}/tcp: {state.error}", basis
         is_open = any(each.was_asked and not each.state.is_decided for each in self._ports.values())
         return Probe.UNKNOWN if is_open else Probe.PASSING, "", PLAIN

@@ -67,6 +67,9 @@ class NodeState:
     """The return routes that have never passed their check on this gateway, so that their ports get no clients."""
     port_protocols: Mapping[str, str] = field(default_factory=dict)
     """What the backends' ports speak; see `KnownProtocols`."""
+    untried_primaries: tuple[str, ...] | None = None
+    """The `choice_key` of each pool whose primary had clients before its application was asked, and has not passed
+    since. None until the agent has looked for them."""
 
     @property
     def device_mtu(self) -> int:

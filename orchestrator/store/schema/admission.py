@@ -491,6 +491,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "filtered": unchecked,
         "unsettled": unchecked,
         "shared": unchecked,
+        "application": unchecked,
     },
     Request: {
         "id": name,
