@@ -3,7 +3,7 @@
 import re
 from collections.abc import Collection
 
-from dataplane.model import Link
+from dataplane.model import Address, Link
 
 GUEST_KINDS = (
     *("bridge", "netkit", "vxlan", "geneve", "ipip"),
@@ -14,6 +14,8 @@ GUEST_PREFIXES = ("veth", "lxc", "cali", "cilium_", "eni", "fwpr", "ve-", "vb-",
 _CARD_KINDS = ("", "bond", "team", "dsa", "vlan", "macvlan", "ipvlan")
 _DOCKER = re.compile(r"docker0|docker_gwbridge|br-[0-9a-f]{12}")
 _CLUSTER = re.compile(r"cni0|flannel|cali|cilium_|kube-")
+_SHARED = re.compile(r"10\.42\.\d+\.1/24")
+"""The address that NetworkManager gives a card on which it shares a connection."""
 
 
 def wired_bridges(links: Collection[Link]) -> set[str]:
@@ -26,6 +28,11 @@ def guests(links: Collection[Link]) -> set[str]:
     """Return the names of other programs' guest interfaces."""
     found = {x.name for x in links if not x.ours and (x.kind in GUEST_KINDS or x.name.startswith(GUEST_PREFIXES))}
     return found - wired_bridges(links)
+
+
+def hotspots(addresses: Collection[Address]) -> set[str]:
+    """Return the cards whose neighbours are guests. NetworkManager turns forwarding on for them at run time."""
+    return {each.device for each in addresses if _SHARED.fullmatch(each.cidr)}
 
 
 def docker_bridges(links: Collection[Link]) -> set[str]:

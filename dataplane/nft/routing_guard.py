@@ -49,6 +49,8 @@ class GuardRules:
     """Interfaces that only have a guest's kind or name."""
     bridges: tuple[tuple[str, str], ...] = ()
     """The name and MAC address of the bridges among them."""
+    hotspots: tuple[str, ...] = ()
+    """Cards that lead to guests."""
     docker: tuple[str, ...] = ()
     """Docker's bridges. It closes its unpublished ports by a policy that it sets only if it turns forwarding on."""
     subnets: tuple[str, ...] = ()
@@ -90,6 +92,8 @@ class GuardRules:
         yield from (f"meta nfproto ipv{version} goto refused_ipv{version}" for version in self._versions)
 
     def _guests(self, side: str) -> Iterator[str]:
+        if shared := _names(self.hotspots):
+            yield f"{side}name {shared} accept"
         if excepted := _names(self.not_guests):
             yield f"{side}name {excepted} return"
         yield f"meta {side}kind {_names((*GUEST_KINDS, _TENANTS))} accept"

@@ -164,7 +164,9 @@ class RoutingGuard(Controller):
     def _plan(self, enforced: set[int], counted: set[int]) -> tuple[GuardRules, KernelState]:
         links, own = self._host.links, self._own_traffic()
         not_guests = interfaces.wired_bridges(links).union(self._saved.state.unrouted)
-        subnets = _subnets(self._host, interfaces.guests(links) - not_guests)
+        guests = interfaces.guests(links)
+        hotspots = interfaces.hotspots(self._host.addresses) - {*guests, own.lan}
+        subnets = _subnets(self._host, (guests - not_guests) | hotspots)
         rules = GuardRules(
             enforced=tuple(sorted(enforced)),
             counted=tuple(sorted(counted)),
@@ -172,6 +174,7 @@ class RoutingGuard(Controller):
             own=own,
             not_guests=tuple(sorted(not_guests)),
             bridges=tuple(sorted((x.name, x.mac) for x in links if x.kind == "bridge" and x.name in not_guests)),
+            hotspots=tuple(sorted(hotspots)),
             docker=tuple(sorted({"docker0", *interfaces.docker_bridges(links)})),
             subnets=tuple(sorted(str(x) for each in subnets.values() for x in each)) if counted else (),
             tracked=self._is_tracking,

@@ -183,6 +183,18 @@ async def site(request, make_namespace, tmp_path, monkeypatch):
     await site.stop()
 
 
+async def test_a_hotspot_that_is_started_later_reaches_the_lan_and_the_internet(site):
+    await site.start()
+    site.add("wlan0")
+    site.add("eth1")
+    await site.reconcile()
+    assert site.is_dropped("wlan0", "eth0", FAR[site.version])
+    shell(site.host, "ip address add 10.42.0.1/24 dev wlan0")
+    await site.reconcile()
+    assert site.is_answered("wlan0", "eth0", FAR[site.version]) and site.is_answered("wlan0", "eth0")
+    assert site.is_dropped("eth1", "eth0", FAR[site.version])
+
+
 async def test_neighbours_are_not_routed_whenever_their_card_was_added(site):
     site.add("eth1")
     site.add_tunnel()
