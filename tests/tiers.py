@@ -87,7 +87,7 @@ SMOKE = (
 """The system tests among these are `make test-smoke`, which takes each real path once."""
 
 AREAS = {
-    "core": _folders("agents cli dataplane fsm leader"),
+    "core": _folders("agents cli dataplane fsm leader recovery"),
     "simulation": _folders("sim"),
     "etcd": _folders("contract/auth contract/site contract/store"),
     "kernel": _folders("birdctl contract/bird contract/kernel vm"),
@@ -111,7 +111,7 @@ AREAS = {
     "egress-tenants": _files("egress", "abuse_report boot_isolation compute_pod separation"),
     "kubernetes": (
         *_files("kubernetes", "controller existing_cluster informer local_and_shared metallb platform_settings plugin"),
-        *_files("kubernetes", "api large_objects pool_index service_input"),
+        *_files("kubernetes", "api large_objects outbound_agent pool_index service_input"),
         *_labs("kubernetes"),
     ),
     "addresses": (
