@@ -209,4 +209,7 @@ def test_home_gateways_have_one_interface_behind_one_router() -> None:
 @pytest.mark.parametrize("topology", [LAB, TENANTS, standard.topology(standard.HOME)], ids=["edges", "egress", "home"])
 def test_no_sysctl_is_preset_for_bgplb(topology) -> None:
     names = topology.with_role(Role.EDGE, Role.GATEWAY, Role.COMPUTE, Role.TENANT, Role.WORKER, Role.ORCHESTRATOR)
-    assert [name for name in names if topology.machines[name].sysctls != standard.DISTRIBUTION_SYSCTLS] == []
+    expected = dict.fromkeys(names, standard.DISTRIBUTION_SYSCTLS)
+    if not topology.pool:  # the home lab's server is the provider's router too
+        expected["edge-1"] = {**standard.DISTRIBUTION_SYSCTLS, "net.ipv4.ip_forward": "1"}
+    assert {name: topology.machines[name].sysctls for name in names} == expected

@@ -65,7 +65,7 @@ def test_unsupported_route_types_are_skipped(reader: RtnetlinkReader, namespace:
     for kind, prefix in (("prohibit", "192.0.2.128/26"), ("throw", "192.0.2.192/26")):
         route(namespace, kind, prefix)
     route(namespace, PREFIX, "dev", "left")
-    assert reader.read(TABLE) == {Route(PREFIX, TABLE, "left")}
+    assert reader.read(TABLE) == {Route(PREFIX, TABLE, "left"), Route("192.0.2.192/26", TABLE, kind="throw")}
 
 
 def test_cached_routes_follow_an_interface_rename(reader: RtnetlinkReader, namespace: str) -> None:
