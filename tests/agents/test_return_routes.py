@@ -29,7 +29,9 @@ class Gateway:
         agent.check_context.clients.is_serving = AsyncMock(return_value=False)
         agent.check_context.limits.of().is_slow = False
         agent.persisted.save_async = lambda saved: setattr(agent, "state", saved)
-        self.routes = return_routes.ReturnRoutes(Mock(allowed_targets=()), agent, Mock(held=lambda: {HOP}, taken=dict))
+        self.held = {HOP}
+        addresses = Mock(held=lambda: self.held, taken=dict)
+        self.routes = return_routes.ReturnRoutes(Mock(allowed_targets=()), agent, addresses)
 
     async def serve(self, pool):
         self.agent.state = replace(self.agent.state, pools={"pool": pool})
@@ -73,6 +75,19 @@ async def test_a_new_port_is_closed_until_its_route_has_passed_once_also_over_a_
         for check.return_value in (RouteResult.PRESENT, RouteResult.MISSING):
             await second.check()
             assert not second.is_closed
+
+
+@pytest.mark.parametrize(("standby_s", "is_closed"), [(1, True), (60, False)])
+async def test_a_standby_takes_over_without_waiting_for_its_check_but_a_first_owner_waits(check, standby_s, is_closed):
+    async with started() as gateway:
+        gateway.held = set()
+        await gateway.serve(replace(POOL, forwards=(WEB,)))
+        await gateway.clock.advance(standby_s)
+        gateway.held = {HOP}
+        await gateway.routes.prepare()
+        assert gateway.is_closed == is_closed
+        await gateway.check()
+        assert gateway.is_closed, "its own check has failed"
 
 
 async def test_a_saved_port_stays_open_although_a_firewall_drops_its_check(check):

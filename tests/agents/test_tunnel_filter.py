@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 from dataplane.nft.rules import parts_of
 from dataplane.probe.forwards import ForwardProbe
@@ -113,7 +114,7 @@ async def test_the_route_of_a_forward_outside_the_allowed_targets_is_not_checked
             ("dns", replace(node_pool(True, 2, ("192.0.2.1/32",)), forwards=forwards, next_hops=("10.10.0.200",)))
         )
         await eventually(lambda: "dns" in agent.state.pools, "the pool")
-        routes = ReturnRoutes(world.config, agent, None)
+        routes = ReturnRoutes(world.config, agent, SimpleNamespace(held=set))
         await routes.setup()
         assert [route.host for route in routes._routes] == ["10.10.0.20"]
 

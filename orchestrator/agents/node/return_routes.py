@@ -16,6 +16,7 @@ from dataplane.nft.return_routes import check_alias, return_route_rules, waiting
 from dataplane.nft.rules import joined
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.probe.return_route import RouteResult, check_route
+from fsm._hold_down import HoldDown
 from fsm._problems import FaultKind, WarningKind
 from fsm.records import PathFault
 from fsm.records._two_way import ScriptCheck
@@ -32,6 +33,8 @@ from orchestrator.agents.node.session_addresses import SessionAddresses
 from orchestrator.config.node_agent import NodeAgentConfig
 
 MAX_DETAILED, MAX_PREFIXES = 3, 64
+STANDBY_AFTER_S = 5.0
+"""A gateway that does not hold a new route's next hop by then is a standby, and not the pool's first owner."""
 _PROBE = ProbeNamespace()
 _OUTDATED_SCRIPT_INTERVAL_S, _CURRENT_SCRIPT_INTERVAL_S = 10, 60
 
@@ -52,6 +55,9 @@ class ReturnRoutes(Controller):
         self._results: dict[ReturnRoute, RouteResult] = {}
         self._known: set[str] | None = None
         """The `_name` of each route as of the last pass."""
+        self._not_held = HoldDown[str]()
+        self._left_to_owner: set[str] = set()
+        """The unproven routes that this gateway could not check as a standby. A move must not wait for its check."""
 
     async def setup(self) -> None:
         self._compute()
@@ -98,6 +104,9 @@ class ReturnRoutes(Controller):
         passed = {_name(route) for route, result in self._results.items() if result is RouteResult.PRESENT}
         unproven = tuple(sorted(names.intersection((*state.unproven_routes, *appeared)) - passed))
         self._known = names
+        now_s, held = self._runtime.clock.now(), self._addresses.held()
+        self._left_to_owner = {*self._left_to_owner, *self._not_held.lasted(STANDBY_AFTER_S, now_s)} & {*unproven}
+        self._not_held.track((_name(route) for route in self._routes if route.next_hop not in held), now_s)
         if unproven != state.unproven_routes:
             self._gateway.persisted.save_async(replace(state, unproven_routes=unproven))
 
@@ -106,8 +115,10 @@ class ReturnRoutes(Controller):
 
     def _must_wait(self, route: ReturnRoute) -> bool:
         """A host that ignores ping can never prove the route of a silent UDP port."""
-        is_unprovable = route.checked_by_ping and self._results.get(route) is RouteResult.SILENT
-        return self._is_unproven(route) and not is_unprovable
+        result = self._results.get(route)
+        is_unprovable = route.checked_by_ping and result is RouteResult.SILENT
+        is_presumed = result is None and _name(route) in self._left_to_owner
+        return self._is_unproven(route) and not (is_unprovable or is_presumed)
 
     def _may_check(self, route: ReturnRoute) -> bool:
         """A check also sends from the gateway itself, which the filter of the allowed targets does not see."""
