@@ -88,7 +88,8 @@ def test_a_pool_that_runs_without_a_manifest_is_only_recorded_for_removal(host, 
     running = declared(host)
     (host.etc / "web.yaml").unlink()
     host.events.clear()
-    assert (close(host, 80, running).names, host.only("delete", "write")) == ({"web"}, ["write _removals.yaml"])
+    assert close(host, 80, running).names == {"web"}
+    assert host.only("delete", "write", "note") == ["write _removals.yaml"]
 
 
 def test_the_manifest_counts_if_the_running_pool_differs(host, put):
