@@ -7,6 +7,7 @@ from fsm.records._egress import InnerClaim, PathProbe
 from fsm.records._lans import LanSurvey
 from fsm.records.cluster import Backend, PodTarget
 from fsm.records.devices import DeviceRuling
+from fsm.records.finishing import FormerOwner, PoolPorts
 from fsm.records.forwarding import Forward, PortMapping, digest
 from fsm.records.outbound import SourceNat
 from fsm.records.schema import SCHEMA
@@ -136,6 +137,10 @@ class EdgePool:
     """Parts of `prefixes` to which the edge forwards nothing."""
     fallback: tuple[Plan, ...] = ()
     """In place of `plan`, if the leader decides for several edges: plans for when no leader answers the edge."""
+    former: tuple[FormerOwner, ...] = ()
+    """The gateways that keep their open connections. The edge resets those of a gateway that leaves this list."""
+    portable: tuple[PoolPorts, ...] = ()
+    """Where connections follow the pool, because `owner` can continue them. No former owner keeps these."""
 
     @property
     def plans(self) -> tuple[Plan, ...]:

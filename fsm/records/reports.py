@@ -10,6 +10,7 @@ from fsm.records._lans import LanEvidence
 from fsm.records.checks import PLAIN, CheckBasis
 from fsm.records.cluster import ClusterReport
 from fsm.records.desired import Plan
+from fsm.records.finishing import Remaining
 from fsm.records.host import HostWarning
 from fsm.records.replacement import ReplacementReport
 from fsm.records.schema import SCHEMA
@@ -189,6 +190,8 @@ class EdgePoolReport:
     """`mapped` without the lists and limits. It shows that the ports are still forwarded while those change."""
     outside: str = ""
     """The `Outside` result of its port mappings."""
+    remaining: tuple[Remaining, ...] = ()
+    """One for each of the command's former owners whose connections the edge has counted."""
 
 
 TUNNEL_KNOWN = "tunnel-known"
