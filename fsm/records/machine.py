@@ -40,6 +40,7 @@ class LeaderStatus:
     `orchestrators`: for each known orchestrator, the Unix time in milliseconds at which it vanished; 0 if it is up.
     `restless`: gateways that look ready but are excluded as standbys because they flap.
     `shutdowns`: the `Shutdown` phase of each gateway that was shut down cleanly and is not back yet.
+    `applied_manifests`: the digests of the folders that leaders have applied, ending with that of `applied_by`.
 
     Stored in etcd under `spec/Notes/leader`.
     """
@@ -49,6 +50,8 @@ class LeaderStatus:
     restless: tuple[str, ...] = ()
     schema: int = SCHEMA
     shutdowns: Mapping[str, str] = field(default_factory=dict)
+    applied_manifests: tuple[str, ...] = ()
+    applied_by: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -98,7 +98,8 @@ class Housekeeping:
         specs = self._intent.writes(self._cache, wall_ms)
         on_gateways = self.gateway_filters.list_keys()
         intended = self._lists.with_lists(specs, self._intent.address_lists, on_gateways, may_delete=is_readable)
-        status = status_writes(self._cache, self._problems(), flapping, wall_ms, self.shutdowns.phases)
+        shutdowns = self.shutdowns.phases
+        status = status_writes(self._cache, self._problems(), flapping, wall_ms, shutdowns, self._intent.folder)
         if not is_readable:
             # It would look deleted, and its tunnels or prefixes would be removed. Its manifest may still repair it.
             drills = (Write(key, None) for key in self._cache.drills)

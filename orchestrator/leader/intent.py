@@ -32,6 +32,7 @@ from orchestrator.intent import session_addresses
 from orchestrator.intent.loader import Intent
 from orchestrator.intent.skipped import RETAINED_MESSAGE
 from orchestrator.leader import egress
+from orchestrator.leader.folder_copies import FolderCopy
 from orchestrator.store.cache import ManifestSpec, StoreCache
 from orchestrator.store.schema.keys import (
     DRAIN_KIND,
@@ -54,7 +55,8 @@ class IntentReconciler:
     other objects that its folder lacks. With Kubernetes only explicit deletions count, and every leader obeys them.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, orchestrator: str = "") -> None:
+        self.folder = FolderCopy(orchestrator)
         self._intent: Intent | None = None
         self._pools: dict[str, PoolSpec] = {}
         self._pool_ids: set[ObjectId] = set()
@@ -109,7 +111,7 @@ class IntentReconciler:
     def clear(self) -> None:
         """Discard the loaded manifests because their source is unavailable. The specs in etcd stay unchanged."""
         self._intent, self.problems, self._valid = None, (), False
-        self.outdated = False
+        self.outdated, self.folder.digest = False, ""
         self._retained, self._recorded, self._suspect_removals = {}, {}, {}
         self._pools, self._pool_ids, self._other_ids = {}, set(), set()
         self.reset_term()
@@ -126,6 +128,7 @@ class IntentReconciler:
 
     def prune(self, cache: StoreCache, now_ms: int = 0, *, cause: str = "pruned") -> tuple[Write, ...]:
         """Return the writes that delete stored objects missing from the manifests, for `manifests apply --prune`."""
+        self.folder.confirm(cache.leader_status())
         return tuple(_deletion(cache, kind, name, cause, now_ms) for kind, name in self.missing(cache))
 
     def conflicts(self, cache: StoreCache) -> tuple[Problem, ...]:
@@ -231,7 +234,7 @@ class IntentReconciler:
 
     def writes(self, cache: StoreCache, now_ms: int = 0) -> tuple[Write, ...]:
         """Return the writes that make the specs in etcd match the loaded manifests."""
-        if self._intent is None or self.outdated:
+        if self._intent is None or self.outdated or self.folder.is_superseded(cache.leader_status()):
             return tuple(egress.spec_writes(cache, (), (), now_ms=now_ms))  # policies still follow their nodes
         writes: list[Write] = []
         groups, pools = cache.groups(), cache.pool_specs()

@@ -4,11 +4,12 @@ A registration expires with its lease, so without this list a dead orchestrator 
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 
 from fsm.keys import SpecKey
 from fsm.pool.effects import Write
-from fsm.records import LeaderStatus
 from fsm.text import limit_problems, printable
+from orchestrator.leader.folder_copies import FolderCopy
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import LEADER_STATUS_KIND
 from orchestrator.store.session.election import ROLE
@@ -23,6 +24,7 @@ def status_writes(
     flapping: Collection[str],
     wall_ms: int,
     shutdowns: Mapping[str, str] | None = None,
+    folder: FolderCopy | None = None,
 ) -> tuple[Write, ...]:
     """The write that updates the leader's status record; empty if the record is current."""
     before = cache.leader_status()
@@ -31,5 +33,8 @@ def status_writes(
     present = {name: 0 for role, name in cache.agents if role == ROLE}
     orchestrators = dict(sorted({**absent, **present}.items()))
     texts = tuple(map(printable, limit_problems(problems)))
-    after = LeaderStatus(texts, orchestrators, tuple(sorted(flapping)), shutdowns=shutdowns or {})
+    restless = tuple(sorted(flapping))
+    after = replace(before, problems=texts, orchestrators=orchestrators, restless=restless, shutdowns=shutdowns or {})
+    if folder is not None:
+        after = folder.recorded_in(after)
     return (Write(SpecKey(LEADER_STATUS_KIND, "leader"), after),) if after != before else ()

@@ -37,14 +37,14 @@ class ManifestSource:
         self._etc, self._key, self._reconciler = etc, key, reconciler
         self._value: bytes | None = None
         self._changed, self._exists = asyncio.Event(), asyncio.Event()
-        self._shared = False
+        self.is_shared = False
 
     def on_changes(self, changes: Iterable[Change]) -> None:
         """Note a new value. Until it is parsed, the previous manifests must not overwrite specs that are newer."""
         for change in changes:
             if change.key == self._key:
                 self._value = change.value
-                self._reconciler.outdated = self._shared
+                self._reconciler.outdated = self.is_shared
                 self._changed.set()
                 (self._exists.clear if change.value is None else self._exists.set)()
 
@@ -54,8 +54,8 @@ class ManifestSource:
             await _follow_folder(folder, submit)
             return
         while True:
-            self._shared = shared.is_enabled(self._etc)
-            follow = self._follow_etcd(folder, store_read, submit) if self._shared else _follow_folder(folder, submit)
+            self.is_shared = shared.is_enabled(self._etc)
+            follow = self._follow_etcd(folder, store_read, submit) if self.is_shared else _follow_folder(folder, submit)
             await wait_first(
                 asyncio.create_task(follow, name="manifests"),
                 asyncio.create_task(self._until_switched(self._etc, folder), name="manifest source"),
@@ -63,8 +63,8 @@ class ManifestSource:
             self._reconciler.clear()  # what the other source lacks was not deleted
 
     async def _until_switched(self, etc: Path, folder: IntentFolder) -> None:
-        while shared.is_enabled(etc) == self._shared:
-            if not self._shared:
+        while shared.is_enabled(etc) == self.is_shared:
+            if not self.is_shared:
                 await self._exists.wait()  # a single server does not poll
             await folder.clock.sleep(POLL_MS / 1000)
 

@@ -427,6 +427,8 @@ class Replica:
             self.log.info("manifests skipped", notes=limit_problems(intent.notes))
         self.manifests_digest = intent.digest()
         self._pools_in_folder = len(intent.pools)
+        if intent.ok and not self._manifests.is_shared:
+            self.loop.intent.folder.digest = self.manifests_digest
         self.loop.intent.submit(intent)
         self.loop.wake()
         await self.registration.refresh()  # `doctor --all` takes a missing or old digest for a bad folder
