@@ -2,7 +2,8 @@
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from ipaddress import ip_network
+from functools import lru_cache
+from ipaddress import ip_address, ip_network
 from zlib import crc32
 
 from fsm.records._forwards import to_each_target
@@ -13,6 +14,12 @@ RETURN_ROUTE, OUTBOUND_ROUTE = "return-route", "outbound-route"
 """The kinds of `PathFault` for a missing route."""
 CHECK_SOURCES = {4: "198.18.0.0/16", 6: "2001:2::/112"}
 """The sources of the checks. Hosts route these benchmarking ranges (RFC 2544, RFC 5180) as they route the internet."""
+NEXT_HOPS = {4: "247.0.0.0/8", 6: "fd62:6770:6c62:3::/64"}
+"""A session address in these ranges is only a next hop on the link, and takes no address of the LAN.
+
+The IPv4 range is reserved space. 169.254.0.0/16 has clouds' metadata services and hosts without a lease, and is too
+small for two sites on one LAN to choose from independently.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +47,18 @@ class ReturnRoute:
 def next_hop(session_addresses: Iterable[str], like: str) -> str:
     """Return the session address of the same IP version as the address `like`, or ""."""
     return next((each for each in session_addresses if (":" in each) == (":" in like)), "")
+
+
+@lru_cache(maxsize=4096)
+def is_next_hop_only(session_address: str) -> bool:
+    """Whether hosts only route via this address. They have no route to it, so no client is source-NATed to it."""
+    address = ip_address(session_address)
+    return address in ip_network(NEXT_HOPS[address.version])
+
+
+def nat_addresses(session_addresses: Iterable[str]) -> tuple[str, ...]:
+    """Return those that masqueraded clients get. Without one, such connections do not survive a failover."""
+    return tuple(each for each in session_addresses if not is_next_hop_only(each))
 
 
 def direct_forwards(forwards: Iterable[Forward], session_addresses: Sequence[str]) -> tuple[Forward, ...]:

@@ -4,7 +4,9 @@ It adds a systemd unit that keeps restoring them, because a host loses routes wi
 rules with a reload of its firewall. Running a newer script removes what is no longer listed.
 """
 
+import gzip
 import re
+from base64 import b64encode
 from collections.abc import Iterable
 from ipaddress import ip_address
 
@@ -180,6 +182,17 @@ rm -f $unit
 
 def _clients(rules: Iterable[str]) -> str:
     return _CLIENTS.format(rules="".join(f"    {line}\n" for line in rules), priority=Priority.GUARDS)
+
+
+def one_line(needed: HostRoutes) -> str:
+    """Return `script` as one line to paste into a root shell. A damaged copy fails its checksum, and runs nothing."""
+    packed = b64encode(gzip.compress(script(needed).encode(), mtime=0)).decode()
+    return f"sh -c 's=$(echo {packed} | base64 -d | gzip -d) && eval \"$s\"'"
+
+
+def undo_line(host: str) -> str:
+    """Return the command that undoes the script on that host."""
+    return f"sh /etc/bgplb-routes-{host.replace(':', '-')}.sh undo"
 
 
 def script(needed: HostRoutes) -> str:
