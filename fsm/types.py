@@ -127,6 +127,12 @@ class Impairment(StrEnum):
 POOL_VERBS = ("drain", "move", "hold", "release", "accept")
 GATEWAY_VERBS = ("gateway-drain", "gateway-undrain", "gateway-silence")
 """The operator's requests whose subject is a pool, and those whose subject is a gateway."""
+END_CONNECTIONS_VERB = "end-connections"
+"""Resets the connections that remain with former owners.
+
+Its subject is a pool, a shard or a gateway, and its target, if any, the only former owner that is meant. A name that is
+both a pool's and a gateway's means the gateway only if it is the target too.
+"""
 PING_VERB = "ping"
 """Precedes each request under the same key, and only shows that a leader is there."""
 REQUEST_LIFETIME_S = 5.0
@@ -231,6 +237,8 @@ SERVICE_UNREACHABLE, NO_ANSWER = "ServiceUnreachable", "NoAnswer"
 """The condition that an edge's Service probe fails, and its reason if that of no other edge passes."""
 FRAGMENTS_DROPPED = "FragmentsDropped"
 """The condition that the owner's CNI plugin cannot translate fragments."""
+FINISHING = "FinishingConnections"
+"""The condition that the pool has former owners, which `PoolRecord.finishing` lists."""
 INFORMATIONAL_CONDITIONS = frozenset(code for code, problem in CONDITIONS.items() if problem.severity is Level.OK)
 """Conditions that describe how a pool was set up. They are not faults."""
 SERVICE_DOWN, NO_ENDPOINTS = "ServiceDown", "NoLocalEndpoints"

@@ -339,6 +339,7 @@ CONDITIONS = {
     "IntentMissing": Problem("The pool's manifest is missing."),
     "AgentError": Problem("An agent cannot apply the pool."),
     "ManualFailover": _note("The pool moves only on request, on a drain, or when its gateway shuts down."),
+    "FinishingConnections": _note("After a planned move, a former owner still answers the connections that it had."),
     "SingleGateway": _note("Only one gateway may hold the pool."),
     "StandbyOnOtherLan": _note("The pool keeps a standby on another LAN, which it had before an upgrade."),
     "UnknownGateway": _note("The pool's `gateways` name one that its EdgeGateway does not have."),

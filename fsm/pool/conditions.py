@@ -21,6 +21,7 @@ from fsm.pool._placement_conditions import placement_conditions
 from fsm.pool.affinity import with_placement
 from fsm.pool.edge_epochs import incarnation_of, kept_state
 from fsm.pool.evaluate import hold_requested
+from fsm.pool.finishing import finishing_conditions
 from fsm.pool.handover import DRAIN_PENDING, NO_HANDOVER, handover_obstacle
 from fsm.pool.selection import best_reachable, candidates, is_automatic
 from fsm.pool.split import detours, split_conditions
@@ -72,6 +73,7 @@ def pool_conditions(record: PoolRecord, view: PoolView) -> tuple[Condition, ...]
     owner = view.gateways.get(record.owner or "")
     if owner is not None and view.spec is not None:
         conditions += _traffic_conditions(record, view, view.spec, owner, absent)
+    conditions += finishing_conditions(record)
     unreachable = [name for name, liveness in view.edges.items() if liveness.heartbeat is not Heartbeat.FRESH]
     if unreachable or not all_edges_fresh(view):
         conditions.append(Condition("EdgeUnreachable", "HeartbeatLost", ", ".join(unreachable) or "no edge is known"))

@@ -2,6 +2,11 @@
 
 from dataclasses import dataclass
 
+MAX_FORMER_OWNERS = 4
+"""How many former owners a pool or shard has at most. A further move ends the connections of the oldest."""
+DEFAULT_DRAIN_S, MAX_DRAIN_S = 86_400, 604_800
+"""The default and the highest value of `FormerOwner.limit_s`."""
+
 
 @dataclass(frozen=True, slots=True)
 class FormerOwner:
@@ -14,6 +19,10 @@ class FormerOwner:
     gateway: str
     epoch: int
     limit_s: int
+    keeps_all: bool = False
+    """It also keeps those in `EdgePool.portable`, which cannot follow this move, for example to another LAN."""
+    keeps_udp: bool = True
+    """Cleared once its service fails. Nothing would end a UDP flow there, so these then go to the owner."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,3 +45,32 @@ class Remaining:
     gateway: str
     epoch: int
     connections: int
+    ended: int = 0
+    """How many the edge has reset by itself, because that gateway died or the limit passed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finishing:
+    """A former owner in the pool's record. The first five fields are those of `FormerOwner`.
+
+    The record does not follow the count, which would cost a write for each change. For the current one, see
+    `fsm.pool.finishing.remaining_connections`.
+    """
+
+    gateway: str
+    epoch: int
+    limit_s: int
+    keeps_all: bool = False
+    keeps_udp: bool = True
+    ends_ms: int = 0
+    """The Unix time at which the limit passes, for display."""
+    deadline_s: float = 0.0
+    """The same on the leader's clock. A new leader starts it again, and the edges keep to the original one."""
+    kept: int | None = None
+    """The edges' first count of its connections; None until they have all counted."""
+    impaired_s: float | None = None
+    """Since when its connections have suffered from a fault, on the leader's clock."""
+
+    @property
+    def command(self) -> FormerOwner:
+        return FormerOwner(self.gateway, self.epoch, self.limit_s, self.keeps_all, self.keeps_udp)

@@ -9,6 +9,7 @@ from fsm.records._backends import BackendStatus
 from fsm.records._host_names import NameChange
 from fsm.records._lans import Home
 from fsm.records.desired import Plan
+from fsm.records.finishing import Finishing
 from fsm.records.outages import Uptime
 from fsm.records.schema import SCHEMA
 
@@ -164,6 +165,10 @@ class PoolRecord:
     """None unless a forward has or had a backup; see `fsm._backend.leader`."""
     name_changes: tuple[NameChange, ...] = ()
     """The latest addresses of the forwards' host names, oldest first; see `fsm.pool._name_history`."""
+    finishing: tuple[Finishing, ...] = ()
+    """The former owners that still answer their open connections, oldest first; see `fsm.pool.finishing`."""
+    unreplicated: bool = False
+    """IPVS or eBPF translates its connections, as its owner last reported, so that no other gateway knows them."""
 
     @property
     def id(self) -> MachineId:

@@ -7,6 +7,7 @@ from fsm.records._egress import DEFAULT_CONNECTION_LIMIT
 from fsm.records._lans import Lan
 from fsm.records.cluster import Backend, PodTarget
 from fsm.records.devices import DeviceRuling
+from fsm.records.finishing import DEFAULT_DRAIN_S
 from fsm.records.forwarding import NO_CHECK, Forward, PortMapping
 from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.policy import PolicyTransition, RetiredRoute
@@ -82,6 +83,8 @@ class EdgeGatewaySpec:
     """The manifest's LANs with their gateways. They override what the leader learns."""
     devices: tuple[DeviceRuling, ...] = ()
     """The devices that the user has confirmed as backends, and those that gateways have found to be none."""
+    connection_drain_s: int = DEFAULT_DRAIN_S
+    """How long a former owner may keep its connections after a planned move; 0 for not at all."""
 
     def as_declared(self) -> "EdgeGatewaySpec":
         """Return the spec as its manifest states it, without what the leader added, such as tunnel indices."""

@@ -52,6 +52,7 @@ PATHS: Mapping[type, Mapping[str, str | None]] = {
         "on_store_loss": "failover.onStoreLoss",
         "suspect_action": "failover.suspectAction",
         "drain_linger_ms": "failover.drainLingerMilliseconds",
+        "connection_drain_s": "failover.connectionDrainSeconds",
         "failback_delay_s": "failover.failbackDelaySeconds",
         "backups": "backupGateways",
         "session_ranges": "sessionAddressRanges",

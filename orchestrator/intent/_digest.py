@@ -6,6 +6,7 @@ from hashlib import sha256
 import msgspec
 
 _NEWER_DEFAULTS = (
+    b',"connection_drain_s":86400',
     b',"devices":[]',
     b',"deny":[],"allow_lists":[],"deny_lists":[],"client_connections":0,"client_rate":0,"client_rate_period_s":1',
     b',"backup":"","backup_port":0',

@@ -8,6 +8,7 @@ from pydantic import ConfigDict, Field, JsonValue, model_validator
 
 from fsm.pool.desired import MAX_EDGES, MAX_GATEWAYS
 from fsm.ranges import TUNNEL_RANGES
+from fsm.records.finishing import DEFAULT_DRAIN_S, MAX_DRAIN_S
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
 from orchestrator.config.sections import NAME_RULE, NODE_NAME_RULE
 from orchestrator.intent.addresses import ROUTABLE, Entry
@@ -172,6 +173,14 @@ class Failover(Manifest):
         0,
         5000,
         "milliseconds",
+    )
+    connection_drain_seconds: int = ranged(
+        DEFAULT_DRAIN_S,
+        "After a planned move: how long the old gateway may keep the connections that cannot follow the pool. Those "
+        "that are still open then are reset",
+        0,
+        MAX_DRAIN_S,
+        "seconds",
     )
 
 

@@ -127,6 +127,7 @@ class EdgeGateway(Manifest):
             on_store_loss=failover.on_store_loss,
             suspect_action=failover.suspect_action,
             drain_linger_ms=failover.drain_linger_milliseconds,
+            connection_drain_s=failover.connection_drain_seconds,
             standbys=spec.standbys,
             backups=spec.backup_gateways,
             failback_delay_s=failover.failback_delay_seconds,

@@ -121,6 +121,7 @@ def test_released_severities_stay():
     assert unserved == UNSERVED_CONDITIONS
     notes = {"ManualFailover", "SingleGateway", "ServiceAbsent", "ServiceUnproven", "CheckBackedOff"}
     notes |= {"FragmentsDropped", "UnknownGateway", "BackupBackendAbsent", "StandbyOnOtherLan"}
+    notes |= {"FinishingConnections"}
     assert notes == INFORMATIONAL_CONDITIONS
 
 

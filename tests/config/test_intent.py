@@ -57,7 +57,7 @@ def test_every_field_of_an_edge_gateway_reaches_the_record() -> None:
         "           probe: {ipv4: 10.66.0.0/23, ipv6: 'fd02::/64'}}\n"
         "  bgp: {holdTimeSeconds: 9}\n"
         "  failover: {profile: wan, preempt: true, preemptDelaySeconds: 60, onStoreLoss: hold, suspectAction: move,\n"
-        "             drainLingerMilliseconds: 700}\n"
+        "             drainLingerMilliseconds: 700, connectionDrainSeconds: 90}\n"
         "  standbys: 2\n"
         "status: {whatever: [1, 2]}\n"
     )
@@ -82,6 +82,7 @@ def test_every_field_of_an_edge_gateway_reaches_the_record() -> None:
         preempt_delay_s=60,
         suspect_action="move",
         drain_linger_ms=700,
+        connection_drain_s=90,
         standbys=2,
     )
 

@@ -468,6 +468,14 @@ spec:
                     x-kubernetes-validations:
                     - rule: self >= 0 && self <= 5000
                       message: must be 0 to 5000 milliseconds
+                  connectionDrainSeconds:
+                    description: 'After a planned move: how long the old gateway may keep the connections that cannot follow
+                      the pool. Those that are still open then are reset. Allowed: 0 to 604800 seconds. Default: 86400.'
+                    type: integer
+                    format: int64
+                    x-kubernetes-validations:
+                    - rule: self >= 0 && self <= 604800
+                      message: must be 0 to 604800 seconds
               standbys:
                 description: 'How many ready standbys you want; with fewer, status warns. Allowed: 0 to 255. Default: 1.'
                 type: integer

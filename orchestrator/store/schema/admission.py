@@ -62,6 +62,7 @@ from fsm.records._usage import MAX_NETWORKS, MAX_USES, PortUse, UsageReport
 from fsm.records._watched import MAX_WATCHED
 from fsm.records.checks import CheckBasis
 from fsm.records.cluster import MAX_PODS, ClusterReport
+from fsm.records.finishing import MAX_FORMER_OWNERS, Remaining
 from fsm.records.host import MAX_WARNINGS, HostWarning
 from fsm.records.outages import Checkpoint, Gaps, Outage
 from fsm.records.replacement import ReplacementReport
@@ -377,8 +378,10 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "unfiltered": name,
         "service_probe": nested(ServiceProbeResult),
         "outside": name,
+        "remaining": tuple_of(nested(Remaining), MAX_FORMER_OWNERS),
         "error": text,
     },
+    Remaining: {"gateway": name, "epoch": number, "connections": number, "ended": number},
     ServiceProbeResult: {
         "outcome": one_of(Outcome),
         "detail": text,
