@@ -8,7 +8,9 @@ removing the last shard moves only that shard's clients.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 
+from dataplane.nft.jhash import jhash
 from dataplane.nft.matches import address, one_of, port
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, regular_chains, rules, ruleset_of
 from fsm._numbers import Priority
@@ -45,6 +47,12 @@ def spread_rules(spread: Mapping[str, int], mask: int, tunnels: Sequence[str]) -
         [*(chain(name, *hook) for name, hook in hooks.items()), *regular_chains(*sorted(chains.keys() - hooks.keys()))],
         [rule for name, listed in chains.items() for rule in rules(name, listed)],
     )
+
+
+@lru_cache(maxsize=65536)
+def shard_of(client: bytes, count: int) -> int:
+    """Return the shard that the rules give to a client's packed address, if its pool has `count` shards."""
+    return next((shard for shard in range(count - 1, 0, -1) if jhash(client, shard) * (shard + 1) >> 32 == 0), 0)
 
 
 def _chains(version: int, count: int, prefixes: Sequence[str], mask: int) -> dict[str, list[Rule]]:

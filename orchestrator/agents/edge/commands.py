@@ -11,6 +11,7 @@ from fsm import fence
 from fsm.ports import Clock
 from fsm.records import EdgePool
 from orchestrator.agents.bursts import batch_delay_s
+from orchestrator.agents.edge.keeper import FlowKeeper
 from orchestrator.agents.edge.moves import PoolMover, PoolUpdate, updates_between
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.persistence import PersistedState
@@ -34,11 +35,12 @@ class CommandQueue:
         kernel_lock: asyncio.Lock,
         clock: Clock,
         begin_moves: Callable[[Iterable[PoolUpdate], float], None],
+        keeper: FlowKeeper,
         log: Callable[..., None],
     ) -> None:
         """Before pools move, `begin_moves` is called with their updates and the time at which processing began."""
         self._persisted, self._moves, self._kernel_lock, self._clock = persisted, moves, kernel_lock, clock
-        self._begin_moves, self._log = begin_moves, log
+        self._begin_moves, self._keeper, self._log = begin_moves, keeper, log
         self.pending: dict[str, PendingCommand] = {}
         self.wake = asyncio.Event()
         self.progress = 0
@@ -115,6 +117,7 @@ class CommandQueue:
             self._begin_moves(updates, received_s)
             failed = await self._moves.apply(updates)
             self._moves.finish(update.pool for update in updates if update.pool not in failed)
+            self._keeper.moved(updates)
             return {update.pool for update in updates}, failed
 
     async def _persist(self, state: EdgeState) -> bool:

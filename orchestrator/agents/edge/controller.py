@@ -34,6 +34,7 @@ from orchestrator.agents.edge.commands import TICK_S, CommandQueue
 from orchestrator.agents.edge.failover import FailoverExecutor
 from orchestrator.agents.edge.fallback import RECHECK_S, LeaderWait
 from orchestrator.agents.edge.health import HealthMonitor
+from orchestrator.agents.edge.keeper import FlowKeeper
 from orchestrator.agents.edge.moves import PoolMover, PoolUpdate
 from orchestrator.agents.edge.orphans import PoolRemover
 from orchestrator.agents.edge.reconciler import EdgeReconciler, validate_state
@@ -96,12 +97,14 @@ class EdgePoolController(Controller):
             spawn=self._tasks.start,
             on_parked=self._on_moved,
         )
+        self.keeper = FlowKeeper(config, self.persisted)
         self.command_queue = CommandQueue(
             persisted=self.persisted,
             moves=self.moves,
             kernel_lock=runtime.kernel_lock,
             clock=clock,
             begin_moves=self._begin_moves,
+            keeper=self.keeper,
             log=runtime.log,
         )
         self._leader_wait, self._recheck = LeaderWait(self._is_answered_by_leader), Timer(clock, self.observe)
@@ -127,6 +130,7 @@ class EdgePoolController(Controller):
             self.reporter,
             self._tasks,
             self._leader_wait,
+            self.keeper,
         )
         self._remover = PoolRemover(runtime, self.persisted, self.command_queue, self.moves)
         self._reconciler = EdgeReconciler(

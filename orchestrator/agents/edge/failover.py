@@ -19,6 +19,7 @@ from fsm.records import GatewayObservation
 from orchestrator.agents.edge.cohorts import CohortIndex, CohortKey
 from orchestrator.agents.edge.fallback import LeaderWait
 from orchestrator.agents.edge.health import HealthMonitor
+from orchestrator.agents.edge.keeper import FlowKeeper
 from orchestrator.agents.edge.moves import PoolMover, PoolUpdate
 from orchestrator.agents.edge.plans import DeadGateway, dead_gateways, due_plans, executed_plans, failover_log_fields
 from orchestrator.agents.edge.reporting import Reporter
@@ -53,10 +54,11 @@ class FailoverExecutor:
         reporter: Reporter,
         tasks: Tasks,
         leader_wait: LeaderWait,
+        keeper: FlowKeeper,
     ) -> None:
         self._runtime, self._persisted, self._steering, self._tunnels = runtime, persisted, steering, tunnels
         self._moves, self._health, self._reporter, self._tasks = moves, health, reporter, tasks
-        self._cohorts, self._leader_wait = CohortIndex(), leader_wait
+        self._cohorts, self._leader_wait, self._keeper = CohortIndex(), leader_wait, keeper
         self._unanswered: Collection[DeadGateway] = ()
         """The dead owners whose fallback plans were due at the latest decision."""
         self._prepared_version = -1
@@ -121,6 +123,7 @@ class FailoverExecutor:
                 self._moves.finish({*moved} - {update.pool for update in remaining}, switched_s)
                 failed = await self._moves.apply(remaining)
                 self._moves.finish(update.pool for update in remaining if update.pool not in failed)
+                self._keeper.moved(updates)
                 if moved:
                     self._persisted.save_async(self._persisted.state)
             self._reporter.report_failover(moved, failed)

@@ -18,6 +18,7 @@ from fsm.records.forwarding import PortRule
 from fsm.records.public_ports import PortProof
 from orchestrator.agents.controller import BirdFragment
 from orchestrator.agents.edge._ipv6 import without_ipv6
+from orchestrator.agents.edge.keeping import Keeping
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
 MAX_SIGNALLED_PREFIXES = 100
@@ -55,6 +56,8 @@ class EdgeState:
     """For each gateway whose source address has changed."""
     public_ports: Mapping[str, PortProof] | None = None
     """What the outside check has found; None until it first runs."""
+    keeping: Mapping[str, Keeping] = field(default_factory=dict)
+    """For each pool or shard that has open connections on a former owner."""
 
 
 def with_tunnel_config(state: EdgeState, tunnel_config: TunnelConfig, groups: frozenset[str]) -> EdgeState:
