@@ -124,6 +124,14 @@ def shutdown_event() -> asyncio.Event:
     return event
 
 
+def restart_event() -> asyncio.Event:
+    """Return an event that SIGHUP sets, unless the process was started to ignore that, as by nohup."""
+    event = asyncio.Event()
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, event.set)
+    return event
+
+
 def tune_gc() -> None:
     """Exclude start-up objects from garbage collection, and make collections rare.
 

@@ -10,9 +10,10 @@ from fsm.types import Health, PoolState
 from orchestrator.status._optional import without_pools_off
 from orchestrator.status._servers import FAILED, in_state, is_undecided
 from orchestrator.status.document import Status
-from orchestrator.status.host_reasons import gateway_problem
+from orchestrator.status.host_reasons import DOWN, gateway_problem
 from orchestrator.status.labels import labels_of, whole_pools
 from orchestrator.status.shards import by_shard
+from orchestrator.status.shared_faults import is_shut_down
 from orchestrator.status.verdict import STALE_CACHE_MS, unserved_pools
 
 SETTLE_S = 4.0
@@ -27,6 +28,8 @@ STALL_GRACE_S = 15.0
 """The same after a stall, plus its length: sessions have to be established again, and probes have to settle."""
 RECOVERY_GRACE_S = 45.0
 """Added to either while gateways are only recovering. After a burst of loss, probes can take a minute to settle."""
+RESTART_GRACE_S = 60.0
+"""How long a gateway that still forwards gets for its agent's restart, even by the watchdog and on a slow host."""
 FLAP_WINDOW_MS, FLAP_MESSAGES = 3_600_000, 6
 HOLD_DOWN_S, MAX_HOLD_DOWN_S = 60.0, 900.0
 """From FLAP_MESSAGES messages within the window, all but worse news must last this long, doubling with each message."""
@@ -117,6 +120,7 @@ class _Grace:
         self._stall_limit_s = inf
         """Repeated stalls do not extend the period beyond this time."""
         self._joining_until_s: dict[str, float] = {}
+        self._restarting_until_s: dict[str, float] = {}
         self._store_down = False
         self._live_s: float | None = None
 
@@ -148,10 +152,23 @@ class _Grace:
             for gateway in observation.status["gateways"]
         }
         self._live_s = now_s
+        self._track_restarts(observation, now_s)
+
+    def _track_restarts(self, observation: Observation, now_s: float) -> None:
+        """A restart begins when only a gateway's heartbeats are missing, and ends when all is well or it has failed."""
+        for gateway in observation.status["gateways"]:
+            name = gateway["name"]
+            is_over = observation.snapshot.verdict == Level.OK or now_s >= self._restarting_until_s.get(name, inf)
+            if gateway["judgement"] in DOWN or is_shut_down(gateway) or (gateway["ready"] and is_over):
+                self._restarting_until_s.pop(name, None)
+            elif gateway["judgement"] == Health.SUSPECT:
+                self._restarting_until_s.setdefault(name, now_s + RESTART_GRACE_S)
 
     def covers(self, observation: Observation, reported: Snapshot, now_s: float) -> bool:
         """Whether the change since `reported` has to wait. A new gateway excuses nothing that worked."""
         current = observation.snapshot
+        if self._follows_from_a_restart(current, reported, now_s):
+            return True
         if _is_recovering(observation, reported):
             now_s -= RECOVERY_GRACE_S
         if now_s < self._start_until_s:
@@ -162,6 +179,14 @@ class _Grace:
         failed = set(current.failed_gateways).difference(reported.failed_gateways, joining)
         lost = current.lost_since(reported) & reported.owners.keys()
         return now_s < self._stall_until_s or (bool(joining) and not (failed or lost or current.moves_since(reported)))
+
+    def _follows_from_a_restart(self, current: Snapshot, reported: Snapshot, now_s: float) -> bool:
+        restarting = {name for name, until_s in self._restarting_until_s.items() if now_s < until_s}
+        if not restarting or current.verdict == Level.OUTAGE:
+            return False
+        failed = set(current.failed_gateways).difference(reported.failed_gateways, restarting)
+        rest = replace(current, verdict=reported.verdict, failed_gateways=reported.failed_gateways)
+        return not (failed or rest.differs_from(reported))
 
 
 class Debouncer:

@@ -1,11 +1,11 @@
 """What both agents share: the host's resources, the etcd session, and serving until a signal arrives."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, TypeVar
 
 import structlog
 from prometheus_client import CollectorRegistry
@@ -219,7 +219,7 @@ def saved_state(log: CountingLog, read: Callable[[T], T], default: T, *files: Pa
 
 async def serve(
     config: AgentConfig,
-    stop: asyncio.Event,
+    ended: Callable[[], Coroutine[object, object, object]],
     pools: "EdgePoolController | GatewayPoolController",
     parts: HostResources,
     store: EtcdStore,
@@ -227,7 +227,7 @@ async def serve(
     registry: CollectorRegistry,
     handler: RouteHandler | None = None,
 ) -> None:
-    """Run the agent with its admin socket and HTTP server until `stop` is set or the agent fails."""
+    """Run the agent with its admin socket and HTTP server until `ended` returns or the agent fails."""
     runtime = pools.runtime
     not_ready = partial(unready_reason, runtime)
     registry.register(CallbackCollector(partial(common_metrics, config.etcd)))
@@ -250,7 +250,7 @@ async def serve(
         if http is not None:
             await http.start()
         tune_gc()
-        await wait_first(asyncio.create_task(_shut_down(config, stop, pools), name="signal"), *running)
+        await wait_first(asyncio.create_task(ended(), name="signal"), *running)
     finally:
         if http is not None:
             await http.close()
@@ -271,24 +271,6 @@ def unready_reason(runtime: AgentRuntime) -> str:
     """Return why the agent is not ready, for /readyz, or an empty string if it is."""
     refusal = runtime.store_session.refusal if runtime.store_session is not None else ""
     return "; ".join(text for text in (runtime.unready_reason(), refusal) if text)
-
-
-async def _shut_down(
-    config: AgentConfig, stop: asyncio.Event, pools: "EdgePoolController | GatewayPoolController"
-) -> None:
-    await stop.wait()
-    if isinstance(config, NodeAgentConfig) and config.shutdown == "drain":
-        stop.clear()  # a second signal aborts the handover
-        again = asyncio.create_task(stop.wait(), name="second signal")
-        drain = asyncio.create_task(_drain(cast("GatewayPoolController", pools), config.linger_ms), name="leave")
-        await asyncio.wait({again, drain}, return_when=asyncio.FIRST_COMPLETED)
-        again.cancel()
-        drain.cancel()
-
-
-async def _drain(pools: "GatewayPoolController", linger_ms: int) -> None:
-    await pools.drain()
-    await pools.runtime.clock.sleep(linger_ms / 1000)
 
 
 def state_files(config: AgentConfig) -> tuple[Path, ...]:

@@ -135,7 +135,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         config, store, clock, describe, runtime, lambda: not pools.state.fence.floor, host, runtime.pace
     )
     log("started", version=VERSION, instance=parts.instance.id)
-    await serve(config, stop, pools, parts, store, host, registry_of(edge_metrics_of(pools, log.counts)))
+    await serve(config, stop.wait, pools, parts, store, host, registry_of(edge_metrics_of(pools, log.counts)))
     return DONE
 
 

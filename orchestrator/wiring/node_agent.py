@@ -1,7 +1,7 @@
 """Assembles and runs the node agent."""
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -95,7 +95,7 @@ from orchestrator.daemon.clock import BootClock, wall_ms
 from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.daemon.http import TEXT, Reply
 from orchestrator.daemon.log import log_event
-from orchestrator.daemon.process import DONE, VERSION, new_id, shutdown_event
+from orchestrator.daemon.process import DONE, VERSION, new_id, restart_event, shutdown_event, wait_first
 from orchestrator.daemon.registry import registry_of
 from orchestrator.daemon.sharing import SyncSupervisor
 from orchestrator.daemon.state_file import load, save
@@ -122,9 +122,10 @@ CERTIFICATE_POLL_S = 0.25
 
 
 async def node_main(config: NodeAgentConfig, config_file: Path | None = None) -> int:
-    """Run a node agent until a signal arrives. With `shutdown: drain` it hands its pools over before it exits."""
-    stop, clock, log = shutdown_event(), BootClock(), CountingLog(log_event)
-    if not await _wait_for_certificate(config.etcd, stop, clock):
+    """Run a node agent until a signal arrives. Unless it is restarted, it hands its pools over before it exits."""
+    stop, restart = shutdown_event(), restart_event()
+    clock, log = BootClock(), CountingLog(log_event)
+    if not await _wait_for_certificate(config.etcd, lambda: stop.is_set() or restart.is_set(), clock):
         return DONE
     parts = await acquire_host(config, clock)
     path = config.state_dir / NODE_STATE
@@ -190,8 +191,26 @@ async def node_main(config: NodeAgentConfig, config_file: Path | None = None) ->
     networks = egress.networks if egress is not None else ()
     registry = registry_of(gateway_metrics_of(pools, sync.status, networks))
     log("started", version=VERSION, instance=parts.instance.id)
-    await serve(config, stop, pools, parts, store, host, registry, partial(_standby_page, runtime, standby))
+    ended = partial(_end_on_signal, config, pools, stop, restart)
+    await serve(config, ended, pools, parts, store, host, registry, partial(_standby_page, runtime, standby))
     return DONE
+
+
+async def _end_on_signal(
+    config: NodeAgentConfig, pools: GatewayPoolController, stop: asyncio.Event, restart: asyncio.Event
+) -> None:
+    """Wait for a signal, and then hand the pools over unless they stay for the agent's next start."""
+    await wait_first(asyncio.create_task(stop.wait()), asyncio.create_task(restart.wait()))
+    if config.shutdown == "leave" or (not stop.is_set() and pools.forwards_without_agent()):
+        return
+    stop.clear()  # a second signal aborts the handover
+    leaving = asyncio.create_task(_leave(pools, config.linger_ms), name="leave")
+    await wait_first(leaving, asyncio.create_task(stop.wait(), name="second signal"))
+
+
+async def _leave(pools: GatewayPoolController, linger_ms: int) -> None:
+    await pools.drain()
+    await pools.runtime.clock.sleep(linger_ms / 1000)
 
 
 def _gateway_telemetry(config: NodeAgentConfig, pools: GatewayPoolController) -> Controller:
@@ -253,13 +272,13 @@ def _backend_devices(config: NodeAgentConfig, pools: GatewayPoolController, name
     return BackendDevices(gateway, config.state_dir / BACKEND_DEVICES)
 
 
-async def _wait_for_certificate(etcd: Etcd, stop: asyncio.Event, clock: BootClock) -> bool:
+async def _wait_for_certificate(etcd: Etcd, is_signalled: Callable[[], bool], clock: BootClock) -> bool:
     """Wait for a client certificate that enrolment has yet to write into its folder. Returns False on a signal."""
     if etcd.cert is not None and etcd.cert.parent.is_dir() and not etcd.cert.exists():
         structlog.get_logger().warning("waiting for the certificate", file=str(etcd.cert))
-        while not etcd.cert.exists() and not stop.is_set():
+        while not etcd.cert.exists() and not is_signalled():
             await clock.sleep(CERTIFICATE_POLL_S)
-    return not stop.is_set()
+    return not is_signalled()
 
 
 async def _standby_page(runtime: AgentRuntime, standby: StandbyQuery, path: str, _: Mapping[str, str]) -> Reply | None:

@@ -16,8 +16,7 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
 
-from dataplane.conntrack.fence import HUNG_AFTER_S
-from orchestrator.agents.node.session_addresses import LIFETIME_S
+from dataplane.conntrack.fence import HUNG_AFTER_S, LIFETIME_S
 from tests.lab import flows, placements
 from tests.lab.lifecycle import need_machine, running_lab
 from tests.lab.placements import OVERLAY, PLACEMENTS, ROUTED
@@ -236,14 +235,14 @@ def test_connections_survive_agent_restarts_and_failover_without_etcd_behind_sta
 
 
 @pytest.mark.chaos
-def test_new_connections_work_after_a_dead_agents_session_addresses_expire(
-    session_lab: Lab, pair: tuple[str, str]
-) -> None:
-    stop_control_plane(session_lab)
-    faults.inject(session_lab, "agent-kill", pair[0])
-    held_by(session_lab, None)
-    session_lab.run_on("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
-    with flows.opened(session_lab.pid("client"), 5, PLACEMENTS, SERVICES):
+def test_connections_outlast_a_slow_restart_of_the_agent(session_lab: Lab, pair: tuple[str, str]) -> None:
+    with flows.opened(session_lab.pid("client"), 5, PLACEMENTS, SERVICES) as survivors:
+        stop_control_plane(session_lab)
+        faults.inject(session_lab, "agent-kill", pair[0])
+        time.sleep(LIFETIME_S + 2)
+        session_lab.run_on("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
+        assert held(session_lab, pair[0]) == SESSION_ADDRESSES
+        assert min_survivors("agent away", survivors()) == 10
         faults.heal_all(session_lab, print)
 
 

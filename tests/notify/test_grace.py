@@ -7,7 +7,7 @@ from orchestrator.notify.changes import Debouncer, Snapshot, observe
 
 
 def status(word, unready=(), gateways=("gw-a", "gw-b"), pools=(("web", "ActiveHealthy", "gw-a"),), age_ms=0, **more):
-    common = {"drained": False, "leaving": False, "not_ready": [], "judgement": "none"}
+    common = {"drained": False, "leaving": False, "not_ready": [], "judgement": "none", "evidence": {}}
     return {
         "verdict": {"word": word},
         "store": {"age_ms": age_ms},
@@ -31,7 +31,18 @@ EMPTY, PENDING = (
     status("OUTAGE", ["gw-a", "gw-b"], pools=[("web", "Pending", None)]),
 )
 STRANDED = status("OUTAGE", ["gw-b"], pools=[("web", "Stranded", "gw-a")])
+MOVED = status("OK", pools=[("web", "ActiveHealthy", "gw-b")])["pools"]
+SILENT, STARTING = recovering("suspect", NotReady.HEARTBEAT_LATE), recovering("healthy", NotReady.PRECONDITIONS)
+DEAD, UNCHECKED = recovering("dead", NotReady.PROBES_FAILING), status("DEGRADED")
 CASES = {
+    "slow restart": ([OK] + [SILENT] * 15 + [STARTING] * 15 + [UNCHECKED] * 6 + [OK] * 60, []),
+    "restart by the watchdog": ([OK] + [SILENT] * 45 + [STARTING] * 8 + [OK] * 60, []),
+    "two restarts": (([OK] * 5 + [SILENT] * 40) * 2 + [OK] * 60, []),
+    "agent stays dead": ([OK] + [SILENT] * 90, [(61, "DEGRADED")]),
+    "agent keeps crashing": ([OK] + ([SILENT] * 5 + [STARTING] * 5) * 12, [(61, "DEGRADED")]),
+    "death during a restart": ([OK] + [SILENT] * 2 + [DEAD] * 60, [(5, "DEGRADED")]),
+    "outage during a restart": ([OK] + [SILENT] * 2 + [STRANDED] * 60, [(7, "OUTAGE")]),
+    "move during a restart": ([OK, SILENT] + [SILENT | {"pools": MOVED}] * 60, [(6, "DEGRADED")]),
     "reboot": ([STALLED] * 2 + [UNREADY] * 30 + [OK] * 60, []),
     "short pause": ([OK, None, STALLED] + [UNREADY] * 12 + [OK] * 60, []),
     "long pause": ([OK] + [None] * 25 + [STALLED] + [UNREADY] * 30 + [OK] * 60, []),

@@ -52,6 +52,8 @@ class Host:
         self.thawed_s = 0.0
         self.shutdown = asyncio.Event()
         """Set by SIGTERM."""
+        self.restart = asyncio.Event()
+        """Set by SIGHUP."""
         self.public_key = key_of(f"{name}-0")
 
     # ---- the disk ----------------------------------------------------------------------------------------------------
@@ -103,7 +105,7 @@ class Host:
 
     async def _serve(self) -> None:
         while True:
-            self.shutdown = asyncio.Event()
+            self.shutdown, self.restart = asyncio.Event(), asyncio.Event()
             try:
                 await self.main()
             except Exception as error:  # noqa: BLE001 - what the product does not know is a finding

@@ -140,6 +140,7 @@ AGENT_WIRING = agents, edge_agent, node_agent
 REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "BootClock"): _clock,
     (agents, "shutdown_event"): lambda: current_host().shutdown,
+    (node_agent, "restart_event"): lambda: current_host().restart,
     (agents, "acquire_host"): _host_resources,
     (agents, "open_store"): _store,
     (agents, "parking_key"): lambda: key_of(f"parking-{current_host().world.number()}"),

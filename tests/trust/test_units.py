@@ -80,6 +80,11 @@ def test_systemd_units_preserve_announcements_across_a_restart(role: str) -> Non
         assert setting(text, "KillMode") == ["process"], "wireguard-go would die with its agent"
 
 
+def test_node_agent_can_tell_a_restart_from_a_stop() -> None:
+    text = (FOLDER / "bgplb-node-agent.service").read_text()
+    assert (setting(text, "RestartKillSignal"), setting(text, "KillSignal")) == (["SIGHUP"], [])
+
+
 @pytest.mark.parametrize("unit", ["edge-agent", "node-agent", "bird"])
 def test_data_path_units_have_high_cpu_priority(unit: str) -> None:
     """wireguard-go has what its agent has; the weight says the same where control groups share the processor."""

@@ -3,9 +3,12 @@
 import json
 import signal
 import subprocess
+from dataclasses import replace
 
 import pytest
 
+from orchestrator.agents.node.state import NodeState
+from orchestrator.daemon.state_file import load, save
 from tests.agents.fakes import WEB
 from tests.wiring.box import BGPLB, REPOSITORY, Box, Daemon, need
 from tests.wiring.saved_state import write_saved_state
@@ -233,6 +236,21 @@ def test_edge_agent_reports_a_foreign_interface_and_keeps_serving(box: Box) -> N
     )
     box.wait(lambda: WEB[0] in box.run("ip", "route", "show", "proto", "77").stdout, "gw-a is served all the same")
     assert "bgplb-g1" in box.links()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("on_store_loss", "hands_over"), [("hold", False), ("withdraw", True)])
+def test_node_agent_skips_the_handover_in_a_restart(box: Box, on_store_loss: str, hands_over: bool) -> None:
+    need("wireguard-go")
+    write_saved_state(box, "node-agent")
+    path = box.folder / "state-node-agent" / "node.json"
+    state = load(path, NodeState, NodeState())
+    save(path, replace(state, base=replace(state.base, on_store_loss=on_store_loss)))
+    daemon = box.bgplb("node-agent", box.config("node-agent", lease={"ttl_ms": 6000}, linger_ms=2000))
+    box.wait(lambda: "bgplb-e0" in box.links(), "the tunnel: " + daemon.log.read_text())
+    code, took_s = daemon.terminate(number=signal.SIGHUP)
+    assert (code, took_s > 2.5) == (0, hands_over), daemon.log.read_text()
+    assert "bgplb-e0" in box.links()
 
 
 def test_node_agent_without_bird_exits_promptly_on_a_second_signal(box: Box) -> None:

@@ -226,6 +226,10 @@ class GatewayPoolController(Controller):
         await self._services.close()
         await self.persisted.flush()
 
+    def forwards_without_agent(self) -> bool:
+        """Whether the tunnels outlast a restart. With `onStoreLoss: withdraw`, their addresses expire in seconds."""
+        return not self._expiring_addresses()
+
     async def drain(self) -> None:
         """Report that this gateway is leaving, and wait up to DRAIN_TIMEOUT_S for the pools that can move."""
         self._leaving = True

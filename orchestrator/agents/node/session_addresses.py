@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import ip_address, ip_network
 
-from dataplane.conntrack.fence import HUNG_AFTER_S
+from dataplane.conntrack.fence import HUNG_AFTER_S, LIFETIME_S
 from dataplane.diff import DeleteAddress, DeleteRoute
 from dataplane.errors import DataplaneError
 from dataplane.model import ADDRESS_HOLDER, TABLE_LOCAL, Address, KernelState, Route
@@ -38,8 +38,7 @@ from orchestrator.store.port import Change
 from orchestrator.store.schema.records import decode
 from orchestrator.store.tasks import wait_for_event
 
-LIFETIME_S, RENEW_INTERVAL_S = 10, 2.0
-"""An address's lifetime and renewal interval. It outlasts an agent's restart, and expires if the agent stays dead."""
+RENEW_INTERVAL_S = 2.0
 ANNOUNCE_DELAYS_S = (0.0, 0.05, 0.1, 0.3, 0.5, 1.0)
 """Pauses before the announcements of an address. The last one repeats for as long as the address is held."""
 TICK_S, KEEPALIVE_S, TEST_INTERVAL_S, SURVEY_INTERVAL_S = 0.25, 1.0, 0.5, 5.0
@@ -71,7 +70,7 @@ class _AddressTimers:
 class SessionAddresses(Controller):
     """Adds, announces and removes the addresses as each pool's `Claim` decides, and supplies their nftables rules.
 
-    If its calls to `heartbeat` stop, the conntrack sync process removes any address that another gateway takes.
+    If its calls to `heartbeat` stop, the conntrack sync process keeps the addresses until another gateway takes them.
     """
 
     types = frozenset({"pool"})
@@ -232,6 +231,7 @@ class SessionAddresses(Controller):
     # ---- holding ---------------------------------------------------------------------------------------------------
 
     async def _hold_loop(self) -> None:
+        self._tick_s = self._clock.now()  # a slow start is no stall
         while True:
             if self._held and self._clock.now() - self._tick_s > HUNG_AFTER_S:
                 await self._clock.sleep(ANNOUNCE_DELAYS_S[1])  # read the queued notices first: the pool may have moved
@@ -255,7 +255,7 @@ class SessionAddresses(Controller):
     def _owned(self, now: float) -> set[Address]:
         stalled, self._tick_s = bool(self._held) and now - self._tick_s > LIFETIME_S, now
         for pool in self._pools.values():
-            if stalled:  # the addresses have expired, and queued notices are out of date
+            if stalled:  # the addresses may be gone, and queued notices are out of date
                 pool.claim.fenced_s = now
             elif self._gateway.is_isolated():
                 pool.claim.isolate(now)

@@ -106,7 +106,7 @@ def node_agent(ctx: typer.Context, config: Annotated[Path | None, _file_option("
     """Run a node agent: it makes this host a gateway. Needs root.
 
     Runs in the foreground. On SIGTERM it hands its pools to a ready standby first; with `shutdown: leave` in its
-    configuration it stops at once.
+    configuration it stops at once. On SIGHUP it exits and keeps them, for a restart.
 
     \b
     Examples:

@@ -1,6 +1,7 @@
 """Session addresses on a real kernel: owner notices, fencing on the LAN, and the audit of flows."""
 
 import asyncio
+import json
 import socket
 import struct
 import sys
@@ -12,6 +13,7 @@ import pytest
 
 from dataplane.conntrack import query, wire
 from dataplane.conntrack.control import CONFIG_FILE, SyncConfig
+from dataplane.conntrack.fence import KEEP_S, LIFETIME_S, AddressFence
 from dataplane.host.namespace import in_namespace
 from dataplane.host.sysctl import Sysctls
 from dataplane.nft.sessions import SessionNat
@@ -281,6 +283,29 @@ async def test_the_sync_process_releases_session_addresses_only_for_a_hung_agent
     finally:
         await sync.ensure(None)
     assert list(tmp_path.iterdir()) == [key_file]
+
+
+@pytest.mark.parametrize("device", ["lan0", "lo-bgplb"])
+async def test_session_addresses_are_kept_while_the_agent_is_away(hosts, tmp_path, device):
+    def lifetimes_after(silent_s):
+        SyncSupervisor(tmp_path, SimpleNamespace(now=lambda: BootClock().now() - silent_s), "1").heartbeat()
+        fence.ensure(SyncConfig("lan0", "10.10.0.11", session_addresses=(*ADDRESSES, "10.10.0.202")))
+        (link,) = json.loads(ip("-json", "address", "show", "dev", device))
+        return {each["local"] for each in link["addr_info"] if 5 < each["valid_life_time"] <= LIFETIME_S}
+
+    fence = AddressFence(tmp_path, BootClock())
+    if device != "lan0":
+        ip("link", "add", device, "type", "bridge")
+    for address in (*ADDRESSES, "10.10.0.201"):
+        ip("address", "add", address, "dev", device, "nodad", "valid_lft", "99", "preferred_lft", "0")
+    await eventually(lambda: not lifetimes_after(0) and fence._announcer, "the listener", 5)
+    assert lifetimes_after(0) == lifetimes_after(KEEP_S) == set(), "a working agent decides, and a dead one's expire"
+    assert lifetimes_after(60) == set(ADDRESSES)
+    Sysctls(hosts[0]).write("net.ipv4.conf.all.arp_ignore", "1")  # kube-proxy's strictARP
+    ip("-n", hosts[1], "neighbour", "replace", ADDRESSES[0], "dev", "lan0", "use")
+    await eventually(lambda: "REACHABLE" in ip("-n", hosts[1], "neighbour", "show", ADDRESSES[0]), "an ARP reply", 5)
+    await eventually(lambda: announce(hosts, ADDRESSES[0]) or held() == ADDRESSES[1:], "the release", 5)
+    assert lifetimes_after(60) == {ADDRESSES[1]}
 
 
 async def test_a_node_with_strict_rp_filter_behind_an_overlay_answers_arp(hosts, gateway):
