@@ -259,7 +259,7 @@ class Traffic:
     def _read_stream(self, sock, flow=None):
         try:
             data = sock.recv(MESSAGE.size, socket.MSG_PEEK)
-            if not data:
+            if not data.startswith((REQUEST, ANSWER, STREAM)):  # the end, or a health check's HTTP request
                 raise ConnectionError("closed")
             if len(data) < MESSAGE.size:
                 raise BlockingIOError
