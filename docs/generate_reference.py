@@ -126,8 +126,8 @@ check what concerns several objects; there is no webhook:
   namespace or labels may not use the pool. With 1,000 pools this check takes a seventh of a second per Service; with
   more than some 300, leave it and the next one out.
 - `bgplb-reserved` refuses a Service that names MetalLB's pool of reserved addresses directly.
-- `bgplb-shared-ports` refuses an EIPPool with `sharedPorts` whose `serviceAllocation` neither names nor selects
-  namespaces.
+- `bgplb-shared-ports` warns of an EIPPool with `sharedPorts` whose `serviceAllocation` neither names nor selects
+  namespaces. The leader refuses it, unless the site has had it before.
 - `bgplb-node-roles` refuses a node that gives itself the gateway or compute label, and `bgplb-node-selectors` an
   existing one that makes itself match an EdgeGateway's `nodeSelector`.
 - `bgplb-vpc-owner` refuses a NetworkEgressPolicy for a VPC that its namespace does not own

@@ -13,10 +13,14 @@ MAX_LIST_LENGTH = 200
 """A longer list would be cut off with the fix, and leave a command that takes addresses from Services."""
 
 
+def is_open(pool: PoolSpec) -> bool:
+    return bool(pool.shared_ports) and not (pool.namespaces or pool.namespace_selectors or pool.deleted)
+
+
 def open_pool_warnings(cache: StoreCache) -> Iterator[tuple[str, list[HostWarning]]]:
-    """Yield a warning for each such pool. The chart admits no new one, and `sharedPorts` needs Kubernetes."""
+    """Yield a warning for each such pool. The leader accepts no new one, and `sharedPorts` needs Kubernetes."""
     for pool in cache.pool_specs().values():
-        if not pool.shared_ports or pool.namespaces or pool.namespace_selectors or pool.deleted:
+        if not is_open(pool):
             continue
         group = cache.groups().get(pool.gateway_ref)
         if pool.services is not None or (group is not None and group.pods is not None):

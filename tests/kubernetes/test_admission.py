@@ -257,7 +257,7 @@ def test_a_namespace_owns_a_vpc_only_in_the_case_of_its_label(guarded: ControlPl
 
 
 @pytest.mark.parametrize(
-    ("allocation", "is_refused"),
+    ("allocation", "is_open"),
     [
         ({}, True),
         ({"namespaces": [], "priority": 1}, True),
@@ -266,10 +266,12 @@ def test_a_namespace_owns_a_vpc_only_in_the_case_of_its_label(guarded: ControlPl
         ({"namespaceSelectors": [{}]}, False),
     ],
 )
-def test_a_pool_with_shared_ports_must_say_who_may_take_them(guarded: ControlPlane, allocation, is_refused) -> None:
+def test_a_pool_with_shared_ports_must_say_who_may_take_them(guarded: ControlPlane, allocation, is_open) -> None:
     ports = [{"protocol": "TCP", "port": 443}]
-    said = refusal(guarded, pool("adm-shared", "192.0.2.192/27", sharedPorts=ports, serviceAllocation=allocation))
-    assert "spec.serviceAllocation: required with sharedPorts" in said if is_refused else said == ""
+    made = pool("adm-shared", "192.0.2.192/27", sharedPorts=ports, serviceAllocation=allocation)
+    done = guarded.run("create", "--dry-run=server", "-f", "-", given=json.dumps(made))
+    assert done.returncode == 0, "a rebuilt cluster must be able to create it"
+    assert ("spec.serviceAllocation: required with sharedPorts" in done.stderr) == is_open
 
 
 class Kubelet:

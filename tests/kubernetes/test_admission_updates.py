@@ -91,6 +91,8 @@ def cluster() -> Iterator[ControlPlane]:
         for each in policies:
             if "failurePolicy" in each["spec"]:
                 each["spec"]["failurePolicy"] = "Fail"
+            if "validationActions" in each["spec"]:
+                each["spec"]["validationActions"] = ["Deny"]
         for name, validation in rules(policies):
             validation.pop("messageExpression", None)
             validation["message"] = name

@@ -113,9 +113,12 @@ async def test_services_share_the_address_of_the_edge(site):
         return {each.port: each.to for each in command.port_mappings}
 
     await operator.apply(GROUPS, "group", GROUP)
-    await operator.apply(POOLS, "web", WEB | {"sharedPorts": [{"protocol": "TCP", "port": 80, "endPort": 443}]})
+    sharing = WEB | {"sharedPorts": [{"protocol": "TCP", "port": 80, "endPort": 443}]}
+    await operator.apply(POOLS, "web", sharing)
     await serve(operator, "shop", "192.0.2.10", 80)
     await operator.start()
+    await operator.until(POOLS, "web", lambda found: "namespaces that may take" in str(found.get("status")), "refused")
+    await operator.apply(POOLS, "web", sharing | {"serviceAllocation": {"namespaceSelectors": [{}]}})
     found = await wait_for_served(operator, "shop", "True Served")
     assert found["metadata"]["annotations"][PUBLIC_ANNOTATION] == "203.0.113.1"
 

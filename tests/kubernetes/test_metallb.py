@@ -373,6 +373,7 @@ async def test_the_command_for_an_open_pool_keeps_its_services_and_shuts_others_
 
     await operator.apply(GROUPS, "group", GROUP)
     sharing = pool_of("192.0.2.0/26") | {"sharedPorts": [{"protocol": "TCP", "port": 80, "endPort": 443}]}
+    sharing["serviceAllocation"] = {"namespaceSelectors": [{}]}
     await operator.apply(POOLS, "web", sharing)
     await serve(operator, "shop", "web")
     before = address(await operator.until(OURS, "shop", address, "it has an address"))

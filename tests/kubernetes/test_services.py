@@ -10,9 +10,10 @@ from hypothesis import strategies as st
 
 from fsm.overlap import span
 from fsm.records import PoolSpec, Reservation
+from fsm.records.services import PortRange
 from orchestrator.intent.loader import Intent
 from orchestrator.kube.api.resources import BasicMetadata
-from orchestrator.kube.inputs.source import apply_usage
+from orchestrator.kube.inputs.source import apply_usage, refuse_open_pools
 from orchestrator.kube.metallb.address_ranges import (
     allocatable_ranges,
     capacity,
@@ -211,3 +212,16 @@ def test_pending_service_reason_is_still_reported_when_the_metallb_class_is_unkn
 )
 def test_free_addresses_are_shown_per_family(prefixes: str, text: str) -> None:
     assert free_text(replace(POOL, addresses=tuple(prefixes.split())), using(shop="192.0.2.1 2001:db8::1")) == text
+
+
+def test_only_a_pool_that_the_site_has_had_may_share_its_ports_with_every_namespace() -> None:
+    opened = PoolSpec("web", "", "default", ("10.80.0.0/24",), shared_ports=(PortRange("tcp", 443, 443),))
+    scoped, rebuilt = replace(opened, namespaces=("shop",)), Intent(pools=(opened,))
+    assert refuse_open_pools(rebuilt, {"web": opened}) == rebuilt
+    assert refuse_open_pools(Intent(pools=(scoped,)), {}).pools == (scoped,)
+    for stored in ({}, {"web": scoped}, {"web": replace(opened, deleted=True)}):
+        intent = refuse_open_pools(rebuilt, stored)
+        assert (intent.pools, [each.field for each in intent.refused["EIPPool", "web"]]) == (
+            (),
+            ["spec.serviceAllocation"],
+        )

@@ -3408,7 +3408,8 @@ spec:
       reason: Invalid
 ---
 # Source: bgplb/templates/admission/pools.yaml
-# Whoever takes a free port of the servers' address serves it under the site's names. A pool that is open may stay so.
+# Whoever takes a free port of the servers' address serves it under the site's names. The leader refuses a new
+# pool that is open. This only warns, because a rebuilt cluster must be able to create the pools that it had.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -3426,7 +3427,7 @@ spec:
       expression: "oldObject != null && size(oldObject.spec.?sharedPorts.orValue([])) > 0 && size(oldObject.spec.?serviceAllocation.?namespaces.orValue([])) == 0 && size(oldObject.spec.?serviceAllocation.?namespaceSelectors.orValue([])) == 0"
   validations:
     - expression: "!variables.isOpen || variables.wasOpen"
-      message: "spec.serviceAllocation: required with sharedPorts; list the namespaces that may take these ports, as in {namespaces: [default]}, or admit all with {namespaceSelectors: [{}]}"
+      message: "spec.serviceAllocation: required with sharedPorts, or a new pool is not served; list the namespaces that may take these ports, as in {namespaces: [default]}, or admit all with {namespaceSelectors: [{}]}"
       reason: Invalid
 ---
 # Source: bgplb/templates/admission/pools.yaml
@@ -3620,7 +3621,7 @@ metadata:
   labels: {app.kubernetes.io/part-of: bgplb}
 spec:
   policyName: bgplb-shared-ports
-  validationActions: [Deny]
+  validationActions: [Warn]
 ---
 # Source: bgplb/templates/admission/pools.yaml
 apiVersion: admissionregistration.k8s.io/v1

@@ -30,7 +30,7 @@ from orchestrator.kube.inputs.pods import AGENT_NAMESPACE
 from orchestrator.kube.inputs.pool_index import PoolIndex
 from orchestrator.kube.inputs.pool_services import Cluster, ServiceTracker
 from orchestrator.kube.inputs.service_targets import Candidates, TargetSelector
-from orchestrator.kube.inputs.source import AcceptedNames, apply_usage, key_of
+from orchestrator.kube.inputs.source import AcceptedNames, apply_usage, key_of, refuse_open_pools
 from orchestrator.kube.services.outbound import NOT_ENABLED, PodView
 from orchestrator.kube.services.service import Served, Service
 from orchestrator.kube.status.service_status import served_condition
@@ -218,7 +218,7 @@ class IntentFeed:
                 egress_objects = {(resource.kind, key_of(each)): each for resource, each in egress}
             while not self._leader.claims.is_open or self._watched.services.informer.replacing:
                 await self._clock.sleep(MIN_INTERVAL_S)
-            intent = self._vanished.apply(declared, egress_objects)
+            intent = refuse_open_pools(self._vanished.apply(declared, egress_objects), self._cache.pool_specs())
             intent = self._with_services(apply_usage(intent, self._watched.used(), self._cache.pool_specs()))
             if self._follow_nodes:
                 intent = self._lifecycle.apply(intent, self._cache.groups())

@@ -14,6 +14,7 @@ from orchestrator.intent.rules import ObjectRef
 from orchestrator.kube.api.resources import GROUPS, NETWORK_GATEWAYS, POLICIES, POOLS, Json, Node, Object, Resource
 from orchestrator.kube.metallb.address_ranges import shrink
 from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.status.open_pools import is_open
 
 FINALIZER = "networking.example.net/bgplb"
 """Blocks an object's deletion until it has been removed from etcd and the edges."""
@@ -82,6 +83,24 @@ def build_intent(
     intent = read_objects([("", value) for value in manifests], lease_ttl_ms, parse_cache)
     refused = {key: (unmatched[key],) if key in unmatched else problems for key, problems in intent.refused.items()}
     return replace(intent, refused=refused, deleting=frozenset(deleting))
+
+
+def refuse_open_pools(intent: Intent, accepted: Mapping[str, PoolSpec]) -> Intent:
+    """Refuse pools that would newly let every namespace take ports of the servers' address.
+
+    Admission cannot do this, because only etcd knows the pools that a rebuilt cluster had before.
+    """
+    opened = {pool.name for pool in intent.pools if is_open(pool)}
+    opened -= {name for name in opened if name in accepted and is_open(accepted[name])}
+    if not opened:
+        return intent
+    text = "with sharedPorts, the namespaces that may take them, as in {namespaces: [default]}"
+    problems = {
+        (POOLS.kind, name): (Problem("", f"{POOLS.kind}/{name}", "spec.serviceAllocation", "", text),)
+        for name in opened
+    }
+    pools = tuple(pool for pool in intent.pools if pool.name not in opened)
+    return replace(intent, pools=pools, refused={**intent.refused, **problems})
 
 
 def apply_usage(intent: Intent, used: AddressesInUse | None, accepted: Mapping[str, PoolSpec]) -> Intent:

@@ -37,7 +37,8 @@ spec:
   validationActions: [Deny]
   paramRef: {selector: {}, parameterNotFoundAction: Allow}
 ---
-# Whoever takes a free port of the servers' address serves it under the site's names. A pool that is open may stay so.
+# Whoever takes a free port of the servers' address serves it under the site's names. The leader refuses a new
+# pool that is open. This only warns, because a rebuilt cluster must be able to create the pools that it had.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -55,7 +56,7 @@ spec:
     {{- end }}
   validations:
     - expression: "!variables.isOpen || variables.wasOpen"
-      message: "spec.serviceAllocation: required with sharedPorts; list the namespaces that may take these ports, as in {namespaces: [default]}, or admit all with {namespaceSelectors: [{}]}"
+      message: "spec.serviceAllocation: required with sharedPorts, or a new pool is not served; list the namespaces that may take these ports, as in {namespaces: [default]}, or admit all with {namespaceSelectors: [{}]}"
       reason: Invalid
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -65,7 +66,7 @@ metadata:
   labels: {app.kubernetes.io/part-of: bgplb}
 spec:
   policyName: bgplb-shared-ports
-  validationActions: [Deny]
+  validationActions: [Warn]
 ---
 # Deleting a pool makes MetalLB revoke its addresses, and a finalizer cannot undo a deletion.
 apiVersion: admissionregistration.k8s.io/v1
