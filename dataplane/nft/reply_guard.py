@@ -20,10 +20,11 @@ DEAD_END = {4: "169.254.77.63", 6: "fe80::77:63"}
 _ACCEPT: Json = {"accept": None}
 _DROP: Json = {"drop": None}
 _RELEASE: Json = {"goto": {"target": "guard_release"}}
+_LAST = chain("guard_last", "filter", "postrouting", Priority.GUARDS)
 
 
 def reply_guard_rules(
-    hosts: Collection[str], pool_addresses: Collection[str], tunnels: str, mask: int, usual_mark: int
+    hosts: Collection[str], edge_marks: Collection[int], tunnels: str, mask: int, usual_mark: int
 ) -> str:
     """Render the rules. `hosts` have exposed services, and `tunnels` is the pattern of the tunnels' names."""
     at_dead_end = [is_({"rt": {"key": "nexthop", "family": family(v)}}, hop) for v, hop in DEAD_END.items()]
@@ -36,22 +37,12 @@ def reply_guard_rules(
         [_state("new"), syn("!="), _ACCEPT],
         [{"mangle": {"key": meta("mark"), "value": usual_mark}}],
     ]
-    astray = [
-        [
-            is_({"ct": {"key": "direction"}}, "reply"),
-            is_({"&": [{"ct": {"key": "mark"}}, mask]}, 0, "!="),
-            is_(meta("oifname"), tunnels, "!="),
-            is_({"ct": {"key": f"{family(version)} daddr", "dir": "original"}}, operand),
-            _to_internet(version),
-            _DROP,
-        ]
-        for version, operand in _by_version(pool_addresses)
-    ]
+    astray = _astray(edge_marks, tunnels, mask)
     return ruleset_of(
         [
             chain("guard_own", "route", "output", Priority.REPLY_GUARD),
             *([chain("guard_hosts", "filter", "prerouting", Priority.REPLY_GUARD)] if from_hosts else []),
-            chain("guard_last", "filter", "postrouting", Priority.GUARDS),
+            _LAST,
             *regular_chains("guard_release"),
         ],
         [
@@ -61,6 +52,24 @@ def reply_guard_rules(
             *rules("guard_release", release),
         ],
     )
+
+
+def astray_rules(edge_marks: Collection[int], tunnels: str, mask: int) -> str:
+    """Render only the rules for a missing tunnel, for a gateway whose services another program selects."""
+    return ruleset_of([_LAST], rules("guard_last", _astray(edge_marks, tunnels, mask)))
+
+
+def _astray(edge_marks: Collection[int], tunnels: str, mask: int) -> list[list[Json]]:
+    return [
+        [
+            is_({"ct": {"key": "direction"}}, "reply"),
+            is_(meta("oifname"), tunnels, "!="),
+            is_({"&": [{"ct": {"key": "mark"}}, mask]}, one_of(sorted(edge_marks))),
+            _to_internet(version),
+            _DROP,
+        ]
+        for version in (DEAD_END if edge_marks else ())
+    ]
 
 
 def _state(name: str) -> Json:

@@ -23,7 +23,7 @@ from dataplane.conntrack.control import PrefixSet
 from dataplane.host.sockets import REMOTE, default_source, ephemeral_ports
 from dataplane.model import LAST_RULES, TABLE_MAIN, UNMATCHABLE_PORT, Family, KernelState, Route, Rule
 from dataplane.nft.pod_outbound import NOT_ROUTED, pod_marks
-from dataplane.nft.reply_guard import DEAD_END, reply_guard_rules
+from dataplane.nft.reply_guard import DEAD_END, astray_rules, reply_guard_rules
 from dataplane.nft.tunnel_clients import Element, TunnelClients
 from dataplane.rtnetlink.lookup import RouteLookup
 from fsm._hold_down import HoldDown
@@ -78,6 +78,7 @@ class ReplyGuard(Controller):
         self._open: set[Service] = set()
         self._closed = HoldDown[Service]()
         self._local_pools: set[str] = set()
+        self._edge_marks: set[int] = set()
         self._has_clients_table = False
         self._inputs: object = None
         self._desired = DesiredState()
@@ -111,29 +112,34 @@ class ReplyGuard(Controller):
             self._clients.save()
         self._open = current
         services = self._services = (self._services | current).difference(self._closed.lasted(CLOSED_FOR_S, now))
-        if not services:
-            self._inputs, self._desired = None, DesiredState(tables=self._desired.tables)
-            return
         marks = with_mask(self._config, self._gateway.state.mask).marks
+        # A removed edge's connections keep its mark.
+        self._edge_marks |= {marks.value(each.edge_index) for each in self._gateway.state.base.tunnels}
+        edges = frozenset(each for each in self._edge_marks if not each & ~marks.mask)
+        if not services:
+            is_needed = edges and any(not each.locator for each in self._gateway.state.pools.values())
+            if (inputs := (edges, marks.mask, is_needed)) != self._inputs:
+                self._inputs = inputs
+                nft = astray_rules(edges, _tunnels(self._config), marks.mask) if is_needed else None
+                self._desired = _desired(KernelState(nft=nft), self._desired.tables, ())
+            return
         usual = pod_marks(marks.mask)[1]
-        taken = {0, *(marks.value(each.edge_index) for each in self._gateway.state.base.tunnels)}
-        versions = {each.version for each in services if usual not in taken}
+        versions = {each.version for each in services if usual not in {0, *edges}}
         routes = frozenset(route for version in versions for route in self._dead_end(version))
         spared = self._tunnel_endpoints(services)
         pools = {each.address for each in forwards}
-        if (inputs := (services, routes, spared, pools, marks.mask)) == self._inputs:
+        if (all_inputs := (services, routes, spared, pools, edges, marks.mask)) == self._inputs:
             return
-        self._inputs = inputs
+        self._inputs = all_inputs
         nft = reply_guard_rules(
-            {x.address for x in services if x.address}, pools, _tunnels(self._config), marks.mask, usual
+            {x.address for x in services if x.address}, edges, _tunnels(self._config), marks.mask, usual
         )
         kernel = KernelState(
             routes=_table(versions, spared) | routes,
             rules=frozenset(policy_rules(each for each in services if each.version in versions)),
             nft=nft,
         )
-        request = Request("the guard of the home address", "replies may take the home line", tuple(sorted(pools)))
-        self._desired = DesiredState(kernel, frozenset({_TABLE}), rules=RuleSource([request], lambda _: KernelState()))
+        self._desired = _desired(kernel, frozenset({_TABLE}), pools)
 
     def _dead_end(self, version: int) -> Iterator[Route]:
         """Yield a route that gives a socket the same interface and source address as the default route does."""
@@ -167,6 +173,13 @@ class ReplyGuard(Controller):
 
     async def close(self) -> None:
         self._lookup.close()
+
+
+def _desired(kernel: KernelState, tables: frozenset[int], pools: Iterable[str]) -> DesiredState:
+    if kernel.nft is None:
+        return DesiredState(tables=tables)
+    request = Request("the guard of the home address", "replies may take the home line", tuple(sorted(pools)))
+    return DesiredState(kernel, tables, rules=RuleSource([request], lambda _: KernelState()))
 
 
 def policy_rules(services: Iterable[Service]) -> Iterator[Rule]:

@@ -94,7 +94,7 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield with_checks(None, PROBE, hosts)
     yield return_route_rules(forwards, [], PROBE)
     yield waiting_rules(forwards, PROBE)
-    yield reply_guard_rules(hosts, (pool, public), f"{PREFIX}e*", MASK, 0x60)
+    yield reply_guard_rules(hosts, (0x10, 0x20), f"{PREFIX}e*", MASK, 0x60)
     yield outbound_rules([OutboundPool(source_nat, prefixes, (session, public))], TUNNELS, MASK)
     routed = [RoutedPort(forwards[1], session), RoutedPort(Forward(public, "udp", 70, 79, hosts[1], 70), session)]
     marked = [MarkedTunnel(TUNNELS[0], 0x10), MarkedTunnel(TUNNELS[1], 0x20)]

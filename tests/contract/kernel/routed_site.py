@@ -83,7 +83,7 @@ class RoutedSite(ExitStack):
         self._wire(*NETWORKS[version])
         self.forwards = []
         self.mappings = []
-        self.is_outbound = False
+        self.is_outbound = self.is_routed = False
         self.held = {self.session, self.outbound_session}
         self.avoided = set()
         self.now_s = 0
@@ -218,6 +218,8 @@ class RoutedSite(ExitStack):
         pools = {}
         if forwards := tuple(self.forwards):
             pools["in"] = NodePool((prefix(self.pool),), True, 1, session_addresses=(self.session,), forwards=forwards)
+        elif self.is_routed:
+            pools["in"] = NodePool((prefix(self.pool),), True, 1)
         if self.is_outbound:
             listed = {"outbound": self._listed(), "next_hops": (self.outbound_session,)}
             pools["out"] = NodePool((prefix(self.outbound_pool),), True, 1, **listed)

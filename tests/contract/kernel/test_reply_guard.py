@@ -127,6 +127,24 @@ async def test_without_the_guard_each_fault_leaks(site, protocol, fault):
     assert site.leaked() > 0
 
 
+@pytest.mark.parametrize("is_guarded", [True, False])
+@pytest.mark.parametrize("fault", ["tunnel", "policy rules"])
+async def test_a_pod_behind_kube_proxy_does_not_reply_by_the_home_line(site, fault, is_guarded):
+    site.expose(PORT, protocol="tcp")
+    site.forwards, site.is_routed = [], True
+    pod = {4: "169.254.77.2", 6: "fd62:6770:6c62::2"}[site.version]
+    translate = f"{site.family} daddr {site.pool} dnat {site.family} to {pod}"
+    chain = f"chain c {{ type nat hook prerouting priority -100; {translate}; }}"
+    site.run(site.gateway, f"nft 'table inet proxy {{ {chain}; }}'")
+    await site.apply()
+    _, service = through_tunnel(site, "tcp", site.probe)
+    if not is_guarded:
+        site.run(site.gateway, "nft flush chain inet bgplb guard_last")
+    inject(site, fault)
+    stream(service)
+    assert (site.leaked() == 0) == is_guarded
+
+
 @pytest.mark.parametrize("place", ["gateway", "container", "lan"])
 async def test_an_icmp_error_stays_off_the_home_line_after_a_reload(site, place):
     client, service = through_tunnel(site, "udp", await expose(site, "udp", place))
