@@ -17,8 +17,8 @@ _FAULTS: Mapping[str, tuple[str, str]] = {
 }
 """Reason and message by state. Causes come before their symptoms."""
 _IPVS = (
-    "a move would break connections: IPVS serves them on {gateway}, and its connection table is not replicated; "
-    "run kube-proxy in nftables or iptables mode, or remove sessionAddresses"
+    "a move would break connections: IPVS serves them on {gateway} outside conntrack, so they are not replicated; "
+    "set the sysctl net.ipv4.vs.conntrack=1, as kube-proxy does"
 )
 
 

@@ -21,4 +21,4 @@ class SyncReport:
 
     peers: Mapping[str, str] = field(default_factory=dict)
     ipvs: tuple[str, ...] = ()
-    """The pools with session addresses that IPVS serves on this gateway, up to `MAX_IPVS_POOLS`."""
+    """The pools with session addresses that IPVS serves on this gateway outside conntrack, up to `MAX_IPVS_POOLS`."""

@@ -111,7 +111,7 @@ def test_every_conntrack_peer_has_metrics():
 
 @pytest.mark.parametrize(("served", "pools"), [({"192.0.2.10", "10.96.0.1"}, ("web",)), ({"10.96.0.1"}, ())])
 async def test_pools_that_ipvs_serves_are_reported(monkeypatch, served, pools):
-    monkeypatch.setattr(conntrack_sync, "virtual_addresses", lambda: served)
+    monkeypatch.setattr(conntrack_sync, "untracked_addresses", lambda: served)
     host = Host()
     assert await host.ready_at(1, "ok")
     assert host.controller.report_sections()[0].ipvs == pools

@@ -35,7 +35,7 @@ async def test_impaired_conntrack_sync_raises_a_condition_but_does_not_block_fai
     assert world.state() == ("ActiveHealthy", "gw-b") and conditions(world) == {"NoStandby"}
 
 
-async def test_connections_that_ipvs_serves_are_unprotected_although_sync_works():
+async def test_connections_that_ipvs_serves_outside_conntrack_are_unprotected_although_sync_works():
     world, leader = await settled_on_gw_a(SESSION_POOL)
     world.lan["gw-a"] = NodeReport("i-gw-a", True, sync=SyncReport({"gw-b": "ok"}, ipvs=("web",)))
     await world.round(leader, ticks=4)
@@ -43,5 +43,5 @@ async def test_connections_that_ipvs_serves_are_unprotected_although_sync_works(
         ("FlowsUnprotected", "TranslatedByIpvs")
     ]
     word, text = status_verdict(world)
-    assert word == "DEGRADED" and "nftables or iptables mode" in text
+    assert word == "DEGRADED" and "net.ipv4.vs.conntrack=1" in text
     assert world.state() == ("ActiveHealthy", "gw-a")

@@ -17,7 +17,8 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(WITHIN_S + 60)]
 
 
 @pytest.mark.parametrize(
-    "job", ["wireguard", "line-probes", "failover", pytest.param("kube-proxy", marks=pytest.mark.chaos)]
+    "job",
+    ["wireguard", "line-probes", "failover", "ipvs-takeover", pytest.param("kube-proxy", marks=pytest.mark.chaos)],
 )
 def test_vm_job_passes_with_kernel_wireguard(job: str) -> None:
     record = RESULTS / f"{job}.xml"

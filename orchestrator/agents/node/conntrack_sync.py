@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 from dataplane.conntrack._log_files import FOLDER
 from dataplane.conntrack.control import SYSCTLS, PeerStatus, SyncConfig, SyncStatus, TranslationLogConfig
-from dataplane.host.ipvs import virtual_addresses
+from dataplane.host.ipvs import untracked_addresses
 from dataplane.host.networks import host_networks, overlapping
 from dataplane.model import KernelState
 from dataplane.probe.responder import ProbeNamespace
@@ -197,9 +197,9 @@ class ConntrackSyncController(Controller):
         self._evicted = status.log_evicted
 
     async def _ipvs_pools(self) -> tuple[str, ...]:
-        """Return the pools with session addresses in which IPVS has a virtual service."""
+        """Return the pools with session addresses in which IPVS has a virtual service that bypasses conntrack."""
         pools = {name: pool for name, pool in self._saved_state().pools.items() if pool.session_addresses}
-        if not pools or not (served := await asyncio.to_thread(virtual_addresses)):
+        if not pools or not (served := await asyncio.to_thread(untracked_addresses)):
             return ()
         index = PrefixIndex({prefix: {name} for name, pool in pools.items() for prefix in pool.prefixes})
         return tuple(sorted({name for address in served for name in index.holders(address)})[:MAX_IPVS_POOLS])

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from dataplane.host.ipvs import virtual_addresses
+from dataplane.host.ipvs import untracked_addresses
 from dataplane.host.namespace import in_namespace
 from dataplane.host.sysctl import IPVS_REROUTE
 from dataplane.model import KernelState
@@ -127,7 +127,9 @@ async def test_ipvs_replies_leave_by_the_tunnel_with_ipvs_conntrack_enabled(path
         await wait_for_handshake(path, version)
         for namespace, served in ((path.gateway, {SERVICE[version]}), (path.edge, set())):
             with in_namespace(namespace):
-                assert virtual_addresses() == served
+                assert untracked_addresses() == served
         path.gateway_kernel.sysctls.write("net.ipv4.vs.conntrack", "1")
+        with in_namespace(path.gateway):
+            assert untracked_addresses() == set()
         path.gateway_kernel.sysctls.write(IPVS_REROUTE, "1")
         assert await questions.answered() == REQUESTS
