@@ -20,7 +20,6 @@ DEAD_END = {4: "169.254.77.63", 6: "fe80::77:63"}
 _ACCEPT: Json = {"accept": None}
 _DROP: Json = {"drop": None}
 _RELEASE: Json = {"goto": {"target": "guard_release"}}
-_LAST = chain("guard_last", "filter", "postrouting", Priority.GUARDS)
 
 
 def reply_guard_rules(
@@ -42,7 +41,7 @@ def reply_guard_rules(
         [
             chain("guard_own", "route", "output", Priority.REPLY_GUARD),
             *([chain("guard_hosts", "filter", "prerouting", Priority.REPLY_GUARD)] if from_hosts else []),
-            _LAST,
+            _last_chain(),
             *regular_chains("guard_release"),
         ],
         [
@@ -56,7 +55,11 @@ def reply_guard_rules(
 
 def astray_rules(edge_marks: Collection[int], tunnels: str, mask: int) -> str:
     """Render only the rules for a missing tunnel, for a gateway whose services another program selects."""
-    return ruleset_of([_LAST], rules("guard_last", _astray(edge_marks, tunnels, mask)))
+    return ruleset_of([_last_chain()], rules("guard_last", _astray(edge_marks, tunnels, mask)))
+
+
+def _last_chain() -> Json:
+    return chain("guard_last", "filter", "postrouting", Priority.GUARDS)
 
 
 def _astray(edge_marks: Collection[int], tunnels: str, mask: int) -> list[list[Json]]:
