@@ -410,7 +410,7 @@ class SessionAddresses(Controller):
             )
         for address, user in sorted(self._taken.items())[:1]:
             detail = f"connections will not survive a failover: session address {address} belongs to {user}"
-            yield warning(FaultKind.SESSION_ADDRESS_TAKEN, detail)
+            yield FaultKind.SESSION_ADDRESS_TAKEN.report(detail, certain=False, subject=address)
         self._conflicts = {a: conflict for a, conflict in self._conflicts.items() if now - conflict[2] < LIFETIME_S}
         for address, (mac, first_s, last_s) in sorted(self._conflicts.items()):
             if last_s - first_s > CONFLICT_AFTER_S:
