@@ -1,4 +1,4 @@
-"""Reads what is needed to tell which connections a move resets."""
+"""Reads what is needed to tell what a move or a power cut would do."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -10,15 +10,14 @@ from orchestrator.client.sources import read_keys
 from orchestrator.client.status import fetch_status
 from orchestrator.config.cli import CliConfig
 from orchestrator.status._resets import Site
-from orchestrator.status.document import Status
 from orchestrator.status.records import Reader
 from orchestrator.status.shards import by_shard
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND, IDENTITY_KIND, POOL_KIND, Keys
 
 
-def read_site(env: Environment, config: Path | None, status: Status | None = None) -> Site:
-    """Read the specs from etcd, and the status unless it is given. Raises BgplbError."""
+def read_site(env: Environment, config: Path | None) -> Site:
+    """Read the specs from etcd, and the status. Raises BgplbError."""
 
     async def read(store: Store, cli: CliConfig) -> Site:
         keys = Keys(cli.etcd.prefix)
@@ -31,5 +30,5 @@ def read_site(env: Environment, config: Path | None, status: Status | None = Non
         )
 
     site = with_store(env, config, read)
-    status = status or fetch_status(env, None, config, None)
-    return replace(site, pools=by_shard(status["pools"]), gateways=status["gateways"], edges=status["edges"])
+    status = fetch_status(env, None, config, None)
+    return replace(site, pools=by_shard(status["pools"]), gateways=status["gateways"])

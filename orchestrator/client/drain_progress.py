@@ -85,16 +85,16 @@ def format_remaining(reasons: Mapping[str, str]) -> str:
 
 
 async def remaining_pools(store: Store, keys: Keys, gateway: str) -> dict[str, str]:
-    """Return the pools whose traffic may still pass through `gateway`, each mapped to the reason why.
+    """Return the pools whose new connections may still pass through `gateway`, each mapped to the reason why.
 
     A pool is also included if an edge has not reported where it routes that pool, unless it is known to be dead.
     """
     specs = await _records(store, f"{keys.specs_prefix}{EDGE_GATEWAY_KIND}/", EdgeGatewaySpec)
     groups = {name: spec for name, spec in specs.items() if gateway in spec.gateways}
     pools = await _records(store, f"{keys.specs_prefix}{POOL_KIND}/", PoolSpec)
-    records = await _records(store, f"{keys.machines_prefix}pool/", PoolRecord)
+    records = await pool_records(store, keys)
     edges = {edge.name for group in groups.values() for edge in group.edges}
-    edge_reports = {edge: await _reports(store, keys, edge) for edge in sorted(edges)}
+    edge_reports = {edge: await pool_reports(store, keys, edge) for edge in sorted(edges)}
     unheard = {name: await _unheard_edges(store, keys, group) for name, group in groups.items()}
     remaining: dict[str, str] = {}
     spread = spread_pools(records)
@@ -125,7 +125,11 @@ async def _records(store: Store, prefix: str, type_: type[T]) -> dict[str, T]:
     return {kv.key.removeprefix(prefix): decode(kv.value, type_, kv.key) for kv in (await store.list(prefix)).items}
 
 
-async def _reports(store: Store, keys: Keys, edge: str) -> dict[str, EdgePoolReport]:
+async def pool_records(store: Store, keys: Keys) -> dict[str, PoolRecord]:
+    return await _records(store, f"{keys.machines_prefix}pool/", PoolRecord)
+
+
+async def pool_reports(store: Store, keys: Keys, edge: str) -> dict[str, EdgePoolReport]:
     """Read from etcd an edge's report on how it routes each pool, keyed by pool name. Invalid reports are skipped."""
     reports: dict[str, EdgePoolReport] = {}
     for kv in (await store.list(f"{keys.observed_prefix('edge', edge)}pool/")).items:

@@ -79,13 +79,14 @@ async def _checked_subject(store: Store, keys: Keys, verb: str, subject: str, ta
     if verb in GATEWAY_VERBS:
         require_known(subject, gateways, "gateway")
     else:
-        subject = await _pool_of(store, keys, subject)
+        subject = await pool_of(store, keys, subject)
     if target is not None:
         require_known(target, gateways, "gateway")
     return subject
 
 
-async def _pool_of(store: Store, keys: Keys, given: str) -> str:
+async def pool_of(store: Store, keys: Keys, given: str) -> str:
+    """Return the name of the pool or shard that the user has `given`. Raises BgplbError."""
     prefix = f"{keys.specs_prefix}{POOL_KIND}/"
     stored = {kv.key.removeprefix(prefix): kv for kv in (await store.list(prefix)).items}
     if pool_name(given) in stored:  # even if a spec cannot be read

@@ -12,8 +12,9 @@ from prometheus_client.core import Metric
 from fsm.health.served import availability_of, doubt_about, overall_state, placed_shards
 from fsm.policy.table import PolicyState
 from fsm.pool.effects import Committed, Outcome
+from fsm.pool.finishing import remaining_connections
 from fsm.ports import Clock
-from fsm.records import HistoryEntry, PoolRecord, Request
+from fsm.records import EdgePoolReport, HistoryEntry, PoolRecord, Request
 from fsm.records._backends import ON_BACKUP
 from fsm.shards import pool_name, shard_index
 from fsm.types import PoolState
@@ -86,6 +87,7 @@ class ReplicaSnapshot:
     confirmed_gateways: Collection[str] = ()
     """The gateways that are observed to work."""
     optional_pools: Collection[str] = ()
+    edge_reports: Callable[[PoolRecord], Collection[EdgePoolReport]] = lambda _: ()
 
 
 def replica_metrics(source: ReplicaSnapshot) -> Iterator[Metric]:
@@ -142,6 +144,7 @@ def _pools(source: ReplicaSnapshot) -> Iterator[Metric]:
     for pools in in_batches(whole, CHUNK_SIZE):
         yield from _pool_metrics(pools, source.wall_ms(), source.confirmed_gateways)
         yield from _shard_metrics(pools, source.confirmed_gateways)
+        yield from _former_owner_metrics(pools, source.edge_reports)
 
 
 def _pool_metrics(pools: Sequence[tuple[str, _Pool]], wall_ms: int, confirmed: Collection[str]) -> Iterator[Metric]:
@@ -178,6 +181,21 @@ def _shard_metrics(pools: Sequence[tuple[str, _Pool]], confirmed: Collection[str
     yield gauge("shard_owner", text, ("pool", "shard", "gateway"), owners)
     served = [(labels, _is_served(each, confirmed)) for labels, each in shards]
     yield gauge("shard_served", "1 if live reports show that a shard is served", ("pool", "shard"), served)
+
+
+def _former_owner_metrics(
+    pools: Sequence[tuple[str, _Pool]], reports: Callable[[PoolRecord], Collection[EdgePoolReport]]
+) -> Iterator[Metric]:
+    counts, ends_s = Counted[tuple[str, ...]](), dict[tuple[str, ...], float]()
+    for name, shard in ((name, shard) for name, pool in pools for shard in pool.shards):
+        for former in shard.finishing:
+            labels = name, former.gateway
+            counts[labels] += remaining_connections(former, reports(shard)) or 0
+            ends_s[labels] = max(ends_s.get(labels, 0), former.ends_ms / 1000)
+    text = "Connections that a former owner of the pool still answers after a planned move"
+    yield gauge("pool_remaining_connections", text, ("pool", "gateway"), counts.items())
+    text = "Unix time at which a former owner's remaining connections are reset"
+    yield gauge("pool_remaining_until_seconds", text, ("pool", "gateway"), ends_s.items())
 
 
 def _is_served(record: PoolRecord, confirmed: Collection[str]) -> bool:

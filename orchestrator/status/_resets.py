@@ -1,6 +1,5 @@
-"""Works out which connections a planned move of a pool resets, why, and what would keep them. No I/O."""
+"""Works out what a move takes along, and which connections a power cut of an owner resets and why. No I/O."""
 
-from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -13,13 +12,12 @@ from fsm.records import EdgeGatewaySpec, PathFault, PoolSpec
 from fsm.records._forwards import to_each_target
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.shards import pool_name, shard_index
-from fsm.text import name_list
 from fsm.types import STABLE, SyncState
 from orchestrator.status._names import address_of
-from orchestrator.status.document import EdgeStatus, GatewayStatus, PoolStatus
+from orchestrator.status.document import GatewayStatus, PoolStatus
 
 MAX_PORTS = 12
-"""The ports that a warning names for each cause. --dry-run names all."""
+"""The ports that a warning names for each cause."""
 
 
 class Cause(NamedTuple):
@@ -28,7 +26,7 @@ class Cause(NamedTuple):
 
 
 class Reset(NamedTuple):
-    """The connections to `what`, such as a port and its target, that a move of a pool or shard resets."""
+    """The connections to `what`, such as a port and its target, that a failover of a pool or shard resets."""
 
     pool: str
     what: str
@@ -61,7 +59,7 @@ _PER_EDGE = Cause(
 )
 _OTHER_LAN = Cause(
     "the next gateway is on another LAN, and connections are kept only within one",
-    f"move the pool to a gateway on the same LAN, or {_QUIET}",
+    f"add a gateway on the same LAN, or {_QUIET}",
 )
 _SYNC_REMEDY = "wait until conntrack sync works; see docs/conntrack-sync.md#peer-health"
 _NOT_ABOUT_PEERS = {
@@ -82,7 +80,6 @@ class Site:
 
     pools: Sequence[PoolStatus] = ()
     gateways: Sequence[GatewayStatus] = ()
-    edges: Sequence[EdgeStatus] = ()
     specs: Mapping[str, PoolSpec] = field(default_factory=dict)
     lan_addresses: Mapping[str, str] = field(default_factory=dict)
     """By gateway."""
@@ -93,18 +90,18 @@ class Site:
         group = (each["name"] for each in self.gateways if each["group"] == pool["group"])
         return {name for name in pool.get("allowed_gateways", group) if name != pool["owner"]}
 
-    def resets(self, pool: PoolStatus, target: str | None = None) -> list[Reset]:
-        """Return what a move to `target`, by default to the standby, resets."""
+    def resets(self, pool: PoolStatus) -> list[Reset]:
+        """Return what a failover between the pool's owner and its standby resets."""
         name, spec = pool["name"], self.specs.get(pool_name(pool["name"]))
         sessions = pool.get("session_addresses", ())
         is_synced = bool(sessions or (spec and spec.locator))
         group = self.groups.get(pool["group"] or "")
-        is_far = group is not None and (target or pool["standby"]) in group.apart_from(pool["owner"] or "")
-        sync = _OTHER_LAN if is_far else self._sync_fault(pool, target) if is_synced else None
+        is_far = group is not None and pool["standby"] in group.apart_from(pool["owner"] or "")
+        sync = _OTHER_LAN if is_far else self._sync_fault(pool) if is_synced else None
 
         def passed_on(version: int | None, without: Cause) -> Cause | None:
             if is_far or any(version in (None, 6 if ":" in each else 4) for each in sessions):
-                return sync or self._session_fault(pool, target)
+                return sync or self._session_fault(pool)
             return _SPREAD if name != pool_name(name) else _PER_EDGE if spec and spec.per_edge else without
 
         found: list[tuple[str, Cause | None]] = [("all ports", passed_on(None, _UNTRANSLATED))]
@@ -130,26 +127,24 @@ class Site:
     def _gateway(self, name: str | None, pool: PoolStatus) -> GatewayStatus | None:
         return next((x for x in self.gateways if (x["name"], x["group"]) == (name, pool["group"])), None)
 
-    def _sync_fault(self, pool: PoolStatus, target: str | None) -> Cause | None:
+    def _sync_fault(self, pool: PoolStatus) -> Cause | None:
         """Return why the next owner would not know the pool's connections."""
         condition = next((each for each in pool["conditions"] if each["type"] == FLOWS_UNPROTECTED), None)
         if condition and (remedy := _NOT_ABOUT_PEERS.get(condition.get("reason", ""))):
             return Cause(condition["message"], remedy)
-        old, new = self._gateway(pool["owner"], pool), self._gateway(target or pool["standby"], pool)
+        old, new = self._gateway(pool["owner"], pool), self._gateway(pool["standby"], pool)
         fault = None
         if old is not None and new is not None:
             states = {_sync_state(old, new["name"]), _sync_state(new, old["name"])} - {SyncState.OK}
             if states:
                 text = f"conntrack sync between {old['name']} and {new['name']} is {' and '.join(sorted(states))}"
                 fault = Cause(text, _SYNC_REMEDY)
-            elif target:  # the condition is about another standby
-                return None
         return Cause(condition["message"], _SYNC_REMEDY) if condition else fault
 
-    def _session_fault(self, pool: PoolStatus, target: str | None) -> Cause | None:
+    def _session_fault(self, pool: PoolStatus) -> Cause | None:
         """Return why connections do not use the session address, or could not go on using it."""
         kinds = (*SESSION_FAULTS, FaultKind.CONNECTIONS_UNPROTECTED, FaultKind.RULES_REFUSED)
-        for gateway in filter(None, (self._gateway(x, pool) for x in (pool["owner"], target or pool["standby"]))):
+        for gateway in filter(None, (self._gateway(x, pool) for x in (pool["owner"], pool["standby"]))):
             for fault in (each for each in gateway.get("faults", ()) if each["kind"] in kinds):
                 if blocks(PathFault("", "", tuple(fault["prefixes"])), pool["prefixes"]):
                     return Cause(f"{gateway['name']} reports: {fault['detail']}", fault["fix"])
@@ -167,25 +162,6 @@ class Site:
         beside = (x for x in self.pools if x is not pool and x["owner"] == pool["owner"] and x["state"] in STABLE)
         others = (each for each in beside if own and backend(each) == own)
         return [each for each in others if self.alternatives(each) & ({target} if target else self.alternatives(pool))]
-
-    def is_unused(self, pool: PoolStatus) -> bool:
-        """Whether a pool has only addresses, with no known service on them, and no traffic that an edge reports."""
-        spec = self.specs.get(pool_name(pool["name"]))
-        if spec is None or spec.port_mappings or spec.has_service_check or spec.services or spec.locator:
-            return False
-        inbound = traffic["inbound"] if (traffic := pool.get("traffic")) else None
-        return not (inbound and inbound["packets"]) and not self.open_connections(pool_name(pool["name"]))
-
-    def open_connections(self, pool: str) -> str:
-        """Describe the pool's open connections at the edges' last count; "" if they counted none."""
-        reports = [edge["clients"][pool] for edge in self.edges if pool in edge.get("clients", {})]
-        counts = Counter[str]()
-        for client in (client for each in reports for client in each["busiest"] if client["open"]):
-            counts[client["address"]] += client["open"]
-        if any(each["clients"] > len(each["busiest"]) for each in reports):  # only the busiest are reported
-            clients = sum(each["clients"] for each in reports)
-            return f"at least {counts.total()} open, from up to {clients} clients" if counts else f"{clients} clients"
-        return f"{counts.total()} open, from {name_list(counts)}" if counts else ""
 
     def hosted_by(self, gateway: str) -> list[str]:
         """Return the forwarded ports whose service is at this gateway's own address, whichever gateway carries them."""
@@ -210,18 +186,16 @@ class Site:
         return group is None or allowed is None or not group.apart_from(gateway).issuperset(allowed)
 
 
-def describe(resets: Iterable[Reset], site: Site, limit: int | None = None) -> Iterator[str]:
-    """Yield a line for each of `resets`, at most `limit` of one cause, and then the cause with its remedy."""
+def describe(resets: Iterable[Reset]) -> Iterator[str]:
+    """Yield a line for each of `resets`, at most MAX_PORTS of one cause, and then the cause with its remedy."""
     by_cause: dict[Cause, list[Reset]] = {}
     for each in resets:
         by_cause.setdefault(each.cause, []).append(each)
     for cause, group in by_cause.items():
-        for each in group[:limit]:
-            pool = pool_name(each.pool)
-            count = site.open_connections(pool)
-            yield f"  {each.what} ({each.pool}{count and f'; the pool has {count}'})"
-        if limit is not None and len(group) > limit:
-            yield f"  and {len(group) - limit} more"
+        for each in group[:MAX_PORTS]:
+            yield f"  {each.what} ({each.pool})"
+        if len(group) > MAX_PORTS:
+            yield f"  and {len(group) - MAX_PORTS} more"
         yield f"    why: {cause.reason}"
         yield f"    remedy: {cause.remedy}"
 

@@ -29,19 +29,30 @@ class SiteState:
     """The optional pools whose service is off, likewise. A restart must not add to them."""
     unprotected: bool = False
     """Handing the asking gateway's pools over would break connections that they are set up to keep."""
+    in_use: bool = False
+    """Connections would be lost if the asking gateway seemed dead: it has remaining ones, or a pool would fail over."""
 
 
 def site_state(status: Status, role: str, name: str) -> SiteState | None:
     """Return None unless the status shows the present, a leader acts on it, and no pool is moving."""
     verdict, off = status["verdict"], _digests(pools_off(status) if status.get("pools") else ())
+    in_use = role == "node" and _is_in_use(status, name)
     if verdict["word"] == "OK" and "problems" not in verdict:
-        return SiteState(off=off)
+        return SiteState(off=off, in_use=in_use)
     if not status.get("leader") or not is_live(status) or any(x["state"] not in _AT_REST for x in status["pools"]):
         return None
     needed = _gateway_needed(status, name) if role == "node" else ""
     movable = (x for x in by_shard(status["pools"]) if role == "node" and x["owner"] == name and x["standby"])
     unprotected = any(has_condition(pool, FLOWS_UNPROTECTED) for pool in movable)
-    return SiteState(_digests(_faults(status, name)), needed, off, unprotected)
+    return SiteState(_digests(_faults(status, name)), needed, off, unprotected, in_use)
+
+
+def _is_in_use(status: Status, gateway: str) -> bool:
+    return any(
+        (pool["owner"] == gateway and pool["standby"] and pool["state"] != PoolState.HELD)
+        or any(each["gateway"] == gateway for each in pool.get("former_owners", ()))
+        for pool in by_shard(status.get("pools", ()))
+    )
 
 
 def _digests(texts: Iterable[str]) -> frozenset[str]:

@@ -33,6 +33,7 @@ from fsm.types import (
 )
 from orchestrator.status._names import names_status
 from orchestrator.status.document import PoolHealth
+from orchestrator.status.former_owners import former_owners
 from orchestrator.status.verdict import UNCHECKED, UNPROVEN
 from orchestrator.store.cache import StoreCache
 
@@ -91,6 +92,8 @@ class Availability:
             "owner_judgement": str(owner.health),
             "observed": is_observed(owner),
         }
+        if record.finishing:
+            health["former_owners"] = former_owners(record, edge_reports.values())
         if placement.excluded:
             health["allowed_gateways"] = sorted(set(group.gateways) - placement.excluded)
         if group.independent_edges:

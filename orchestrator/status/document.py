@@ -159,6 +159,17 @@ class OutboundStatus(TypedDict):
     public_address: str | None
 
 
+class FormerOwnerStatus(TypedDict):
+    """A gateway that the pool has left in a planned move, and that still answers the connections that it had.
+
+    `connections` is None until an edge has counted them. Those that are still open at `until` are reset.
+    """
+
+    gateway: str
+    connections: int | None
+    until: str
+
+
 class PoolHealth(TypedDict, total=False):
     """The part of a pool's status that `Availability.of_pool` derives from reports, and other optional keys."""
 
@@ -187,6 +198,7 @@ class PoolHealth(TypedDict, total=False):
     names: list[NameStatus]
     backend: str
     """The owner's `BackendState`, if a forward has a backup."""
+    former_owners: list[FormerOwnerStatus]
     label: str
     optional: bool
     last_outage_ms: int
@@ -280,6 +292,8 @@ class GatewayStatus(HostStatus):
     """Its shards of the active-active pools in `carries`."""
     lan: NotRequired[str]
     """The name of its LAN, if other gateways of its group are on another."""
+    remaining_connections: NotRequired[int]
+    """How many it still answers as a former owner of pools."""
 
 
 class ObservationStatus(TypedDict):

@@ -11,6 +11,7 @@ from fsm.shards import pool_name
 from fsm.text import name_list
 from fsm.types import (
     BACKEND_CONDITIONS,
+    FINISHING,
     MANUAL,
     NOT_MAPPED,
     PATH_BLOCKED,
@@ -35,6 +36,7 @@ from orchestrator.status.document import (
     Status,
     Verdict,
 )
+from orchestrator.status.finishing import counted_remainders
 from orchestrator.status.host_reasons import (
     gateway_problem,
     has_blocking_fault,
@@ -180,12 +182,13 @@ def pool_notes(status: RawStatus) -> list[str]:
     notes = []
     if on_gateway(status) and status["gateways"]:
         notes.append("a gateway does not know the standby; 'bgplb status' on an orchestrator's host shows it")
+    notes += map(str, counted_remainders(status["pools"]))
     names: dict[str, list[str]] = {}
     for pool in status["pools"]:
         for text in (*spread_notes(pool), *["its service is off, and it is optional"] * is_off(pool)):
             names.setdefault(text, []).append(pool["name"])
     for pool in _pools(status):
-        for condition in pool["conditions"]:
+        for condition in (each for each in pool["conditions"] if each["type"] != FINISHING):
             if condition["type"] == SINGLE_GATEWAY:
                 notes.append(condition["message"])
             elif (condition_problem(condition["type"]).severity is Level.OK and condition["type"] != MANUAL) or (
@@ -366,6 +369,8 @@ def _failover_outlook(pools: Sequence[PoolStatus], status: RawStatus) -> list[st
         pairs = {(str(pool["owner"]), str(pool["standby"])) for pool in assigned}
         if len(pairs) == 1:
             messages = [f"If {owner} fails, {standby} takes over" for owner, standby in pairs]
+    if finishing := [each.gateway for each in counted_remainders(pools)]:
+        messages.append(f"A failure of {name_list(finishing)} resets the connections that remain there")
     if held:
         messages.append(f"No failover of {name_list(set(map(pool_name, held)))} until 'bgplb pool release'")
     if manual:

@@ -59,6 +59,7 @@ from orchestrator.status.document import (
 from orchestrator.status.duplicates import duplicate_problems
 from orchestrator.status.egress import dump_egress, egress_notes, summary, unchecked_nodes
 from orchestrator.status.exposures import outbound_sources
+from orchestrator.status.finishing import counted_remainders
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.mtu import too_big_notes
 from orchestrator.status.mute import acknowledgements, mute_notes
@@ -329,6 +330,7 @@ def status(
     _mark_unrenewed(document, cache, unrenewed)
     add_remembered_dates(document, cache.identities(), now_ms)
     _add_spread(nest_shards(document), cache)
+    _add_remaining_connections(document)
     if refusal:
         document["store"]["refusal"] = refusal
     add_telemetry(document, reader)
@@ -404,6 +406,13 @@ def _add_spread(document: RawStatus, cache: StoreCache) -> None:
     for pool in document["pools"]:
         if (spec := specs.get(pool["name"])) and spec.spread > 1:
             pool["spread"] = spec.spread
+
+
+def _add_remaining_connections(document: RawStatus) -> None:
+    counts = {each.gateway: each.connections for each in counted_remainders(document["pools"])}
+    for gateway in document["gateways"]:
+        if connections := counts.get(gateway["name"]):
+            gateway["remaining_connections"] = connections
 
 
 def _mark_unrenewed(document: RawStatus, cache: StoreCache, unrenewed: Sequence[str]) -> None:

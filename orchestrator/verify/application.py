@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
@@ -46,6 +46,8 @@ class Reply:
     text: str
     is_error: bool = False
     """Whether the application itself reports the failure."""
+    is_web: bool = field(default=False, compare=False)
+    """Whether it answers in HTTP or TLS. Such servers expect idle connections, which others may count as attacks."""
 
 
 def run_check(check: "HealthCheck", namespace: str | None) -> Reply:
@@ -54,7 +56,7 @@ def run_check(check: "HealthCheck", namespace: str | None) -> Reply:
 
     if error := asyncio.run(attempt(check, namespace, 2 * TIMEOUT_S)):
         return Reply(Result.FAILED, f"GET {check.path} fails: {error}")
-    return Reply(Result.ANSWERED, f"GET {check.path} passes")
+    return Reply(Result.ANSWERED, f"GET {check.path} passes", is_web=True)
 
 
 def probe(
@@ -94,4 +96,5 @@ def _judge(answer: Answer, protocol: Protocol) -> Reply:
         return Reply(Result.FAILED, f"{text}, which is not {protocol.upper()}")
     if answer.status in BACKEND_ERRORS:
         return Reply(Result.FAILED, f"{text}, so the backend behind that proxy fails", is_error=True)
-    return Reply(Result.UNPROVEN if answer.status in SERVER_ERRORS else Result.ANSWERED, text)
+    is_web = answer.speaks in (Speaks.HTTP, Speaks.TLS, Speaks.HTTPS)
+    return Reply(Result.UNPROVEN if answer.status in SERVER_ERRORS else Result.ANSWERED, text, is_web=is_web)

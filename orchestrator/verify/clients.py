@@ -101,7 +101,7 @@ def connect_from_edge(stack: ExitStack, service: Service, report: Callable[[str]
     report(
         f"{'client':<11}this edge -> {address} port {port}; the port's lists or limits could drop a simulated client"
     )
-    return stack.enter_context(connect_attempts(address, port))
+    return replace(stack.enter_context(connect_attempts(address, port)), restricted=True)
 
 
 def connect_by_uplink(

@@ -3,7 +3,7 @@
 import asyncio
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median
@@ -19,12 +19,13 @@ from orchestrator.status.document import PoolStatus
 from orchestrator.status.shards import by_shard
 from orchestrator.verify import loss, tcp_connect
 from orchestrator.verify.application import Reply, Result
+from orchestrator.verify.open_connection import open_connection
 from orchestrator.verify.picture import Chart, Point, draw
 from orchestrator.verify.readiness import find_obstacle
 
 CONNECT_INTERVAL_MS = 10
 ALONE = True
-"""The other pools of the backend stay in place during a test, and keep their connections."""
+"""The other pools of the backend stay in place during a test."""
 REASON = "drill: bgplb verify failover"
 ALLOW_LIST_HINT = "the port has an allow-list, a deny list or a limit that may drop this host, so test on the edge"
 SETTLE_TIMEOUT_S = 90.0
@@ -146,14 +147,17 @@ class Drill:
             raise BgplbError(ExitCode.REFUSED, f"pool {self.pool}: {first_reply.text}: test not started{hint}")
         self._record_reply(original, first_reply, required=False)
         siblings = self._siblings()
+        # A limit might refuse one more connection.
+        keeps_open = first_reply is not None and first_reply.is_web and not self.attempts.restricted
+        move = self._move_with_open_connection if keeps_open else self.planned_move
         try:
-            self.planned_move(original, standby)
+            move(original, standby)
             if self.probe_application and first_reply:
                 self._record_reply(standby, self.probe_application(), required=first_reply.result is Result.ANSWERED)
             if unplanned:
                 self.unplanned_failover(standby)
             else:
-                self.planned_move(standby, original)
+                move(standby, original)
         finally:
             self.restore(original)
             for shard in siblings:  # a simulated failure also moves those on that gateway
@@ -220,6 +224,20 @@ class Drill:
         if lost and ok:
             self.gaps.append("background loss would hide a small loss by a move")
         self.record_step("planned", f"{owner} -> {to}: {summary}", ok)
+
+    def _move_with_open_connection(self, owner: str, to: str) -> None:
+        """Make a planned move, and add a step that fails if a connection from before it does not work after it."""
+        assert self.attempts.service is not None
+        with ExitStack() as stack:
+            try:
+                test = stack.enter_context(open_connection(*self.attempts.service, self.attempts.namespace))
+            except OSError:
+                self.gaps.append(f"no connection to {self.pool} was open during a move")
+                test = None
+            self.planned_move(owner, to)
+            if test is not None:
+                failure = test()
+                self.record_step("open", f"a connection from before that move {failure or 'still works'}", not failure)
 
     def unplanned_failover(self, owner: str) -> None:
         """Force a failover by making the gateway `owner` drop its tunnel traffic, and record the outage as a test step.

@@ -578,6 +578,7 @@ class Replica:
                 problems=len(self.loop.problems()),
                 wall_ms=wall_ms,
                 pools=cache.pools,
+                edge_reports=lambda pool: cache.edge_pool_reports(pool.id, pool.edges).values(),
                 tenants=inner_addresses(cache),
                 optional_pools=[name for name, spec in cache.pool_specs().items() if spec.optional],
                 policy_states=policy_states(cache),

@@ -78,7 +78,7 @@ def test_drain_whose_wait_ends_says_that_it_stays(
     def wait(*_: object) -> None:
         raise end
 
-    monkeypatch.setattr(gateway, "await_drained", wait)
+    monkeypatch.setattr(gateway, "finish_drain", wait)
     assert "gw-a stays drained until" in bgplb("gateway", "drain", "gw-a", "--reason", "x").stderr
 
 

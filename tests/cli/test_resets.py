@@ -1,4 +1,4 @@
-"""`gateway drain`, `pool move` and `pool drain` name the connections that they reset, before they act."""
+"""What a drain or a move would take along, and which connections a power cut would reset."""
 
 import os
 import pty
@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 
 from fsm.records import Condition, EdgeGatewaySpec, NodeReport, PathFault, PoolRecord, PoolSpec, SyncReport
-from fsm.records._clients import Client, ClientsReport, PoolClients
 from fsm.records._lans import Home, Lan
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.machine import Identity
@@ -17,8 +16,9 @@ from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.services import LocalService, PoolServices
 from orchestrator.cli import _terminal
 from orchestrator.cli._terminal import ask
-from orchestrator.cli.operate import _resets
-from orchestrator.status._resets import Site
+from orchestrator.cli.verify import command as verify
+from orchestrator.client._resets import read_site
+from orchestrator.status._resets import Site, describe
 from orchestrator.store.schema.keys import IDENTITY_KIND
 from orchestrator.store.schema.records import decode
 from tests.cli.fakes import KEYS, POOL
@@ -26,6 +26,7 @@ from tests.leader.model import group as edge_gateway
 
 DRAIN = ("gateway", "drain", "gw-a", "--reason", "test", "--no-wait")
 MOVE = ("pool", "move", "web", "--to", "gw-b", "--reason", "test")
+NAMES = {"web", "ssh", "other-host", "exempt", "elsewhere"}
 HOST, SESSION = "192.168.1.20", ("192.168.1.240",)
 
 
@@ -47,21 +48,26 @@ def sync(site, state="ok", faults=()):
         site.put(KEYS.host_report("node", name), NodeReport(instance="i", ready=True, sync=report, faults=faults))
 
 
+def power_cut(cli_site, name="web"):
+    site = read_site(cli_site.environment, None)
+    return "\n".join(describe(site.resets(next(each for each in site.pools if each["name"] == name))))
+
+
+@pytest.mark.parametrize("yes", [(), ("--yes",), ("-y",)])
 @pytest.mark.parametrize("command", [DRAIN, MOVE, ("pool", "drain", "web", "--reason", "test")])
-def test_without_a_terminal_it_warns_and_acts(bgplb, cli_site, command):
+def test_a_planned_move_needs_no_warning(bgplb, cli_site, command, yes):
     add_pool(cli_site)
-    result = bgplb(*command)
-    assert (result.exit_code, result.stdout, len(cli_site.leader.requests)) == (0, "done\n", 1)
-    assert "resets the open connections of:\n  443/tcp -> 192.168.1.20:8443 (web)\n    why: " in result.stderr
-    assert "bgplb expose range RANGE --existing" in result.stderr
+    result = bgplb(*command, *yes)
+    assert (result.exit_code, result.stdout, result.stderr, len(cli_site.leader.requests)) == (0, "done\n", "", 1)
 
 
-@pytest.mark.parametrize("command", [DRAIN, MOVE])
-def test_dry_run_names_the_same_and_requests_nothing(bgplb, cli_site, command):
+@pytest.mark.parametrize(
+    ("command", "said"), [(DRAIN, f"draining gw-a would move {POOL}, web"), (MOVE, "web would move from gw-a to gw-b")]
+)
+def test_dry_run_names_the_pools_and_requests_nothing(bgplb, cli_site, command, said):
     add_pool(cli_site)
     result = bgplb(*command, "--dry-run")
-    assert (result.exit_code, cli_site.leader.requests) == (0, [])
-    assert "443/tcp -> 192.168.1.20:8443 (web)" in result.stdout
+    assert (result.exit_code, result.stdout, cli_site.leader.requests) == (0, f"{said}\n", [])
 
 
 LOCAL = PoolServices(local=(LocalService("shop/web", "10.79.1.187", ("gw-a", "gw-b")),))
@@ -91,31 +97,30 @@ OUTBOUND = Outbound(hosts=(SourceNat(f"{HOST}/32", "10.79.1.187"),))
         ({"session_addresses": SESSION, "to": None, "outbound": OUTBOUND}, "stopped", "outbound from", "is stopped"),
     ],
 )
-def test_reason_and_remedy_fit_the_pool(bgplb, cli_site, pool, state, what, says):
+def test_reason_and_remedy_fit_the_pool(cli_site, pool, state, what, says):
     add_pool(cli_site, **pool)
     sync(cli_site, state)
-    said = bgplb(*MOVE, "--dry-run").stdout
+    said = power_cut(cli_site)
     if what is None:
-        assert said == "moving web would reset no connection\n"
+        assert not said
     else:
-        assert f"\n  {what}" in said and says in said
+        assert f"\n  {what}" in f"\n{said}" and says in said
         assert "expose range" not in said or says == "has no session address"
 
 
-def test_a_sync_condition_counts_unless_it_is_about_another_gateway(bgplb, cli_site):
+@pytest.mark.parametrize("reason", ["PeerSilent", "TranslatedByIpvs"])
+def test_a_sync_condition_is_quoted(cli_site, reason):
     sync(cli_site)
-    for reason, resets in (("PeerSilent", False), ("TranslatedByIpvs", True)):
-        condition = Condition("FlowsUnprotected", reason, "the details")
-        add_pool(cli_site, session_addresses=SESSION, record={"conditions": (condition,)})
-        assert ("the details" in bgplb(*MOVE).stderr) == resets
-        assert "the details" in bgplb(*DRAIN).stderr, "the leader may choose any standby"
+    condition = Condition("FlowsUnprotected", reason, "the details")
+    add_pool(cli_site, session_addresses=SESSION, record={"conditions": (condition,)})
+    assert "the details" in power_cut(cli_site)
 
 
 @pytest.mark.parametrize(("prefixes", "resets"), [((), True), (("10.79.1.187/32",), True), (("10.79.9.9/32",), False)])
-def test_a_fault_of_the_session_address_is_quoted_with_its_fix(bgplb, cli_site, prefixes, resets):
+def test_a_fault_of_the_session_address_is_quoted_with_its_fix(cli_site, prefixes, resets):
     add_pool(cli_site, session_addresses=SESSION)
     sync(cli_site, faults=(PathFault("session-address-taken", "a printer has it", prefixes, False, "choose another"),))
-    assert ("a printer has it\n    remedy: choose another" in bgplb(*MOVE).stderr) == resets
+    assert ("a printer has it\n    remedy: choose another" in power_cut(cli_site)) == resets
 
 
 def test_the_pools_that_follow_are_named_unless_it_moves_alone(bgplb, cli_site):
@@ -126,58 +131,44 @@ def test_the_pools_that_follow_are_named_unless_it_moves_alone(bgplb, cli_site):
     add_pool(cli_site, "elsewhere", port=81, record={"owner": "gw-b"})
 
     def named(*command):
-        return {line.rpartition("(")[2][:-1] for line in bgplb(*command).stderr.splitlines() if " -> " in line}
+        return set(bgplb(*command, "--dry-run").stdout.replace(",", "").split()) & NAMES
 
     assert named(*MOVE) == {"web", "ssh"}
     assert named(*MOVE, "--alone") == {"web"}
     assert named(*DRAIN) == {"web", "ssh", "other-host", "exempt"}
 
 
-def test_no_session_address_is_offered_for_a_move_to_another_lan(bgplb, cli_site):
+def test_no_session_address_is_offered_for_a_standby_on_another_lan(bgplb, cli_site):
     group = decode(cli_site.server.items[key := KEYS.spec("EdgeGateway", "edge-gateway")].value, EdgeGatewaySpec, key)
     cli_site.put(key, replace(group, lans=(Lan("home", ("gw-a",)), Lan("cabin", ("gw-b",)))))
     add_pool(cli_site, gateways=("gw-a", "gw-b"))
     add_pool(cli_site, "stays", port=22, gateways=("gw-a",))
-    for command in (MOVE, DRAIN):
-        said = bgplb(*command).stderr
-        assert "(web)" in said and "another LAN" in said and "stays" not in said and "session address" not in said
+    assert "another LAN" in power_cut(cli_site) and "session address" not in power_cut(cli_site)
+    assert "stays" not in bgplb(*DRAIN, "--dry-run").stdout
 
 
 def test_only_the_shards_on_the_gateway_are_named(bgplb, cli_site):
     add_pool(cli_site, spread=2, record={"owner": "gw-b"})
     add_pool(cli_site, spread=2, machine="web.1")
-    said = bgplb(*DRAIN).stderr
-    assert "(web.1)" in said and "web.0" not in said and "a spread pool cannot have a session address" in said
-    assert "(web.0)" in bgplb("pool", "drain", "web.0", "--reason", "test").stderr
-    assert bgplb(*MOVE).stderr == "", "the leader refuses it"
+    assert bgplb(*DRAIN, "--dry-run").stdout == f"draining gw-a would move {POOL}, web.1\n"
+    assert "a spread pool cannot have a session address" in power_cut(cli_site, "web.1")
 
 
-@pytest.mark.parametrize(
-    ("clients", "count"), [(2, "3 open, from 198.51.100.2)"), (9, "at least 3 open, from up to 9 clients)")]
-)
-def test_the_edges_count_is_given(bgplb, cli_site, clients, count):
+def test_a_simulated_power_cut_first_names_all_that_the_standby_would_lose(cli_site, capsys):
     add_pool(cli_site)
-    busiest = Client("198.51.100.2", 3, 7), Client("198.51.100.3", 0, 2)
-    cli_site.put(KEYS.clients("edge", "edge-1"), ClientsReport({"web": PoolClients(clients, 12, busiest)}))
-    assert f"(web; the pool has {count}" in bgplb(*MOVE).stderr
-
-
-def test_a_pool_of_bare_addresses_is_named_once_it_has_clients(bgplb, cli_site):
-    assert bgplb(*DRAIN).stderr == ""
-    report = ClientsReport({POOL: PoolClients(1, 1, (Client("198.51.100.2", 1, 0),))})
-    cli_site.put(KEYS.clients("edge", "edge-1"), report)
-    assert f"all ports ({POOL}" in bgplb(*DRAIN).stderr
-
-
-def test_a_long_list_is_cut_except_in_a_dry_run(bgplb, cli_site):
-    for port in range(1, 16):
-        add_pool(cli_site, f"port-{port}", port=port)
-    assert "\n  and 3 more\n" in bgplb(*DRAIN).stderr
-    assert bgplb(*DRAIN, "--dry-run").stdout.count(" -> ") == 15
+    add_pool(cli_site, "untouched", port=22)
+    for port in range(1, 15):
+        add_pool(cli_site, f"beside-{port}", port=port, record={"owner": "gw-b"})
+    site = read_site(cli_site.environment, None)
+    tested = [each for each in site.pools if each["name"] == "web"]
+    verify._confirm_power_cut(tested, site, yes=True)
+    said = capsys.readouterr().err
+    assert "power cut of gw-b resets" in said and "untouched" not in said
+    assert all(each in said for each in ("443/tcp -> 192.168.1.20:8443 (web)", "(beside-1)", "and 3 more"))
 
 
 def test_a_service_at_the_gateways_own_address_is_not_safe_from_its_reboot(bgplb, cli_site, monkeypatch):
-    monkeypatch.setattr("orchestrator.cli.operate.gateway.await_drained", lambda *_: None)
+    monkeypatch.setattr("orchestrator.cli.operate.gateway.finish_drain", lambda *_: True)
     add_pool(cli_site, to="192.168.1.11", record={"owner": "gw-b"})
     cli_site.put(KEYS.spec(IDENTITY_KIND, "node.gw-a"), Identity("node", "gw-a", "", "192.168.1.11"))
     result = bgplb(*DRAIN[:-1])
@@ -210,22 +201,10 @@ def test_a_gateway_hosts_what_a_name_leads_to_but_nothing_of_another_house(to, s
         ("pool drain held", 6),
     ],
 )
-def test_an_impossible_move_gets_no_warning_and_fails_a_dry_run(bgplb, cli_site, command, code):
+def test_an_impossible_move_fails_a_dry_run(bgplb, cli_site, command, code):
     add_pool(cli_site)
     add_pool(cli_site, "held", port=22, record={"state": "Held"})
     assert bgplb(*command.split(), "--reason", "test", "--dry-run").exit_code == code
-    assert "warning" not in bgplb(*command.split(), "--reason", "test").stderr
-
-
-def test_on_a_terminal_it_pauses_but_needs_no_answer(bgplb, cli_site, monkeypatch):
-    add_pool(cli_site)
-    monkeypatch.setattr(_resets, "is_typed", lambda: True)
-    done = bgplb(*DRAIN)
-    assert (done.exit_code, "Ctrl-C cancels" in done.stderr) == (0, True)
-    assert "Ctrl-C" not in bgplb(*DRAIN, "--yes").stderr
-    add_pool(cli_site, session_addresses=SESSION)
-    sync(cli_site)
-    assert "Ctrl-C" not in bgplb(*DRAIN).stderr
 
 
 def test_a_question_times_out_and_leaves_a_scripts_input_alone(monkeypatch):

@@ -179,6 +179,19 @@ async def test_a_step_is_refused_if_a_fault_makes_it_harmful(leader, fault, host
             await turn.wait(1, **step)
 
 
+async def test_a_gateway_is_in_use_while_it_has_a_pool_that_could_fail_over_or_remaining_connections(leader):
+    former = [{"gateway": "gw-b", "connections": 3, "until": "2030-03-18T17:46:40Z"}]
+    for host, fields, is_unused in (
+        ("gw-a", {}, False),
+        ("gw-a", {"standby": None}, True),
+        ("gw-b", {}, True),
+        ("gw-b", {"former_owners": former}, False),
+    ):
+        leader.site = status(pool() | fields)
+        async with leader.turn(host) as turn:
+            assert await turn.wait_until_unused(1) is is_unused
+
+
 @pytest.mark.parametrize("has_moved", [False, True])
 async def test_only_a_member_that_has_moved_gets_the_alias(monkeypatch, tmp_path, has_moved):
     monkeypatch.setattr(etcd_plan, "etcd_service", lambda: etcd_plan.BUNDLED if has_moved else etcd_plan.HOST)

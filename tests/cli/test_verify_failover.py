@@ -3,21 +3,21 @@
 import asyncio
 import socket
 import ssl
+import struct
 import subprocess
-import sys
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from random import Random
 from types import SimpleNamespace
 
 import pytest
-import typer
 
 from dataplane.probe.application import Speaks
 from orchestrator.cli.verify import command
 from orchestrator.client.errors import BgplbError
 from orchestrator.verify import application, clients, drill
 from orchestrator.verify.application import Protocol, Reply, Result
+from orchestrator.verify.open_connection import open_connection
 from orchestrator.verify.picture import Point
 from tests.waiting import until
 
@@ -86,33 +86,16 @@ def test_verify_failover_moves_each_shard_unless_one_has_a_fault(bgplb, site):
     assert site.tested == ["dns.0", "dns.1"]
 
 
-def test_verify_failover_without_a_terminal_warns_and_continues(bgplb, site):
-    assert "resets open connections to dns" in bgplb("verify", "failover").stderr
-    assert site.tested == ["dns"]
-
-
-@pytest.mark.parametrize(
-    ("found", "yes", "asks"),
-    [
-        (pool(), False, True),
-        (pool(), True, False),
-        (pool(session_addresses=["10.10.0.200"]), False, False),
-        (pool(condition="FlowsUnprotected", session_addresses=["10.10.0.200"]), False, True),
-    ],
-)
-def test_verify_failover_on_a_terminal_asks_before_resetting_connections(monkeypatch, capsys, found, yes, asks):
-    questions = []
-    monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
-    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    monkeypatch.setattr(typer, "confirm", lambda text, abort: questions.append(abort))
-    command._confirm([found], unplanned=False, yes=yes)
-    assert questions == ([True] if asks else [])
+def test_verify_failover_warns_and_asks_only_before_a_power_cut(bgplb, site):
+    assert "warning" not in bgplb("verify", "failover").stderr and site.tested == ["dns"]
+    result = bgplb("verify", "failover", "--unplanned")
+    assert "power cut of gw-b resets" in result.stderr and "Continue?" in result.stdout and site.tested == ["dns"]
 
 
 class Path:
     """A pool, a clock and a client on virtual time. `loses(seconds since the last move, owner)` fails an attempt."""
 
-    log_file = "file"
+    log_file, service, namespace, restricted = "file", ("192.0.2.10", 443), None, False
 
     def __init__(self, monkeypatch, loses):
         self.loses, self.now_s, self.moved_s, self.owner, self.attempts = loses, 0.0, -100.0, "gw-a", []
@@ -211,6 +194,32 @@ def test_verify_failover_probes_the_application_once_through_each_gateway(monkey
     assert (found, bool(gaps), replies) == (failed, partly, {})
 
 
+@pytest.mark.parametrize(
+    ("is_web", "restricted", "failed"), [(True, False, ["open", "open"]), (False, False, []), (True, True, [])]
+)
+def test_verify_failover_keeps_a_connection_open_where_that_is_harmless(monkeypatch, is_web, restricted, failed):
+    def open_until_a_move(*_):
+        owner = path.owner
+        return nullcontext(lambda: "" if path.owner == owner else "was reset")
+
+    path = Path(monkeypatch, lambda *_: False)
+    path.restricted = restricted
+    monkeypatch.setattr(drill, "open_connection", open_until_a_move)
+    assert path.drill(lambda: Reply(Result.ANSWERED, "", is_web=is_web)) == (failed, [])
+
+
+@pytest.mark.parametrize(("fate", "failure"), [("idle", ""), ("closed", ""), ("reset", "was reset")])
+def test_an_open_connection_fails_only_if_its_peer_has_lost_it(fate, failure):
+    with socket.create_server(("127.0.0.1", 0)) as service, open_connection(*service.getsockname(), None) as test:
+        accepted = service.accept()[0]
+        if fate == "reset":
+            accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        if fate != "idle":
+            accepted.close()
+        with accepted:
+            assert test() == failure
+
+
 def test_verify_failover_moves_nothing_if_the_application_is_already_down(monkeypatch):
     path = Path(monkeypatch, lambda *_: False)
     with pytest.raises(BgplbError, match="test not started"):
@@ -283,6 +292,7 @@ def test_application_probe_classifies_each_kind_of_reply(monkeypatch, handle, pr
     with serving(handle) as service:
         reply = application.probe(*service, protocol)
     assert reply.result is result and reply.text.endswith(text)
+    assert reply.is_web == (text.startswith("with HTTP") and result is not Result.FAILED)
 
 
 @pytest.mark.parametrize(("guess", "result"), [(Speaks.UNKNOWN, Result.UNPROVEN), (Speaks.HTTPS, Result.FAILED)])

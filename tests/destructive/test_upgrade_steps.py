@@ -3,6 +3,7 @@
 import json
 import sys
 from dataclasses import replace
+from signal import SIGTERM
 from types import SimpleNamespace
 
 import pytest
@@ -22,7 +23,7 @@ OPTIONS = workflow.Options(timeout_s=7, dry_run=False, force=False, keep_etcd=Fa
 
 
 class FakeTurn:
-    is_ok = True
+    is_ok = is_unused = True
 
     def __init__(self, host):
         self._host = host
@@ -30,6 +31,11 @@ class FakeTurn:
     async def wait(self, timeout_s, *, interrupts=False, hands_over=False):
         assert timeout_s == 7
         self._host.record("wait" + " for redundancy" * interrupts + " for the standby" * hands_over)
+
+    async def wait_until_unused(self, timeout_s):
+        assert timeout_s == 7
+        self._host.record("wait for connections")
+        return self.is_unused
 
     def begin_step(self):
         self._host.record("begin")
@@ -54,8 +60,48 @@ async def test_a_server_interrupts_its_traffic_for_wireguard_go_only_on_request(
     host.patch(services, "_is_outdated", is_outdated)
     host.patch(services, "_outdated_tunnels", lambda: [43])
     options = replace(OPTIONS, **{option: True}) if option else OPTIONS
-    steps = await services.agent_steps(may_interrupt=options.may_interrupt)
+    steps = await services.agent_steps(clock=host.clock, may_interrupt=options.may_interrupt)
     assert ["wireguard-go" in each.text for each in steps] == [True] * bool(option)
+
+
+@pytest.mark.parametrize("outdated", [[services.NODE], [services.BIRD], [services.NODE, services.BIRD]])
+async def test_a_gateway_hands_its_pools_over_only_for_its_data_plane(host, outdated):
+    async def main_pid(unit):
+        return (42 + len(signals)) * (unit != services.EDGE)
+
+    async def is_outdated(unit):
+        return unit in outdated
+
+    async def systemctl(*words):
+        host.record(" ".join(words))
+
+    signals = []
+    host.patch(services, "main_pid", main_pid)
+    host.patch(services, "_is_outdated", is_outdated)
+    host.patch(services, "_outdated_tunnels", list)
+    host.patch(services, "os", SimpleNamespace(kill=lambda *arguments: signals.append(arguments)))
+    host.patch(services.systemd, "systemctl", systemctl)
+    steps = await services.agent_steps(clock=host.clock, may_interrupt=False)
+    for each in steps:
+        await each.run()
+    if services.BIRD in outdated:
+        assert (signals, host.events) == ([(42, SIGTERM)], [f"start {services.NODE}", f"try-restart {services.BIRD}"])
+        assert [(each.hands_over, each.resets) for each in steps] == [(True, False), (False, False)]
+    else:
+        assert (signals, host.events, steps[0].hands_over) == ([], [f"try-restart {services.NODE}"], False)
+    host.patch(services, "_outdated_tunnels", lambda: [44])
+    first, *_, last = await services.agent_steps(clock=host.clock, may_interrupt=False)
+    assert first.hands_over and (last.text, last.resets) == ("replace wireguard-go", True)
+
+
+@pytest.mark.parametrize(("is_unused", "allowed"), [(True, False), (False, False), (False, True)])
+async def test_a_step_that_would_reset_connections_is_left_out_while_there_are_some(host, is_unused, allowed):
+    turn, steps = FakeTurn(host), [step(host, "a", resets=True), step(host, "b")]
+    turn.is_unused = is_unused
+    is_complete = await workflow.run_steps(host.env, replace(OPTIONS, allow_interruption=allowed), steps, turn)
+    assert is_complete is ("a" in host.events) is (is_unused or allowed) and "b" in host.events
+    assert ("wait for connections" in host.events) is not allowed
+    assert host.reports[0].startswith("a" if is_complete else "note: did not a, which would reset")
 
 
 def raising(error):

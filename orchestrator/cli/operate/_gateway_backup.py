@@ -20,8 +20,8 @@ def backup(
 ) -> None:
     """Use a gateway only while no other can hold a pool, for example because its line is metered.
 
-    Run it on the server. Pools that are on that gateway move to another, which resets their connections unless they
-    keep them. After a failover they return by themselves. A pool's own order, from `expose --via`, overrides the mark.
+    Run it on the server. Pools that are on that gateway move to another. After a failover they return by
+    themselves. A pool's own order, from `expose --via`, overrides the mark.
 
     \b
     Examples:

@@ -10,9 +10,9 @@ from fsm.text import name_list
 from orchestrator.cli._seconds import not_nan
 from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.operate._gateway_backup import backup
-from orchestrator.cli.operate._resets import DryRun, Yes
-from orchestrator.cli.operate.drain_progress import DEFAULT_TIMEOUT_S, await_drained
+from orchestrator.cli.operate.connections import ConnectionsOption, finish_drain
 from orchestrator.cli.operate.pool import ReasonOption
+from orchestrator.cli.operate.preview import DryRun, Yes, preview_drain, warn_of_hosted
 from orchestrator.cli.setup.common import as_root
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.interrupts import leaves_behind
@@ -32,41 +32,54 @@ def drain(
         bool, typer.Option("--wait/--no-wait", help="Wait until the gateway carries nothing, or return at once.")
     ] = True,
     timeout_s: Annotated[
-        float, typer.Option("--timeout", metavar="SECONDS", min=0, callback=not_nan, help="Maximum time to wait.")
-    ] = DEFAULT_TIMEOUT_S,
+        float | None,
+        typer.Option(
+            "--timeout",
+            metavar="SECONDS",
+            min=0,
+            callback=not_nan,
+            help="Maximum time to wait. Default: 60, and no limit for the connections with --connections wait.",
+        ),
+    ] = None,
+    connections: ConnectionsOption = None,
     config: ConfigOption = None,
     dry_run: DryRun = False,
     yes: Yes = False,
 ) -> None:
     """Move every pool off a gateway, and wait until it carries nothing.
 
-    Each pool moves as soon as another gateway is ready, and new connections are served throughout. Open ones are reset
-    unless a session address keeps them, which it cannot do for a service on the gateways. The command names those
-    first, and pauses for 10 s on a terminal.
+    Each pool moves as soon as another gateway is ready, and no connection breaks. Those that cannot follow their pool
+    stay on this gateway until they end. The command gives them up to 30 s, says how many remain, and exits with 0.
+    With --connections it waits for them all, or resets them. Ctrl-C ends none.
 
     The drained gateway gets no pool until you undrain it, unless a pool's owner fails or shuts down and no other
     gateway can take over.
 
     Reboot only after the line "GATEWAY carries nothing: safe to reboot". If no pool can move yet, the command says why
-    at once, and keeps waiting. Exit code 7: the time is up, and the gateway still carries the pools that are listed.
-    The drain continues; run the command again to wait longer. The only gateway cannot be drained (exit code 6).
+    at once, and keeps waiting. Exit code 7: the time is up, and the gateway still carries the pools that are listed,
+    or connections in spite of --connections. The drain continues; run the command again to wait longer. The only
+    gateway cannot be drained (exit code 6).
 
     \b
     Examples:
       bgplb gateway drain gw-a --reason "new disks" --dry-run
       bgplb gateway drain gw-a --reason "new disks"
-      bgplb gateway drain gw-a --reason "new kernel" --timeout 300 && ssh gw-a reboot
+      bgplb gateway drain gw-a --reason "new kernel" --connections wait --timeout 300 && ssh gw-a reboot
+      bgplb gateway drain gw-a --reason "cannot wait" --connections end
     """
-    from orchestrator.cli.operate._resets import before_drain
-
+    if connections and not wait:
+        raise BgplbError(ExitCode.BAD_INPUT, "give either --connections or --no-wait")
     env = environment(ctx)
-    hosted = before_drain(env, config, gateway, dry_run=dry_run, yes=yes) if dry_run or reason.strip() else []
     if dry_run:
+        preview_drain(env, config, gateway)
         return
+    hosted = warn_of_hosted(env, config, gateway) if reason.strip() else []
     print(send_request(env, config, "gateway-drain", gateway, reason), flush=True)
-    if wait:
-        with leaves_behind(f"{gateway} stays drained until 'bgplb gateway undrain {gateway} --reason TEXT'"):
-            await_drained(env, config, gateway, timeout_s)
+    if not wait:
+        return
+    with leaves_behind(f"{gateway} stays drained until 'bgplb gateway undrain {gateway} --reason TEXT'"):
+        is_empty = finish_drain(env, config, gateway, reason, connections, timeout_s)
+    if is_empty:
         exception = f", except for what runs on it: {name_list(hosted)}" if hosted else ""
         print(f"{gateway} carries nothing: safe to reboot{exception}")
 
@@ -95,7 +108,11 @@ def remove(
     timeout_s: Annotated[
         float,
         typer.Option(
-            "--timeout", metavar="SECONDS", min=0, callback=not_nan, help="Maximum time to wait for its pools to move."
+            "--timeout",
+            metavar="SECONDS",
+            min=0,
+            callback=not_nan,
+            help="Maximum time to wait for its pools to move.",
         ),
     ] = 60.0,
     site_file: Annotated[
@@ -103,6 +120,9 @@ def remove(
     ] = None,
 ) -> None:
     """Move a gateway's pools away, remove it from the site and revoke its access. Run it on the server.
+
+    The connections that remain on it get up to 30 s to end, and are then reset. To wait for them all, first run
+    'bgplb gateway drain GATEWAY --connections wait'.
 
     The gateway loses its certificates, its etcd user, its tunnel and conntrack sync. It need not be reachable. etcd
     restarts on this host, to end open connections; warnings name any access that remains. Another host may then join

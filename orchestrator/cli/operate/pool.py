@@ -8,7 +8,8 @@ from typing import Annotated, Any
 import typer
 
 from orchestrator.cli.environment import ConfigOption, SocketOption, command_group, environment
-from orchestrator.cli.operate._resets import DryRun, Yes
+from orchestrator.cli.operate.connections import ConnectionsOption, move_pool
+from orchestrator.cli.operate.preview import DryRun, Yes, preview_move
 from orchestrator.cli.output import Format, print_structured, table
 from orchestrator.client.environment import Environment, query_daemon
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -37,21 +38,24 @@ def drain(
     ] = None,
     config: ConfigOption = None,
     alone: AloneOption = False,
+    connections: ConnectionsOption = None,
     dry_run: DryRun = False,
     yes: Yes = False,
 ) -> None:
     """Move a pool off its gateway.
 
-    The new gateway is ready before the old one stops, so new connections are served throughout. Open ones are reset
-    unless a session address keeps them. The command names those first, and pauses for 10 s on a terminal. It is
-    refused if no other gateway is ready.
+    No connection breaks. Those that cannot follow the pool stay on the old gateway until they end, and the command
+    says how many. It is refused if no other gateway is ready.
 
     \b
     Examples:
       bgplb pool drain external-ip-pool-1 --reason "kernel update on gw-a"
       bgplb pool drain external-ip-pool-1 --to gw-b --reason "kernel update on gw-a"
     """
-    _request_move(environment(ctx), config, "drain", pool, reason, to, alone=alone, dry_run=dry_run, yes=yes)
+    if dry_run:
+        preview_move(environment(ctx), config, pool, to, alone=alone)
+    else:
+        move_pool(environment(ctx), config, "drain", pool, reason, to, connections, alone=alone)
 
 
 @app.command()
@@ -62,39 +66,25 @@ def move(
     reason: ReasonOption,
     config: ConfigOption = None,
     alone: AloneOption = False,
+    connections: ConnectionsOption = None,
     dry_run: DryRun = False,
     yes: Yes = False,
 ) -> None:
     """Move a pool to the gateway that you name.
 
-    New connections are served throughout. Open ones are reset unless a session address keeps them. The command names
-    those first, and pauses for 10 s on a terminal.
+    No connection breaks. Those that cannot follow the pool stay on the old gateway until they end, and the command
+    says how many. With --connections it waits for those of this pool or resets them, also if the pool has moved
+    already. Ctrl-C ends none.
 
     \b
-    Example:
+    Examples:
       bgplb pool move external-ip-pool-1 --to gw-b --reason "gw-b has the bigger link"
+      bgplb pool move external-ip-pool-1 --to gw-b --reason "gw-a is slow" --connections end
     """
-    _request_move(environment(ctx), config, "move", pool, reason, to, alone=alone, dry_run=dry_run, yes=yes)
-
-
-def _request_move(
-    env: Environment,
-    config: Path | None,
-    verb: str,
-    pool: str,
-    reason: str,
-    to: str | None,
-    *,
-    alone: bool,
-    dry_run: bool,
-    yes: bool,
-) -> None:
-    from orchestrator.cli.operate._resets import before_move
-
-    if dry_run or reason.strip():
-        before_move(env, config, pool, to, alone=alone, dry_run=dry_run, yes=yes)
-    if not dry_run:
-        print(send_request(env, config, verb, pool, reason, to, alone=alone))
+    if dry_run:
+        preview_move(environment(ctx), config, pool, to, alone=alone)
+    else:
+        move_pool(environment(ctx), config, "move", pool, reason, to, connections, alone=alone)
 
 
 @app.command()

@@ -36,8 +36,11 @@ def upgrade(
 ) -> None:
     """Put the version that apt or dnf has installed into service on this host. Safe to run again.
 
-    It restarts what is outdated, and after each step waits until the site is no worse than before. A gateway hands its
-    pools over first. A server's data moves from the distribution's etcd to the packages' own, after a snapshot.
+    It restarts what is outdated, and after each step waits until the site is no worse than before. A server's data
+    moves from the distribution's etcd to the packages' own, after a snapshot.
+
+    No connection breaks. A gateway hands its pools over only for a new BIRD or wireguard-go. Before it replaces
+    wireguard-go, its connections get 60 s to end. If some remain, it leaves that step out, and says so.
 
     You can start it on all hosts at once: they take turns, the servers first. Exit code 7: the time is up.
 
@@ -56,7 +59,7 @@ def upgrade(
 
         from orchestrator.site._upgrade.workflow import Options, upgrade_host
 
-        # The operator's SSH session may run through the gateway that is about to hand over.
+        # The operator's SSH session may run through the gateway, and break.
         env = replace(env, report=partial(_try_print, env.report), progress=partial(_try_print, env.progress))
         options = Options(
             timeout_s=timeout_s,

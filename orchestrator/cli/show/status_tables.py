@@ -24,7 +24,7 @@ from orchestrator.status.document import (
 from orchestrator.status.history import format_reason
 from orchestrator.status.outbound_text import outbound_lines
 from orchestrator.status.shards import carried_by, owners_of
-from orchestrator.status.units import duration
+from orchestrator.status.units import count, duration
 from orchestrator.status.verdict import displayed_states, on_gateway
 
 MAX_REASONS = 12
@@ -127,7 +127,8 @@ def _pools_cell(gateway: GatewayStatus) -> str:
     state = "drained" if gateway["drained"] else "shutting down" if gateway["leaving"] else ""
     pools = gateway["carries"]
     served = f"{len(pools)} pools" if len(pools) > 2 else name_list(carried_by(gateway), "")
-    return ", ".join(filter(None, (state, "backup" * gateway.get("backup", False), served)))
+    remaining = count(number, "remaining connection") if (number := gateway.get("remaining_connections")) else ""
+    return ", ".join(filter(None, (state, "backup" * gateway.get("backup", False), served, remaining)))
 
 
 def _print_members(status: Status) -> None:
@@ -148,9 +149,9 @@ def _print_members(status: Status) -> None:
 
 
 def _print_tenants(tenants: EgressStatus | None) -> None:
-    if tenants and (count := tenants["policies"]):
-        active = tenants.get("served", count - len(tenants["no_way_out"]) - len(tenants["no_node"]))
-        print(f"{'egress':<15}{active} of {count} policies active")
+    if tenants and (total := tenants["policies"]):
+        active = tenants.get("served", total - len(tenants["no_way_out"]) - len(tenants["no_node"]))
+        print(f"{'egress':<15}{active} of {total} policies active")
 
 
 def _print_certificates(agents: Sequence[DaemonStatus], hosts: Sequence[HostStatus]) -> None:

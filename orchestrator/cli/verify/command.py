@@ -13,7 +13,6 @@ from typing import Annotated
 import typer
 
 from dataplane.rtnetlink.reader import RtnetlinkReader
-from fsm.shards import pool_name
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.main import plugin_hook
@@ -33,8 +32,9 @@ from orchestrator.client._resets import read_site
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
-from orchestrator.status._resets import MAX_PORTS, Site, describe
+from orchestrator.status._resets import Site, describe
 from orchestrator.status.document import PoolStatus, Status
+from orchestrator.status.finishing import counted_remainders
 from orchestrator.status.outside import is_unreached
 from orchestrator.status.shards import by_shard
 from orchestrator.verify import drill, outside
@@ -125,9 +125,7 @@ def failover(
     unplanned: Annotated[
         bool, typer.Option("--unplanned", help="Move back by simulating a 5-second power cut of the owner.")
     ] = False,
-    yes: Annotated[
-        bool, typer.Option("--yes", "-y", help="Do not ask before resetting connections or --unplanned.")
-    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before --unplanned.")] = False,
     junit: Annotated[Path | None, typer.Option("--junit", metavar="FILE", help="Write a JUnit report.")] = None,
     picture: PictureOption = None,
     config: ConfigOption = None,
@@ -142,16 +140,15 @@ def failover(
 
     It needs an operator's etcd credentials. With --connect it starts a TCP handshake every 10 ms, and resets it before
     the service sees it. A planned move must lose no more of them than are lost without a move. One real connection
-    through each gateway must get an answer from the application.
-
-    The moves reset open connections unless a session address keeps them. On a terminal, the command asks first.
+    through each gateway must get an answer from the application. If that speaks HTTP or TLS, another must stay open
+    during each planned move.
 
     On an edge, as root, an exposed TCP port needs no --connect. The connections come from a temporary network namespace
     and pass the edge's firewall as if they had arrived on its uplink. On a gateway the test is partial.
 
     With --unplanned the active gateway drops all tunnel traffic for 5 seconds, as in a power cut. With the profile
-    `fast`, clients wait about 150 ms, and open connections may break. The gateway recovers by itself, even if this
-    command dies. The test is refused if a pool of that gateway has no standby.
+    `fast`, clients wait about 150 ms. The command first names the connections that this resets. The gateway recovers
+    by itself, even if this command dies. The test is refused if a pool of that gateway has no standby.
 
     The pool returns to its first owner, even after Ctrl-C. Exit code 1 if a step was too slow, lost too much or
     got no answer.
@@ -175,7 +172,8 @@ def failover(
         raise typer.BadParameter(f"--connect and --picture apply to one pool; name it: {names}")
     test = FailoverTest(env, config, status["edges"], service, protocol, partial(print, flush=True), warn_if_inside)
     pools = _testable_pools(test, status, [each["name"] for each in pools], named=pool is not None)
-    _confirm(pools, unplanned=unplanned, yes=yes, site=read_site(env, config, status))
+    if unplanned:
+        _confirm_power_cut(pools, read_site(env, config), yes=yes)
     began_s = env.clock.now()
 
     def refresh(name: str) -> PoolStatus:
@@ -249,19 +247,25 @@ def _await_standby(env: Environment, config: Path | None, name: str) -> Status:
         asyncio.run(env.clock.sleep(REFRESH_INTERVAL_S))
 
 
-def _confirm(pools: list[PoolStatus], *, unplanned: bool, yes: bool, site: Site | None = None) -> None:
-    """Warn about what the test disrupts, and ask unless `yes`. Without a terminal, only `unplanned` needs an answer."""
-    site = site or Site()
-    resets = [each for pool in by_shard(pools) for each in site.resets(pool)]
-    if reset := {pool_name(each.pool) for each in resets}:
-        text = f"the test resets open connections to {name_list(reset)}, such as SSH sessions and downloads"
-        print(f"warning: {text}", *describe(resets, site, MAX_PORTS), sep="\n", file=sys.stderr, flush=True)
-    if unplanned and not yes:
-        names = name_list([pool["name"] for pool in pools])
-        question = f"The gateway that serves {names} will drop all tunnel traffic for 5 seconds. Continue?"
+def _confirm_power_cut(pools: list[PoolStatus], site: Site, *, yes: bool) -> None:
+    """Name the connections that the simulated power cut resets, and ask unless `yes`.
+
+    It hits the standby once that has the tested pool, and with it all else that the standby carries.
+    """
+    tested = by_shard(pools)
+    names, gateways = {pool["name"] for pool in tested}, {str(pool["standby"]) for pool in tested}
+    others = [pool for pool in site.pools if pool["owner"] in gateways and pool["name"] not in names]
+    lines = list(describe(each for pool in (*tested, *others) for each in site.resets(pool)))
+    for each in counted_remainders(site.pools):
+        if each.gateway in gateways:
+            lines.append(f"  {name_list(each.pools)}: {each.amount} from before a planned move")
+    if lines:
+        text = f"the simulated power cut of {name_list(gateways)} resets the connections that it then has of:"
+        print(f"warning: {text}", *lines, sep="\n", file=sys.stderr, flush=True)
+    if not yes:
+        served = name_list([pool["name"] for pool in pools])
+        question = f"The gateway that serves {served} will drop all tunnel traffic for 5 seconds. Continue?"
         typer.confirm(question, abort=True)
-    elif reset and not yes and sys.stdin.isatty() and sys.stdout.isatty():
-        typer.confirm("Continue?", abort=True)
 
 
 def warn_if_inside(address: str, namespace: str | None = None) -> bool:

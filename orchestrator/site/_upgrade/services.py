@@ -9,12 +9,16 @@ from functools import partial
 from typing import NamedTuple
 
 from dataplane.host.programs import Program, path_of
+from fsm.ports import Clock
 from orchestrator._build import read_build
 from orchestrator.site import systemd
 from orchestrator.site._upgrade import builds
+from orchestrator.site.waiting import wait_until
 
 CONTROL = ("bgplb-orchestrator", "bgplb-sync", "bgplb-server", "bgplb-join", "bgplb-firewall")
 NODE, EDGE, BIRD = systemd.AGENT_UNITS
+HANDOVER_S, POLL_S = 20.0, 0.2
+"""HANDOVER_S is the unit's TimeoutStopSec."""
 
 
 class Step(NamedTuple):
@@ -26,6 +30,8 @@ class Step(NamedTuple):
     """Traffic that cannot leave this host first stops for a moment."""
     hands_over: bool = False
     """This gateway's pools move to their standbys."""
+    resets: bool = False
+    """This gateway seems dead for a moment, which resets the connections that depend on it."""
 
 
 async def main_pid(unit: str) -> int:
@@ -44,18 +50,19 @@ async def control_steps() -> list[Step]:
     return _restart([unit for unit in (*CONTROL, "bgplb-watchdog") if await _is_outdated(unit)])
 
 
-async def agent_steps(*, may_interrupt: bool) -> list[Step]:
+async def agent_steps(*, clock: Clock, may_interrupt: bool) -> list[Step]:
     """The restarts of the agent, BIRD and wireguard-go.
 
+    A gateway hands its pools over only for BIRD and wireguard-go, because an agent's restart disturbs no traffic.
     An edge cannot hand its traffic over, so without `may_interrupt` it keeps its wireguard-go until a reboot.
     """
     bird, tunnels = [BIRD] * await _is_outdated(BIRD), _outdated_tunnels()
-    if await main_pid(NODE) and (bird or tunnels or await _is_outdated(NODE)):
-        # The agent hands its pools over as it stops, and systemd restarts BIRD only after that.
-        units = [NODE, *bird]
-        text = f"hand any pools over, and restart {', '.join([*units, *['wireguard-go'] * bool(tunnels)])}"
-        return [Step(text, partial(_restart_gateway, units), interrupts=bool(tunnels), hands_over=True)]
-    steps = _restart([EDGE] * await _is_outdated(EDGE)) + _restart(bird)
+    if await main_pid(NODE) and (bird or tunnels):
+        text = f"hand any pools over, and restart {NODE}"
+        steps = [Step(text, partial(_hand_over, clock), interrupts=bool(tunnels), hands_over=True), *_restart(bird)]
+        # Without BIRD a gateway still answers the edges' probes, and so keeps its remaining connections.
+        return steps + [Step("replace wireguard-go", _end_tunnels, interrupts=True, resets=True)] * bool(tunnels)
+    steps = _restart([unit for unit in (NODE, EDGE) if await _is_outdated(unit)]) + _restart(bird)
     if may_interrupt and await edge_runs_outdated_tunnels():
         steps.append(Step("replace wireguard-go, which interrupts this server's traffic", _end_tunnels))
     return steps
@@ -69,9 +76,13 @@ def _restart(units: list[str]) -> list[Step]:
     return [Step(f"restart {', '.join(units)}", partial(systemd.systemctl, "try-restart", *units))] if units else []
 
 
-async def _restart_gateway(units: list[str]) -> None:
-    await systemd.systemctl("try-restart", *units)
-    await _end_tunnels()
+async def _hand_over(clock: Clock) -> None:
+    """Unlike after `systemctl stop`, systemd starts the agent again even if this process dies."""
+    if pid := await main_pid(NODE):
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)
+        now = await wait_until(clock, partial(main_pid, NODE), lambda found: found != pid, HANDOVER_S, POLL_S)
+        await systemd.systemctl("restart" if now == pid else "start", NODE)
 
 
 async def _is_outdated(unit: str) -> bool:

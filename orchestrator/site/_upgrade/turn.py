@@ -86,6 +86,18 @@ class Turn:
             self._env.progress(f"going on although {found.missing}")
         self._has_begun, self._is_unverified, self.is_ok = True, False, not found.missing
 
+    async def wait_until_unused(self, timeout_s: float) -> bool:
+        """After `wait`, give this gateway's connections up to `timeout_s` to end. Returns whether they have."""
+        deadline_s, is_shown = self._env.clock.now() + timeout_s, False
+        while (site := (await self._ask()).site) is None or site.in_use:
+            if self._env.clock.now() >= deadline_s:
+                return False
+            if not is_shown:
+                is_shown = True
+                self._env.progress(f"waiting up to {timeout_s:.0f} s for the connections through this gateway to end")
+            await self._env.clock.sleep(POLL_S)
+        return True
+
     def begin_step(self) -> None:
         self._is_unverified = True
 

@@ -24,6 +24,9 @@ from orchestrator.store.known_members import KnownMembers
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import Keys
 
+CONNECTIONS_S = 60.0
+"""How long a gateway's connections get to end. A session may last for days, and other hosts wait for their turn."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
@@ -64,26 +67,36 @@ async def upgrade_host(env: SetupEnv, options: Options) -> None:
             env.report("\n".join(f"would {step.text}" for step in steps) or "nothing to restart")
             return
         async with _queue(env, {} if options.force or options.all_at_once else configs) as turn:
-            await run_steps(env, options, steps, turn)
+            is_complete = await run_steps(env, options, steps, turn)
         if configs.keys() - {"orchestrator"} and not options.revert_etcd:
             await install_drop_ins(env.report, restart=False)
         for folder in builds.prune():
             env.report(f"note: {folder} stays for the processes that run from it")
-    if not options.revert_etcd:
+    if is_complete and not options.revert_etcd:
         await _check_result(env, options)
     done = f"etcd runs as {etcd_service().unit}" if options.revert_etcd else f"this host is at {build.package}"
     env.report(done + (f", and the site is {'OK' if turn.is_ok else 'no worse than before'}" if turn else ""))
 
 
-async def run_steps(env: SetupEnv, options: Options, steps: list[services.Step], turn: Turn | None) -> None:
-    """If etcd cannot restart, the later steps still run, because the gateways wait for this host's agent."""
-    refusal = None
+async def run_steps(env: SetupEnv, options: Options, steps: list[services.Step], turn: Turn | None) -> bool:
+    """Return False if a step was left out to keep connections.
+
+    If etcd cannot restart, the later steps still run, because the gateways wait for this host's agent.
+    """
+    refusal, is_complete = None, True
     for step in steps:
         if turn:
             careful = not options.allow_interruption
             await turn.wait(
                 options.timeout_s, interrupts=careful and step.interrupts, hands_over=careful and step.hands_over
             )
+            if careful and step.resets and not await turn.wait_until_unused(min(options.timeout_s, CONNECTIONS_S)):
+                env.report(
+                    f"note: did not {step.text}, which would reset the connections through this gateway; run this "
+                    "again after 'bgplb gateway drain --connections wait', or with --allow-interruption"
+                )
+                is_complete = False
+                continue
             turn.begin_step()
         env.report(step.text)
         try:
@@ -95,10 +108,11 @@ async def run_steps(env: SetupEnv, options: Options, steps: list[services.Step],
         await turn.wait(options.timeout_s)
     if refusal:
         raise BgplbError(refusal.code, f"all else is done, but etcd was not changed: {refusal}")
+    return is_complete
 
 
 async def _check_result(env: SetupEnv, options: Options) -> None:
-    if left := [*await services.control_steps(), *await services.agent_steps(may_interrupt=options.may_interrupt)]:
+    if left := [*await services.control_steps(), *await _agent_steps(env, options)]:
         fix = "'systemctl cat' shows whether a unit starts another bgplb, such as one in /usr/local/bin"
         raise BgplbError(ExitCode.CHECK_FAILED, f"this had no effect: {left[0].text}; {fix}")
     if await services.edge_runs_outdated_tunnels():
@@ -122,7 +136,11 @@ async def _plan(env: SetupEnv, options: Options) -> list[services.Step]:
     if options.revert_etcd:
         return await etcd_plan.revert_steps(env)
     etcd = await etcd_plan.upgrade_steps(env, keep_service=options.keep_etcd)
-    return [*await services.control_steps(), *etcd, *await services.agent_steps(may_interrupt=options.may_interrupt)]
+    return [*await services.control_steps(), *etcd, *await _agent_steps(env, options)]
+
+
+async def _agent_steps(env: SetupEnv, options: Options) -> list[services.Step]:
+    return await services.agent_steps(clock=env.clock, may_interrupt=options.may_interrupt)
 
 
 async def _refuse_old_daemons(env: SetupEnv, configs: dict[str, DaemonConfig]) -> None:

@@ -60,6 +60,9 @@ def reset_host(env: SetupEnv, confirm: Callable[[str], bool], cleanup: Cleanup) 
     if any((STATE_DIRS[0] / SHELF).glob("*.backup")):
         lost += ", and its copies of the server's backup"
     question = f"this stops bgplb on this host and deletes {lost}"
+    if record and "node-agent.yaml" in installed and not is_server:
+        command = f"bgplb gateway drain {record.machine} --connections wait"
+        question = f"connections that depend on this host are reset (on a gateway, '{command}' waits); {question}"
     if record and len(servers.read_servers(env.etc)) > 1:
         env.report(f"note: on a server that stays, unless you have already: bgplb server remove {record.machine}")
     if not confirm(question):

@@ -10,6 +10,7 @@ from pathlib import Path
 from orchestrator.client.drain_progress import wait_until_drained
 from orchestrator.client.environment import with_store
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.client.finishing import GRACE_S, wait_for_connections
 from orchestrator.client.interrupts import leaves_behind
 from orchestrator.client.requests import send_request
 from orchestrator.client.status import fetch_status
@@ -33,6 +34,7 @@ from orchestrator.site.server import GATEWAY_LABEL, REGISTRY_DIR, ROOT_LOGIN, SI
 from orchestrator.site.setup.host import require_server, utc_now
 from orchestrator.site.setup.tokens import report_revoked
 from orchestrator.site.waiting import wait_until
+from orchestrator.status.finishing import Remainder
 from orchestrator.status.shards import by_shard
 from orchestrator.store.auth import NAME_PREFIX
 from orchestrator.store.port import Store
@@ -131,23 +133,35 @@ class _GatewayRemoval:
             raise BgplbError(ExitCode.NOT_FOUND, f"{self._gateway} is not a gateway of this site; nothing to remove")
 
     def drain(self, timeout_s: float) -> None:
-        """Move the gateway's pools without packet loss. Raises BgplbError if they have nowhere to go."""
+        """Move the gateway's pools, and let its connections end. Raises BgplbError if the pools have nowhere to go."""
         env, gateway = self._env, self._gateway
-        pools = [pool for pool in by_shard(self._status()["pools"]) if gateway in (pool["owner"], pool["target"])]
+        listed = by_shard(self._status()["pools"])
+        pools = [pool for pool in listed if gateway in (pool["owner"], pool["target"])]
         fix = "its access is not revoked; --force removes it anyway"
         if stuck := ", ".join(pool["name"] for pool in pools if not pool["standby"] and not pool["target"]):
             raise BgplbError(ExitCode.REFUSED, f"no other gateway is ready to take {stuck} from {gateway}, so {fix}")
 
-        async def await_empty(store: Store, config: CliConfig) -> None:
-            await wait_until_drained(env, store, Keys(config.etcd.prefix), gateway, timeout_s, env.progress)
+        async def await_empty(store: Store, config: CliConfig) -> list[Remainder]:
+            keys, deadline_s = Keys(config.etcd.prefix), env.clock.now() + timeout_s
+            await wait_until_drained(env, store, keys, gateway, timeout_s, env.progress)
+            wait_s = min(GRACE_S, max(deadline_s - env.clock.now(), 0))
 
-        if pools:
+            def report(left: Remainder) -> None:
+                env.progress(f"{left}; resetting them in {wait_s:.0f} s (Ctrl-C ends none of them)")
+
+            left = await wait_for_connections(env, store, keys, wait_s, report, gateway=gateway)
+            await wait_until_drained(env, store, keys, gateway, timeout_s, env.progress)  # a failover may have come
+            return left
+
+        if pools or any(each["gateway"] == gateway for pool in listed for each in pool.get("former_owners", ())):
             try:
                 send_request(env, self._login, "gateway-drain", gateway, "removed from the site")
                 with leaves_behind(f"{gateway} stays drained until 'bgplb gateway undrain {gateway} --reason TEXT'"):
-                    with_store(env, self._login, await_empty)
+                    left = with_store(env, self._login, await_empty)
             except BgplbError as error:
                 raise BgplbError(error.code, f"{error}\n{fix}") from error
+            for each in left:  # the leader ends them when the gateway leaves its EdgeGateway
+                env.report(f"resetting {each.amount} on {gateway}")
 
     def revoke(self) -> Outcome:
         """Revoke the gateway's key, tokens, certificates and etcd user, and remove it from the site file."""
