@@ -4,6 +4,8 @@ from bgplb_lab import demo
 from bgplb_lab.lab import Lab
 
 TIMEOUT_S = 2 * demo.READY_TIMEOUT_S
+MASQUERADED = "--no-keep-client-address"
+"""For benchmarks, because the setups with which they compare bgplb hide the clients too."""
 
 
 def wait_until_ok(lab: Lab) -> None:

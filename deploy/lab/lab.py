@@ -24,7 +24,7 @@ from pydantic import TypeAdapter
 RUN_ROOT = Path("/run/bgplb-lab")
 DISK_ROOT = Path("/var/lib/bgplb-lab")
 REQUIRED_PROGRAMS = ("ip", "nft", "nsenter", "bird", "birdc", "etcd", "wireguard-go", "wg")
-PRIVATE_ETC_FOLDERS = ["bgplb", "bird", "keepalived", "kubernetes"]
+PRIVATE_ETC_FOLDERS = ["bgplb", "bird", "keepalived", "kubernetes", "systemd"]
 """Directories in /etc that are private to each host."""
 BOOT_TIMEOUT_S = 60.0
 BOOTSTRAP_TIMEOUT_S = 60.0
@@ -296,7 +296,8 @@ class Lab:
     def make_disk(self, host: Host, issuer: credentials.Issuer, cluster_issuer: ClusterIssuer) -> None:
         """Create a host's persistent directories, configuration files and credentials."""
         disk = self.disk_folder / host.name
-        for folder in ("lib", "log", *(f"etc/{name}" for name in PRIVATE_ETC_FOLDERS)):
+        # A LAN host's step installs a unit, which must not end up on the real machine.
+        for folder in ("lib", "log", *(f"etc/{name}" for name in PRIVATE_ETC_FOLDERS), "etc/systemd/system"):
             (disk / folder).mkdir(parents=True)
         for relative, text in host.files.items():
             (disk / "etc" / relative).write_text(text, encoding="utf-8")

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
 from bgplb_lab import control, standard
 from bgplb_lab.demo import EDGE
@@ -12,6 +13,7 @@ from bgplb_lab.home import ADDRESSES, PUBLIC, SERVICE_HOST
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Service
 
+from tests.host_step import with_steps
 from tests.lab.lifecycle import need_machine, running_lab
 
 SERVICE = ADDRESSES[SERVICE_HOST]
@@ -35,6 +37,10 @@ class HomeLab(Lab):
 
     def expose(self, *words):
         return self.bgplb("expose", *words, "--manifests", str(self.disk_folder / "manifests"), on=EDGE)
+
+    def expose_with_step(self, *words):
+        """Expose ports of the service's host, and take the step there if the command asks for it."""
+        return with_steps(partial(self.expose, *words), lambda _, line: self.run_on(SERVICE_HOST, "sh", stdin=line))
 
     def status(self):
         return json.loads(self.bgplb("status", "-o", "json").stdout)

@@ -8,6 +8,7 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.home import PUBLIC
 
 from fsm.records.forwarding import MAX_ALLOWED
+from tests.host_step import HIDDEN
 from tests.lab.home import ASK, ECHO, home_lab
 from tests.lab.versions import other_version, replace_daemon
 from tests.waiting import until
@@ -29,7 +30,7 @@ def set_sources(lab, sources):
 def test_allow_list_filters_also_on_an_edge_that_is_rolled_back(tmp_path):
     old = other_version(tmp_path)
     with home_lab("allow") as lab:
-        assert lab.expose("443/tcp", "--to", ECHO).returncode == 0
+        assert lab.expose("443/tcp", "--to", ECHO, HIDDEN).returncode == 0
         assert lab.ask()
         set_sources(lab, OTHERS)
         until(lambda: not lab.ask(), "the client to be refused")

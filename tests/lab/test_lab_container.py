@@ -21,6 +21,7 @@ from orchestrator.pki.authority import Authority
 from orchestrator.version import RELEASE
 from tests.contract.kernel.test_ufw import DOCKER
 from tests.docs.pages import read_page
+from tests.host_step import HIDDEN
 from tests.packages import built
 from tests.packages.home_site import CLIENT, GATEWAYS, GREET, PUBLIC, SERVER, SERVICE, download, fetch_from
 from tests.packages.quick_start import QuickStart, join_command
@@ -158,7 +159,7 @@ def test_the_documented_command_and_the_compose_file_serve_a_client(site):
     site.enter("gw-b", site.fill_placeholders(COMPOSE))
     site.wait(lambda: [each["agent"] for each in site.status()["gateways"]] == ["fresh"] * 2, "both gateways")
     site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}:443")
-    site.enter(SERVER, f"bgplb expose 7/udp --to {SERVICE}:7")
+    site.enter(SERVER, f"bgplb expose 7/udp --to {SERVICE}:7 {HIDDEN}")
     site.wait_healthy()
     assert site.served()
     secret = site.token.split(".")[1]

@@ -11,6 +11,7 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.home import PUBLIC, SERVICE_HOST
 from bgplb_lab.topology import Service
 
+from tests.host_step import HIDDEN
 from tests.lab.home import ECHO, SERVICE, home_lab
 from tests.waiting import until
 
@@ -45,7 +46,7 @@ def test_a_flushed_edge_leaks_nothing_and_its_guard_yields_to_strict_rp_filter()
             until(lab.ask, "a reply to the client")
 
         lab.run_on(EDGE, "sysctl", "net.ipv4.conf.all.rp_filter=2")
-        assert lab.expose("443/tcp", "--to", ECHO).returncode == 0
+        assert lab.expose("443/tcp", "--to", ECHO, HIDDEN).returncode == 0
         (path,) = (lab.disk_folder / "manifests").glob("*expose-tcp-443*")
         manifest = yaml.safe_load(path.read_text())
         manifest["spec"] |= {"sessionAddresses": [NEXT_HOP], "outbound": {"sources": [SERVICE]}}

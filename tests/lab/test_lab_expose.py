@@ -14,6 +14,7 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Service
 
+from tests.host_step import HIDDEN
 from tests.lab.lifecycle import need_machine, running_lab
 from tests.lab.status import read_status, wait_verdict
 from tests.waiting import until_equal
@@ -126,16 +127,16 @@ def leaves_no_trace(lab):
 
 def test_expose_serves_shared_on_link_and_routed_addresses(lab):
     others = (
-        f"5000-5002/udp --to {WORKER}:6000",
+        f"5000-5002/udp --to {WORKER}:6000 {HIDDEN}",
         "80/tcp --to gateway:8081",
         f"53/udp --to gateway:8081 --udp-request {b'who'.hex()}",
-        f"22/tcp --to {WORKER}:443 --address {ON_LINK}",
-        f"22/tcp --to [fd10::13]:443 --address {ON_LINK_IPV6}",
-        f"443/tcp --to {WORKER}:6000 --address {ROUTED}",
+        f"22/tcp --to {WORKER}:443 {HIDDEN} --address {ON_LINK}",
+        f"22/tcp --to [fd10::13]:443 {HIDDEN} --address {ON_LINK_IPV6}",
+        f"443/tcp --to {WORKER}:6000 {HIDDEN} --address {ROUTED}",
     )
     with ThreadPoolExecutor(2) as threads:
         list(threads.map(lambda words: expose(lab, f"{words} --wait 0"), others))
-    printed = expose(lab, f"443/tcp+udp --to {WORKER}:443")
+    printed = expose(lab, f"443/tcp+udp --to {WORKER}:443 {HIDDEN}")
     for protocol, verb in (("tcp", "served"), ("udp", "forwarded")):
         assert f"{SHARED}:443/{protocol} -> {WORKER}:443 is {verb} by gw-" in printed
     assert "port 22/tcp is in use" in expose(lab, f"20-30/tcp --to {WORKER}", code=6)
@@ -175,8 +176,8 @@ def test_checks_neither_lock_clients_out_nor_overrule_them(lab):
         lab.run_on("worker-1", "sh", "-ec", f"{limit}; {silence}")
         for host in GATEWAYS:
             lab.run_on(host, "nft", f"table ip picky {{ {policy}; }}")
-        expose(lab, f"6000/udp,6001/tcp --to {WORKER} --label game --wait 0")
-        assert "as a rate limit does" in expose(lab, f"443/tcp --to {WORKER} --wait 90")
+        expose(lab, f"6000/udp,6001/tcp --to {WORKER} {HIDDEN} --label game --wait 0")
+        assert "as a rate limit does" in expose(lab, f"443/tcp --to {WORKER} {HIDDEN} --wait 90")
         assert [ask(lab, SHARED, 443)[:12] for _ in range(3)] == ["worker-1 443"] * 3
         wait_verdict(lab, "OUTAGE", "2 of 3", "6001/tcp: no reply", "6000/udp is not proven")
 
@@ -201,11 +202,11 @@ def test_running_udp_flow_follows_every_expose_change(lab):
     expose(lab, "80/tcp --to gateway:8081 --ipv6")
     assert ask(lab, SHARED_IPV6, 80).endswith("8081 2001:db8:51::10")
     assert ask(lab, SHARED, 5000, "udp") == REFUSED
-    assert "--udp-request would prove it" in expose(lab, f"5000/udp --to {WORKER}:6000")
+    assert "--udp-request would prove it" in expose(lab, f"5000/udp --to {WORKER}:6000 {HIDDEN}")
     assert ask(lab, SHARED, 5000, "udp").startswith("worker-1 6000")
-    expose(lab, f"5000/udp --to {WORKER}:6001")
+    expose(lab, f"5000/udp --to {WORKER}:6001 {HIDDEN}")
     assert ask(lab, SHARED, 5000, "udp").startswith("worker-1 6001")
-    assert "10.10.0.99:5000/udp" in expose(lab, "5000/udp --to 10.10.0.99", code=1)
+    assert "10.10.0.99:5000/udp" in expose(lab, f"5000/udp --to 10.10.0.99 {HIDDEN}", code=1)
 
 
 @pytest.mark.chaos
@@ -214,7 +215,7 @@ def test_expose_reports_blocking_firewall_rules_and_its_printed_fixes_work(lab):
     for host, (hook, port) in blocks.items():
         chain = f"chain c {{ type filter hook {hook} priority 0; udp dport {port} drop; }}"
         lab.run_on(host, "nft", f"table inet wall {{ {chain}; }}")
-    for words, port in (("53/udp --to gateway:8081", 53), (f"6000-6002/udp --to {WORKER}", 6001)):
+    for words, port in (("53/udp --to gateway:8081", 53), (f"6000-6002/udp --to {WORKER} {HIDDEN}", 6001)):
         lines = expose(lab, words, code=1).splitlines()
         wait_verdict(lab, "OUTAGE", "table inet wall")
         for heading, fix in pairwise(lines):
@@ -224,7 +225,7 @@ def test_expose_reports_blocking_firewall_rules_and_its_printed_fixes_work(lab):
         assert "Error" not in ask(lab, SHARED, port, "udp")
 
     lab.run_on(EDGE, "nft", "table inet deny { chain c { type filter hook forward priority 0; policy drop; }; }")
-    printed = expose(lab, f"443/tcp --to {WORKER} --open-firewall")
+    printed = expose(lab, f"443/tcp --to {WORKER} {HIDDEN} --open-firewall")
     assert "firewall rules added" in printed and "A reboot clears" in printed, "a lab host has no systemd"
     assert ask(lab, SHARED, 443).startswith("worker-1 443")
 
@@ -233,7 +234,7 @@ def test_expose_reports_blocking_firewall_rules_and_its_printed_fixes_work(lab):
 def test_edge_does_not_forward_ports_it_listens_on_and_serves_an_on_link_pool_address(lab):
     assert "the edge itself listens on port 22" in expose(lab, f"22/tcp --to {WORKER}:443", code=6, on="orch-1")
     assert "nothing is exposed" in expose(lab, "list")
-    text = expose(lab, f"21-22/tcp --to {WORKER}:6000 --pool-address {ON_LINK} --dry-run", on="orch-1")
+    text = expose(lab, f"21-22/tcp --to {WORKER}:6000 {HIDDEN} --pool-address {ON_LINK} --dry-run", on="orch-1")
     (lab.disk_folder / "manifests/expose-edited.yaml").write_text(text + "  proxyNeighbors: true\n")
     wait_verdict(lab, "OUTAGE", "21-22/tcp is not forwarded")
     until_equal(lambda: ask(lab, SHARED, 21)[:13], "worker-1 6000")
@@ -243,7 +244,7 @@ def test_edge_does_not_forward_ports_it_listens_on_and_serves_an_on_link_pool_ad
 
 @pytest.mark.chaos
 def test_status_warns_of_a_nat_rule_that_is_added_for_an_exposed_port(lab):
-    expose(lab, f"443/tcp --to {WORKER}")
+    expose(lab, f"443/tcp --to {WORKER} {HIDDEN}")
     rule = "type nat hook prerouting priority dstnat; tcp dport 443 dnat to 172.17.0.2"
     lab.run_on(EDGE, "nft", f"table ip containers {{ chain published {{ {rule}; }}; }}")
     try:
@@ -256,7 +257,7 @@ def test_status_warns_of_a_nat_rule_that_is_added_for_an_exposed_port(lab):
 
 @pytest.mark.chaos
 def test_backend_sees_the_session_address_as_source_instead_of_the_gateways_address(lab):
-    text = expose(lab, f"443/tcp --to {WORKER} --dry-run")
+    text = expose(lab, f"443/tcp --to {WORKER} {HIDDEN} --dry-run")
     (lab.disk_folder / "manifests/expose-edited.yaml").write_text(text + "  sessionAddresses: [10.10.0.200]\n")
     wait_verdict(lab, "OK", "1 of 1")
     assert ask(lab, SHARED, 443) == "worker-1 443 10.10.0.200"

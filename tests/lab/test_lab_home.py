@@ -12,6 +12,7 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.home import ADDRESSES, ISP, NETWORK, PUBLIC, ROUTER, ROUTER_ADDRESS, SERVICE_HOST
 from bgplb_lab.topology import Service
 
+from tests.host_step import HIDDEN
 from tests.lab.busy_connections import DOWNLOAD_SERVER, BusyConnections
 from tests.lab.home import ECHO, home_lab
 from tests.waiting import until
@@ -54,7 +55,7 @@ def exposed(lab, *words):
 @pytest.fixture(scope="module")
 def site():
     with home_lab("home", with_name_service, gateways=3) as lab:
-        exposed(lab, "443/tcp", "--to", ECHO)
+        exposed(lab, "443/tcp", "--to", ECHO, HIDDEN)
         exposed(lab, "80/tcp", "--to", "gateway:8081")
         yield lab
 
@@ -96,7 +97,7 @@ def test_reloading_the_servers_firewall_resets_no_connection(lab, rule):
 
 def test_reloading_the_owners_firewall_resets_no_download(lab):
     lab.start(SERVICE_HOST, DOWNLOAD_SERVER)
-    exposed(lab, "8443/tcp", "--to", f"{ADDRESSES[SERVICE_HOST]}:8443")
+    exposed(lab, "8443/tcp", "--to", f"{ADDRESSES[SERVICE_HOST]}:8443", HIDDEN)
     lab.wait_until_ok()
     owner = lab.owner("expose-tcp-8443")
     download = BusyConnections(lab, PUBLIC, 8443)

@@ -10,6 +10,7 @@ import pytest
 from bgplb_lab.demo import EDGE
 from bgplb_lab.home import PUBLIC
 
+from tests.host_step import HIDDEN
 from tests.lab.home import ECHO, home_lab
 from tests.notify.receivers import inside
 from tests.waiting import until
@@ -28,7 +29,7 @@ def key_file(lab, host):
 @pytest.fixture(scope="module")
 def lab():
     with home_lab("clock") as running:
-        assert running.expose("443/tcp", "--to", ECHO).returncode == 0
+        assert running.expose("443/tcp", "--to", ECHO, HIDDEN).returncode == 0
         yield running
 
 

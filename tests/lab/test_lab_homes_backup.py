@@ -6,6 +6,7 @@ import pytest
 from bgplb_lab import control
 from bgplb_lab.home import SERVICE_HOST
 
+from tests.host_step import HIDDEN
 from tests.lab.home import home_lab
 from tests.lab.routed_hosts import ASK, PORT, PUBLIC_IPV6, SERVICE_IPV6, expose, with_ipv6
 
@@ -27,7 +28,7 @@ def test_ipv6_clients_get_the_backup_while_the_primarys_address_is_gone():
             return control.wait_for(f"service in the state {state}", is_reached, 60)
 
         lab.ip_batch(SERVICE_HOST, [f"address add {PRIMARY}/64 dev {device} nodad"])
-        expose(lab, f"{PORT}/tcp --to {PRIMARY} --backup {SERVICE_IPV6}")
+        expose(lab, f"{PORT}/tcp --to {PRIMARY} {HIDDEN} --backup {SERVICE_IPV6}")
         lab.wait_until_ok()
         before = await_backend("Primary")
         lab.ip_batch(SERVICE_HOST, [f"address delete {PRIMARY}/64 dev {device}"])

@@ -74,7 +74,7 @@ def test_gateway_pods_resolve_a_name_and_switch_to_its_backup(lab):
     for name, port in PORTS.items():
         lab.start("worker-1", Service(name, (lab.programs.python, "-ISc", GREET, name, str(port))))
     forward = {"address": PUBLIC, "protocol": "TCP", "port": 80, "to": "nas.lan", "toPort": PORTS["primary"]}
-    forward["backup"] = {"to": addresses.WORKER, "toPort": PORTS["backup"]}
+    forward |= {"masquerade": True, "backup": {"to": addresses.WORKER, "toPort": PORTS["backup"]}}
     pool = yaml.safe_load(lab.topology.manifests[f"{lab.topology.pool}.yaml"])
     pool["metadata"] = {"name": "nas", "namespace": cluster.NAMESPACE}
     pool["spec"] = {"gatewayRef": "default", "addresses": [PUBLIC], "forwards": [forward]}

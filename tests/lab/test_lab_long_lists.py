@@ -23,6 +23,7 @@ from orchestrator.resources import resource_directory
 from orchestrator.store.schema.keys import Keys
 from tests import speed
 from tests.docs.pages import read_page
+from tests.host_step import HIDDEN
 from tests.lab.home import ECHO, SERVICE, home_lab
 from tests.lab.routed_hosts import PORT, Connections, expose, install_routes, seen_as, with_ipv6
 from tests.unpacked import Unpacked
@@ -55,8 +56,8 @@ with contextlib.suppress(OSError):
 def lab():
     with home_lab("lists", with_ipv6) as lab:
         expose(lab, "range 192.168.1.240-249")
-        expose(lab, f"{PORTS} --to {SERVICE}")
-        expose(lab, f"443/tcp --to {ECHO}")
+        expose(lab, f"{PORTS} --to {SERVICE} {HIDDEN}")
+        expose(lab, f"443/tcp --to {ECHO} {HIDDEN}")
         yield lab
 
 

@@ -13,6 +13,7 @@ from orchestrator.daemon.admin_client import AdminError, query_admin
 from orchestrator.notify.changes import SETTLE_S
 from orchestrator.status.verdict import verdict
 from tests import speed
+from tests.host_step import HIDDEN
 from tests.lab.home import ECHO, home_lab
 from tests.notify.mail_server import SmtpReceiver
 from tests.notify.receivers import HttpReceiver, inside
@@ -50,7 +51,7 @@ def test_power_cut_service_stop_and_each_recovery_send_one_notification_each(run
         inside(lab.pid("orch-1"), HttpReceiver) as web,
         inside(lab.pid("orch-1"), SmtpReceiver, None, {"bad@example.net": 550}) as smtp,
     ):
-        assert lab.expose("443/tcp", "--to", ECHO).returncode == 0
+        assert lab.expose("443/tcp", "--to", ECHO, HIDDEN).returncode == 0
         lab.wait_until_ok()
         time.sleep(SETTLE_S + 2)
         mail_url = f"mailto://127.0.0.1:{smtp.port}?from=vps@example.net&to=bad@example.net,good@example.net"

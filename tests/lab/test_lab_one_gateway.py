@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(200)]
 
 def test_single_gateway_site_has_verdict_ok():
     with home_lab("single", gateways=1) as lab:
-        exposed = lab.expose("443/tcp", "--to", ECHO)
+        exposed = lab.expose_with_step("443/tcp", "--to", ECHO)
         assert exposed.returncode == 0 and "warning" not in exposed.stderr, exposed.stderr
         status = lab.bgplb("status", "--wait", "20")
         assert status.returncode == 0 and "note: gw-a is the only gateway" in status.stdout, status.stdout

@@ -135,7 +135,7 @@ def test_flushing_the_owners_ruleset_resets_no_forwarded_download(lab):
     address, port = "192.0.2.100", 8443
     lab.run_on("worker-1", "nft", f"insert rule inet filter input tcp dport {port} accept")
     lab.start("worker-1", DOWNLOAD_SERVER)
-    forward = {"address": address, "protocol": "TCP", "port": port, "to": addresses.WORKER, "toPort": port}
+    forward = {"address": address, "protocol": "TCP", "port": port, "to": addresses.WORKER, "masquerade": True}
     spec = {"gatewayRef": "default", "addresses": [address], "forwards": [forward], "autoAssign": False}
     kubectl.apply(lab, cluster.serialise([{**configs.POOL, "metadata": {"name": "forward"}, "spec": spec}]))
     kubectl.kubectl(lab, "wait", "--for=condition=Ready", "--timeout=50s", "eippool/forward")

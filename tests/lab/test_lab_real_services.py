@@ -12,6 +12,7 @@ from bgplb_lab.home import PUBLIC, SERVICE_HOST
 
 from orchestrator.status.verdict import verdict
 from tests import speed
+from tests.host_step import HIDDEN
 from tests.lab.home import SERVICE, home_lab
 from tests.lab.real_services import GATEWAYS, start_mariadb, start_nginx, start_sshd
 from tests.lab.routed_hosts import expose
@@ -55,7 +56,7 @@ def test_health_checks_leave_real_services_unharmed_and_detect_a_stopped_one(lab
         return {name: (tmp_path / f"{name}.log").read_text() for name in ("sshd", "mariadb", "nginx", "access")}
 
     before = logs()
-    assert "--keep-client-address prevents" in expose(lab, f"22,80,3306/tcp --to {SERVICE}")
+    expose(lab, f"22,80,3306/tcp --to {SERVICE} {HIDDEN}")
     time.sleep(IDLE_S)
     after = logs()
     assert after | {"access": ""} == before | {"access": ""}
@@ -69,7 +70,7 @@ def test_health_checks_leave_real_services_unharmed_and_detect_a_stopped_one(lab
         took_s = seconds_to_verdict(lab, "OUTAGE", served)
         speed.target(f"{name} stopped: seconds until OUTAGE", took_s, 15)
 
-    assert "The service is not checked" in expose(lab, f"22,80,3306/tcp --to {SERVICE} --check none")
+    assert "The service is not checked" in expose(lab, f"22,80,3306/tcp --to {SERVICE} {HIDDEN} --check none")
     wait_verdict(lab, "OK", "3 of 3", "the service is not checked")
 
 

@@ -15,6 +15,7 @@ from bgplb_lab.topology import Service
 
 from orchestrator.store.schema.keys import Keys
 from tests.docs.pages import read_page
+from tests.host_step import HIDDEN
 from tests.lab.home import SERVICE
 from tests.lab.routed_hosts import enable_gateway_ufw, expose, install_routes, ufw_lab
 from tests.lab.status import read_status, wait_verdict
@@ -56,9 +57,10 @@ def lab(site):
     until_equal(lambda: read_status(site)["pools"], [])
 
 
-def follow(lab, title, without=""):
+def follow(lab, title, *options, without=""):
     for command in PAGE.section(title).blocks("sh")[0].splitlines():
-        expose(lab, command.removeprefix("bgplb expose ").replace(without, ""))
+        done = lab.expose_with_step(*command.removeprefix("bgplb expose ").replace(without, "").split(), *options)
+        assert done.returncode == 0, done.stdout + done.stderr
 
 
 @contextmanager
@@ -93,7 +95,7 @@ def test_passive_ftp(lab, list_files, tmp_path):
 
 
 def test_passive_ftp_in_separate_pools_works_unless_status_notes_a_split(lab, list_files):
-    follow(lab, "Passive FTP", without="--share-pool")
+    follow(lab, "Passive FTP", HIDDEN, without="--share-pool")
     assert list_files() == "file"
     for option, files in (((), "file"), (("--alone",), "")):
         lab.wait_until_ok()
@@ -144,9 +146,9 @@ def test_http3(lab, download, tmp_path):
 
 
 def test_mtu_follows_a_line_that_narrows_and_moves_no_pool(lab, download):
-    follow(lab, "HTTP/3")
-    expose(lab, f"443/tcp --to {SERVICE}:8080")
-    expose(lab, f"5000/udp --to {SERVICE}:{UDP_PORT}")
+    follow(lab, "HTTP/3", HIDDEN)
+    expose(lab, f"443/tcp --to {SERVICE}:8080 {HIDDEN}")
+    expose(lab, f"5000/udp --to {SERVICE}:{UDP_PORT} {HIDDEN}")
     before = [pool["last_move"]["epoch"] for pool in read_status(lab)["pools"]]
     lab.run_on(ROUTER, "nft", "add table ip line; add chain ip line c { type filter hook forward priority 0; }")
     try:
@@ -164,7 +166,7 @@ def test_mtu_follows_a_line_that_narrows_and_moves_no_pool(lab, download):
 
 
 def test_socket_in_a_wide_range_is_an_outage_only_if_it_stays(lab):
-    expose(lab, f"53000-65535/udp --to {SERVICE} --check host")
+    expose(lab, f"53000-65535/udp --to {SERVICE} {HIDDEN} --check host")
     bind = "import socket, time; s = socket.socket(type=socket.SOCK_DGRAM); s.bind(('', 54000)); time.sleep(300)"
     lab.start(EDGE, Service("lookup", (sys.executable, "-I", "-c", bind)))
     try:

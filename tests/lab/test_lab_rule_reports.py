@@ -8,6 +8,7 @@ import pytest
 from bgplb_lab.addresses import CLIENT
 from bgplb_lab.demo import EDGE
 
+from tests.host_step import HIDDEN
 from tests.lab.home import ECHO, home_lab
 from tests.lab.missing_modules import EXPRESSIONS, refuse
 from tests.lab.test_lab_verdict import agent_of
@@ -23,8 +24,8 @@ OTHERS = [str(IPv4Address("172.16.0.0") + 2 * each) for each in range(3000)]
 @pytest.fixture(scope="module")
 def lab():
     with home_lab("reports") as lab:
-        expose(lab, f"{OPEN}/tcp --to {ECHO} --allow any")
-        expose(lab, f"{BANNED}/tcp --to {ECHO} --limit 50")
+        expose(lab, f"{OPEN}/tcp --to {ECHO} {HIDDEN} --allow any")
+        expose(lab, f"{BANNED}/tcp --to {ECHO} {HIDDEN} --limit 50")
         ban(lab, CLIENT)
         yield lab
 
@@ -125,7 +126,7 @@ def test_refused_statistics_stop_no_port(lab):
         refuse(lab, host, "counter name", "limit rate")
         lab.run_on(host, "nft", "flush", "ruleset")
     until_equal(lambda: served(lab), [OPEN])
-    expose(lab, f"445/tcp --to {ECHO} --allow any")
+    expose(lab, f"445/tcp --to {ECHO} {HIDDEN} --allow any")
     assert lab.ask(445)
     until_equal(lambda: "nft_objref" in lab.bgplb("status").stdout, True)
     assert re.search("kernel: .*nft_objref", lab.bgplb("doctor", on=EDGE).stdout)

@@ -15,6 +15,7 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.home import ROUTER, SERVICE_HOST
 from bgplb_lab.topology import Port
 
+from tests.host_step import HIDDEN
 from tests.lab.home import ECHO, SERVICE, home_lab
 from tests.lab.routed_hosts import (
     CLIENT_IPV6,
@@ -69,11 +70,13 @@ def lab():
         for service in (SERVICE, SERVICE_IPV6):
             expose(lab, f"{PORT}/tcp --to {service} --keep-client-address --share-pool --wait 0")
         expose(lab, f"outbound {SERVICE} --wait 0")
-        expose(lab, f"7/udp --to {SERVICE} --wait 0")
-        expose(lab, f"444/tcp --to {ECHO} --address {FIRST.address} --no-keep-connections --allow any --wait 0")
+        expose(lab, f"7/udp --to {SERVICE} {HIDDEN} --wait 0")
+        expose(
+            lab, f"444/tcp --to {ECHO} {HIDDEN} --address {FIRST.address} --no-keep-connections --allow any --wait 0"
+        )
         for service in (SERVICE, SERVICE_IPV6):
             install_routes(lab, service)
-        expose(lab, f"445/tcp --to {ECHO} --allow 192.0.2.0/24")
+        expose(lab, f"445/tcp --to {ECHO} {HIDDEN} --allow 192.0.2.0/24")
         lab.wait_until_ok()
         yield lab
 
@@ -123,14 +126,16 @@ def test_a_second_server_serves_the_existing_exposures_and_disturbs_none(lab):
         assert not lab.ask(445, site.address)
     assert lab.ask(444) and "bgplb" not in lab.run_on(SECOND.name, "ip", "route", "get", FIRST.address)
     assert seen_as(lab, SERVICE_HOST, CLIENT) == FIRST.address
-    assert f"{FIRST.address}:443/tcp, {SECOND.address}:443/tcp" in expose(lab, f"443/tcp --to {ECHO} --allow any")
+    assert f"{FIRST.address}:443/tcp, {SECOND.address}:443/tcp" in expose(
+        lab, f"443/tcp --to {ECHO} {HIDDEN} --allow any"
+    )
     assert lab.status()["verdict"]["survival"]["needed_for_changes"] == ["etcd-1", "orch-1"]
 
 
 def test_commands_work_while_the_second_server_is_dead_and_it_catches_up(lab):
     with no_loss(lab, FIRST):
         faults.inject(lab, "power-cut", SECOND.name)
-        assert f"not served on {SECOND.name}" in expose(lab, f"446/tcp --to {ECHO} --allow any")
+        assert f"not served on {SECOND.name}" in expose(lab, f"446/tcp --to {ECHO} {HIDDEN} --allow any")
         assert f"{SECOND.name} is down" in expose(lab, "remove 443/tcp")
         until(lambda: lab.status()["servers"][1]["state"] == "Down", "the state Down", 30)
         print(shown := lab.bgplb("status").stdout)

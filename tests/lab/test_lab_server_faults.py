@@ -13,6 +13,7 @@ from bgplb_lab.faults.services import processes_in
 from bgplb_lab.home import PUBLIC
 
 from tests import speed
+from tests.host_step import HIDDEN
 from tests.lab.busy_connections import BusyConnections
 from tests.lab.home import ECHO, home_lab
 from tests.waiting import until
@@ -28,7 +29,7 @@ MANY_PAUSES_S = (0.2, 0.4, 0.7, 1, 1.4, 1.8, 2.1, 2.4, 2.7, 3, 3.3, 3.6, 3.9, 4.
 def site():
     with home_lab("server", network=Conditions(rtt_ms=30)) as lab:
         for port in OWNERS:
-            done = lab.expose(f"{port}/tcp", "--to", ECHO)
+            done = lab.expose(f"{port}/tcp", "--to", ECHO, HIDDEN)
             assert done.returncode == 0, done.stdout + done.stderr
         yield lab
 

@@ -24,6 +24,7 @@ from orchestrator.store.schema.keys import Keys
 from orchestrator.version import build_version
 from tests.compat.releases import PREVIOUS
 from tests.compat.surface import json_keys
+from tests.host_step import HIDDEN
 from tests.lab.home import ASK, ECHO, HomeLab, home_lab
 from tests.lab.lifecycle import running_lab
 from tests.lab.test_lab_failover import nothing_lost
@@ -128,8 +129,8 @@ def test_all_hosts_at_once_is_a_way_out_of_any_release(tmp_path: Path, release: 
 def home() -> Iterator[HomeLab]:
     """A current site. Port 443 is open to all, and the client is not on the allow-list of FILTERED."""
     with home_lab("old") as lab:
-        assert lab.expose("443/tcp", "--to", ECHO, "--allow", "any").returncode == 0
-        assert lab.expose(f"{FILTERED}/tcp", "--to", ECHO, "--allow", FRIENDS).returncode == 0
+        assert lab.expose("443/tcp", "--to", ECHO, HIDDEN, "--allow", "any").returncode == 0
+        assert lab.expose(f"{FILTERED}/tcp", "--to", ECHO, HIDDEN, "--allow", FRIENDS).returncode == 0
         yield lab
 
 

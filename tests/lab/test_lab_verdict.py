@@ -10,6 +10,7 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.topology import Service
 
 from orchestrator.client.errors import ExitCode
+from tests.host_step import HIDDEN
 from tests.lab.home import ECHO, SERVICE, home_lab
 from tests.lab.real_services import start_mariadb, start_nginx, start_sshd
 from tests.lab.routed_hosts import expose
@@ -53,7 +54,7 @@ def bgplb(lab, tmp_path):
 
 
 def test_verify_does_not_blame_a_move_for_background_loss(lab, bgplb):
-    expose(lab, f"443/tcp --to {ECHO}")
+    expose(lab, f"443/tcp --to {ECHO} {HIDDEN}")
     lab.run_on(EDGE, "nft", LOSSY)
     try:
         assert "PARTLY TESTED (background loss" in bgplb("verify failover")
@@ -112,7 +113,7 @@ def failures(lab, host, *options):
 
 
 def test_incident_of_blocked_udp_names_the_tunnels_and_fails_doctor_on_a_gateway(lab):
-    expose(lab, f"443/tcp --to {ECHO}")
+    expose(lab, f"443/tcp --to {ECHO} {HIDDEN}")
     assert failures(lab, "gw-a") == []
     rule = "chain out { type filter hook postrouting priority 0; udp sport 51820-51827 drop; }"
     lab.run_on(EDGE, "nft", f"table inet wall {{ {rule}; }}")
@@ -126,7 +127,7 @@ def test_incident_of_blocked_udp_names_the_tunnels_and_fails_doctor_on_a_gateway
 
 
 def test_incident_of_a_vpn_route_names_its_rule_and_a_fix_that_works(lab):
-    expose(lab, f"443/tcp --to {ECHO}")
+    expose(lab, f"443/tcp --to {ECHO} {HIDDEN}")
     owner, subnet = lab.owner(), ip_network(f"{SERVICE}/24", strict=False)
     vpn = ["link add vpn0 up type veth peer name vpn1", "link set vpn1 up", f"route add {subnet} dev vpn0 table 52"]
     lab.ip_batch(owner, [*vpn, "rule add priority 5270 lookup 52"])
@@ -140,7 +141,7 @@ def test_incident_of_a_vpn_route_names_its_rule_and_a_fix_that_works(lab):
 
 
 def test_incident_of_a_stopped_standby_is_a_shutdown_and_ends_a_drain_at_once(lab, bgplb):
-    expose(lab, f"443/tcp --to {ECHO}")
+    expose(lab, f"443/tcp --to {ECHO} {HIDDEN}")
     owner = lab.owner()
     (standby,) = {"gw-a", "gw-b"} - {owner}
     stop_agent(lab, standby)
@@ -176,7 +177,7 @@ def test_verify_gets_answers_from_real_services_and_harms_none(lab, bgplb, tmp_p
     debian = Unpacked(tmp_path / "debian", *packages)
     clients = [start(lab, debian, tmp_path) for start in (start_mariadb, start_sshd, start_nginx)]
     until_equal(lambda: "ready for connections" in "".join(x.read_text() for x in tmp_path.glob("mariadb.log")), True)
-    expose(lab, f"22,80,3306/tcp --to {SERVICE}")
+    expose(lab, f"22,80,3306/tcp --to {SERVICE} {HIDDEN}")
 
     def log_lines():
         return {name: (tmp_path / f"{name}.log").read_text().count("\n") for name in ("sshd", "mariadb", "access")}

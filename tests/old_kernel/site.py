@@ -6,6 +6,7 @@ from ipaddress import IPv4Address
 from bgplb_lab import control
 from bgplb_lab._old_kernel import capture
 
+from tests.host_step import HIDDEN
 from tests.lab.home import SERVICE, home_lab
 from tests.lab.routed_hosts import GATEWAYS, PORT, SERVICE_IPV6, expose, install_routes, with_ipv6
 
@@ -29,8 +30,9 @@ def save(folder):
     with home_lab("oldkernel", with_ipv6) as lab:
         (long_list := lab.disk_folder / "denied.txt").write_text("\n".join(LONG_LIST))
         for words in MASQUERADED:
-            expose(lab, f"{words.format(long_list=long_list)} --check none --wait 0")
-        expose(lab, f"8060/tcp --to {SERVICE}:9060 --backup {SERVICE}:{PORT} --optional --wait 0")  # 9060 is closed
+            expose(lab, f"{words.format(long_list=long_list)} {HIDDEN} --check none --wait 0")
+        closed = f"{SERVICE}:9060"
+        expose(lab, f"8060/tcp --to {closed} --backup {SERVICE}:{PORT} {HIDDEN} --optional --wait 0")
         expose(lab, "range 192.168.1.240-249 fd00::f0-fd00::f9")
         for host in (SERVICE, SERVICE_IPV6):
             expose(lab, f"{PORT}/tcp+udp --to {host} --keep-client-address --wait 0")

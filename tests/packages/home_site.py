@@ -40,6 +40,12 @@ while True:
         with connection:
             connection.sendall(f"{sys.argv[1]} {source}".encode())
 """
+OWN_FILES = """
+mount -t tmpfs own /run; mkdir /run/machine; mount --rbind /etc /run/machine; mount -t tmpfs own /etc
+for entry in /run/machine/*; do [ $entry = /run/machine/systemd ] || ln -s $entry /etc; done
+mkdir -p /etc/systemd/system; echo ready; read -r _
+"""
+"""Keeps a mount namespace alive in which /etc and /run can be written without touching this machine."""
 FETCH = """
 import contextlib, socket, sys
 with contextlib.suppress(OSError):
@@ -90,6 +96,8 @@ class HomeSite(ExitStack):
         self.folder, self.system, self.tools = folder, system or debian(), (*self.firewall, *tools)
         self.hosts: dict[str, SystemdMachine] = {}
         self.addresses: dict[str, str] = {}
+        self._connected: dict[str, NetworkNamespace | SystemdMachine] = {}
+        self._shells: dict[str, int] = {}
         self._archives = download(self.system, folder / "archives", *self.tools)
         try:
             self._build_network(behind_nat)
@@ -144,6 +152,7 @@ class HomeSite(ExitStack):
 
     def _connect(self, host: NetworkNamespace | SystemdMachine, address: str) -> None:
         router, bridge = self._switch_of(host.name, address)
+        self._connected.setdefault(address, host)
         wire(host, "eth0", router, host.name)
         ip(router, f"link set {host.name} master {bridge}")
         mac = "02:00:" + ":".join(f"{int(part):02x}" for part in address.split("."))
@@ -158,6 +167,20 @@ class HomeSite(ExitStack):
 
     def _start(self, host: NetworkNamespace | SystemdMachine, *arguments: str, **options) -> subprocess.Popen:
         return self.spawn(host, sys.executable, "-I", "-S", *arguments, **options)
+
+    def type_on(self, address: str, line: str) -> None:
+        """Run a line as root on the host with this address. One that is only a network gets files and processes."""
+        host = self._connected[address]
+        if isinstance(host, SystemdMachine):
+            host.type(line)
+            return
+        if address not in self._shells:
+            isolated = "unshare", "--mount-proc", "--pid", "--kill-child", "sh", "-ec", OWN_FILES
+            shell = self.spawn(host, *isolated, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            assert shell.stdout and shell.stdout.readline() == b"ready\n"
+            self._shells[address] = shell.pid
+        own = f"/proc/{self._shells[address]}/ns"
+        host.run("nsenter", f"--mount={own}/mnt", f"--pid={own}/pid_for_children", "sh", stdin=line)
 
     def add_hosts(self, addresses: dict[str, str]) -> None:
         """Boot hosts, each on the home LAN or in the server's subnet."""

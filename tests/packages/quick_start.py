@@ -5,11 +5,14 @@ import re
 import time
 from collections.abc import Iterable
 from contextlib import closing
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
+from orchestrator.client.errors import ExitCode
 from tests.docs.pages import read_page
+from tests.host_step import with_steps
 from tests.notify.receivers import HttpReceiver, inside
 from tests.packages.built import packages
 from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, HomeSite
@@ -56,11 +59,15 @@ class QuickStart(HomeSite):
         self.in_parallel(install, names)
 
     def enter(self, host: str, command: str, exit_code: int = 0) -> str:
-        """Run a command and return all its output. Either form of the join gets the token that `bgplb init` printed."""
+        """Run a command and return all its output. Either form of the join gets the token that `bgplb init` printed.
+
+        Unless that `exit_code` is expected, a step that `bgplb expose` asks for is taken, and the command repeated.
+        """
         began = time.monotonic()
         start, _, token = self.join.rpartition(" ")
         script = command.replace(PRINTED_JOIN, self.join).replace(ASKING_JOIN, f"echo {token} | {start} -")
-        done = self[host].ask("sh", "-ec", f"exec 2>&1; cd; {script}", timeout_s=self.command_s)
+        run = partial(self[host].ask, "sh", "-ec", f"exec 2>&1; cd; {script}", timeout_s=self.command_s)
+        done = run() if exit_code == ExitCode.PREREQUISITE else with_steps(run, self.type_on)
         print(f"{host}# {command}\n{done.stdout}[{time.monotonic() - began:.1f} s]", flush=True)
         assert done.returncode == exit_code, f"{command}\n{done.stdout}\n{self.diagnosis()}"
         if command.startswith("bgplb init") and exit_code == 0 and " --token " in done.stdout:

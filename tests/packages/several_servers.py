@@ -13,6 +13,7 @@ from typing import Any
 from dataplane.host.namespace import in_namespace
 from orchestrator.site.join.access import KEYS
 from orchestrator.store.session.heartbeat import decode_beat
+from tests.host_step import HIDDEN
 from tests.packages.home_site import (
     ONE_TO_ONE_NAT,
     PRIVATE,
@@ -84,8 +85,8 @@ class SeveralServers(QuickStart):
         """Set up a site with one server, both gateways, and a TCP and a UDP port."""
         self._start(self.service, "-c", ECHO)
         self.init_and_join()
-        self.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}")
-        self.enter(SERVER, f"bgplb expose 7000/udp --to {SERVICE} --check host")
+        self.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE} {HIDDEN}")
+        self.enter(SERVER, f"bgplb expose 7000/udp --to {SERVICE} {HIDDEN} --check host")
         self.wait_healthy()
 
     def tell_sources(self, port: int) -> None:

@@ -14,6 +14,7 @@ import pytest
 from dataplane.conntrack import wire
 from dataplane.host import usage
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
+from tests.host_step import HIDDEN
 from tests.packages.home_site import PUBLIC, SERVER, SERVICE, ip
 from tests.packages.quick_start import COMMANDS, QuickStart
 
@@ -72,7 +73,7 @@ def site(tmp_path_factory):
         site.listen(site[SERVER], 22)
         site.listen(site.service, 80)
         site._start(site.service, "-c", HOLD)
-        site.enter(SERVER, f"bgplb expose 80,81/tcp --to {SERVICE}")
+        site.enter(SERVER, f"bgplb expose 80,81/tcp --to {SERVICE} {HIDDEN}")
         site.wait_healthy()
         yield site
 

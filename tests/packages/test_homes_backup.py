@@ -5,6 +5,7 @@ import time
 import pytest
 
 from tests import speed
+from tests.host_step import HIDDEN
 from tests.packages.backup_site import A, B, BackupSite
 from tests.packages.home_site import GATEWAYS, SERVER
 
@@ -24,7 +25,7 @@ def site(tmp_path_factory):
         site.start("A", 80)
         site.start("B", 80)
         site.enter(SERVER, "bgplb expose range 192.168.1.240-192.168.1.247")
-        site.enter(SERVER, f"bgplb expose 80/tcp --to {A} --backup {B}")
+        site.enter(SERVER, f"bgplb expose 80/tcp --to {A} {HIDDEN} --backup {B}")
         site.wait_healthy()
         yield site
 

@@ -6,6 +6,7 @@ import time
 import pytest
 
 from tests import speed
+from tests.host_step import HIDDEN
 from tests.packages.home_site import SERVER, SERVICE
 from tests.packages.homes_site import HomesSite
 from tests.packages.udp_probes import INTERVAL_MS, Probes, start_echo
@@ -42,8 +43,8 @@ def test_traffic_returns_to_the_fibre_without_loss_and_a_flapping_fibre_causes_f
         start_echo(site, 7000)
         start_echo(site, 7001)
         site.wait_healthy()
-        assert "Backup: gw-b" in site.enter(SERVER, f"bgplb expose 7000/udp --to {SERVICE} --via gw-a,gw-b")
-        site.enter(SERVER, f"bgplb expose 7001/udp --to {SERVICE}")
+        assert "Backup: gw-b" in site.enter(SERVER, f"bgplb expose 7000/udp --to {SERVICE} {HIDDEN} --via gw-a,gw-b")
+        site.enter(SERVER, f"bgplb expose 7001/udp --to {SERVICE} {HIDDEN}")
         site.wait(lambda: set(owners(site).values()) == {"gw-a"}, "both pools are on the fibre", 90)
         site.wait_healthy()
         before, began_s = moves(site), time.monotonic()

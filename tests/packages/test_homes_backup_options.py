@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from tests.host_step import HIDDEN
 from tests.packages.backup_site import A, B, BackupSite
 from tests.packages.home_site import CLIENT, GATEWAYS, SERVER
 
@@ -24,7 +25,9 @@ def test_a_failing_get_sends_a_spread_pool_to_a_page_on_the_gateways(site):
     for gateway in GATEWAYS:
         site.start(gateway, 8090)
         site.enter(gateway, "ufw allow in on bgplb-+ to any port 8090 proto tcp")
-    site.enter(SERVER, f"bgplb expose 80/tcp --to {A}:8080 --backup gateway:8090 --http-path /health --spread 2")
+    site.enter(
+        SERVER, f"bgplb expose 80/tcp --to {A}:8080 {HIDDEN} --backup gateway:8090 --http-path /health --spread 2"
+    )
     # Both shards may start on the gateway whose check passes first, and evening them out resets connections.
     site.wait(lambda: len({each["owner"] for each in site.pool("expose-tcp-80")["shards"]}) == 2, "the spread", 90)
     site.wait_healthy()
@@ -60,7 +63,7 @@ def test_a_udp_flow_leaves_only_a_dead_backend(site):
     site.start("A", 5001, udp=True)
     site.start("B", 6001, udp=True)
     options = "--check first-port --check-interval 1 --udp-request 3f"
-    site.enter(SERVER, f"bgplb expose 4001-4003/udp --to {A}:5001 --backup {B}:6001 {options}")
+    site.enter(SERVER, f"bgplb expose 4001-4003/udp --to {A}:5001 {HIDDEN} --backup {B}:6001 {options}")
     with site.clients("udp", 4001) as flow:
         assert flow.answers() == {"A"}
         switched_s = site.await_answer(flow, "B", site.kill("A", 5001))
@@ -78,7 +81,7 @@ def test_a_udp_service_that_ignores_the_check_is_found_dead_while_clients_keep_s
     """The clients use up the host's allowance of ICMP errors."""
     site.start("A", 5005, udp=True)
     site.start("B", 5005, udp=True)
-    site.enter(SERVER, f"bgplb expose 5005/udp --to {A} --backup {B}")
+    site.enter(SERVER, f"bgplb expose 5005/udp --to {A} {HIDDEN} --backup {B}")
     site.wait_healthy()
     moves = site.moves()
     with site.clients("stream", 5005) as flow:

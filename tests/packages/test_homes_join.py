@@ -3,6 +3,7 @@
 import pytest
 
 from orchestrator.client.errors import ExitCode
+from tests.host_step import HIDDEN
 from tests.packages.home_site import SERVER, SERVICE, ip
 from tests.packages.quick_start import PRINTED_JOIN, QuickStart
 from tests.trust.small_internet import MASQUERADE, wire
@@ -39,7 +40,7 @@ def test_a_router_finds_its_lan_and_another_host_asks(tmp_path):
         assert "2  192.168.20.12/24 on eth1" in said and "Give a number" in said
         assert "LAN address 192.168.1.12, ping targets 192.168.1.1" in said
 
-        site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}")
+        site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE} {HIDDEN}")
         site.wait_healthy()
         for name, address in (("gw-a", "192.168.1.12"), ("gw-b", "192.168.1.11")):
             site.enter(SERVER, f"bgplb gateway drain {name} --reason test; bgplb gateway undrain {name} --reason test")

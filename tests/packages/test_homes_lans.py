@@ -5,6 +5,7 @@ import sys
 import pytest
 
 from tests import speed
+from tests.host_step import HIDDEN
 from tests.packages.home_site import SERVER, SERVICE, ip
 from tests.packages.homes_site import HomesSite, counted_packets
 from tests.packages.quick_start import PRINTED_JOIN
@@ -54,7 +55,7 @@ def site(tmp_path_factory):
         made.install_packages()
         made.enter(SERVER, "bgplb init --open-firewall")
         assert "LAN gw-a" not in made.enter("gw-a", f"{PRINTED_JOIN} --open-firewall")
-        made.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}")
+        made.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE} {HIDDEN}")
         yield made
 
 
@@ -69,7 +70,7 @@ def test_join_and_status_tell_of_the_second_house(site: SurveyedSite) -> None:
 
 def test_a_gateway_reaches_nothing_in_the_other_house_through_its_tunnel(site: SurveyedSite) -> None:
     """It sends from its tunnel address and from its own pool's, to everything that the first house has."""
-    site.enter(SERVER, f"bgplb expose 8443/tcp --to {SERVICE}:443 --lan gw-b")
+    site.enter(SERVER, f"bgplb expose 8443/tcp --to {SERVICE}:443 {HIDDEN} --lan gw-b")
     pools = {pool["owner"]: pool["prefixes"][0].partition("/")[0] for pool in site.status()["pools"]}
     ip(site["gw-b"], f"address add {pools['gw-b']}/32 dev lo")
     for host in (SERVER, "gw-a"):

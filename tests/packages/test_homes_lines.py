@@ -7,6 +7,7 @@ import pytest
 from bgplb_lab.guest import link_emulator
 
 from tests import speed
+from tests.host_step import HIDDEN
 from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER, SERVICE, ip
 from tests.packages.homes_site import FIBRE_SOURCE, LTE_RTT_MS, LTE_SOURCE, HomesSite
 
@@ -98,7 +99,7 @@ def site(tmp_path) -> Iterator[TwoLines]:
         made._start(made.service, "-c", ECHO)
         made.wait(lambda: made.service.run("ss", "-Hltn", "sport = 7000"), "the echo service")
         for protocol in ("tcp", "udp"):
-            made.enter(SERVER, f"bgplb expose 7000/{protocol} --to {SERVICE}")
+            made.enter(SERVER, f"bgplb expose 7000/{protocol} --to {SERVICE} {HIDDEN}")
         made.wait_healthy()
         yield made
 

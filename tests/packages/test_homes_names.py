@@ -8,6 +8,7 @@ import pytest
 
 from dataplane.host.namespace import in_namespace
 from tests import speed
+from tests.host_step import HIDDEN
 from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER, ip
 from tests.packages.quick_start import COMMANDS, QuickStart
 
@@ -87,13 +88,13 @@ def site(tmp_path_factory):
 
 
 def test_a_name_that_does_not_exist_is_explained(site):
-    output = site.enter(SERVER, "bgplb expose 7/tcp --to nsa.lan", exit_code=1)
+    output = site.enter(SERVER, f"bgplb expose 7/tcp --to nsa.lan {HIDDEN}", exit_code=1)
     assert "nsa.lan has no address on gw-a, gw-b: the name does not exist" in output
     assert not site.answering()
 
 
 def test_a_name_is_served_and_shown_with_its_address(site):
-    assert f"-> nas.lan:7 ({FIRST}) is served" in site.enter(SERVER, "bgplb expose 7/tcp --to nas.lan")
+    assert f"-> nas.lan:7 ({FIRST}) is served" in site.enter(SERVER, f"bgplb expose 7/tcp --to nas.lan {HIDDEN}")
     assert site.answering() == FIRST
     assert f"nas.lan is {FIRST}" in site.enter(SERVER, "bgplb status --wait 60")
     assert f"nas.lan:7 ({FIRST})" in site.enter(SERVER, "bgplb expose list")
@@ -102,9 +103,9 @@ def test_a_name_is_served_and_shown_with_its_address(site):
 def test_open_connections_outlast_a_change_between_address_and_name(site):
     with site.connect() as connection:
         for target in (FIRST, "nas"):  # the second needs the search domain
-            site.enter(SERVER, f"bgplb expose 7/tcp --to {target}")
+            site.enter(SERVER, f"bgplb expose 7/tcp --to {target} {HIDDEN}")
             assert ask(connection) == FIRST
-        site.enter(SERVER, "bgplb expose 7/tcp --to nas.lan")
+        site.enter(SERVER, f"bgplb expose 7/tcp --to nas.lan {HIDDEN}")
         assert ask(connection) == FIRST
 
 

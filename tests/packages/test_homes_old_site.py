@@ -9,6 +9,7 @@ from contextlib import closing
 import pytest
 import yaml
 
+from tests.host_step import HIDDEN
 from tests.notify.receivers import HttpReceiver, inside
 from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, SERVICE, fetch_from, ip
 from tests.packages.homes_site import HomesSite
@@ -53,7 +54,9 @@ def site(tmp_path_factory, released):
         site.boot(SECOND, packages=released)
         site.enter(SERVER, "bgplb init --open-firewall")
         site.enter("gw-a", f"{PRINTED_JOIN} --open-firewall")
-        site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}; bgplb expose 444/tcp --to {SERVICE}:443")
+        site.enter(
+            SERVER, f"bgplb expose 443/tcp --to {SERVICE} {HIDDEN}; bgplb expose 444/tcp --to {SERVICE}:443 {HIDDEN}"
+        )
         site.enter("gw-c", f"{PRINTED_JOIN} --open-firewall")
         site.wait_healthy()
         yield site
@@ -92,7 +95,7 @@ def test_two_servers_fail_over_and_back_in_the_pools_order(site):
     site.enter(SERVER, f"bgplb notify add json://{CLIENT}:{site.receiver.port}/")
     site.add_server(SECOND)
     site._start(site.service, "-c", ECHO)
-    site.enter(SECOND, f"bgplb expose 7000/udp --to {SERVICE} --check host --via gw-a,gw-b")
+    site.enter(SECOND, f"bgplb expose 7000/udp --to {SERVICE} {HIDDEN} --check host --via gw-a,gw-b")
     site.enter(SECOND, "bgplb gateway backup gw-b")
     site.await_answers(443, "service", "gw-a")
     site.wait_healthy()
@@ -112,7 +115,7 @@ def test_two_servers_reach_the_backup_of_a_named_backend(site):
     site.listen(site.primary, 443)
     for name in GATEWAYS:
         site[name].type(f"echo {PRIMARY} nas.lan >>/etc/hosts")
-    site.enter(SERVER, f"bgplb expose 8443/tcp --to nas.lan:443 --backup {SERVICE} --lan gw-a")
+    site.enter(SERVER, f"bgplb expose 8443/tcp --to nas.lan:443 {HIDDEN} --backup {SERVICE} --lan gw-a")
     site.await_answers(8443, "primary", "gw-a")
     ip(site.router, "link set primary down")
     site.await_answers(8443, "service", "gw-a")

@@ -10,6 +10,7 @@ import time
 import pytest
 import yaml
 
+from tests.host_step import HIDDEN
 from tests.packages.backup_site import A, B, BackupSite
 from tests.packages.home_site import CLIENT, GATEWAYS, SERVER
 from tests.packages.homes_site import HomesSite
@@ -86,7 +87,7 @@ def test_a_saved_address_that_is_out_of_date_gets_no_client_by_a_failback(site):
     site.start_dns(A)
     site.start("A", 81)
     site.start("B", 81)
-    site.enter(SERVER, "bgplb expose 81/tcp --to nas.lan --via gw-a,gw-b")
+    site.enter(SERVER, f"bgplb expose 81/tcp --to nas.lan {HIDDEN} --via gw-a,gw-b")
     site.await_owner("expose-tcp-81", "gw-a")
     site.wait_healthy()
     with site.clients("load", 81) as load:
@@ -111,7 +112,7 @@ def test_edits_send_no_client_to_a_dead_primary(site):
     site.start("A", 82)
     for port in (82, 83, 84):
         site.start("B", port)
-    site.enter(SERVER, f"bgplb expose 82/tcp --to {A} --backup {B} --lan gw-a")
+    site.enter(SERVER, f"bgplb expose 82/tcp --to {A} {HIDDEN} --backup {B} --lan gw-a")
     with site.clients("load", 82) as load:
         switched_s = site.await_answer(load, "B", site.kill("A", 82))
         site.await_verdict("DEGRADED", "OnBackupBackend")
@@ -119,8 +120,8 @@ def test_edits_send_no_client_to_a_dead_primary(site):
         for edit in (
             "82/tcp --deny 198.51.100.77 --limit 1000",
             "82/tcp --http-path /health --check-interval 3",
-            f"83/tcp --to {A} --backup {B} --lan gw-a --share-pool",
-            f"84/tcp --to {B} --lan gw-a",
+            f"83/tcp --to {A} {HIDDEN} --backup {B} --lan gw-a --share-pool",
+            f"84/tcp --to {B} {HIDDEN} --lan gw-a",
         ):
             site.enter(SERVER, f"bgplb expose {edit} --wait 0")
             site.await_requests(load, 80)
@@ -135,7 +136,7 @@ def test_the_hold_down_prolongs_no_outage(site):
     """acassen/keepalived#80: after a power loss on all routers, none served until `preempt_delay` had passed."""
     site.set_failback_delay(LONG_DELAY_S)
     site.start("A", 85)
-    assert f"at least {LONG_DELAY_S} s" in site.enter(SERVER, f"bgplb expose 85/tcp --to {A} --via gw-a,gw-b")
+    assert f"at least {LONG_DELAY_S} s" in site.enter(SERVER, f"bgplb expose 85/tcp --to {A} {HIDDEN} --via gw-a,gw-b")
     site.await_owner("expose-tcp-85", "gw-a")
     site.wait_healthy()
     with site.clients("load", 85) as load:
@@ -177,7 +178,7 @@ def test_a_preferred_gateway_that_is_up_but_misses_the_service_is_passed_over(si
     site.set_failback_delay(SHORT_DELAY_S)
     site.start("A", 87)
     site.start("C", 87)
-    site.enter(SERVER, f"bgplb expose 87/tcp --to {A} --via gw-a,gw-b --no-keep-connections")
+    site.enter(SERVER, f"bgplb expose 87/tcp --to {A} {HIDDEN} --via gw-a,gw-b --no-keep-connections")
     site.await_owner("expose-tcp-87", "gw-a")
     site.wait_healthy()
     with site.clients("load", 87) as load:

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import pytest
 
+from tests.host_step import HIDDEN
 from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, SERVICE
 from tests.packages.kept_connections import ECHO, connect, echoes
 from tests.packages.quick_start import PRINTED_JOIN, QuickStart
@@ -55,9 +56,9 @@ def site(tmp_path_factory):
         made.on_each(GATEWAYS, PRINTED_JOIN)
         made.enter(SERVER, f"bgplb expose {ON_GATEWAY}/tcp --to gateway:7000 --wait 0")
         for port in (MASQUERADED, FOLLOWER):
-            made.enter(SERVER, f"bgplb expose {port}/tcp --to {SERVICE}:7000 --wait 0")
+            made.enter(SERVER, f"bgplb expose {port}/tcp --to {SERVICE}:7000 {HIDDEN} --wait 0")
         made.enter(SERVER, "bgplb expose range 192.168.1.240-250")
-        made.enter(SERVER, f"bgplb expose {KEPT}/tcp --to {SERVICE}:7000")
+        made.enter(SERVER, f"bgplb expose {KEPT}/tcp --to {SERVICE}:7000 {HIDDEN}")
         made.wait_healthy()
         yield made
 

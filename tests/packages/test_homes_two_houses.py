@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.host_step import HIDDEN
 from tests.packages.home_site import SERVER, SERVICE
 from tests.packages.homes_site import OTHER_DEVICE, HomesSite
 from tests.packages.quick_start import PRINTED_JOIN
@@ -50,7 +51,7 @@ def test_no_client_reaches_the_wrong_house_through_cuts_reboots_and_a_stopped_et
         site.install_packages()
         site.enter(SERVER, "bgplb init --open-firewall")
         site.enter("gw-a", f"{PRINTED_JOIN} --open-firewall")
-        site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}")
+        site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE} {HIDDEN}")
         with clients(site) as answers:
             site.enter("gw-b", f"{PRINTED_JOIN} --open-firewall")
             site.wait(
@@ -74,7 +75,7 @@ def test_no_client_reaches_the_wrong_house_through_cuts_reboots_and_a_stopped_et
         print(answers, site.all_packets_at_second_house())
         assert (set(answers), site.all_packets_at_second_house()) == ({"service"}, 0)
 
-        site.enter(SERVER, f"bgplb expose 8443/tcp --to {SERVICE}:443 --lan gw-b")
+        site.enter(SERVER, f"bgplb expose 8443/tcp --to {SERVICE}:443 {HIDDEN} --lan gw-b")
         assert (site.fetch(8443)[0], site.served(), site.client_packets_at_second_house() > 0) == (
             OTHER_DEVICE,
             True,
@@ -84,5 +85,5 @@ def test_no_client_reaches_the_wrong_house_through_cuts_reboots_and_a_stopped_et
         site.wait_healthy()
         site.cut()
         site.wait(lambda: site.fetch()[:1] == [OTHER_DEVICE], "the second house takes over, as the user said")
-        site.enter(SERVER, f"bgplb expose 8443/tcp --to {SERVICE}:9 --backup {SERVICE}:443")
+        site.enter(SERVER, f"bgplb expose 8443/tcp --to {SERVICE}:9 {HIDDEN} --backup {SERVICE}:443")
         site.wait(lambda: site.idle_daemons() == 3, "idle mode on a backup gateway and a backup backend", 150)

@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from tests.host_step import HIDDEN
 from tests.packages.home_site import CLIENT, FETCH, GREET, PUBLIC, SERVER, SERVICE, HomeSite, fetch_from, first_hop, ip
 from tests.trust.systemd_machine import PACKAGES, PROGRAM
 from tests.wiring.box import REPOSITORY
@@ -72,7 +73,7 @@ def site(tmp_path_factory):
         join = next(line for line in printed.splitlines() if "bgplb join" in line and "--token" in line)
         site.join = join[join.index("bgplb join") :].replace("--open-firewall", "")
         print(printed, site[GATEWAY].type(f"{site.join} --open-firewall"))
-        site[SERVER].type(f"bgplb expose 443/tcp --to {SERVICE}:443")
+        site[SERVER].type(f"bgplb expose 443/tcp --to {SERVICE}:443 {HIDDEN}")
         yield site
 
 

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.compat.releases import PREVIOUS
+from tests.host_step import HIDDEN
 from tests.packages.built import packages
 from tests.packages.home_site import SERVER, download
 from tests.packages.quick_start import COMMANDS, QuickStart, join_command
@@ -42,7 +43,7 @@ def site(tmp_path_factory):
     with OldHosts(folder) as site:
         site.in_parallel(install)
         for name, command in COMMANDS[:-1]:
-            printed = site.enter(name, f"umask 077; {command}")
+            printed = site.enter(name, f"umask 077; {command} {HIDDEN * ('expose' in command)}")  # for OUTDATED
             site.join = site.join or join_command(printed)
         site.wait_healthy()
         yield site

@@ -6,6 +6,7 @@ import pytest
 
 from orchestrator.client.errors import ExitCode
 from tests.compat.releases import PREVIOUS
+from tests.host_step import HIDDEN
 from tests.packages.home_site import GATEWAYS, SERVER, ip
 from tests.packages.upgrading import UpgradedSite, released_packages
 
@@ -23,7 +24,7 @@ def site(tmp_path_factory):
         site.start_receiver()
         site.enter(SERVER, f"bgplb notify add {site.web.url}/hook")
         site.enter(SERVER, f"bgplb notify add --heartbeat --interval 10 {site.web.url}/ok")
-        site.enter(SERVER, f"bgplb expose 25565/tcp --to {GAME}:443 --label game", ExitCode.CHECK_FAILED)
+        site.enter(SERVER, f"bgplb expose 25565/tcp --to {GAME}:443 {HIDDEN} --label game", ExitCode.CHECK_FAILED)
         site.install_packages()
         site.active, site.off = sorted(GATEWAYS, key=site.owner().__ne__)
         site.power_off(site.off)

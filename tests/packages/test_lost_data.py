@@ -4,6 +4,7 @@ import pytest
 import yaml
 
 from orchestrator.client.errors import ExitCode
+from tests.host_step import HIDDEN
 from tests.packages.home_site import SERVER, SERVICE
 from tests.packages.several_servers import ADDRESSES, SECOND, THIRD, SeveralServers
 
@@ -93,7 +94,7 @@ def test_the_only_voter_waits_for_the_command_that_recovers_from_the_learner(sit
         wait_rejoined(site, SERVER, SECOND, (1, 1))
     assert "kept" in site.run_etcdctl(SECOND, "get /witness")
     site.listen(site.service, 8080)
-    site.enter(SERVER, f"bgplb expose 8080/tcp --to {SERVICE}")
+    site.enter(SERVER, f"bgplb expose 8080/tcp --to {SERVICE} {HIDDEN}")
     site.wait_served(SERVER, SECOND, port=8080)
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from dataplane.host.namespace import in_namespace
 from orchestrator.store.idle import IDLE_REREAD_S
+from tests.host_step import HIDDEN
 from tests.packages.home_site import CLIENT, PUBLIC, SERVER, SERVICE
 from tests.packages.several_servers import SeveralServers
 
@@ -141,7 +142,7 @@ def test_an_acknowledgement_and_an_optional_exposure_outlast_a_reboot_and_a_rest
         assert "Off, but optional: game" in printed and f"(in repair): gateway {standby}" in printed
         site.wait(site.served, "an answer")
 
-    site.enter(SERVER, f"bgplb expose 25565/tcp --to {SERVICE} --label game --optional")
+    site.enter(SERVER, f"bgplb expose 25565/tcp --to {SERVICE} {HIDDEN} --label game --optional")
     standby = site.standby()
     site.power_off(standby)
     try:

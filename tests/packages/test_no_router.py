@@ -7,6 +7,7 @@ import pytest
 
 from orchestrator.config.pod import NodeFiles
 from orchestrator.wiring import pod_isolation
+from tests.host_step import HIDDEN
 from tests.lab.test_lab_docker import NESTED
 from tests.packages.home_site import CLIENT, SERVER, SERVICE, download, fetch_from, ip
 from tests.packages.quick_start import QuickStart
@@ -45,7 +46,7 @@ def site(tmp_path_factory):
         site.install_packages()
         site.enter(SERVER, "bgplb init --open-firewall")
         site.enter(GATEWAY, f"{site.join} --open-firewall")
-        site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}:443")
+        site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}:443 {HIDDEN}")
         site.listen(site.client, 443)
         yield site
 

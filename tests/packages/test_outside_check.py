@@ -6,6 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from orchestrator.client.errors import ExitCode
+from tests.host_step import HIDDEN
 from tests.packages.home_site import CLIENT, PUBLIC, SERVER, SERVICE
 from tests.packages.quick_start import QuickStart
 
@@ -56,7 +57,9 @@ def test_verify_fails_for_a_port_that_has_just_been_closed(site):
 
 def test_expose_fails_until_a_client_shows_that_only_the_gateways_are_kept_out(site):
     with dropping(site.internet, f"ip saddr != {CLIENT} tcp dport 80"):
-        printed = site.enter(SERVER, f"bgplb expose 80/tcp --to {SERVICE} --allow {CLIENT}", ExitCode.CHECK_FAILED)
+        printed = site.enter(
+            SERVER, f"bgplb expose 80/tcp --to {SERVICE} {HIDDEN} --allow {CLIENT}", ExitCode.CHECK_FAILED
+        )
         assert CAUSE in printed and f"nc -z -w 3 {PUBLIC} 80" in printed and " is served" not in printed
         assert CAUSE in site.enter(SERVER, "bgplb verify failover", ExitCode.REFUSED)
         site.enter(

@@ -4,6 +4,7 @@ import time
 
 import pytest
 
+from tests.host_step import HIDDEN
 from tests.packages.home_site import GATEWAYS, SERVER, SERVICE
 from tests.packages.several_servers import SeveralServers
 
@@ -61,7 +62,7 @@ def test_it_notices(site, fault):
 def test_it_applies_a_new_manifest(site):
     site.listen(site.service, 80)
     site.wait_until_idle(3, 150)
-    site.enter(SERVER, f"bgplb expose 80/tcp --to {SERVICE}")
+    site.enter(SERVER, f"bgplb expose 80/tcp --to {SERVICE} {HIDDEN}")
     site.wait_served(SERVER, port=80)
 
 

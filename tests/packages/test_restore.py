@@ -9,6 +9,7 @@ import pytest
 
 from orchestrator.client.errors import ExitCode
 from tests import speed
+from tests.host_step import HIDDEN
 from tests.packages.built import packages
 from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER
 from tests.packages.quick_start import INSTALL, QuickStart
@@ -140,7 +141,7 @@ def test_server_is_restored_behind_a_host_name_without_agent_restarts(site: Repl
 
 
 def test_interrupted_forced_restore_can_be_repeated(site: ReplaceableSite) -> None:
-    site.enter(SERVER, "bgplb expose 444/tcp --to 192.168.1.20:443")
+    site.enter(SERVER, f"bgplb expose 444/tcp --to 192.168.1.20:443 {HIDDEN}")
     site[SERVER].type(f"""bgplb restore {FILE} --force &
         while kill -0 $! && ! grep -qs services /etc/bgplb/site/restore.json; do sleep 0.05; done
         while kill -0 $! && ! test -e /var/lib/bgplb-etcd/data; do sleep 0.05; done; kill -9 $!""")

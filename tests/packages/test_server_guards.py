@@ -7,6 +7,7 @@ import pytest
 
 from orchestrator.client.errors import ExitCode
 from orchestrator.daemon.admin_client import query_admin
+from tests.host_step import HIDDEN
 from tests.packages.home_site import GATEWAYS, SERVER, SERVICE, fetch_from, ip
 from tests.packages.several_servers import ADDRESSES, SECOND, SeveralServers
 
@@ -69,7 +70,7 @@ def test_neither_a_command_nor_a_manifest_takes_the_port_of_a_nat_rule(site):
     refusal = site.enter(SERVER, f"bgplb expose 8443/tcp --to {SERVICE}", ExitCode.REFUSED)
     assert f"in use on {SECOND} by the NAT rule" in refusal
     file = "/etc/bgplb/manifests/expose-tcp-8443.yaml"
-    site.enter(SERVER, f"test ! -e {file}; bgplb expose 8444/tcp --to {SERVICE} --dry-run > draft")
+    site.enter(SERVER, f"test ! -e {file}; bgplb expose 8444/tcp --to {SERVICE} {HIDDEN} --dry-run > draft")
     site.enter(SERVER, f"sed -i s/8444/8443/ draft; install -m 644 draft {file}")
     wait_faults(site, "in-use")
     assert fetch_from(site.client, ADDRESSES[SECOND], 8443)[:1] == [SECOND]
@@ -103,7 +104,7 @@ def test_a_fault_and_its_repair_show_without_clients(site, kind, fault, repair):
 
 
 def test_a_server_without_ipv6_leaves_it_to_the_other(site):
-    assert f"{SECOND} has no IPv6 address" in site.enter(SERVER, f"bgplb expose 6443/tcp --to {SERVICE6}")
+    assert f"{SECOND} has no IPv6 address" in site.enter(SERVER, f"bgplb expose 6443/tcp --to {SERVICE6} {HIDDEN}")
     wait_faults(site, "no-family")
     assert "IPv6 is not served: it is disabled" in site.enter(SERVER, "bgplb status --wait 60")
     (pool,) = (each for each in site.status()["pools"] if "6443" in each["name"])

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from orchestrator.client.errors import ExitCode
+from tests.host_step import HIDDEN
 from tests.packages.home_site import SERVER, SERVICE
 from tests.packages.quick_start import join_command
 from tests.packages.several_servers import SECOND, THIRD, SeveralServers
@@ -46,7 +47,9 @@ def test_a_leader_with_an_outdated_folder_applies_the_others_changes(site):
     for port in ports.values():
         site.listen(site.service, port)
     site.enter(leader, f"systemctl stop bgplb-sync; echo '# late' >> {MANIFESTS}/gateways.yaml")
-    site.in_parallel(lambda host: site.enter(host.name, f"bgplb expose {ports[host.name]}/tcp --to {SERVICE}"), ports)
+    site.in_parallel(
+        lambda host: site.enter(host.name, f"bgplb expose {ports[host.name]}/tcp --to {SERVICE} {HIDDEN}"), ports
+    )
     site.wait_served(SERVER, SECOND, THIRD, port=8002)
     site.enter(min(ports), f"bgplb expose remove 8002/tcp && cd {MANIFESTS} && echo '# early' >> gateways.yaml")
     site.enter(min(ports), f"rm {MANIFESTS}/*8001*")
@@ -76,7 +79,7 @@ def seen_as(connection) -> str:
 def test_every_server_serves_an_exposure_with_a_session_address(site):
     site.tell_sources(KEPT_PORT)
     site.enter(SERVER, f"bgplb expose range {SESSION_ADDRESS}-241")
-    site.enter(SECOND, f"bgplb expose {KEPT_PORT}/tcp --to {SERVICE} --keep-connections")
+    site.enter(SECOND, f"bgplb expose {KEPT_PORT}/tcp --to {SERVICE} {HIDDEN} --keep-connections")
     site.wait_healthy()
     for name in (SERVER, SECOND, THIRD):
         with site.connect(name, KEPT_PORT) as connection:
@@ -103,7 +106,7 @@ def keeps_connections(site) -> tuple[str, bool]:
 
 def test_expose_failover_and_kept_connections_work_without_the_first_server(site):
     site.listen(site.service, 8080)
-    site.enter(THIRD, f"bgplb expose 8080/tcp --to {SERVICE}")
+    site.enter(THIRD, f"bgplb expose 8080/tcp --to {SERVICE} {HIDDEN}")
     site.wait_served(SECOND, THIRD, port=8080)
     with site.connect(SECOND, KEPT_PORT) as second, site.connect(THIRD, KEPT_PORT) as third:
         site.wait(lambda: keeps_connections(site) == ("gw-a", True), "conntrack sync")

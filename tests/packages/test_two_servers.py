@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 
 from orchestrator.client.errors import ExitCode
+from tests.host_step import HIDDEN
 from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, SERVICE
 from tests.packages.quick_start import PRINTED_JOIN
 from tests.packages.several_servers import SECOND, SeveralServers
@@ -62,7 +63,7 @@ def test_a_ban_holds_when_a_server_returns_without_etcd_and_ends_at_gateways_wit
         return ["bgplb_lists" in site[name].run("nft", "list", "tables") for name in GATEWAYS]
 
     site.tell_sources(8022)
-    site.enter(SERVER, f"bgplb expose 8022/tcp --to {SERVICE}; bgplb expose 443/tcp --deny 192.0.2.1")
+    site.enter(SERVER, f"bgplb expose 8022/tcp --to {SERVICE} {HIDDEN}; bgplb expose 443/tcp --deny 192.0.2.1")
     site.wait(lambda: is_served(8022), "the port")
     assert has_filters() == [False, False]
     site.power_off(SECOND)

@@ -38,12 +38,13 @@ def upgrade_all_at_once(site, options=""):
 
 
 def wait_healthy_on_any_etcd(host):
-    """Wait until the site is OK, or is impaired only by the distribution's etcd."""
+    """Wait until the site is OK, or has only what an old site brings along: its etcd, and hidden clients."""
 
     def is_healthy():
         verdict = json.loads(host.ask("bgplb", "status", "-o", "json").stdout or "{}").get("verdict", {})
         kinds = {id_.split("/")[0] for each in verdict.get("problems", ()) if each["urgent"] for id_ in each["ids"]}
-        return verdict.get("word") == "OK" or (verdict.get("word"), kinds) == ("DEGRADED", {"etcd-version"})
+        is_inherited = bool(kinds) and kinds <= {"etcd-version", "hidden-clients"}
+        return verdict.get("word") == "OK" or (verdict.get("word") == "DEGRADED" and is_inherited)
 
     host.wait(is_healthy, "a healthy site", 100)
 

@@ -3,6 +3,7 @@
 import pytest
 
 from orchestrator.client.errors import ExitCode
+from tests.host_step import HIDDEN
 from tests.trust.test_init_join import ADDRESSES, NAME, PUBLIC, Host, hosts, join_line
 
 __all__ = ["hosts"]
@@ -27,7 +28,7 @@ def test_a_gateway_serves_only_its_allowed_targets(hosts: dict[str, Host]) -> No
     gateway.bgplb(f"join {NAME}")
     assert f"{service}:8080/tcp" in gateway.read(CONFIG)
 
-    server.bgplb(f"expose 80/tcp --to {service}:8080")
+    server.bgplb(f"expose 80/tcp --to {service}:8080 {HIDDEN}")
     refused = server.ask("bgplb", "expose", "81/tcp", "--to", f"{service}:8081")
     assert refused.returncode != 0
     assert "not among the gateway's allowed targets" in refused.stdout + refused.stderr

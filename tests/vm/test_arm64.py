@@ -16,6 +16,7 @@ import pytest
 from bgplb_lab.standard import DISTRIBUTION_SYSCTLS
 
 from orchestrator.version import RELEASE
+from tests.host_step import HIDDEN
 from tests.packages import built
 from tests.packages.home_site import CLIENT, GATEWAYS, GREET, PUBLIC, SERVER, SERVICE, first_hop
 from tests.packages.quick_start import join_command
@@ -114,7 +115,7 @@ def site(guest):
     join = join_command(guest.on(SERVER, "bgplb init --open-firewall"))
     for name in GATEWAYS:
         guest.on(name, f"dpkg --install /packages/gateway/bgplb-*.deb; {join} --open-firewall")
-    guest.on(SERVER, f"bgplb expose 443/tcp --to {SERVICE}:443")
+    guest.on(SERVER, f"bgplb expose 443/tcp --to {SERVICE}:443 {HIDDEN}")
     guest.on(SERVER, "bgplb status --wait 100")
     return guest
 

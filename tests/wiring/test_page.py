@@ -75,7 +75,7 @@ AS_HTML = "(() => { try { document.body.innerHTML = '<b>'; } catch (error) { ret
 
 def pool(number: int, name: str, address: str = "", port: int = 0) -> Manifest:
     spec = {"aggregate": "192.0.2.0/24", "addresses": [f"192.0.2.{16 * number}/28"], "gatewayRef": "group"}
-    forward = {"address": address, "protocol": "TCP", "port": port, "to": "192.168.1.20"}
+    forward = {"address": address, "protocol": "TCP", "port": port, "to": "192.168.1.20", "masquerade": True}
     service = {"healthCheck": {"address": address, "port": port}, "forwards": [forward]} if port else {}
     return manifest("EIPPool", name, **spec, **service)
 

@@ -37,7 +37,7 @@ def save_sites(lab: Lab, folder: Path) -> None:
     with demo.running_lab(lab):
         _home_commands.wait_until_ok(lab)
         for port in (f"{TCP_PORT}/tcp", f"{UDP_PORT}/udp"):
-            _home_commands.expose(lab, port, "--to", home.ADDRESSES[home.SERVICE_HOST])
+            _home_commands.expose(lab, port, "--to", home.ADDRESSES[home.SERVICE_HOST], _home_commands.MASQUERADED)
         _use_ports(lab)
         _home_commands.wait_until_ok(lab)
         capture.save_site(lab, [observe.pool(lab)["owner"]], folder / PRODUCT)

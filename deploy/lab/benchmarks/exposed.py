@@ -46,7 +46,8 @@ def expose_servers(lab: Lab, deny_ranges: int = 0) -> None:
         list_options = ("--deny-file", str(deny_file))
     # iperf3 would take a health check for a client, and refuse the real one.
     for ports, check in ((traffic.IPERF_PORTS, "none"), (traffic.FLOW_PORTS, "every-port")):
-        _home_commands.expose(lab, f"{ports[0]}-{ports[-1]}/tcp", "--to", SERVER, "--check", check, *list_options)
+        options = ("--to", SERVER, _home_commands.MASQUERADED, "--check", check, *list_options)
+        _home_commands.expose(lab, f"{ports[0]}-{ports[-1]}/tcp", *options)
     _home_commands.wait_until_ok(lab)
     if denied and denied[-1] not in lab.run_on(demo.EDGE, "nft", "list", "ruleset"):
         raise LabError(f"{demo.EDGE} has not loaded the deny list")
