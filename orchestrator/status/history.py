@@ -15,6 +15,8 @@ from orchestrator.status.units import duration
 
 BOOKKEEPING = frozenset({"PlanOutdated"})
 """Events that only update an edge's failover plan and do not affect traffic."""
+_FORMER_OWNER_EVENTS = frozenset({"ConnectionsFinished", "ConnectionsEnded", "FormerServiceFailed"})
+"""They follow a planned move by up to days, so they have rows of their own."""
 _AT_ONCE = timedelta(seconds=10)
 _GAPS = {SERVER_DOWN: "server down", RESTORED: "restored", NOT_OBSERVED: "not observed"}
 
@@ -48,9 +50,10 @@ def summaries(machines: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
         rows += _service_summaries(machine["name"], machine.get("service_changes", ()), machine.get("state", ""))
         rows += name_summaries(machine)
         rows += _backend_summaries(machine["name"], machine.get("backend_changes", ()), machine.get("state", ""))
+        rows += _connection_summaries(machine["name"], machine["history"])
         for episode in _group_transitions(machine["history"]):
             first, last = episode[0], episode[-1]
-            if all(entry["event"] in BOOKKEEPING for entry in episode):
+            if all(entry["event"] in BOOKKEEPING | _FORMER_OWNER_EVENTS for entry in episode):
                 continue
             rows.append(
                 {
@@ -164,6 +167,25 @@ def _service_summaries(pool: str, changes: Iterable[Mapping[str, Any]], state: s
             "state": state,
             "phases_ms": {},
         }
+
+
+def _connection_summaries(pool: str, history: Iterable[Transition]) -> Iterator[dict[str, Any]]:
+    """Yield how the connections on each former owner ended, unless it had none."""
+    for entry in (each for each in history if each["event"] in _FORMER_OWNER_EVENTS):
+        counts = {key: int(entry["evidence"].get(key, 0)) for key in ("finished", "ended")}
+        if any(counts.values()):
+            yield {
+                "at": entry["at"],
+                "machine": pool,
+                "what": "connections reset" if counts["ended"] else "connections finished",
+                "connections": counts,
+                "moved": False,
+                "outage_ms": None,
+                "why": entry["cause"],
+                "first_state": entry["to"],
+                "state": entry["to"],
+                "phases_ms": {},
+            }
 
 
 def _backend_summaries(pool: str, changes: Iterable[Mapping[str, Any]], state: str) -> Iterator[dict[str, Any]]:

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import Condition, EdgePoolReport, GatewayDrain, PoolRecord
+from fsm.records import Condition, EdgePoolReport, GatewayDrain, HistoryEntry, PoolRecord
 from fsm.records.finishing import Finishing, Remaining
 from orchestrator.cli.operate.drain_progress import await_drained
 from orchestrator.client.errors import BgplbError
@@ -252,6 +252,32 @@ def test_the_status_shows_what_remains_without_a_problem(bgplb: Run, cli_site: F
     assert (former["gateway"], former["connections"], former["until"][:16]) == ("gw-a", 12, "2030-03-17T18:46")
     assert [each.get("remaining_connections") for each in status["gateways"]] == [12, None]
     assert "problems" not in status["verdict"], "only problems are notified"
+
+
+@pytest.mark.parametrize(
+    ("event", "finished", "ended", "row"),
+    [
+        ("ConnectionsFinished", 5, 0, "connections finished"),
+        ("ConnectionsEnded", 5, 7, "connections reset"),
+        ("ConnectionsFinished", 0, 0, None),
+    ],
+)
+def test_the_history_says_how_connections_ended_and_what_remains(
+    bgplb: Run, cli_site: FakeSite, event: str, finished: int, ended: int, row: str | None
+) -> None:
+    def stories() -> list[str]:
+        return [each["what"] for each in json.loads(bgplb("history", "-o", "json").stdout)["stories"]]
+
+    before, key = stories(), KEYS.machine("pool", POOL)
+    seq = decode(cli_site.server.items[key].value, PoolRecord, key).seq
+    last = decode(cli_site.server.items[KEYS.history("pool", POOL, seq)].value, HistoryEntry, key)
+    evidence = {"gateway": "gw-b", "finished": str(finished), "ended": str(ended)}
+    entry = replace(last, seq=seq + 1, event=event, evidence=evidence, from_state=last.to_state, at_ms=NOON_MS + 1000)
+    cli_site.put(KEYS.history("pool", POOL, seq + 1), entry)
+    change(cli_site, seq=seq + 1, conditions=(Condition("FinishingConnections", "PlannedMove", ""),))
+    leave(cli_site)
+    assert stories() == before + [row] * bool(row)
+    assert bgplb("history").stdout.endswith(f"now: {LEFT}\n")
 
 
 def test_the_metrics_sum_up_a_pools_shards_and_edges() -> None:

@@ -11,6 +11,7 @@ from pydantic import ValidationError
 from dataplane import _nesting
 from fsm.health.uptime import WINDOW_DAYS
 from fsm.shards import pool_name, selects
+from fsm.types import FINISHING
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.operate.egress import show_history
 from orchestrator.cli.output import Format, OutputOption, print_structured, table
@@ -24,6 +25,7 @@ from orchestrator.status import history_check
 from orchestrator.status._clients import overload_stories
 from orchestrator.status._servers import server_stories
 from orchestrator.status._sources import source_stories
+from orchestrator.status.finishing import counted_remainders
 from orchestrator.status.history import format_time, outage_machine, summaries, with_outages, with_shard_labels
 from orchestrator.status.units import duration
 
@@ -84,6 +86,13 @@ def recent(
         _show_availability(pools, max(newest, DEFAULT_ENTRIES))
         rows = [[format_time(e), e["machine"] or "all", e["what"], _outage(e["outage_ms"]), _why(e)] for e in events]
         table(["WHEN (UTC)", "POOL", "WHAT", "OUT", "WHY"], rows, "nothing has happened yet")
+        if any(map(_has_former_owner, dump.get("machines", ()))):
+            for each in counted_remainders(fetch_status(environment(ctx), None, config, None)["pools"]):
+                print(f"now: {each}")
+
+
+def _has_former_owner(machine: dict[str, Any]) -> bool:
+    return any(each["type"] == FINISHING for each in machine.get("conditions", ()))
 
 
 def _show_availability(pools: list[dict[str, Any]], limit: int) -> None:
