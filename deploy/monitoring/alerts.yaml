@@ -171,7 +171,7 @@ groups:
         for: 1m
         labels: {severity: ticket}
         annotations:
-          summary: "A move of {{ $labels.pool }} would break its connections"
+          summary: "A failover of {{ $labels.pool }} would break its connections"
       - alert: BgplbSyncPeerBehind
         # Needs neither an orchestrator nor etcd.
         expr: max without (state) (bgplb_conntrack_peer_state{state!="ok"}) == 1

@@ -277,7 +277,7 @@ CONDITIONS = {
     ),
     "FlowsUnprotected": Problem(
         "Conntrack sync is impaired, or cannot replicate the translations of IPVS or eBPF.",
-        brief="a move of {pool} would break its connections",
+        brief="a failover of {pool} would break its connections",
         causes=(Part.CHECKS, Part.SESSION),
     ),
     "NoStandby": _consequence(
