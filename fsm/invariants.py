@@ -10,12 +10,14 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from fsm.records import EdgePool, HistoryEntry, Plan
+from fsm.records.finishing import MAX_DRAIN_S, MAX_FORMER_OWNERS
 from fsm.types import PoolState
 
 STATEMENTS = {
-    "S1": "For each prefix and shard an edge sends to at most one gateway, the owner of the highest epoch it accepted "
-    "for that shard. It accepts the prefix as a source only from the owners of its shards, and for a while after a "
-    "planned move from the predecessor. A change to one shard takes neither route nor source from another.",
+    "S1": "For each prefix and shard an edge sends new connections to at most one gateway, the owner of the highest "
+    "epoch it accepted for that shard. It accepts the prefix as a source only from the owners of its shards, for a "
+    "while after a planned move from the predecessor, and from a former owner. That gets and answers only its own "
+    "connections, and only up to its limit. A change to one shard takes neither route nor source from another.",
     "S2": "No two owners share an epoch; no agent applies a command whose epoch is below one it has accepted.",
     "S3": "Nothing foreign is changed or deleted.",
     "S4": "When all is quiet the system equals the desired state exactly: nothing missing, nothing left over.",
@@ -38,7 +40,8 @@ class PrefixSnapshot:
     """One prefix's routing in an edge's kernel, with the owner and epoch that the edge last accepted.
 
     `sends_to` are the gateways that its routes point at, and `accepts_from` those whose AllowedIPs contain it. After a
-    planned move, the previous owner `predecessor` may still send for `linger_left_ms`.
+    planned move, the previous owner `predecessor` may still send for `linger_left_ms`. `former` has the former owners
+    that the accepted command names, each with the seconds that are left of its limit.
     """
 
     sends_to: tuple[str, ...]
@@ -47,6 +50,25 @@ class PrefixSnapshot:
     owner: str | None
     predecessor: str | None = None
     linger_left_ms: float = 0.0
+    former: Mapping[str, float] = field(default_factory=dict)
+
+    @property
+    def finishing(self) -> tuple[str, ...]:
+        """The former owners whose limit has not passed."""
+        return tuple(gateway for gateway, left_s in self.former.items() if left_s > 0)
+
+
+@dataclass(frozen=True, slots=True)
+class FlowSnapshot:
+    """How an edge treats one connection: it `sends_to` one gateway or none, and `accepts_from` these.
+
+    `answered_by` is the gateway that has the connection, or None if the client is only about to open it.
+    """
+
+    name: str
+    answered_by: str | None
+    sends_to: str | None
+    accepts_from: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +99,7 @@ def check_single_path(edge: EdgeSnapshot) -> list[str]:
     violations: list[str] = []
     senders: dict[str, set[str | None]] = {}
     for prefix, _, at in edge.paths():
-        senders.setdefault(prefix, set()).update(_entitled(at))
+        senders.setdefault(prefix, set()).update(_entitled(at), at.finishing)
     for prefix, shard, at in edge.paths():
         where = f"S1: {edge.name}: {path_name(prefix, shard)} (epoch {at.epoch}, owner {at.owner})"
         if len(set(at.sends_to)) > 1:
@@ -86,6 +108,40 @@ def check_single_path(edge: EdgeSnapshot) -> list[str]:
             f"{where} is sent to {g}" for g in sorted(set(at.sends_to) - {at.owner}) if len(at.sends_to) == 1
         ]
         violations += [f"{where} is accepted from {g}" for g in sorted(set(at.accepts_from) - senders[prefix])]
+    return violations
+
+
+def check_own_connections(
+    edge: str, at: PrefixSnapshot, flows: Iterable[FlowSnapshot], other_owners: Collection[str | None] = ()
+) -> list[str]:
+    """Return violations of S1: a gateway other than the owner has only its own `flows`, as a former owner in its limit.
+
+    `other_owners` are those of the pool's other shards, whose packets the edge accepts for any client.
+    """
+    violations: list[str] = []
+    for flow in flows:
+        where = f"S1: {edge}: {flow.name} (epoch {at.epoch}, owner {at.owner}, answered by {flow.answered_by})"
+        own = {flow.answered_by}.intersection(at.finishing)
+        if flow.sends_to not in {None, at.owner, *own}:
+            violations.append(f"{where} is sent to {flow.sends_to}")
+        strangers = set(flow.accepts_from).difference(_entitled(at), own, other_owners)
+        violations += [f"{where} is accepted from {gateway}" for gateway in sorted(strangers)]
+    return violations
+
+
+def check_former_owners(command: EdgePool) -> list[str]:
+    """Return violations of S1: a command's former owners are few, distinct, not its owner, and have a limit."""
+    where, names = f"S1: the command with epoch {command.epoch}", [each.gateway for each in command.former]
+    violations = [f"{where} has the former owners {', '.join(names)}"] if len(set(names)) < len(names) else []
+    if len(names) > MAX_FORMER_OWNERS:
+        violations.append(f"{where} has {len(names)} former owners")
+    for each in command.former:
+        if each.gateway == command.owner:
+            violations.append(f"{where} has its owner {each.gateway} as a former owner")
+        if not 0 < each.limit_s <= MAX_DRAIN_S:
+            violations.append(f"{where} gives {each.gateway} a limit of {each.limit_s} s")
+        if each.epoch > command.epoch:
+            violations.append(f"{where} has {each.gateway} as the former owner of epoch {each.epoch}")
     return violations
 
 

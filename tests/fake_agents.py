@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from fsm.fence import FenceState, Refusal, accept_all, execute_plans, remove_pools
 from fsm.records import EdgePool, EdgePoolReport, GatewayObservation, NodePool, NodePoolReport
+from fsm.records.finishing import FormerOwner, Remaining
 from fsm.shards import pool_name
 from fsm.types import PROBE_UNFIT_AFTER
 from orchestrator.agents.edge.orphans import _has_ended
@@ -96,6 +97,16 @@ class FakeGateway:
 
 
 @dataclass
+class Kept:
+    """A former owner's connections at an edge."""
+
+    former: FormerOwner
+    since_s: float
+    connections: int
+    ended: int = 0
+
+
+@dataclass
 class FakeEdge:
     """An edge with the real fence. `routes` is its kernel: the gateway that each pool is sent to."""
 
@@ -124,6 +135,11 @@ class FakeEdge:
     outage_began_s: dict[str, float] = field(default_factory=dict)
     """When each pool left an unresponsive gateway. The entry remains until the new owner responds."""
     outage_ms: dict[str, float | None] = field(default_factory=dict)
+    connections: dict[str, int] = field(default_factory=dict)
+    """By pool, the open connections through its owner. None of them is portable."""
+    kept: dict[tuple[str, str], Kept] = field(default_factory=dict)
+    """By pool and former owner."""
+    resets: int = 0
 
     def observe(self, gateways: Iterable[FakeGateway], now_s: float) -> dict[str, GatewayObservation]:
         """Observe these gateways through this edge's links."""
@@ -155,6 +171,7 @@ class FakeEdge:
 
     def execute_plans(self, observed: Mapping[str, GatewayObservation], now_s: float) -> list[str]:
         """Execute plans in order for as long as an owner is dead and a target responds."""
+        self.end_overdue(observed, now_s)
         acted: list[str] = []
         while due := due_plans(self.fence.pools, observed):
             self.fence, reasons = execute_plans(self.fence, due, observed)
@@ -179,6 +196,7 @@ class FakeEdge:
         self.failed.discard(pool)
         accepted, before = self.fence.pools[pool], self.routes.get(pool)
         owner = accepted.command.owner
+        self._hand_over(pool, accepted.command, before, now_s)
         if before not in (None, owner):
             if pool not in self.outage_began_s and observed.get(before or "", UNREACHABLE).probe == "passing":
                 self.outage_ms[pool] = 0.0
@@ -188,6 +206,31 @@ class FakeEdge:
             if not (self.moves_in_one_step or accepted.executed or accepted.command.planned):
                 owner = None
         self.routes[pool] = owner
+
+    def _hand_over(self, pool: str, command: EdgePool, before: str | None, now_s: float) -> None:
+        """Leave the open connections with `before` if the command names it, and reset those that lose their gateway."""
+        named = {each.gateway: each for each in command.former if each.gateway != command.owner}
+        left = self.connections.pop(pool, 0) if before != command.owner else 0
+        for key in [key for key in self.kept if key[0] == pool and key[1] not in named]:
+            dropped = self.kept.pop(key).connections
+            if key[1] == command.owner:
+                self.connections[pool] = self.connections.get(pool, 0) + dropped
+            else:
+                self.resets += dropped
+        for name, former in named.items():
+            kept = self.kept.setdefault((pool, name), Kept(former, now_s, 0))
+            kept.former = former
+            if name == before:
+                kept.connections, left = kept.connections + left, 0
+        self.resets += left
+
+    def end_overdue(self, observed: Mapping[str, GatewayObservation], now_s: float) -> None:
+        """Reset the connections of the former owners that are dead or past their limit."""
+        for (_, name), kept in self.kept.items():
+            seen = observed.get(name, UNREACHABLE)
+            if now_s - kept.since_s >= kept.former.limit_s or (seen.session, seen.probe) == ("down", "failing"):
+                self.resets += kept.connections
+                kept.connections, kept.ended = 0, kept.ended + kept.connections
 
     def end_outages(self, observed: Mapping[str, GatewayObservation], now_s: float) -> None:
         """End the outages of pools whose owner responds, and record their duration."""
@@ -226,4 +269,9 @@ class FakeEdge:
             revision=accepted.mod_revision,
             phases_ms={"detect": 1.0} if accepted.executed else {},
             error="the kernel refuses" if not done else "",
+            remaining=tuple(
+                Remaining(each.gateway, kept.former.epoch, kept.connections, kept.ended)
+                for each in command.former
+                if (kept := self.kept.get((pool, each.gateway)))
+            ),
         )

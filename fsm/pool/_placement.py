@@ -82,21 +82,23 @@ def carriers_of(record: PoolRecord | None, reports: Collection[EdgePoolReport]) 
     yield from (report.owner for report in reports if not report.removed)
     if record is not None:
         yield from (record.owner, record.target)
-        if record.state not in SETTLED or any(report.lingering for report in reports):
+        is_finishing = any(each.gateway == record.previous for each in record.finishing)
+        if record.state not in SETTLED or (not is_finishing and any(report.lingering for report in reports)):
             yield record.previous
 
 
 def restrict_desired(
-    desired: Mapping[AgentId, EdgePool | NodePool], placement: Placement
+    desired: Mapping[AgentId, EdgePool | NodePool], placement: Placement, former: Collection[str] = ()
 ) -> Mapping[AgentId, EdgePool | NodePool]:
     """Return a pool's desired state in which no excluded gateway checks or forwards to a host, unless it is outgoing.
 
-    Such a gateway keeps the bare pool. If it were off when the key is deleted, it would keep its old settings.
+    Such a gateway keeps the bare pool. If it were off when the key is deleted, it would keep its old settings. A
+    `former` owner keeps everything, because a gateway deletes the connections of a forward that it loses.
     """
     if not placement.excluded:
         return desired
     restricted = dict(desired)
-    for name in placement.excluded - (placement.outgoing - placement.misplaced):
+    for name in placement.excluded.difference(placement.outgoing - placement.misplaced, former):
         pool = restricted.pop((NODE, name), None)
         if isinstance(pool, NodePool) and name not in placement.undecided:
             bare = NodePool(pool.prefixes, pool.announce, pool.epoch, pool.locator, pool.turn, pool.serves)

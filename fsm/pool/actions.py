@@ -3,7 +3,7 @@
 `fsm.pool.desired` derives the agents' desired state from the resulting record.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from fsm.fence import plan_chain
 from fsm.health.local_traffic import MAX_ENDPOINT_BACKOFF_MS
@@ -46,6 +46,11 @@ def not_switched(draft: PoolDraft) -> bool:
 def same_target(draft: PoolDraft) -> bool:
     """Return whether the event names the gateway that the pool is already moving to, and no edge lost its state."""
     return draft.event.target is not None and draft.event.target == draft.record.target and not draft.event.targets
+
+
+def leaves_connections(draft: PoolDraft) -> bool:
+    """Return whether the edges are yet to switch, and the gateway that they leave can keep its connections."""
+    return not_switched(draft) and bool(draft.event.former)
 
 
 def is_serving(draft: PoolDraft) -> bool:
@@ -194,6 +199,32 @@ def switch_edges(draft: PoolDraft) -> None:
     draft.update(switched=True)
     if draft.event.reserve:
         arm_plans(draft)
+
+
+def add_former_owners(draft: PoolDraft) -> None:
+    """Let the event's gateways keep their open connections from the pool's current epoch on, each up to its limit."""
+    now, epoch = draft.instant, draft.record.epoch
+    added = (
+        replace(each, epoch=epoch, ends_ms=now.wall_ms + each.limit_s * 1000, deadline_s=now.now_s + each.limit_s)
+        for each in draft.event.former
+    )
+    drop_former_owners(draft)
+    draft.update(finishing=(*draft.record.finishing, *added))
+
+
+def drop_former_owners(draft: PoolDraft) -> None:
+    """Take the event's gateways out of the edges' command, which needs no new epoch and so leaves the plans alone."""
+    dropped = {each.gateway for each in draft.event.former}
+    draft.update(finishing=tuple(each for each in draft.record.finishing if each.gateway not in dropped))
+
+
+def drop_all_former_owners(draft: PoolDraft) -> None:
+    draft.update(finishing=())
+
+
+def release_udp_flows(draft: PoolDraft) -> None:
+    named = draft.event.former
+    draft.update(finishing=tuple(replace(x, keeps_udp=False) if x in named else x for x in draft.record.finishing))
 
 
 def promote_target(draft: PoolDraft) -> None:

@@ -21,8 +21,9 @@ from fsm.pool._placement_conditions import placement_conditions
 from fsm.pool.affinity import with_placement
 from fsm.pool.edge_epochs import incarnation_of, kept_state
 from fsm.pool.evaluate import hold_requested
-from fsm.pool.finishing import finishing_conditions
+from fsm.pool.finishing import finishing_conditions, with_progress
 from fsm.pool.handover import DRAIN_PENDING, NO_HANDOVER, handover_obstacle
+from fsm.pool.portable import is_unreplicated
 from fsm.pool.selection import best_reachable, candidates, is_automatic
 from fsm.pool.split import detours, split_conditions
 from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, may_split, still_announcing
@@ -46,6 +47,10 @@ def update_status(record: PoolRecord, view: PoolView) -> PoolRecord:
         record = record.updated(home=view.placement.home)
     if view.spec is not None and view.group is not None:
         record = record_redundancy(record, view.spec, view.group, view.gateways)
+    if record.finishing:
+        record = with_progress(record, view)
+    if is_unreplicated(record, view.spec, view.gateways.get(record.owner or "")) != record.unreplicated:
+        record = record.updated(unreplicated=not record.unreplicated)
     edges, active = _edge_views(record, view), pool_conditions(record, view)
     addresses = record.addresses or (view.spec.addresses if view.spec else ())
     if (standby, edges, active, addresses) == (record.standby, record.edges, record.conditions, record.addresses):
@@ -225,7 +230,8 @@ def _standby_conditions(record: PoolRecord, view: PoolView, absent: Sequence[str
     required = view.group.standbys if view.group is not None else 1
     if not record.owner:
         return []
-    is_only_gateway = all(name == record.owner or name in absent for name in view.gateways)
+    removed = view.group.leaving if view.group is not None else ()  # one may finish connections for a long time
+    is_only_gateway = all(name == record.owner or name in absent or name in removed for name in view.gateways)
     if (
         is_only_gateway
         and required <= 1

@@ -10,12 +10,12 @@ from fsm.keys import CounterKey, HistoryKey, MachineId, MachineKey
 from fsm.pool.actions import PoolDraft
 from fsm.pool.effects import Write
 from fsm.pool.events import Event, PoolEvent
-from fsm.pool.table import DEADLINES_MS, MOVING, POOL
+from fsm.pool.table import DEADLINES_MS, FORMER_OWNER_EVENTS, MOVING, POOL
 from fsm.records import EdgeView, HistoryEntry, PoolRecord
 from fsm.text import printable
 from fsm.types import Instant, PoolState
 
-MAX_EVENTS_PER_SETTLE = 16
+MAX_EVENTS_PER_SETTLE = 32
 """More events than this from one set of observations indicate a cycle in the transition table."""
 
 MAX_DOUBLINGS = 5
@@ -114,7 +114,10 @@ def resume(record: PoolRecord, instant: Instant, leader: str, term: int) -> Pool
         return record
     deadline_s = _deadline(record.state, record.retries, instant)
     # `moves_s`, the times of recent moves for flap damping, are on the previous leader's clock.
-    return replace(record, leader=leader, term=term, deadline_s=deadline_s, moves_s=(), backoff_ms=0)
+    record = replace(record, leader=leader, term=term, deadline_s=deadline_s, moves_s=(), backoff_ms=0)
+    # The edges keep to a former owner's original limit, and the leader follows their reports.
+    restarted = (replace(x, deadline_s=instant.now_s + x.limit_s, impaired_s=None) for x in record.finishing)
+    return replace(record, finishing=tuple(restarted))
 
 
 def _deadline(state: str, retries: int, instant: Instant) -> float | None:
@@ -130,6 +133,8 @@ def _deadline(state: str, retries: int, instant: Instant) -> float | None:
 def _enter_state(draft: PoolDraft, before: PoolRecord) -> PoolRecord:
     """Return the pool's record after a transition, with the new state, deadline, cause and move details filled in."""
     event = draft.event
+    if event.name in FORMER_OWNER_EVENTS:  # these must not extend the deadline of a move
+        return draft.record.updated(seq=before.seq + 1)
     state_changed = draft.state != before.state
     same_move = not state_changed or {draft.state, before.state} <= set(MOVING)
     record, retries = draft.record, draft.record.retries if same_move else 0

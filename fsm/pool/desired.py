@@ -11,6 +11,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_network
 from fsm.fence import plan_chain
 from fsm.health.features import needs_conntrack_sync
 from fsm.health.local_traffic import local_services
+from fsm.pool.portable import portable_traffic
 from fsm.records import (
     EdgeGatewaySpec,
     EdgePool,
@@ -37,21 +38,25 @@ AgentId = tuple[str, str]
 """(role, agent)"""
 
 
+def routed_gateway(record: PoolRecord) -> str | None:
+    """Return the gateway to which the edges are told to send the pool's new connections."""
+    is_moving = record.state in (S.FAILURE_DETECTED, S.WITHDRAWN) or (record.state == S.DRAINING and record.switched)
+    return record.target if is_moving else record.owner
+
+
 def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
     """Return the pool's desired state on an edge: its gateway, epoch and pre-authorised failovers."""
-    owner, epoch = record.owner, record.epoch
+    owner, epoch = routed_gateway(record), record.epoch
     if record.state == S.TERMINATING:
         return EdgePool(spec.addresses, None, epoch, deleted=True)
-    if record.state in (S.FAILURE_DETECTED, S.WITHDRAWN):
-        owner = record.target
-    elif record.state == S.DRAINING:
-        owner, epoch = (record.target, epoch) if record.switched else (owner, record.base_epoch)
+    if record.state == S.DRAINING and not record.switched:
+        epoch = record.base_epoch
+    former = tuple(each.command for each in record.finishing)
     plan = record.plan if record.state in ARMED else ()
     watched = spec.services.watched if spec.services is not None else ()
     if shard := shard_index(spec.name):
-        return EdgePool(
-            (), owner, epoch, record.switched, plan, service_targets=spec.service_targets, shard=shard, watched=watched
-        )
+        command = EdgePool((), owner, epoch, record.switched, plan, shard=shard, former=former)
+        return replace(command, service_targets=spec.service_targets, watched=watched)
     return EdgePool(
         spec.addresses,
         owner,
@@ -66,6 +71,8 @@ def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
         egress=bool(spec.locator),
         watched=watched,
         closed=spec.closed,
+        former=former,
+        portable=portable_traffic(record, spec),
     )
 
 
@@ -98,6 +105,18 @@ def _session_address_holder(record: PoolRecord) -> str | None:
     if record.state in (S.FAILURE_DETECTED, S.WITHDRAWN):
         return record.target
     return None if record.state == S.TERMINATING else record.owner
+
+
+def _holders_on_other_lans(record: PoolRecord, group: EdgeGatewaySpec) -> list[str]:
+    """Return the gateways that hold the session addresses on a LAN that the pool has left: the last one on each.
+
+    An owner is among them before the edges switch, because it would release the addresses at the edges' notice.
+    """
+    names = [each.gateway for each in record.finishing]
+    if record.state == S.DRAINING and not record.switched and record.owner:
+        names.append(record.owner)
+    successors = [*names, record.target or record.owner]
+    return [name for index, name in enumerate(names) if group.apart_from(name).issuperset(successors[index + 1 :])]
 
 
 def egress_epoch(record: PoolRecord, spec: PoolSpec, gateway: str | None) -> int:
@@ -136,6 +155,7 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
     if shard_index(spec.name):
         return desired  # gateways know only the pool
     holder = _session_address_holder(record)
+    elsewhere = _holders_on_other_lans(record, group) if spec.session_addresses and len(group.lans) > 1 else ()
     direct = tuple(sorted({service.address for service in local_services(spec)})) if spec.session_addresses else ()
     standbys = [plan.target for plan in record.plan] if spec.locator else []
     public = {each.address for each in spec.port_mappings if each.address}
@@ -160,6 +180,7 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
             next_hops=spec.session_addresses if spec.outbound else (),
             backend_advice=record.backends.advice if record.backends else "",
             public_addresses=public_addresses,
+            holds_as_former=gateway in elsewhere,
         )
     return desired
 

@@ -3,9 +3,9 @@
 Evaluation is level-triggered: called again with the same observations and the updated record, it returns the next event
 or None. A leader that takes over in the middle of a move therefore needs no event history.
 
-The first check that gives an event wins. Deletion comes first, then the epochs that the edges report, then changed
-addresses, then the function of the pool's state, which lists its checks in order of priority too. The causes of
-planned moves are a table in `fsm.pool._move_causes`.
+The first check that gives an event wins. Deletion comes first, then the epochs that the edges report, then former
+owners, then changed addresses, then the function of the pool's state, which lists its checks in order of priority too.
+The causes of planned moves are a table in `fsm.pool._move_causes`.
 """
 
 from collections.abc import Callable
@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from fsm.fence import plan_chain
 from fsm.health.gateway import GatewayView
-from fsm.pool import balance, edge_epochs, split
+from fsm.pool import balance, edge_epochs, finishing, split
 from fsm.pool._move_causes import is_damped, planned_move
 from fsm.pool._states import AT_REST
 from fsm.pool.events import Event, PoolEvent
@@ -52,7 +52,11 @@ def _most_urgent(record: PoolRecord, view: PoolView) -> Event | None:
     if (view.spec is None or view.spec.deleted) and record.state != S.TERMINATING:
         return Event(E.DELETE_REQUESTED, (view.spec.deleted_by if view.spec else "") or "manifest removed")
     if from_edges := edge_epochs.edge_event(record, view):
+        if from_edges.name == E.EDGE_RENEWED and record.state != S.TERMINATING:  # it may end a split
+            return finishing.with_former_owners(from_edges, record, view, record.owner)
         return from_edges
+    if record.finishing and (of_former := finishing.former_owner_event(record, view)):
+        return of_former
     if view.spec is not None and _addresses_changed(record, view.spec):
         return Event(E.ADDRESSES_CHANGED, "manifest changed", record.owner, addresses=view.spec.addresses)
     return _BY_STATE[PoolState(record.state)](record, view)
@@ -240,6 +244,7 @@ def _in_draining(record: PoolRecord, view: PoolView) -> Event | None:
 def _target_prepared(record: PoolRecord, view: PoolView) -> Event:
     """Return the event that switches the edges. Independent edges get the new owner's plans in the same command."""
     event = Event(E.TARGET_PREPARED, "acknowledged", record.target)
+    event = finishing.with_former_owners(event, record, view, record.target)
     if view.group is None or not view.group.independent_edges:
         return event
     moved = record.updated(owner=record.target, target=None)

@@ -4,6 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from fsm.records.finishing import Finishing
+
 
 class PoolEvent(StrEnum):
     """The names of pool events. `fsm.pool.evaluate` derives them from the current records and observations."""
@@ -31,6 +33,9 @@ class PoolEvent(StrEnum):
     EDGE_RENEWED = "EdgeRenewed"  # an edge is new, has lost its saved state, or is ahead of the store
     OUTAGE_MEASURED = "OutageMeasured"
     NUMBER_REFUSED = "NumberRefused"  # an edge rejects the pool's epoch as too low
+    CONNECTIONS_FINISHED = "ConnectionsFinished"  # a former owner is no longer needed
+    CONNECTIONS_ENDED = "ConnectionsEnded"  # a former owner's remaining connections are reset
+    FORMER_SERVICE_FAILED = "FormerServiceFailed"
 
 
 class MoveReason(StrEnum):
@@ -71,6 +76,7 @@ class Event:
     `addresses`: the pool's current prefixes.
     `targets`: the gateways for new failover plans, in order, or the edges that lost their state.
     `reserve`: the gateways for the plans after those of `targets`.
+    `former`: the former owners that the event adds, changes or drops.
     `phases_ms`: durations, each measured on a single host's clock.
     """
 
@@ -87,3 +93,4 @@ class Event:
     phases_ms: Mapping[str, float] = field(default_factory=dict)
     reason: MoveReason = MoveReason.OTHER
     reserve: tuple[str, ...] = ()
+    former: tuple[Finishing, ...] = ()

@@ -1,21 +1,200 @@
-"""A pool's former owners: the gateways that finish their open connections after a planned move."""
+"""A pool's former owners: the gateways that finish their open connections after a planned move.
 
-from collections.abc import Iterable
+The edges keep those connections on their gateway, count them, and enforce the limit even without a leader. This module
+derives the events that add a former owner to the pool's record and drop it. Nothing else waits for them.
+"""
 
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from fsm._problems import FaultKind
+from fsm.health.gateway import UNREACHABLE, GatewayView
+from fsm.health.local_traffic import local_services
+from fsm.pool._homes import is_misplaced
+from fsm.pool.desired import routed_gateway
+from fsm.pool.events import Event, PoolEvent
+from fsm.pool.view import PoolView, awaited_edges
 from fsm.records import Condition, EdgePoolReport, PoolRecord
-from fsm.records.finishing import Finishing
-from fsm.types import FINISHING
+from fsm.records.finishing import KEEPS_CONNECTIONS, MAX_FORMER_OWNERS, Finishing, Remaining
+from fsm.types import FINISHING, Impairment, Probe
+
+IMPAIRED_LIMIT_S = 30
+"""How long connections stay on a former owner that harms them, while the owner would not. Clients then reconnect."""
+_HARMFUL = frozenset({Impairment.PACKET_LOSS, Impairment.LARGE_PACKETS, Impairment.PODS_UNREACHABLE})
+_SESSION_ADDRESS_UNUSED = (FaultKind.SESSION_ADDRESS_TAKEN, FaultKind.SESSION_ADDRESS_REFUSED)
+
+
+# ---- counts ----------------------------------------------------------------------------------------------------------
 
 
 def remaining_connections(former: Finishing, reports: Iterable[EdgePoolReport]) -> int | None:
     """Return how many connections the edges' `reports` on a pool count for `former`; None if none has counted yet."""
-    counts = [
-        each.connections
-        for report in reports
-        for each in report.remaining
-        if (each.gateway, each.epoch) == (former.gateway, former.epoch)
-    ]
-    return sum(counts) if counts else None
+    counts = _counts(former, reports)
+    return sum(each.connections for each in counts) if counts else None
+
+
+def _counts(former: Finishing, reports: Iterable[EdgePoolReport]) -> list[Remaining]:
+    move = former.gateway, former.epoch
+    return [each for report in reports for each in report.remaining if (each.gateway, each.epoch) == move]
+
+
+def _keeping_edges(view: PoolView) -> list[str]:
+    """Return the edges that may keep connections. One whose agent is away still forwards, so it is among them."""
+    agents = ((name, view.edges[name].record) for name in awaited_edges(view))
+    return [name for name, agent in agents if agent is None or KEEPS_CONNECTIONS in agent.capabilities]
+
+
+def _full_count(former: Finishing, view: PoolView) -> Remaining | None:
+    """Return the sum of the edges' counts, or None while one is missing."""
+    reports = (view.edge_reports.get(name) for name in _keeping_edges(view))
+    by_edge = [_counts(former, [report] if report else []) for report in reports]
+    if not all(by_edge):
+        return None
+    counts = [each[0] for each in by_edge]
+    return Remaining(former.gateway, former.epoch, sum(x.connections for x in counts), sum(x.ended for x in counts))
+
+
+# ---- becoming a former owner -----------------------------------------------------------------------------------------
+
+
+def with_former_owners(event: Event, record: PoolRecord, view: PoolView, target: str | None) -> Event:
+    """Return `event`, which sends all edges to `target`, with the gateways that they leave as its former owners."""
+    # An edge that has failed over by itself is not on the owner. Until the switch, the record has the move's epoch.
+    epoch = record.base_epoch if record.target else record.epoch
+    detours = sorted({x.owner for x in view.edge_reports.values() if x.owner and x.epoch > epoch and not x.removed})
+    return leaving(event, (record.owner, *detours), view, target)
+
+
+def leaving(event: Event, gateways: Iterable[str | None], view: PoolView, target: str | None) -> Event:
+    """Return `event` with those `gateways`, other than `target`, that can keep their connections."""
+    if view.group is None or not view.group.connection_drain_s or not _keeping_edges(view):
+        return event
+    names = [name for name in dict.fromkeys(gateways) if name and name != target and not _failure(name, view)]
+    limit_s = view.group.connection_drain_s
+    former = tuple(Finishing(name, 0, limit_s, keeps_all=_nothing_follows(name, target, view)) for name in names)
+    cause = f"{event.cause}; open connections stay on {', '.join(names)}"
+    return replace(event, cause=cause, former=former) if former else event
+
+
+def _nothing_follows(gateway: str, target: str | None, view: PoolView) -> bool:
+    """Whether `target` cannot continue even the connections that are portable by the pool's spec.
+
+    Impaired conntrack sync is no such case. The replies would go to `target` with the session address anyway, and it
+    picks a connection that it does not know up from the client's next packet.
+    """
+    if view.spec is None or view.group is None or view.spec.locator or not view.spec.session_addresses:
+        return False  # tenants' traffic always follows, since the fabric does
+    faults = view.gateways[gateway].faults if gateway in view.gateways else ()
+    unused = {each.subject for each in faults if each.kind in _SESSION_ADDRESS_UNUSED}
+    return target in view.group.apart_from(gateway) or not unused.isdisjoint(view.spec.session_addresses)
+
+
+# ---- the end of a former owner ---------------------------------------------------------------------------------------
+
+
+def former_owner_event(record: PoolRecord, view: PoolView) -> Event | None:
+    """Return the event that drops or restricts the oldest former owner for which one is due, or None."""
+    for former in record.finishing:
+        if event := _finished(former, record, view) or _ended(former, record, view):
+            return event
+        if former.keeps_udp and _has_lost_its_service(former.gateway, record, view):
+            cause = f"the service fails on {former.gateway}, so only its TCP connections stay"
+            return Event(PoolEvent.FORMER_SERVICE_FAILED, cause, former=(former,))
+    return None
+
+
+def end_on_request(former: Sequence[Finishing], view: PoolView, cause: str) -> Event:
+    return _drop(PoolEvent.CONNECTIONS_ENDED, former, view, cause)
+
+
+def _finished(former: Finishing, record: PoolRecord, view: PoolView) -> Event | None:
+    if former.gateway == routed_gateway(record):
+        cause = f"{former.gateway} has the pool again, and its connections continue"
+        return Event(PoolEvent.CONNECTIONS_FINISHED, cause, evidence={"gateway": former.gateway}, former=(former,))
+    count = _full_count(former, view)
+    if count is None or count.connections or count.ended or not _keeping_edges(view):
+        return None
+    return _drop(PoolEvent.CONNECTIONS_FINISHED, [former], view, "none remains")
+
+
+def _ended(former: Finishing, record: PoolRecord, view: PoolView) -> Event | None:
+    count = _full_count(former, view)
+    if failure := _failure(former.gateway, view):
+        reason = failure
+    elif view.now_s >= former.deadline_s:
+        reason = f"the limit of {former.limit_s} s has passed"
+    elif not _keeping_edges(view):
+        reason = "no edge can keep them"
+    elif count is not None and not count.connections:
+        reason = f"the edges lost it, or its limit of {former.limit_s} s has passed"
+    elif (
+        former.impaired_s is not None
+        and view.now_s - former.impaired_s >= IMPAIRED_LIMIT_S
+        and _harms(former, record, view)
+    ):
+        reason = "; ".join(view.gateways[former.gateway].impairments)
+    elif len(record.finishing) > MAX_FORMER_OWNERS:
+        reason = f"a pool has at most {MAX_FORMER_OWNERS} former owners"
+    else:
+        return None
+    return _drop(PoolEvent.CONNECTIONS_ENDED, [former], view, reason)
+
+
+def _drop(name: PoolEvent, former: Sequence[Finishing], view: PoolView, reason: str) -> Event:
+    """Return an event that drops `former`, and says how many of their connections have finished and are reset."""
+    gateways = ", ".join(each.gateway for each in former)
+    counts = [_counts(each, view.edge_reports.values()) for each in former]
+    if not all(counts):
+        return Event(name, f"connections on {gateways}: {reason}", evidence={"gateway": gateways}, former=tuple(former))
+    ended = sum(each.connections + each.ended for by_edge in counts for each in by_edge)
+    finished = max(sum(each.kept or 0 for each in former) - ended, 0)
+    evidence = {"gateway": gateways, "finished": str(finished), "ended": str(ended)}
+    cause = f"connections on {gateways}: {finished} finished, {ended} reset; {reason}"
+    return Event(name, cause, evidence=evidence, former=tuple(former))
+
+
+def _failure(name: str, view: PoolView) -> str:
+    """Return why a gateway can keep no connections, or "". The view lacks one that the pool may no longer use."""
+    if view.spec is None or view.group is None or name not in view.group.gateways:
+        return "the gateway was removed"
+    if name in view.placement.excluded and is_misplaced(view.spec, view.group, view.placement.home, name):
+        return "the gateway is on another LAN than the pool's hosts"
+    gateway = view.gateways.get(name)
+    has_failed = gateway is not None and gateway.health in UNREACHABLE and not gateway.in_grace_period
+    return f"the gateway is {gateway.health}" if gateway and has_failed else ""
+
+
+def _with_owner(name: str, record: PoolRecord, view: PoolView) -> tuple[GatewayView, GatewayView] | None:
+    former, owner = view.gateways.get(name), view.gateways.get(routed_gateway(record) or "")
+    return (former, owner) if former and owner else None
+
+
+def _harms(former: Finishing, record: PoolRecord, view: PoolView) -> bool:
+    """Whether a former owner has a fault that open connections suffer from, and that the owner does not share."""
+    pair = _with_owner(former.gateway, record, view)
+    return pair is not None and bool(_HARMFUL & (pair[0].impairment_codes - pair[1].impairment_codes))
+
+
+def _has_lost_its_service(name: str, record: PoolRecord, view: PoolView) -> bool:
+    """Whether a service that the owner reaches is gone from this gateway. It may still be finishing TCP connections."""
+    owner, pair = routed_gateway(record), _with_owner(name, record, view)
+    if any(name not in each.gateways and owner in each.gateways for each in local_services(view.spec)):
+        return True
+    return pair is not None and pair[0].service == Probe.FAILING and pair[1].service != Probe.FAILING
+
+
+# ---- status ----------------------------------------------------------------------------------------------------------
+
+
+def with_progress(record: PoolRecord, view: PoolView) -> PoolRecord:
+    """Return the record with each former owner's first count, and the time since which it has harmed connections."""
+    updated = []
+    for former in record.finishing:
+        count = _full_count(former, view) if former.kept is None else None
+        kept = count.connections + count.ended if count else former.kept
+        since_s = view.now_s if former.impaired_s is None else former.impaired_s
+        updated.append(replace(former, kept=kept, impaired_s=since_s if _harms(former, record, view) else None))
+    return record.updated(finishing=tuple(updated))
 
 
 def finishing_conditions(record: PoolRecord) -> list[Condition]:

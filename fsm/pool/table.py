@@ -9,11 +9,15 @@ ActiveHealthy. A planned move has Draining in place of FailureDetected and Withd
 The *owner* is the gateway that serves the pool, and the *target* the one that it is moving to. NUMBER_REFUSED means
 that an edge rejected an outdated epoch. EDGE_RENEWED means that an edge is new, has lost its saved state or is ahead of
 etcd. To *arm* a plan is to send an edge a failover in advance; the ARMED states are those with plans.
+
+A planned move makes the old owner a *former owner*, which takes no new connections but finishes those that it has. That
+is no state, because the pool may meanwhile fail over, move again or be held; see `fsm.pool.finishing`.
 """
 
 from fsm.pool.actions import (
     PoolDraft,
     abort_move,
+    add_former_owners,
     adopt_plan,
     arm_plans,
     assign_first_owner,
@@ -22,13 +26,17 @@ from fsm.pool.actions import (
     clear_target,
     count_retry,
     delete_record,
+    drop_all_former_owners,
+    drop_former_owners,
     has_target,
     is_serving,
+    leaves_connections,
     not_announcing,
     not_switched,
     promote_target,
     record_move,
     record_superseded,
+    release_udp_flows,
     same_target,
     save_held_state,
     start_announcing,
@@ -76,6 +84,9 @@ MOVING = (S.FAILURE_DETECTED, S.WITHDRAWN)
 CONVERGING = (S.PEER_UPDATED, S.STANDBY_ADVERTISING)
 """The steps of any move after that."""
 LIVE = _all_except(S.TERMINATING)
+SERVED = _all_except(S.PENDING, S.TERMINATING)
+"""The states in which a pool may have former owners."""
+FORMER_OWNER_EVENTS = (E.CONNECTIONS_FINISHED, E.CONNECTIONS_ENDED, E.FORMER_SERVICE_FAILED)
 _DRAINING, _ADVERTISING = (S.DRAINING,), (S.STANDBY_ADVERTISING,)
 
 START_MOVE = (start_move, record_move)
@@ -86,7 +97,10 @@ _ADOPT_HELD = (*_ADOPT_PLAN, clear_held_state)
 _NEXT_TARGET = (abort_move, start_failover)
 _FORCE_MOVE = (abort_move, start_move)
 _ANNOUNCE = (start_announcing,)
-_START_DELETION = (supersede_epoch, clear_target, clear_held_state)
+_START_DELETION = (supersede_epoch, clear_target, clear_held_state, drop_all_former_owners)
+_SWITCH = (switch_edges, add_former_owners)
+_RENEW = (supersede_epoch, add_former_owners)
+_DROP_FORMER = (drop_former_owners,)
 
 ROWS: tuple[Row[PoolDraft], ...] = (
     # Getting an owner, and losing it.
@@ -112,9 +126,20 @@ ROWS: tuple[Row[PoolDraft], ...] = (
     Row(E.MOVE_WANTED, STABLE, S.DRAINING, "make before break", has_target, START_MOVE),
     Row(E.OLD_PATH_REMOVED, (S.FAILURE_DETECTED,), S.WITHDRAWN, "the edges confirm"),
     Row(E.NEW_PATH_INSTALLED, (S.WITHDRAWN, S.DRAINING), S.PEER_UPDATED, "the edges confirm", None, (promote_target,)),
+    Row(E.TARGET_PREPARED, _DRAINING, S.DRAINING, "only new connections switch", leaves_connections, _SWITCH),
     Row(E.TARGET_PREPARED, _DRAINING, S.DRAINING, "the edges can switch now", not_switched, (switch_edges,)),
     Row(E.TARGET_PREPARED, (S.PEER_UPDATED,), S.STANDBY_ADVERTISING, "the new owner applied its desired state"),
     Row(E.ANNOUNCED, _ADVERTISING, S.ACTIVE_HEALTHY, "announcement seen, probe passing"),
+    # The end of a former owner.
+    *(
+        Row(E.CONNECTIONS_FINISHED, (state,), state, "nothing needs it any more", None, _DROP_FORMER)
+        for state in SERVED
+    ),
+    *(Row(E.CONNECTIONS_ENDED, (state,), state, "the edges reset the rest", None, _DROP_FORMER) for state in SERVED),
+    *(
+        Row(E.FORMER_SERVICE_FAILED, (state,), state, "its UDP flows go to the owner", None, (release_udp_flows,))
+        for state in SERVED
+    ),
     # The target fails during a move, or a step times out.
     Row(E.TARGET_LOST, MOVING, S.FAILURE_DETECTED, "next candidate", has_target, _NEXT_TARGET),
     Row(E.TARGET_LOST, MOVING, S.STRANDED, "no other candidate", None, (abort_move,)),
@@ -151,7 +176,7 @@ ROWS: tuple[Row[PoolDraft], ...] = (
         for state in (*STABLE, S.STRANDED, S.HELD)
     ),
     *(
-        Row(E.EDGE_RENEWED, (state,), state, "supersede the edge's earlier epochs", None, (supersede_epoch,))
+        Row(E.EDGE_RENEWED, (state,), state, "supersede the edge's earlier epochs", None, _RENEW)
         for state in (*STABLE, S.STRANDED, S.HELD, S.TERMINATING)
     ),
     *(Row(E.OUTAGE_MEASURED, (state,), state, "record the last move's outage") for state in (*STABLE, S.HELD)),
@@ -196,6 +221,7 @@ IGNORES = (
     Ignore((E.EDGE_RENEWED,), (S.PENDING,), "no edge has it"),
     Ignore((E.NUMBER_REFUSED,), (S.PENDING,), "no edge has it"),
     Ignore((E.NUMBER_REFUSED,), (S.TERMINATING,), "a deletion claims no prefix, so it is not fenced"),
+    Ignore(FORMER_OWNER_EVENTS, (S.PENDING, S.TERMINATING), "it has no former owner"),
     Ignore((E.OUTAGE_MEASURED,), _all_except(*STABLE, S.HELD), "recorded once the pool is stable"),
     Ignore((E.BECAME_USED,), _all_except(S.IDLE), "already announced, or handled once the pool is stable"),
 )

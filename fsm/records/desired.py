@@ -195,6 +195,8 @@ class NodePool:
     """An `Advice`, if a forward has a backup."""
     public_addresses: tuple[str, ...] = ()
     """If a forward leads to a name: the addresses of the pool's port mappings, to which that must not resolve."""
+    holds_as_former: bool = False
+    """The pool has moved to another LAN. On this one, the connections that remain here need its session addresses."""
 
     @property
     def floating_addresses(self) -> tuple[str, ...]:

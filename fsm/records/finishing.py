@@ -6,6 +6,8 @@ MAX_FORMER_OWNERS = 4
 """How many former owners a pool or shard has at most. A further move ends the connections of the oldest."""
 DEFAULT_DRAIN_S, MAX_DRAIN_S = 86_400, 604_800
 """The default and the highest value of `FormerOwner.limit_s`."""
+KEEPS_CONNECTIONS = "former-owners"
+"""The capability of an edge agent that keeps and counts former owners' connections. No other is waited for."""
 
 
 @dataclass(frozen=True, slots=True)

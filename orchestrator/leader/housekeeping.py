@@ -13,12 +13,13 @@ from fsm.records import EdgeReport, Request, TunnelConfig
 from fsm.records._claims import RELEASE_VERB
 from fsm.records.devices import CONFIRM_VERB
 from fsm.shards import machine_name, pool_name
-from fsm.types import PING_VERB
+from fsm.types import END_CONNECTIONS_VERB, PING_VERB
 from orchestrator.leader import deleted_pools, egress
 from orchestrator.leader._address_lists import ListDistributor
 from orchestrator.leader._claims import end_released_claims, expire_claims, release_claim
 from orchestrator.leader._lans import with_lans
 from orchestrator.leader.backoff import Backoff
+from orchestrator.leader.end_connections import EndConnections
 from orchestrator.leader.epochs import last_epoch
 from orchestrator.leader.gateway_filters import GatewayFilters
 from orchestrator.leader.intent import (
@@ -31,7 +32,7 @@ from orchestrator.leader.intent import (
 from orchestrator.leader.leader_status import status_writes
 from orchestrator.leader.reconciler import PoolReconciler
 from orchestrator.leader.request_expiry import RequestExpiry
-from orchestrator.leader.requests import PRUNE, decide, refuse
+from orchestrator.leader.requests import PRUNE, Decision, decide, refuse
 from orchestrator.leader.shutdowns import ShutdownTracker
 from orchestrator.leader.writes import Batch
 from orchestrator.store._claims import ClaimBook
@@ -158,10 +159,12 @@ class Housekeeping:
             revision = self._cache.mod_revision(key)
             self.expiry.observe(request, revision, now)
             subject = CONFIRM_VERB if request.verb == CONFIRM_VERB else pool_name(request.subject)  # these share a key
-            if subject in subjects or len(subjects) == REQUEST_BATCH_SIZE:
+            ending = EndConnections(request, self._cache, views) if request.verb == END_CONNECTIONS_VERB else None
+            affected = {subject, *(pool_name(each.name) for each in (ending.records if ending else ()))}
+            if subjects & affected or len(subjects) >= REQUEST_BATCH_SIZE:
                 waiting = True
                 continue
-            subjects.add(subject)
+            subjects |= affected
             if self.expiry.has_expired(request, now):  # a client that still waits sends it again
                 batch = Batch((Write(RequestKey(request.id), None),))
             elif request.verb == PING_VERB:
@@ -171,7 +174,11 @@ class Housekeeping:
                 waiting |= more
             else:
                 try:
-                    batch, counter = self._execute(request, views, now, counter)
+                    *others, last = ending.decisions() if ending else [self._decide(request, views)]
+                    for decision in others:
+                        batch, counter = self._execute(request, decision, views, now, counter)
+                        batches.append(replace(batch, unchanged=(*batch.unchanged, (key, revision))))
+                    batch, counter = self._execute(request, last, views, now, counter)
                 except Exception as error:  # noqa: BLE001 - one failing request must not block the others
                     reason = f"{type(error).__name__}: {error}"
                     self._backoff.record_failure(f"request {request.id}", reason, now, internal=True)
@@ -192,14 +199,15 @@ class Housekeeping:
         old += [id_ for id_ in surplus if now - self._answered_s[id_] > REQUEST_RETENTION_S]
         return [Batch((Write(RequestKey(id_), None),)) for id_ in old]
 
+    def _decide(self, request: Request, views: Mapping[MachineId, PoolView]) -> Decision:
+        if request.verb == RELEASE_VERB:
+            return release_claim(request, self._claims, self._cache, self._intent)
+        return decide(request, self._cache, views)
+
     def _execute(
-        self, request: Request, views: Mapping[MachineId, PoolView], now: float, counter: int
+        self, request: Request, decision: Decision, views: Mapping[MachineId, PoolView], now: float, counter: int
     ) -> tuple[Batch, int]:
         """Execute an operator's request. Returns its etcd writes, including the reply, and the new epoch counter."""
-        if request.verb == RELEASE_VERB:
-            decision = release_claim(request, self._claims, self._cache, self._intent)
-        else:
-            decision = decide(request, self._cache, views)
         batch: Batch | None = None
         if decision.event or decision.record:
             pool = decision.record.id if decision.record else MachineId("pool", machine_name(request.subject))

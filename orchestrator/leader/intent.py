@@ -359,7 +359,7 @@ def _edge_indices(before: EdgeGatewaySpec | None) -> dict[str, int]:
 
 
 def _still_serving(cache: StoreCache, before: EdgeGatewaySpec, listed: Collection[str]) -> tuple[str, ...]:
-    """Return the gateways removed from the manifest that keep their tunnels because they carry or drain a pool."""
+    """Return the gateways removed from the manifest that keep their tunnels for a pool or its connections."""
     removed = [gateway for gateway in before.gateways if gateway not in listed]
     if not removed:
         return ()  # nearly always: no need to look at a thousand pools
@@ -369,6 +369,7 @@ def _still_serving(cache: StoreCache, before: EdgeGatewaySpec, listed: Collectio
         settled = record.state == PoolState.ACTIVE_HEALTHY and not any(report.lingering for report in reports)
         serving |= {record.owner, record.target, None if settled else record.previous}
         serving |= {report.owner for report in reports if not report.removed}
+        serving |= {former.gateway for former in record.finishing}
     return tuple(gateway for gateway in removed if gateway in serving)
 
 

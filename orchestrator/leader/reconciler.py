@@ -128,7 +128,7 @@ class PoolReconciler:
         desired = KINDS[machine.type].desired(record, spec, group) if record and spec and group else {}
         if view.siblings:
             desired = with_shard_announcements(desired, view.siblings)
-        desired = restrict_desired(desired, view.placement)
+        desired = restrict_desired(desired, view.placement, [x.gateway for x in record.finishing] if record else ())
         desired = {agent: self._safe_for(agent, value) for agent, value in desired.items()}
         changed = (agent for agent, value in desired.items() if stored.get(agent) != value)
         writes = [Write(DesiredKey(*agent, *machine), desired[agent]) for agent in changed]

@@ -56,7 +56,7 @@ def decide(request: Request, cache: StoreCache, views: Mapping[MachineId, PoolVi
     if request.verb in ("gateway-drain", "gateway-undrain"):
         return _drain_or_undrain(request, cache, views)
     if request.verb in _server_requests.VERBS:
-        answer, write = _server_requests.decide_server(request, _cause(request), cache)
+        answer, write = _server_requests.decide_server(request, cause_of(request), cache)
         return Decision(True, answer, writes=(write,)) if write else refuse(answer)
     if request.verb == CONFIRM_VERB:
         answer, writes = devices.confirm(request, cache)
@@ -165,14 +165,14 @@ def _move(request: Request, record: PoolRecord, view: PoolView, followers: list[
         answer += f", and with it the other pools of its backend that work there: {name_list(followers)}"
     reason = MoveReason.REQUESTED_ALONE if request.alone else MoveReason.REQUESTED
     name = PoolEvent.CANDIDATE_READY if manual_failover else PoolEvent.MOVE_WANTED
-    event = Event(name, _cause(request), target=target, degraded=not view.gateways[target].usable, reason=reason)
+    event = Event(name, cause_of(request), target=target, degraded=not view.gateways[target].usable, reason=reason)
     return Decision(True, answer, event)
 
 
 def _hold(request: Request, record: PoolRecord) -> Decision:
     if record.hold_request or record.state == PoolState.HELD:
         return refuse(f"pool {pool_name(record.name)} is held already: {record.hold_request or 'by its manifest'}")
-    held = replace(record, hold_request=_cause(request))
+    held = replace(record, hold_request=cause_of(request))
     stable = record.state in (*STABLE, PoolState.PENDING, PoolState.STRANDED)
     when = "now" if stable else "at the end of the move that is under way"
     return Decision(True, f"pool {pool_name(record.name)} is held {when}", record=held)
@@ -186,7 +186,7 @@ def _release(request: Request, record: PoolRecord, view: PoolView) -> Decision:
     by_manifest = view.spec is not None and view.spec.hold
     suffix = "; its manifest still holds it" if by_manifest else ""
     ends = record.state == PoolState.HELD and not by_manifest
-    event = Event(PoolEvent.HOLD_RELEASED, _cause(request)) if ends else None
+    event = Event(PoolEvent.HOLD_RELEASED, cause_of(request)) if ends else None
     return Decision(True, f"pool {pool_name(record.name)} is released{suffix}", event, replace(record, hold_request=""))
 
 
@@ -267,7 +267,7 @@ def _reassign(request: Request, cache: StoreCache) -> Decision:
         return refuse(f"policy {label} is already assigned to {request.target}")
     if policy.state == PolicyState.TERMINATING:
         return refuse(f"policy {label} is being deleted")
-    trigger = Trigger(PolicyEvent.REASSIGNED, _cause(request), request.target)
+    trigger = Trigger(PolicyEvent.REASSIGNED, cause_of(request), request.target)
     write = egress.transition(cache, policy, trigger, request.at_ms)
     before = f" instead of {policy.gateway}: its connections break" if policy.gateway else ""
     return Decision(True, f"policy {label} is assigned to {request.target}{before}", writes=(write,))
@@ -283,12 +283,12 @@ def _forget_node(request: Request, cache: StoreCache) -> Decision:
     released = forget_writes(cache, node)
     if not affected and not released:
         return refuse(f"no policy has a route on {node}; see 'bgplb egress status'")
-    trigger = Trigger(PolicyEvent.NODE_FORGOTTEN, f"{node}: {_cause(request)}", node)
+    trigger = Trigger(PolicyEvent.NODE_FORGOTTEN, f"{node}: {cause_of(request)}", node)
     writes = tuple(egress.transition(cache, item, trigger, request.at_ms) for item in affected[:_FORGET_BATCH_SIZE])
     answer = f"node {node} is removed from all policies" if affected else f"no inner address is held for {node} now"
     return Decision(True, answer, writes=(*writes, *released), more=len(affected) > len(writes))
 
 
-def _cause(request: Request) -> str:
+def cause_of(request: Request) -> str:
     by = f" by {request.by}" if request.by else ""
     return f"{request.verb}{by}: {request.reason}" if request.reason else f"{request.verb}{by}"

@@ -84,6 +84,7 @@ def _op_count(write: Write) -> int:
     if isinstance(write.value, EdgePool | PoolSpec | GatewayFilter):
         mappings = write.value.port_mappings  # without its lists, one is about as long as five prefixes
         listed = sum(5 + len(each.sources) + len(each.deny) + 3 * len(each.lists) for each in mappings)
+        listed += 3 * len(write.value.portable) if isinstance(write.value, EdgePool) else 0
         return 1 + listed // PREFIXES_PER_OP
     return 2 if _ends_history(write) else 1
 

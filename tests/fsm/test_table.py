@@ -11,8 +11,9 @@ from fsm.pool.actions import PoolDraft
 from fsm.pool.core import handle, settle
 from fsm.pool.effects import Write
 from fsm.pool.events import Event, PoolEvent
-from fsm.pool.table import DEADLINES_MS, IGNORES, POOL, ROWS, STATES
+from fsm.pool.table import DEADLINES_MS, FORMER_OWNER_EVENTS, IGNORES, POOL, ROWS, STATES
 from fsm.records import Plan, PoolRecord
+from fsm.records.finishing import Finishing
 from fsm.table import Ignore, Row, State, Table, TableError
 from fsm.types import Instant, PoolState
 
@@ -60,7 +61,28 @@ Expectation = tuple[Event, tuple[str, ...], Fields, str | None, Fields]
 
 # event, states, changes to the record before, state after (None: the same), fields after
 MEASURED = Event(E.OUTAGE_MEASURED, "answers again", phases_ms={"outage": 151.4})
+OLDER, NEWER = Finishing("gw-c", 2, 60), Finishing("gw-d", 3, 60)
+FORMER = {"finishing": (OLDER, NEWER), "plan": PLAN}
 EXPECTED: list[Expectation] = [
+    (
+        Event(E.TARGET_PREPARED, "a cause", "gw-b", former=(Finishing("gw-a", 0, 60),)),
+        (S.DRAINING,),
+        {"finishing": (OLDER,)},
+        None,
+        {
+            "switched": True,
+            "finishing": (OLDER, Finishing("gw-a", 5, 60, ends_ms=NOW.wall_ms + 60_000, deadline_s=1060.0)),
+        },
+    ),
+    *(
+        (Event(name, "a cause", former=(OLDER,)), NUMBERED, FORMER, None, {"finishing": left, "plan": PLAN, "epoch": 5})
+        for name, left in {
+            E.CONNECTIONS_FINISHED: (NEWER,),
+            E.CONNECTIONS_ENDED: (NEWER,),
+            E.FORMER_SERVICE_FAILED: (replace(OLDER, keeps_udp=False), NEWER),
+        }.items()
+    ),
+    (event(E.DELETE_REQUESTED), NUMBERED, FORMER, S.TERMINATING, {"finishing": ()}),
     (
         event(E.CANDIDATE_READY, "gw-c"),
         (S.PENDING,),
@@ -282,14 +304,15 @@ CASES = [(e, state, before, to or state, after) for e, states, before, to, after
 def test_each_pool_transition_reaches_its_expected_state_and_fields(
     fired: Event, state: str, before: Fields, to: str, after: Fields
 ) -> None:
-    record = replace(record_in(state), **before)
+    record = replace(record_in(state), deadline_s=999.0, **before)
     step = handle(record, fired, NOW, COUNTER)
     assert not step.ignored
     assert step.record.state == to
     assert {name: getattr(step.record, name) for name in after} == after
     limit_ms = DEADLINES_MS[PoolState(to)]
     patience = 2**step.record.retries
-    assert step.record.deadline_s == (None if limit_ms is None else NOW.now_s + limit_ms * patience / 1000)
+    restarted_s = None if limit_ms is None else NOW.now_s + limit_ms * patience / 1000
+    assert step.record.deadline_s == (record.deadline_s if fired.name in FORMER_OWNER_EVENTS else restarted_s)
     (entry,) = step.entries
     assert (entry.seq, entry.from_state, entry.to_state, entry.event) == (1, state, to, fired.name)
     assert (entry.epoch, entry.owner, entry.target) == (step.record.epoch, step.record.owner, step.record.target)

@@ -16,6 +16,7 @@ from fsm.invariants import (
     check_applied_epochs,
     check_epoch_owners,
     check_epochs_increase,
+    check_former_owners,
     check_plan_chain,
     check_reserved_epochs,
     check_single_command,
@@ -46,6 +47,7 @@ from fsm.records import (
     PoolRecord,
     PoolSpec,
 )
+from fsm.records.finishing import KEEPS_CONNECTIONS
 from fsm.types import Heartbeat, Instant
 from orchestrator.store.schema.records import decode, encode
 from tests.fake_agents import FakeEdge, FakeGateway
@@ -76,6 +78,7 @@ class ModelEdge(FakeEdge):
     lost_s: float | None = None
     fresh_since_s: float = 0.0
     instance: int = 1
+    capabilities: tuple[str, ...] = (KEEPS_CONNECTIONS,)
     report: EdgePoolReport | None = None
     witnesses: dict[str, GatewayObservation] = field(default_factory=dict)
 
@@ -87,7 +90,8 @@ class ModelEdge(FakeEdge):
     def registered(self) -> AgentRecord:
         """The edge as recorded in the store."""
         incarnation = f"i-{self.instance}@{self.first_revision}"
-        return AgentRecord(self.name, "edge", f"i-{self.instance}", "1", "key", incarnation=incarnation)
+        record = AgentRecord(self.name, "edge", f"i-{self.instance}", "1", "key", incarnation=incarnation)
+        return replace(record, capabilities=self.capabilities)
 
     def snapshot(self) -> EdgeSnapshot | None:
         """The edge's kernel state, for S1. The model has no linger. An edge reports its own kernel failures."""
@@ -95,7 +99,9 @@ class ModelEdge(FakeEdge):
         if taken is None or self.failed:
             return None
         through = (self.routed_to,) if self.routed_to else ()
-        seen = PrefixSnapshot(through, through, taken.command.epoch, taken.command.owner)
+        finishing = tuple(name for (_, name), kept in self.kept.items() if kept.connections)
+        former = {each.gateway: each.limit_s for each in taken.command.former}
+        seen = PrefixSnapshot(through, through + finishing, taken.command.epoch, taken.command.owner, former=former)
         return EdgeSnapshot(self.name, dict.fromkeys(taken.command.prefixes, seen))
 
 
@@ -429,7 +435,8 @@ class ModelWorld:
         found = [text for e in self.edges.values() if (seen := e.snapshot()) for text in check_single_path(seen)]
         found += check_single_command({agent: w for (_, agent), w in self.desired.items() if isinstance(w, EdgePool)})
         found += [*check_epoch_owners({POOL: self.history}), *check_epochs_increase(POOL, self.history)]
-        found += [text for w in self.desired.values() if isinstance(w, EdgePool) for text in check_plan_chain(w)]
+        for command in (each for each in self.desired.values() if isinstance(each, EdgePool)):
+            found += [*check_plan_chain(command), *check_former_owners(command)]
         found += check_reserved_epochs(self.armed.values(), self.history)
         found += check_applied_epochs(self.applied)
         refusals = (refusal for edge in self.edges.values() for refusal in edge.refusals)

@@ -214,7 +214,7 @@ async def test_answered_request_is_not_repeated_by_the_next_leader() -> None:
     heir = world.heir(group(), WEB)
     await world.round(heir, ticks=4)
     assert world.server.items[KEYS.request(name)].mod_revision == revision
-    assert [e.to_state for e in world.history()].count("Draining") == 2, "one move: prepared, then switched"
+    assert [e.event for e in world.history()].count("MoveWanted") == 1
 
 
 async def test_unanswered_request_is_discarded_by_the_next_leader() -> None:

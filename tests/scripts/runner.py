@@ -4,7 +4,8 @@ A file is a sequence of blocks: one or more commands, a line of four dashes, the
 Commands: `world`, `gateway NAME FAULT`, `edge NAME FAULT [GATEWAY]`, `reconcile`, `run-agents [AGENT ...]`,
 `execute-plans [EDGE ...]`, `run SECONDS`, `tick SECONDS`, `hold REASON`, `release`, `addresses PREFIX ...`,
 `fence-prefix PREFIX` (for a deleted pool, at the newest epoch),
-`delete`, `move TARGET REASON`, `leader NAME`, `status`,
+`delete`, `move TARGET REASON`, `leader NAME`, `status`, `connect COUNT` (through the owner, at each edge),
+`close GATEWAY COUNT` (of a former owner), `limit SECONDS` (of former owners), `end-connections`,
 `endpoints SERVICE [GATEWAY[:starting|:terminating] ...]` (of a Local Service), `mixed` (other Services too), `manual`.
 """
 
@@ -16,6 +17,7 @@ from fsm.keys import CounterKey, HistoryKey, MachineKey
 from fsm.pool.desired import AgentId
 from fsm.pool.effects import Write
 from fsm.pool.events import Event, PoolEvent
+from fsm.pool.finishing import end_on_request
 from fsm.records import EdgePool, NodePool, PoolRecord
 from fsm.records.services import LocalService, PoolServices
 from tests.fsm.world import POOL, ModelWorld
@@ -81,6 +83,10 @@ class ScriptRunner:
             "move": self._move,
             "leader": self._leader,
             "status": self._status,
+            "connect": self._connect,
+            "close": self._close,
+            "limit": self._limit,
+            "end-connections": self._end_connections,
         }
 
     def execute(self, command: str) -> list[str]:
@@ -153,6 +159,20 @@ class ScriptRunner:
         self._world.change_leader(words[0])
         return []
 
+    def _connect(self, words: list[str]) -> list[str]:
+        for edge in self._world.edges.values():
+            edge.connections[POOL] = edge.connections.get(POOL, 0) + int(words[0])
+        return []
+
+    def _close(self, words: list[str]) -> list[str]:
+        for edge in self._world.edges.values():
+            edge.kept[POOL, words[0]].connections -= int(words[1])
+        return []
+
+    def _limit(self, words: list[str]) -> list[str]:
+        self._world.group = replace(self._world.group, connection_drain_s=int(words[0]))
+        return []
+
     # ---- requests --------------------------------------------------------------------------------------------------
 
     def _hold(self, words: list[str]) -> list[str]:
@@ -195,6 +215,9 @@ class ScriptRunner:
 
     def _move(self, words: list[str]) -> list[str]:
         return self._reconcile_with(Event(PoolEvent.MOVE_WANTED, "move: " + " ".join(words[1:]), target=words[0]))
+
+    def _end_connections(self, _: list[str]) -> list[str]:
+        return self._reconcile_with(end_on_request(self._world.machine.finishing, self._world.view(), "on request"))
 
     # ---- steps -----------------------------------------------------------------------------------------------------
 
@@ -280,7 +303,8 @@ def _format_command(value: EdgePool | NodePool) -> str:
         return f"remove, epoch {value.epoch}"
     planned = ", planned" if value.planned else ""
     plan = "".join(f", plan {plan.target} at epoch {plan.epoch}" for plan in value.plan)
-    return f"route to {value.owner}, epoch {value.epoch}{planned}, {' '.join(value.prefixes)}{plan}"
+    former = "".join(f", former owner {each.gateway}" for each in value.former)
+    return f"route to {value.owner}, epoch {value.epoch}{planned}, {' '.join(value.prefixes)}{plan}{former}"
 
 
 def run_script(blocks: list[Block]) -> Iterator[tuple[Block, str]]:

@@ -6,7 +6,7 @@ To reach a row, the pool must enter its state, and its event must occur during t
 from dataclasses import dataclass, replace
 
 from fsm.pool.events import PoolEvent as E
-from fsm.pool.table import POOL
+from fsm.pool.table import FORMER_OWNER_EVENTS, POOL
 from fsm.types import PoolState as S
 
 Row = tuple[str, str, str]
@@ -20,9 +20,12 @@ ROWS: frozenset[Row] = frozenset(
     (str(source), str(row.event), str(row.dest))
     for row in POOL.rows
     for source in row.sources
-    if S.IDLE not in (source, row.dest) and row.event != E.BECAME_USED
+    if S.IDLE not in (source, row.dest) and row.event not in (E.BECAME_USED, *FORMER_OWNER_EVENTS)
 ).difference(UNREACHABLE_ROWS)
-"""The (from, event, to) steps that a simulated pool's history can contain."""
+"""The (from, event, to) steps that a simulated pool's history can contain.
+
+The rows for former owners are the same in every state, and have the trials of `tests.sim.connections`.
+"""
 
 
 @dataclass(frozen=True)
