@@ -8,20 +8,20 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from fsm._problems import FaultKind
+from fsm.health.availability import blocks
 from fsm.health.gateway import UNREACHABLE, GatewayView
 from fsm.health.local_traffic import local_services
 from fsm.pool._homes import is_misplaced
 from fsm.pool.desired import routed_gateway
 from fsm.pool.events import Event, PoolEvent
 from fsm.pool.view import PoolView, awaited_edges
-from fsm.records import Condition, EdgePoolReport, PoolRecord
+from fsm.records import Condition, EdgePoolReport, PathFault, PoolRecord, PoolSpec
 from fsm.records.finishing import KEEPS_CONNECTIONS, MAX_FORMER_OWNERS, Finishing, Remaining
 from fsm.types import FINISHING, Impairment, Probe
 
 IMPAIRED_LIMIT_S = 30
 """How long connections stay on a former owner that harms them, while the owner would not. Clients then reconnect."""
 _HARMFUL = frozenset({Impairment.PACKET_LOSS, Impairment.LARGE_PACKETS, Impairment.PODS_UNREACHABLE})
-_SESSION_ADDRESS_UNUSED = (FaultKind.SESSION_ADDRESS_TAKEN, FaultKind.SESSION_ADDRESS_REFUSED)
 
 
 # ---- counts ----------------------------------------------------------------------------------------------------------
@@ -85,8 +85,15 @@ def _nothing_follows(gateway: str, target: str | None, view: PoolView) -> bool:
     if view.spec is None or view.group is None or view.spec.locator or not view.spec.session_addresses:
         return False  # tenants' traffic always follows, since the fabric does
     faults = view.gateways[gateway].faults if gateway in view.gateways else ()
-    unused = {each.subject for each in faults if each.kind in _SESSION_ADDRESS_UNUSED}
-    return target in view.group.apart_from(gateway) or not unused.isdisjoint(view.spec.session_addresses)
+    return target in view.group.apart_from(gateway) or any(bypasses_session_address(x, view.spec) for x in faults)
+
+
+def bypasses_session_address(fault: PathFault, spec: PoolSpec) -> bool:
+    """Whether a gateway's fault says that connections of this pool do not use its session address."""
+    if fault.kind == FaultKind.SESSION_ADDRESS_TAKEN:
+        return fault.subject in spec.session_addresses
+    is_bypass = fault.kind in (FaultKind.SESSION_ADDRESS_REFUSED, FaultKind.CONNECTIONS_UNPROTECTED)
+    return is_bypass and blocks(replace(fault, certain=True), spec.addresses)
 
 
 # ---- the end of a former owner ---------------------------------------------------------------------------------------

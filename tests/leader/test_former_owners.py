@@ -151,10 +151,19 @@ async def test_the_last_owner_in_a_house_keeps_the_session_address_there():
     assert (former(world, "p1"), holders()) == (["gw-a", "gw-c"], ["gw-c"])
 
 
-@pytest.mark.parametrize(("address", "keeps_all"), [(SESSION[0], True), ("192.168.1.201", False)])
-async def test_connections_stay_if_they_do_not_use_the_session_address(address, keeps_all):
+@pytest.mark.parametrize(
+    ("kind", "about", "keeps_all"),
+    [
+        (FaultKind.SESSION_ADDRESS_TAKEN, {"subject": SESSION[0]}, True),
+        (FaultKind.SESSION_ADDRESS_TAKEN, {"subject": "192.168.1.201"}, False),
+        (FaultKind.SESSION_ADDRESS_REFUSED, {"prefixes": WEB.addresses}, True),
+        (FaultKind.CONNECTIONS_UNPROTECTED, {"prefixes": ("192.0.2.10/32",)}, True),
+        (FaultKind.CONNECTIONS_UNPROTECTED, {"prefixes": ("192.0.2.70/32",)}, False),
+    ],
+)
+async def test_connections_stay_if_they_do_not_use_the_session_address(kind, about, keeps_all):
     world, leader = await settled(group(), replace(WEB, session_addresses=SESSION))
-    old, fault = world.machine().owner, PathFault(FaultKind.SESSION_ADDRESS_TAKEN, "", certain=False, subject=address)
+    old, fault = world.machine().owner, PathFault(kind, "", certain=False, **about)
     world.lan[old] = NodeReport(f"i-{old}", True, faults=(fault,))
     await move(world, leader)
     assert (command(world).former[0].keeps_all, bool(command(world).portable)) == (keeps_all, True)

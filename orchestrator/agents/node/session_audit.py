@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from itertools import islice
+from math import inf
 
 from dataplane.conntrack import query
 from dataplane.conntrack.wire import ASSURED, SEEN_REPLY, TCP, UDP, Connection
@@ -23,6 +24,7 @@ from fsm._problems import FaultKind, report_fault
 from fsm.ports import Clock
 from fsm.records import PathFault
 from orchestrator.agents.node.state import MIN_SERVICE_PREFIX_LENGTH
+from orchestrator.agents.path.layout import MAX_PREFIXES
 
 SAMPLE_SIZE = 4000
 """Conntrack entries read per pass, so that a large table or a SYN flood costs bounded time."""
@@ -36,6 +38,8 @@ NEIGHBOUR_TIMEOUT_S = 3.5
 """The kernel gives up on ARP after three seconds."""
 ACTIVE_S = 180.0
 """Longer-idle connections are not reported: the entry of a vanished client stays for days."""
+FIRST_USE_S = 10.0
+"""An address that is held so soon after a pool got it is new, and no takeover."""
 
 _Path = tuple[str, str]
 """(session address, backend address)"""
@@ -55,17 +59,19 @@ class SessionAudit:
         self.direct: tuple[str, ...] = ()
         """Pool addresses that are meant to get no source NAT."""
         self._tested_s: dict[_Path, float] = {}
-        self._addresses: set[str] = set()
+        self._added_s: dict[str, float] = {}
+        """The session addresses, each with the time at which its pool got it."""
+        self._pools: Collection[SessionNat] = ()
         self._surveyed: Mapping[str, float] = {}
         self._unprotected: set[str] = set()
         self._unreachable: set[str] = set()
 
     async def set_addresses(self, addresses: set[str]) -> None:
         """Record the session addresses. Connections that use a removed one would get no reply, and are deleted."""
-        if removed := self._addresses - addresses:
+        if removed := self._added_s.keys() - addresses:
             self.exempt = {path: port for path, port in self.exempt.items() if path[0] in addresses}
             await self._delete(lambda flow: _text(flow.answered) in removed)
-        self._addresses = addresses
+        self._added_s = {address: self._added_s.get(address, self._clock.now()) for address in addresses}
 
     async def test_unanswered(self, held: Mapping[str, float]) -> None:
         """Probe backends that leave connections unanswered, and exempt from SNAT those that ignore the SNAT address.
@@ -103,7 +109,7 @@ class SessionAudit:
 
         Also delete the UDP entries whose backend cannot be reached after this gateway has taken over their pool.
         """
-        addresses = {each.address for each in pools}
+        self._pools, addresses = pools, {each.address for each in pools}
         flows = query.active(await self._sample(ASSURED, ASSURED), ACTIVE_S, self._namespace)
         self._unprotected = await asyncio.to_thread(self._without_snat, flows, pools, held)
         backends = {path: port for path, port in _ports(flows).items() if path[0] in addresses}
@@ -124,16 +130,19 @@ class SessionAudit:
     def faults(self, held: Collection[str]) -> Iterator[PathFault]:
         """Yield warnings about connections that work now but would break if their pool moved to another gateway."""
         if exempt := {backend for address, backend in self.exempt if address in held}:
-            yield warning(
+            refused = {address for address, _ in self.exempt if address in held}
+            yield _about_pools(
                 FaultKind.SESSION_ADDRESS_REFUSED,
-                f"connections to backend {_summarise(exempt)} will not survive a move: it does not answer the session "
-                "address, so they do not use it",
+                f"connections to backend {_summarise(exempt)} will not survive a failover: it does not answer the "
+                "session address, so they do not use it",
+                {each.prefix for each in self._pools if each.address in refused},
             )
         if held and self._unprotected:
-            yield warning(
+            yield _about_pools(
                 FaultKind.CONNECTIONS_UNPROTECTED,
-                f"some open connections to {_summarise(self._unprotected)} will not survive a move: they do not use "
-                "the session address",
+                f"some open connections to {_summarise(self._unprotected)} will not survive a failover: they do not "
+                "use the session address",
+                {str(ip_network(address)) for address in self._unprotected},
             )
         if self._unreachable:
             yield warning(
@@ -152,7 +161,8 @@ class SessionAudit:
         for pool in (pool for pool in pools if pool.address in held):
             network = ip_network(pool.prefix)
             # An entry without a packet since the takeover is left over from an earlier term as owner.
-            live = query.active(plain, self._clock.now() - held[pool.address], self._namespace)
+            is_new = held[pool.address] - self._added_s.get(pool.address, -inf) < FIRST_USE_S
+            live = plain if is_new else query.active(plain, self._clock.now() - held[pool.address], self._namespace)
             for target, backend in {(flow.target, flow.answering) for flow in live}:
                 if ip_address(target) in network and (pool.address, _text(backend)) not in self.exempt:
                     found.add(_text(target))
@@ -200,6 +210,11 @@ class SessionAudit:
 def warning(kind: str, detail: str, fix: str = "") -> PathFault:
     """Build a forwarding fault that only degrades the reported status, because clients are still served."""
     return report_fault(kind, detail, certain=False, fix=fix)
+
+
+def _about_pools(kind: FaultKind, detail: str, prefixes: Collection[str]) -> PathFault:
+    """Build a warning by which a planned move leaves these pools' connections here. Too many stand for all pools."""
+    return kind.report(detail, tuple(sorted(prefixes)) if len(prefixes) <= MAX_PREFIXES else (), certain=False)
 
 
 @lru_cache(maxsize=SAMPLE_SIZE)

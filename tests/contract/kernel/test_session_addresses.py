@@ -374,6 +374,13 @@ async def test_the_owner_reports_live_connections_that_bypass_the_session_addres
     assert "connections to 192.0.2.12 will not survive" in fault.detail
 
 
+async def test_the_owner_reports_idle_connections_from_before_the_pool_had_a_session_address(audit):
+    track(wire.TCP, "10.10.0.12", "10.10.0.11", "192.0.2.11", idle_s=100)
+    await audit.set_addresses({ADDRESSES[0]})
+    await audit.survey(POOLS, owned := {ADDRESSES[0]: BootClock().now()})
+    assert [fault.prefixes for fault in audit.faults(owned)] == [("192.0.2.11/32",)]
+
+
 async def test_standby_reports_an_unroutable_backend_and_deletes_its_udp_flows_after_takeover(audit):
     for backend in ("10.10.0.12", "172.17.0.2"):
         track(wire.UDP, backend, ADDRESSES[0])
