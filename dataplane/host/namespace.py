@@ -78,16 +78,22 @@ def process_namespace(name: str) -> Iterator[None]:
 
     Unlike `ip netns add` this needs no mount, which a container's AppArmor profile forbids. Raises KernelRefused.
     """
+    with anonymous_namespace() as descriptor, named_namespace(name, descriptor):
+        yield
+
+
+@contextmanager
+def named_namespace(name: str, descriptor: int) -> Iterator[None]:
+    """Like `process_namespace`, for the existing namespace that `descriptor` refers to."""
     path = NETNS_DIR / name
     NETNS_DIR.mkdir(exist_ok=True)
     path.unlink(missing_ok=True)  # left by a process that was killed
-    with anonymous_namespace() as descriptor:
-        os.set_inheritable(descriptor, True)
-        path.symlink_to(f"/proc/self/fd/{descriptor}")
-        try:
-            yield
-        finally:
-            path.unlink()
+    os.set_inheritable(descriptor, True)
+    path.symlink_to(f"/proc/self/fd/{descriptor}")
+    try:
+        yield
+    finally:
+        path.unlink()
 
 
 def _setns(descriptor: int, what: str) -> None:

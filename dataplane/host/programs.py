@@ -174,19 +174,28 @@ async def start_as(user: str, program: Program, environment: Mapping[str, str]) 
     )
 
 
-async def start_detached(program: Program, *arguments: str, namespace: str | None = None, deadline_s: float) -> None:
+async def start_detached(
+    program: Program,
+    *arguments: str,
+    namespace: str | None = None,
+    deadline_s: float,
+    descriptors: Mapping[str, int] | None = None,
+) -> None:
     """Start a program that daemonises and outlives this process. Returns when its foreground process exits.
 
-    It inherits no descriptors: a daemon that kept our pipes open would hang their reader.
+    It inherits only `descriptors`, each named by an environment variable: a daemon that kept our pipes open would hang
+    their reader.
     """
     what = " ".join([program, *arguments])
-    await in_side_thread(_start_detached(_command(program, arguments, namespace), what, deadline_s))
+    await in_side_thread(_start_detached(_command(program, arguments, namespace), what, deadline_s, descriptors or {}))
 
 
 async def start_module_detached(module: str, *arguments: str, deadline_s: float) -> None:
     """Like `start_detached`, for one of our Python modules. The module signals readiness by closing stderr."""
     command = [sys.executable, "-I", "-m", module, *arguments]
-    await in_side_thread(_start_detached(command, " ".join([module, *arguments]), deadline_s, asyncio.subprocess.PIPE))
+    await in_side_thread(
+        _start_detached(command, " ".join([module, *arguments]), deadline_s, {}, asyncio.subprocess.PIPE)
+    )
 
 
 async def start_module(module: str, environment: Mapping[str, str]) -> asyncio.subprocess.Process:
@@ -218,7 +227,11 @@ def daemonise() -> None:
 
 
 async def _start_detached(
-    command: list[str], what: str, deadline_s: float, stderr: int = asyncio.subprocess.DEVNULL
+    command: list[str],
+    what: str,
+    deadline_s: float,
+    descriptors: Mapping[str, int],
+    stderr: int = asyncio.subprocess.DEVNULL,
 ) -> None:
     process = await asyncio.create_subprocess_exec(
         *command,
@@ -227,8 +240,9 @@ async def _start_detached(
         stderr=stderr,
         start_new_session=True,
         close_fds=True,
+        pass_fds=tuple(descriptors.values()),
         cwd="/",
-        env=_ENVIRONMENT,
+        env=_ENVIRONMENT | {name: str(descriptor) for name, descriptor in descriptors.items()},
         umask=_UMASK,
     )
     await _finish(process, what, deadline_s)

@@ -1,12 +1,15 @@
 """The wireguard-go backend, configured through its control socket.
 
 The agent starts wireguard-go as a daemon that outlives it, so an agent restart loses no packet. The interface exists
-for as long as that process runs.
+for as long as that process runs, or until one in another container has taken its place.
 """
 
 import asyncio
 import errno
+import socket
+import struct
 from collections.abc import Sequence
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from dataplane.diff import SetLink
@@ -18,6 +21,7 @@ from dataplane.wireguard import uapi_text
 from dataplane.wireguard.keys import PrivateKey, read_private_key
 from dataplane.wireguard.port import DeviceState, PeerUpdate, port_taken, refuse_foreign
 from dataplane.wireguard.resolver import resolved
+from dataplane.wireguard.tun import tun_queue
 
 SOCKET_DIR = Path("/var/run/wireguard")
 """Shared by all network namespaces in a mount namespace, so interface names must be unique across them."""
@@ -81,6 +85,23 @@ class _Control:
             self.close()  # also on cancellation: a late reply must not be matched to the next request
             raise
 
+    def is_in_other_container(self) -> bool:
+        """Return whether the process that answered the last request is outside this PID namespace."""
+        if self._streams is None:
+            return False
+        credentials = self._streams[1].get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+        return not struct.unpack("=iII", credentials)[0]
+
+    async def end_process(self) -> None:
+        """Have the process that answered the last request exit, as it does when its socket is removed."""
+        async with self._lock:
+            (SOCKET_DIR / f"{self._name}.sock").unlink(missing_ok=True)
+            # It removes that path again as it exits, so a successor must not listen there before.
+            with suppress(OSError, TimeoutError):
+                if self._streams is not None:
+                    await asyncio.wait_for(self._streams[0].read(), self._deadline_s)
+            self.close()
+
     def close(self) -> None:
         if self._streams is not None:
             self._streams[1].close()
@@ -90,8 +111,14 @@ class _Control:
 class UserspaceWireGuard:
     """Implements :class:`~dataplane.wireguard.port.WireGuard` with wireguard-go."""
 
-    def __init__(self, netlink: Netlink, namespace: str | None, deadline_s: float = _DEADLINE_S) -> None:
-        """Set up the wireguard-go backend for `namespace`, which `netlink` must use too."""
+    def __init__(
+        self, netlink: Netlink, namespace: str | None, deadline_s: float = _DEADLINE_S, *, in_pod: bool = False
+    ) -> None:
+        """Set up the wireguard-go backend for `namespace`, which `netlink` must use too.
+
+        With `in_pod`, it replaces the processes of the previous pod, which will end with that.
+        """
+        self._in_pod = in_pod
         self._netlink = netlink
         self._namespace = namespace
         self._deadline_s = deadline_s
@@ -108,18 +135,45 @@ class UserspaceWireGuard:
         link = await self._netlink.link(name)
         if link is None:
             self._forget(name)
-            await start_detached("wireguard-go", name, namespace=self._namespace, deadline_s=_START_DEADLINE_S)
-            # Wait for a reply: wireguard-go serves its socket only after it has set its own MTU.
-            await self.read(name)
+            with tun_queue(name, self._namespace) if self._in_pod else nullcontext() as queue:
+                await self._start(name, queue)
             link = await self._netlink.link(name)
             if link is None:
                 raise KernelError(f"wireguard-go started but there is no interface {name}: see its log")
         else:
             await refuse_foreign(self, link)
+            if self._in_pod and await self._take_over(name, key):
+                link = await self._netlink.link(name) or link
         desired = Link(name, link.kind, mtu, alias, up=True)
         if link != desired:
             await self._netlink.apply([SetLink(desired)])
         await self._set_key_and_port(name, key, listen_port)
+
+    async def _start(self, name: str, queue: int | None) -> None:
+        descriptors = {} if queue is None else {"WG_TUN_FD": queue}
+        await start_detached(
+            "wireguard-go", name, namespace=self._namespace, deadline_s=_START_DEADLINE_S, descriptors=descriptors
+        )
+        await self.read(name)  # it serves its socket only after it has set its own MTU
+
+    async def _take_over(self, name: str, key: PrivateKey) -> bool:
+        """Replace a process of another container, and return whether there was one.
+
+        The interface, the port and the peers stay. The sessions cannot, so packets are lost until a new handshake.
+        """
+        before = await self.read(name)
+        if not self._control(name).is_in_other_container():
+            return False
+        with tun_queue(name, self._namespace) as queue:
+            await self._control(name).end_process()
+            await self._start(name, queue)
+        await self._set_key_and_port(name, key, before.listen_port)
+        peers = [
+            PeerUpdate(public_key, peer.allowed_ips, endpoint=peer.endpoint, keepalive_s=peer.keepalive_s)
+            for public_key, peer in before.peers.items()
+        ]
+        await self.update(name, peers)
+        return True
 
     async def read(self, name: str) -> DeviceState:
         reply = await self._control(name).exchange(uapi_text.GET, "get")

@@ -55,6 +55,11 @@ class NodeFiles:
         return self.root / "run/bgplb-network.lock"
 
     @property
+    def pod_run(self) -> Path:
+        """The folder that the chart mounts as /run of the gateway pods, which share it during an update."""
+        return self.root / "run/bgplb-gateway"
+
+    @property
     def net_sysctls(self) -> Path:
         """A writable /proc/sys/net."""
         return self.root / "proc/sys/net"

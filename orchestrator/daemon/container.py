@@ -4,6 +4,7 @@ A container shares the host's network but not its /run, so lock files do not rea
 sockets of a whole network namespace, whichever file system they are in.
 """
 
+import os
 from pathlib import Path
 
 from dataplane.host.sockets import unix_listeners
@@ -12,6 +13,12 @@ MARKER = Path("/run/bgplb-container.sock")
 """The container's first process listens here while it lives."""
 GUIDE = "docs/container.md"
 RESET = "remove the container and its volume"
+POD_VARIABLE = "BGPLB_POD"
+
+
+def gateway_pod() -> str:
+    """Return what tells this gateway pod's container from its predecessors, or "" outside one."""
+    return os.environ.get(POD_VARIABLE, "")
 
 
 def in_container() -> bool:

@@ -30,6 +30,7 @@ from dataplane.host.capabilities import Capability
 from dataplane.host.programs import daemonise, start_module_detached
 from fsm.ports import Clock
 from orchestrator.daemon.clock import BootClock, wall_ms
+from orchestrator.daemon.container import gateway_pod
 from orchestrator.daemon.hardening import Privileges, harden
 
 LOCK = "lock"
@@ -39,13 +40,14 @@ _START_DEADLINE_S, _STOP_DEADLINE_S, _POLL_S = 10.0, 5.0, 0.05
 class SyncSupervisor:
     """Starts, reconfigures and stops the conntrack sync process, whose control files are in `folder`.
 
-    A process of another bgplb `version` is replaced. `key_file` is the WireGuard key from which its TLS key is derived,
-    and `certificate` is the TLS certificate that the agent has published.
+    A process of another bgplb `version` is replaced, and so is one of the previous pod, with which it would end.
+    `key_file` is the WireGuard key from which its TLS key is derived, and `certificate` is the TLS certificate that the
+    agent has published.
     """
 
     def __init__(self, folder: Path, clock: Clock, version: str, key_file: str = "", certificate: str = "") -> None:
         self._folder, self._clock, self._lock = folder, clock, asyncio.Lock()
-        self._version, self._key_file, self._certificate = version, key_file, certificate
+        self._version, self._key_file, self._certificate = f"{version} {gateway_pod()}".strip(), key_file, certificate
 
     async def ensure(self, config: SyncConfig | None) -> bool:
         """Run the conntrack sync process with the configuration `config`, or stop it if that is None.

@@ -21,7 +21,7 @@ from orchestrator.config.problems import ConfigError
 from orchestrator.daemon.hardening import NODE, harden
 from orchestrator.wiring import pod_isolation
 from orchestrator.wiring.pod import supervise_agent
-from orchestrator.wiring.supervisor import STOP
+from orchestrator.wiring.supervisor import SIGNALS
 
 POLL_S = 1.0
 
@@ -29,7 +29,7 @@ POLL_S = 1.0
 def prepare() -> None:
     """Set the privileges that the agent inherits. Call it before any thread starts."""
     harden(NODE)
-    signal.pthread_sigmask(signal.SIG_BLOCK, {*STOP, signal.SIGCHLD})
+    signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
 
 
 def run(text: bytes, config_file: Path, node: NodeFiles, per_node: Path, own: dict[str, Any]) -> int:
@@ -39,7 +39,7 @@ def run(text: bytes, config_file: Path, node: NodeFiles, per_node: Path, own: di
     """
     arguments = json.loads(text), config_file, node, per_node, own
     follower = threading.Thread(target=_follow, args=arguments, name="per-node values", daemon=True)
-    return supervise_agent(text, config_file, node, follower.start)[0]
+    return supervise_agent(text, config_file, node, follower.start)
 
 
 def _follow(settings: dict[str, Any], config_file: Path, node: NodeFiles, per_node: Path, own: dict[str, Any]) -> None:

@@ -38,6 +38,7 @@ from orchestrator.config.sections import AgentConfig
 from orchestrator.daemon import routing_state
 from orchestrator.daemon.admin_client import AdminError
 from orchestrator.daemon.clock import BootClock
+from orchestrator.daemon.container import gateway_pod
 from orchestrator.daemon.hardening import make_folder
 from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.daemon.http import HttpServer, RouteHandler
@@ -102,7 +103,7 @@ async def wireguard_for(config: AgentConfig, netlink: Netlink, namespace: str | 
     """
     backend, prefix = config.wireguard.backend, config.wireguard.interface_prefix
     if backend == "userspace":
-        return UserspaceWireGuard(netlink, namespace)
+        return UserspaceWireGuard(netlink, namespace, in_pod=bool(gateway_pod()))
     if await kernel_has_wireguard(netlink, f"{prefix}test"):
         kernel = KernelWireGuard(netlink, namespace)
         if backend == "kernel" or not await has_userspace_tunnels(netlink, kernel, prefix):
@@ -110,7 +111,7 @@ async def wireguard_for(config: AgentConfig, netlink: Netlink, namespace: str | 
         await kernel.close()
     if backend == "kernel":
         raise FeatureMissing("this kernel has no WireGuard: load the module, or set wireguard.backend to userspace")
-    return UserspaceWireGuard(netlink, namespace)
+    return UserspaceWireGuard(netlink, namespace, in_pod=bool(gateway_pod()))
 
 
 async def acquire_host(config: AgentConfig, clock: BootClock) -> HostResources:

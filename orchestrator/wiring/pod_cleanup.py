@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
 
@@ -29,6 +30,7 @@ def purge(node: NodeFiles) -> int:
         with suppress(OSError):  # only here: an ending gateway pod's successor may have mounted it already
             node.pod_certificates.rmdir()
         code = remove_all(node)
+        shutil.rmtree(node.pod_run, ignore_errors=True)
         node.network_lock.unlink()
     finally:
         os.close(lock)

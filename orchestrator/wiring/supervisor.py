@@ -1,10 +1,10 @@
-"""Runs the children of a container's first process. SIGCHLD and the stop signals must be blocked in all threads."""
+"""Runs the children of a container's first process. `SIGNALS` must be blocked in all threads."""
 
 import os
 import signal
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -19,6 +19,7 @@ STABLE_S = 10.0
 RESTART_INTERVAL_S = 1.0
 SIDECAR_STOP_S = 2.0
 STOP = {signal.SIGTERM, signal.SIGINT}
+SIGNALS = {*STOP, signal.SIGHUP, signal.SIGIO, signal.SIGCHLD}
 BGPLB = (sys.executable, "-I", "-c", "from orchestrator.cli.main import main; main()")
 
 
@@ -43,24 +44,35 @@ class Child:
         self.pid, self.due_s = 0, self.started_s + (self.retry_s if code else self.repeat_s)
 
 
-def supervise(command: Sequence[str], sidecars: Sequence[Child] = ()) -> tuple[int, float | None]:
+def supervise(
+    command: Sequence[str],
+    sidecars: Sequence[Child] = (),
+    has_successor: Callable[[bool], bool] = lambda is_ending: False,
+) -> tuple[int, float | None]:
     """Keep the agent's `command` running, and the `sidecars` until it has ended. Whatever hangs is killed.
+
+    SIGHUP restarts the agent. After any signal, `has_successor` is asked whether another container takes over, in which
+    case the agent ends as for a restart. Its argument says whether this one is being stopped.
 
     Returns its last exit code, and the Unix time of the stop signal if one arrived.
     """
-    agent, stopped_at = Child(command), None
+    agent, stopped_at, is_ending = Child(command), None, False
     children, watchdog = (agent, *sidecars), watch_descendants()
     try:
         while True:
             watchdog.check_if_due()
             if signum := _next_signal(children, watchdog.due_s):
-                stopped_at = stopped_at or time.time()
-                if not agent.pid:
+                if signum in STOP:
+                    stopped_at = stopped_at or time.time()
+                is_relieved = has_successor(stopped_at is not None)
+                is_ending = is_relieved or stopped_at is not None
+                if is_ending and not agent.pid:
                     return DONE, stopped_at
-                os.kill(agent.pid, signum)
+                if agent.pid and (is_relieved or signum != signal.SIGIO):
+                    os.kill(agent.pid, signal.SIGHUP if is_relieved else signum)
             for child, code in _reap(children):
                 if child is agent:
-                    if stopped_at is not None or (code > 0 and time.monotonic() - agent.started_s < STABLE_S):
+                    if is_ending or (code > 0 and time.monotonic() - agent.started_s < STABLE_S):
                         return max(code, DONE), stopped_at
                     structlog.get_logger().warning("the agent ended; restarting it", code=code)
             for child in children:
@@ -70,10 +82,10 @@ def supervise(command: Sequence[str], sidecars: Sequence[Child] = ()) -> tuple[i
 
 
 def _next_signal(children: Sequence[Child], until_s: float) -> int | None:
-    """Wait until `until_s`, until a child ends or is due, or for a stop signal, which is returned."""
+    """Wait until `until_s`, until a child ends or is due, or for another signal, which is returned."""
     due_s = min([until_s, *(child.due_s for child in children if not child.pid)])
-    signum = wait_for_signal({*STOP, signal.SIGCHLD}, due_s - time.monotonic())
-    return signum if signum in STOP else None
+    signum = wait_for_signal(SIGNALS, due_s - time.monotonic())
+    return None if signum == signal.SIGCHLD else signum
 
 
 def _reap(children: Sequence[Child]) -> Iterator[tuple[Child, int]]:

@@ -20,6 +20,7 @@ from orchestrator.agents.node import announcer
 from orchestrator.agents.node import controller as node_module
 from orchestrator.agents.node import state as node_state
 from orchestrator.agents.node.state import NodeState
+from orchestrator.daemon.container import POD_VARIABLE
 from orchestrator.daemon.state_file import StateFileError
 from tests.agents.fakes import change, key_of, make_tunnel_config
 from tests.agents.node_world import TUNNEL_CONFIG_KEY, NodeWorld, gateway, node_pool
@@ -472,6 +473,35 @@ async def test_only_gateway_shuts_down_without_waiting_for_a_handover_or_a_leade
         agent.runtime.on_desired((change(TUNNEL_CONFIG_KEY, replace(agent.state.base, lan_peers=()), 300),))
         await asyncio.wait_for(agent.drain(), 20)
         assert world.announced() == {"web"}
+
+
+@pytest.mark.parametrize(
+    ("pod", "userspace", "interval_ms", "serves", "stay"),
+    [
+        ("", True, 50, 1, True),
+        ("a", True, 300, 0, True),
+        ("a", False, 50, 0, True),
+        ("a", True, 50, 0, False),
+        ("a", False, 300, 1, False),
+    ],
+    ids=["host", "pod", "pod with kernel WireGuard", "pod with fast timers", "pod with egress"],
+)
+async def test_pools_stay_in_a_restart_unless_that_would_interrupt_them(
+    world: NodeWorld,
+    monkeypatch: pytest.MonkeyPatch,
+    pod: str,
+    userspace: bool,
+    interval_ms: int,
+    serves: int,
+    stay: bool,
+) -> None:
+    monkeypatch.setenv(POD_VARIABLE, pod)
+    async with gateway(world) as agent:
+        agent._is_userspace = userspace
+        base = replace(agent.state.base, probe_interval_ms=interval_ms)
+        agent.runtime.on_desired((change(TUNNEL_CONFIG_KEY, base, 300),))
+        world.deliver(("web", replace(node_pool(True, 2), serves=serves)))
+        assert agent.forwards_without_agent() == stay
 
 
 async def test_standby_shuts_down_immediately(world: NodeWorld, monkeypatch: pytest.MonkeyPatch) -> None:

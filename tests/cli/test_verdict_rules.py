@@ -212,7 +212,13 @@ DRAINED_B = gateway("gw-b", ready=False, drained=True)
         ),
         (site(pool("NoStandby")), "NoStandby", "web: NoStandby: why", "there is no standby for web", ""),
         (site(pool("NoStandby"), b=DRAINED_B), "NoStandby", "web: NoStandby: why", "gateway gw-b is drained", ""),
-        (site(pool("FlowsUnprotected")), "FlowsUnprotected", "web: ", "a failover of web would break its connections", ""),
+        (
+            site(pool("FlowsUnprotected")),
+            "FlowsUnprotected",
+            "web: ",
+            "a failover of web would break its connections",
+            "",
+        ),
         (
             site(pool("ServiceDegraded")),
             "ServiceDegraded",

@@ -17,7 +17,7 @@ from orchestrator.client.errors import ExitCode
 from orchestrator.config.pod import CERTIFICATES, NodeFiles
 from orchestrator.daemon import state_file
 from orchestrator.daemon.instance import Instance, InstanceError
-from orchestrator.wiring import container, pod, pod_cleanup, pod_prepare
+from orchestrator.wiring import container, pod, pod_cleanup, pod_prepare, succession
 from tests.destructive.host import refused, write
 
 
@@ -73,23 +73,29 @@ def test_only_a_gateways_login_is_copied(host, node, login):
 
 
 @pytest.fixture
-def run(host, node):
+def run(host, node, monkeypatch):
     """Runs the agent's container. `host.stopped_at` is when it gets SIGTERM."""
 
     @contextmanager
-    def namespace(name):
+    def namespace(name, descriptor):
         host.record(f"enter {name}")
         yield
 
-    def supervise(command):
+    def supervise(command, has_successor):
         assert command == [*pod.BGPLB, "node-agent", "--config", str(file)]
         assert file.read_text() == node.saved_config.read_text() == "settings"
         host.record("supervise")
         return 3, host.stopped_at
 
     file, host.stopped_at = host.root / "agent.json", None
-    host.patch(pod, "lock_network", host.step("lock", node.network_lock))
-    host.patch(pod, "process_namespace", namespace)
+    monkeypatch.setenv(pod.POD_VARIABLE, "")
+    monkeypatch.chdir(host.root)
+    for name in ("SOCKET", "ENDING", "ARRIVING"):
+        host.patch(succession, name, Path(name))
+    host.patch(succession, "lock_network", host.step("lock", node.network_lock))
+    host.patch(succession, "anonymous_namespace", lambda: nullcontext(0))
+    host.patch(succession, "named_namespace", namespace)
+    host.patch(pod, "Bird", lambda: SimpleNamespace(socket=host.root / "run/bgplb/bird.ctl"))
     host.patch(pod, "supervise", supervise)
     host.patch(pod_cleanup, "remove_all", host.step("clean", node, result=0))
     return lambda: pod.run_agent(SimpleNamespace(state_dir=node.state), b"settings", file, node)
@@ -101,7 +107,7 @@ def test_a_pod_locks_the_node_and_hides_its_files_before_it_writes_any(host, nod
         host.before(step, lambda: modes.append((mode(node.network_lock), mode(node.state))))
     assert run() == 3 and modes == [(0o644, 0o755), (0o600, 0o700)]
     entered = (f"enter {each.name}" for each in (pod.ProbeNamespace(), pod._tenant.NAMESPACE))
-    assert host.events == ["lock", "write pod.json", "write agent.json", *entered, "supervise"]
+    assert host.events == ["lock", "write pod.json", "write agent.json", *entered, "supervise", "delete SOCKET"]
 
 
 @pytest.mark.parametrize("is_installed", [False, True])
@@ -134,7 +140,9 @@ def test_a_pod_cleans_its_node_only_if_it_is_stopped_just_after_leaving_its_grou
         state_file.save(file := node.state / NODE_STATE, NodeState(base=base))
         os.utime(write(file, "{") if state == "damaged" else file, (100, 100))
     host.stopped_at = None if age_s is None else 100 + age_s
+    announced = write(host.root / "run/bgplb/bird.conf")
     assert (run(), "clean" in host.events) == (0 if cleans else 3, cleans)
+    assert announced.exists() == (age_s is None), "the pod's own BIRD outlives a crash of its other container"
 
 
 @pytest.mark.parametrize("case", ["new", "killed", "option", "container", "agent"])

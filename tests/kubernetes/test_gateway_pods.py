@@ -18,6 +18,7 @@ from orchestrator.kube.api.client import Api
 from orchestrator.kube.uninstall import Uninstall
 from orchestrator.site.server import HELM_UPGRADE
 from orchestrator.site.servers.edges import cluster_commands
+from orchestrator.wiring import succession
 from tests.kubernetes.chart import CHART, helm, objects
 from tests.kubernetes.cluster import ControlPlane
 
@@ -63,6 +64,7 @@ def test_gateway_pod_has_minimal_privileges() -> None:
     mounted = {each["mountPath"]: on_host[each["name"]] for each in agent["volumeMounts"] if each["name"] in on_host}
     needed = map(str, (HOST.state, HOST.network_lock, HOST.net_sysctls, "/dev/net/tun"))
     assert f"/host{mounted.pop(str(HOST.certificates))}" == str(HOST.pod_certificates)
+    assert f"/host{mounted.pop('/run')}" == str(HOST.pod_run)
     assert mounted == {path: path.removeprefix("/host") for path in needed}
 
 
@@ -125,11 +127,24 @@ def test_gateway_pods_readiness_probe_targets_the_metrics_listen_address() -> No
     for options, host in (((), "127.0.0.1"), ((monitored,), None)):
         (agent,) = chart_object("DaemonSet", "gateway", *options)["spec"]["template"]["spec"]["containers"]
         probe = agent["readinessProbe"]["httpGet"]
-        assert (probe["path"], probe.get("host"), agent["ports"][0]["containerPort"]) == ("/standbyz", host, PORT)
+        assert (probe["path"], probe.get("host"), probe["port"]) == ("/standbyz", host, PORT)
         assert ("--public-metrics" in agent["command"]) == (host is None)
     assert chart_object("PodMonitor", "gateway", monitored)["spec"]["namespaceSelector"] == {
         "matchNames": ["bgplb-nodes"]
     }
+
+
+def test_a_new_gateway_pod_starts_beside_the_old_one_and_announces_itself() -> None:
+    spec = chart_object("DaemonSet", "gateway")["spec"]
+    pod = spec["template"]["spec"]
+    assert spec["updateStrategy"]["rollingUpdate"] == {"maxUnavailable": 0, "maxSurge": 1}
+    assert not any("ports" in each for each in (*pod["initContainers"], *pod["containers"])), (
+        "it would not be scheduled"
+    )
+    (sign,) = (each for each in pod["volumes"] if each["name"] == "arriving")
+    assert f"/host{sign['hostPath']['path']}" == str(HOST.pod_run / succession.ARRIVING.name)
+    assert "arriving" in (each["name"] for each in pod["initContainers"][0]["volumeMounts"])
+    assert pod["terminationGracePeriodSeconds"] > succession.START_S + succession.DAEMONS_S
 
 
 def test_chart_renders_no_gateway_or_cleanup_workloads_when_agents_run_on_the_hosts() -> None:

@@ -123,7 +123,7 @@ def test_session_addresses_are_reported_as_ineffective(lab: Lab) -> None:
 def test_a_rolling_update_waits_for_the_plugin_to_attach(lab: Lab) -> None:
     wait_ok(lab)
     print(cost := events.restart_gateways(lab))
-    assert cost.lost == 0
+    assert cost.outage_ms < events.MAX_UPDATE_OUTAGE_MS
 
 
 def test_a_local_service_sees_its_clients_or_says_that_it_does_not(lab: Lab) -> None:

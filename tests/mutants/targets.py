@@ -442,7 +442,7 @@ GROUPS = {
         {
             "orchestrator/wiring/pod_prepare.py": (),
             "orchestrator/migrations/pod_keys.py": (),
-            "orchestrator/wiring/pod.py": ("run_agent", "supervise_agent", "_was_removed"),
+            "orchestrator/wiring/pod.py": ("_refuse_host_agent", "_write_config", "_was_removed"),
             "orchestrator/wiring/container.py": ("own_host",),
         },
         ("tests/destructive/test_pod_files.py",),

@@ -9,8 +9,8 @@ from tests.wiring.box import BGPLB, PYTHON, Box
 
 SUPERVISOR = """
 import signal, sys
-from orchestrator.wiring.supervisor import STOP, Child, supervise
-signal.pthread_sigmask(signal.SIG_BLOCK, {*STOP, signal.SIGCHLD})
+from orchestrator.wiring.supervisor import SIGNALS, Child, supervise
+signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
 agent, *sidecars = (("/bin/sh", "-c", script) for script in sys.argv[1:])
 sys.exit(supervise(agent, [Child(each, repeat_s=600, retry_s=0.01) for each in sidecars])[0])
 """
@@ -34,6 +34,15 @@ def test_sidecars_are_retried_until_they_succeed_and_outlive_the_handover(tmp_pa
     command = [PYTHON, "-c", SUPERVISOR, *(f"cd {tmp_path}; {script}" for script in (agent, bird, renew))]
     lines = subprocess.check_output(command, text=True, timeout=60).splitlines()
     assert lines == ["renewing", "renewing", "handed over", "bird ends"]
+
+
+def test_sighup_restarts_only_the_agent(tmp_path):
+    again = "if test -e started; then echo again; kill $PPID; else touch started; kill -HUP $PPID; fi"
+    agent = f"trap 'echo restarts; exit' HUP; trap exit TERM; until test -e bird; do sleep 0.01; done; {again}; {IDLE}"
+    bird = f"trap 'echo bird ends; exit' TERM; touch bird; {IDLE}"
+    command = [PYTHON, "-c", SUPERVISOR, *(f"cd {tmp_path}; {script}" for script in (agent, bird))]
+    first, _logged, *rest = subprocess.check_output(command, text=True, timeout=60).splitlines()
+    assert [first, *rest] == ["restarts", "again", "bird ends"]
 
 
 @pytest.mark.root

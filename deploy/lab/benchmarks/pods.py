@@ -33,9 +33,11 @@ def bench(lab: Lab, runs: int, keep: bool = False) -> dict[str, Any]:
         found = repeat("overlay cut", events.cut_overlay)
         checks = [Check("overlay cut", all(cost.outage_ms <= MAX_OVERLAY_OUTAGE_MS for cost in found), _summary(found))]
         events.enable_session_addresses(lab)
-        for name, event in (("drain", events.drain_owner), ("rolling update", events.restart_gateways)):
-            found = repeat(name, event, runs)
-            checks.append(Check(name, not any(cost.lost or cost.broken for cost in found), _summary(found)))
+        found = repeat("drain", events.drain_owner, runs)
+        checks.append(Check("drain", not any(cost.lost or cost.broken for cost in found), _summary(found)))
+        found = repeat("rolling update", events.restart_gateways, runs)
+        good = all(not cost.broken and cost.outage_ms < events.MAX_UPDATE_OUTAGE_MS for cost in found)
+        checks.append(Check("rolling update", good, _summary(found)))
         events.use_local_policy(lab)
         found = repeat("Local pod replaced", events.replace_local_pod)
         source = events.sources(lab)[0]

@@ -21,6 +21,9 @@ CONNECTIONS, REQUEST_INTERVAL_MS = 20, 200
 """Open TCP connections per IP version, and the interval between the requests on each."""
 PROBE_INTERVAL_US = 10_000
 SETTLE_TIMEOUT_S = 90.0
+MAX_UPDATE_OUTAGE_MS = 600
+"""A new pod's wireguard-go has to start and make a handshake."""
+_GATEWAY_PODS = f"--namespace={chart.NODE_NAMESPACE}", "--selector=app.kubernetes.io/name=bgplb-gateway"
 SOURCE_QUERY_SCRIPT = """\
 import socket, sys
 link = socket.socket(socket.AF_INET6 if ":" in sys.argv[1] else socket.AF_INET, socket.SOCK_DGRAM)
@@ -141,9 +144,42 @@ def restart_gateways(lab: Lab, cordoned: bool = False) -> Disruption:
         chart.wait_for_rollout(lab, chart.NODE_NAMESPACE, chart.GATEWAYS)
         if cordoned:
             kubectl.kubectl(lab, "uncordon", standby)
-        wait_settled(lab)
+        _wait_for_one_pod_each(lab)
 
     return measure(lab, event)
+
+
+def upgrade_gateways(lab: Lab) -> Disruption:
+    """Upgrade the chart with a value that replaces all gateway pods."""
+
+    def event() -> None:
+        value = f"--set=gateways.config.linger_ms={3001 + int(time.monotonic()) % 999}"
+        chart.helm(lab, "upgrade", "bgplb", str(chart.CHART), "--reuse-values", value)
+        _wait_for_one_pod_each(lab)
+
+    return measure(lab, event)
+
+
+def delete_owners_pod(lab: Lab) -> Disruption:
+    """Delete the gateway pod of the pool's owner, which the DaemonSet replaces."""
+    pod = f"--field-selector=spec.nodeName={wait_settled(lab)[0]}"
+
+    def event() -> None:
+        kubectl.kubectl(lab, "delete", "pod", *_GATEWAY_PODS, pod, timeout_s=chart.TIMEOUT_S)
+        _wait_for_one_pod_each(lab)
+
+    return measure(lab, event)
+
+
+def _wait_for_one_pod_each(lab: Lab) -> None:
+    """Wait until the old pods are gone, and the new pods' BIRDs have their sessions."""
+
+    def is_replaced() -> bool | None:
+        return len(kubectl.get(lab, "pods", *_GATEWAY_PODS)["items"]) == len(lab.topology.gateways) or None
+
+    chart.wait_for_rollout(lab, chart.NODE_NAMESPACE, chart.GATEWAYS)
+    control.wait_for("the end of the old pods", is_replaced, SETTLE_TIMEOUT_S, 0.5)
+    wait_settled(lab)
 
 
 def cut_overlay(lab: Lab) -> Disruption:

@@ -18,6 +18,7 @@ from dataplane.probe.lan import LanProbe
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.probe.service import by_node_port
 from dataplane.wireguard.port import WireGuard
+from dataplane.wireguard.userspace import UserspaceWireGuard
 from fsm.keys import DesiredKey
 from fsm.records import NodePool, PathFault, Precondition, StandbyAnswer, TunnelConfig
 from fsm.records.desired import HANDOVER
@@ -45,6 +46,7 @@ from orchestrator.agents.readings import NodeReadings
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.validation import check_pool, validate_pools
 from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.daemon.container import gateway_pod
 from orchestrator.store.port import Change
 from orchestrator.store.schema.records import decode
 
@@ -53,6 +55,8 @@ NODE_ADDRESS = "node address"
 DRAIN_TIMEOUT_S = 10.0
 ACKNOWLEDGE_TIMEOUT_S = 1.0
 """How long a gateway with nothing to hand over waits for the leader to learn that this is a clean shutdown."""
+PATIENT_PROBES_MS = 300
+"""From this probe interval on, as in the profile `wan`, the edges sit out the handshake of a new wireguard-go."""
 
 
 class GatewayPoolController(Controller):
@@ -77,6 +81,7 @@ class GatewayPoolController(Controller):
     ) -> None:
         self.runtime = runtime
         self._lan_probe, self._responder = lan_probe, responder
+        self._is_userspace = isinstance(wireguard, UserspaceWireGuard)
         state = replace(state, mask=marks.CNI_SAFE_MARKS.mask if state.mask and marks.is_automatic(config) else 0)
         self._config = marks.with_mask(config, state.mask)
         self._cni_faults: tuple[PathFault, ...] = ()
@@ -227,8 +232,14 @@ class GatewayPoolController(Controller):
         await self.persisted.flush()
 
     def forwards_without_agent(self) -> bool:
-        """Whether the tunnels outlast a restart. With `onStoreLoss: withdraw`, their addresses expire in seconds."""
-        return not self._expiring_addresses()
+        """Whether the pools can stay here during a restart, which in a pod also replaces BIRD and wireguard-go."""
+        if self._expiring_addresses():  # with `onStoreLoss: withdraw`, the tunnels' addresses last only seconds
+            return False
+        if not gateway_pod():
+            return True
+        needs_fabric_session = any(pool.serves for pool in self._pools.values())
+        pause_looks_dead = self._is_userspace and self.state.base.probe_interval_ms < PATIENT_PROBES_MS
+        return not (needs_fabric_session or pause_looks_dead)
 
     async def drain(self) -> None:
         """Report that this gateway is leaving, and wait up to DRAIN_TIMEOUT_S for the pools that can move."""

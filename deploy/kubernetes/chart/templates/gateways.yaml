@@ -10,7 +10,7 @@
 {{- $endpoints := $gateways.etcdEndpoints | default $onServer }}
 {{- $config := mergeOverwrite (dict "etcd" (dict "endpoints" $endpoints "discover" (not $gateways.etcdEndpoints))) ($gateways.config | default dict) }}
 {{- if not $config.etcd.endpoints }}{{ fail "gateways.inPods needs `server` or `gateways.etcdEndpoints`" }}{{ end }}
-{{- /* Running agents that discover etcd's members need no restart for a new `etcdEndpoints`, which would move every pool. */}}
+{{- /* Running agents that discover etcd's members need no restart for a new `etcdEndpoints`. */}}
 {{- $restartFor := deepCopy $config }}
 {{- if and $onServer $config.etcd.discover (deepEqual $config.etcd.endpoints $endpoints) }}{{ $_ := set $restartFor.etcd "endpoints" $onServer }}{{ end }}
 {{- with $perNode }}{{ $_ := set $restartFor "perNode" . }}{{ end }}
@@ -42,7 +42,9 @@ spec:
     matchLabels: {app.kubernetes.io/name: bgplb-gateway}
   updateStrategy:
     type: RollingUpdate
-    rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
+    # The new pod takes the node over from the old one, so the two run together. That rules out declaring a port.
+    {{- $surge := ternary 0 1 (not (empty (include "bgplb.gatewaysHoldPorts" .))) }}
+    rollingUpdate: {maxUnavailable: {{ sub 1 $surge }}, maxSurge: {{ $surge }}}
   template:
     metadata:
       labels: {app.kubernetes.io/name: bgplb-gateway, app.kubernetes.io/part-of: bgplb}
@@ -56,7 +58,7 @@ spec:
       enableServiceLinks: false
       nodeSelector: {networking.example.net/gateway: "true"}
       {{- include "bgplb.fields" (list 6 (merge (pick $gateways "tolerations" "priorityClassName") (pick $values "imagePullSecrets"))) }}
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 60
       securityContext:
         runAsUser: 0
         runAsGroup: 0
@@ -64,6 +66,7 @@ spec:
         seLinuxOptions: {type: spc_t}  # the default type may not write the host's files
       initContainers:
         {{- include "bgplb.prepare" (list . "certificates") }}
+            - {name: arriving, mountPath: /arriving, readOnly: true}  # a volume that nothing mounts is not created
         - name: bird
           restartPolicy: Always  # a sidecar: it is stopped only after the agent has handed its pools over
           image: {{ .Values.image | quote }}
@@ -90,13 +93,18 @@ spec:
             {{- if $gateways.healthCheckCA }}
             - {name: SSL_CERT_FILE, value: /config/health-check-ca.pem}
             {{- end }}
-          ports:
-            - {name: http, containerPort: 9179}
+          # Until this pod has the node, the old one would answer the readiness probe.
+          startupProbe:
+            exec: {command: [python3, -ISc, "open('/etc/bgplb/node-agent.yaml')"]}
+            periodSeconds: 1
+            timeoutSeconds: 10
+            failureThreshold: 1000000
+          # The old pod must stay Ready while the new agent starts, or the update would go on to the next node.
           readinessProbe:
-            httpGet: {path: /standbyz, port: http{{ if not $monitored }}, host: 127.0.0.1{{ end }}}
+            httpGet: {path: /standbyz, port: 9179{{ if not $monitored }}, host: 127.0.0.1{{ end }}}
             periodSeconds: 1
             timeoutSeconds: 3
-            failureThreshold: 5
+            failureThreshold: 1000000
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -111,7 +119,8 @@ spec:
             - {name: sysctls, mountPath: /host/proc/sys/net}
             - {name: tun, mountPath: /dev/net/tun}
       volumes:
-        - {name: run, emptyDir: {medium: Memory}}
+        - {name: run, hostPath: {path: /run/bgplb-gateway, type: DirectoryOrCreate}}
+        - {name: arriving, hostPath: {path: /run/bgplb-gateway/arriving, type: DirectoryOrCreate}}
         - {name: etc, emptyDir: {medium: Memory}}
         - {name: config, configMap: {name: gateway}}
         - {name: host-etc, hostPath: {path: /etc, type: Directory}}
@@ -134,8 +143,11 @@ spec:
   selector:
     matchLabels: {app.kubernetes.io/name: bgplb-gateway}
   podMetricsEndpoints:
-    - port: http
-      relabelings: [{action: replace, targetLabel: job, replacement: bgplb-node}]  # as for agents on hosts
+    - relabelings:
+        - {action: keep, sourceLabels: [__meta_kubernetes_pod_container_name], regex: agent}
+        - {action: replace, sourceLabels: [__meta_kubernetes_pod_ip], regex: "([^:]+)", targetLabel: __address__, replacement: "$1:9179"}
+        - {action: replace, sourceLabels: [__meta_kubernetes_pod_ip], regex: "(.*:.*)", targetLabel: __address__, replacement: "[$1]:9179"}
+        - {action: replace, targetLabel: job, replacement: bgplb-node}  # as for agents on hosts
       {{- include "bgplb.fields" (list 6 (pick $values.podMonitor "interval")) }}
 {{- end }}
 {{- end }}
