@@ -187,6 +187,7 @@ def test_verify_gets_answers_from_real_services_and_harms_none(lab, bgplb, tmp_p
     added = {name: count - before[name] for name, count in log_lines().items()}
     print(f"log lines added: {added}")
     assert "PASSED" in report and report.count("with SSH-2.0-OpenSSH") == report.count("with HTTP/1.1 200") == 2
+    assert report.count("from before that move still works") == 2, "only nginx gets an idle connection"
     assert max(added.values()) < 20, "each service got about a thousand handshakes"
     for client in clients:
         assert "works" in lab.run("client", *client).stdout
