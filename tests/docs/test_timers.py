@@ -5,7 +5,8 @@ import pytest
 from dataplane.probe import congestion, delay, prober, window
 from dataplane.wireguard import resolver
 from fsm import types
-from fsm.pool import table, view
+from fsm.pool import finishing, table, view
+from fsm.records.finishing import DEFAULT_DRAIN_S
 from orchestrator.agents import bursts
 from orchestrator.agents.edge import reset_guard as edge_guard
 from orchestrator.agents.edge import routes, shared_outage
@@ -37,6 +38,7 @@ STATEMENTS = [
     f"probes pass | planned move after {types.FLAP_MOVE_AFTER_MS / 1000:g} s",
     f"move` | planned move after {types.SUSPECT_MOVE_AFTER_MS / 1000:g} s",
     f"impaired | planned move after {types.PARTIAL_MOVE_AFTER_MS / 1000:g} s",
+    f"at most {DEFAULT_DRAIN_S:,} s, or `connectionDrainSeconds`; {finishing.IMPAIRED_LIMIT_S} s once",
     f"length, at most {shared_outage.MAX_GRACE_S:g} s",
     f"after {types.DAMPING_FREE_MOVES} moves in {types.DAMPING_WINDOW_MS / 1000:g} s",
     f"waits {types.DAMPING_INITIAL_MS / 1000:g} s, doubling up to {types.DAMPING_MAX_MS / 1000:g} s",
