@@ -107,6 +107,18 @@ SEQUENCES = {
         expose remove 7001/tcp+udp
         expose outbound 192.168.1.21
     """,
+    "connections-stay-in-planned-moves": """
+        expose add 7000/tcp+udp --to gateway --check-interval 1
+        expose add 7001/tcp --to 192.168.1.20 --no-keep-client-address --no-keep-connections --check-interval 1
+        move expose-tcp-7000
+        move expose-tcp-7001
+        expose add 7001/tcp --deny 198.51.100.70
+        move expose-tcp-7000
+    """,
+    "two-houses-and-a-failback": """
+        expose add 7000/tcp --to 192.168.1.20 --via gw-a,gw-c --keep-client-address --check-interval 1
+        move expose-tcp-7000 gw-c
+    """,
     "order-of-gateways": """
         expose add 7000/tcp+udp --to 192.168.1.20 --via gw-b,gw-a --check-interval 1
         power-off gw-b
@@ -141,7 +153,7 @@ SEQUENCES = {
         power-on gw-a
     """,
 }
-"""The last three cover the choice of gateways and backends. Each of the others once broke an invariant."""
+"""The last five cover planned moves, and the choice of gateways and backends. Each of the others once broke."""
 if replay := os.environ.get("BGPLB_REPLAY"):
     SEQUENCES = {Path(name).stem: Path(name).read_text() for name in replay.split(",")}
 

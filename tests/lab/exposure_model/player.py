@@ -33,7 +33,7 @@ from tests.lab.exposure_model.model import (
     parse,
     version_of,
 )
-from tests.lab.exposure_model.promises import Promise, State, needless_moves, promise, stays_on_backup
+from tests.lab.exposure_model.promises import Promise, State, gateways_after, needless_moves, promise, stays_on_backup
 from tests.lab.exposure_model.traffic import ROUND_S
 
 FLOW_PATIENCE_S = 10
@@ -68,6 +68,8 @@ class Player:
         self._earlier = self.state
         self._step = ""
         self._flows = []
+        self._gateways = {}
+        """By flow, the gateways that may have had it before this step: its pool's owners, and former ones."""
         self._downloads = [], []
         """Those of the last step but one, and of the last."""
         self._unchecked_round = 0
@@ -335,6 +337,7 @@ class Player:
         self._unchecked_round = last_round + 1
         self._report("untouched", (f"{x} has moved" for x in needless_moves(self._step, self._before, self.state)))
         self.totals["old flows"] += len(self._flows)
+        self.totals["flows kept through a move"] += sum(map(self._had_to_stay, self._flows))
         self.totals["new flows"] += len(fresh)
 
         # The oldest flow of each probe stays, as long as the model can tell what it must do.
@@ -343,6 +346,7 @@ class Player:
             kept |= {x.probe: x for x in self._flows if x.probe in kept and self._stays(x)}
         self._flows += fresh
         self._end(flow for flow in self._flows if kept.get(flow.probe) is not flow)
+        self._gateways = {flow: self._gateways_of(flow) for flow in self._flows}
         self._report("served", self._wrong_limits())
         self._report("output", _until_none(self._missing_replicas, 2 * FLOW_PATIENCE_S, 0.5))
         unlisted = {*HOSTS[4], *HOSTS[6]} - model.confined()
@@ -369,7 +373,8 @@ class Player:
         entries = self.site.lab.run_on(host, "conntrack", "--dump")
         for key, placement in self.state.placements.items():
             is_standby = host in self.state.model.serving(key)[1] and HOUSES[host] == HOUSES.get(placement.owners[0])
-            for flow in self._flows if placement.session_addresses and is_standby else ():
+            with_owner = (flow for flow in self._flows if self._gateways[flow] <= set(placement.owners))
+            for flow in with_owner if placement.session_addresses and is_standby else ():
                 if flow.probe.protocol == "tcp" and self._is_carried(flow, key) and f"={flow.own_port} " not in entries:
                     yield f"{host} has no entry for {flow}"
 
@@ -405,6 +410,10 @@ class Player:
         self.totals["bursts"] += 1
         return answered()
 
+    def _had_to_stay(self, flow):
+        before = self._gateways.get(flow, set())
+        return flow.probe.protocol == "tcp" and before < self._gateways_of(flow) and self._promise(flow) > 0
+
     def _stays(self, flow):
         old = self._before.model.expects(flow.probe)
         new = self.state.model.expects(flow.probe)
@@ -422,8 +431,16 @@ class Player:
             self.traffic.end(flow)
             self._flows.remove(flow)
 
+    def _gateways_of(self, flow):
+        """Return the gateways that may have the flow now."""
+        delivery, earlier = self.state.model.expects(flow.probe), self._gateways.get(flow, set())
+        if not isinstance(delivery, Delivery):
+            return earlier
+        placement = self.state.placements[delivery.carriers[0]]
+        return gateways_after(earlier, delivery, placement) if all(placement.owners) else earlier
+
     def _promise(self, flow):
-        return promise(flow.probe, self._step, self._before, self.state)
+        return promise(flow.probe, self._gateways.get(flow, set()), self._step, self._before, self.state)
 
     def _stays_on_backup(self, flow):
         return stays_on_backup(flow.probe, self._step, self._before, self.state)
@@ -484,11 +501,12 @@ class Player:
             return f"is answered from {senders}"
         placement = self.state.placements[delivery.carriers[0]]
         version = version_of(flow.probe.source)
-        owners = [GATEWAYS[name][version] for name in placement.owners]
+        gateways = placement.owners if is_new else self._gateways_of(flow)
+        owners = [GATEWAYS[name][version] for name in gateways]
         hidden = (placement.session_addresses or owners) if is_new else (*placement.session_addresses, *owners)
         sources = delivery.sources or [(address, 0) for address in hidden]
         hosts = owners if delivery.host == ON_GATEWAY else [delivery.host]
-        houses = {HOUSES[name] for name in placement.owners} if flow.probe.is_inbound else {1}
+        houses = {HOUSES[name] for name in gateways} if flow.probe.is_inbound else {1}
         for each in arrivals:
             if each.house not in houses:
                 return f"arrives in house {each.house}, although its pool is on {placement.owners}"

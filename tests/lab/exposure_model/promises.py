@@ -6,6 +6,9 @@ from enum import IntEnum
 from tests.lab.exposure_model.model import HOUSES, ON_GATEWAY, PUBLIC, Delivery, Model
 
 RULES_LOST = ("flush-ruleset", "reload-ruleset", "lose-module")
+ONLY_MOVES = ("move", "backup", "no-backup", "power-on", "start-service")
+"""The steps that take nothing away, but may cause a planned move."""
+NEXT_HOPS = ("247.", "fd62:6770:6c62:3:")
 
 
 class Promise(IntEnum):
@@ -22,17 +25,31 @@ class State:
     """By an exposure's `Ports`, or an outbound host's address."""
 
 
-def promise(probe, step, before, after):
-    """Return the promise for a flow that the model delivers after the step."""
+def follows(delivery, placement):
+    """connections.md: whether another gateway of the same house continues a flow, which otherwise stays."""
+    usable = [x for x in placement.session_addresses if delivery.sources or not x.startswith(NEXT_HOPS)]
+    return bool(usable) and delivery.host != ON_GATEWAY
+
+
+def gateways_after(gateways, delivery, placement):
+    """Return the gateways that may have a flow, if `gateways` might before. One that does not follow may be new too."""
+    houses = {HOUSES[name] for name in (*gateways, *placement.owners)}
+    return set(placement.owners).union(() if follows(delivery, placement) and len(houses) == 1 else gateways)
+
+
+def promise(probe, gateways, step, before, after):
+    """Return the promise for a flow that the model delivers after the step, and that one of `gateways` had before."""
     old = before.model.expects(probe)
     new = after.model.expects(probe)
     if not isinstance(old, Delivery) or old.carriers != new.carriers:
         return Promise.MAY_BREAK
     promises = [_of_change(step, old, new)]
     for key in new.carriers:
-        promises.append(_of_placement(old, before.placements[key], after.placements[key]))
+        promises.append(_of_placement(step, old, before.placements[key], after.placements[key]))
         if _may_move_and_return(step, key, before):
-            promises.append(_of_round_trip(old, before.model.allowed_houses(key), before.placements[key]))
+            promises.append(Promise.RECOVERS)
+        if gateways - set(before.placements[key].owners):
+            promises.append(_of_former_owners(step, gateways, before.placements[key]))
         promises.append(_of_fault(step, probe, old, before.placements[key]))
     return min(promises)
 
@@ -53,16 +70,28 @@ def _of_change(step, old, new):
     return Promise.MAY_BREAK if old.sources and old.host != ON_GATEWAY else Promise.RECOVERS
 
 
-def _of_placement(delivery, old, new):
+def _of_placement(step, delivery, old, new):
     if old == new:
         return Promise.LOSSLESS
-    # connections.md: connections survive only a move with an unchanged session address. spread.md: it has none.
-    if set(old.session_addresses) - set(new.session_addresses):
+    # connections.md: removing a session address resets the connections that use it.
+    if set(old.session_addresses) - set(new.session_addresses) or len(old.owners) != len(new.owners):
         return Promise.MAY_BREAK
-    if {HOUSES[name] for name in old.owners} != {HOUSES[name] for name in new.owners}:  # it is another device
+    # connections.md: a planned move breaks nothing, even to another house.
+    if step.startswith(ONLY_MOVES):
+        return Promise.RECOVERS
+    if {HOUSES[name] for name in old.owners} != {HOUSES[name] for name in new.owners}:  # the old house has failed it
         return Promise.MAY_BREAK
-    is_kept = old.session_addresses and delivery.host != ON_GATEWAY
-    return Promise.RECOVERS if is_kept or old.owners == new.owners else Promise.MAY_BREAK
+    is_planned = step.startswith("expose") and old.pool == new.pool
+    return Promise.RECOVERS if is_planned or follows(delivery, old) or old.owners == new.owners else Promise.MAY_BREAK
+
+
+def _of_former_owners(step, gateways, placement):
+    """connections.md: a flow that has stayed behind depends on its gateway, its house, and the edge's rules."""
+    action, host, *_ = step.split()
+    if action in ONLY_MOVES:
+        return Promise.LOSSLESS
+    is_elsewhere = len({HOUSES[name] for name in (*gateways, *placement.owners)}) > 1
+    return Promise.MAY_BREAK if is_elsewhere or host in ("edge-1", *gateways) else Promise.LOSSLESS
 
 
 def _may_move_and_return(step, key, state):
@@ -75,11 +104,6 @@ def _may_move_and_return(step, key, state):
     hosts = {exposures[x].host for x in moved & exposures.keys() if not state.placements[x].session_addresses}
     moved |= {x for x, each in exposures.items() if each.host in hosts and not state.placements[x].session_addresses}
     return key in moved and any(map(state.model.has_backups, moved))
-
-
-def _of_round_trip(delivery, houses, placement):
-    is_kept = placement.session_addresses and delivery.host != ON_GATEWAY and len(houses) == 1
-    return Promise.RECOVERS if is_kept else Promise.MAY_BREAK
 
 
 def _of_fault(step, probe, delivery, placement):
