@@ -24,11 +24,12 @@ from fsm._problems import FaultKind, report_fault
 from fsm.ports import Clock
 from fsm.records import PathFault
 from orchestrator.agents.node.state import MIN_SERVICE_PREFIX_LENGTH
-from orchestrator.agents.path.layout import MAX_PREFIXES
 
 SAMPLE_SIZE = 4000
 """Conntrack entries read per pass, so that a large table or a SYN flood costs bounded time."""
 MAX_PROBES, MAX_EXEMPT = 64, 1024
+MAX_PREFIXES = 64
+"""The most that the leader accepts in one fault."""
 PROBE_TIMEOUT_S, RETEST_S = 0.4, 10.0
 RETEST_UNANSWERED_S = 2.0
 """Retest interval of a backend that is not exempt. The fallback must precede a client's SYN retry at 7 s."""
