@@ -49,8 +49,8 @@ def limit_conditions(spec: PoolSpec, plugin: str, edges: int, *, may_split: bool
     if plugin not in NAMES or spec.deleted or spec.locator or spec.forwards:
         return []
     conditions = []
-    if spec.session_addresses:
-        text = f"a move would break connections: sessionAddresses have no effect with {NAMES[plugin]}; {_PAGE}"
+    if spec.without_assigned().session_addresses:  # a range is meant for the pools that can use it
+        text = f"a power cut would break connections: sessionAddresses have no effect with {NAMES[plugin]}; {_PAGE}"
         conditions.append(Condition("FlowsUnprotected", "TranslatedInBpf", text))
     limits = [(reason, f"{name_list(names)}: {text}") for names, reason, text in _service_limits(spec, plugin, edges)]
     if plugin == Replacement.CILIUM and edges > 1 and (spec.per_edge or may_split):

@@ -66,7 +66,7 @@ class EdgeGatewaySpec:
     pods: tuple[PodTarget, ...] | None = None
     """A sample of ready pods for the gateways to probe; None unless the gateways are Kubernetes Nodes."""
     session_ranges: tuple[str, ...] = ()
-    """The LAN addresses, prefixes and ranges from which `bgplb expose` takes session addresses."""
+    """The LAN addresses, prefixes and ranges from which pools get session addresses."""
     host_backends: Mapping[str, tuple[Backend, ...]] = field(default_factory=dict)
     """By gateway, the backends of the pools' Services at its Node's own addresses."""
     max_mtu: int = 0
@@ -227,10 +227,24 @@ class PoolSpec:
     """The only gateways that may hold it, most preferred first; empty for no such limit."""
     lan: str = ""
     """A LAN, or one of its gateways: only that LAN's gateways may hold the pool."""
+    keep_connections: bool | None = None
+    """Whether it gets session addresses from its group's ranges; None for the default of the manifests' source."""
+    assigned_addresses: tuple[str, ...] = ()
+    """The entries of `session_addresses` that the leader has taken from those ranges."""
     open_ports: tuple[str, ...] = ()
     """The labels of the port mappings that admit everyone by choice; see `fsm.same_service`."""
     inheriting_ports: tuple[str, ...] = ()
     """The labels of those whose allow-list is a copy of their service's other ports'."""
+
+    def with_assigned(self, addresses: tuple[str, ...]) -> "PoolSpec":
+        """Return the spec with these addresses of its group's ranges instead of its present ones."""
+        if addresses == self.assigned_addresses:
+            return self
+        own = (each for each in self.session_addresses if each not in self.assigned_addresses)
+        return replace(self, session_addresses=(*own, *addresses), assigned_addresses=addresses)
+
+    def without_assigned(self) -> "PoolSpec":
+        return self.with_assigned(())
 
     def as_declared(self) -> "PoolSpec":
         """Return the spec without `services` and the port mappings that were derived from them."""

@@ -54,6 +54,8 @@ def address_conflicts(
 ) -> tuple[str, ...]:
     """Return an error for each session address of the manifests that is in use. `stored` are the pools in force."""
     declared = {pool.name: pool for pool in intent.pools}
+    holders = (x.with_assigned(stored[x.name].assigned_addresses) for x in intent.pools if x.name in stored)
+    declared |= {pool.name: pool for pool in holders if len(set(pool.session_addresses)) == len(pool.session_addresses)}
     learned = {group.name: group for group in stored_groups}
     groups = [group.with_lans_of(learned.get(group.name)) for group in intent.edge_gateways]
     found = conflicts({**stored, **declared}.values(), groups, stored, identities, records)
@@ -78,7 +80,7 @@ async def compare(store: Store, cli: CliConfig, intent: Intent) -> ManifestDiff:
         if policy.state != PolicyState.TERMINATING
     ]
     gateways = specs(keys.NETWORK_GATEWAY_KIND, NetworkGatewaySpec)
-    applied: _SpecsByKind = (pools.values(), groups, gateways, policies)
+    applied: _SpecsByKind = (map(PoolSpec.without_assigned, pools.values()), groups, gateways, policies)
     with_egress = [each for each in intent.network_gateways if each.locator]  # the others are not stored
     declared: _SpecsByKind = (intent.pools, intent.edge_gateways, with_egress, intent.egress_policies)
     kinds = keys.POOL_KIND, keys.EDGE_GATEWAY_KIND, keys.NETWORK_GATEWAY_KIND, keys.EGRESS_POLICY_KIND

@@ -32,7 +32,7 @@ PATHS: Mapping[type, Mapping[str, str | None]] = {
         "priority": "serviceAllocation.priority",
         "open_ports": f"annotations.{OPEN}",
         "inheriting_ports": f"annotations.{INHERITING}",
-        **dict.fromkeys(("manual", "per_edge")),
+        **dict.fromkeys(("manual", "per_edge", "assigned_addresses")),
     },
     EdgeGatewaySpec: {
         "gateway_asn": "gatewayASN",

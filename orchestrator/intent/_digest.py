@@ -6,6 +6,8 @@ from hashlib import sha256
 import msgspec
 
 _NEWER_DEFAULTS = (
+    b',"keep_connections":null',
+    b',"assigned_addresses":[]',
     b',"connection_drain_s":86400',
     b',"devices":[]',
     b',"deny":[],"allow_lists":[],"deny_lists":[],"client_connections":0,"client_rate":0,"client_rate_period_s":1',

@@ -113,5 +113,6 @@ def _outside(blocks: Mapping[str, str]) -> Check:
 
 
 ROUTABLE = _outside(UNROUTABLE)
-Entry = Annotated[str, _entry()]
+ENTRY = _entry()
+Entry = Annotated[str, ENTRY]
 PoolEntry = Annotated[Entry, _outside(UNROUTABLE | INTERNAL_ONLY)]

@@ -11,7 +11,7 @@ from fsm.ranges import TUNNEL_RANGES
 from fsm.records.finishing import DEFAULT_DRAIN_S, MAX_DRAIN_S
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
 from orchestrator.config.sections import NAME_RULE, NODE_NAME_RULE
-from orchestrator.intent.addresses import ROUTABLE, Entry
+from orchestrator.intent.addresses import ROUTABLE
 from orchestrator.intent.fields import (
     ASN_RULE,
     RULES,
@@ -26,6 +26,7 @@ from orchestrator.intent.fields import (
     cel_text,
     range_of,
 )
+from orchestrator.intent.session_ranges import RangeEntry
 
 
 class Edge(Manifest):
@@ -267,10 +268,10 @@ class EdgeGatewayManifestSpec(Manifest):
     bgp: Bgp = setting(Bgp(), "The private BGP", allowed="a mapping with holdTimeSeconds")
     failover: Failover = setting(Failover(), "When and how a pool moves", allowed="a mapping")
     standbys: int = ranged(1, "How many ready standbys you want; with fewer, status warns", 0, 255)
-    session_address_ranges: Annotated[tuple[Entry, ...], Field(strict=False), Keyed()] = setting(
+    session_address_ranges: Annotated[tuple[RangeEntry, ...], Field(strict=False), Keyed()] = setting(
         (),
-        "Unused addresses of the gateways' LAN, from which `bgplb expose` takes session addresses",
-        allowed="a list of up to 8 addresses, prefixes and ranges",
+        "Unused addresses of the gateways' LAN, from which pools get session addresses; see their `keepConnections`",
+        allowed="a list of up to 8 addresses, prefixes and ranges, such as 192.168.1.240-250",
         max_length=8,
     )
     lans: Annotated[tuple[_Lan, ...], Field(strict=False), Keyed("name")] = setting(

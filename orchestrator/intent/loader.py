@@ -71,6 +71,8 @@ class Intent:
     closed: Mapping[str, tuple[str, ...]] | None = None
     """`PoolServices.closed` by pool, also for those whose stored specs stay; None if unknown."""
     removals: tuple[PendingRemoval, ...] = ()
+    node_addresses: frozenset[str] = frozenset()
+    """The addresses of the cluster's Nodes that are not gateways. No pool gets one as its session address."""
 
     def pools_of(self, group: EdgeGatewaySpec) -> list[PoolSpec]:
         return [pool for pool in self.pools if pool.gateway_ref == group.name]

@@ -72,6 +72,7 @@ class EIPPool(Manifest):
             reservations=tuple(Reservation(each.address, each.namespace, each.name) for each in spec.reservations),
             keep_addresses=spec.keep_addresses,
             session_addresses=spec.session_addresses,
+            keep_connections=spec.keep_connections,
             hold=spec.hold,
             manual=spec.failover == "Manual",
             per_edge=spec.failover == "PerEdge",

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from fsm.records.finishing import MAX_FORMER_OWNERS
 from fsm.shards import MAX_SPREAD
 from orchestrator.config.problems import setting
 from orchestrator.config.sections import NAME_RULE, NODE_NAME_RULE
@@ -25,13 +26,15 @@ class StatedCondition(Manifest):
     `Degraded`: the object works, but may soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses
     of the pool to Services. `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a
     NetworkGateway has enough source ports, or a policy is below its connection limit. `Accepted`: a policy has a
-    NetworkGateway. `Claimed`: addresses are kept for objects that the cluster has lost.
+    NetworkGateway. `Claimed`: addresses are kept for objects that the cluster has lost. `SurvivesPowerCut`: a standby
+    would continue the pool's connections. `FinishingConnections`: some remain on a former owner. `Drained`: a gateway
+    in maintenance has no pool and no connection left.
     """
 
     type: str = setting(
         ...,
         "Type of the condition",
-        allowed="Ready, Advertised, Progressing, Degraded, Allocatable, Shrinking, Claimed, Accepted or PortsAvailable",
+        allowed="Ready, Advertised, Progressing, Degraded and the others",
         max_length=316,
     )
     status: Literal["True", "False", "Unknown"] = setting(
@@ -98,6 +101,15 @@ class PoolShard(Manifest):
     owner: NodeName | None = setting(None, "Gateway that carries it now", allowed=NODE_NAME_RULE)
 
 
+class FormerOwner(Manifest):
+    """A gateway that the pool has left in a planned move, and that still answers the connections that it had."""
+
+    gateway: NodeName = setting(..., "Name of the gateway", allowed=NODE_NAME_RULE)
+    shard: str | None = setting(None, "With `spread`: the shard that has left", allowed="POOL.INDEX", max_length=66)
+    connections: int | None = setting(None, "Open connections, once the edges have counted them", allowed="a number")
+    until: Timestamp | None = setting(None, "When the edges reset those that are left", allowed="a date and time")
+
+
 class EIPPoolStatus(Manifest):
     """Observed state of the pool."""
 
@@ -105,6 +117,15 @@ class EIPPoolStatus(Manifest):
     owner: NodeName | None = setting(None, "Gateway that carries the pool now, or its shard 0", allowed=NODE_NAME_RULE)
     owners: str | None = _OWNERS
     shards: Annotated[tuple[PoolShard, ...], Field(strict=False), Keyed("name")] = _SHARDS
+    former_owners: Annotated[tuple[FormerOwner, ...], Field(strict=False)] = setting(
+        (),
+        "Gateways on which connections remain after a planned move",
+        allowed="a list with gateway",
+        max_length=MAX_SPREAD * MAX_FORMER_OWNERS,
+    )
+    session_addresses: Annotated[tuple[str, ...], Field(strict=False)] = setting(
+        (), "Its own session addresses, and those of the EdgeGateway's ranges", allowed="a list", max_length=4
+    )
     addresses_used: int | None = setting(None, "Addresses of the pool that Services use", allowed="a number")
     addresses_free: int | None = setting(
         None, "Free addresses; an IPv6 prefix counts as 2^53 at most", allowed="a number"

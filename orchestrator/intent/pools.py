@@ -383,11 +383,17 @@ class EIPPoolSpec(Manifest):
     )
     session_addresses: Annotated[tuple[Address, ...], Field(strict=False), Keyed()] = setting(
         (),
-        "Unused addresses on the cluster LAN, one per IP version. With them, established connections survive a move "
-        "of the pool",
+        "Unused addresses on the cluster LAN, one per IP version. With them, established connections survive a power "
+        "cut of the pool's gateway",
         allowed="a list of up to two addresses, such as 10.10.0.200",
         example=["10.10.0.200"],
         max_length=2,
+    )
+    keep_connections: bool | None = setting(
+        None,
+        "Take the session addresses that the pool lacks from its EdgeGateway's `sessionAddressRanges`. By default "
+        "true in Kubernetes, and false in a manifest folder",
+        allowed="true or false",
     )
     health_check: HealthCheckSpec | None = setting(
         None,

@@ -103,6 +103,13 @@ def _in_use(
             yield pool.gateway_ref, target, near[pool.name], f"the target of a forward of EIPPool/{pool.name}"
 
 
+def other_uses(group: EdgeGatewaySpec, pools: Iterable[PoolSpec], identities: Collection[Identity]) -> list[str]:
+    """Return the addresses and prefixes that cannot be session addresses in `group`, on any of its LANs."""
+    own = [pool for pool in pools if pool.gateway_ref == group.name]
+    anywhere = dict.fromkeys(pool.name for pool in own)
+    return [prefix for _, prefix, _, _ in _in_use(own, [group], identities, anywhere)]
+
+
 def without_conflicts(pools: Iterable[PoolSpec], clashes: Iterable[Conflict]) -> list[PoolSpec]:
     dropped: dict[str, set[str]] = {}
     for each in clashes:

@@ -12,6 +12,7 @@ from typing import Any
 from msgspec.json import Decoder, decode
 
 from fsm.ports import Clock
+from fsm.types import FINISHING
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import (
@@ -33,13 +34,14 @@ from orchestrator.kube.services.allocation import LOAD_BALANCER_SELECTOR
 from orchestrator.kube.services.service import Served, Service, read_service
 from orchestrator.kube.status._service_patches import for_served
 from orchestrator.kube.status.conditions import condition, stamped
+from orchestrator.kube.status.connections import FORMER_OWNERS, SURVIVES
 from orchestrator.kube.status.pools import UNCONFIRMED
 
 BINDINGS = Resource("rbac.authorization.k8s.io/v1", "ClusterRoleBinding", "clusterrolebindings")
 BINDING = "bgplb-orchestrator"
 REASON, MESSAGE = "Uninstalled", "bgplb has been uninstalled"
-LIVE_CONDITIONS = ("Ready", "Advertised", "Progressing", "Degraded", "PortsAvailable")
-LIVE_FIELDS = ("owner", "owners", "shards", "ready", "state", "servingGatewayNode", "standbyGatewayNode")
+LIVE_CONDITIONS = ("Ready", "Advertised", "Progressing", "Degraded", "PortsAvailable", FINISHING, SURVIVES)
+LIVE_FIELDS = ("owner", "owners", "shards", FORMER_OWNERS, "ready", "state", "servingGatewayNode", "standbyGatewayNode")
 """The parts of a status that only a running orchestrator keeps true."""
 MAX_PASSES, PAUSE_S = 6, 1.0
 MERGE_PATCH = "application/merge-patch+json"

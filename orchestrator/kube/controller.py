@@ -24,6 +24,7 @@ from orchestrator.kube.api.resources import GROUPS, NODES, PEERS, POOLS, ROUTES,
 from orchestrator.kube.api.workqueue import WorkItem
 from orchestrator.kube.egress_controller import EgressController
 from orchestrator.kube.inputs._pod_network import CILIUM_NODES, CiliumNode
+from orchestrator.kube.inputs.end_requests import EndRequests
 from orchestrator.kube.inputs.endpoints import Endpoints
 from orchestrator.kube.inputs.intent_feed import IntentFeed
 from orchestrator.kube.inputs.node_addresses import address_problems
@@ -128,6 +129,7 @@ class Term:
         self._pods = Pods(api, self._clock, lambda namespace: self._feed.pods_changed(namespace))
         self._policies = SourcePolicies(api, self._clock, lambda namespace: self._feed.policies_changed(namespace))
         self._cilium_nodes = Informer(api, CILIUM_NODES, Decoder(CiliumNode).decode, self._clock, self._cilium_changed)
+        self._ends = EndRequests(api, controller.leader.send, self._clock, controller.wall_ms, controller.log)
         self._watched: Informers = self._watch(api)
         self._feed: IntentFeed = IntentFeed(
             self._watched,
@@ -212,6 +214,7 @@ class Term:
             asyncio.create_task(self._writer.address_pools.queue.run(), name="MetalLB work queue"),
             asyncio.create_task(self._watched.services.queue.run(), name="Service work queue"),
             asyncio.create_task(self._watched.endpoints.informer.run(), name="endpointslices"),
+            asyncio.create_task(self._ends.run(), name="requests to end connections"),
             asyncio.create_task(self._pods.run(), name="pods"),
             asyncio.create_task(self._policies.informer.run(), name="networkpolicies"),
             asyncio.create_task(self._cilium_nodes.run(), name="ciliumnodes"),
@@ -241,10 +244,14 @@ class Term:
     def _input_changed(self, resource: Resource, old: Object | None, new: Object | None) -> None:
         if old is None or new is None or _intent_fields(old) != _intent_fields(new):
             self._feed.invalidate()
+        if resource is POOLS:
+            self._ends.on_change(resource, _name(old, new), new)
         self._enqueue_now((resource.kind, _name(old, new)))
 
     def _output_changed(self, resource: Resource, old: Object | None, new: Object | None) -> None:
         name = _name(old, new)
+        if resource is PEERS:
+            self._ends.on_change(resource, name, new)
         self._enqueue((PEERS.kind, name) if resource is PEERS else (POOLS.kind, name.removesuffix(RESERVED_SUFFIX)))
 
     def _advertisement_changed(self, old: Object | None, new: Object | None) -> None:
@@ -254,7 +261,11 @@ class Term:
                 self._enqueue((POOLS.kind, pool_name(name)))
 
     def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
-        if old is None or new is None or old.metadata.labels != new.metadata.labels:
+        if (
+            old is None
+            or new is None
+            or (old.metadata.labels, old.status.addresses) != (new.metadata.labels, new.status.addresses)
+        ):
             self._feed.invalidate()
         elif (old.spec, old.not_ready, old.metadata.annotations) != (new.spec, new.not_ready, new.metadata.annotations):
             self._feed.wake.set()

@@ -1,9 +1,10 @@
 """What the parts of the Kubernetes controller read: the leader's state, and the cluster's objects."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from fsm.records import Request
 from orchestrator.config.problems import Problem
 from orchestrator.intent.loader import Intent
 from orchestrator.kube.api.informer import Informer
@@ -34,6 +35,8 @@ class LeaderHandle:
     conflicts: Callable[[], Iterable[Problem]]
     submit: Callable[[Intent | None], None]
     """Submits the cluster's desired configuration, or None when it is no longer known."""
+    send: Callable[[Request], Awaitable[object]]
+    """Writes an operator's request to etcd. Raises StoreError."""
     unrenewed: Callable[[], Sequence[str]] = tuple
     """The daemons whose heartbeat is awaited after a start or stall."""
     claims: ClaimBook = field(default_factory=ClaimBook)

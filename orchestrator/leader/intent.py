@@ -28,11 +28,11 @@ from fsm.shards import SHARDS_CAPABILITY, shard_index
 from fsm.text import name_list, printable
 from fsm.types import PoolState
 from orchestrator.config.problems import Problem
-from orchestrator.intent import session_addresses
 from orchestrator.intent.loader import Intent
 from orchestrator.intent.skipped import RETAINED_MESSAGE
 from orchestrator.leader import egress
 from orchestrator.leader.folder_copies import FolderCopy
+from orchestrator.leader.session_plan import SessionPlanner
 from orchestrator.store.cache import ManifestSpec, StoreCache
 from orchestrator.store.schema.keys import (
     DRAIN_KIND,
@@ -62,7 +62,8 @@ class IntentReconciler:
         self._pool_ids: set[ObjectId] = set()
         self._other_ids: set[ObjectId] = set()
         """The other objects in the manifests, including rejected pools."""
-        self._differences = Derived[str, bool](lambda intended, stored: intended != stored or None)
+        self._differences = Derived[str, bool](_differs)
+        self._sessions = SessionPlanner()
         self._ipv6_groups = Derived[str, str](lambda pool: pool.gateway_ref if needs_ipv6((pool,)) else None)
         self._seen: set[ObjectId] = set()
         self._deleted: set[ObjectId] = set()
@@ -134,8 +135,8 @@ class IntentReconciler:
     def conflicts(self, cache: StoreCache) -> tuple[Problem, ...]:
         """Return a problem for each manifest change that cannot be applied, or not yet.
 
-        These are a changed gatewayRef, a prefix that another pool still holds, a session address that is in use, and a
-        removal that may be accidental.
+        These are a changed gatewayRef, a prefix that another pool still holds, a session address that is in use, an
+        exhausted range of them, and a removal that may be accidental.
         """
         pools = [self._pools[name] for name in self._differing(cache) if name in self._pools]
         accepted, refused = cache.pool_specs(), []
@@ -145,9 +146,9 @@ class IntentReconciler:
                 refused.append(_problem(pool.name, "spec.gatewayRef", f"value {pool.gateway_ref!r}", text))
         waiting = self._blocked_updates(pools, cache).items()
         blocked = (_problem(n, "spec.addresses", "", f"as before until {name_list(by)} is gone") for n, by in waiting)
-        if self._intent is not None and any(pool for pool in self._intent.pools if pool.session_addresses):
-            in_use = _session_conflicts(self._intent, (self._pools | self._kept(self._intent, cache)).values(), cache)
-            refused += (each.problem(self._files.get((POOL_KIND, each.pool), "")) for each in in_use)
+        if self._intent is not None:
+            kept = self._kept(self._intent, cache)
+            refused += self._sessions.plan(self._intent, self._pools | kept if kept else self._pools, cache).problems
         return (*refused, *blocked, *self._not_deleted(cache))
 
     def _not_deleted(self, cache: StoreCache) -> Iterator[Problem]:
@@ -240,10 +241,7 @@ class IntentReconciler:
         groups, pools = cache.groups(), cache.pool_specs()
         exceptions = self._kept(self._intent, cache)
         desired = self._pools | exceptions if exceptions else self._pools
-        if in_use := _session_conflicts(self._intent, desired.values(), cache):
-            reduced = session_addresses.without_conflicts((desired[each.pool] for each in in_use), in_use)
-            exceptions |= {pool.name: pool for pool in reduced}
-            desired = self._pools | exceptions
+        sessions = self._sessions.plan(self._intent, desired, cache)
         for group in self._intent.edge_gateways:
             before = groups.get(group.name)
             leaving = _still_serving(cache, before, group.gateways) if before else ()
@@ -254,8 +252,9 @@ class IntentReconciler:
             spec = replace(group, gateways=gateways, leaving=leaving, slots=slots, edge_numbers=indices, ipv6=ipv6)
             if (spec := spec.with_lans_of(before)) != before:
                 writes.append(Write(SpecKey(EDGE_GATEWAY_KIND, group.name), spec))
-        suspects = {*self._differing(cache), *exceptions}
-        pairs = ((desired[name], pools.get(name)) for name in filter(suspects.__contains__, desired))
+        suspects = {*self._differing(cache), *exceptions, *sessions.outdated}
+        names = filter(suspects.__contains__, desired)
+        pairs = ((sessions.pools.get(name, desired[name]), pools.get(name)) for name in names)
         changed = [pool for pool, before in pairs if pool != before and not _changes_group(pool, before, cache)]
         waiting = self._blocked_updates(changed, cache) if changed else {}
         writes += [Write(SpecKey(POOL_KIND, pool.name), pool) for pool in changed if pool.name not in waiting]
@@ -281,13 +280,9 @@ def _closing_writes(pools: Iterable[PoolSpec], closed: Mapping[str, tuple[str, .
             yield Write(SpecKey(POOL_KIND, pool.name), updated)
 
 
-def _session_conflicts(
-    intent: Intent, pools: Collection[PoolSpec], cache: StoreCache
-) -> list[session_addresses.Conflict]:
-    stored = cache.groups()
-    groups = {**stored, **{group.name: group.with_lans_of(stored.get(group.name)) for group in intent.edge_gateways}}
-    identities = cache.identities().values()
-    return session_addresses.conflicts(pools, groups.values(), cache.pool_specs(), identities, cache.pools)
+def _differs(intended: PoolSpec | None, stored: PoolSpec | None) -> bool | None:
+    """Compare a manifest with its stored spec. Addresses from the ranges are the `SessionPlanner`'s concern."""
+    return (intended and intended.without_assigned()) != (stored and stored.without_assigned()) or None
 
 
 def _suspect_removals(intent: Intent, absent: Iterable[ObjectId], files: Mapping[ObjectId, str]) -> dict[ObjectId, str]:

@@ -11,7 +11,7 @@ import structlog
 from prometheus_client.core import Metric
 
 from fsm.ports import Clock
-from fsm.records import AgentRecord
+from fsm.records import AgentRecord, Request
 from fsm.text import limit_problems, printable
 from orchestrator.config.orchestrator import Kubernetes, OrchestratorConfig
 from orchestrator.daemon.admin import requested_history
@@ -49,6 +49,7 @@ from orchestrator.store.idle import Pace
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import Refused, Store, StoreChanged
 from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
 from orchestrator.store.session.election import ROLE, Election
 from orchestrator.store.session.heartbeat import HeartbeatWriter
 from orchestrator.store.session.lease import LeaseSession
@@ -282,9 +283,12 @@ class Replica:
                 self.loop.intent.submit(intent)
             self.loop.wake()
 
+        async def send(request: Request) -> None:
+            await self.store.put(self.keys.request(request.id), encode(request))
+
         conflicts = partial(self.loop.intent.conflicts, self.cache)
         leader = LeaderHandle(
-            self._is_leader, self.cache, self._seen_s, conflicts, offer, self.unrenewed, self.loop.claims
+            self._is_leader, self.cache, self._seen_s, conflicts, offer, send, self.unrenewed, self.loop.claims
         )
         ttl_ms, publish = self.config.lease.ttl_ms, self.loop.publish_source_problems
         return Controller(settings, self.keys, leader, self.clock, wall_ms, ttl_ms, log_event, publish)

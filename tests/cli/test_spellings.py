@@ -4,10 +4,9 @@ import pytest
 from typer.testing import CliRunner
 
 from orchestrator.cli.main import app
-from orchestrator.intent import _client_options
+from orchestrator.intent import _client_options, session_ranges
 from orchestrator.intent._list_files import parse_list, parse_ranges, prefixes
 from orchestrator.intent.exposures import parse_port_list, parse_targets
-from orchestrator.site.expose import session_range
 from tests.cli.exposing import environment
 from tests.cli.test_expose import folder
 
@@ -50,7 +49,7 @@ def test_a_network_is_understood(text, meaning):
     expected = parse_list("", meaning.encode()).ranges
     assert options(deny=text).deny == options(undeny=text).undeny == expected
     assert options(allow=text).allow.sources(4) == prefixes(expected, 4)
-    assert session_range.parse(text).replace("/024", "/24") == meaning
+    assert session_ranges.parse(text).replace("/024", "/24") == meaning
     if text in EVERYWHERE:
         assert parse_list("", text.encode()).ranges == expected
     else:
@@ -64,7 +63,7 @@ def test_an_ambiguous_network_is_refused(text):
         with pytest.raises(ValueError, match=f"^--{option}: "):
             options(**{option: text})
     with pytest.raises(ValueError, match=r"^RANGE: "):
-        session_range.parse(text)
+        session_ranges.parse(text)
 
 
 def test_masks_and_separators_mix_in_one_value():

@@ -43,6 +43,9 @@ def test_kustomize_base_matches_the_rendered_chart() -> None:
         ("orchestrators=4", "at '/orchestrators': value must be one of 0, 1, 2, 3"),
         ("token=abc", "token: needs the value `server`"),
         ("server=https://edge.example.net", "at '/server'"),
+        ("sessionAddressRanges=10.10.0.200-210", "sessionAddressRanges: needs the value `server`"),
+        ("sessionAddressRanges=lan", "at '/sessionAddressRanges'"),
+        ("sessionAddressRanges={10.10.0.200,10.10.0}", "at '/sessionAddressRanges/1'"),
         ("image=", "at '/image': minLength"),
         ("resources.limit.cpu=1", "additional properties 'limit' not allowed"),
         ("imagePullSecrets={registry}", "at '/imagePullSecrets/0'"),
@@ -54,6 +57,21 @@ def test_invalid_chart_value_is_reported(option: str, said: str) -> None:
     done = helm("template", str(CHART), "--set", option)
     assert done.returncode != 0
     assert said in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        ("", []),
+        ("10.10.0.200-210", ["10.10.0.200-210"]),
+        ("{10.10.0.192/28,fd10::200-fd10::2ff}", ["10.10.0.192/28", "fd10::200-fd10::2ff"]),
+    ],
+)
+def test_the_enroller_gets_the_ranges_only_if_they_are_set(value: str, expected: list[str]) -> None:
+    rendered = objects("--set=server=203.0.113.10", f"--set=sessionAddressRanges={value}")
+    (enroller,) = (each for each in rendered if (each["kind"], each["metadata"]["name"]) == ("Deployment", "enroller"))
+    (container,) = enroller["spec"]["template"]["spec"]["containers"]
+    assert container.get("args", []) == [f"--session-range={each}" for each in expected]
 
 
 def test_chart_pods_have_minimal_privileges() -> None:

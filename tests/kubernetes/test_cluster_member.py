@@ -149,6 +149,27 @@ async def test_enroller_recovers_and_renews_without_the_join_token(
     assert site.cluster.run("get", "eg", "default").returncode != 0, "the operator has deleted it"
 
 
+async def test_enroller_writes_the_charts_ranges_only_when_they_change(site: Installed) -> None:
+    async def after_start(*ranges: str) -> list[str] | None:
+        now = datetime.now(UTC)
+        await joining.ClusterMember(site.api, NAMESPACE, site.client, token, BootClock(), lambda: now, ranges).refresh()
+        return site.cluster.get("eg", "default")["spec"].get("sessionAddressRanges")
+
+    def edit(entry: str) -> None:
+        patch = json.dumps({"spec": {"sessionAddressRanges": [entry]}})
+        site.cluster.kubectl("patch", "eg", "default", "--type=merge", f"--patch={patch}")
+
+    token = await new_token(site)
+    assert await after_start("10.10.0.200/29") == ["10.10.0.200/29"]
+    assert site.cluster.get("eg", "default")["metadata"]["generation"] == 1, "it was never without them"
+    edit("10.10.0.100-110")
+    assert await after_start("10.10.0.200/29") == ["10.10.0.100-110"]
+    assert await after_start("10.10.0.200/29", "fd10::200/124") == ["10.10.0.200/29", "fd10::200/124"]
+    assert await after_start() is None
+    edit("10.10.0.7")
+    assert await after_start() == ["10.10.0.7"]
+
+
 async def test_enroller_brings_an_extended_ca_to_the_orchestrators_and_nodes(site: Installed) -> None:
     await site.member(await new_token(site)).refresh()
     later = datetime.now(UTC) + timedelta(days=6 * 365)

@@ -14,10 +14,10 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from fsm.records import LeaderStatus, PoolSpec
+from fsm.records import LeaderStatus, PoolSpec, Request
 from fsm.records.forwarding import PortMapping
 from fsm.shards import SHARDS_CAPABILITY
-from orchestrator.kube.api.client import Api
+from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import (
     GROUPS,
@@ -29,6 +29,7 @@ from orchestrator.kube.api.resources import (
     ROUTES,
 )
 from orchestrator.kube.api.workqueue import WorkQueue
+from orchestrator.kube.inputs.end_requests import LABEL
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION
 from orchestrator.store._main_loops import stuck_loops
 from tests.kubernetes.cluster import ControlPlane
@@ -190,6 +191,44 @@ async def test_failover_is_published_to_the_pool_status(operator: Operator) -> N
     operator.orchestrators.world.power_cut(owner or "")
     found = await operator.until(POOLS, "web", lambda found: found["status"]["owner"] == other(owner), "it has moved")
     assert ready(found)
+
+
+@pytest.mark.parametrize("config", ["real"], indirect=True)
+async def test_a_range_gives_the_pool_a_session_address_that_a_new_leader_keeps(operator: Operator) -> None:
+    def addresses(found: Any) -> Any:
+        return found["status"].get("sessionAddresses")
+
+    await operator.serving()
+    await operator.until(POOLS, "web", lambda x: condition_of(x, "SurvivesPowerCut") == "False NoRange", "the advice")
+    for entry in ("10.10.0.210-200", "10.10.0.200-256", "10.10.300.200-210"):
+        with pytest.raises(ApiError, match=r"sessionAddressRanges.*must be"):
+            await operator.apply(GROUPS, "group", GROUP | {"sessionAddressRanges": [entry]})
+    await operator.apply(GROUPS, "group", GROUP | {"sessionAddressRanges": ["10.10.0.200-210"]})
+    first = addresses(await operator.until(POOLS, "web", addresses, "an address"))
+    await operator.start("orch-2")
+    await operator.orchestrators.kill("orch-1")
+    await operator.apply(GROUPS, "group", GROUP | {"sessionAddressRanges": ["10.10.0.100-250"]})
+    await operator.until(GROUPS, "group", lambda x: x["status"]["observedGeneration"] == 3, "the new leader")
+    await operator.apply(POOLS, "web", WEB | {"label": "shop"})
+    assert (
+        addresses(await operator.until(POOLS, "web", lambda x: x["status"]["observedGeneration"] == 2, "it")) == first
+    )
+
+
+@pytest.mark.parametrize("config", ["real"], indirect=True)
+@pytest.mark.parametrize(("resource", "name", "target"), [(POOLS, "web", None), (PEERS, "gw-a", "gw-a")])
+async def test_a_label_asks_once_to_end_the_remaining_connections(operator: Operator, resource, name, target) -> None:
+    def answered() -> list[Request]:
+        found = (world.read(key, Request) for key in world.server.items if key.startswith(KEYS.requests_prefix))
+        return [each for each in found if each.answer]
+
+    await operator.serving()
+    world, body = operator.orchestrators.world, {"metadata": {"labels": {LABEL: "true"}}}
+    await operator.until(resource, name, bool, "it exists")
+    await operator.api.call("PATCH", f"{resource.path}/{name}", body=body, content="application/merge-patch+json")
+    await eventually(answered, "the leader's answer")
+    assert LABEL not in (await operator.get(resource, name))["metadata"].get("labels", {})
+    assert [(x.verb, x.subject, x.target, x.accepted) for x in answered()] == [("end-connections", name, target, True)]
 
 
 @pytest.mark.parametrize("config", ["real"], indirect=True)

@@ -151,6 +151,8 @@ def test_pool_status_and_route_object_have_all_fields() -> None:
         "observedGeneration": 3, "owner": "gw-a", "addressesUsed": 3, "addressesFree": 61,
     }  # fmt: skip
     assert conditions(pool) == {
+        "FinishingConnections": ("False", "NoFormerOwner"),
+        "SurvivesPowerCut": ("False", "NoRange"),
         "Ready": ("True", "ActiveHealthy"),
         "Advertised": ("True", "ActiveHealthy"),
         "Progressing": ("False", "ActiveHealthy"),

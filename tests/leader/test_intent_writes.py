@@ -363,9 +363,9 @@ def test_session_address_conflict_is_reported_alongside_other_manifest_conflicts
     assert [each.field for each in found] == ["spec.gatewayRef", "spec.sessionAddresses[0]"]
 
 
-def test_manifests_without_session_addresses_have_no_session_address_conflict():
+def test_a_session_address_conflict_is_reported_for_a_pool_without_a_manifest():
     cache = store(replace(WEB, session_addresses=(SESSION,)), GATEWAY, STORED_GROUP)
-    assert conflicts(leader(manifests(MAIL)), cache) == []
+    assert [each.field for each in leader(manifests(MAIL)).conflicts(cache)] == ["spec.sessionAddresses[0]"]
 
 
 def test_a_pool_keeps_its_locator_while_its_network_gateway_stays_without_a_manifest():

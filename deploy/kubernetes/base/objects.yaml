@@ -484,8 +484,8 @@ spec:
                 - rule: self >= 0 && self <= 255
                   message: must be 0 to 255
               sessionAddressRanges:
-                description: 'Unused addresses of the gateways'' LAN, from which `bgplb expose` takes session addresses. Allowed:
-                  a list of up to 8 addresses, prefixes and ranges.'
+                description: 'Unused addresses of the gateways'' LAN, from which pools get session addresses; see their `keepConnections`.
+                  Allowed: a list of up to 8 addresses, prefixes and ranges, such as 192.168.1.240-250.'
                 type: array
                 maxItems: 8
                 x-kubernetes-list-type: set
@@ -503,8 +503,11 @@ spec:
                       %s/%d''.format([self, ip(self).family() == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /16 to /32 or
                       an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address,
                       or a range such as 192.0.2.10-192.0.2.20'''
-                    rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
-                      + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
+                    rule: 'self.matches(''^[0-9]{1,3}([.][0-9]{1,3}){3}-[0-9]{1,3}$'') ? isIP(self.substring(0, self.indexOf(''-'')))
+                      && int(self.substring(self.indexOf(''-'') + 1)) <= 255 && int(self.substring(self.lastIndexOf(''.'')
+                      + 1, self.indexOf(''-''))) <= int(self.substring(self.indexOf(''-'') + 1)) : (self.contains(''-'') ?
+                      (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'') + 1).trim())
+                      && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
                       + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
                       * 16777216 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[1]) * 65536 + int(self.substring(0,
                       self.indexOf(''-'')).trim().split(''.'')[2]) * 256 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[3])
@@ -513,7 +516,7 @@ spec:
                       * 256 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[3]) * 1)) : (isIP(self) || (isCIDR(self)
                       && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                       >= 16 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
-                      >= 32 && cidr(self).prefixLength() <= 128))))'
+                      >= 32 && cidr(self).prefixLength() <= 128)))))'
               lans:
                 description: 'Which gateways share a LAN, instead of what bgplb has learned about them. Allowed: a list of
                   up to 16 LANs, each with name and gateways.'
@@ -600,12 +603,13 @@ spec:
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
                     `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
                     source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway. `Claimed`:
-                    addresses are kept for objects that the cluster has lost.'
+                    addresses are kept for objects that the cluster has lost. `SurvivesPowerCut`: a standby would continue
+                    the pool''s connections. `FinishingConnections`: some remain on a former owner. `Drained`: a gateway in
+                    maintenance has no pool and no connection left.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
-                        Shrinking, Claimed, Accepted or PortsAvailable.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded and the others.'
                       type: string
                       maxLength: 316
                     status:
@@ -929,7 +933,7 @@ spec:
                   - name
               sessionAddresses:
                 description: 'Unused addresses on the cluster LAN, one per IP version. With them, established connections
-                  survive a move of the pool. Allowed: a list of up to two addresses, such as 10.10.0.200.'
+                  survive a power cut of the pool''s gateway. Allowed: a list of up to two addresses, such as 10.10.0.200.'
                 type: array
                 maxItems: 2
                 x-kubernetes-list-type: set
@@ -939,6 +943,10 @@ spec:
                   x-kubernetes-validations:
                   - message: must be an IP address, such as 192.0.2.10
                     rule: isIP(self)
+              keepConnections:
+                description: 'Take the session addresses that the pool lacks from its EdgeGateway''s `sessionAddressRanges`.
+                  By default true in Kubernetes, and false in a manifest folder. Allowed: true or false.'
+                type: boolean
               healthCheck:
                 description: 'A service check. The pool moves if it fails on the owner and passes on a standby. Allowed: a
                   mapping with address and port.'
@@ -1729,6 +1737,45 @@ spec:
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                   required:
                   - name
+              formerOwners:
+                description: 'Gateways on which connections remain after a planned move. Allowed: a list with gateway.'
+                type: array
+                maxItems: 64
+                items:
+                  description: A gateway that the pool has left in a planned move, and that still answers the connections
+                    that it had.
+                  type: object
+                  properties:
+                    gateway:
+                      description: 'Name of the gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined
+                        by dots, 63 characters at most.'
+                      type: string
+                      maxLength: 63
+                      x-kubernetes-validations:
+                      - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                          at most'
+                        rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+                    shard:
+                      description: 'With `spread`: the shard that has left. Allowed: POOL.INDEX.'
+                      type: string
+                      maxLength: 66
+                    connections:
+                      description: 'Open connections, once the edges have counted them. Allowed: a number.'
+                      type: integer
+                      format: int64
+                    until:
+                      description: 'When the edges reset those that are left. Allowed: a date and time.'
+                      type: string
+                      format: date-time
+                  required:
+                  - gateway
+              sessionAddresses:
+                description: 'Its own session addresses, and those of the EdgeGateway''s ranges. Allowed: a list.'
+                type: array
+                maxItems: 4
+                items:
+                  type: string
+                  maxLength: 253
               addressesUsed:
                 description: 'Addresses of the pool that Services use. Allowed: a number.'
                 type: integer
@@ -1831,12 +1878,13 @@ spec:
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
                     `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
                     source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway. `Claimed`:
-                    addresses are kept for objects that the cluster has lost.'
+                    addresses are kept for objects that the cluster has lost. `SurvivesPowerCut`: a standby would continue
+                    the pool''s connections. `FinishingConnections`: some remain on a former owner. `Drained`: a gateway in
+                    maintenance has no pool and no connection left.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
-                        Shrinking, Claimed, Accepted or PortsAvailable.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded and the others.'
                       type: string
                       maxLength: 316
                     status:
@@ -2042,12 +2090,13 @@ spec:
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
                     `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
                     source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway. `Claimed`:
-                    addresses are kept for objects that the cluster has lost.'
+                    addresses are kept for objects that the cluster has lost. `SurvivesPowerCut`: a standby would continue
+                    the pool''s connections. `FinishingConnections`: some remain on a former owner. `Drained`: a gateway in
+                    maintenance has no pool and no connection left.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
-                        Shrinking, Claimed, Accepted or PortsAvailable.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded and the others.'
                       type: string
                       maxLength: 316
                     status:
@@ -2301,12 +2350,13 @@ spec:
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
                     `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
                     source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway. `Claimed`:
-                    addresses are kept for objects that the cluster has lost.'
+                    addresses are kept for objects that the cluster has lost. `SurvivesPowerCut`: a standby would continue
+                    the pool''s connections. `FinishingConnections`: some remain on a former owner. `Drained`: a gateway in
+                    maintenance has no pool and no connection left.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
-                        Shrinking, Claimed, Accepted or PortsAvailable.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded and the others.'
                       type: string
                       maxLength: 316
                     status:
@@ -2666,12 +2716,13 @@ spec:
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
                     `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
                     source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway. `Claimed`:
-                    addresses are kept for objects that the cluster has lost.'
+                    addresses are kept for objects that the cluster has lost. `SurvivesPowerCut`: a standby would continue
+                    the pool''s connections. `FinishingConnections`: some remain on a former owner. `Drained`: a gateway in
+                    maintenance has no pool and no connection left.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
-                        Shrinking, Claimed, Accepted or PortsAvailable.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded and the others.'
                       type: string
                       maxLength: 316
                     status:
@@ -2869,12 +2920,13 @@ spec:
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
                     `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
                     source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway. `Claimed`:
-                    addresses are kept for objects that the cluster has lost.'
+                    addresses are kept for objects that the cluster has lost. `SurvivesPowerCut`: a standby would continue
+                    the pool''s connections. `FinishingConnections`: some remain on a former owner. `Drained`: a gateway in
+                    maintenance has no pool and no connection left.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
-                        Shrinking, Claimed, Accepted or PortsAvailable.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded and the others.'
                       type: string
                       maxLength: 316
                     status:

@@ -6,6 +6,10 @@ image: bgplb:0.8.0.dev0
 server: ""
 token: ""
 
+# Unused addresses of the nodes' LAN, outside its DHCP range, such as 192.168.1.240-250. Each pool takes one per IP version,
+# and its connections then survive a power cut of its gateway. One range, or a list of up to 8. Needs `server`.
+sessionAddressRanges: []
+
 # The node agent and BIRD on the nodes labelled networking.example.net/gateway=true.
 gateways:
   # Run them as a DaemonSet. null: only if `server` is set. false: they run on the hosts.

@@ -79,6 +79,7 @@ def _detach(kubeconfig: KubeconfigOption = None, group: GroupOption = DEFAULT_GR
 @app.command()
 def enroller(
     server: Annotated[str, typer.Argument(metavar="SERVER", help="The server's address or host name, or HOST:PORT.")],
+    *,
     token_file: Annotated[
         Path | None, typer.Option("--token-file", metavar="FILE", help="A cluster token; needed only for joining.")
     ] = None,
@@ -91,6 +92,10 @@ def enroller(
     kubeconfig: KubeconfigOption = None,
     group: GroupOption = DEFAULT_GROUP,
     compute_nodes: ComputeNodesOption = None,
+    ranges: Annotated[
+        list[str] | None,
+        typer.Option("--session-range", metavar="RANGE", help="Free LAN addresses for the pools; may be repeated."),
+    ] = None,
 ) -> None:
     """Join this cluster to a server, and get the certificates of its orchestrators and gateways from there.
 
@@ -103,6 +108,7 @@ def enroller(
     """
     from orchestrator.cli.setup.join import parse_server
     from orchestrator.daemon.clock import BootClock
+    from orchestrator.intent import session_ranges
     from orchestrator.kube.api.client import Api
     from orchestrator.kube.enrolment.enroller import Approver
     from orchestrator.site.join.cluster import ClusterMember
@@ -112,6 +118,10 @@ def enroller(
 
     client = parse_server(server)
     try:
+        entries = list(dict.fromkeys(session_ranges.parse(each, session_ranges.FIELD) for each in ranges or ()))
+    except ValueError as error:
+        raise BgplbError(ExitCode.BAD_INPUT, str(error)) from None
+    try:
         token = Token.parse(read_secret(token_file).decode(errors="replace")) if token_file else None
     except OSError as error:
         raise BgplbError(ExitCode.BAD_INPUT, f"--token-file {token_file}: {error.strerror}") from error
@@ -120,7 +130,7 @@ def enroller(
 
     async def main() -> int:
         api, clock = Api(kubeconfig, group), BootClock()
-        member = ClusterMember(api, namespace, client, token, clock, utc_now)
+        member = ClusterMember(api, namespace, client, token, clock, utc_now, entries)
         relay = Approver(api, clock, member.issue, nodes, compute_nodes or ())
         return await serve(api, *map(asyncio.create_task, (member.run(), member.watch(), relay.run())))
 

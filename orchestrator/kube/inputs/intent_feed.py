@@ -44,6 +44,19 @@ POD_INTERVAL_S = 1.0
 """After a change of outbound pods, further ones within this time wait for the next periodic `wake`."""
 
 
+def _declared(pool: PoolSpec) -> PoolSpec:
+    return pool.as_declared().without_assigned()
+
+
+def _is_ip(text: str) -> bool:
+    """A Node's addresses include its host names."""
+    try:
+        span(text)
+    except ValueError:
+        return False
+    return True
+
+
 class IntentFeed:
     """Offers the leader a configuration after each relevant change. `on_problems` gets objects with a stale status."""
 
@@ -220,6 +233,7 @@ class IntentFeed:
                 await self._clock.sleep(MIN_INTERVAL_S)
             intent = refuse_open_pools(self._vanished.apply(declared, egress_objects), self._cache.pool_specs())
             intent = self._with_services(apply_usage(intent, self._watched.used(), self._cache.pool_specs()))
+            intent = replace(intent, node_addresses=self._worker_addresses(intent))
             if self._follow_nodes:
                 intent = self._lifecycle.apply(intent, self._cache.groups())
             if intent != self._intent:
@@ -233,11 +247,19 @@ class IntentFeed:
                     if obj.status.get("observedGeneration", obj.metadata.generation) != obj.metadata.generation:
                         self._on_problems((informer.resource.kind, name))
 
+    def _worker_addresses(self, intent: Intent) -> frozenset[str]:
+        """A gateway's Node is left out, because its kubelet may take a session address for its own."""
+        if not any(group.session_ranges for group in intent.edge_gateways):
+            return frozenset()
+        gateways = {name for group in intent.edge_gateways for name in group.gateways}
+        workers = (node for (_, name), node in self._watched.nodes.objects.items() if name not in gateways)
+        return frozenset(each.address for node in workers for each in node.status.addresses if _is_ip(each.address))
+
     def has_caught_up(self, pool: str) -> bool:
         """Whether this leader has brought the pool's spec in etcd up to date. Until then it may be a backup's."""
         if pool in self._caught_up or (stored := self._cache.pool_specs().get(pool)) is None:
             return True
-        is_stored = self._pools.get(pool, stored).as_declared() == stored.as_declared()
+        is_stored = _declared(self._pools.get(pool, stored)) == _declared(stored)
         if self._intent is not None and (is_stored or (POOLS.kind, pool) in self.problems):
             self._caught_up.add(pool)
         return pool in self._caught_up
@@ -246,7 +268,8 @@ class IntentFeed:
         """Return an object's last validated generation, or 0 if there is none or a pool is not yet in etcd as such."""
         kind, name = subject
         pool = self._pools.get(name) if kind == POOLS.kind and subject not in self.problems else None
-        if pool is not None and pool != self._cache.pool_specs().get(name):
+        stored = self._cache.pool_specs().get(name)
+        if pool is not None and (stored is None or pool.without_assigned() != stored.without_assigned()):
             return 0
         validated = self._validated.get(kind, {}).get(("", name))
         return validated.metadata.generation if validated is not None else 0

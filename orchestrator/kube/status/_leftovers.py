@@ -8,13 +8,17 @@ from collections.abc import Callable
 
 import msgspec
 
+from fsm.types import FINISHING
 from orchestrator.kube.api.resources import SERVICES, Json
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.services.service import PUBLIC_ANNOTATION
 from orchestrator.kube.status._service_patches import CONDITION_BY_MANAGER, SERVED_MANAGER
+from orchestrator.kube.status.connections import SURVIVES
 from orchestrator.kube.status.patches import FINALIZER_MANAGER, Write
 
-OPTIONAL_CONDITIONS = frozenset({"Advertised", "Progressing", "Degraded", "Shrinking", "Claimed", "PortsAvailable"})
+OPTIONAL_CONDITIONS = frozenset(
+    {"Advertised", "Progressing", "Degraded", "Shrinking", "Claimed", "PortsAvailable", FINISHING, SURVIVES}
+)
 """The conditions of bgplb's own kinds that a status may omit. Those of other controllers stay."""
 
 

@@ -5,15 +5,17 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from fsm.keys import MachineId
-from fsm.records import PoolSpec
+from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.text import name_list
 from orchestrator.kube.api.client import MANAGER
 from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, Json, Object, Resource
+from orchestrator.kube.inputs.end_requests import LABEL
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.metallb._offers import Offer, listed_last
 from orchestrator.kube.metallb.address_ranges import free_count, free_text
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import worker_status
+from orchestrator.kube.status import connections
 from orchestrator.kube.status.conditions import condition, stamped
 from orchestrator.kube.status.events import move_events, pool_events
 from orchestrator.kube.status.pools import (
@@ -103,6 +105,8 @@ class StatusContext:
     """The pool's claimed addresses; None while they are unknown."""
     left_open: str = ""
     """Why some of them are not closed to clients."""
+    end_label: str = LABEL
+    """The label that ends remaining connections, in this cluster's API group."""
 
     def observed_generation(self, obj: Object) -> int:
         """Return the generation that a status describes. `kubectl wait` trusts conditions with the current one."""
@@ -151,11 +155,24 @@ def for_pool(name: str, cache: StoreCache, objects: ClusterObjects, context: Sta
             status["publicAddress"] = address
         if spec is not None and (outbound := worker_status(spec, group.gateways if group is not None else ())):
             status["outbound"] = outbound
+        if spec is not None and group is not None and record is not None:
+            _add_connections(status, cache, spec, group, f"kubectl label eippool {name} {context.end_label}=true")
         if context.left_open and not problems:
             degrade(status, "ClaimedAddressesOpen", context.left_open)
         if context.announced and not problems:
             degrade(status, "AlsoAnnouncedByMetalLB", f"{name_list(context.announced)} must exclude this pool")
-        yield from status_write(POOLS, obj, status, context.now, tuple(pool_events(obj, status)))
+        events = *pool_events(obj, status), *connections.finishing_events(obj, status)
+        yield from status_write(POOLS, obj, status, context.now, events)
+
+
+def _add_connections(status: Json, cache: StoreCache, spec: PoolSpec, group: EdgeGatewaySpec, end_command: str) -> None:
+    former = connections.former_owners(cache, cache.shard_records(spec.name), group)
+    status["conditions"].append(connections.finishing_condition(former, end_command))
+    status["conditions"].append(connections.power_cut_condition(cache, spec, group, cache.pools[spec.name]))
+    if former:
+        status[connections.FORMER_OWNERS] = former
+    if spec.session_addresses:
+        status["sessionAddresses"] = list(spec.session_addresses)
 
 
 def _was_deleted(name: str, cache: StoreCache) -> bool:

@@ -29,6 +29,7 @@ from orchestrator.kube.api.resources import Json
 from orchestrator.kube.metallb.address_ranges import allocatable_ranges, free_count, reserved_prefixes
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.status.conditions import condition
+from orchestrator.kube.status.connections import drained_condition
 from orchestrator.kube.status.shards import combined_conditions, owners_text, pool_shard
 from orchestrator.store.cache import StoreCache
 
@@ -193,6 +194,7 @@ def tunnel_peer(
     text = "; ".join(persistent) or ("ready to take a pool" if view.usable else f"health: {view.health}")
     reason = "Drained" if view.drained else str(view.health).capitalize()
     status: Json = {"edges": edges, "conditions": [condition("Ready", view.usable, reason, text)]}
+    status["conditions"].append(drained_condition(cache, group, view))
     if identity is not None and identity.public_key:
         status["publicKey"] = identity.public_key
     return {"gatewayRef": group.name, "nodeName": view.name}, status

@@ -14,11 +14,13 @@ from orchestrator.kube import egress_controller
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES
 from orchestrator.kube.api.workqueue import DOWN_PAUSE_S, WorkItem, WorkQueue
+from orchestrator.kube.inputs.end_requests import LABEL
 from orchestrator.kube.inputs.intent_feed import IntentFeed
 from orchestrator.kube.metallb import advertisements
 from orchestrator.kube.metallb.metallb_queue import MetalLBQueue
 from orchestrator.kube.status import patches
 from orchestrator.kube.status import pools as status
+from orchestrator.kube.status.connections import gateway_limits
 from orchestrator.kube.status.pools import RESERVED_SUFFIX
 from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
 from orchestrator.status.confirmation import confirmed_gateways
@@ -49,6 +51,9 @@ class StatusWriter:
         self._clock, self._wall_ms = clock, wall_ms
         self._views: status.GatewayViews = {}
         self._peers: dict[str, Any] = {}
+        self._session_inputs: dict[str, object] = {}
+        """By gateway, what the condition SurvivesPowerCut of its pools depends on besides their own records."""
+        self._end_label = api.in_group(LABEL)
         self._confirmed_s: dict[str, float] = {}
         """When each gateway was last observed to work, unless that is more than CONFIRMED_FOR_S ago."""
         self._unconfirmed: set[str] = set()
@@ -120,6 +125,14 @@ class StatusWriter:
                     if name in group.gateways:
                         self.queue.add((GROUPS.kind, group.name))
         self._peers = peers
+        before = self._session_inputs
+        self._session_inputs = {
+            name: (g.session_ranges, g.lans, gateway_limits(self._cache, name)) for g in groups for name in g.gateways
+        }
+        if self._session_inputs != before:
+            for name, record in self._cache.pools.items():
+                if self._session_inputs.get(record.owner or "") != before.get(record.owner or ""):
+                    self.queue.add((POOLS.kind, pool_name(name)))
 
     def _update_unconfirmed(self) -> None:
         """Find the gateways that are not observed to work, and queue the pools of those for which that has changed."""
@@ -159,6 +172,7 @@ class StatusWriter:
         context = patches.StatusContext(now, self._feed.problems, self._watched.used(), self._views)
         generation = self._feed.processed_generation(subject)
         context = replace(context, processed_generation=generation, unconfirmed=self._unconfirmed)
+        context = replace(context, end_label=self._end_label)
         if kind == POOLS.kind:
             by_kind = {each.resource.kind: each.objects.values() for each in self._watched.advertisements}
             announced = advertisements.selecting(name, by_kind)

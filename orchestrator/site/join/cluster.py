@@ -24,7 +24,7 @@ from orchestrator.daemon._renewal_state import LASTING_S
 from orchestrator.daemon.process import wait_first
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import GROUPS, Json
-from orchestrator.kube.enrolment import _report, _secrets
+from orchestrator.kube.enrolment import _report, _secrets, chart_ranges
 from orchestrator.kube.enrolment.enroller import TemporaryFailure
 from orchestrator.pki._extension import longer_ca
 from orchestrator.pki._lifetimes import asks_for_backdating
@@ -54,7 +54,7 @@ _NOT_PENDING = {"pending.key": None, "pending-token-id": None}
 
 
 class ClusterMember:
-    """A cluster's membership of a site. `namespace` has its Secrets."""
+    """A cluster's membership of a site. `namespace` has its Secrets, and `session_ranges` is the chart's value."""
 
     def __init__(
         self,
@@ -64,8 +64,9 @@ class ClusterMember:
         token: Token | None,
         clock: Clock,
         utc_now: Callable[[], datetime],
+        session_ranges: Sequence[str] = (),
     ) -> None:
-        self._api = api
+        self._api, self._session_ranges = api, session_ranges
         self._namespace = namespace
         self._identity = _secrets.KeptSecret(api, namespace, _secrets.IDENTITY)
         self._logins = _secrets.KeptSecret(api, namespace, _secrets.LOGINS)
@@ -227,6 +228,9 @@ class ClusterMember:
         current = spare.metadata.uid.encode() if spare else before
         if not logins or before not in (None, current):
             await self._create_group(group)
+        name = group["metadata"]["name"]
+        if not await chart_ranges.update_ranges(self._api, name, self._session_ranges) and self._session_ranges:
+            self._log.warning("the value sessionAddressRanges has no effect without this EdgeGateway", group=name)
         return current
 
     async def _create_group(self, manifest: Json) -> None:
@@ -241,7 +245,9 @@ class ClusterMember:
             tunnel = {"maxMtu": NEW_SITE_MAX_MTU, **manifest["spec"].get("tunnel", {})}
             spec = manifest["spec"] | {"nodeSelector": labels, "tunnel": tunnel}
             body = manifest | {"apiVersion": self._api.in_group(GROUPS.api_version), "spec": spec}
-            await self._api.apply(path, body, _secrets.MANAGER)
+            await self._api.apply(
+                path, chart_ranges.with_ranges(self._api, body, self._session_ranges), _secrets.MANAGER
+            )
             self._log.info("EdgeGateway created", group=manifest["metadata"]["name"])
 
 

@@ -482,8 +482,8 @@ spec:
                 - rule: self >= 0 && self <= 255
                   message: must be 0 to 255
               sessionAddressRanges:
-                description: 'Unused addresses of the gateways'' LAN, from which `bgplb expose` takes session addresses. Allowed:
-                  a list of up to 8 addresses, prefixes and ranges.'
+                description: 'Unused addresses of the gateways'' LAN, from which pools get session addresses; see their `keepConnections`.
+                  Allowed: a list of up to 8 addresses, prefixes and ranges, such as 192.168.1.240-250.'
                 type: array
                 maxItems: 8
                 x-kubernetes-list-type: set
@@ -501,8 +501,11 @@ spec:
                       %s/%d''.format([self, ip(self).family() == 4 ? 32 : 128]) : ''must be an IPv4 prefix of /16 to /32 or
                       an IPv6 prefix of /32 to /128 without host bits, such as 192.0.2.0/26 or 2001:db8:2::/64, a single address,
                       or a range such as 192.0.2.10-192.0.2.20'''
-                    rule: 'self.contains(''-'') ? (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'')
-                      + 1).trim()) && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
+                    rule: 'self.matches(''^[0-9]{1,3}([.][0-9]{1,3}){3}-[0-9]{1,3}$'') ? isIP(self.substring(0, self.indexOf(''-'')))
+                      && int(self.substring(self.indexOf(''-'') + 1)) <= 255 && int(self.substring(self.lastIndexOf(''.'')
+                      + 1, self.indexOf(''-''))) <= int(self.substring(self.indexOf(''-'') + 1)) : (self.contains(''-'') ?
+                      (isIP(self.substring(0, self.indexOf(''-'')).trim()) && isIP(self.substring(self.indexOf(''-'') + 1).trim())
+                      && ip(self.substring(0, self.indexOf(''-'')).trim()).family() == ip(self.substring(self.indexOf(''-'')
                       + 1).trim()).family() && (self.contains('':'') || int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[0])
                       * 16777216 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[1]) * 65536 + int(self.substring(0,
                       self.indexOf(''-'')).trim().split(''.'')[2]) * 256 + int(self.substring(0, self.indexOf(''-'')).trim().split(''.'')[3])
@@ -511,7 +514,7 @@ spec:
                       * 256 + int(self.substring(self.indexOf(''-'') + 1).trim().split(''.'')[3]) * 1)) : (isIP(self) || (isCIDR(self)
                       && cidr(self) == cidr(self).masked() && ((cidr(self).ip().family() == 4 && cidr(self).prefixLength()
                       >= 16 && cidr(self).prefixLength() <= 32) || (cidr(self).ip().family() == 6 && cidr(self).prefixLength()
-                      >= 32 && cidr(self).prefixLength() <= 128))))'
+                      >= 32 && cidr(self).prefixLength() <= 128)))))'
               lans:
                 description: 'Which gateways share a LAN, instead of what bgplb has learned about them. Allowed: a list of
                   up to 16 LANs, each with name and gateways.'
@@ -598,12 +601,13 @@ spec:
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
                     `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
                     source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway. `Claimed`:
-                    addresses are kept for objects that the cluster has lost.'
+                    addresses are kept for objects that the cluster has lost. `SurvivesPowerCut`: a standby would continue
+                    the pool''s connections. `FinishingConnections`: some remain on a former owner. `Drained`: a gateway in
+                    maintenance has no pool and no connection left.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
-                        Shrinking, Claimed, Accepted or PortsAvailable.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded and the others.'
                       type: string
                       maxLength: 316
                     status:

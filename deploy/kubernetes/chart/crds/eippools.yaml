@@ -261,7 +261,7 @@ spec:
                   - name
               sessionAddresses:
                 description: 'Unused addresses on the cluster LAN, one per IP version. With them, established connections
-                  survive a move of the pool. Allowed: a list of up to two addresses, such as 10.10.0.200.'
+                  survive a power cut of the pool''s gateway. Allowed: a list of up to two addresses, such as 10.10.0.200.'
                 type: array
                 maxItems: 2
                 x-kubernetes-list-type: set
@@ -271,6 +271,10 @@ spec:
                   x-kubernetes-validations:
                   - message: must be an IP address, such as 192.0.2.10
                     rule: isIP(self)
+              keepConnections:
+                description: 'Take the session addresses that the pool lacks from its EdgeGateway''s `sessionAddressRanges`.
+                  By default true in Kubernetes, and false in a manifest folder. Allowed: true or false.'
+                type: boolean
               healthCheck:
                 description: 'A service check. The pool moves if it fails on the owner and passes on a standby. Allowed: a
                   mapping with address and port.'
@@ -1061,6 +1065,45 @@ spec:
                         rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
                   required:
                   - name
+              formerOwners:
+                description: 'Gateways on which connections remain after a planned move. Allowed: a list with gateway.'
+                type: array
+                maxItems: 64
+                items:
+                  description: A gateway that the pool has left in a planned move, and that still answers the connections
+                    that it had.
+                  type: object
+                  properties:
+                    gateway:
+                      description: 'Name of the gateway. Allowed: a node''s name: DNS labels of a-z, 0-9 and ''-'', joined
+                        by dots, 63 characters at most.'
+                      type: string
+                      maxLength: 63
+                      x-kubernetes-validations:
+                      - message: 'must be a node''s name: DNS labels of a-z, 0-9 and ''-'', joined by dots, 63 characters
+                          at most'
+                        rule: self.matches('^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$')
+                    shard:
+                      description: 'With `spread`: the shard that has left. Allowed: POOL.INDEX.'
+                      type: string
+                      maxLength: 66
+                    connections:
+                      description: 'Open connections, once the edges have counted them. Allowed: a number.'
+                      type: integer
+                      format: int64
+                    until:
+                      description: 'When the edges reset those that are left. Allowed: a date and time.'
+                      type: string
+                      format: date-time
+                  required:
+                  - gateway
+              sessionAddresses:
+                description: 'Its own session addresses, and those of the EdgeGateway''s ranges. Allowed: a list.'
+                type: array
+                maxItems: 4
+                items:
+                  type: string
+                  maxLength: 253
               addressesUsed:
                 description: 'Addresses of the pool that Services use. Allowed: a number.'
                 type: integer
@@ -1163,12 +1206,13 @@ spec:
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
                     `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
                     source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway. `Claimed`:
-                    addresses are kept for objects that the cluster has lost.'
+                    addresses are kept for objects that the cluster has lost. `SurvivesPowerCut`: a standby would continue
+                    the pool''s connections. `FinishingConnections`: some remain on a former owner. `Drained`: a gateway in
+                    maintenance has no pool and no connection left.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
-                        Shrinking, Claimed, Accepted or PortsAvailable.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded and the others.'
                       type: string
                       maxLength: 316
                     status:

@@ -123,12 +123,13 @@ spec:
                     soon fail; `message` has the reason. `Allocatable`: MetalLB assigns addresses of the pool to Services.
                     `Shrinking`: a removed prefix stays until no Service uses it. `PortsAvailable`: a NetworkGateway has enough
                     source ports, or a policy is below its connection limit. `Accepted`: a policy has a NetworkGateway. `Claimed`:
-                    addresses are kept for objects that the cluster has lost.'
+                    addresses are kept for objects that the cluster has lost. `SurvivesPowerCut`: a standby would continue
+                    the pool''s connections. `FinishingConnections`: some remain on a former owner. `Drained`: a gateway in
+                    maintenance has no pool and no connection left.'
                   type: object
                   properties:
                     type:
-                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded, Allocatable,
-                        Shrinking, Claimed, Accepted or PortsAvailable.'
+                      description: 'Type of the condition. Allowed: Ready, Advertised, Progressing, Degraded and the others.'
                       type: string
                       maxLength: 316
                     status:

@@ -108,7 +108,7 @@ rules:
   # TunnelPeers show which nodes an EdgeGateway selects.
   - {apiGroups: [networking.example.net], resources: [tunnelpeers], verbs: [list, watch]}
   {{- if .Values.server }}
-  # To create the first EdgeGateway. Only server-side apply, a patch, lets RBAC limit a creation to one name.
+  # To create the first EdgeGateway, and set its ranges. Only server-side apply, a patch, lets RBAC limit a creation to one name.
   - {apiGroups: [networking.example.net], resources: [edgegateways], resourceNames: [default], verbs: [get, create, patch]}
   {{- end }}
 ---
@@ -154,10 +154,15 @@ spec:
           {{- else }}
           command: [bgplb, etcd, enroller, --ca-key, /etc/bgplb/ca.key]
           {{- end }}
-          {{- with and $hasCompute (include "bgplb.perNode" (list . "compute") | fromJson) }}
+          {{- $computeNodes := and $hasCompute (include "bgplb.perNode" (list . "compute") | fromJson) | default dict }}
+          {{- $ranges := .Values.sessionAddressRanges | default list }}
+          {{- if or $computeNodes $ranges }}
           args:
-            {{- range $node, $_ := . }}
+            {{- range $node, $_ := $computeNodes }}
             - --compute-node={{ $node }}
+            {{- end }}
+            {{- range kindIs "string" $ranges | ternary (list $ranges) $ranges }}
+            - {{ print "--session-range=" . | quote }}
             {{- end }}
           {{- end }}
           env:

@@ -43,4 +43,6 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: bgplb-enroller}
 subjects: [{kind: ServiceAccount, name: bgplb-enroller, namespace: {{ .Release.Namespace }}}]
 {{- else if .Values.token }}
 {{- fail "token: needs the value `server`; copy the whole command that 'bgplb init --kubernetes' printed" }}
+{{- else if .Values.sessionAddressRanges }}
+{{- fail "sessionAddressRanges: needs the value `server`; without it, set spec.sessionAddressRanges in your EdgeGateway" }}
 {{- end }}
