@@ -9,11 +9,15 @@ from bgplb_lab import control, demo, home
 from bgplb_lab._old_kernel.network import LAN, SERVER, SERVICE, UPLINK
 from bgplb_lab.lab import Lab
 
+from fsm._numbers import NftTable
+
 _SETTINGS = ("find", "/proc/sys/net", "-type", "f", "-perm", "-600", "!", "-name", "stable_secret", "-exec")
 _READ_SETTINGS = (*_SETTINGS, "grep", "--with-filename", "", "{}", "+")
 _PER_DEVICE = re.compile(r"(net/ipv[46]/(?:conf|neigh))/(?!all/|default/)[^/]+/")
 _CONNECTING = re.compile(r"(?m)^(Endpoint|PersistentKeepalive) = .*\n")
 _ROUTE_STATE = re.compile(r" linkdown| expires \S+")
+_EGRESS_TABLE = re.compile(rf"(?ms)^table netdev {NftTable.DEVICES} .*?^}}\n")
+"""Its hook needs Linux 5.16, so an agent on the old kernel does without it."""
 _ADDRESS_FLAGS = {"noprefixroute": " noprefixroute", "deprecated": " preferred_lft 0"}
 _KERNEL_RULES = ("0", "32766", "32767")
 
@@ -34,7 +38,7 @@ def _files(lab: Lab, host: str) -> Iterator[tuple[str, str]]:
         yield f"{device}.wg", _CONNECTING.sub("", lab.run_on(host, "wg", "showconf", device))
     yield "ip", "".join((*_links(lab, host, tunnels), *_routing(lab, host, "-4")))
     yield "ip6", "".join(_routing(lab, host, "-6"))
-    yield "nft", lab.run_on(host, "nft", "list", "ruleset")
+    yield "nft", _EGRESS_TABLE.sub("", lab.run_on(host, "nft", "list", "ruleset"))
     yield "sysctl", "".join(f"{key} = {value}\n" for key, value in _changed_settings(lab, host).items())
 
 
