@@ -67,6 +67,8 @@ class Priority:
     """Counts requests as they enter the forward hook, while they may be getting lost."""
     COUNT_ARRIVED = -350
     """Counts the replies that reach an edge, before any firewall, while they may be getting lost."""
+    PORT_NOTICES = -320
+    """Records the gateways' port notices on a routed host, before its firewall and connection tracking."""
     SHARD_REPLIES = -310
     """Marks replies with their shard, before a reverse path filter at `raw`."""
     ZONES = -301

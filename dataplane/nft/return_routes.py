@@ -65,6 +65,13 @@ def waiting_rules(forwards: Sequence[Forward], probe_device: str) -> str | None:
     return ruleset_of([base], rules("clients_waiting", listed)) if listed else None
 
 
+def hiding_rules(forwards: Sequence[Forward]) -> str | None:
+    """Render the rules that masquerade the new clients of `forwards`, unless they have got a session address."""
+    listed = [[*_connections(x), is_(address(x.version, "daddr"), x.to), {"masquerade": None}] for x in forwards]
+    base = chain("clients_hidden", "nat", "postrouting", Snat.FORWARDS)
+    return ruleset_of([base], rules("clients_hidden", listed)) if listed else None
+
+
 def _connections(forward: Forward) -> list[Json]:
     return [
         _original_address(forward.version, forward.address),

@@ -13,6 +13,7 @@ from fsm.pool._homes import home_of
 from fsm.pool.balance import arrival, crowding
 from fsm.pool.events import MoveReason
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
+from fsm.records.return_routes import nat_addresses
 from fsm.shards import pool_name, shard_index, shard_names
 from fsm.types import PoolState
 
@@ -57,7 +58,7 @@ def backend_of(spec: PoolSpec) -> BackendId | None:
     if not spec.forwards or not spec.backend_affinity or spec.deleted:
         return None
     host, *others = {forward.to for forward in spec.forwards}
-    sees_gateway = not spec.session_addresses and any(forward.masquerade for forward in spec.forwards)
+    sees_gateway = not nat_addresses(spec.session_addresses) and any(forward.masquerade for forward in spec.forwards)
     backend = BackendId(spec.gateway_ref, host, shard_index(spec.name), spec.spread)
     return backend if not others and (sees_gateway or not host) else None
 

@@ -7,7 +7,7 @@ from ipaddress import ip_address, ip_network
 from zlib import crc32
 
 from fsm.records._forwards import to_each_target
-from fsm.records.forwarding import HOST, Forward, digest
+from fsm.records.forwarding import HOST, NO_CHECK, Forward, digest
 from fsm.records.outbound import SourceNat
 
 RETURN_ROUTE, OUTBOUND_ROUTE = "return-route", "outbound-route"
@@ -39,9 +39,11 @@ class ReturnRoute:
 
     @property
     def checked_by_ping(self) -> bool:
-        """Whether the check is a ping, because there is no port that is sure to reply."""
+        """Whether the check is a ping, because no port may be asked, or is sure to reply."""
         forward = self.forward
-        return forward is None or (forward.protocol == "udp" and (not forward.udp_request or forward.check == HOST))
+        if forward is None or forward.check == NO_CHECK:
+            return True
+        return forward.protocol == "udp" and (not forward.udp_request or forward.check == HOST)
 
 
 def next_hop(session_addresses: Iterable[str], like: str) -> str:

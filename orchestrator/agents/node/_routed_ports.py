@@ -33,6 +33,7 @@ from orchestrator.agents.node._script_checks import ScriptChecks
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.node.outbound import SWEEP_INTERVAL_S
 from orchestrator.agents.node.return_routes import MAX_DETAILED
+from orchestrator.agents.node.route_verdicts import hiding_forwards
 from orchestrator.agents.node.session_addresses import SessionAddresses
 from orchestrator.agents.node.state import default_tunnel, device_name
 from orchestrator.config.node_agent import NodeAgentConfig
@@ -203,7 +204,8 @@ class RoutedPorts(Controller):
         held = self._addresses.held()
         self._scripts.run(held)
         await self._sweep_services(held)
-        if (udp := {x.forward for x in self._open if x.forward.protocol == "udp"}) != self._unmasqueraded:
+        udp = {x.forward for x in self._open if x.forward.protocol == "udp"} - hiding_forwards(self._gateway.state)
+        if udp != self._unmasqueraded:
             with self._runtime.problems.capture("client addresses"):
                 await asyncio.to_thread(sweep_clients, self._unmasqueraded, udp)
                 self._unmasqueraded = udp

@@ -1,7 +1,9 @@
 """Holds the session addresses of the pools that this gateway owns.
 
 A session address is a floating address on the cluster LAN. A pool's connections are source-NATed to it, so the
-backends' replies follow the pool to its next owner. On a Kubernetes node it is on `ADDRESS_HOLDER` instead of the LAN
+backends' replies follow the pool to its next owner; backends that see their clients route via it instead.
+
+On a Kubernetes node it is on `ADDRESS_HOLDER` instead of the LAN
 interface, and the agent answers ARP and NDP for it.
 """
 
@@ -24,6 +26,7 @@ from dataplane.probe.responder import ProbeNamespace
 from fsm._problems import FaultKind
 from fsm.keys import DesiredKey
 from fsm.records import NodePool, PathFault, TunnelConfig
+from fsm.records.return_routes import is_next_hop_only
 from orchestrator.agents._rules.requests import Request, RuleSource
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.controller import GatewayPoolController
@@ -199,7 +202,7 @@ class SessionAddresses(Controller):
 
     def _translations(self) -> tuple[SessionNat, ...]:
         pairs = ((p, a) for pool in self._pools.values() for p in pool.spec.prefixes for a in pool.addresses)
-        usable = ((p, a) for p, a in pairs if a not in self._taken)
+        usable = ((p, a) for p, a in pairs if a not in self._taken and not is_next_hop_only(a))
         return tuple(sorted(SessionNat(p, a) for p, a in usable if ip_network(p).version == ip_address(a).version))
 
     def held(self) -> set[str]:

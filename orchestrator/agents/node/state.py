@@ -17,6 +17,7 @@ from fsm.overlap import aggregate
 from fsm.records import HealthCheck, NodePool, Tunnel, TunnelConfig
 from fsm.records._two_way import RoutedPort, covers
 from fsm.records.outbound import INTERNAL_NETWORKS
+from fsm.records.port_notices import PortNotice
 from orchestrator.agents.node.self_fencing import MIN_TTL_MS
 from orchestrator.agents.node.source_rules import hairpin_rules, source_rules
 from orchestrator.config.egress import Egress
@@ -64,7 +65,11 @@ class NodeState:
     on_backup: tuple[str, ...] = ()
     """The `choice_key` of each pool whose new connections go to its backup backend."""
     unproven_routes: tuple[str, ...] = ()
-    """The return routes that have never passed their check on this gateway, so that their ports get no clients."""
+    """The return routes that are not proven, so that their ports get no clients; see `Verdicts`."""
+    hiding_routes: tuple[str, ...] = ()
+    """Those of them whose ports get masqueraded clients instead."""
+    withdrawn_ports: tuple[PortNotice, ...] = ()
+    """Ports that are no longer exposed, and whose hosts are still told so."""
     port_protocols: Mapping[str, str] = field(default_factory=dict)
     """What the backends' ports speak; see `KnownProtocols`."""
     untried_primaries: tuple[str, ...] | None = None

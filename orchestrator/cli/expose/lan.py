@@ -24,7 +24,7 @@ from orchestrator.site.expose._outbound_ports import port_warnings
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import locate, locked, render
 from orchestrator.site.expose.host_routes import host_routes
-from orchestrator.site.expose.host_script import script
+from orchestrator.site.expose.host_script import one_line, script
 from orchestrator.site.expose.progress import SAVED, poll_status
 
 
@@ -75,6 +75,7 @@ def routes(
     ctx: typer.Context,
     host: Annotated[str, typer.Argument(metavar="HOST", help="The host's address, as it was exposed or listed.")],
     *,
+    line: Annotated[bool, typer.Option("--line", help="Pack the script into one line to paste.")] = False,
     group: Group = None,
     manifests: Manifests = None,
     config: ConfigOption = None,
@@ -82,12 +83,13 @@ def routes(
 ) -> None:
     """Print the script that routes a LAN host's replies or outbound traffic through the gateways.
 
-    Run the script as root on that host, and again after each change. Its routes last through reboots. If the host needs
-    none, the script removes those of an earlier one.
+    Run it once as root on that host. It lasts through reboots and covers later ports; only a change of outbound traffic
+    needs it again. If the host needs no route, the script undoes an earlier one.
 
     \b
     Examples:
       bgplb expose routes 192.168.1.20
+      bgplb expose routes 192.168.1.20 --line
     """
     env = environment(ctx)
     with user_input(), locked(locate(env, manifests), read_only=True) as folder:
@@ -96,11 +98,12 @@ def routes(
         _refuse_name(host, "a route's rules")
         address = exposures.parse_address("HOST", host)
     homes = Homes(lan=lan)
-    if host_routes(address, pools, edges.device_mtu).commands:  # otherwise it is the same everywhere
+    if host_routes(address, pools, edges.device_mtu).next_hops:  # otherwise it is the same everywhere
         homes.ask(env, config, edges)
         with user_input():
             pools = homes.pools_at(edges, address, pools)
-    print(script(host_routes(address, pools, edges.device_mtu)), end="")
+    needed = host_routes(address, pools, edges.device_mtu)
+    print(one_line(needed) if line else script(needed).rstrip())
 
 
 def _refuse_name(host: str, rules: str) -> None:

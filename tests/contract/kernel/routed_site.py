@@ -60,11 +60,17 @@ print(script(host_routes(sys.argv[1], msgspec.json.decode(sys.argv[2], type=list
 """
 
 
-def script_of_0_5_0(host, pools):
+def script_of_release(release, host, pools):
     with tempfile.TemporaryDirectory() as source:
-        unpack("0.5.0", Path(source), "fsm", "birdctl", "dataplane", "orchestrator")
+        unpack(release, Path(source), "fsm", "birdctl", "dataplane", "orchestrator")
         command = [sys.executable, "-c", PRINT_SCRIPT, host, msgspec.json.encode(pools)]
         return subprocess.check_output(command, cwd=source, text=True)
+
+
+def in_folder(text, folder):
+    """Return a host's script with its files in `folder`. It starts neither a unit nor a loop."""
+    text = text.replace("/run/systemd/system", "/nonexistent").replace("/etc/systemd/system/", "/etc/")
+    return text.replace("/etc/", f"{folder}/").replace("nohup ", ": ")
 
 
 def prefix(address):
@@ -72,7 +78,7 @@ def prefix(address):
 
 
 class RoutedSite(ExitStack):
-    def __init__(self, make_namespace, version, folder, monkeypatch):
+    def __init__(self, make_namespace, version, folder, monkeypatch, next_hop=""):
         super().__init__()
         self.version = version
         self.family = "ip" if version == 4 else "ip6"
@@ -81,6 +87,9 @@ class RoutedSite(ExitStack):
             self._new(make_namespace) for _ in range(8)
         )
         self._wire(*NETWORKS[version])
+        if next_hop:
+            self.session = next_hop
+            self.ip(self.gateway, f"address add {next_hop} dev eth0 {'nodad preferred_lft 0' * (version == 6)}")
         self.forwards = []
         self.mappings = []
         self.is_outbound = self.is_routed = False
@@ -196,9 +205,11 @@ class RoutedSite(ExitStack):
         inbound = replace(base, forwards=tuple(self.forwards), session_addresses=(self.session,))
         outbound = replace(base, outbound=Outbound(self._listed()), session_addresses=(self.outbound_session,))
         pools = [inbound, outbound]
-        text = script_of_0_5_0(self.service, pools) if outdated else script(host_routes(self.service, pools, 1500))
-        text = text.replace("/run/systemd/system", "/nonexistent").replace("/etc/systemd/system/", "/etc/")
-        output = self.run(self.host, "exec 2>&1\n" + text.replace("/etc/", f"{self._folder}/"))
+        current = script(host_routes(self.service, pools, 1500))
+        text = script_of_release("0.5.0", self.service, pools) if outdated else current
+        for saved in self._folder.glob("*.list"):  # no gateway names the ports here
+            saved.unlink()
+        output = self.run(self.host, "exec 2>&1\n" + in_folder(text, self._folder))
         assert "warning" not in output, output
 
     async def apply(self):

@@ -9,8 +9,10 @@ import pytest
 from fsm.records import PoolSpec
 from fsm.records.forwarding import Forward
 from fsm.records.outbound import Outbound, SourceNat
+from orchestrator.site.expose.host_program import file_name
 from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.host_script import script
+from tests.contract.kernel.routed_site import in_folder
 from tests.pinned import pinned
 from tests.trust.small_internet import NetworkNamespace
 from tests.unpacked import Unpacked
@@ -45,12 +47,14 @@ class Host:
         return "".join(self.namespace.run("ip", self.option, *each.split()) for each in commands)
 
     def install(self, *pools, number=20, mtu=1280, first=""):
-        text = script(host_routes(self.lan(number), pools, mtu)).replace("/run/systemd/system", "/nonexistent")
-        text = text.replace("/etc/systemd/system/", "/etc/").replace("/etc/", f"{self.folder}/")
+        text = in_folder(script(host_routes(self.lan(number), pools, mtu)), self.folder)
         command = ["nsenter", f"--target={self.namespace.pid}", "--net", "sh"]
         return subprocess.run(
             command, input=f"{first}\n{text}", text=True, capture_output=True, timeout=30, check=False
         )
+
+    def command(self, verb):
+        return f"sh {self.folder}/{file_name(self.lan(20))}.sh {verb}"
 
     def state(self):
         routes = [line for line in self.ip("route show table all").splitlines() if "table 77" in line]
@@ -76,7 +80,7 @@ def test_the_kernel_takes_every_rule_and_a_later_script_leaves_only_its_own(host
     assert host.install(host.inbound).returncode == 0
     inbound = host.state()
     assert host.install(host.outbound, host.inbound, mtu=1400).returncode == 0
-    commands = host_routes(host.lan(20), (host.outbound, host.inbound), 1400).commands
+    commands = [x for x in next(host.folder.glob("*.conf")).read_text().splitlines() if " add " in x]
     rules, routes, *_ = host.state()
     assert len(rules) - len(empty[0]) + len(routes) == len(commands)
     assert host.install(host.inbound).returncode == 0
@@ -112,7 +116,7 @@ def test_an_outbound_host_reaches_only_its_own_networks_in_the_other_ip_version_
     assert "dev lan0" in other.route(on_link) and f"via {other.lan(2)} " in other.route(private)
     other.ip("rule del pref 20084")
     assert other.next_hop() == other.lan(2)
-    host.namespace.run("sh", "-c", done.stderr.partition("once the LAN is up: ")[2])
+    host.namespace.run("sh", "-c", host.command("restore"))
     assert "No route to host" in other.route(other.client)
     host.install()
     assert other.next_hop() == other.lan(2) and other.state() == before
@@ -185,7 +189,7 @@ def test_a_session_address_that_did_not_answer_earlier_fails_neither_the_script_
     done = host.install(host.outbound)
     assert done.returncode == 0, done.stderr
     host.ip(silence)
-    host.namespace.run("sh", "-c", done.stderr.partition("once the LAN is up: ")[2])
+    host.namespace.run("sh", "-c", host.command("restore"))
     assert host.next_hop() == host.lan(241)
 
 
@@ -222,7 +226,7 @@ def test_the_nft_of_debian_11_loads_the_same_rules_also_over_earlier_ones(host):
 
 
 def test_replies_are_still_marked_if_the_rules_for_containers_are_refused(host):
-    done = host.install(host.inbound, first='nft() { [ "$1" != -c ] && command nft "$@"; }')
+    done = host.install(host.inbound, first='nft() { ! grep -qs published "$2" && command nft "$@"; }')
     assert done.returncode == 0 and "containers can only reply" in done.stderr
     assert "meta mark set" in (rules := host.state()[2]) and "chain published" not in rules
 
@@ -237,10 +241,9 @@ def test_a_udp_range_is_reserved_until_the_last_script_releases_it_and_foreign_p
     assert host.install(with_ports(host.inbound, 53000, 65535)).returncode == 0
     assert reserved(host) == "9000,53000-65535"
     host.install(with_ports(host.inbound, 52000, 53009, to=host.lan(21)), number=21)
-    host.install(host.inbound)
+    host.install()
     assert reserved(host) == "9000,52000-53009,54000"
     host.install(number=21)
-    host.install()
     assert reserved(host) == "9000,54000" and not list(host.folder.iterdir())
 
 
@@ -253,7 +256,8 @@ def test_a_range_that_would_leave_the_host_without_ports_is_not_reserved(host):
 
 @pytest.mark.system
 def test_the_restore_command_brings_back_all_that_a_boot_loses(host):
-    restore = host.install(with_ports(host.inbound, 53000, 53009)).stderr.partition("once the LAN is up: ")[2]
+    host.install(with_ports(host.inbound, 53000, 53009))
+    restore = host.command("restore")
     before = host.state()
     host.ip("rule del pref 20072")
     host.namespace.run("sh", "-c", f"nft flush ruleset; echo > /proc/sys/net/ipv4/ip_local_reserved_ports; {restore}")

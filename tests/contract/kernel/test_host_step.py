@@ -1,0 +1,236 @@
+"""A host takes its step once, and then routes the ports that a gateway names, via a next hop that is no LAN address."""
+
+import asyncio
+import socket
+from dataclasses import replace
+
+import pytest
+
+from dataplane.host.namespace import in_namespace
+from dataplane.nft.return_routes import hiding_rules
+from dataplane.routed_hosts import VerdictChannel, route_id, send_notice
+from fsm.records import EdgeGatewaySpec, EdgeSpec, PoolSpec
+from fsm.records._two_way import ScriptCheck
+from fsm.records.port_notices import IP_PROTOCOL, PortNotice
+from fsm.records.return_routes import ReturnRoute, is_next_hop_only
+from orchestrator.site.expose import host_script, next_hops
+from orchestrator.site.expose.host_program import file_name
+from orchestrator.site.expose.host_routes import host_routes
+from tests.contract.kernel.conftest import inside, need
+from tests.contract.kernel.routed_site import RoutedSite, in_folder, script_of_release, source_of
+from tests.pinned import pinned
+
+pytestmark = [pytest.mark.root, pytest.mark.system]
+GROUP = EdgeGatewaySpec("g", (EdgeSpec("e", "203.0.113.10", 65000),), (), 65001)
+
+
+class Site(RoutedSite):
+    path = "$PATH"
+
+    def command(self, verb):
+        self.run(self.host, f"PATH={self.path}; sh {self._folder}/{file_name(self.service)}.sh {verb}")
+
+    def resolve_host(self, namespace):
+        """Make sure that the next packet to the host does not wait for ARP or NDP."""
+        self.socket(namespace, kind=socket.SOCK_STREAM).connect_ex((self.service, 1))
+
+    def name(self, forward, next_hop="", *, withdrawn=False):
+        self.resolve_host(self.gateway)
+        send_notice(PortNotice.of(forward, next_hop or self.session), withdrawn=withdrawn)
+        self.command("restore")
+
+    def forget_notices(self):
+        self.run(self.host, f"nft flush set {self.family} {file_name(self.service).translate(TO_TABLE)} notices")
+
+    def next_hop(self, port, protocol="tcp"):
+        found = self.run(self.host, f"ip route get {self.client} from {self.service} ipproto {protocol} sport {port}")
+        return found.split(" via ")[1].split()[0]
+
+    def connect(self, port):
+        """Return the client's socket, and the service's."""
+        listener = self.socket(self.host, "", port, socket.SOCK_STREAM)
+        listener.listen()
+        client = self.socket(self.internet, self.client, kind=socket.SOCK_STREAM)
+        client.connect((self.public, port))
+        accepted = self.enter_context(listener.accept()[0])
+        listener.close()
+        return client, accepted
+
+    def pools(self):
+        pool = PoolSpec("pool", "", (self.pool,), "g", forwards=tuple(self.forwards))
+        return [replace(pool, session_addresses=(self.session,))]
+
+
+TO_TABLE = str.maketrans("-.", "__")
+
+
+@pytest.fixture(params=[4, 6])
+def site(request, make_namespace, tmp_path, monkeypatch):
+    need("nft")
+    hop = next_hops.pick(GROUP, "pool", request.param, ())
+    with Site(make_namespace, request.param, tmp_path, monkeypatch, hop) as built:
+        built.expose(443, protocol="tcp")
+        yield built
+
+
+def works(client, accepted):
+    accepted.sendall(b"a")
+    client.sendall(client.recv(1))
+    return accepted.recv(1) == b"a"
+
+
+@pytest.mark.parametrize("nft", ["", "nft11", "nft13"])
+async def test_later_ports_need_no_step_and_their_services_see_their_clients(site, nft):
+    site.install()
+    site.path = f"{pinned(nft)}:$PATH" if nft else "$PATH"
+    await site.apply()
+    first = site.connect(443)
+    site.expose(8000, 8009, protocol="tcp")
+    site.expose(5060)
+    for forward in site.forwards[1:]:
+        site.name(forward)
+    await site.apply()
+    assert works(*first) and site.connect(8005)[1].getpeername()[0] == first[1].getpeername()[0] == site.client
+    service, peer = site.socket(site.host, "", 5060), site.socket(site.internet, site.client)
+    assert source_of(service, peer) == (site.public, 5060)
+    assert site.next_hop(22) == site.neighbour and site.leaked() == 0
+
+
+def test_the_host_routes_the_sources_from_which_gateways_check_a_port(site):
+    site.install()
+    site.expose(5000, 5009, 6000)
+    site.name(udp := site.forwards[-1])
+    rules = site.run(site.host, f"ip -{site.version} rule")
+    for forward in site.forwards:
+        assert f"to {ReturnRoute(site.service, site.session, forward).check_source} lookup" in rules
+    assert f"to {ScriptCheck(site.service, site.session, udp).check_source} lookup" in rules
+    assert f"to {ScriptCheck(site.service, site.session, udp, inverted=True).check_source} blackhole" in rules
+
+
+async def test_a_learnt_port_outlasts_a_boot_a_flush_and_an_old_copy_of_the_step(site):
+    old_copy = in_folder(host_script.script(host_routes(site.service, site.pools(), 1500)), site._folder)
+    site.run(site.host, old_copy)
+    saved_rules = site.run(site.host, "nft list ruleset")
+    site.expose(22, protocol="tcp")
+    site.name(site.forwards[-1])
+    await site.apply()
+    connection = site.connect(22)
+    site.run(site.host, "nft flush ruleset; conntrack -F")
+    assert works(*connection)
+    site.run(site.host, f"nft -f - <<'END'\n{saved_rules}END")
+    site.command("restore")
+    assert "proto-dst 22 " in site.run(site.host, "nft list ruleset")
+    site.run(site.host, old_copy)
+    assert site.next_hop(22) == site.session
+    site.run(site.host, f"nft flush ruleset; while ip -{site.version} rule del pref 20072; do :; done")
+    site.command("restore")
+    assert site.next_hop(22) == site.next_hop(443) == site.session and site.leaked() == 0
+
+
+def test_a_port_that_is_still_named_outranks_a_withdrawal_and_another_next_hop(site):
+    site.install()
+    web, other_hop = site.forwards[0], next_hops.pick(GROUP, "other", site.version, ())
+    site.name(web)
+    site.name(web, withdrawn=True)
+    site.name(web, other_hop)
+    assert site.next_hop(443) == site.session
+    site.forget_notices()
+    site.name(web, other_hop)
+    assert site.next_hop(443) == other_hop
+    site.forget_notices()
+    site.name(web, other_hop, withdrawn=True)
+    assert site.next_hop(443) == site.neighbour
+
+
+async def test_a_withdrawn_ports_connections_stay_off_the_home_line(site):
+    site.install()
+    await site.apply()
+    _, accepted = site.connect(443)
+    site.name(site.forwards[0], withdrawn=True)
+    accepted.sendall(b"a")
+    assert site.next_hop(443) == site.neighbour and site.leaked() == 0
+
+
+@pytest.mark.parametrize(
+    ("sender", "ttl", "is_taken"), [("router", 255, True), ("router", 254, False), ("container", 255, False)]
+)
+def test_only_a_neighbour_on_the_lan_can_name_a_port(site, sender, ttl, is_taken):
+    site.install()
+    is_ipv4, namespace = site.version == 4, getattr(site, sender)
+    site.resolve_host(namespace)
+    with in_namespace(namespace):
+        raw = socket.socket(socket.AF_INET if is_ipv4 else socket.AF_INET6, socket.SOCK_RAW, IP_PROTOCOL)
+    with raw:
+        raw.setsockopt(
+            *((socket.SOL_IP, socket.IP_TTL) if is_ipv4 else (socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS)), ttl
+        )
+        raw.sendto(PortNotice("", "tcp", 22, 22, "").payload(withdrawn=False), (site.service, 0))
+    site.command("restore")
+    assert ("sport 22 " in site.run(site.host, f"ip -{site.version} rule")) == is_taken
+
+
+async def test_the_undo_of_an_exposed_port_lets_no_new_client_see_the_home_address(site):
+    before = site.run(site.host, f"ip -{site.version} rule")
+    site.install()
+    await site.apply()
+    site.name(site.forwards[0])
+    site.command("undo")
+    assert site.run(site.host, f"ip -{site.version} rule") == before and not list(site._folder.iterdir())
+    site.socket(site.host, "", 443, socket.SOCK_STREAM).listen()
+    client = site.socket(site.internet, site.client, kind=socket.SOCK_STREAM)
+    client.settimeout(0.3)
+    assert client.connect_ex((site.public, 443)) and site.leaked() == 0
+    site.socket(site.router, kind=socket.SOCK_STREAM).connect((site.service, 443))
+
+
+@pytest.mark.parametrize("version", [4, 6])
+async def test_the_step_takes_over_from_the_script_of_0_7_0(make_namespace, version, tmp_path, monkeypatch):
+    with Site(make_namespace, version, tmp_path, monkeypatch) as site:
+        site.expose(443, protocol="tcp")
+        site.expose(5000, 5009)
+        site.run(site.host, in_folder(script_of_release("0.7.0", site.service, site.pools()), tmp_path))
+        await site.apply()
+        connection, rules = site.connect(443), site.run(site.host, f"ip -{version} rule").splitlines()
+        site.install()
+        assert set(rules) <= set(site.run(site.host, f"ip -{version} rule").splitlines())
+        assert works(*connection) and site.leaked() == 0
+        site.command("undo")
+        assert not list(tmp_path.iterdir())
+
+
+def test_the_line_runs_the_script_and_a_damaged_copy_runs_nothing(site, monkeypatch):
+    script = host_script.script
+    monkeypatch.setattr(host_script, "script", lambda needed: in_folder(script(needed), site._folder))
+    line = host_script.one_line(host_routes(site.service, site.pools(), 1500))
+    assert "\n" not in line
+    assert inside(site.host, "sh", "-c", line[:3000] + line[3004:]).returncode and not list(site._folder.iterdir())
+    site.run(site.host, line)
+    assert site.next_hop(443) == site.session
+
+
+async def test_a_hiding_port_serves_clients_without_the_step(site, monkeypatch):
+    monkeypatch.setattr("tests.contract.kernel.routed_site.return_route_rules", lambda direct, *_: hiding_rules(direct))
+    await site.apply()
+    client, accepted = site.connect(443)
+    assert works(client, accepted) and site.leaked() == 0
+    assert accepted.getpeername()[0] != site.client and not is_next_hop_only(accepted.getpeername()[0])
+
+
+async def test_verdicts_reach_the_link_through_a_firewall(site):
+    heard, verdicts = asyncio.Queue(), {route_id(str(number)): number % 4 for number in range(200)}
+    site.run(site.host, "nft 'table inet f { chain c { type filter hook input priority 0; policy drop; }; }'")
+    sender = VerdictChannel("eth0", heard.put_nowait)
+    with in_namespace(site.host):
+        receiver = VerdictChannel("eth0", heard.put_nowait)
+    sender.send(verdicts)
+    async with asyncio.timeout(5):
+        assert await heard.get() | await heard.get() == verdicts
+    sender.close()
+    receiver.close()
+
+
+def test_next_hops_differ_between_sites_and_pools():
+    other_site = replace(GROUP, edges=(EdgeSpec("e", "203.0.113.11", 65000),))
+    first = next_hops.pick(GROUP, "pool", 4, ())
+    hops = {first, next_hops.pick(other_site, "pool", 4, ()), next_hops.pick(GROUP, "pool", 4, [first])}
+    assert len(hops) == 3 and all(map(is_next_hop_only, hops))
