@@ -100,7 +100,7 @@ def test_keeping_client_addresses_needs_a_range_and_prints_the_hosts_script_when
     run(folder, RANGE)
     printed = expose(folder, words)
     assert run(folder, f"routes {HOST}") in printed and "lock out" not in printed
-    assert "default via 192.168.1.240" in printed and "tcp ct original proto-dst 22 " in printed
+    assert "22/tcp: default via 192.168.1.240" in printed
     assert "the checks from 198.18.0.0/16" in printed
     assert "#!/bin/sh" not in expose(folder, f"2222 --to {HOST}:22")
     (row,) = json.loads(run(folder, "list -o json"))["exposures"]
@@ -137,7 +137,7 @@ def test_one_port_of_a_host_cannot_reply_through_two_pools(folder):
     file = folder / "expose-udp-700.yaml"  # by hand: its check must then fail
     file.write_text(file.read_text().replace("toPort: 505", "toPort: 505\n    masquerade: false"))
     assert not pools(folder)["expose-udp-700"].forwards[0].masquerade
-    assert len(set(re.findall("meta mark set .*", run(folder, f"routes {HOST}")))) == 1
+    assert len(set(re.findall("default via [0-9.]+", run(folder, f"routes {HOST}")))) == 1
 
 
 def test_an_allow_list_is_replaced_kept_and_lifted(folder):
