@@ -108,3 +108,13 @@ def test_the_leader_overrules_an_edge_that_lags_behind_it(claims):
     for name, claim in claims.items():
         claim.assign(6, name == "b", 105)
     assert set(holders(claims, {name: {1: OLD, 2: NEW} for name in claims}, 105, 5)) == {"b"}
+
+
+def test_a_former_owner_holds_session_addresses_only_while_no_other_host_announces_them():
+    claim = gateway(True)
+    claim.as_former = True
+    for now, expected in ((101, True), (102, False), (102.1 + HOLD_DOWN_S, True)):
+        if not expected:
+            claim.on_conflict(now)
+        claim.on_notice(6, False, now)
+        assert (claim.holds(now), claim.owns(now)) == (expected, False)

@@ -111,7 +111,8 @@ class SessionAddresses(Controller):
         """Load the saved pools, so that a restart without etcd keeps their SNAT rules and floating addresses."""
         for name, spec in self._gateway.state.pools.items():
             with suppress(ValueError):  # reported when the store sends the same record
-                self._update(name, spec)
+                if (pool := self._update(name, spec)) and spec.holds_as_former:
+                    pool.claim.fenced_s = self._clock.now()  # after a boot, the pool may be back on this LAN
         with suppress(DataplaneError):  # the first reconciliation tries again, and reports it
             await self._refresh()
 
@@ -128,6 +129,7 @@ class SessionAddresses(Controller):
         check_pool(spec)
         addresses = tuple(str(ip_address(address)) for address in spec.floating_addresses)
         self._pools[key] = _Pool(spec, addresses, self._pools[key].claim if key in self._pools else Claim())
+        self._pools[key].claim.as_former = spec.holds_as_former
         return self._pools[key]
 
     def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
@@ -271,9 +273,12 @@ class SessionAddresses(Controller):
     async def _hold(self) -> None:
         now = self._clock.now()
         owned, before, errors = self._owned(now), set(self._held), []
+        silent = {a for pool in self._pools.values() if not pool.claim.owns(now) for a in pool.addresses}
         for address in (*(self._held.keys() - owned), *sorted(owned, key=str)):
             try:
-                await (self._renew(address, now) if address in owned else self._release(address))
+                await (
+                    self._renew(address, now, _ip(address) in silent) if address in owned else self._release(address)
+                )
             except DataplaneError as error:
                 errors.append(error)  # the other addresses must not expire over it
         if self._held.keys() != before:
@@ -291,14 +296,16 @@ class SessionAddresses(Controller):
         del self._held[address]
         self._runtime.log("session address released", address=_ip(address))
 
-    async def _renew(self, address: Address, now: float) -> None:
+    async def _renew(self, address: Address, now: float, is_silent: bool) -> None:
         timers, new = self._held.get(address, _AddressTimers(now)), address not in self._held
         if new and ":" in address.cidr:
             await self._netlink.add_local_route(Address(self._device or "", address.cidr))
         if now >= timers.renew_s:
             await self._netlink.lease_address(address, LIFETIME_S)
             self._held[address], timers.renew_s = timers, now + RENEW_INTERVAL_S
-        if now >= timers.announce_s and self._announcer is not None:
+        if is_silent:
+            timers.announce_s, timers.announcements = now + TICK_S, 0
+        elif now >= timers.announce_s and self._announcer is not None:
             self._announcer.announce(_ip(address))
             timers.announcements += 1
             timers.announce_s = now + ANNOUNCE_DELAYS_S[min(timers.announcements, len(ANNOUNCE_DELAYS_S) - 1)]
@@ -372,7 +379,7 @@ class SessionAddresses(Controller):
         now = self._clock.now()
         self._lan_conflicts.on_announcement(address, mac, now)
         for pool in (pool for pool in self._pools.values() if address in pool.addresses):
-            if pool.claim.holds(now):
+            if pool.claim.owns(now):
                 self._conflicts[address] = mac, self._conflicts.get(address, (mac, now))[1], now
                 self._wake.set()
             pool.claim.on_conflict(now)

@@ -9,6 +9,9 @@ Independent edges may disagree, and a gateway cannot tell a dead edge from one t
 therefore counts only while no other host announces the addresses. Taking them from such a host needs the word of all
 edges, or a new assignment by the leader.
 
+A former owner keeps the addresses while the pool is on another LAN, for the connections that it still has. It yields
+to any host that announces them, and so must not announce them itself.
+
 No I/O; times are seconds on one clock.
 """
 
@@ -52,6 +55,8 @@ class Claim:
     """When all of them, or the leader, last gave the pool to this gateway."""
     contested_s: float = -inf
     """Since then, the last time that another host may have had the addresses."""
+    as_former: bool = False
+    """The leader's `NodePool.holds_as_former`."""
 
     def assign(self, epoch: int, owner: bool, now: float) -> None:
         """Record whether the leader has made this gateway the pool's owner in `epoch`."""
@@ -75,7 +80,7 @@ class Claim:
 
     def on_vote(self, edge: str, edges: int, epoch: int, owner: bool, now: float) -> None:
         """Record the notice of one of several `edges`. An edge that lags behind the leader has no say."""
-        if not self.votes and not self.holds(now):
+        if not self.votes and not self.owns(now):
             self.contested_s = now  # it has not listened to the LAN yet
         self.votes = {name: vote for name, vote in self.votes.items() if now - vote.at_s < NOTICE_VALID_S}
         if edge not in self.votes or epoch >= self.votes[edge].epoch:
@@ -115,6 +120,10 @@ class Claim:
 
     def holds(self, now: float) -> bool:
         """Return whether the pool's session addresses should be configured on this gateway at time `now`."""
+        return self.owns(now) or (self.as_former and now - self.fenced_s > HOLD_DOWN_S)
+
+    def owns(self, now: float) -> bool:
+        """Return whether this gateway holds them as the pool's owner, and so announces them."""
         if self.fenced_s >= max(self.notice_s, self.granted_s, now - HOLD_DOWN_S):
             return False
         if self.votes and now - self.contested_s < HOLD_DOWN_S:

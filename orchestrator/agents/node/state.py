@@ -123,8 +123,9 @@ def host_settings(pool: NodePool | None) -> tuple[object, ...]:
     if pool is None:
         return ()
     outbound = pool.outbound, pool.outbound_excluded, pool.next_hops
+    sessions = pool.session_addresses, pool.holds_as_former
     forwarding = pool.forwards, pool.public_addresses
-    return pool.prefixes, pool.locator, pool.health_check, pool.session_addresses, *forwarding, *outbound
+    return pool.prefixes, pool.locator, pool.health_check, *sessions, *forwarding, *outbound
 
 
 def health_checks(pools: Mapping[str, NodePool]) -> dict[str, HealthCheck]:

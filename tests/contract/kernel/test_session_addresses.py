@@ -37,6 +37,7 @@ pytestmark = pytest.mark.root
 
 ADDRESSES = ("10.10.0.200", "fd10::200")
 TUNNEL, EDGE, GATEWAY = "bgplb-e0", "10.77.0.0", "10.77.0.1"
+OTHER_MAC = "02:00:00:00:00:99"
 WEB, MARK = pool_id("web"), 0x01000000
 POOLS = (SessionNat("192.0.2.0/26", ADDRESSES[0]),)
 
@@ -64,9 +65,9 @@ async def gateway(hosts):
 
 
 @asynccontextmanager
-async def started(hosts, peers=(), unnumbered=False):
+async def started(hosts, peers=(), unnumbered=False, **fields):
     """The controller, started from disk without etcd."""
-    pool = NodePool(("192.0.2.0/26", "2001:db8:2::/64"), False, 5, session_addresses=ADDRESSES)
+    pool = NodePool(("192.0.2.0/26", "2001:db8:2::/64"), False, 5, session_addresses=ADDRESSES, **fields)
     base = TunnelConfig((Tunnel("edge-1", 0, "", "", 0, EDGE, GATEWAY, "", 0, 0),), lan_peers=peers)
     config = NodeAgentConfig.model_validate(
         {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:2379"]}, "lan": {"address": "10.10.0.11"}}
@@ -155,6 +156,20 @@ async def test_session_addresses_released_just_after_a_takeover_are_no_longer_lo
     await eventually(lambda: not held(), "the release", 5)
     assert [address for address in ADDRESSES if "local" in ip("route", "get", address)] == []
     assert ADDRESSES[1] not in ip("-6", "route", "show", "table", "local"), "not even an expired route is left"
+
+
+@pytest.mark.system
+async def test_a_former_owner_holds_them_in_silence_until_the_pool_is_back_on_its_lan(hosts):
+    for address in ADDRESSES:  # as the agent's previous process left them
+        ip("address", "add", address, "dev", "lan0", *(["nodad"] if ":" in address else []), "preferred_lft", "0")
+    ip("-n", hosts[1], "neighbour", "replace", ADDRESSES[0], "lladdr", OTHER_MAC, "dev", "lan0", "nud", "stale")
+    async with started(hosts, holds_as_former=True) as gateway:
+        for _ in range(30):
+            gateway.notify(6, False)
+            await asyncio.sleep(0.1)
+            assert held() == ADDRESSES
+        assert OTHER_MAC in ip("-n", hosts[1], "neighbour", "show", ADDRESSES[0])
+        await eventually(lambda: announce(hosts, ADDRESSES[0]) or not held(), "the release", 5)
 
 
 async def test_isolated_owner_releases_its_session_addresses(gateway):
