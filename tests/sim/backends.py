@@ -214,10 +214,10 @@ def owner_restarts_on_the_backup(site):
     site.stop(A)
     site.reaches(B, SWITCH_S)
     site.stays(B, 5)
-    site.owners()[0].restart()
+    site.owners()[0].kill_and_start()
     site.stays(B, 15)
     site.etcd.up = False
-    site.owners()[0].restart()
+    site.owners()[0].kill_and_start()
     site.stays(B, 15)
     site.etcd.up = True
 
@@ -274,7 +274,7 @@ class BackendTrial(ShardTrial):
         site = self.world
         for gateway in site.gateways.values():  # so that their checks run at different moments
             site.run(site.random.uniform(0, 2))
-            gateway.restart()
+            gateway.kill_and_start()
         site.run(60)
         self.story(site)
         self._heal()

@@ -64,7 +64,7 @@ Fault = Callable[[FaultContext], object]
 def _kill_and_restart(context: FaultContext, host: Host) -> None:
     """Kill the daemon at a random await, and restart it after a random delay."""
     host.kill_after(context.random.choice((0, context.random.randrange(40))))
-    context.after_random_delay(0.0, context.random.choice((0.2, 5.0)), host.restart)
+    context.after_random_delay(0.0, context.random.choice((0.2, 5.0)), host.kill_and_start)
 
 
 def kill_agent(context: FaultContext) -> None:

@@ -129,7 +129,7 @@ class Host:
             if self.store is not None:
                 self.store.drop()
 
-    def restart(self) -> None:
+    def kill_and_start(self) -> None:
         """Kill the process if it is running, then start it."""
         self.kill()
         self.start()
@@ -234,6 +234,8 @@ class EdgeHost(AgentHost):
         self.signal_table: dict[str, str] = {}
         self.signals: SimRouteEvents | None = None
         self.probes: list[Probe] = []
+        self.connections: list[Any] = []
+        """Its conntrack table; see `tests.sim.clients`."""
         self.paths = {}
         self.applied: list[AppliedEpoch] = []
         self.found = frozenset[str]()

@@ -349,7 +349,7 @@ def daemons_restart(site):
     before = [site.stored(name).history for name in site.edges]
     with site.no_dns_change():
         for host in site.hosts.values():
-            host.restart()
+            host.kill_and_start()
             site.run(8)
     assert [site.stored(name).history for name in site.edges] == before
     site.run(40)
