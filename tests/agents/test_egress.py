@@ -25,7 +25,7 @@ from orchestrator.agents.node.egress_state import (
 )
 from orchestrator.config.egress import Egress, TenantNetwork
 from tests.agents.fakes import KEYS, change
-from tests.agents.node_world import NodeWorld, gateway
+from tests.agents.node_world import FakeLanProbe, NodeWorld, gateway
 
 FABRIC = Egress(interface="eth1", router="2001:db8:f0::1", segments="2001:db8:5000::/36", locator="2001:db8:500a::/48")
 ORDER = GatewayEgress("2001:db8:5001::/48", ("198.51.100.1/32",), ("10.200.0.0/24",), {})
@@ -54,6 +54,22 @@ async def test_missing_srv6_support_affects_readiness_only_with_tenants(tmp_path
         assert fabric.ok, "nothing is known against it"
         assert not found.ok and "2001:db8:5000::/36" in found.detail
         await duty.close()
+
+
+async def test_a_restarted_agent_reports_no_fabric_fault_before_it_knows_of_one(tmp_path: Path) -> None:
+    async with gateway(NodeWorld(tmp_path)) as answers:
+        probe = FakeLanProbe(watched=[FABRIC.router], has_enough_samples=False)
+        restarted = TenantEgress(
+            answers.runtime, FABRIC, lambda: None, probe, FakeLanProbe(), joined, lambda: None,
+            EgressState({"internet": ORDER}, {}), lambda _: None,
+        )  # fmt: skip
+        probe.now()
+        probe.has_enough_samples = True
+        probe.now(FABRIC.router)
+        assert restarted.impairments() == ()
+        probe.now()
+        probe.now(FABRIC.router)
+        assert restarted.impairments() == ("the fabric's router has no session with this gateway",)
 
 
 async def test_a_removed_attachment_stays_isolated_while_its_tenant_can_send(tmp_path: Path) -> None:

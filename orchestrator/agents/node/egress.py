@@ -99,7 +99,7 @@ class TenantEgress(Controller):
         """Returns the findings of this host's forwarding checks."""
         self._gateways, self._tenants = dict(state.gateways), dict(state.tenants)
         self._probe, self._full_size_probe, self._sync_status = probe, full_size_probe, sync_status
-        self._read_session, self._session_up = read_session, False
+        self._read_session, self._session_up = read_session, True  # until it is read, so that a restart is no fault
         probe.on_change = self._on_fabric_change
         self._synced = self._probing = False
         self._inputs: tuple[object, ...] = ()
@@ -353,7 +353,7 @@ class TenantEgress(Controller):
 
     def _on_fabric_change(self) -> None:
         """Publish the agent's status immediately when the SRv6 fabric's router or its BGP session goes down or up."""
-        if not self._probe.reached():
+        if self._probe.has_result() and not self._probe.reached():
             self._session_up = False  # the session goes down too, and returns later than the probe replies
         for controller in self.runtime.controllers:
             controller.report()
