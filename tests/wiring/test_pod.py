@@ -112,6 +112,7 @@ def test_gateway_pod_starts_and_purge_restores_the_host(box: Box, node: NodeFile
 
     keys = [(node.state / "wireguard.key").read_text().strip(), (node.certificates / "etcd.key").read_text().split()[4]]
     KnownMembers(frozenset({"https://203.0.113.11:2379"}), frozenset({"https://203.0.113.10:2379"})).save(node.state)
+    (node.pod_run / "bgplb").mkdir(parents=True)  # the chart mounts it as /run
     cleanup = container(box, node, "+net_admin", "purge")
     assert cleanup.end() == 0
     assert not [key for key in keys if key in pod.log.read_text() + cleanup.log.read_text()]
