@@ -167,6 +167,8 @@ def _failure(name: str, view: PoolView) -> str:
     if name in view.placement.excluded and is_misplaced(view.spec, view.group, view.placement.home, name):
         return "the gateway is on another LAN than the pool's hosts"
     gateway = view.gateways.get(name)
+    if gateway is not None and gateway.ends_connections:
+        return "the gateway shuts down"
     has_failed = gateway is not None and gateway.health in UNREACHABLE and not gateway.in_grace_period
     return f"the gateway is {gateway.health}" if gateway and has_failed else ""
 

@@ -283,6 +283,8 @@ class StandbyAnswer:
     schema: int = SCHEMA
     note: str = ""
     """Says that the gateway is on another LAN than others, if it is."""
+    finishing: bool = False
+    """In a handover: the gateway is a pool's former owner, or is about to become one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -262,6 +262,8 @@ class NodeReport:
     edges: EdgeView | None = None
     """None with one edge, and from versions that do not report it."""
     lan: LanEvidence | None = None
+    ends_connections: bool = False
+    """It is `leaving`, and its tunnels are about to end: the connections that remain with it are to be reset."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,8 @@ class StandbyResponder:
                 answer = StandbyAnswer(report.standby_query, missing, note=note)
                 desired[DesiredKey(role, name, "standby", "answer")] = answer
             if isinstance(report, NodeReport) and report.leaving:
-                answer = StandbyAnswer(HANDOVER, self._handover_obstacle(name, views))
+                obstacle = self._handover_obstacle(name, views)
+                answer = StandbyAnswer(HANDOVER, obstacle, finishing=self._is_finishing(name, can_move=not obstacle))
                 desired[DesiredKey(role, name, "standby", HANDOVER)] = answer
         stored = self._cache.standby_answers
         changed = (key for key in {**stored, **desired} if stored.get(key) != desired.get(key))
@@ -76,6 +77,13 @@ class StandbyResponder:
                     return ""
                 reason = reason or printable(f"pool {pool_name(record.name)}: {obstacle}")
         return reason
+
+    def _is_finishing(self, gateway: str, *, can_move: bool) -> bool:
+        """An owner counts already, because its agent may learn of the move before the next answer."""
+        return any(
+            (can_move and record.owner == gateway) or any(each.gateway == gateway for each in record.finishing)
+            for record in self._cache.pools.values()
+        )
 
     def _not_ready_reason(self, gateway: str, views: Mapping[MachineId, PoolView]) -> str:
         groups = {name for name, group in self._cache.groups().items() if gateway in group.gateways}

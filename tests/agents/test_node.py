@@ -442,6 +442,31 @@ async def test_gateway_shutdown_waits_for_handover_and_bird_withdrawal(
         assert world.announced() == set()
 
 
+@pytest.mark.parametrize("short", [True, False], ids=["short requests", "a download"])
+async def test_gateway_that_goes_down_ends_the_connections_that_do_not_finish(
+    world: NodeWorld, monkeypatch: pytest.MonkeyPatch, short: bool
+) -> None:
+    def answer(*, finishing: bool) -> None:
+        key = agent.runtime.keys.desired("node", agent.runtime.name, "standby", "handover")
+        agent.runtime.on_desired((change(key, StandbyAnswer("handover", finishing=finishing), 300),))
+
+    def asks_to_end() -> bool:
+        return (report := world.agent_report()) is not None and report.ends_connections
+
+    for name, seconds in (("DRAIN_TIMEOUT_S", 3600), ("FINISH_S", 3600 * short), ("RESET_S", 3600 * short)):
+        monkeypatch.setattr(node_module, name, seconds)
+    async with gateway(world, announce=False) as agent:
+        leaving = asyncio.create_task(agent.drain(goes_down=True))
+        await eventually(lambda: (r := world.agent_report()) is not None and r.leaving, "it says so")
+        answer(finishing=True)
+        await asyncio.sleep(0.1)
+        await eventually(lambda: asks_to_end() != short, "the request")
+        assert not leaving.done()
+        answer(finishing=False)
+        await asyncio.wait_for(leaving, 20)
+        assert asks_to_end() != short
+
+
 async def test_gateway_shutdown_times_out_without_a_takeover(world: NodeWorld, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_module, "DRAIN_TIMEOUT_S", 0.1)
     async with gateway(world) as agent:

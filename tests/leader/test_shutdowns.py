@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import StandbyAnswer
+from fsm.records import NodeReport, StandbyAnswer
 from orchestrator.notify.changes import Snapshot, observe
 from orchestrator.notify.events import change_event, message
 from tests.leader.model import KEYS, WEB, World, group, settled
@@ -47,6 +47,20 @@ async def test_clean_shutdown_is_remembered_by_the_next_leader_until_the_gateway
     booting.path = booting.bird = True
     await switch_off(world, leader, "gw-b", cleanly=False)
     assert status(world)["verdict"]["reason_codes"] == ["GatewayDead"]
+
+
+async def test_gateway_that_shuts_down_keeps_its_connections_until_it_asks_to_end_them():
+    async def is_finishing_after(**fields):
+        world.lan["gw-a"] = NodeReport("i-gw-a", True, leaving=True, **fields)
+        await world.round(leader, ticks=8)
+        return world.read(KEYS.desired("node", "gw-a", "standby", "handover"), StandbyAnswer).finishing
+
+    world, leader = await settled_on_gw_a(WEB)
+    edge = world.edges["edge-1"]
+    edge.connections["web"] = 10
+    assert (await is_finishing_after(), world.machine().owner, edge.resets) == (True, "gw-b", 0)
+    assert (await is_finishing_after(ends_connections=True), edge.resets) == (False, 10)
+    assert any(entry.cause.endswith("10 reset; the gateway shuts down") for entry in world.history())
 
 
 async def test_drain_of_the_only_gateway_is_refused():

@@ -55,6 +55,9 @@ NODE_ADDRESS = "node address"
 DRAIN_TIMEOUT_S = 10.0
 ACKNOWLEDGE_TIMEOUT_S = 1.0
 """How long a gateway with nothing to hand over waits for the leader to learn that this is a clean shutdown."""
+FINISH_S, RESET_S = 3.0, 1.0
+"""How long a gateway that goes down lets its remaining connections finish, and then waits for their resets."""
+_POLL_S = 0.05
 PATIENT_PROBES_MS = 300
 """From this probe interval on, as in the profile `wan`, the edges sit out the handshake of a new wireguard-go."""
 
@@ -118,7 +121,7 @@ class GatewayPoolController(Controller):
         )
         self._services = ServiceChecks(self._clock, responder.name, self._on_service_change, self.check_context)
         self.reports = PoolReports(runtime, self._pools, self._services)
-        self._leaving = False
+        self._leaving = self._ends_connections = False
         self._handover: StandbyAnswer | None = None
         self._announcer = Announcer(runtime, self._pools, self._report_pools)
         self.tunnels = Tunnels(runtime, config, wireguard, self.persisted)
@@ -241,17 +244,33 @@ class GatewayPoolController(Controller):
         pause_looks_dead = self._is_userspace and self.state.base.probe_interval_ms < PATIENT_PROBES_MS
         return not (needs_fabric_session or pause_looks_dead)
 
-    async def drain(self) -> None:
-        """Report that this gateway is leaving, and wait up to DRAIN_TIMEOUT_S for the pools that can move."""
+    async def drain(self, *, goes_down: bool = False) -> None:
+        """Report that this gateway is leaving, and wait up to DRAIN_TIMEOUT_S for the pools that can move.
+
+        If it `goes_down` afterwards, the connections that remain with it are ended within that time too.
+        """
         self._leaving = True
         self.report()
         acknowledge_by_s = self._clock.now() + ACKNOWLEDGE_TIMEOUT_S
         with suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_TIMEOUT_S):
                 while self._is_handing_over() or (self._handover is None and self._clock.now() < acknowledge_by_s):
-                    await self._clock.sleep(0.05)
+                    await self._clock.sleep(_POLL_S)
+                if goes_down:
+                    await self._end_connections()
         if owned := self._owned():
             self._log("left without a handover", pools=sorted(owned), reason=self._handover_obstacle() or "timed out")
+
+    async def _end_connections(self) -> None:
+        """Let short requests finish, and have the rest reset while this gateway can still tell their backends."""
+        end_s = self._clock.now() + FINISH_S
+        while self._handover is not None and self._handover.finishing:
+            if self._clock.now() >= end_s and not self._ends_connections:
+                self._ends_connections = True
+                self.report()
+            await self._clock.sleep(_POLL_S)
+        if self._ends_connections:
+            await self._clock.sleep(RESET_S)
 
     def _owned(self) -> set[str]:
         return {name for name, pool in self._pools.items() if pool.announce}
@@ -472,7 +491,7 @@ class GatewayPoolController(Controller):
         report = node_report(
             self.runtime, self._lan_probe, targets, configured, silent, leaving=self._leaving, handshakes_s=handshakes_s
         )
-        self.runtime.publish(report)
+        self.runtime.publish(replace(report, ends_connections=self._ends_connections))
 
     def _report_pools(self, pools: dict[str, NodePool], applied: Applied | None, error: str) -> None:
         self.reports.publish(pools, applied, error, self._preconditions, node_state.prefixes(self.state.pools))

@@ -397,6 +397,7 @@ RULES: Mapping[type, Mapping[str, Rule]] = {
         "lan_targets": number,
         "lan_reached": number,
         "leaving": unchecked,
+        "ends_connections": unchecked,
         "problems": first_texts(20),
         "lan_answering": tuple_of(address, 64),
         "lan_missed": tuple_of(address, 64),
