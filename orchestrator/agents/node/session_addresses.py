@@ -26,7 +26,7 @@ from dataplane.probe.responder import ProbeNamespace
 from fsm._problems import FaultKind
 from fsm.keys import DesiredKey
 from fsm.records import NodePool, PathFault, TunnelConfig
-from fsm.records.return_routes import is_next_hop_only
+from fsm.records.return_routes import is_next_hop_only, return_routes
 from orchestrator.agents._rules.requests import Request, RuleSource
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node.controller import GatewayPoolController
@@ -183,6 +183,8 @@ class SessionAddresses(Controller):
         direct = tuple(sorted({a for pool in self._pools.values() for a in pool.spec.direct}))
         unmasqueraded = (x.address for pool in self._pools.values() for x in pool.spec.forwards if not x.masquerade)
         self._audit.direct = (*direct, *unmasqueraded)
+        routes = (x for pool in self._pools.values() for x in return_routes(pool.spec.forwards, (), pool.addresses))
+        self._audit.routed = {each.forward: each.next_hop for each in routes if each.forward}
         rules = SessionRules(self._device, self._translations(), self._audit.mask, self._own_addresses, exempt, direct)
         checked = [pool.spec.health_check.address for pool in self._pools.values() if pool.spec.health_check]
         leased = (_host_address(ADDRESS_HOLDER.name, a) for pool in self._pools.values() for a in pool.addresses)

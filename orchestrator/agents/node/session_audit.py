@@ -15,6 +15,7 @@ from itertools import islice
 from math import inf
 
 from dataplane.conntrack import query
+from dataplane.conntrack.stale import matching_rule
 from dataplane.conntrack.wire import ASSURED, SEEN_REPLY, TCP, UDP, Connection
 from dataplane.model import TABLE_MAIN, UNMATCHABLE_PORT
 from dataplane.nft.sessions import SessionNat
@@ -23,6 +24,7 @@ from dataplane.rtnetlink.netlink import Netlink
 from fsm._problems import FaultKind, report_fault
 from fsm.ports import Clock
 from fsm.records import PathFault
+from fsm.records.forwarding import Forward
 from orchestrator.agents.node.state import MIN_SERVICE_PREFIX_LENGTH
 
 SAMPLE_SIZE = 4000
@@ -59,6 +61,8 @@ class SessionAudit:
         """Backends that answer this gateway's own address but not the session address, with the port tested."""
         self.direct: tuple[str, ...] = ()
         """Pool addresses that are meant to get no source NAT."""
+        self.routed: Mapping[Forward, str] = {}
+        """The forwards whose hosts reply via a session address, with that address."""
         self._tested_s: dict[_Path, float] = {}
         self._added_s: dict[str, float] = {}
         """The session addresses, each with the time at which its pool got it."""
@@ -167,7 +171,14 @@ class SessionAudit:
             for target, backend in {(flow.target, flow.answering) for flow in live}:
                 if ip_address(target) in network and (pool.address, _text(backend)) not in self.exempt:
                     found.add(_text(target))
-        return found.difference(self.direct)
+        return found.difference(self.direct).union(self._hidden(plain, held))
+
+    def _hidden(self, flows: Iterable[Connection], held: Collection[str]) -> Iterator[str]:
+        """Yield the pool addresses with clients that were masqueraded before their host had its route."""
+        owned = [forward for forward, next_hop in self.routed.items() if next_hop in held]
+        for flow in flows:
+            if flow.answered != flow.source and (forward := matching_rule(owned, flow, ())):
+                yield forward.address
 
     async def _unrouted(self, paths: Collection[_Path]) -> set[_Path]:
         """Return the (SNAT address, backend) pairs whose backend has no specific route in the main table."""

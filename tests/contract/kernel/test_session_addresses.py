@@ -22,6 +22,7 @@ from dataplane.rtnetlink.netlink import Netlink
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.wireguard.keys import ensure_private_key
 from fsm.records import NodePool, Tunnel, TunnelConfig
+from fsm.records.forwarding import Forward
 from orchestrator.agents.node import session_addresses, session_conflicts
 from orchestrator.agents.node.autodetection import ensure_holder
 from orchestrator.agents.node.session_audit import SessionAudit
@@ -393,6 +394,15 @@ async def test_the_owner_reports_idle_connections_from_before_the_pool_had_a_ses
     track(wire.TCP, "10.10.0.12", "10.10.0.11", "192.0.2.11", idle_s=100)
     await audit.set_addresses({ADDRESSES[0]})
     await audit.survey(POOLS, owned := {ADDRESSES[0]: BootClock().now()})
+    assert [fault.prefixes for fault in audit.faults(owned)] == [("192.0.2.11/32",)]
+
+
+async def test_the_owner_reports_hidden_clients_of_a_port_that_now_sees_its_clients(audit):
+    pools = "192.0.2.10", "192.0.2.11"
+    audit.routed = {Forward(x, "tcp", 80, 80, "10.10.0.12", 80, masquerade=False): "247.1.2.3" for x in pools}
+    track(wire.TCP, "10.10.0.12", "198.51.100.10", pools[0])
+    track(wire.TCP, "10.10.0.12", "10.10.0.11", pools[1])
+    await audit.survey((), owned := {"247.1.2.3": BootClock().now()})
     assert [fault.prefixes for fault in audit.faults(owned)] == [("192.0.2.11/32",)]
 
 
