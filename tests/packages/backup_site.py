@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import NamedTuple
 
+from tests.contract.kernel.routed_site import in_folder
 from tests.packages import backup_clients
 from tests.packages.home_site import PUBLIC, SERVER, SERVICE
 from tests.packages.quick_start import QuickStart
@@ -77,10 +78,10 @@ class BackupSite(QuickStart):
         return time.monotonic()
 
     def route_replies(self, name: str, address: str, *options: str) -> None:
-        """Add the routes of a backend's script. The rest of it needs a host with files of its own."""
+        """Run a backend's script, with its files in a folder."""
         script = self[SERVER].run("bgplb", "expose", "routes", address, *options)
-        commands = script.partition("cat > $routes.new <<'END'\n")[2].partition("END\n")[0]
-        self.backends[name].run("ip", "-batch", "-", stdin=commands)
+        (folder := self.folder / f"etc-{name}").mkdir(exist_ok=True)
+        self.backends[name].run("sh", stdin=in_folder(script, folder))
 
     @contextmanager
     def clients(self, kind: str, port: int) -> Iterator[Client]:

@@ -98,6 +98,7 @@ apply() {
 # Peer-to-peer programs connect from the TCP port that they listen on, and keep their route.
 # `clients` flags each client's connection, and drops its packets on any way but a session address. A UDP client may
 # come back from the same port by a forward of the home router, which clears the flag.
+# A withdrawn UDP port may go on sending to its `peers` without any request.
 _MARKS = """\
 marks() {
   reply="ct direction reply ct original @IP@ daddr $host" set="meta mark set $mark" own="@IP@ saddr $host $proto sport"
@@ -117,15 +118,18 @@ started() { echo "ct direction original ct reply @IP@ daddr $host ct reply proto
 flag() {
   echo "meta mark $mark ct direction reply rt @IP@ nexthop $hop ct mark & @CLIENT@ == 0" \\
     "@IP@ daddr != @CHECK_SOURCES@ counter name answered ct mark set ct mark | @CLIENT@"
+  [ $proto = tcp ] || echo "rt @IP@ nexthop $hop udp sport $ports update @peers { @IP@ daddr . udp sport }"
 }
 pass() { echo "rt @IP@ nexthop $hop accept"; }
 not_udp() { [ $proto = tcp ] || printf 'ct original proto-dst != %s ' $ports; }
 clients() {
   flagged="ct mark & @CLIENT@ != 0 ct original @IP@ daddr $host"
   echo "counter answered { }
+set peers { typeof @IP@ daddr . udp sport; size 65535; flags dynamic,timeout; timeout 7d; }
 chain clients {"
   { each flag; each pass; for hop in $1; do pass; done; } | awk '!seen[$0]++'
   echo "$flagged ct direction reply drop
+ct direction original @IP@ daddr . udp sport @peers drop
 $flagged ct direction original ct protocol 17 $(each not_udp)ct mark set ct mark & @NO_CLIENT@
 }
 chain leaving { type filter hook postrouting priority @GUARDS@; jump clients; }

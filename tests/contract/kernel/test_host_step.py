@@ -143,11 +143,17 @@ def test_a_port_that_is_still_named_outranks_a_withdrawal_and_another_next_hop(s
 
 
 async def test_a_withdrawn_ports_connections_stay_off_the_home_line(site):
+    site.expose(5060)
     site.install()
     await site.apply()
     _, accepted = site.connect(443)
-    site.name(site.forwards[0], withdrawn=True)
+    service, peer = site.socket(site.host, "", 5060), site.socket(site.internet, site.client)
+    assert source_of(service, peer) == (site.public, 5060)
+    for forward in site.forwards:
+        site.name(forward, withdrawn=True)
     accepted.sendall(b"a")
+    with pytest.raises(PermissionError):
+        service.sendto(b"a", peer.getsockname())
     assert site.next_hop(443) == site.neighbour and site.leaked() == 0
 
 
