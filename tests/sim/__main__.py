@@ -65,6 +65,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--backends", action="store_true", help="trials with a backup backend")
     parser.add_argument("--homes", action="store_true", help="trials with a second house that has the same range")
     parser.add_argument("--leaderless", action="store_true", help="trials that must fail over before a leader is back")
+    parser.add_argument("--connections", action="store_true", help="trials with open connections in planned moves")
     return parser.parse_args()
 
 
@@ -83,6 +84,8 @@ def task_for_plant(plant: str, seed: int) -> Task:
         return replace(homes_task(seed), plant=plant, only=bug.homes)
     if bug.leaderless:
         return replace(leaderless_task(seed), plant=plant, only=bug.leaderless, edges=bug.edges)
+    if bug.connections:
+        return Task(seed, steps=bug.steps, plant=plant, connections=True)
     if bug.cause:
         return Task(seed_for(bug.cause, seed), steps=bug.steps, plant=plant, causes=True)
     return Task(seed, steps=bug.steps, edges=bug.edges, plant=plant, egress=bug.egress, shards=bug.shards)
@@ -113,6 +116,7 @@ def main() -> int:
     )
     task = partition_task if asked.partitions else shared_fault_task if asked.shared_faults else task
     task = partial(Task, backends=True) if asked.backends else task
+    task = partial(Task, connections=True) if asked.connections else task
     task = idle_task if asked.idle else homes_task if asked.homes else task
     task = leaderless_task if asked.leaderless else task
     if asked.seed is not None:

@@ -17,6 +17,7 @@ from fsm.invariants import (
     check_epoch_owners,
     check_epochs_increase,
     check_foreign_untouched,
+    check_former_owners,
     check_leader_writes,
     check_plan_chain,
     check_reserved_epochs,
@@ -27,6 +28,7 @@ from fsm.invariants import (
 from fsm.keys import DesiredKey, HistoryKey, MachineKey
 from fsm.pool.events import PoolEvent
 from fsm.records import EdgePool, HistoryEntry, Plan, PoolRecord, PoolSpec
+from fsm.shards import MAX_SPREAD
 from fsm.types import PoolState
 from orchestrator.config.sections import Tables
 from orchestrator.store.port import Change, CreatedAt, Guard
@@ -131,7 +133,7 @@ class InvariantChecker:
         incarnation = self._incarnation(pool)
         commands = self._commands.setdefault(pool, {})
         commands[edge] = command
-        self.report(check_single_command(commands))
+        self.report([*check_single_command(commands), *check_former_owners(command)])
         self.report(check_plan_chain(command, rotating=self._world.group.decided_by == "edges"))
         known = self._plans.setdefault(incarnation, {})
         self.report(check_reserved_epochs([*known.values(), *command.plans], ()))
@@ -144,7 +146,7 @@ class InvariantChecker:
         if edge.agent is None:
             return
         written = {(route.prefix, route.table) for route in routes}
-        for prefix, shard, found in self._snapshot(edge).paths():
+        for prefix, shard, found in self.snapshot(edge).paths():
             if (prefix, TABLES.of_shard(shard)) not in written:
                 continue
             name, at = path_name(prefix, shard), self._with_plan(edge, prefix, found)
@@ -175,7 +177,7 @@ class InvariantChecker:
         plan = next((plan for plan in plans if at.sends_to == (plan.target,) != (at.owner,)), None)
         return replace(at, epoch=plan.epoch, owner=plan.target) if plan and agent.failovers.running else at
 
-    def _snapshot(self, edge: EdgeHost) -> EdgeSnapshot:
+    def snapshot(self, edge: EdgeHost) -> EdgeSnapshot:
         return EdgeSnapshot(edge.name, self._snapshots(edge))
 
     def _snapshots(self, edge: EdgeHost, shard: int = 0) -> dict[str, PrefixSnapshot]:
@@ -196,12 +198,13 @@ class InvariantChecker:
         found = {}
         for pool, accepted in agent.state.fence.pools.items():
             command, lingers = accepted.command, pool in agent.moves.draining
+            former = {each.gateway: each.limit_s for each in command.former}  # `tests.sim.clients` times them
             for prefix in command.prefixes if command.shard == shard else ():
                 senders = tuple(name for name, prefixes in allowed.items() if prefix in prefixes)
                 before = next((name for name in senders if name != command.owner), None) if lingers else None
                 sends_to = tuple(routes.get(prefix, ()))
                 found[prefix] = PrefixSnapshot(
-                    sends_to, senders, command.epoch, command.owner, before, 1.0 if before else 0.0
+                    sends_to, senders, command.epoch, command.owner, before, 1.0 if before else 0.0, former
                 )
         return found
 
@@ -216,7 +219,7 @@ class InvariantChecker:
                 and not agent.command_queue.pending
                 and not agent.runtime.kernel_lock.locked()
             ):
-                wrong |= set(check_single_path(self._snapshot(edge)))
+                wrong |= set(check_single_path(self.snapshot(edge)))
             if (
                 agent is not None
                 and agent.runtime.store_session
@@ -254,6 +257,12 @@ class InvariantChecker:
                 found.append(f"L1: pool {name} is {record.state if record else 'unknown'}")
             elif record.addresses != spec.addresses:
                 found.append(f"L1: pool {name} has {record.addresses}, its manifest says {spec.addresses}")
+            elif record.finishing:
+                found.append(f"L1: pool {name} still has the former owner {record.finishing[0].gateway}")
+        for edge in (world.edges[each.name] for each in world.group.edges):
+            tables = {route.table for route in edge.kernel.state.routes if route.prefix.startswith(world.PUBLIC)}
+            if tables.difference(map(TABLES.of_shard, range(MAX_SPREAD))) or '"kept_' in (edge.kernel.ruleset or ""):
+                found.append(f"S4: {edge.name} has rules or routes for a former owner")
         return found or self._differences(records)
 
     def _specs(self) -> Mapping[str, PoolSpec]:

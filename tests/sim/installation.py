@@ -58,6 +58,7 @@ class Installation:
         self.logged: list[tuple[float, str, dict[str, Any]]] = []
         self.dead_processes: list[Process] = []
         self.on_entry: list[Callable[[str, HistoryEntry], None]] = []
+        self.on_check: list[Callable[[], None]] = []
         self.on_route: Callable[[], None] | None = None
         """Called whenever an edge has written routes."""
         self.wall_offset_ms = BEGIN_MS
@@ -180,6 +181,8 @@ class Installation:
         while self.loop.now < end - 1e-6:
             self.loop.run_until(min(end, self.loop.now + CHECK_INTERVAL_S))
             self.checker.check()
+            for hook in self.on_check:
+                hook()
             if self.stop_at_first_finding and self.checker.findings:
                 raise StopTrial
 

@@ -76,6 +76,7 @@ class Planted:
     """The phases of `tests.sim.homes` that expose it."""
     leaderless: tuple[int, ...] = ()
     """The phases of `tests.sim.leaderless` that expose it."""
+    connections: bool = False
 
 
 def _patch(owner: Any, name: str, value: object) -> Callable[[], None]:

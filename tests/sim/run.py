@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from types import FrameType
 
 from tests.sim.backends import BackendTrial
+from tests.sim.connections import ConnectionTrial
 from tests.sim.homes import HomesTrial
 from tests.sim.idle import FIRST_UNHEALTHY_SEED, IdleTrial
 from tests.sim.idle_servers import IdleServersTrial
@@ -68,6 +69,7 @@ def start(task: Task) -> RunningTrial:
         trial = BackendTrial if task.backends else trial
         trial = HomesTrial if task.homes else trial
         trial = LeaderlessTrial if task.leaderless else trial
+        trial = ConnectionTrial if task.connections else trial
         if task.idle:
             trial = IdleServersTrial if task.edges > 1 else IdleTrial
         if task.idle and task.seed >= FIRST_UNHEALTHY_SEED:
@@ -130,6 +132,7 @@ def format_failure(verdict: TrialResult) -> str:
         "backends",
         "homes",
         "leaderless",
+        "connections",
     ):
         if getattr(verdict, kind):
             again = f"again: python -m tests.sim --{kind.replace('_', '-')} --seed {verdict.seed} --only {numbers}"

@@ -43,7 +43,7 @@ class ShardChecker(InvariantChecker):
         key = edge.agent, name, op.route.prefix
         if isinstance(op, DeleteRoute):
             self._written.pop(key, None)
-            self.report(check_shards_undisturbed(self._snapshot(edge), [path] if gateway == command.owner else []))
+            self.report(check_shards_undisturbed(self.snapshot(edge), [path] if gateway == command.owner else []))
         elif (before := self._written.get(key, (None,))[0]) != gateway:
             linger_s = edge.agent.state.base.drain_linger_ms / 1000 * 0.99  # the edge's clock may be fast
             drains = command.planned and isinstance(op, ReplaceRoute)
@@ -57,15 +57,16 @@ class ShardChecker(InvariantChecker):
         # The failover of a pool without shards changes the kernel before the fence.
         ahead = {p for (p, _), (_, command) in held.items() if edge.agent.failovers.running and not command.is_sharded}
         revoked = {(prefix, gateway) for prefix in before - after - ahead}
-        self.report(check_shards_undisturbed(self._snapshot(edge), revoked=revoked))
-        owned = {prefix for (prefix, _), (_, command) in held.items() if command.owner == gateway}
+        self.report(check_shards_undisturbed(self.snapshot(edge), revoked=revoked))
+        named = ((prefix, (x.owner, *(each.gateway for each in x.former))) for (prefix, _), (_, x) in held.items())
+        owned = {prefix for prefix, gateways in named if gateway in gateways}
         granted = (prefix for prefix in after - before - ahead - owned if prefix.startswith(self._world.PUBLIC))
         self.report(f"S1: {edge.name} granted {prefix} to {gateway}, which owns no shard of it" for prefix in granted)
 
     def _fenced_as(self, edge, prefix, shard):
         return holders(edge)[prefix, shard][0] if shard else prefix
 
-    def _snapshot(self, edge):
+    def snapshot(self, edge):
         held = holders(edge)
         tables = {shard: self._snapshots(edge, shard) for shard in {0, *(shard for _, shard in held)}}
         for (prefix, shard), (name, command) in held.items():

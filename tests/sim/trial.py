@@ -58,6 +58,7 @@ class TrialResult:
     backends: bool = False
     homes: bool = False
     leaderless: bool = False
+    connections: bool = False
 
 
 @dataclass(frozen=True)
@@ -95,6 +96,8 @@ class Task:
     """Whether it is a trial of `tests.sim.homes`."""
     leaderless: bool = False
     """Whether it is a trial of `tests.sim.leaderless`."""
+    connections: bool = False
+    """Whether it is a trial of `tests.sim.connections`."""
 
 
 def draw(task: Task) -> tuple[dict[str, int], list[Step]]:
@@ -210,7 +213,7 @@ class Trial:
             world.etcd.revision, self.size, [f"{at:9.4f} {name:7} {event}" for at, name, event in world.logged],
             isinstance(world, EgressInstallation), self.task.partitions, self.task.shared_faults, self.task.idle,
             self.task.shards, self.task.causes, backends=self.task.backends, homes=self.task.homes,
-            leaderless=self.task.leaderless,
+            leaderless=self.task.leaderless, connections=self.task.connections,
         )  # fmt: skip
 
     def _count_moves(self) -> None:
