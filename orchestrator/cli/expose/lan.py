@@ -15,7 +15,7 @@ from orchestrator.cli.expose.report import print_route_hints, report_outbound
 from orchestrator.cli.setup.common import reporting
 from orchestrator.client.interrupts import noting_interrupt
 from orchestrator.config.problems import quoted
-from orchestrator.intent import exposures
+from orchestrator.intent import exposures, session_ranges
 from orchestrator.intent._spelling import typed_range
 from orchestrator.intent.outbound import host_prefix
 from orchestrator.site.expose import adding, networks, outbound, removal, session_range, workflow
@@ -52,7 +52,7 @@ def range_(
     env = reporting(environment(ctx))
     if ranges:
         with user_input(), locked(locate(env, manifests)) as folder:
-            entries = [] if ranges == ["none"] else list(dict.fromkeys(map(session_range.parse, ranges)))
+            entries = [] if ranges == ["none"] else list(dict.fromkeys(map(session_ranges.parse, ranges)))
             gateways = networks.gateway_addresses(env, config, (edges := folder.group(group)).gateways)
             session_range.save(folder, edges, entries, [(x, f"the gateway {name}") for name, x in gateways.items()])
         for entry in networks.outside_lan(entries, gateways.values()):

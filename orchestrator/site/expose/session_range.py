@@ -13,7 +13,6 @@ from orchestrator.intent.addresses import prefixes_of
 from orchestrator.intent.loader import Intent
 from orchestrator.intent.session_ranges import EXAMPLES, FIELD, addresses_of, assign
 from orchestrator.intent.session_ranges import has_range as has_range
-from orchestrator.intent.session_ranges import parse as parse
 from orchestrator.site import gateway_lists
 from orchestrator.site.expose.folder import Folder
 
