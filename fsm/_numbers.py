@@ -82,7 +82,7 @@ class Priority:
     COUNT_TRACKED = -190
     """Counts packets after conntrack, which runs at -200, and before any DNAT."""
     MANGLE = -150
-    """Clamps the MSS, and filters what an edge forwards from its tunnels."""
+    """Clamps the MSS, filters what an edge forwards from its tunnels, and resets Services' lost connections."""
     MARKS = -149
     """Sets the marks of edges and shards after `mangle`, where Tailscale and wg-quick overwrite the whole mark. A
     gateway's tunnel filter shares the chain."""
@@ -124,6 +124,8 @@ class Dnat:
     """Gives a tenant's flow a DNAT that changes nothing, so that the host's own rules never see it."""
     COUNT = -198
     """Counts new TCP connections, and translates nothing. Unlike a filter chain, it costs later packets nothing."""
+    LOST = -102
+    """Leads packets of lost connections to the probe responder, which answers them with a reset."""
     FORWARDS = -101
     """Translates exposed ports, probes and route checks, which another program must not divert unnoticed."""
     LOCAL_FORWARDS = 100
@@ -242,6 +244,8 @@ class NftTable:
     """The limits of port mappings, and the budgets of busy clients. It exists only while there are any."""
     ARRIVALS = "bgplb_arrivals"
     """The probes and clients that reach an edge's public ports. It exists while the agent runs and maps a port."""
+    FLOWS = "bgplb_flows"
+    """The open TCP connections of an edge that maps no port, and so needs no conntrack."""
     ROUTING = "bgplb_routing"
     """The routing guard. It exists only if bgplb has turned IP forwarding on."""
     REPLIES = "bgplb_replies"

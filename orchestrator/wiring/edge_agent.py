@@ -12,6 +12,7 @@ from dataplane.nft._client_limits import ClientLimits
 from dataplane.nft._list_table import ListTable
 from dataplane.nft.arrivals import Arrivals
 from dataplane.nft.counters import PrefixCounters, edge_counts
+from dataplane.nft.open_flows import OpenFlows
 from dataplane.nft.routing_guard import GuardTable
 from dataplane.rtnetlink.lookup import RouteLookup
 from dataplane.wireguard.keys import parking_key
@@ -32,6 +33,7 @@ from orchestrator.agents.edge.list_generation import ListGeneration
 from orchestrator.agents.edge.outside_check import OutsideCheck
 from orchestrator.agents.edge.owner_notices import OwnerNotices
 from orchestrator.agents.edge.port_mappings import PortMappings
+from orchestrator.agents.edge.resets import LostFlows
 from orchestrator.agents.edge.service_probes import ServiceProbes
 from orchestrator.agents.edge.spread import ClientSpreader
 from orchestrator.agents.edge.state import EdgeState
@@ -108,6 +110,8 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     runtime.controllers += (ClosedPrefixes(pools), *_edge_telemetry(config, pools, lines), EdgeSnapshots(config, pools))
     routing = RoutingGuard(runtime, config, GuardTable(), wall_ms)
     runtime.controllers += (lines, routing, _outside_check(config, pools, mappings, path_controller))
+    prefix = config.wireguard.interface_prefix
+    runtime.controllers += (LostFlows(pools, prefix, lambda: bool(mappings.public_side().applied), OpenFlows()),)
     backups = BackupSchedule(config.etcd, clock, partial(run, "systemctl", "start", "--no-block"))
     runtime.controllers += (backups,)
     runtime.is_vital = lambda controller: controller is pools

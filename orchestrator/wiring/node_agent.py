@@ -74,6 +74,7 @@ from orchestrator.agents.node.own_traffic import GatewayTraffic
 from orchestrator.agents.node.pod_outbound import GatewayPods
 from orchestrator.agents.node.replacement import ProxyReplacement
 from orchestrator.agents.node.reply_guard import ReplyGuard
+from orchestrator.agents.node.resets import LostConnections
 from orchestrator.agents.node.return_routes import ReturnRoutes
 from orchestrator.agents.node.session_addresses import SessionAddresses
 from orchestrator.agents.node.standby import StandbyQuery
@@ -384,7 +385,8 @@ def _extra_controllers(
     outbound = OutboundSources(config, pools, routed_ports.explains)
     routed = routed_ports, outbound, GatewayPods(config, pools), ReturnRoutes(config, pools, session_addresses)
     reply_guard = ReplyGuard(config, pools, lambda: (ports.active, ports.local))
-    forwarding = backend_names, devices, ports, reply_guard, *filters
+    lost = LostConnections(config, pools, lambda: ports.nat_ports, probe_source)
+    forwarding = backend_names, devices, ports, reply_guard, lost, *filters
     return (*egress, conntrack_sync, drill, *forwarding, replies, path_controller, session_addresses, *routed)
 
 

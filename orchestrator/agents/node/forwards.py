@@ -63,6 +63,8 @@ class PortForwards(Controller):
         """The forwards of all pools to the backends in use, with addresses in place of names and empty targets."""
         self.local: frozenset[Forward] = frozenset()
         """The forwards that lead to the gateway itself, or to a container that it publishes."""
+        self.nat_ports: Mapping[Forward, range] = {}
+        """The forwards that the reset guard covers, with the ports to which they masquerade."""
         self._backends = Backends(pools, _RESPONDER.name)
         self._unused: Mapping[str, tuple[Forward, ...]] = {}
         """The same for the other backend of each pool that has a backup."""
@@ -184,7 +186,8 @@ class PortForwards(Controller):
             if _has_address(each) and each not in check.local and can_guard(each)
         ]
         ports = nat_ports(ephemeral_ports()) if guarded else range(0)
-        inputs = (*active, *aliased), local - self._ranges.excluded, {each: ports for each, _ in guarded}
+        self.nat_ports = {each: ports for each, _ in guarded}
+        inputs = (*active, *aliased), local - self._ranges.excluded, self.nat_ports
         nft = self._desired.kernel.nft if inputs == self._rendered else forward_rules(*inputs)
         self._checks, self.active, self._rendered = checks, active, inputs
         self._unused = {name: _with_address([check]) for name, check in others.items()}

@@ -3,11 +3,12 @@
 While the NAT rules are missing, as for a moment after `nft flush ruleset`, a backend's packets are delivered locally
 and answered with a reset. Policy rules outlive that flush, and deny the reset a route:
 
-    10077  to BACKEND iif lo ipproto tcp sport NAT_PORTS dport PORT blackhole
-    10077  from SESSION_ADDRESS to BACKEND iif lo ipproto tcp sport 1-65534 dport PORT blackhole
+    10077  to BACKEND fwmark 0 iif lo ipproto tcp sport NAT_PORTS dport PORT blackhole
+    10077  from SESSION_ADDRESS to BACKEND fwmark 0 iif lo ipproto tcp sport 1-65534 dport PORT blackhole
 
 Only the source port distinguishes such a reset from the gateway's own connections to the backend, so clients are
 masqueraded to ports below the ephemeral range. A session address needs no such mapping, since only bgplb uses it.
+The agent's own resets have a mark.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -20,6 +21,7 @@ from fsm.records.forwarding import Forward
 
 MAX_RULES = 128
 """The kernel scans them for every forwarded packet."""
+_ALL_BITS = 0xFFFF_FFFF
 _FIRST_UNPRIVILEGED, _MIN_NAT_PORTS = 1024, 28_000
 """Clients keep as many ports as a proxy has with the kernel's default ephemeral range."""
 
@@ -49,9 +51,8 @@ def guard_rules(
 
 def _blackhole_rules(forward: Forward, session_addresses: Collection[str], ports: range) -> Iterator[Rule]:
     family, port = canonical(forward.to)[1], forward.to_port
-    rule = Rule(
-        family, RulePriority.BY_MARK, 0, to=forward.to, iif="lo", tcp=True, destination_port=port, blackhole=True
-    )
+    unmarked = Rule(family, RulePriority.BY_MARK, 0, fwmask=_ALL_BITS, iif="lo", tcp=True, blackhole=True)
+    rule = replace(unmarked, to=forward.to, destination_port=port)
     for address in session_addresses:
         if canonical(address)[1] == family:
             yield replace(rule, source=address, source_ports=(1, UNMATCHABLE_PORT - 1))

@@ -13,6 +13,8 @@ from dataplane.nft import (
     egress,
     forwarding,
     handshakes,
+    lost,
+    open_flows,
     program,
     replacement,
     silence,
@@ -81,6 +83,8 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield spread_rules(dict.fromkeys(prefixes, 3), MASK, TUNNELS)
     yield forwarding.forward_rules(forwards, nat_ports={forwards[0]: range(1024, 32768)})
     yield forwarding.forward_rules(forwards, local=forwards)
+    yield lost.forward_resets({forwards[0]: range(1024, 32768)}, hosts, {forwards[0].version: public}, PREFIX)
+    yield lost.service_resets(prefixes)
     yield tunnel_filter.gateway_filter(ends, prefixes)
     yield tunnel_filter.edge_filter(ends, prefixes, prefixes, prefixes)
     yield tunnel_filter.edge_filter(ends, prefixes, prefixes, prefixes, isolated=True)
@@ -165,6 +169,9 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
     ports = [PortMapping("", "tcp", port, port + 9, to) for port in (20, 80) for to in ("10.0.0.1", "fd00::1")]
     await OwnedTable(arrivals.TABLE, namespace).load(arrivals.script(ports, 7, PREFIX, PRIVATE_RANGES))
     yield NftTable.ARRIVALS
+    for group in (0, 10077):
+        await open_flows.OpenFlows(namespace).ensure(open_flows.script(PREFIX, group))
+    yield NftTable.FLOWS
     limits = [_limits.Limit(zone, "0a", 100) for zone in (1, 2, 3)]
     for wanted in (limits[:2], limits[1:]):
         await _limits.ConnectionLimits("fab0", namespace).ensure(wanted, partial(asyncio.sleep, 0, {3: 50}))

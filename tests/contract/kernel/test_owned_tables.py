@@ -14,7 +14,7 @@ import pytest
 from dataplane._fragmenter import TunnelLimit, host_table
 from dataplane.errors import KernelError
 from dataplane.host.programs import path_of
-from dataplane.nft import arrivals, device_pins, program, silence
+from dataplane.nft import arrivals, device_pins, open_flows, program, silence
 from dataplane.nft._allow_sets import set_name
 from dataplane.nft._client_limits import ClientLimits, limit_rules
 from dataplane.nft._limits import ConnectionLimits, Limit
@@ -81,6 +81,11 @@ def clients(namespace):
 def public_ports(namespace):
     table = Arrivals(namespace)
     return lambda n: table.ensure(arrivals.script([PORT], n, "bgplb-", ()) if n else None)
+
+
+def flows(namespace):
+    table = open_flows.OpenFlows(namespace)
+    return lambda n: table.ensure(open_flows.script("bgplb-", n) if n else None)
 
 
 def replies(namespace):
@@ -156,6 +161,7 @@ FEATURES = {
     NftTable.LISTS: lists,
     NftTable.CLIENTS: clients,
     NftTable.ARRIVALS: public_ports,
+    NftTable.FLOWS: flows,
     NftTable.REPLIES: replies,
     NftTable.LIMITS: limits,
     NftTable.TRAFFIC: traffic,

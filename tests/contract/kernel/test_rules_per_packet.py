@@ -1,5 +1,6 @@
 """How many base chains and rules a packet of an established flow meets while no loss is suspected.
 
+The hosts have every table of the family `inet` that they have by default.
 A trace shows only the rules that match, so a counter is inserted before every rule instead.
 """
 
@@ -10,11 +11,15 @@ from typing import NamedTuple
 
 import pytest
 
+from dataplane.conntrack import query, wire
 from dataplane.host.namespace import in_namespace
 from dataplane.host.programs import path_of
-from dataplane.nft import _path_table, counters
+from dataplane.nft import _path_table, arrivals, counters, open_flows
 from dataplane.nft._client_limits import ClientLimits, limit_rules
 from dataplane.nft.forwarding import forward_rules, mapping_rules
+from dataplane.nft.lost import forward_resets
+from dataplane.nft.reply_guard import reply_guard_rules
+from dataplane.nft.routing_guard import GuardRules
 from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, joined
 from dataplane.nft.tunnel_filter import TunnelEnds, edge_filter, gateway_filter
 from fsm._numbers import DeviceGroup
@@ -108,6 +113,10 @@ def exposures(count):
     return {PORT + number: f"10.79.0.{1 + number}" for number in reversed(range(count))}
 
 
+def routing_guard(*, tracked):
+    return GuardRules((4, 6), (), (PREFIX,), tracked=tracked, ipsec=False).script()
+
+
 async def count_traffic(host, tunnels, points, pools):
     host.ip(f"link set {tunnels[-1]} group {GROUP}")
     table = counters.PrefixCounters(points, host.namespace)
@@ -130,13 +139,32 @@ async def test_an_edges_path_grows_with_no_gateway_or_exposure_and_by_one_rule_f
         host.load(joined(EdgeRules(tunnels, 1280).ruleset(), mapping_rules(mappings, PREFIX), guard))
         host.run("nft", "-f", "-", text=_path_table.for_edge(PREFIX, tracked=True, group=GROUP).resting)
         await count_traffic(host, tunnels, counters.edge_counts(PREFIX, GROUP), pools.values())
+        host.run("nft", "-f", "-", text=arrivals.script(mappings, 7, PREFIX, ()) + routing_guard(tracked=True))
         await ClientLimits(namespace=host.namespace).ensure(limit_rules("web", mappings))
         assert costs(host, ("eth0", CLIENT, OWN), (tunnels[-1], POOL, CLIENT)) == {
-            "request": Cost(6 + extra, 7 + extra),
-            "reply": Cost(6 + extra, 8 + extra),
-            "WireGuard in": Cost(3 + extra, 5 + extra),
-            "WireGuard out": Cost(3, 3),
+            "request": Cost(8 + extra, 10 + extra),
+            "reply": Cost(8 + extra, 10 + extra),
+            "WireGuard in": Cost(4 + extra, 6 + extra),
+            "WireGuard out": Cost(4, 5),
         }
+
+
+async def test_an_edge_that_only_routes_lists_its_connections_without_conntrack():
+    tunnel = f"{PREFIX}g0"
+    guard = edge_filter(TunnelEnds([tunnel], ["10.77.0.0"], 1179, [3784]), ["10.77.0.1"], [POOL])
+    with Router(4, {"eth0": ["default"], tunnel: [POOL]}, [OWN]) as host:
+        host.load(joined(EdgeRules((tunnel,), 1280).ruleset(), guard))
+        path = _path_table.for_edge(PREFIX, tracked=False, group=GROUP).resting
+        host.run("nft", "-f", "-", text=path + routing_guard(tracked=False) + open_flows.script(PREFIX, GROUP))
+        await count_traffic(host, [tunnel], counters.edge_counts(PREFIX, GROUP), [POOL])
+        assert costs(host, ("eth0", CLIENT, POOL), (tunnel, POOL, CLIENT)) == {
+            "request": Cost(8, 12),
+            "reply": Cost(8, 13),
+            "WireGuard in": Cost(3, 5),
+            "WireGuard out": Cost(3, 4),
+        }
+        assert len(list(open_flows.OpenFlows(host.namespace).read())) == 1
+        assert not list(query.entries(wire.CONFIRMED, wire.CONFIRMED, host.namespace))
 
 
 @pytest.mark.parametrize(("size", "edges"), [(1, 1), (30, 1), (30, 3)])
@@ -148,13 +176,15 @@ async def test_a_gateways_path_grows_with_no_exposure_and_by_two_rules_at_most_f
     forwards = [Forward(pool, "tcp", port, port, SERVER, port) for port, pool in pools.items()]
     guard = gateway_filter(TunnelEnds(tunnels, ["10.77.0.1"], 1179, [3784]), pools.values())
     with Router(4, {"eth0": ["default"], tunnels[-1]: [CLIENT]}, [OWN]) as host:
-        host.load(joined(marking, forward_rules(forwards), guard))
+        replies = reply_guard_rules([SERVER], marks.values(), f"{PREFIX}e*", MASK, 0xFE00_0000)
+        resets = forward_resets(dict.fromkeys(forwards, range(1024, 32768)), [OWN], {4: "169.254.77.2"}, PREFIX)
+        host.load(joined(marking, forward_rules(forwards), guard, replies, resets))
         path = _path_table.for_gateway(PREFIX, f"{PREFIX}p0", MASK, marks.values(), GROUP)
-        host.run("nft", "-f", "-", text=path.resting)
+        host.run("nft", "-f", "-", text=path.resting + routing_guard(tracked=True))
         await count_traffic(host, tunnels, counters.gateway_counts(PREFIX, GROUP), pools.values())
         assert costs(host, (tunnels[-1], CLIENT, POOL), ("eth0", SERVER, OWN)) == {
-            "request": Cost(6, 12 + 2 * edges),
-            "reply": Cost(6, 13 + edges),
-            "WireGuard in": Cost(3, 4 + edges),
-            "WireGuard out": Cost(5, 6 + edges),
+            "request": Cost(9, 18 + 2 * edges),
+            "reply": Cost(9, 20 + edges),
+            "WireGuard in": Cost(4, 5 + edges),
+            "WireGuard out": Cost(8, 14 + edges),
         }

@@ -1,0 +1,80 @@
+"""The table ``inet bgplb_flows``, which lists the TCP connections through an edge that has no need for conntrack.
+
+Conntrack would cost every packet several times as much, and would drop new clients once it is full. Here only a
+pool's SYN-ACK and its pushed data renew an element, so a SYN flood leaves nothing behind. A full set drops nothing.
+"""
+
+import socket
+from collections.abc import Iterator
+
+from dataplane.conntrack import wire
+from dataplane.conntrack.wire import Connection
+from dataplane.nft import _netlink
+from dataplane.nft._netlink import Attr
+from dataplane.nft._owned import OwnedTable
+from dataplane.nft._tunnel_match import tunnel_match
+from dataplane.rtnetlink.wire import attributes
+from fsm._numbers import NftTable, Priority
+
+TABLE = f"inet {NftTable.FLOWS}"
+MAX_ELEMENTS = 250_000
+"""For each IP version."""
+OPENED_S, ANSWERED_S = 600, 86_400
+"""How long a connection stays listed after its handshake, and after the pool has last sent data."""
+_FAMILIES = {4: "ip", 6: "ip6"}
+_SETS = tuple(f"open{version}" for version in _FAMILIES)
+
+
+def script(interface_prefix: str, group: int = 0) -> str:
+    """Render the table. An element has the ends of a connection's requests. See `tunnel_match` for `group`."""
+    from_pool, to_pool = (tunnel_match(side, f"{interface_prefix}g*", group) for side in "io")
+    options = f"size {MAX_ELEMENTS}; flags dynamic,timeout; timeout {ANSWERED_S}s; gc-interval 10s;"
+    sets, replies, changes = [], [], []
+    for v, ip in _FAMILIES.items():
+        request = f"{ip} saddr . {ip} daddr . tcp sport . tcp dport"
+        reply = f"{ip} daddr . {ip} saddr . tcp dport . tcp sport"
+        sets.append(f"set open{v} {{ type ipv{v}_addr . ipv{v}_addr . inet_service . inet_service; {options} }}")
+        replies.append(f"update @open{v} {{ {reply} }} accept")
+        changes += [
+            f"{from_pool} tcp flags & (fin|rst) != 0 delete @open{v} {{ {reply} }} accept",
+            f"{from_pool} tcp flags & (syn|ack) == syn|ack update @open{v} {{ {reply} timeout {OPENED_S}s }} accept",
+            f"{to_pool} tcp flags & rst == rst delete @open{v} {{ {request} }} accept",
+        ]
+    chains = {
+        "change": changes,
+        "note": ["tcp flags & (fin|syn|rst) != 0 goto change", f"{_not(from_pool)} accept", *replies],
+        "forward": [
+            f"type filter hook forward priority {Priority.COUNT_LAST};",
+            "tcp flags & (fin|syn|rst|psh) != 0 goto note",
+        ],
+    }
+    lines = [line for name, rules in chains.items() for line in (f"chain {name} {{", *rules, "}")]
+    return "\n".join([f"table {TABLE} {{", *sets, *lines, "}\n"])
+
+
+def _not(match: str) -> str:
+    return match.replace("==", "!=")
+
+
+class OpenFlows:
+    """Keeps the table in one network namespace, and reads it. Methods raise DataplaneError."""
+
+    def __init__(self, namespace: str | None = None) -> None:
+        self._owned, self._namespace = OwnedTable(TABLE, namespace, large_sets=True), namespace
+
+    async def ensure(self, wanted: str | None) -> None:
+        """Install a `script` unless the kernel has it, keeping the listed connections. None removes the table."""
+        await self._owned.ensure(wanted, keep=_SETS)
+
+    def read(self) -> Iterator[Connection]:
+        """Return the connections as conntrack would list them. The call blocks, and the iteration does not."""
+        with _netlink.connect(self._namespace) as sock:
+            messages = [message for name in _SETS for message in _netlink.element_lists(sock, TABLE, name)]
+        return (_flow(each) for message in messages for _, each in attributes(_netlink.elements_in(message), 0))
+
+
+def _flow(element: bytes) -> Connection:
+    key = _netlink.fields_of(_netlink.fields_of(element)[Attr.ELEMENT_KEY])[Attr.DATA_VALUE]
+    size = len(key) // 2 - 4  # each port is padded to four bytes
+    client, pool = (key[:size], key[-8:-6]), (key[size:-8], key[-4:-2])
+    return Connection(socket.IPPROTO_TCP, *client, *pool, *pool, *client, wire.ESTABLISHED, wire.SEEN_REPLY, 0)
