@@ -57,6 +57,8 @@ def _most_urgent(record: PoolRecord, view: PoolView) -> Event | None:
         return from_edges
     if record.finishing and (of_former := finishing.former_owner_event(record, view)):
         return of_former
+    if view.departing and (merged := finishing.shards_merged(record, view)):
+        return merged
     if view.spec is not None and _addresses_changed(record, view.spec):
         return Event(E.ADDRESSES_CHANGED, "manifest changed", record.owner, addresses=view.spec.addresses)
     return _BY_STATE[PoolState(record.state)](record, view)
@@ -117,8 +119,11 @@ def _addresses_changed(record: PoolRecord, spec: PoolSpec) -> bool:
 def _in_pending(record: PoolRecord, view: PoolView) -> Event | None:
     if hold_requested(record, view):
         return Event(E.HOLD_REQUESTED, _hold_cause(record))
-    if balance.awaits_siblings(record, view.siblings):
-        return None
+    event = None if balance.awaits_siblings(record, view.siblings) else _first_owner(record, view)
+    return event and finishing.with_siblings_gateways(event, view)
+
+
+def _first_owner(record: PoolRecord, view: PoolView) -> Event | None:
     ready = candidates(record, view) if not view.contested else ()
     sent_to = {report.owner for report in view.edge_reports.values() if report.owner and not report.removed}
     if len(sent_to) == 1 and sent_to <= set(ready):

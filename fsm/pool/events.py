@@ -35,6 +35,7 @@ class PoolEvent(StrEnum):
     NUMBER_REFUSED = "NumberRefused"  # an edge rejects the pool's epoch as too low
     CONNECTIONS_FINISHED = "ConnectionsFinished"  # a former owner is no longer needed
     CONNECTIONS_ENDED = "ConnectionsEnded"  # a former owner's remaining connections are reset
+    SHARDS_MERGED = "ShardsMerged"  # `spread` fell, and the shards that ended had other gateways
     FORMER_SERVICE_FAILED = "FormerServiceFailed"
 
 

@@ -12,6 +12,7 @@ from fsm.health.availability import blocks
 from fsm.health.gateway import UNREACHABLE, GatewayView
 from fsm.health.local_traffic import local_services
 from fsm.pool._homes import is_misplaced
+from fsm.pool._states import AT_REST
 from fsm.pool.desired import routed_gateway
 from fsm.pool.events import Event, PoolEvent
 from fsm.pool.view import PoolView, awaited_edges
@@ -65,12 +66,35 @@ def with_former_owners(event: Event, record: PoolRecord, view: PoolView, target:
     return leaving(event, (record.owner, *detours), view, target)
 
 
+def with_siblings_gateways(event: Event, view: PoolView) -> Event:
+    """Return `event`, which places a new shard, with the gateways that have answered its clients so far."""
+    is_resized = any(each.state in AT_REST for each in view.siblings)  # and not created just now
+    return leaving(event, _answering(view.siblings), view, event.target) if is_resized and event.target else event
+
+
+def shards_merged(record: PoolRecord, view: PoolView) -> Event | None:
+    """Return ShardsMerged if the shards that have just ended leave connections on gateways that are new to this one."""
+    if record.state not in AT_REST or record.owner is None:
+        return None
+    known = {record.owner, *(each.gateway for each in record.finishing)}
+    new = [name for name in _answering(view.departing) if name not in known]
+    event = Event(PoolEvent.SHARDS_MERGED, "spread was lowered")
+    event = leaving(event, new[: MAX_FORMER_OWNERS - len(record.finishing)], view, record.owner)
+    return event if event.former else None
+
+
+def _answering(shards: Sequence[PoolRecord]) -> list[str]:
+    """Return the gateways that have connections of these shards, the owners first."""
+    names = (*map(routed_gateway, shards), *(each.gateway for shard in shards for each in shard.finishing))
+    return [name for name in dict.fromkeys(names) if name]
+
+
 def leaving(event: Event, gateways: Iterable[str | None], view: PoolView, target: str | None) -> Event:
     """Return `event` with those `gateways`, other than `target`, that can keep their connections."""
     if view.group is None or not view.group.connection_drain_s or not _keeping_edges(view):
         return event
     names = [name for name in dict.fromkeys(gateways) if name and name != target and not _failure(name, view)]
-    limit_s = view.group.connection_drain_s
+    names, limit_s = names[:MAX_FORMER_OWNERS], view.group.connection_drain_s
     former = tuple(Finishing(name, 0, limit_s, keeps_all=_nothing_follows(name, target, view)) for name in names)
     cause = f"{event.cause}; open connections stay on {', '.join(names)}"
     return replace(event, cause=cause, former=former) if former else event

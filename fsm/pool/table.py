@@ -91,7 +91,7 @@ _DRAINING, _ADVERTISING = (S.DRAINING,), (S.STANDBY_ADVERTISING,)
 
 START_MOVE = (start_move, record_move)
 START_FAILOVER = (start_failover, record_move)
-_FIRST_OWNER = (assign_first_owner,)
+_FIRST_OWNER = (assign_first_owner, add_former_owners)
 _ADOPT_PLAN = (adopt_plan, record_move)
 _ADOPT_HELD = (*_ADOPT_PLAN, clear_held_state)
 _NEXT_TARGET = (abort_move, start_failover)
@@ -130,7 +130,11 @@ ROWS: tuple[Row[PoolDraft], ...] = (
     Row(E.TARGET_PREPARED, _DRAINING, S.DRAINING, "the edges can switch now", not_switched, (switch_edges,)),
     Row(E.TARGET_PREPARED, (S.PEER_UPDATED,), S.STANDBY_ADVERTISING, "the new owner applied its desired state"),
     Row(E.ANNOUNCED, _ADVERTISING, S.ACTIVE_HEALTHY, "announcement seen, probe passing"),
-    # The end of a former owner.
+    # Former owners.
+    *(
+        Row(E.SHARDS_MERGED, (state,), state, "their gateways become former owners", None, _RENEW)
+        for state in (*STABLE, S.STRANDED, S.HELD)
+    ),
     *(
         Row(E.CONNECTIONS_FINISHED, (state,), state, "nothing needs it any more", None, _DROP_FORMER)
         for state in SERVED
@@ -221,6 +225,7 @@ IGNORES = (
     Ignore((E.EDGE_RENEWED,), (S.PENDING,), "no edge has it"),
     Ignore((E.NUMBER_REFUSED,), (S.PENDING,), "no edge has it"),
     Ignore((E.NUMBER_REFUSED,), (S.TERMINATING,), "a deletion claims no prefix, so it is not fenced"),
+    Ignore((E.SHARDS_MERGED,), _all_except(*STABLE, S.STRANDED, S.HELD), "it is new, moving or being deleted"),
     Ignore(FORMER_OWNER_EVENTS, (S.PENDING, S.TERMINATING), "it has no former owner"),
     Ignore((E.OUTAGE_MEASURED,), _all_except(*STABLE, S.HELD), "recorded once the pool is stable"),
     Ignore((E.BECAME_USED,), _all_except(S.IDLE), "already announced, or handled once the pool is stable"),

@@ -47,6 +47,8 @@ class PoolView:
     """For how long `affinity.gateway` has been ready for the pool, if the pool is elsewhere."""
     siblings: tuple[PoolRecord, ...] = ()
     """The other shards of an active-active pool."""
+    departing: tuple[PoolRecord, ...] = ()
+    """Those that a lower `spread` has just ended. This one gets some of their clients."""
     in_contact_s: float = inf
     """With independent edges: for how long the leader has heard some gateway without a break."""
     placement: Placement = UNTRACKED

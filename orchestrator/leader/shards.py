@@ -2,9 +2,10 @@
 
 from dataclasses import replace
 
+from fsm.keys import MachineId
 from fsm.pool.view import PoolView
-from fsm.records import PoolSpec
-from fsm.shards import shard_names
+from fsm.records import PoolRecord, PoolSpec
+from fsm.shards import MAX_SPREAD, pool_name, shard_name, shard_names
 from orchestrator.leader._pool_timers import PoolTimers
 from orchestrator.store.cache import StoreCache
 
@@ -17,6 +18,8 @@ class ShardTracker:
         self._timers = timers or PoolTimers(cache)
 
     def extended(self, view: PoolView, spec: PoolSpec) -> PoolView:
+        if self._cache.shards_of([MachineId("pool", spec.name)]) and not spec.deleted:
+            view = replace(view, departing=self._departing(spec))
         if spec.spread == 1:
             self._timers.stop(spec.name, "shard")
             return view
@@ -25,3 +28,8 @@ class ShardTracker:
         records = self._cache.pools
         siblings = tuple(records[name] for name in shard_names(spec) if name != spec.name and name in records)
         return replace(view, siblings=siblings, ready_since_s=ready)
+
+    def _departing(self, spec: PoolSpec) -> tuple[PoolRecord, ...]:
+        """Their records are deleted in the pass that first gets here."""
+        names = (shard_name(pool_name(spec.name), index) for index in range(spec.spread, MAX_SPREAD))
+        return tuple(filter(None, map(self._cache.pools.get, names)))

@@ -82,6 +82,13 @@ EXPECTED: list[Expectation] = [
             E.FORMER_SERVICE_FAILED: (replace(OLDER, keeps_udp=False), NEWER),
         }.items()
     ),
+    (
+        Event(E.SHARDS_MERGED, "a cause", former=(Finishing("gw-b", 0, 60),)),
+        (*AT_REST, S.STRANDED, S.HELD),
+        {},
+        None,
+        SUPERSEDED | {"finishing": (Finishing("gw-b", 8, 60, ends_ms=NOW.wall_ms + 60_000, deadline_s=1060.0),)},
+    ),
     (event(E.DELETE_REQUESTED), NUMBERED, FORMER, S.TERMINATING, {"finishing": ()}),
     (
         event(E.CANDIDATE_READY, "gw-c"),

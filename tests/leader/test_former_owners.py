@@ -217,3 +217,19 @@ async def test_a_gateway_s_connections_of_many_pools_end_in_a_few_passes():
         await leader.run_pass()
     assert all(world.answer(each).accepted for each in requests)
     assert not any(former(world, each.name) for each in pools)
+
+
+async def test_a_shard_that_gets_clients_from_other_shards_names_their_gateways():
+    names = "gw-a", "gw-b", "gw-c"
+    world, leader = await settled(group(*names), WEB, world=World(names))
+    first = world.machine().owner
+    leader.offer(group(*names), replace(WEB, spread=3))
+    await wait(world, leader, 2)
+    _, second, third = (world.machine(name).owner for name in ("web", "web.1", "web.2"))
+    assert world.history("web.2")[0].cause.endswith(f"open connections stay on {first}, {second}")
+    leader.offer(group(*names), replace(WEB, spread=2))
+    for _ in range(2):  # the spec, and then the shards
+        await leader.run_pass()
+    assert (command(world).spread, former(world), former(world, "web.1")) == (2, [third], [third])
+    keys = (f"{KEYS.desired_prefix('edge', 'edge-1')}pool/{name}" for name in ("web", "web.1"))
+    assert len({world.server.items[key].mod_revision for key in keys}) == 1, "the edge needs them at once"

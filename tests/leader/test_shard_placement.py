@@ -91,10 +91,10 @@ async def test_only_the_shards_that_failed_over_return_and_only_after_a_delay(ga
 async def test_changing_the_spread_moves_no_remaining_shard_and_deletion_leaves_nothing():
     world, leader = await site(WEB)
     for spread in (3, 5, 2, 1, 3):
-        before = [(each.owner, each.epoch) for each in shards(world)][:spread]
+        before = [(each.owner, each.last_move) for each in shards(world)][:spread]
         leader.offer(group(*THREE), web(spread))
         await wait(world, leader, 1)
-        assert [(each.owner, each.epoch) for each in shards(world)][: len(before)] == before
+        assert [(each.owner, each.last_move) for each in shards(world)][: len(before)] == before
         assert (sum(load(world)), len(load(world))) == (spread, min(spread, 3))
     leader.offer(group(*THREE))
     await wait(world, leader, 3)

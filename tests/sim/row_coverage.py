@@ -20,7 +20,7 @@ ROWS: frozenset[Row] = frozenset(
     (str(source), str(row.event), str(row.dest))
     for row in POOL.rows
     for source in row.sources
-    if S.IDLE not in (source, row.dest) and row.event not in (E.BECAME_USED, *FORMER_OWNER_EVENTS)
+    if S.IDLE not in (source, row.dest) and row.event not in (E.BECAME_USED, E.SHARDS_MERGED, *FORMER_OWNER_EVENTS)
 ).difference(UNREACHABLE_ROWS)
 """The (from, event, to) steps that a simulated pool's history can contain.
 
