@@ -30,6 +30,8 @@ class Mark:
     ROUTED_HOST = 0x4D00_0000
     """A routed host replaces the whole mark of its replies. The session address varies the first and last byte, and the
     bits between them, which kube-proxy, Podman and Tailscale use, are 0."""
+    HOSTED = range(0x4D00_0000, 0xFE00_0000, 0x100_0000)
+    """A gateway gives its own services' replies one of these for each next hop, while another gateway owns the pool."""
     OWN_CONNECTION = 0x1000
     """A routed host sets this bit on a TCP connection that it opens from an exposed port, which keeps its route."""
     TUNNEL_CLIENT = 0x80_0000
@@ -42,7 +44,7 @@ class Zone:
     PROBES = 254
     """A compute node's path probes. No tenant has this zone, because it is the number of the main table."""
     TRANSIT = 10077
-    """Packets between the owner's session address and a backend on a standby. In the default zone, their entry would
+    """Packets between the owner, or its clients, and a backend on a standby. In the default zone, their entry would
     need the same reply tuple as the replica of the owner's entry."""
     PODS = 10078
     """A standby's outbound pods. It covers only the original direction, so that replies need no rule."""
@@ -210,6 +212,8 @@ class RouteTable:
     """A routed host has one for each session address."""
     CONFINED_HOST = range(77_100_000, 77_165_536)
     """An outbound host has one for each listed address. It has no route to the internet."""
+    HOSTED = range(77_200_000, 77_265_536)
+    """A gateway has one for each next hop via which its own services reply."""
     PROBES = range(100_770_000, 100_770_251)
     """A compute node's path probes: the table of their VRF, then one for each path."""
     GATEWAY_SERVICES = 100_771_000
@@ -250,6 +254,8 @@ class NftTable:
     """The routing guard. It exists only if bgplb has turned IP forwarding on."""
     REPLIES = "bgplb_replies"
     """The clients of a gateway's own services. After `cleanup` it stays until the next boot, if it has any."""
+    HOSTED = "bgplb_hosted"
+    """Exists on a gateway whose own address is the target of a pool with a next hop."""
     FRAGMENTS = "bgplb_fragments"
     """In the family `netdev`. It keeps the tunnel's MTU on a gateway where Cilium translates Services."""
     DEVICES = "bgplb_devices"

@@ -24,6 +24,7 @@ from orchestrator.agents.list_store import list_files
 from orchestrator.agents.node import egress_state
 from orchestrator.agents.node._egress_removal import remove_egress
 from orchestrator.agents.node.egress_state import EgressState
+from orchestrator.agents.node.hosted_services import hosted_tables
 from orchestrator.agents.node.pod_outbound import GATEWAY_NUMBERS
 from orchestrator.agents.node.reply_guard import end_flows
 from orchestrator.agents.node.state import NODE_STATE, NodeState
@@ -95,7 +96,8 @@ async def _clean(
     kernel = LinuxKernel(Netlink(), Nft(), sysctls(config))
     try:
         await _end_flows(config)
-        tables |= tables_in_use((await kernel.netlink.read(())).rules, GATEWAY_NUMBERS) | {RouteTable.ROUTING_SINK}
+        rules = (await kernel.netlink.read(())).rules
+        tables |= tables_in_use(rules, GATEWAY_NUMBERS) | hosted_tables(rules) | {RouteTable.ROUTING_SINK}
         ops = diff(await kernel.netlink.read(sorted(tables)), KernelState())
         for op in ops:
             log.debug("removing", what=str(op))

@@ -67,6 +67,7 @@ from orchestrator.agents.node.egress_reload import AttachmentReloader
 from orchestrator.agents.node.egress_state import DEVICE, EgressState, closed_warnings
 from orchestrator.agents.node.fabric_bfd import FabricBfd
 from orchestrator.agents.node.forwards import PortForwards
+from orchestrator.agents.node.hosted_services import HostedServices
 from orchestrator.agents.node.one_way import OneWayTunnels
 from orchestrator.agents.node.outbound import OutboundSources
 from orchestrator.agents.node.outside_probes import OutsideProbes
@@ -383,7 +384,8 @@ def _extra_controllers(
     session_addresses = SessionAddresses(runtime, config, pools, sync.heartbeat)
     routed_ports = RoutedPorts(config, pools, session_addresses, lambda: ports.active)
     outbound = OutboundSources(config, pools, routed_ports.explains)
-    routed = routed_ports, outbound, GatewayPods(config, pools), ReturnRoutes(config, pools, session_addresses)
+    return_routes = HostedServices(config, pools, session_addresses), ReturnRoutes(config, pools, session_addresses)
+    routed = routed_ports, outbound, GatewayPods(config, pools), *return_routes
     reply_guard = ReplyGuard(config, pools, lambda: (ports.active, ports.local))
     lost = LostConnections(config, pools, lambda: ports.nat_ports, probe_source)
     forwarding = backend_names, devices, ports, reply_guard, lost, *filters

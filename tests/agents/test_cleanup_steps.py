@@ -26,7 +26,7 @@ def host(monkeypatch):
     host.kernel = AsyncMock(sysctls=MagicMock())
     for name in ("table", "guard", "responder", "remove_egress", "remove_drop_ins"):
         setattr(host, name, AsyncMock())
-    host.kernel.netlink.read.return_value = host.present = SimpleNamespace(rules="rules", links=[])
+    host.kernel.netlink.read.return_value = host.present = SimpleNamespace(rules=(), links=[])
     host.LinuxKernel.return_value, host.OwnedTable.return_value = host.kernel, host.table
     host.GuardTable.return_value, host._unrouted.return_value = host.guard, ("wg0",)
     host.tables_in_use.return_value, host.diff.return_value = {7}, ["route"]
@@ -55,7 +55,7 @@ async def test_only_the_agents_own_routes_and_tables_are_removed(host):
     host.Instance.assert_called_once_with(host.config.state_dir, cleanup.new_id)
     host.sysctls.assert_called_once_with(host.config)
     host.LinuxKernel.assert_called_once_with(host.Netlink(), host.Nft(), host.sysctls())
-    host.tables_in_use.assert_called_once_with("rules", cleanup.GATEWAY_NUMBERS)
+    host.tables_in_use.assert_called_once_with((), cleanup.GATEWAY_NUMBERS)
     assert kernel.netlink.read.call_args_list == [call(()), call([7, 9, RouteTable.ROUTING_SINK]), call(())]
     host.diff.assert_called_once_with(host.present, KernelState())
     host.structlog.get_logger().debug.assert_called_once_with("removing", what="route")

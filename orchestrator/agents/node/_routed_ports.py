@@ -31,6 +31,7 @@ from orchestrator.agents.node import marks
 from orchestrator.agents.node._port_rules import local_port_rules, port_rules
 from orchestrator.agents.node._script_checks import ScriptChecks
 from orchestrator.agents.node.controller import GatewayPoolController
+from orchestrator.agents.node.hosted_services import hosted_routes
 from orchestrator.agents.node.outbound import SWEEP_INTERVAL_S
 from orchestrator.agents.node.return_routes import MAX_DETAILED
 from orchestrator.agents.node.route_verdicts import hiding_forwards
@@ -176,8 +177,11 @@ class RoutedPorts(Controller):
     def _local_ports(self) -> Iterator[RoutedPort]:
         pools = self._gateway.state.pools.values()
         stated = {x for pool in pools for x in pool.forwards if x.protocol == "udp" and not (x.to or x.masquerade)}
-        for each in self._forwards() if stated else ():
-            if replace(each, to="") in stated and (not self._targets or permits(self._targets, each, local=True)):
+        own = self._gateway.lan_address, *self._gateway.own_addresses()
+        hosted = {x.forward for x in hosted_routes(pools, own) if x.forward and x.forward.protocol == "udp"}
+        for each in self._forwards() if stated or hosted else ():
+            is_stated = each in hosted or replace(each, to="") in stated
+            if is_stated and (not self._targets or permits(self._targets, each, local=True)):
                 ports = host_ports(each)
                 # The tunnels and the host's resolver take their ports from the ephemeral range.
                 if len(ports) == 1 or without(ports, [ephemeral_ports()]) == [ports]:

@@ -30,6 +30,7 @@ from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node._backend_choice import idle_forwards
 from orchestrator.agents.node.check_backoff import WINDOW_S
 from orchestrator.agents.node.controller import GatewayPoolController
+from orchestrator.agents.node.hosted_services import hosted_routes
 from orchestrator.agents.node.port_notices import PortNotices
 from orchestrator.agents.node.route_verdicts import Verdict, Verdicts, route_name
 from orchestrator.agents.node.session_addresses import SessionAddresses
@@ -89,13 +90,13 @@ class ReturnRoutes(Controller):
         self._unused = {each for name, pool in state.pools.items() for each in idle_forwards(name, pool, state)}
         own = {self._gateway.lan_address, *self._gateway.own_addresses()}
         direct = [each for pool in pools for each in direct_forwards(pool.forwards, pool.floating_addresses)]
-        needed = {
+        self._routes = {
             route: route.forward.address if route.forward else pool.prefixes[0]
             for pool in pools
             for route in return_routes(pool.forwards, pool.outbound, pool.floating_addresses)
+            if route.host not in own and self._may_check(route)
         }
-        self._routes = {x: address for x, address in needed.items() if x.host not in own and self._may_check(x)}
-        self._own_routes = [x for x in needed if x.host in own and is_next_hop_only(x.next_hop)]
+        self._own_routes = hosted_routes(pools, own)
         # A host without a script has the session address as its default gateway, and so one pool for both directions.
         scripted = {address for pool in pools if not pool.forwards for address in pool.floating_addresses}
         outbound = {route: address for route, address in self._routes.items() if route.next_hop in scripted}

@@ -37,8 +37,6 @@ class HostRoutes:
     refused: str = ""
     """An address of that version to which the host must then have no route by the home line."""
 
-    containers = ()  # the nft samples still read this
-
     @property
     def next_hops(self) -> tuple[str, ...]:
         """Empty if the host needs nothing."""

@@ -34,7 +34,7 @@ command -v nft >/dev/null || fail "Install the package nftables first."
 _WRITE = """\
 cat > /etc/@NAME@.new <<'PROGRAM' && mv /etc/@NAME@.new /etc/@NAME@.sh || exit
 {program}PROGRAM
-set -- {command}; . /etc/@NAME@.sh
+set -- '{command}'; . /etc/@NAME@.sh
 """
 # A host that has the program knows its ports better than a copy of this script, which may be old.
 _INSTALL = """\

@@ -1,9 +1,12 @@
 """Samples of every nftables table that bgplb generates. Lists have two entries or more, so that they become sets."""
 
 import asyncio
+import subprocess
+import tempfile
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from dataplane.nft import (
     _limits,
@@ -13,6 +16,7 @@ from dataplane.nft import (
     egress,
     forwarding,
     handshakes,
+    hosted,
     lost,
     open_flows,
     program,
@@ -28,11 +32,12 @@ from dataplane.nft._path_table import for_edge, for_gateway
 from dataplane.nft.allow_lists import allow_list_rules, gateway_list_rules
 from dataplane.nft.bfd import source_port_rules
 from dataplane.nft.generation import generation_rules, tunnel_group
+from dataplane.nft.hosted import HostedPort
 from dataplane.nft.outbound import OutboundPool, outbound_rules
 from dataplane.nft.pod_hold import Hold, hold_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.reply_guard import reply_guard_rules
-from dataplane.nft.return_routes import return_route_rules, waiting_rules
+from dataplane.nft.return_routes import hiding_rules, return_route_rules, waiting_rules
 from dataplane.nft.routing_guard import GuardRules, OwnTraffic
 from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, ruleset_of
 from dataplane.nft.service_check import with_checks
@@ -47,12 +52,13 @@ from fsm.records._address_lists import ListRef
 from fsm.records._two_way import PublicPorts, RoutedPort
 from fsm.records.cluster import Backend
 from fsm.records.forwarding import Forward, PortMapping
-from fsm.records.outbound import SourceNat
+from fsm.records.outbound import INTERNAL_NETWORKS, SourceNat
 from orchestrator.agents import worker
 from orchestrator.agents.edge._mapping_rules import MappingRules
 from orchestrator.config.egress import PRIVATE_RANGES
 from orchestrator.intent._list_files import parse_ranges
-from orchestrator.site.expose.host_routes import host_routes
+from orchestrator.site.expose import host_program
+from orchestrator.site.expose.host_routes import HostRoutes, host_routes
 
 PREFIX, TUNNELS, PROBE, MASK, SEGMENTS = "bgplb-", ("bgplb-e0", "bgplb-e1"), "bgplb-p0", 0x70, "fd00:5::/32"
 
@@ -98,6 +104,7 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield with_checks(None, PROBE, hosts)
     yield return_route_rules(forwards, [], PROBE)
     yield waiting_rules(forwards, PROBE)
+    yield hiding_rules(forwards)
     yield reply_guard_rules(hosts, (0x10, 0x20), f"{PREFIX}e*", MASK, 0x60)
     yield outbound_rules([OutboundPool(source_nat, prefixes, (session, public))], TUNNELS, MASK)
     routed = [RoutedPort(forwards[1], session), RoutedPort(Forward(public, "udp", 70, 79, hosts[1], 70), session)]
@@ -136,6 +143,15 @@ async def _write_client_limits(table: ClientLimits) -> None:
         mappings = [PortMapping("", "tcp", 22, 22, to, client_connections=count, client_rate=5) for to in pool]
         await table.ensure(limit_rules("p", mappings).then(budget_rules(allowances, allowances, {"p": pool})))
         allowances.popitem()
+
+
+def _host_rules(needed: HostRoutes, table: str) -> str:
+    """Return the table that a routed host's program writes, without its flush and the rules that need its family."""
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "host.list").write_text("".join(f"udp {x.first} {x.last} {x.next_hop}\n" for x in needed.ports))
+        commands = f'{host_program.program(needed)}base={folder}/host table="{table}" devices=lan0; ruleset containers'
+        lines = subprocess.check_output(["sh", "-c", commands], text=True).splitlines(keepends=True)
+    return "".join(line for line in lines[1:] if "ct protocol" not in line)
 
 
 async def write_each(namespace: str) -> AsyncIterator[str]:
@@ -180,9 +196,14 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
         forward = Forward(hop, "udp", 5000, 5009, host, 6000, masquerade=False)
         pool = PoolSpec("p", "", (hop,), "g", forwards=(forward,), session_addresses=(hop,))
         table = f"inet {ROUTED_HOST_NFT_PREFIX}sample"
-        content = "\n".join(host_routes(host, [pool], 1280).containers)
-        await program.load(table, f"{program.removal(table)}\ntable {table} {{\n{content}\n}}\n", namespace)
+        content = _host_rules(host_routes(host, [pool], 1280), table)
+        await program.load(table, f"{program.removal(table)}\n{content}", namespace)
         yield table.split()[1]
+        ports = [HostedPort(replace(forward, protocol=x), hop, False, 1, x == "tcp") for x in ("tcp", "udp")]
+        await OwnedTable(hosted.TABLE, namespace).load(
+            hosted.script(ports, INTERNAL_NETWORKS, "lan0", f"{PREFIX}e*"), keep=hosted.KEPT_SETS
+        )
+        yield NftTable.HOSTED
     own = OwnTraffic("br0", frozenset({"10.79.0.1", "10.79.1.0/24", "fd79::1", "fd79:1::/64"}))
     names = ("br0", "wg0"), (("br0", "02:00:00:00:00:01"),), ("docker0", "docker_gwbridge")
     await OwnedTable(f"inet {NftTable.ROUTING}", namespace).load(

@@ -34,8 +34,8 @@ OLD, NEW = "nft12", "nft13"
 NEWER_SET = "add table inet {0}; add set inet {0} banned {{ type ipv4_addr; }}"
 SHIFTED = forward_rules([Forward("192.0.2.1", "tcp", 5000, 5009, "192.168.1.20", 6000)])
 DECLARATION = re.compile(r"\b(set|map|meter) (\S+ ){1,3}\{|\bv?map \{|\btype \w+ hook \S+( priority|;)")
-PRINTED_SCRIPT = "orchestrator/site/expose/host_script.py"
-"""It is for hosts without bgplb, and is checked as text."""
+PRINTED_SCRIPT = "orchestrator/site/expose/host_program.py"
+"""Its declarations are in shell code, which a sample runs."""
 
 
 @pytest.fixture
@@ -122,7 +122,6 @@ async def test_the_samples_reach_every_line_that_declares_a_chain_set_or_map(nam
     assert len(declaring) > 50
     missed = sorted((path, line) for path, line in declaring if (str(REPOSITORY / path), line) not in reached)
     assert not missed, f"add samples to {Path(nft_samples.__file__).name}"
-    assert not re.search(r"\b(set|v?map|meter) (\S+ )?\{", (REPOSITORY / PRINTED_SCRIPT).read_text())
 
 
 def test_one_module_runs_nft():

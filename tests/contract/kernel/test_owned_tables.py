@@ -14,7 +14,7 @@ import pytest
 from dataplane._fragmenter import TunnelLimit, host_table
 from dataplane.errors import KernelError
 from dataplane.host.programs import path_of
-from dataplane.nft import arrivals, device_pins, open_flows, program, silence
+from dataplane.nft import arrivals, device_pins, hosted, open_flows, program, silence
 from dataplane.nft._allow_sets import set_name
 from dataplane.nft._client_limits import ClientLimits, limit_rules
 from dataplane.nft._limits import ConnectionLimits, Limit
@@ -32,7 +32,7 @@ from dataplane.probe.responder import ProbeNamespace
 from dataplane.rtnetlink.removals import RemovalMonitor
 from fsm._numbers import NETDEV_TABLES, NFT_TABLES, NftTable
 from fsm.records._address_lists import ListRef
-from fsm.records.forwarding import PortMapping
+from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.agents.node.drill import Drill
 from orchestrator.agents.path.inspector import Inspector
 from orchestrator.agents.path.layout import Layout
@@ -91,6 +91,16 @@ def flows(namespace):
 def replies(namespace):
     table = TunnelClients("bgplb-e*", namespace)
     return lambda n: table.ensure([f"10.79.0.{n}", "fd79::1"], 0x70) if n else table.remove()
+
+
+def own_services(namespace):
+    table = OwnedTable(hosted.TABLE, namespace)
+
+    def reconcile(n):
+        port = hosted.HostedPort(Forward("10.79.0.1", "tcp", 80, 80, "10.0.0.2", 80), "247.1.2.3", False, n, True)
+        return table.ensure(hosted.script([port], ["10.0.0.0/8"], "lo", "t*") if n else None, keep=hosted.KEPT_SETS)
+
+    return reconcile
 
 
 def limits(namespace):
@@ -163,6 +173,7 @@ FEATURES = {
     NftTable.ARRIVALS: public_ports,
     NftTable.FLOWS: flows,
     NftTable.REPLIES: replies,
+    NftTable.HOSTED: own_services,
     NftTable.LIMITS: limits,
     NftTable.TRAFFIC: traffic,
     NftTable.PATH: path,
