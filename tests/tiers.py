@@ -145,7 +145,7 @@ AREAS = {
     "outside-check": _files("packages", "outside_check"),
     "neglect": _files("packages", "neglect"),
     "watchdog": (*_files("packages", "hung_daemons watchdog_packaging"), *_labs("pods_hung")),
-    "reboot": _files("packages", "reboot"),
+    "reboot": _files("packages", "reboot restarts"),
     "resting": _files("packages", "resting"),
     "servers": _files("packages", "dns three_servers"),
     "server-states": _files("packages", "server_states"),

@@ -94,6 +94,7 @@ from orchestrator.config.egress import Egress
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Etcd
 from orchestrator.daemon.clock import BootClock, wall_ms
+from orchestrator.daemon.going_down import is_going_down
 from orchestrator.daemon.host_warnings import HostMonitor
 from orchestrator.daemon.http import TEXT, Reply
 from orchestrator.daemon.log import log_event
@@ -205,13 +206,14 @@ async def _end_on_signal(
     await wait_first(asyncio.create_task(stop.wait()), asyncio.create_task(restart.wait()))
     if config.shutdown == "leave" or (not stop.is_set() and pools.forwards_without_agent()):
         return
+    is_stopped = stop.is_set()
     stop.clear()  # a second signal aborts the handover
-    leaving = asyncio.create_task(_leave(pools, config.linger_ms), name="leave")
+    leaving = asyncio.create_task(_leave(pools, config.linger_ms, is_stopped=is_stopped), name="leave")
     await wait_first(leaving, asyncio.create_task(stop.wait(), name="second signal"))
 
 
-async def _leave(pools: GatewayPoolController, linger_ms: int) -> None:
-    await pools.drain()
+async def _leave(pools: GatewayPoolController, linger_ms: int, *, is_stopped: bool) -> None:
+    await pools.drain(goes_down=is_stopped and await is_going_down())
     await pools.runtime.clock.sleep(linger_ms / 1000)
 
 

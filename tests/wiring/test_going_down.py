@@ -1,0 +1,28 @@
+"""Only an agent whose tunnels end with it has its remaining connections reset."""
+
+from unittest.mock import AsyncMock
+
+import pytest
+
+from dataplane._watchdog.container import PID_VARIABLE
+from dataplane.errors import KernelTimeout
+from orchestrator.daemon import going_down
+
+
+@pytest.mark.parametrize(
+    ("variable", "state", "expected"),
+    [
+        (PID_VARIABLE, "running\n", True),
+        ("RUNTIME_DIRECTORY", "stopping\n", True),
+        ("RUNTIME_DIRECTORY", "degraded\n", False),
+        ("RUNTIME_DIRECTORY", KernelTimeout("systemctl", 1), False),
+        ("OTHER", "stopping\n", False),
+    ],
+    ids=["container", "shutdown", "stop", "no answer", "no unit"],
+)
+async def test_a_stop_is_told_from_a_shutdown(monkeypatch, variable, state, expected):
+    for name in (PID_VARIABLE, "RUNTIME_DIRECTORY"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv(variable, "1")
+    monkeypatch.setattr(going_down, "run", AsyncMock(side_effect=[state]))
+    assert await going_down.is_going_down() == expected
