@@ -29,15 +29,16 @@ def _for_their_own_use(*features: Feature) -> dict[Feature, str]:
     return {each: each.needed_for for each in features}
 
 
-_EXPOSE, _CHECKS = "'bgplb expose'", "forwarding checks"
+_EXPOSE, _CHECKS, _KEEPING = "'bgplb expose'", "forwarding checks", "keeping connections in a planned move"
 _NAT = nft.TABLES, nft.CT, nft.NAT_CHAINS, nft.NAT, nft.COUNTER
 _SRV6 = kernel.SRV6, kernel.REDUCED_SRV6, kernel.LWTUNNEL_HOOKS, kernel.IPV6_RULES
 
 EDGE = Needs(
     "an edge",
     (nft.TABLES, nft.COUNTER, kernel.RULES, kernel.WIREGUARD),
-    dict.fromkeys((nft.CT, nft.NAT_CHAINS, nft.NAT), _EXPOSE)
-    | {nft.FIB: f"{_EXPOSE}, --spread, {_CHECKS}", nft.CT_COUNT: "--limit with a number"}
+    {nft.CT: f"{_EXPOSE}, {_KEEPING}", nft.CT_MARK: _KEEPING}
+    | dict.fromkeys((nft.NAT_CHAINS, nft.NAT), _EXPOSE)
+    | {nft.FIB: f"{_EXPOSE}, --spread, {_CHECKS}, {_KEEPING}", nft.CT_COUNT: "--limit with a number"}
     | _for_their_own_use(nft.NAMED_COUNTER, nft.LIMIT, nft.JHASH, kernel.CT_NETLINK, kernel.IPV6_RULES),
 )
 GATEWAY = Needs(

@@ -18,7 +18,8 @@ class Mark:
     DEFAULT_MASK = 0xFF00_0000
     """The default of `marks.mask`. A gateway gives the value J + 1 to the connections from edge J and to their replies,
     and the two highest values to outbound pods and to packets that its reply guard releases. An edge gives the value N
-    to the packets of shard N."""
+    to the packets of shard N, and the highest values to those that stay with former owners. While there are any, it
+    gives the value J + 1 to their pools' connections through gateway J."""
     CNI_SAFE_MASK = 0x70
     """Bits that Calico, Cilium and kube-proxy leave alone. A gateway beside those plugins uses them by default, and a
     worker marks its outbound pods with them."""
@@ -88,6 +89,8 @@ class Priority:
     MARKS = -149
     """Sets the marks of edges and shards after `mangle`, where Tailscale and wg-quick overwrite the whole mark. A
     gateway's tunnel filter shares the chain."""
+    KEPT_REPLIES = -148
+    """Drops a former owner's packets on an edge, unless they belong to its own connections."""
     TUNNEL_FILTER = -140
     """Filters an edge's tunnels before any DNAT."""
     ROUTED_HOST = -140
@@ -108,6 +111,8 @@ class Priority:
     """Drops what would leave an edge untranslated."""
     SHARD_REQUESTS = 290
     """Marks requests with their shard, after the DNAT to the pool's address."""
+    KEPT_REQUESTS = 291
+    """Marks the requests of a former owner's connections, in place of their shard."""
     GUARDS = 300
     """Sets the leak guard's mark on an edge. Other hosts drop what would leave untranslated or by the wrong route."""
     FRAGMENTS = 310
@@ -175,6 +180,8 @@ class RulePriority:
     """An edge's reset guard."""
     SHARDS = RESET_GUARD[-1]
     """A shard's mark selects its table. In a reverse path lookup, the reset guard would skip an earlier rule."""
+    FORMER_OWNERS = SHARDS
+    """Likewise, a former owner's mark selects its table."""
     OUTBOUND = range(10100, 10104)
     """A gateway's outbound hosts and routed ports. They follow the return path, so a reply goes to its own edge."""
     GATEWAY_PODS = range(10104, 10109)
@@ -224,6 +231,8 @@ class RouteTable:
     """Leads what exposed services send to the internet to a dead end, unless nftables has marked it."""
     ROUTING_SINK = 100_771_010
     """Discards what a host would route from one of its IPv4 subnets to another."""
+    FORMER_OWNERS = range(100_772_000, 100_772_255)
+    """An edge has one for each gateway, with the prefixes for which that is a former owner."""
 
 
 class NftTable:

@@ -300,6 +300,12 @@ def _update_template(protocol: int, size: int, state: int, status: int, mark: bo
     return _template(message(NEW, ACK, _VERSIONS[size], body))
 
 
+def clear_mark_request(flow: Connection, mask: int) -> bytes:
+    """Encode a ctnetlink request that clears an entry's mark bits under `mask`, and changes nothing else."""
+    marks = attribute(_MARK, bytes(4)) + attribute(_MARK_MASK, mask.to_bytes(4))
+    return message(NEW, ACK, _VERSIONS[len(flow.source)], _tuple(_ORIGINAL, *flow.key) + marks)
+
+
 def _state_attributes(tcp_state: int, status: int) -> bytes:
     body = attribute(_STATUS, struct.pack("!I", status | CONFIRMED))
     body += attribute(_TIMEOUT, _PLACEHOLDER * 2)

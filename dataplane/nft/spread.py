@@ -16,7 +16,9 @@ from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, regular_chain
 from fsm._numbers import Priority
 from fsm.overlap import aggregate
 
-_ERRORS = {4: ("icmp", [3, 11, 12]), 6: ("icmpv6", [1, 2, 3, 4])}
+REPLY_MARKS = "spread_replies"
+"""The chain that marks replies first. An earlier rule in it can exempt a packet from the check of resets."""
+ICMP_ERRORS = {4: ("icmp", [3, 11, 12]), 6: ("icmpv6", [1, 2, 3, 4])}
 _QUOTED_DESTINATION = {4: {"offset": 192, "len": 32}, 6: {"offset": 256, "len": 128}}
 """Where an ICMP error has the destination of the packet that caused it, in bits."""
 _RETURN: Json = {"return": None}
@@ -34,7 +36,7 @@ def spread_rules(spread: Mapping[str, int], mask: int, tunnels: Sequence[str]) -
     for prefix, count in spread.items():
         groups.setdefault((6 if ":" in prefix else 4, count), []).append(prefix)
     hooks = {
-        "spread_replies": ("filter", "prerouting", Priority.SHARD_REPLIES),
+        REPLY_MARKS: ("filter", "prerouting", Priority.SHARD_REPLIES),
         "spread_replies_again": ("filter", "prerouting", Priority.MARKS),
         "spread": ("filter", "prerouting", Priority.SHARD_REQUESTS),
         "spread_output": ("route", "output", Priority.MARKS),
@@ -57,7 +59,7 @@ def shard_of(client: bytes, count: int) -> int:
 
 def _chains(version: int, count: int, prefixes: Sequence[str], mask: int) -> dict[str, list[Rule]]:
     """Return the rules, by chain, for the prefixes of one IP version that have `count` shards."""
-    pools, (icmp, types) = one_of([prefix_of(each) for each in aggregate(prefixes)]), _ERRORS[version]
+    pools, (icmp, types) = one_of([prefix_of(each) for each in aggregate(prefixes)]), ICMP_ERRORS[version]
     source, destination = address(version, "saddr"), address(version, "daddr")
     request, error, reply, local = (f"spread{count}_{kind}{version}" for kind in ("request", "error", "reply", "local"))
     errors = [is_(destination, pools), is_(port(icmp, "type"), one_of(types)), _goto(error)]
@@ -70,7 +72,7 @@ def _chains(version: int, count: int, prefixes: Sequence[str], mask: int) -> dic
     return {
         "spread": [errors, [is_(destination, pools), _goto(request)]],
         "spread_output": [errors],
-        "spread_replies": [[is_(source, pools), {"jump": {"target": reply}}], resets],
+        REPLY_MARKS: [[is_(source, pools), {"jump": {"target": reply}}], resets],
         "spread_replies_again": [[is_(source, pools), _goto(reply)]],
         request: list(_choose_shard(source, count, mask)),
         error: list(_choose_shard({"payload": {"base": "th", **_QUOTED_DESTINATION[version]}}, count, mask)),

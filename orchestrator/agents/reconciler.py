@@ -47,6 +47,10 @@ class Reconciler:
         It does not take the kernel lock: it starts a subprocess, and a pool move must not wait for that.
         """
         self._nft_done = True
+        await self.load_rules()
+
+    async def load_rules(self) -> None:
+        """Like `ensure_rules`, at any time: a pass still does its own."""
         desired = self._desired_state()
         if desired.kernel.nft is not None or desired.is_complete:
             await self._ensure_table(desired.kernel.nft)
@@ -107,7 +111,8 @@ class Reconciler:
             settable = replace(desired.kernel, sysctls=self._settable(desired.kernel.sysctls))
             missing = await self._kernel.restore(settable, desired.tables)
         if desired.kernel.nft is not None:
-            missing = await self._ensure_table(desired.kernel.nft) or missing
+            is_new = desired.kernel.nft != self._ruleset  # then nothing was lost, although the table is written
+            missing = (await self._ensure_table(desired.kernel.nft) and not is_new) or missing
         return missing or bool(errors)
 
     async def read(self, desired: DesiredState) -> KernelState:

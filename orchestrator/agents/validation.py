@@ -22,6 +22,7 @@ from fsm.records._claims import MAX_CLOSED
 from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
 from fsm.records.cluster import MAX_HOST_BACKENDS, MAX_PODS, Backend, PodTarget, is_pod_address
+from fsm.records.finishing import PoolPorts
 from fsm.records.forwarding import (
     MAX_ALLOWED,
     MAX_CHECK_INTERVAL_S,
@@ -202,12 +203,20 @@ def _check_values(pool: EdgePool | NodePool) -> None:
     for address in pool.direct if isinstance(pool, NodePool) else ():
         _check_plain_address(address)
     _check_outbound(pool)
+    for ports in pool.portable if isinstance(pool, EdgePool) else ():
+        _check_pool_ports(ports)
     if isinstance(pool, EdgePool) and pool.proxy_neighbors:
         _range_check(0, MAX_PROXIED_ADDRESSES)(sum(ip_network(prefix).num_addresses for prefix in pool.prefixes))
     plans = (*pool.plan, *pool.fallback) if isinstance(pool, EdgePool) else ()
     serves = (pool.serves,) if isinstance(pool, NodePool) else ()
     for epoch in (pool.epoch, *serves, *(number for plan in plans for number in (plan.epoch, plan.base))):
         _range_check(0, MAX_EPOCH)(epoch)
+
+
+def _check_pool_ports(ports: PoolPorts) -> None:
+    _check_plain_prefix(ports.prefix)
+    if ports.protocol not in ("", "tcp", "udp") or not 0 <= ports.port <= ports.end_port <= 65535:
+        raise ValueError(f"{ports.protocol!r} ports {ports.port} to {ports.end_port} of {ports.prefix} are not valid")
 
 
 def _check_outbound(pool: EdgePool | NodePool) -> None:

@@ -18,6 +18,7 @@ from dataplane.rtnetlink.lookup import RouteLookup
 from dataplane.wireguard.keys import parking_key
 from fsm._numbers import DeviceGroup
 from fsm.records import AgentRecord
+from fsm.records.finishing import KEEPS_CONNECTIONS
 from fsm.records.forwarding import PortMapping
 from fsm.shards import SHARDS_CAPABILITY
 from orchestrator.agents._clients.controller import ClientGuard
@@ -105,7 +106,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     guard, lines = _client_guard(pools), TunnelLines(pools, wall_ms)
     mappings.enforces_limits = lambda pool, stated: guard.enforces(pool, stated)
     runtime.controllers = (pools, OwnerNotices(config, pools), guard, _list_generation(config, pools))
-    runtime.controllers += (mappings, lists, path_controller)
+    runtime.controllers += (mappings, lists, path_controller, *pools.parts)
     runtime.controllers += (EdgeTunnelFilter(config, pools), ServiceProbes(pools), ClientSpreader(config, pools))
     runtime.controllers += (ClosedPrefixes(pools), *_edge_telemetry(config, pools, lines), EdgeSnapshots(config, pools))
     routing = RoutingGuard(runtime, config, GuardTable(), wall_ms)
@@ -133,7 +134,8 @@ async def edge_main(config: EdgeAgentConfig) -> int:
         highest = pools.readings().fence.reserved_epoch
         record = AgentRecord(config.name, "edge", parts.instance.id, VERSION, parts.public_key, highest_epoch=highest)
         expiry_ms = certificate_expiry_ms(config.etcd)
-        return replace(record, capabilities=(*EDGE_CAPABILITIES, SHARDS_CAPABILITY), certificate_ends_ms=expiry_ms)
+        capabilities = *EDGE_CAPABILITIES, SHARDS_CAPABILITY, KEEPS_CONNECTIONS
+        return replace(record, capabilities=capabilities, certificate_ends_ms=expiry_ms)
 
     attach_store_session(
         config, store, clock, describe, runtime, lambda: not pools.state.fence.floor, host, runtime.pace

@@ -147,7 +147,7 @@ class EdgeWorld(AgentWorld[EdgePoolController]):
             save=self._save,
         )
         try:
-            async with self._run_agent(link):
+            async with self._run_agent(link, self.agent.parts):
                 yield self.agent
         finally:
             patch.undo()

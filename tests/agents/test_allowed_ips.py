@@ -142,7 +142,7 @@ async def test_only_a_dead_gateway_that_loses_all_of_a_long_list_has_it_replaced
 async def test_a_remnant_goes_with_its_prefix_unless_a_live_gateway_has_a_shard_of_it(held, dead, has_shard):
     edge = Edge(*held)
     edge.steering._remnants["to-old"] = {PART: WEB, "192.0.2.64/27": MAIL}
-    edge.steering.shared = SimpleNamespace(needed_by={"old": {WEB} if has_shard else set()}.get)
+    edge.steering.shared = SimpleNamespace(kept={}, needed_by={"old": {WEB} if has_shard else set()}.get)
     await (edge.fail_over() if dead else edge.park())
     stays = has_shard and not dead
     assert edge.steps[:1] == [" ".join(("to-old: parking gets", *held, PART))] * (not stays)

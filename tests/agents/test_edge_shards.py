@@ -101,7 +101,7 @@ async def test_a_shard_reaches_a_gateway_without_one_only_after_the_revocation_a
 
 async def test_a_drain_outlasts_a_refused_route_and_the_commands_of_other_shards(world):
     async with spread(world) as agent:
-        agent.moves._linger_s = lambda: 0.0
+        agent.moves.linger_s = lambda: 0.0
         with world.lingering():
             world.kernel.failing = KernelRefused(errno.ENOBUFS, "any change")
             world.deliver(shard(1, "gw-a", 5, planned=True))

@@ -86,9 +86,9 @@ class AgentWorld(Generic[Controller]):
         )
 
     @asynccontextmanager
-    async def _run_agent(self, link: bool) -> AsyncIterator[None]:
+    async def _run_agent(self, link: bool, parts: tuple[Any, ...] = ()) -> AsyncIterator[None]:
         shell = self.agent.runtime
-        shell.controllers = (self.agent, *self.auxiliary)
+        shell.controllers = (self.agent, *parts, *self.auxiliary)
         shell.is_vital = lambda controller: controller not in self.auxiliary
         if link:
             shell.store_session = self.make_link(self.agent) if self.make_link else self.link  # type: ignore[assignment]

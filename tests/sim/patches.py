@@ -13,10 +13,11 @@ from typing import Any
 
 import structlog
 
+from dataplane.conntrack import liveness
 from dataplane.nft import rules as nft_rules
 from dataplane.probe import connect, lan, prober
 from orchestrator.agents.controller import Controller
-from orchestrator.agents.edge import _lines, health, tcp_probe
+from orchestrator.agents.edge import _lines, health, kept_counts, tcp_probe
 from orchestrator.agents.edge import controller as edge
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.node import client_evidence, forwards, service_checks
@@ -29,7 +30,7 @@ from orchestrator.wiring import agents, edge_agent, node_agent, orchestrator, re
 from tests.agents.fakes import key_of
 from tests.agents.node_world import FakeResponder
 from tests.contract.kernel import fakes as kernel
-from tests.sim import inputs, lans, translations, uplinks
+from tests.sim import clients, inputs, lans, translations, uplinks
 from tests.sim.etcd import SimStore
 from tests.sim.virtual_time import CURRENT, VirtualClock, current_host
 
@@ -171,6 +172,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "TrafficCounters"): lambda *_parts: Controller(),  # nor packet counters
     (agents, "OneWayTunnels"): lambda *_parts: Controller(),  # nor NAT entries
     (agents, "AddressLists"): lambda *_parts: Controller(),  # nor sets
+    (agents, "LostFlows"): lambda *_parts: Controller(),  # nor raw sockets
     (agents, "ClientGuard"): NoClientGuard,
     (agents, "RoutingGuard"): NoClientGuard,  # it would load its table into the real kernel
     (agents, "TunnelMonitor"): lambda *_parts: Controller(),
@@ -188,6 +190,11 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (replica, "utc_timestamp"): lambda: "2030-01-01T00:00:00Z",
     (replica, "wall_ms"): lambda: current_host().world.wall_ms(),
     (edge, "RouteEvents"): inputs.SimRouteEvents,
+    (liveness, "is_tracking"): lambda _version: True,
+    (liveness, "open_test"): lambda: lambda _flow: True,
+    (liveness, "all_flows"): clients.all_flows,
+    (liveness, "clear_marks"): lambda _flows, _mask: None,
+    (kept_counts, "query"): SimpleNamespace(delete=lambda _flows: None),
     (client_evidence, "clients"): SimpleNamespace(read=lambda *_: {}),
     (service_checks, "ForwardProbe"): inputs.SimForwardProbe,
     (forwards, "delete_outdated"): lambda *_forwards: None,

@@ -78,10 +78,15 @@ class CommandQueue:
         Returns the names of the affected pools and of the pools that must be retried.
         """
         received_s, batch = self._clock.now(), dict(self.pending)
+        if self._failover.is_set():
+            batch = self._without_staged(batch)
         self._failover.clear()
         async with self._persisted.write_lock:
-            while (result := await self._accept(batch, received_s)) is None:
-                pass  # a plan ran during the disk write and may have superseded these commands
+            try:
+                while (result := await self._accept(batch, received_s)) is None:
+                    self._keeper.unstage()  # a plan ran during the disk write and may have superseded these commands
+            finally:
+                self._keeper.unstage()
         affected, failed = result
         for pool, entry in batch.items():
             if pool not in failed and self.pending.get(pool) is entry:
@@ -91,6 +96,18 @@ class CommandQueue:
         self._batch_until_s = now if failed else now + pause_s
         return {*batch, *affected}, failed
 
+    def _without_staged(self, batch: dict[str, PendingCommand]) -> dict[str, PendingCommand]:
+        """Leave for the next batch the planned moves that need nftables rules, so that a failover does not wait."""
+        current = self._persisted.state.fence.pools
+        later = {
+            pool
+            for pool, (command, _) in batch.items()
+            if command.planned and pool in current and command.former and current[pool].command.owner != command.owner
+        }
+        if later:
+            self.wake.set()
+        return {pool: entry for pool, entry in batch.items() if pool not in later}
+
     async def _accept(self, batch: dict[str, PendingCommand], received_s: float) -> tuple[set[str], set[str]] | None:
         """Return the affected pools, including those that lost prefixes, and the pools to retry.
 
@@ -99,7 +116,12 @@ class CommandQueue:
         before = self._persisted.state.fence
         after, refused = fence.accept_all(before, [(pool, *update) for pool, update in batch.items()])
         accepted = [pool for pool in batch if pool not in refused]
-        if after != before and not await self._persist(replace(self._persisted.state, fence=after)):
+        updates = updates_between(before.pools, after.pools, accepted)
+        await self._keeper.stage(updates)  # before the disk has them, since a restart would change the routes first
+        if self._persisted.state.fence is not before:
+            return None
+        saved = replace(self._persisted.state, fence=after, keeping=self._keeper.after(updates))
+        if after != before and not await self._persist(saved):
             for pool in accepted:
                 self._moves.entry_for(pool).error = self._persisted.error
             return set(), set(batch)  # retry refused commands too: their refusal is not reported yet
@@ -113,11 +135,10 @@ class CommandQueue:
                 if refusal is not None and not refusal.stale:
                     self._log("command refused", pool=pool, reason=refusal.reason)
             self._persisted.state = replace(self._persisted.state, fence=after)
-            updates = updates_between(before.pools, after.pools, accepted)
-            self._begin_moves(updates, received_s)
-            failed = await self._moves.apply(updates)
-            self._moves.finish(update.pool for update in updates if update.pool not in failed)
-            self._keeper.moved(updates)
+            with self._keeper.moving(updates):
+                self._begin_moves(updates, received_s)
+                failed = await self._moves.apply(updates)
+                self._moves.finish(update.pool for update in updates if update.pool not in failed)
             return {update.pool for update in updates}, failed
 
     async def _persist(self, state: EdgeState) -> bool:

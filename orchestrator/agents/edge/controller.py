@@ -6,7 +6,8 @@ A pool moves in one of two ways, and both write to the kernel at once instead of
   If the leader decides for several edges, it first waits for that (`fallback`).
 - The leader names a new owner. `_command_loop` applies its command (`commands`).
 
-Either way, `reporting` then tells the leader. The periodic work is in `reconciler`.
+Either way, `reporting` then tells the leader. The periodic work is in `reconciler`. After a planned move, `keeper`
+leaves the open connections with the gateway that answered them.
 
 A pool is a set of public prefixes that move together. `state.fence` holds the command in force for each pool, and
 rejects commands with an older epoch. `state.base` is the tunnel config.
@@ -55,7 +56,7 @@ from orchestrator.store.port import Change
 from orchestrator.store.schema.records import decode
 
 RETRY_S = 0.2
-HEALTH, FAILOVER = NoRetry("gateway health"), NoRetry("failovers")
+HEALTH, FAILOVER, FORMER_OWNERS = NoRetry("gateway health"), NoRetry("failovers"), NoRetry("dead former owners")
 
 
 class EdgePoolController(Controller):
@@ -97,7 +98,17 @@ class EdgePoolController(Controller):
             spawn=self._tasks.start,
             on_parked=self._on_moved,
         )
-        self.keeper = FlowKeeper(config, self.persisted)
+        self.keeper = FlowKeeper(
+            runtime=runtime,
+            config=config,
+            persisted=self.persisted,
+            steering=steering,
+            tunnels=self.tunnels,
+            moves=self.moves,
+            tasks=self._tasks,
+            is_busy=lambda: bool(self.failovers.running),
+            publish=lambda pools: self.reporter.report_pools(pools),
+        )
         self.command_queue = CommandQueue(
             persisted=self.persisted,
             moves=self.moves,
@@ -108,7 +119,7 @@ class EdgePoolController(Controller):
             log=runtime.log,
         )
         self._leader_wait, self._recheck = LeaderWait(self._is_answered_by_leader), Timer(clock, self.observe)
-        self.reporter = Reporter(
+        self.reporter: Reporter = Reporter(
             runtime=runtime,
             persisted=self.persisted,
             tunnels=self.tunnels,
@@ -119,6 +130,7 @@ class EdgePoolController(Controller):
             tasks=self._tasks,
             is_busy=lambda: bool(self.failovers.running),
             leader_wait=self._leader_wait,
+            remaining=self.keeper.remaining,
         )
         self.failovers: FailoverExecutor = FailoverExecutor(
             runtime,
@@ -150,6 +162,11 @@ class EdgePoolController(Controller):
         self.check_new_pool: Callable[[EdgePool], None] = lambda pool: None
         """Raises ValueError for a pool that this host must not route."""
         self._refusals: dict[str, PathFault] = {}
+
+    @property
+    def parts(self) -> tuple[Controller, ...]:
+        """The controllers that must run beside this one, and before the one that spreads clients."""
+        return self.keeper, self.keeper.rules
 
     @property
     def progress(self) -> int:
@@ -188,6 +205,8 @@ class EdgePoolController(Controller):
     def _start_failovers(self, observations: Mapping[str, GatewayObservation]) -> None:
         with self._problems.capture(FAILOVER):
             self.failovers.start_due(observations)
+        with self._problems.capture(FORMER_OWNERS):
+            self.keeper.end_dead(observations)
         self._recheck.cancel()
         if self._leader_wait.awaits_leader:
             self._recheck.schedule(self.runtime.clock.now() + RECHECK_S)

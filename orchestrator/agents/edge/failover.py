@@ -114,16 +114,16 @@ class FailoverExecutor:
                 moved = self.record_executed(plans, observations)
                 updates = [PoolUpdate(pool, self._pools[pool].command, before[pool].command) for pool in moved]
                 rerouted, rerouted_s = await self._reroute_shards(updates), self._runtime.clock.now()
-                self._begin_moves(updates, began_s)
-                self._moves.finish(rerouted, rerouted_s)
-                # Read the kernel back, and make the moves that are not in force, such as the shards' revocations.
-                remaining = await self._moves.confirm(updates, phases) if phases and updates else updates
-                # "peer_move" is the time in ms until AllowedIPs and routes pointed to the new gateway.
-                switched_s = switching_s + phases.get("peer_move", 0.0) / 1000
-                self._moves.finish({*moved} - {update.pool for update in remaining}, switched_s)
-                failed = await self._moves.apply(remaining)
-                self._moves.finish(update.pool for update in remaining if update.pool not in failed)
-                self._keeper.moved(updates)
+                with self._keeper.moving(updates):
+                    self._begin_moves(updates, began_s)
+                    self._moves.finish(rerouted, rerouted_s)
+                    # Read the kernel back, and make the moves that are not in force, such as the shards' revocations.
+                    remaining = await self._moves.confirm(updates, phases) if phases and updates else updates
+                    # "peer_move" is the time in ms until AllowedIPs and routes pointed to the new gateway.
+                    switched_s = switching_s + phases.get("peer_move", 0.0) / 1000
+                    self._moves.finish({*moved} - {update.pool for update in remaining}, switched_s)
+                    failed = await self._moves.apply(remaining)
+                    self._moves.finish(update.pool for update in remaining if update.pool not in failed)
                 if moved:
                     self._persisted.save_async(self._persisted.state)
             self._reporter.report_failover(moved, failed)

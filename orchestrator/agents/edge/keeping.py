@@ -1,12 +1,13 @@
 """What an edge remembers about the former owners that still answer a pool's open connections. No I/O.
 
-At the first planned move, all flows of a pool are its old owner's, so none needs a record. From then on, each new flow
-is *stamped*: its conntrack mark names the gateway that got its first packet.
+At the first planned move, all flows of a pool are its old owner's, so none needs a record. From then on, flows are
+*stamped*: their conntrack mark names the gateway that they go to.
 """
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, replace
 
+from fsm.records import EdgePool
 from fsm.records.finishing import PoolPorts
 
 
@@ -24,6 +25,7 @@ class Hold:
     portable: tuple[PoolPorts, ...] = ()
     is_tracked: bool = True
     """Whether conntrack knew the pool's flows before the move. Otherwise it learns of each by its next packet."""
+    keeps_udp: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,9 +35,69 @@ class Keeping:
     first: str
     holds: tuple[Hold, ...]
 
+    @property
+    def gateways(self) -> set[str]:
+        return {hold.gateway for hold in self.holds}
+
     def holds_from(self, gateway: str) -> Iterator[Hold]:
         """Yield the hold of `gateway`, if it has one, and the later ones. Its portable flows went that way."""
         is_reached = False
         for hold in self.holds:
             if is_reached := is_reached or hold.gateway == gateway:
                 yield hold
+
+
+def begun_hold(previous: EdgePool | None, command: EdgePool, now_s: float) -> Hold | None:
+    """Return the hold that `command` gives to the gateway that the edge has used so far, if that has anything to keep.
+
+    The command's other former owners got their holds earlier, or this edge never used them.
+    """
+    if previous is None or previous.owner == command.owner or not _is_routed(previous) or not _is_routed(command):
+        return None
+    former = next((each for each in command.former if each.gateway == previous.owner), None)
+    if former is None or former.limit_s <= 0:
+        return None
+    portable = () if former.keeps_all else command.portable
+    if {each.prefix for each in portable if not each.protocol}.issuperset(command.prefixes):
+        return None
+    return Hold(former.gateway, former.epoch, now_s, former.limit_s, portable, keeps_udp=former.keeps_udp)
+
+
+def with_hold(keeping: Keeping | None, hold: Hold) -> Keeping:
+    return Keeping(hold.gateway, (hold,)) if keeping is None else replace(keeping, holds=(*keeping.holds, hold))
+
+
+def following(keeping: Keeping, command: EdgePool, now_s: float) -> Keeping | None:
+    """Return `keeping` with only the holds that `command` lists, on its terms; None if there are none."""
+    listed = {each.gateway: each for each in command.former if each.gateway != command.owner and _is_routed(command)}
+    holds = []
+    for hold in keeping.holds:
+        if former := listed.get(hold.gateway):
+            since_s = hold.since_s if former.epoch == hold.epoch else now_s  # the edge has missed a move back
+            hold = replace(
+                hold,
+                epoch=former.epoch,
+                since_s=since_s,
+                limit_s=former.limit_s,
+                keeps_udp=hold.keeps_udp and former.keeps_udp,
+            )
+        holds.append(hold)
+    return without(replace(keeping, holds=tuple(holds)), keeping.gateways - listed.keys(), command.owner or "")
+
+
+def without(keeping: Keeping, gateways: Collection[str], owner: str) -> Keeping | None:
+    """Return `keeping` without the holds of `gateways`; None if there is no other."""
+    first = owner
+    if keeping.first != owner:
+        for hold in keeping.holds_from(keeping.first):
+            if hold.gateway not in gateways:
+                first = hold.gateway
+                break
+            if not hold.portable:  # nothing of it went to the next one
+                break
+    holds = tuple(hold for hold in keeping.holds if hold.gateway not in gateways)
+    return Keeping(first, holds) if holds else None
+
+
+def _is_routed(command: EdgePool) -> bool:
+    return command.owner is not None and bool(command.prefixes) and not command.deleted

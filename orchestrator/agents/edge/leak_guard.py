@@ -1,6 +1,7 @@
 """Keeps pools' private addresses off the uplink while the edge's source NAT is missing, as after `nft flush ruleset`.
 
-It also holds back the resets of a gateway that gets the clients of a pool's other shards in that moment.
+It also holds back the resets of a gateway that gets the clients of a pool's other shards or former owners in that
+moment.
 
 The table marks their packets. Policy rules outlive the flush, and divert those without the mark:
 

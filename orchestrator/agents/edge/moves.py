@@ -219,12 +219,13 @@ class PoolMover:
             self.draining |= planned
             self._spawn(self._drain(planned), f"linger of {len(planned)} pools")
 
-    def _linger_s(self) -> float:
+    def linger_s(self) -> float:
+        """Return how long the old gateway may still answer the traffic that has followed a pool."""
         # The reply to the last request sent to the old gateway needs a round trip before the service's own time counts.
         return self._state().base.drain_linger_ms / 1000 + min(self._max_rtt_s, MAX_RTT_S)
 
     async def _drain(self, commands: Mapping[str, EdgePool]) -> None:
-        await self._clock.sleep(self._linger_s())
+        await self._clock.sleep(self.linger_s())
         async with self._kernel_lock:
             ended = {pool: command for pool, command in commands.items() if self.draining.get(pool) is command}
             self._steering.shared.end_moves(ended)

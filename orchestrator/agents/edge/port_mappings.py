@@ -53,7 +53,7 @@ from orchestrator.agents.edge import _precedence
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge._address_lists import AddressLists
 from orchestrator.agents.edge._mapping_rules import MappingRules
-from orchestrator.agents.edge._state_views import guard_mark
+from orchestrator.agents.edge._state_views import guard_mark, kept_prefixes
 from orchestrator.agents.edge._usage import NatRules, Networks, read_usage
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.leak_guard import is_diverting, leak_guard
@@ -137,6 +137,7 @@ class PortMappings(Controller):
         self._faults: list[PathFault] = []
         self._may_have_proxies = True
         self._guards_ipv4 = False
+        self._finishing: Collection[str] = ()
         self._resolver = Resolver(self._runtime.clock)
         self._elsewhere: set[str] = set()
         self._stated: list[PortMapping] = []
@@ -260,7 +261,8 @@ class PortMappings(Controller):
     async def prepare(self) -> None:
         """Install the NAT rules and allow-lists, and compute the routes and the addresses for proxy ARP and NDP."""
         pools = self._pools()
-        if not (pools or self._applied or self._digests):
+        guarded_before, self._finishing = self._finishing, kept_prefixes(self._controller.state)
+        if not (pools or self._applied or self._digests or self._finishing or guarded_before):
             return
         stated = [mapping for _, pool in sorted(pools.items()) for mapping in pool.port_mappings]
         host = self._host = await self._read_host({mapping.protocol for mapping in stated})
@@ -344,7 +346,7 @@ class PortMappings(Controller):
 
     def _leak_guard(self, source_nat: Sequence[SourceNat]) -> KernelState:
         tunnels = sorted(link.device for link in self._controller.tunnels.links.values())
-        guarded = [*(each.source for each in source_nat), *spread_pools(self._controller.state.fence)]
+        guarded = [*(each.source for each in source_nat), *spread_pools(self._controller.state.fence), *self._finishing]
         # Pools with only TCP ports are spared the cost of the marks: no client accepts a segment from their address.
         guarded += (str(ip_network(each.pool)) for each in self._two_way)
         # A reloaded rule set that does not know of a list may also lack the check of its generation. It lacks the mark.

@@ -14,6 +14,7 @@ from fsm.fence import AcceptedCommand, FenceState
 from fsm.health._skipped import KEPT_PORT
 from fsm.records import EdgePool, EdgeReport, GatewayObservation, PathFault
 from fsm.records._forwards import unfiltered_digest
+from fsm.records.finishing import Remaining
 from fsm.records.service_probes import ServiceProbeResult
 from fsm.shards import pool_name
 from orchestrator.agents.edge.announcements import AnnouncementBatcher, announcers
@@ -52,6 +53,7 @@ class Reporter:
     tasks: Tasks
     is_busy: Callable[[], bool]
     leader_wait: LeaderWait
+    remaining: Callable[[str, EdgePool], tuple[Remaining, ...]]
 
     @property
     def _fence(self) -> FenceState:
@@ -141,6 +143,8 @@ class Reporter:
         outside = str(self.outside(pool, accepted.command if accepted else None))
         if mapped or probe or outside:
             report = replace(report, mapped=mapped, unfiltered=unfiltered, service_probe=probe, outside=outside)
+        if accepted is not None and accepted.command.former:
+            report = replace(report, remaining=self.remaining(pool, accepted.command))
         self.runtime.publish(report, "pool", pool)
 
     def _digests(self, pool: str) -> tuple[str, str]:

@@ -59,6 +59,7 @@ class LostFlows(Controller):
         self._lost, self._queued, self._recorded = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._error = ""
         pools.keeper.on_lost = self._on_lost
+        pools.keeper.untracked_flows = lambda: table.read() if self._has_table else ()
 
     def _on_lost(self, losses: Sequence[Loss]) -> None:
         self._losses.append(losses)

@@ -1,9 +1,10 @@
-"""Tracks which gateways may send from the prefixes of active-active pools. No I/O.
+"""Tracks which gateways may send from a prefix beside its owner. No I/O.
 
-AllowedIPs know no shards, so a gateway keeps a prefix until its last shard has left and drained.
+AllowedIPs know neither shards nor connections. So a gateway keeps a prefix until its last shard has left and drained,
+and for as long as it is a former owner.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
 from itertools import product
 
@@ -21,6 +22,8 @@ class SharedPrefixes:
         """By pool or shard, the gateways that planned moves are leaving."""
         self._draining: dict[str, dict[str, set[int]]] | None = None
         """The same as shards by gateway and prefix; None if outdated."""
+        self.kept: Mapping[str, AbstractSet[str]] = {}
+        """By former owner, the prefixes for which it still answers its own connections."""
 
     def update(self, fence: FenceState) -> None:
         """Follow the accepted commands. Pools without shards count too, since they may just have lost them."""
@@ -44,14 +47,15 @@ class SharedPrefixes:
 
     def needed_by(self, gateway: str) -> AbstractSet[str]:
         """Return the prefixes that must not be revoked from `gateway`."""
-        return self._owned.get(gateway, set()).union(self._draining_from(gateway))
+        return self._owned.get(gateway, set()).union(self._draining_from(gateway), self.kept.get(gateway, ()))
 
     def allowed_for(self, command: EdgePool, gateway: str, allowed_ips: frozenset[str]) -> frozenset[str]:
-        """Return the shard's prefixes in a gateway's `allowed_ips`, except those that it has for another shard."""
+        """Return the shard's prefixes in a gateway's `allowed_ips`, except those that it has for another reason."""
         prefixes = allowed_ips.intersection(command.prefixes)
         if gateway == command.owner:
             return prefixes
         unowned, draining = prefixes - self._owned.get(gateway, set()), self._draining_from(gateway)
+        unowned -= self.kept.get(gateway, frozenset())
         return frozenset(p for p in unowned if p not in draining or command.shard in draining[p])
 
     def _draining_from(self, gateway: str) -> dict[str, set[int]]:

@@ -7,7 +7,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from dataplane.conntrack.stale import PROTOCOL_NUMBERS
-from dataplane.conntrack.wire import Connection
+from dataplane.conntrack.wire import UDP, Connection
 from dataplane.nft.spread import shard_of
 from fsm.overlap import PrefixIndex, span
 from fsm.records import EdgePool
@@ -83,6 +83,8 @@ class ShareIndex:
             stamp = flow.mark & self._mask
             began_on = self._stamped.get(stamp, "") if stamp else share.keeping.first
             for hold in share.keeping.holds_from(began_on):
+                if flow.protocol == UDP and not hold.keeps_udp:
+                    break
                 if not covers(hold.portable, flow.protocol, address, int.from_bytes(port)):
                     return hold.gateway
         return share.command.owner

@@ -2,7 +2,8 @@
 
 A failover revokes the old gateway's AllowedIPs, grants the new one's and replaces the route. A planned move grants and
 reroutes first, and revokes only after in-flight replies have drained. A shard that fails over to the owner of
-another is rerouted first too, since that lets no further gateway send.
+another is rerouted first too, since that lets no further gateway send. A former owner is spared every revocation, and
+nftables fences it instead; see `orchestrator.agents.edge.keeper`.
 
 WireGuard takes microseconds for each prefix. A mass failover therefore grants a *cover* first: the same addresses,
 aggregated. Once the traffic has moved, the pools' own prefixes replace it.
@@ -53,8 +54,8 @@ class ForwardingState:
     """A pool's forwarding state on an edge, as read from the kernel's routes and WireGuard's AllowedIPs.
 
     `sends_to` has the interfaces of the pool's routes, and `accepts_from` the gateways whose AllowedIPs include its
-    prefixes. `installed` means that both point at the owner and, unless the move was planned, that no other gateway may
-    send.
+    prefixes, apart from former owners. `installed` means that both point at the owner and, unless the move was planned,
+    that no other gateway may send.
     """
 
     sends_to: frozenset[str]
@@ -288,6 +289,17 @@ class Steering:
             targets.setdefault(command.owner or "", set()).update(command.prefixes)
         await self._revoke(targets, links, dead=False)
 
+    async def revoke(self, tunnel: TunnelLink, prefixes: AbstractSet[str]) -> None:
+        """Revoke from one gateway those of `prefixes` that it does not need for a shard or as a former owner."""
+        await self._revoke_on(tunnel, [prefixes], dead=False)
+
+    async def grant_kept(self, links: Mapping[str, TunnelLink]) -> None:
+        """Grant former owners the prefixes that they were last seen to lack."""
+        for gateway, prefixes in self.shared.kept.items():
+            if (tunnel := links.get(gateway)) and (missing := prefixes - self._allowed.get(tunnel.device, set())):
+                self._allowed.setdefault(tunnel.device, set()).update(missing)  # a grant that fails may be applied
+                await self._grant(tunnel, missing, None)
+
     async def _revoke(self, targets: Targets, links: Mapping[str, TunnelLink], dead: bool) -> None:
         """Revoke each prefix in `targets` from all gateways but its target. `dead`: those gateways have failed."""
         revoking = (
@@ -306,7 +318,8 @@ class Steering:
         known = self._remnants.get(tunnel.device, {})
         remnants = {prefix for prefix, wider in known.items() if any(wider in prefixes for prefixes in others)}
         # `fail_over` moves no shard.
-        if (revoked or remnants) and not dead and (needed := self.shared.needed_by(tunnel.gateway)):
+        spared = self.shared.kept.get if dead else self.shared.needed_by
+        if (revoked or remnants) and (needed := spared(tunnel.gateway)):
             revoked, remnants = revoked - needed, {prefix for prefix in remnants if known[prefix] not in needed}
         if remnants:
             self._shadowed.add(tunnel.device)
@@ -346,8 +359,9 @@ class Steering:
             allowed[tunnel.gateway] = peer.allowed_ips if peer else frozenset()
             others = tunnel.permanent_ips.union(self._remnants.get(tunnel.device, ()))
             self._allowed[tunnel.device] = set(allowed[tunnel.gateway] - others)
+        unkept = allowed | {name: allowed[name] - kept for name, kept in self.shared.kept.items() if name in allowed}
         owners = {command.owner for command, _ in commands}
-        exclusive = {owner: _exclusive_prefixes(owner, links, routes, allowed) for owner in owners if owner}
+        exclusive = {owner: _exclusive_prefixes(owner, links, routes, unkept) for owner in owners if owner}
         results = []
         for command, phases in commands:
             found = exclusive.get(command.owner or "")
@@ -357,7 +371,7 @@ class Steering:
             elif command.prefixes and found and found[0].issuperset(command.prefixes):
                 results.append(ForwardingState(found[1], found[2], withdrawn=True, installed=True, phases_ms=phases))
             else:
-                results.append(_read_back(command, links, routes, allowed, phases, self.ipv6_disabled))
+                results.append(_read_back(command, links, routes, unkept, phases, self.ipv6_disabled))
         return results
 
 

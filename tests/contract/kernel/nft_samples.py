@@ -33,6 +33,7 @@ from dataplane.nft.allow_lists import allow_list_rules, gateway_list_rules
 from dataplane.nft.bfd import source_port_rules
 from dataplane.nft.generation import generation_rules, tunnel_group
 from dataplane.nft.hosted import HostedPort
+from dataplane.nft.kept_flows import KeptMarks, KeptPool, Stay, kept_flow_rules
 from dataplane.nft.outbound import OutboundPool, outbound_rules
 from dataplane.nft.pod_hold import Hold, hold_rules
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
@@ -51,6 +52,7 @@ from fsm.records import PoolSpec
 from fsm.records._address_lists import ListRef
 from fsm.records._two_way import PublicPorts, RoutedPort
 from fsm.records.cluster import Backend
+from fsm.records.finishing import PoolPorts
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.outbound import INTERNAL_NETWORKS, SourceNat
 from orchestrator.agents import worker
@@ -87,6 +89,11 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     stand_in = gateway_list_rules([(TUNNELS, mappings)], hosts, ())
     yield ruleset_of((x for x in stand_in if "chain" in x), (x for x in stand_in if "rule" in x))
     yield spread_rules(dict.fromkeys(prefixes, 3), MASK, TUNNELS)
+    portable = (PoolPorts(prefixes[0]), *(PoolPorts(each, "udp", 70, 79) for each in prefixes))
+    stays = Stay(TUNNELS[0], portable, keeps_udp=False), Stay(TUNNELS[1], is_fenced=False)
+    kept = [KeptPool(prefixes, TUNNELS[0], stays), KeptPool((f"{pool}/{bits}",), TUNNELS[1], stays[1:], 0x10, True)]
+    numbers = dict(zip(TUNNELS, (0x20, 0x60), strict=True))
+    yield kept_flow_rules(kept, KeptMarks(numbers, MASK, numbers, MASK))
     yield forwarding.forward_rules(forwards, nat_ports={forwards[0]: range(1024, 32768)})
     yield forwarding.forward_rules(forwards, local=forwards)
     yield lost.forward_resets({forwards[0]: range(1024, 32768)}, hosts, {forwards[0].version: public}, PREFIX)
