@@ -39,7 +39,7 @@ class ConnectionTrial(ShardTrial):
     def _draw(self):
         random = Random(f"{self.seed} connections")
         size = {"gateways": random.choice((2, 3, 4)), "edges": random.choice((1, 1, 2)), "pools": 2}
-        size["spread"] = random.choice((1, 1, 3))
+        size["spread"] = 3 if self.seed % 3 == 2 else 1
         drawn = [Step("drain", 3.0)]
         for _ in range(4):
             at_s = random.uniform(6, SPAN_S - 6)

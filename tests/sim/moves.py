@@ -3,7 +3,7 @@
 A trial first provokes one row of `CAUSES`, chosen by its seed. Random changes follow, which set the causes against each
 other. Some of them last, such as a service that fails on one gateway. Besides S1 to S5:
 
-C1  The provoked cause moves a pool.
+C1  The provoked cause moves a pool. That breaks no connection (K1 of `tests.sim.clients`).
 O1  While nothing else changes, no pool makes the same move twice, and all come to rest.
 P1  At rest, no pool is on an excluded gateway, nor on a backup, while an equally good standby that it prefers is ready.
 """
@@ -18,6 +18,7 @@ from fsm.pool.events import MoveReason as R
 from fsm.pool.events import PoolEvent
 from fsm.records.forwarding import Forward
 from fsm.records.services import LocalService, PoolServices
+from tests.sim.clients import Clients
 from tests.sim.row_coverage import Step
 from tests.sim.shards import ShardInstallation, ShardTrial
 
@@ -254,6 +255,8 @@ class MoveTrial(ShardTrial):
     def _provoke(self):
         world, taken = self.world, set()
         world.on_entry.append(lambda _, entry: taken.add(entry.move_reason))
+        clients = Clients(world)
+        world.run(2)
         for _ in self.story(world):
             end_s = world.loop.now + 2 * REST_S
             while self.cause not in taken and world.loop.now < end_s:
@@ -261,6 +264,7 @@ class MoveTrial(ShardTrial):
         if self.cause not in taken:
             world.report_violation(f"C1: no pool moved for {self.cause}, only for {sorted(taken - {''})}")
         world.run(CHANGE_S)
+        clients.stop()
 
     def _await_rest(self):
         world, moves = self.world, []

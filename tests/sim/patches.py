@@ -193,7 +193,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (liveness, "is_tracking"): lambda _version: True,
     (liveness, "open_test"): lambda: lambda _flow: True,
     (liveness, "all_flows"): clients.all_flows,
-    (liveness, "clear_marks"): lambda _flows, _mask: None,
+    (liveness, "clear_marks"): clients.clear_marks,
     (kept_counts, "query"): SimpleNamespace(delete=lambda _flows: None),
     (client_evidence, "clients"): SimpleNamespace(read=lambda *_: {}),
     (service_checks, "ForwardProbe"): inputs.SimForwardProbe,

@@ -16,19 +16,22 @@ from fsm.kinds import KINDS
 from fsm.placement import rank
 from fsm.policy import core as policy_core
 from fsm.policy import view as policy_view
-from fsm.pool import _move_causes, balance, desired, edge_epochs, evaluate, split
+from fsm.pool import _move_causes, balance, desired, edge_epochs, evaluate, finishing, split
 from fsm.pool import actions as pool_acts
+from fsm.pool import core as pool_core
 from fsm.pool.affinity import move_epoch
 from fsm.pool.events import Event, MoveReason, PoolEvent
 from fsm.records import Plan, PoolSpec
+from fsm.records.finishing import Remaining
 from fsm.types import PoolState
 from orchestrator.agents import store_session
-from orchestrator.agents.edge import bgp_sessions, fallback, health, reconciler, shared_outage
+from orchestrator.agents.edge import bgp_sessions, fallback, health, kept_state, reconciler, shared_outage
 from orchestrator.agents.edge._site_outages import SiteOutages
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.commands import CommandQueue
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.failover import FailoverExecutor
+from orchestrator.agents.edge.keeper import FlowKeeper
 from orchestrator.agents.edge.moves import PoolMover
 from orchestrator.agents.edge.shared_prefixes import SharedPrefixes
 from orchestrator.agents.edge.state import EdgeState
@@ -144,6 +147,23 @@ def _unguarded(part: str) -> Callable[[], None]:
         "ModifiedAt",
         lambda made: lambda key, revision: TRUE_GUARD if part in key else made(key, revision),
     )
+
+
+def _in_a_move(plant: Callable[[], None], invariant: str, *then: Step) -> Planted:
+    """A fault that open connections expose, in a planned move or in the steps that follow it."""
+    return Planted(plant, (invariant,), (Step("drain", 1.0), *then), connections=True)
+
+
+def _unfenced(stay: Any) -> Any:
+    return lambda *fields: replace(stay(*fields), is_fenced=False)
+
+
+def _keeps_former_deadlines(resume: Any) -> Any:
+    return lambda record, *rest: replace(resume(record, *rest), finishing=record.finishing)
+
+
+async def _forgets_holds(keeper: FlowKeeper) -> None:
+    keeper._set({})
 
 
 def _synced_from_the_start(agent: Any) -> Any:
@@ -409,6 +429,21 @@ PLANTED: dict[str, Planted] = {
     "a policy deleted while its agent was down keeps its route": Planted(
         _returns(TenantEgress, "observe"), ("S4",),
         (Step("kill_compute_agent", 0.0, "node-1"), Step("toggle_policy", 0.1, "node-1")), egress=True,
+    ),
+    "a planned move names no former owner": _in_a_move(_patch(finishing, "leaving", lambda event, *_: event), "K1"),
+    "a missing count is taken for none": _in_a_move(_returns(finishing, "_full_count", Remaining("", 0, 0)), "K1"),
+    "a new leader believes the old one's clock": _in_a_move(
+        _wrapped(pool_core, "resume", _keeps_former_deadlines), "K1", Step("kill_orchestrator", 3.0, "leader")
+    ),
+    "a former owner stays one when it has the pool again": _in_a_move(
+        _returns(finishing, "routed_gateway"), "S1", Step("drain", 4.0)
+    ),
+    "a former owner is not fenced": _in_a_move(_wrapped(kept_state, "Stay", _unfenced), "S1"),
+    "only the leader ends a former owner": _in_a_move(
+        _returns(FlowKeeper, "_end"), "S1", Step("lose_the_leader_beyond_the_limit", 2.0)
+    ),
+    "a restarted edge agent forgets its former owners": _in_a_move(
+        _patch(FlowKeeper, "setup", _forgets_holds), "K1", Step("kill_agent", 3.0, "edge")
     ),
     "every gateway has the same router": Planted(
         _returns(links, "distinctive", {"any"}), ("H1", "H3"), homes=(0,)
