@@ -147,6 +147,27 @@ def test_a_new_gateway_pod_starts_beside_the_old_one_and_announces_itself() -> N
     assert pod["terminationGracePeriodSeconds"] > succession.START_S + succession.DAEMONS_S
 
 
+def test_pods_that_hold_a_port_end_before_their_successors_start(kubernetes: ControlPlane) -> None:
+    def strategy_with(container: dict[str, Any]) -> dict[str, int]:
+        head = {"name": "gateway-old", "labels": {"app.kubernetes.io/name": "bgplb-gateway"}}
+        spec = {"serviceAccountName": "old", "containers": [{"name": "agent", "image": "i", **container}]}
+        assert kubernetes.call("POST", pods, {"metadata": head, "spec": spec})[0] == 201
+        try:
+            connected = ("--dry-run=server", "--take-ownership", f"--kubeconfig={kubernetes.kubeconfig()}")
+            objects.cache_clear()
+            return dict(chart_object("DaemonSet", "gateway", *connected)["spec"]["updateStrategy"]["rollingUpdate"])
+        finally:
+            kubernetes.call("DELETE", f"{pods}/gateway-old")
+
+    pods = "/api/v1/namespaces/bgplb-nodes/pods"
+    kubernetes.apply(chart_object("Namespace", "bgplb-nodes"))
+    kubernetes.apply(
+        {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "old", "namespace": "bgplb-nodes"}}
+    )
+    assert strategy_with({"ports": [{"containerPort": PORT}]}) == {"maxUnavailable": 1, "maxSurge": 0}
+    assert strategy_with({}) == {"maxUnavailable": 0, "maxSurge": 1}
+
+
 def test_chart_renders_no_gateway_or_cleanup_workloads_when_agents_run_on_the_hosts() -> None:
     names = {each["metadata"]["name"] for each in objects(SERVER, HOOKS, "--set=gateways.inPods=false")}
     assert {"enrolment", "stop-all"} <= names and not names & {"gateway", "cleanup", "await-purge"}

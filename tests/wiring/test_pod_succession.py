@@ -18,7 +18,7 @@ from orchestrator.daemon.state_file import save
 from orchestrator.wiring import succession
 from tests.agents.fakes import WEB, make_tunnel_config
 from tests.pinned import pinned
-from tests.wiring.box import PYTHON, Box, Daemon, need
+from tests.wiring.box import BGPLB, PYTHON, Box, Daemon, need
 from tests.wiring.test_pod import IN_POD, SHARED, enrol, node_in
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
@@ -149,6 +149,24 @@ def test_a_deleted_pod_waits_for_a_successor_that_is_on_its_way(site: Site) -> N
     began_s = time.monotonic()
     delete(new)
     assert (new.end(), time.monotonic() - began_s < succession.START_S) == (0, True), "none is on its way now"
+
+
+def test_the_new_pods_bird_starts_when_the_old_one_has_ended(box: Box) -> None:
+    def runs_bird(container: Daemon) -> bool:
+        return Path(f"/proc/{container.process.pid}/comm").read_text() == "bird\n"
+
+    need("bird")
+    box.run("mkdir", "-p", "/run/bgplb/bird")
+    box.run("tee", "/run/bgplb/bird/bird.conf", stdin="router id 127.0.0.1; protocol device {}")
+    old = box.start(*BGPLB, "node-agent", "pod", "bird")
+    box.wait(lambda: runs_bird(old), "the old BIRD")
+    new = box.start(*BGPLB, "node-agent", "pod", "bird")
+    box.wait(lambda: "bird.lock" in box.run("ls", "-l", f"/proc/{new.process.pid}/fd").stdout, "the wait")
+    time.sleep(0.5)
+    assert not runs_bird(new)
+    old.terminate()
+    box.wait(lambda: box.run("birdc", "-s", "/run/bgplb/bird.ctl", "show status", check=False).returncode == 0, "BIRD")
+    assert runs_bird(new)
 
 
 def test_the_old_pod_resumes_if_its_successor_is_killed(site: Site) -> None:
