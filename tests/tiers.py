@@ -125,6 +125,7 @@ AREAS = {
         *_files("kubernetes", "rights tenant_roles uninstall"),
     ),
     "pods": _labs("pods pods_outbound pods_server pods_upgrade"),
+    "pods-connections": _labs("pods_connections"),
     "pods-neighbours": _labs("pods_gitops pods_load_balancers pods_observed pods_uninstall"),
     "pods-servers": _labs("pods_two_servers"),
     "cni": (*_folders("cni"), *_labs("autodetection ebpf")),

@@ -1,6 +1,7 @@
 """The verification table with kube-proxy in IPVS mode, in a cluster without kubelets. For guests only."""
 
 import os
+from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -8,6 +9,7 @@ from bgplb_lab import control, demo, evidence, kubectl, minimal, observe, standa
 from bgplb_lab.addresses import SERVICES
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
+from bgplb_lab.pods import events
 from bgplb_lab.topology import Host, Profile, ProxyMode
 
 from fsm.health.cluster import NO_KUBE_PROXY
@@ -42,10 +44,47 @@ def test_datapath_verification_passes_with_ipvs() -> None:
         demo.settle_at_owner(lab, "its packets are counted")
         assert "C000020A:1F90" in lab.run_on(demo.OWNER, "cat", "/proc/net/ip_vs")  # 192.0.2.10:8080
         assert [row for row in verify.run_traffic_tests(lab) if not row.ok] == []
-        faults.inject(lab, "power-cut", demo.OWNER)
-        observe.wait_settled(lab, SETTLE_TIMEOUT_S, "gw-b", with_standby=False)
+        keep_connections(lab)
         assert kubectl.wait_reachable(lab, *SERVICES)
         return_with_failing_restore(lab, demo.OWNER)
+
+
+def keep_connections(lab: Lab) -> None:
+    """Cordon the owner without and with a range, and then cut its power. The pool ends up on gw-b."""
+    pool = f"eippool/{lab.topology.pool}"
+
+    def wait(what: str, subject: str) -> None:
+        timeout = f"--timeout={SETTLE_TIMEOUT_S:.0f}s"
+        kubectl.kubectl(lab, "wait", f"--for={what}", timeout, subject, timeout_s=2 * SETTLE_TIMEOUT_S)
+
+    def cordon(owner: str) -> None:
+        kubectl.kubectl(lab, "cordon", owner)
+        observe.wait_settled(lab, SETTLE_TIMEOUT_S, demo.other_gateway(lab, owner), with_standby=False)
+
+    def power_cut() -> None:
+        faults.inject(lab, "power-cut", demo.OWNER)
+        observe.wait_settled(lab, SETTLE_TIMEOUT_S, "gw-b", with_standby=False)
+
+    def broken_by(event: Callable[[], None]) -> int:
+        print(cost := events.measure(lab, event))
+        return cost.broken
+
+    assert broken_by(lambda: cordon(demo.OWNER)) == 0
+    kubectl.kubectl(lab, "uncordon", demo.OWNER)
+    (group,) = kubectl.kubectl(lab, "get", "edgegateways", "--output=name").split()
+    events.patch(lab, group, {"sessionAddressRanges": ["10.10.0.200-210", "fd10::200/124"]})
+    wait("condition=SurvivesPowerCut", pool)
+    observe.wait_settled(lab, SETTLE_TIMEOUT_S, "gw-b")
+    assert events.sources(lab) == kubectl.get(lab, pool)["status"]["sessionAddresses"]
+
+    def follow_the_pool() -> None:
+        cordon("gw-b")
+        wait("condition=Drained", "tunnelpeer/gw-b")
+
+    assert broken_by(follow_the_pool) == 0
+    kubectl.kubectl(lab, "uncordon", "gw-b")
+    observe.wait_settled(lab, SETTLE_TIMEOUT_S, demo.OWNER)
+    assert broken_by(power_cut) == 0
 
 
 def return_with_failing_restore(lab: Lab, node: str) -> None:
