@@ -25,7 +25,7 @@ from orchestrator.agents.edge._state_views import probe_sources
 from orchestrator.agents.edge.keeping import Hold, Keeping, begun_hold, following, with_hold, without
 from orchestrator.agents.edge.kept_rules import KeptRules, Wanted
 from orchestrator.agents.edge.moves import PoolMover, PoolUpdate
-from orchestrator.agents.edge.plans import dead_gateways
+from orchestrator.agents.edge.plans import DeadGateway, dead_gateways
 from orchestrator.agents.edge.routes import PoolRoutes
 from orchestrator.agents.edge.shares import Loss, Share, ShareIndex
 from orchestrator.agents.edge.state import EdgeState, by_gateway, commands
@@ -133,14 +133,14 @@ class FlowKeeper(Controller):
 
     # ---- a pool moves ------------------------------------------------------------------------------------------------
 
-    def needs_staging(self, pool: str, previous: EdgePool | None, command: EdgePool) -> bool:
+    def _needs_staging(self, pool: str, previous: EdgePool | None, command: EdgePool) -> bool:
         """Whether the rules must change before a command's routes do."""
         is_resized = pool in self._keeping and previous is not None and previous.prefixes != command.prefixes
         return is_resized or (bool(command.former) and begun_hold(previous, command, 0.0) is not None)
 
     async def stage(self, updates: Iterable[PoolUpdate]) -> None:
         """Load the rules for `updates`, until `moving` or `unstage`. If that fails, the pools move without them."""
-        if not (staged := [each for each in updates if self.needs_staging(each.pool, each.previous, each.command)]):
+        if not (staged := [each for each in updates if self._needs_staging(each.pool, each.previous, each.command)]):
             return
         is_tracked, now = await self._is_tracked([each.command for each in staged]), self._clock.now()
         for update in staged:
@@ -251,11 +251,16 @@ class FlowKeeper(Controller):
     # ---- a hold ends -------------------------------------------------------------------------------------------------
 
     def end_dead(self, observations: Mapping[str, GatewayObservation]) -> None:
-        """End the holds of the gateways that are dead."""
-        if self._keeping and (dead := dead_gateways(observations)):
+        """End the holds of the gateways that are dead. The work per pool comes after a failover that is due."""
+        former = {name: observations[name] for name in self.steering.shared.kept if name in observations}
+        if dead := dead_gateways(former):
+            self.tasks.start(self._end_dead(dead), "end of dead former owners")
+
+    async def _end_dead(self, dead: Collection[DeadGateway]) -> None:
+        async with self.runtime.kernel_lock:
             families = {pool: family_of(x.prefixes) for pool, (x, _) in self._current(self._keeping).items()}
-            held = ((pool, hold.gateway) for pool, hold in self._holds())
-            self._end([(pool, name) for pool, name in held if (name, families[pool]) in dead], "the gateway is dead")
+            held = [(pool, x.gateway) for pool, x in self._holds() if (x.gateway, families[pool]) in dead]
+        self._end(held, "the gateway is dead")
 
     def _holds(self) -> list[tuple[str, Hold]]:
         return [(pool, hold) for pool, keeping in self._keeping.items() for hold in keeping.holds]

@@ -16,11 +16,13 @@ from dataplane.nft._path_table import for_edge
 from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.forwarding import forward_rules
 from dataplane.nft.host_rules import missing_rules
+from dataplane.nft.kept_flows import KeptMarks, KeptPool, Stay, kept_flow_rules
 from dataplane.nft.named_maps import has_maps
-from dataplane.nft.rules import transaction
+from dataplane.nft.rules import joined, transaction
 from dataplane.nft.spread import spread_rules
 from dataplane.nft.table import Nft
 from dataplane.probe.responder import ProbeNamespace
+from fsm.records.finishing import PoolPorts
 from fsm.records.forwarding import Forward
 from orchestrator.doctor.network import check_unreadable_rules
 from orchestrator.migrations import drill_table
@@ -201,9 +203,13 @@ async def test_named_maps_mean_the_same_and_a_changed_element_is_repaired(make_n
 
 
 @pytest.mark.parametrize("version", [OLD, NEW])
-async def test_a_saved_listing_of_the_shards_rules_can_be_loaded_again(namespace, use, version, tmp_path):
+async def test_a_saved_listing_of_shards_and_former_owners_can_be_loaded_again(namespace, use, version, tmp_path):
     use(version)
-    await Nft(namespace).apply(spread_rules({"192.0.2.0/28": 16, "2001:db8::/64": 2}, 0xFF000000, ["bgplb-g0"]))
+    spread, mask = {"192.0.2.0/28": 16, "2001:db8::/64": 2}, 0xFF000000
+    stay = Stay("bgplb-g0", tuple(PoolPorts(each, "tcp", 80, 81) for each in spread), keeps_udp=False)
+    marks = KeptMarks({"bgplb-g0": 1 << 24}, mask, {"bgplb-g0": mask}, mask)
+    kept = kept_flow_rules([KeptPool(tuple(spread), "bgplb-g0", (stay,), 0)], marks)
+    await Nft(namespace).apply(joined(kept, spread_rules(spread, mask, ["bgplb-g0"])))
     (saved := tmp_path / "nftables.conf").write_text(nft(version, namespace, "list ruleset"))
     nft(version, namespace, "flush ruleset")
     nft(version, namespace, "-f", str(saved))
