@@ -8,6 +8,7 @@ tunnel. Other packets follow the pool's route, so neither the switch itself nor 
 ``kept_stamps``                     stamps a client's flow with the tunnel that its packet really takes
 ``kept_replies``                    the fence: a former owner's packet passes only if its flow leads back there
 ``keptN_SIDE``                      finds the gateway of a flow of the Nth group of pools
+``keptN_SIDE_first``                finds it for a flow without a stamp, after a change of `spread`
 ``keptN_SIDE_M``                    marks it for the Mth former owner, unless the flow has left that one
 """
 
@@ -16,7 +17,7 @@ from dataclasses import dataclass, replace
 
 from dataplane.nft.matches import address, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, regular_chains, rules, ruleset_of
-from dataplane.nft.spread import ICMP_ERRORS, REPLY_MARKS
+from dataplane.nft.spread import ICMP_ERRORS, REPLY_MARKS, is_taken_by
 from fsm._numbers import Priority
 from fsm.overlap import aggregate
 from fsm.records.finishing import PoolPorts
@@ -63,6 +64,8 @@ class KeptPool:
     """None unless the pool has several shards."""
     is_learning: bool = False
     """Conntrack has only just begun, so a UDP flow that it sees for the first time is taken for an old one."""
+    first_by_shard: tuple[str, ...] = ()
+    """In place of `first`: by the shard that the client had while the pool had so many."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,12 +130,14 @@ def _group_chains(name: str, side: str, group: KeptPool, marks: KeptMarks) -> di
         find.append([_IS_FIRST_PACKET, is_(meta("l4proto"), "udp"), _RETURN])
     find.append([is_(meta("l4proto"), one_of(["icmp", "tcp", "udp", "icmpv6"]), "!="), _RETURN])
     find += ([is_(port(icmp, "type"), one_of(types), "!="), _RETURN] for icmp, types in ICMP_ERRORS.values())
-    if group.first in names:
+    chains = {name: find}
+    if group.first_by_shard:
+        chains[f"{name}_first"] = list(_by_earlier_shard(side, group.first_by_shard, names))
+    if first := f"{name}_first" if group.first_by_shard else names.get(group.first):
         # Conntrack begins no entry with a FIN, a reset, a SYN-ACK or an ICMP error.
         is_unknown = is_({"ct": {"key": "state"}}, "invalid", "in")
-        find += ([match, _goto(names[group.first])] for match in (is_(stamp, 0), is_unknown))
+        find += ([match, _goto(first)] for match in (is_(stamp, 0), is_unknown))
     find += ([is_(stamp, marks.stamps[device]), _goto(target)] for device, target in names.items())
-    chains = {name: find}
     successors = [*map(_goto, list(names.values())[1:]), _RETURN]
     for stay, successor in zip(group.stays, successors, strict=True):
         udp = () if stay.keeps_udp else (PoolPorts(prefix, "udp", 0, 65535) for prefix in group.prefixes)
@@ -142,6 +147,15 @@ def _group_chains(name: str, side: str, group: KeptPool, marks: KeptMarks) -> di
             [_set(meta("mark"), marks.marks[stay.device], marks.mask)],
         ]
     return chains
+
+
+def _by_earlier_shard(side: str, devices: Sequence[str], chains: Mapping[str, str]) -> Iterator[Rule]:
+    """Yield the rules that go to the chain of the tunnel that the client's shard had, if that has one."""
+    verdicts = [_goto(chains[device]) if device in chains else _RETURN for device in devices]
+    for shard in range(len(devices) - 1, 0, -1):
+        for version in (4, 6):
+            yield [is_taken_by(shard, address(version, "saddr" if side == "request" else "daddr")), verdicts[shard]]
+    yield [verdicts[0]]
 
 
 def _at_ports(side: str, listed: Iterable[PoolPorts]) -> Iterator[Rule]:

@@ -83,8 +83,13 @@ def _chains(version: int, count: int, prefixes: Sequence[str], mask: int) -> dic
 
 def _choose_shard(client: Json, count: int, mask: int) -> Iterator[Rule]:
     for shard in range(count - 1, 0, -1):
-        yield [is_({"jhash": {"mod": shard + 1, "seed": shard, "expr": client}}, 0), _mark(shard, mask), _RETURN]
+        yield [is_taken_by(shard, client), _mark(shard, mask), _RETURN]
     yield [_mark(0, mask)]
+
+
+def is_taken_by(shard: int, client: Json) -> Json:
+    """Match the clients that `shard` takes, unless a higher one has."""
+    return is_({"jhash": {"mod": shard + 1, "seed": shard, "expr": client}}, 0)
 
 
 def _shard_of_tunnel(count: int, mask: int) -> Iterator[Rule]:

@@ -117,7 +117,9 @@ class CommandQueue:
         after, refused = fence.accept_all(before, [(pool, *update) for pool, update in batch.items()])
         accepted = [pool for pool in batch if pool not in refused]
         updates = updates_between(before.pools, after.pools, accepted)
-        await self._keeper.stage(updates)  # before the disk has them, since a restart would change the routes first
+        await self._keeper.stage(
+            updates, after
+        )  # before the disk has them, since a restart would change the routes first
         if self._persisted.state.fence is not before:
             return None
         saved = replace(self._persisted.state, fence=after, keeping=self._keeper.after(updates))

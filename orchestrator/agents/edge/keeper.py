@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from dataplane.conntrack import liveness
 from dataplane.conntrack.wire import Connection
 from dataplane.errors import DataplaneError
-from fsm.fence import spread_pools
+from fsm.fence import FenceState, spread_pools
 from fsm.records import EdgePool, GatewayObservation
 from fsm.records.finishing import MAX_FORMER_OWNERS, Remaining
 from fsm.types import family_of
@@ -26,6 +26,7 @@ from orchestrator.agents.edge.keeping import Hold, Keeping, begun_hold, followin
 from orchestrator.agents.edge.kept_rules import KeptRules, Wanted
 from orchestrator.agents.edge.moves import PoolMover, PoolUpdate
 from orchestrator.agents.edge.plans import DeadGateway, dead_gateways
+from orchestrator.agents.edge.resizing import Resize, find_resize
 from orchestrator.agents.edge.routes import PoolRoutes
 from orchestrator.agents.edge.shares import Loss, Share, ShareIndex
 from orchestrator.agents.edge.state import EdgeState, by_gateway, commands
@@ -77,6 +78,8 @@ class FlowKeeper(Controller):
         self._staged: dict[str, tuple[EdgePool, Hold | None]] = {}
         self._frozen: Wanted | None = None
         """The rules that stay while routes change."""
+        self._resize: Resize | None = None
+        """A change of the number of shards that is staged."""
         self._unfenced: dict[Held, float] = {}
         self._learning: dict[str, float] = {}
         """Both have the time until which that applies."""
@@ -108,8 +111,21 @@ class FlowKeeper(Controller):
                 found.append(Remaining(former.gateway, former.epoch, 0))
         return tuple(found)
 
-    def _shares(self, pools: Mapping[str, tuple[EdgePool, Keeping | None]]) -> list[Share]:
-        spread = spread_pools(self.persisted.state.fence)
+    def shard_counts(self) -> tuple[Mapping[str, int], Mapping[str, int]]:
+        """Return by prefix the number of shards that get clients now, and that of a staged change.
+
+        A shard that ends loses its clients with the staged rules, which keep their flows, and its route only later.
+        """
+        current = spread_pools(self.persisted.state.fence)
+        if self._resize is None:
+            return current, {}
+        staged = spread_pools(self._resize.fence)
+        return {prefix: min(count, staged[prefix]) for prefix, count in current.items() if prefix in staged}, staged
+
+    def _shares(
+        self, pools: Mapping[str, tuple[EdgePool, Keeping | None]], fence: FenceState | None = None
+    ) -> list[Share]:
+        spread = spread_pools(fence or self.persisted.state.fence)
         routed = ((pool, command, keeping) for pool, (command, keeping) in pools.items() if command.prefixes)
         return [Share(pool, command, spread.get(command.prefixes[0], 1), keeping) for pool, command, keeping in routed]
 
@@ -120,7 +136,7 @@ class FlowKeeper(Controller):
     def _wanted(self) -> Wanted:
         if self._frozen is not None:
             return self._frozen
-        if not self._keeping and not self._staged:
+        if not self._keeping and not self._staged and not self._resize:
             return Wanted()
         pools, unfenced, learning = self._current(self._keeping), set(self._unfenced), set(self._learning)
         for pool, (command, hold) in self._staged.items():
@@ -129,7 +145,15 @@ class FlowKeeper(Controller):
             if hold is not None:
                 unfenced.add((pool, hold.gateway))
                 learning.update([pool] if keeping is None and not hold.is_tracked else [])
-        return Wanted(self._shares(dict(sorted(pools.items()))), unfenced, learning)
+        if resize := self._resize:
+            pools = {pool: each for pool, each in pools.items() if pool not in resize.ended}
+            pools |= {pool: (resize.fence.pools[pool].command, each) for pool, each in resize.keeping.items()}
+            learning.update(self._untracked(resize))
+        return Wanted(self._shares(dict(sorted(pools.items())), resize.fence if resize else None), unfenced, learning)
+
+    @staticmethod
+    def _untracked(resize: Resize) -> list[str]:
+        return [pool for pool, each in resize.keeping.items() if not each.holds[-1].is_tracked]
 
     # ---- a pool moves ------------------------------------------------------------------------------------------------
 
@@ -138,15 +162,23 @@ class FlowKeeper(Controller):
         is_resized = pool in self._keeping and previous is not None and previous.prefixes != command.prefixes
         return is_resized or (bool(command.former) and begun_hold(previous, command, 0.0) is not None)
 
-    async def stage(self, updates: Iterable[PoolUpdate]) -> None:
+    async def stage(self, updates: Sequence[PoolUpdate], fence: FenceState) -> None:
         """Load the rules for `updates`, until `moving` or `unstage`. If that fails, the pools move without them."""
-        if not (staged := [each for each in updates if self._needs_staging(each.pool, each.previous, each.command)]):
+        staged = [each for each in updates if self._needs_staging(each.pool, each.previous, each.command)]
+        resize = find_resize(updates, self.persisted.state.fence, fence, self._keeping, self._clock.now())
+        if not staged and not resize:
             return
-        is_tracked, now = await self._is_tracked([each.command for each in staged]), self._clock.now()
+        moving = [each.command for each in (updates if resize else staged)]
+        is_tracked, now = await self._is_tracked(moving), self._clock.now()
+        self._resize = resize and resize.with_tracking(is_tracked, self._keeping)
         for update in staged:
             hold = begun_hold(update.previous, update.command, now)
             self._staged[update.pool] = update.command, hold and replace(hold, is_tracked=is_tracked)
         try:
+            if resize:  # a new shard's policy rule must precede the rule that gives its mark
+                async with self.runtime.kernel_lock:
+                    desired = self.runtime.desired_state()
+                    await self.runtime.kernel.restore(desired.kernel, desired.tables)
             await self.rules.install()
             failure = self.rules.refusal
         except DataplaneError as error:
@@ -167,20 +199,21 @@ class FlowKeeper(Controller):
         return await asyncio.to_thread(lambda: all(map(liveness.is_tracking, versions)))
 
     def unstage(self) -> None:
-        if self._staged:
-            self._stamped.update(self._staged)
-            self._staged = {}
+        if self._staged or self._resize:
+            self._stamped.update(self._staged, self._resize.keeping if self._resize else ())
+            self._staged, self._resize = {}, None
             self._on_change()
 
     def after(self, updates: Iterable[PoolUpdate]) -> Mapping[str, Keeping]:
         """Return what is kept once `updates` are applied."""
-        if not self._keeping and not self._staged:
+        resized = self._resize.keeping if self._resize and self._resize.updates is updates else {}
+        if not self._keeping and not self._staged and not resized:
             return self._keeping
-        kept, now = dict(self._keeping), self._clock.now()
+        kept, now = {**self._keeping, **resized}, self._clock.now()
         for update in updates:
             keeping = kept.pop(update.pool, None)
             command, hold = self._staged.get(update.pool, (None, None))
-            if hold is not None and command is update.command:
+            if hold is not None and command is update.command and update.pool not in resized:
                 keeping = with_hold(keeping, hold)
             if keeping := keeping and following(keeping, update.command, now):
                 kept[update.pool] = keeping
@@ -190,7 +223,8 @@ class FlowKeeper(Controller):
     def moving(self, updates: Sequence[PoolUpdate]) -> Iterator[None]:
         """Follow accepted commands or plans, which the block applies to the kernel. Needs the kernel lock."""
         before = self._keeping
-        if before or self._staged:
+        resize = self._resize if self._resize and self._resize.updates is updates else None
+        if before or self._staged or resize:
             # A gateway that gets its pool back needs its rules until the route has changed.
             self._frozen = self._wanted()
             self._set(self.after(updates))
@@ -202,7 +236,11 @@ class FlowKeeper(Controller):
                 self._take_over(updates, before)
             if self._keeping is not before:
                 self.runtime.wake.set()  # again, since a pass may have seen the frozen rules
-            self._declare_losses(updates, before)
+            if resize:
+                self._resize, self._moved_s = None, self._clock.now()
+                self._learning |= dict.fromkeys(self._untracked(resize), self._moved_s + LEARN_S)
+                self._count_s = self._moved_s + COUNT_S
+            self._declare_losses([each for each in updates if not resize or each.pool not in resize.ended], before)
 
     def _take_over(self, updates: Iterable[PoolUpdate], before: Collection[str]) -> None:
         """Turn staged holds into real ones, whose times count from now."""
@@ -360,7 +398,7 @@ class FlowKeeper(Controller):
                     await self._count()
             elif not self._keeping:
                 self.runtime.problems.clear(COUNTING)
-            if now >= self._forget_s and not self._staged and self._stamped - self._keeping.keys():
+            if now >= self._forget_s and not (self._staged or self._resize) and self._stamped - self._keeping.keys():
                 await self._forget()
 
     def _pass_time(self) -> None:

@@ -34,6 +34,8 @@ class Keeping:
 
     first: str
     holds: tuple[Hold, ...]
+    first_by_shard: tuple[str, ...] = ()
+    """In place of `first` after a change of `spread`: by the shard that the client had before."""
 
     @property
     def gateways(self) -> set[str]:
@@ -96,7 +98,8 @@ def without(keeping: Keeping, gateways: Collection[str], owner: str) -> Keeping 
             if not hold.portable:  # nothing of it went to the next one
                 break
     holds = tuple(hold for hold in keeping.holds if hold.gateway not in gateways)
-    return Keeping(first, holds) if holds else None
+    by_shard = tuple(owner if each in gateways else each for each in keeping.first_by_shard)
+    return Keeping(first, holds, by_shard) if holds else None
 
 
 def _is_routed(command: EdgePool) -> bool:

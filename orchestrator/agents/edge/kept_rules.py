@@ -62,6 +62,7 @@ class KeptRules(Controller):
             tables = {route.table for route in routes}
             self._retired = KernelState(routes=routes, rules=frozenset(x for x in before.rules if x.table in tables))
             self._tables |= self._tables_in_use()
+            self._unused -= self._tables_in_use()  # it may be out of use again before the running pass ends
             self._assemble()
         return self._desired
 

@@ -4,6 +4,7 @@ Each gateway has a packet mark and a routing table, in which the prefixes that i
 """
 
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
 from itertools import islice
 
 from dataplane.model import KernelState, Route, Rule
@@ -67,6 +68,8 @@ def kept_state(
         pools.append(
             KeptPool(prefixes, devices.get(share.keeping.first, ""), stays, shard_mark, share.pool in learning)
         )
+        if by_shard := share.keeping.first_by_shard:
+            pools[-1] = replace(pools[-1], first_by_shard=tuple(devices.get(each, "") for each in by_shard))
         for hold in holds:
             table, device = table_of(tunnels[hold.gateway]), devices[hold.gateway]
             own = routes.setdefault(hold.gateway, set())

@@ -82,6 +82,8 @@ class ShareIndex:
         if share.keeping is not None:
             stamp = flow.mark & self._mask
             began_on = self._stamped.get(stamp, "") if stamp else share.keeping.first
+            if not stamp and (by_shard := share.keeping.first_by_shard):
+                began_on = by_shard[shard_of(flow.source if address == flow.answering else flow.target, len(by_shard))]
             for hold in share.keeping.holds_from(began_on):
                 if flow.protocol == UDP and not hold.keeps_udp:
                     break

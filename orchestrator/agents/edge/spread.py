@@ -5,6 +5,7 @@ A failover changes only a route there. Shard 0 has no mark and uses the main tab
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 
 from dataplane.model import KernelState, Route, Rule, canonical
 from dataplane.nft.spread import spread_rules
@@ -26,7 +27,7 @@ class ClientSpreader(Controller):
 
     def __init__(self, config: EdgeAgentConfig, pools: EdgePoolController) -> None:
         self._config, self._pools = config, pools
-        self._inputs: tuple[Mapping[str, int], list[Tunnel]] = {}, []
+        self._inputs: tuple[Mapping[str, int], Mapping[str, int], list[Tunnel]] = {}, {}, []
         self._desired = DesiredState()
         self._tried = self._reported = spread_pools(pools.state.fence)
         self._withheld: set[str] = set()
@@ -52,12 +53,12 @@ class ClientSpreader(Controller):
 
     def desired_state(self) -> DesiredState:
         state, marks = self._pools.state, self._config.marks
-        spread = spread_pools(state.fence)
+        spread, staged = self._pools.keeper.shard_counts()
         if spread and self._pools.tunnels.ipv6_disabled:
             spread = {prefix: count for prefix, count in spread.items() if ":" not in prefix}
         tunnels = [tunnel for tunnel in state.base.tunnels if spread and tunnel.name in self._pools.tunnels.links]
-        if (spread, tunnels) != self._inputs:
-            self._inputs, most = (spread, tunnels), (marks.mask >> marks.shift) + 1
+        if (spread, staged, tunnels) != self._inputs:
+            self._inputs, most = (spread, staged, tunnels), (marks.mask >> marks.shift) + 1
             possible = {prefix: min(count, most) for prefix, count in spread.items()}
             error = f"marks.mask {marks.mask:#x} has room for only {most} shards; give it four bits"
             self._pools.runtime.problems.set_or_clear("spread", error if possible != spread else "")
@@ -65,10 +66,20 @@ class ClientSpreader(Controller):
 
             def without(left_out: Collection[Request]) -> KernelState:
                 rest = {prefix: possible[prefix] for request, prefix in requests.items() if request not in left_out}
-                return spread_state(self._config, rest, tunnels) if rest else KernelState()
+                wanted = spread_state(self._config, rest, tunnels) if rest else KernelState()
+                return replace(wanted, rules=wanted.rules | _shard_rules(self._config, staged)) if staged else wanted
 
             self._desired = DesiredState(without(()), rules=RuleSource(list(requests), without))
         return self._desired
+
+
+def _shard_rules(config: EdgeAgentConfig, spread: Mapping[str, int]) -> frozenset[Rule]:
+    mask, shift = edge_marks(config.marks.mask).shards, config.marks.shift
+    return frozenset(
+        Rule(canonical(prefix)[1], SHARD_RULE, config.tables.of_shard(shard), fwmark=shard << shift, fwmask=mask)
+        for prefix, count in spread.items()
+        for shard in range(1, min(count, (config.marks.mask >> shift) + 1))
+    )
 
 
 def spread_state(config: EdgeAgentConfig, spread: Mapping[str, int], tunnels: Sequence[Tunnel]) -> KernelState:
@@ -77,12 +88,7 @@ def spread_state(config: EdgeAgentConfig, spread: Mapping[str, int], tunnels: Se
     An IPv6 prefix also gets a route of last resort into every tunnel. Without one, a Service probe that is bound to the
     tunnel could not be sent.
     """
-    mask, shift = edge_marks(config.marks.mask).shards, config.marks.shift
-    rules = frozenset(
-        Rule(canonical(prefix)[1], SHARD_RULE, config.tables.of_shard(shard), fwmark=shard << shift, fwmask=mask)
-        for prefix, count in spread.items()
-        for shard in range(1, count)
-    )
+    mask, rules = edge_marks(config.marks.mask).shards, _shard_rules(config, spread)
     routes = frozenset(
         Route(prefix, config.tables.main, device_name(config, tunnel), metric=REVERSE_PATH_METRIC + tunnel.slot)
         for prefix in spread

@@ -92,6 +92,7 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     portable = (PoolPorts(prefixes[0]), *(PoolPorts(each, "udp", 70, 79) for each in prefixes))
     stays = Stay(TUNNELS[0], portable, keeps_udp=False), Stay(TUNNELS[1], is_fenced=False)
     kept = [KeptPool(prefixes, TUNNELS[0], stays), KeptPool((f"{pool}/{bits}",), TUNNELS[1], stays[1:], 0x10, True)]
+    kept.append(KeptPool((f"{pool}/{bits}",), "", stays[1:], 0x30, first_by_shard=("", *TUNNELS)))
     numbers = dict(zip(TUNNELS, (0x20, 0x60), strict=True))
     yield kept_flow_rules(kept, KeptMarks(numbers, MASK, numbers, MASK))
     yield forwarding.forward_rules(forwards, nat_ports={forwards[0]: range(1024, 32768)})

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from dataplane.conntrack import liveness
-from fsm.records import Plan
+from fsm.records import EdgePool, Plan
 from fsm.records.finishing import FormerOwner, PoolPorts
 from orchestrator.agents.edge import keeper
 from tests.agents.edge_world import die
@@ -252,6 +252,33 @@ async def test_a_shard_moves_alone_and_back(site, mapped):
         await site.settled()
         assert await ask(flows) == ["reset" if move == "ac" else move[0] for move in moves]
         assert await site.may_send() == set("abc"), "each still has a shard"
+
+
+@layouts
+async def test_connections_stay_while_the_number_of_shards_rises_and_falls(site, mapped):
+    def former(epoch, *gateways):
+        return tuple(FormerOwner(name, epoch, 600) for name in gateways)
+
+    async def add_shard(index, owner, *earlier):
+        await site.command(spread=index + 1)
+        command = EdgePool((), owner, 1, shard=index, former=former(1, *earlier))
+        site.deliver((f"web.{index}", command))
+        await site.confirmed(command, f"web.{index}")
+        await site.settled()
+        return await site.open(clients=len(CLIENTS))
+
+    async with site.running():
+        await site.start(mapped=mapped)
+        quiet, flows = [await site.open(clients=len(CLIENTS)) for _ in range(2)]
+        async with traffic(site, flows):
+            of_two = await add_shard(1, "b", "a")
+            of_three = await add_shard(2, "c", "a", "b")
+            await site.command(spread=1, epoch=2, former=former(2, "b", "c"))
+            await site.settled()
+        assert [gateways(each) for each in (flows, of_two, of_three)] == [{"a"}, {"a", "b"}, {"a", "b", "c"}]
+        old = [*quiet, *of_two, *of_three]
+        assert await ask(old) == [flow.answers[0] for flow in old]
+        assert (gateways(await site.open(clients=len(CLIENTS))), site.resets_sent()) == ({"a"}, 0)
 
 
 async def test_a_former_owners_reset_reaches_its_client_of_a_spread_pool(site):
