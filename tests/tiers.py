@@ -100,7 +100,7 @@ AREAS = {
     "edges": _labs("edge_paths edges second_server"),
     "control-plane": _labs("clocks control_plane_losses leadership withdraw"),
     "health": _labs("gray_failure ipv6 pool_health telemetry"),
-    "connections": _labs("connections conntrack_sync resets"),
+    "connections": _labs("connections conntrack_sync former_owners resets"),
     "scenarios": _labs("scenarios scenarios_with_options"),
     "expose": _labs("expose home home_clock notify one_gateway real_services verdict"),
     "routed-hosts": _labs("allow_lists edge_outbound haproxy long_lists recipes routed_host_packages routed_hosts"),

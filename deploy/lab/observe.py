@@ -16,6 +16,7 @@ from bgplb_lab.topology import BGPLB_BIRD_SOCKET, OPERATOR_BIRD_SOCKET, Role
 
 from birdctl.render import SIGNAL_TABLE
 from dataplane.probe.window import WINDOW
+from fsm._numbers import RouteTable
 from fsm.pool.events import PoolEvent
 from fsm.types import PROBE_SETTLED_AFTER
 from orchestrator.client.sources import MAX_CACHE_AGE_MS
@@ -188,7 +189,10 @@ def last_seq(record: dict[str, Any]) -> int:
 
 @dataclass(frozen=True)
 class Steering:
-    """The gateways to which an edge maps a pool's prefixes, in its kernel routes, WireGuard AllowedIPs and BGP."""
+    """The gateways to which an edge maps a pool's prefixes, in its kernel routes, WireGuard AllowedIPs and BGP.
+
+    `allowed` leaves out former owners, which may answer only their own connections.
+    """
 
     routes: tuple[str, ...]
     allowed: tuple[str, ...]
@@ -266,8 +270,12 @@ def steering_of(
         route_devices = [str(route.get("dev", route.get("type"))) for route in json.loads(text or "[]")]
         return tuple(sorted(devices.get(device, device) for device in route_devices))
 
-    allowed = [gateway for gateway, peers in dumps.items() for ips in peers if prefix in ips]
-    return Steering(routed("main"), tuple(sorted(allowed)), routed(str(SIGNAL_TABLE)))
+    owners, allowed = routed("main"), [name for name, peers in dumps.items() for ips in peers if prefix in ips]
+    if set(allowed) - set(owners):
+        slots = (int(slot) for device in devices if (slot := device.rpartition("g")[2]).isdigit())
+        former = {name for slot in slots for name in routed(str(RouteTable.FORMER_OWNERS[slot]))}
+        allowed = [name for name in allowed if name in owners or name not in former]
+    return Steering(owners, tuple(sorted(allowed)), routed(str(SIGNAL_TABLE)))
 
 
 def parse_allowed_ips(dump: str) -> list[list[str]]:
