@@ -68,7 +68,7 @@ def with_former_owners(event: Event, record: PoolRecord, view: PoolView, target:
 
 def with_siblings_gateways(event: Event, view: PoolView) -> Event:
     """Return `event`, which places a new shard, with the gateways that have answered its clients so far."""
-    is_resized = any(each.state in AT_REST for each in view.siblings)  # and not created just now
+    is_resized = any(each.state in AT_REST or each.uptime for each in view.siblings)  # and not created just now
     return leaving(event, _answering(view.siblings), view, event.target) if is_resized and event.target else event
 
 
