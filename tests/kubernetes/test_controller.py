@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from fsm.records import LeaderStatus, PoolSpec, Request
+from fsm.records import LeaderStatus, PoolSpec
 from fsm.records.forwarding import PortMapping
 from fsm.shards import SHARDS_CAPABILITY
 from orchestrator.kube.api.client import Api, ApiError
@@ -216,19 +216,27 @@ async def test_a_range_gives_the_pool_a_session_address_that_a_new_leader_keeps(
 
 
 @pytest.mark.parametrize("config", ["real"], indirect=True)
-@pytest.mark.parametrize(("resource", "name", "target"), [(POOLS, "web", None), (PEERS, "gw-a", "gw-a")])
-async def test_a_label_asks_once_to_end_the_remaining_connections(operator: Operator, resource, name, target) -> None:
-    def answered() -> list[Request]:
-        found = (world.read(key, Request) for key in world.server.items if key.startswith(KEYS.requests_prefix))
-        return [each for each in found if each.answer]
+@pytest.mark.parametrize("kind", ["eippool", "tunnelpeer"])
+async def test_kubectl_shows_remaining_connections_and_waits_for_them_or_ends_them(
+    operator: Operator, real, kind
+) -> None:
+    async def kubectl(*words: str) -> Any:
+        return await asyncio.to_thread(real.run, *words)
 
     await operator.serving()
-    world, body = operator.orchestrators.world, {"metadata": {"labels": {LABEL: "true"}}}
-    await operator.until(resource, name, bool, "it exists")
-    await operator.api.call("PATCH", f"{resource.path}/{name}", body=body, content="application/merge-patch+json")
-    await eventually(answered, "the leader's answer")
-    assert LABEL not in (await operator.get(resource, name))["metadata"].get("labels", {})
-    assert [(x.verb, x.subject, x.target, x.accepted) for x in answered()] == [("end-connections", name, target, True)]
+    world, old = operator.orchestrators.world, operator.orchestrators.state()[1]
+    world.edges["edge-1"].connections["web"] = 12
+    world.submit("gateway-drain", old)
+    name, done = ("web", "FinishingConnections=false") if kind == "eippool" else (old, "Drained")
+    for resource, subject in ((POOLS, "web"), (PEERS, old)):
+        await operator.until(resource, subject, lambda x: f"12 connections remain on {old}, until" in str(x), "a count")
+    assert (await operator.get(POOLS, "web"))["status"]["formerOwners"][0]["connections"] == 12
+    assert (await kubectl("wait", f"--for=condition={done}", "--timeout=1s", kind, name)).returncode != 0
+    assert (await kubectl("label", kind, name, f"{LABEL}=true")).returncode == 0
+    assert (await kubectl("wait", f"--for=condition={done}", "--timeout=30s", kind, name)).returncode == 0
+    assert world.edges["edge-1"].resets == 12
+    assert LABEL not in (await kubectl("get", kind, name, "--output=yaml")).stdout
+    assert "ConnectionsRemain" in (await kubectl("describe", "eippool", "web")).stdout
 
 
 @pytest.mark.parametrize("config", ["real"], indirect=True)
