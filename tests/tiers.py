@@ -103,7 +103,10 @@ AREAS = {
     "connections": _labs("connections conntrack_sync former_owners resets"),
     "scenarios": _labs("scenarios scenarios_with_options"),
     "expose": _labs("expose home home_clock notify one_gateway real_services verdict"),
-    "routed-hosts": _labs("allow_lists edge_outbound haproxy long_lists recipes routed_host_packages routed_hosts"),
+    "routed-hosts": (
+        *_labs("allow_lists edge_outbound haproxy host_step long_lists recipes"),
+        *_labs("routed_host_packages routed_hosts"),
+    ),
     "exposure-model": _labs("exposure_model refused_rules"),
     "rule-reports": _labs("rule_reports"),
     "egress": _files("egress", "connection_survival failover kernel_trials manual upgrade"),

@@ -22,9 +22,8 @@ def run_page_commands(site, page, section=None):
     """Run the page's first commands on the server, and the script that they print on the LAN host."""
     text = read_page(page).section(section) if section else read_page(page)
     printed = site.enter(SERVER, text.blocks("sh")[0].replace(SERVICE, HOST))
-    script = re.search(r"#!/bin/sh\n.*", printed, re.DOTALL)[0]
-    site["mail"].type(script)
-    return script
+    if script := re.search(r"#!/bin/sh\n.*", printed, re.DOTALL):  # `enter` takes a port's step by itself
+        site["mail"].type(script[0])
 
 
 def leaves_from(site):
@@ -43,8 +42,8 @@ def test_a_lan_host_keeps_its_routes_through_a_reboot_and_loses_all_of_them_at_t
         site.listen(site.client, 25)
         before = mail.type(LEFT)
 
-        script = run_page_commands(site, "docs/client-addresses.md", "Keep the client's address")
-        refused = site[SERVER].ask("sh", "-c", script)
+        run_page_commands(site, "docs/client-addresses.md", "The step")
+        refused = site[SERVER].ask("sh", "-c", site[SERVER].run("bgplb", "expose", "routes", HOST, "--line"))
         assert (refused.returncode, refused.stderr) == (1, f"This host does not have {HOST}.\n")
         site.wait_healthy()
         assert (site.fetch(), leaves_from(site)) == (["mail", CLIENT], [HOME_LINE])

@@ -13,6 +13,8 @@ from bgplb_lab.faults import catalog
 from bgplb_lab.home import PUBLIC, ROUTER, ROUTER_ADDRESS, SERVICE_HOST
 from bgplb_lab.topology import Service
 
+from orchestrator.site.expose.host_script import undo_line
+from tests.host_step import printed_steps
 from tests.lab.home import SERVICE
 from tests.lab.real_services import start_nginx, start_sshd
 from tests.lab.routed_hosts import (
@@ -55,12 +57,12 @@ def other(gateway):
 
 @pytest.fixture(scope="module")
 def inbound(lab):
-    """Both protocols and IP versions are exposed. Without the host's routes, that is an outage and moves no pool."""
+    """Both protocols and IP versions are exposed. Without the host's step, they are closed and no pool moves."""
     for service, _, _ in FAMILIES:
-        printed = expose(lab, f"{PORT}/tcp+udp --to {service} --keep-client-address --share-pool", code=1)
-        assert f"tcp ct original proto-dst {PORT}" in printed and "do not reach clients" in printed
+        printed = expose(lab, f"{PORT}/tcp+udp --to {service} --keep-client-address --share-pool", code=8)
+        assert service in printed_steps(printed)
     owner = lab.owner(POOL)
-    assert verdict(lab).startswith("OUTAGE")
+    assert seen_as(lab, "client", PUBLIC) == ""
     for service, _, _ in FAMILIES:
         install_routes(lab, service)
     lab.wait_until_ok()
@@ -110,14 +112,12 @@ def test_a_lan_host_sees_its_clients_and_a_lost_route_is_an_outage(lab, inbound)
     assert [(x["state"], x["keeps_connections"], x["keeps_client_address"]) for x in rows] == 4 * [
         ("served", True, True)
     ]
-    for loss in ("nft flush ruleset", "ip rule del pref 20077"):
-        lab.run_on(SERVICE_HOST, "sh", "-ec", f"ip rule del pref 20072; ip rule del pref 20072; {loss}")
-        for protocol in ("tcp", "udp"):
-            lost = f"{SERVICE}:{PORT}/{protocol} do not reach"
-            until(lambda: lost in (text := verdict(lab)) and "OUTAGE" in text, "the outage", 40)  # noqa: B023
-        for service, _, _ in FAMILIES:
-            install_routes(lab, service)
-        lab.wait_until_ok()
+    lab.run_on(SERVICE_HOST, "sh", "-c", undo_line(SERVICE))
+    for protocol in ("tcp", "udp"):
+        lost = f"{SERVICE}:{PORT}/{protocol} do not reach"
+        until(lambda: lost in (text := verdict(lab)) and "OUTAGE" in text, "the outage", 40)  # noqa: B023
+    install_routes(lab, SERVICE)
+    lab.wait_until_ok()
 
 
 def test_verify_failover_passes_for_a_host_that_sees_its_clients(lab, inbound):
@@ -168,8 +168,6 @@ def test_nginx_and_sshd_see_their_clients_and_failed_logins_lock_out_only_one(la
     *ssh, _, _, _ = start_sshd(lab, debian, tmp_path)
     *get, _ = start_nginx(lab, debian, tmp_path)
     for service, _, _ in FAMILIES:
-        expose(lab, f"22,80/tcp --to {service} --keep-client-address --wait 0")
-        install_routes(lab, service)
         expose(lab, f"22,80/tcp --to {service}")
     start_fail2ban(lab, debian, tmp_path)
 
@@ -190,9 +188,7 @@ def test_nginx_and_sshd_see_their_clients_and_failed_logins_lock_out_only_one(la
         lab.run_on("client", "ip", "address", "del", guesser, "dev", "eth0")
     lab.wait_until_ok()
     expose(lab, "remove 22,80/tcp")
-    for service, _, _ in FAMILIES:
-        install_routes(lab, service)
-    assert "proto-dst 22" not in lab.run_on(SERVICE_HOST, "nft", "list", "ruleset")
+    until(lambda: "proto-dst 22" not in lab.run_on(SERVICE_HOST, "nft", "list", "ruleset"), "the withdrawal", 40)
 
 
 def test_a_listed_host_leaves_from_the_public_address(lab, outbound):
@@ -212,8 +208,6 @@ def test_a_container_with_another_inner_port_sees_its_clients_and_leaves_from_th
     lab.run_on(SERVICE_HOST, "sysctl", "-qw", "net.ipv4.ip_forward=1")
     lab.run_on(SERVICE_HOST, *podman.python("who", f"-p 8090:{PORT} -p 8090:{PORT}/udp", SERVER))
     words = f"8090/tcp+udp --to {SERVICE}"
-    expose(lab, f"{words} --keep-client-address --wait 0")
-    install_routes(lab, SERVICE)
     expose(lab, words)
     assert [seen_as(lab, "client", PUBLIC, protocol, 8090) for protocol in ("tcp", "udp")] == [CLIENT, CLIENT]
     inside = podman.command("exec", "who", str(Path(sys.executable).resolve()), "-I", "-S", "-c", ASK)
@@ -238,7 +232,6 @@ def test_a_service_that_sends_first_keeps_its_public_port_whichever_gateways_own
     at_peer = count(lab, "client", right=f"ip saddr {PUBLIC} udp sport 27015", wrong="udp sport != 27015")
     lab.start(SERVICE_HOST, Service("heartbeat", (sys.executable, "-I", "-S", "-c", HEARTBEAT, CLIENT)))
     expose(lab, f"27015/udp --to {SERVICE}:5000 --keep-client-address --check host --wait 0")
-    note = f"note: the script on {SERVICE} is outdated"
     pools = "expose-udp-27015", "outbound"
     until(lambda: any(x["name"] == pools[0] and x["owner"] for x in lab.status()["pools"]), "the pool", 40)
 
@@ -253,9 +246,6 @@ def test_a_service_that_sends_first_keeps_its_public_port_whichever_gateways_own
 
     if lab.owner(pools[0]) != lab.owner("outbound"):
         move("outbound")
-    until(lambda: note in (text := lab.bgplb("status").stdout) and text.startswith("OK"), "the note", 40)
-    install_routes(lab, SERVICE)
-    until(lambda: note not in lab.bgplb("status").stdout, "the note to end", 40)
     until(is_steady, "the public port", 40)
     for pool in pools:
         lab.wait_until_ok()
@@ -263,7 +253,6 @@ def test_a_service_that_sends_first_keeps_its_public_port_whichever_gateways_own
         until(is_steady, f"the public port after {pool} has moved", 40)
     expose(lab, "remove 27015/udp")
     assert not is_steady() and at_router()["heartbeats"] == 0
-    install_routes(lab, SERVICE)
 
 
 def test_connections_in_both_directions_survive_a_move_and_a_power_cut(lab, outbound):
