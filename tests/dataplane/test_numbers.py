@@ -100,7 +100,8 @@ def test_numbers_are_listed_in_the_kernels_order(kind):
 
 def test_features_on_one_host_share_no_rule_priority_table_or_zone():
     rules = declared(RulePriority)
-    assert rules.pop("RESET_GUARD") | rules.pop("SHARDS") <= RULE_PRIORITIES, "an edge owns its rules"
+    of_edge = rules.pop("RESET_GUARD") | rules.pop("SHARDS") | rules.pop("FORMER_OWNERS")
+    assert of_edge <= RULE_PRIORITIES, "an edge owns its rules"
     assert not rules["WORKER_PODS"] & RULE_PRIORITIES, "a gateway would delete the worker's rules"
     tables = declared(RouteTable) | {"FIRST": set(Tables().gateway_tables)}
     for numbers in (rules, tables, declared(Zone)):
