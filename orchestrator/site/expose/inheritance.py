@@ -115,6 +115,9 @@ class Inheritance:
         left = {each.port.id for each in before if each.id not in remaining} & {each.port.id for each in after}
         given = {each.port.id for each in after if self._is_given_a_list(each.source)}
         left_open = {each.port.id for each in before if not has_allow_list(each.port.mapping)}
+        # A port that is open only beside a copy has never been left open by a user who knew the original.
+        beside_original = {each.port.id for each in before if each.source.has_own_list}
+        left_open -= {x.port.id for x in after if x.id not in known and x.source.has_own_list} - beside_original
         return ((met | left | given) - left_open) | met.intersection(self._named)
 
     def _lifted(self, found: Sequence[Pair]) -> set[PortId]:
