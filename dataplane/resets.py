@@ -20,8 +20,11 @@ from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.segments import ACK, IPV4_ENDS, IPV6_ENDS, RST, SYN, AckTap, SegmentSender, addresses_of, reverse
 from fsm.ports import Clock
 
-BATCH, PAUSE_S = 50, 0.01
-"""5,000 connections a second. Their resets take 5 Mbit/s of the new owner's line, which BFD and new clients share."""
+BATCH, PAUSE_S = 10, 0.005
+"""At most 2,000 connections a second, in bursts too short to queue.
+
+Their resets take 2 Mbit/s of the new owner's line, and a third of a core with wireguard-go. New clients need both.
+"""
 MAX_WAITING = 250_000
 """Further connections get no prompt. These take 20 MB."""
 CLIENT_PROMPTS = ((0.0, SYN | ACK), (0.55, SYN | ACK), (1.5, ACK), (4.0, SYN | ACK))
@@ -198,7 +201,7 @@ class BackendResets:
     async def _answer(self, sender: SegmentSender, tap: AckTap) -> int:
         await self._clock.sleep(PAUSE_S)
         before = len(self._prompted)
-        for reply, expected in tap.read(10 * BATCH):
+        for reply, expected in tap.read(50 * BATCH):
             if backend := self._prompted.pop(ends := reverse(reply), None):
                 sender.send(ends, RST, expected, translated=backend)
         return before - len(self._prompted)

@@ -121,7 +121,7 @@ async def test_a_pool_with_a_session_address_gets_few_prompts_and_none_before_th
     edge = Edge(monkeypatch, [entry := flow(PUBLIC, POOL)])
     await edge.lose(Share("web", replace(COMMAND, notify=True)))
     first_s, second_s = edge.prompts_of(entry)
-    assert edge_resets.TAKEOVER_S <= first_s < second_s < 1
+    assert edge_resets.HEAD_START_S + edge_resets.TAKEOVER_S <= first_s < second_s < 1
 
 
 @pytest.mark.parametrize("has_pool_again", [False, True])
@@ -146,4 +146,4 @@ async def test_prompts_are_bounded_in_rate_and_number(monkeypatch):
         queue.add([resets.public_ends(flow(PUBLIC, POOL, port=first + n)) for n in range(30)], prompts=1)
     await queue.send()
     assert len(edge.prompted) == 900
-    assert 900 / edge.now_s == pytest.approx(5000)
+    assert 900 / edge.now_s == pytest.approx(2000)

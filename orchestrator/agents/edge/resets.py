@@ -21,14 +21,16 @@ from orchestrator.agents.edge.state import probe_source
 from orchestrator.agents.problems import format_error
 from orchestrator.store.tasks import wait_for_event
 
-TAKEOVER_S = 0.3
-"""The time that a new owner gets to take the session address. Without it, it would masquerade a flow that it lacks."""
+HEAD_START_S = 0.1
+"""The failover's reports and the clients' retransmissions go first: the search can take a core for a second."""
+TAKEOVER_S = 0.2
+"""The further time that a new owner gets to take the session address, lest it masquerade a flow that it lacks."""
 SURVIVOR_PROMPTS = 2
 """For connections that the new owner probably continues. It may be on another LAN, or lack their replica."""
 TELLINGS, TELLING_INTERVAL_S, MAX_UNTOLD_S = 3, 2.0, 86_400
 """How often a gateway that answers is told of its lost connections, how far apart, and how long that may wait."""
-_ENTRIES_PER_STEP = 200
-"""A step of two milliseconds, after which a failover may go ahead."""
+_ENTRIES_PER_STEP, _STEP_PAUSE_S = 200, 0.002
+"""A step takes about as long as the pause after it, which leaves the core to the tunnels and to a failover."""
 
 
 @dataclass(slots=True)
@@ -94,6 +96,7 @@ class LostFlows(Controller):
             self._pools.runtime.log("lost connections not reset", reason=reason)
 
     async def _find_all(self) -> None:
+        await self._clock.sleep(HEAD_START_S)
         while self._losses:
             await self._find(self._losses.pop(0))
 
@@ -122,20 +125,22 @@ class LostFlows(Controller):
 
     async def _open_flows(self) -> AsyncIterator[list[Connection]]:
         """Yield the open TCP connections in steps. A thread would hold up the event loop for longer."""
-        tracked: set[bytes] = set()
+        seen: set[bytes] = set()
         try:
             # Conntrack comes first, because it runs while a former owner keeps connections, and names their gateways.
             for flows in _steps(query.entries(wire.CONFIRMED, wire.CONFIRMED)):
-                tracked.update(map(resets.public_ends, flows) if self._has_table else ())
+                seen.update(map(resets.public_ends, flows) if self._has_table else ())
                 yield list(filter(resets.is_open, flows))
-                await self._clock.sleep(0)
+                await self._clock.sleep(_STEP_PAUSE_S)
         except OSError:
             if not self._has_table:  # otherwise the kernel need not have conntrack
                 raise
-        if self._has_table:
+        # The kernel resumes the dump of a large set by position, and so skips a few elements if the set changes.
+        for _ in range(2 if self._has_table else 0):
             for flows in _steps(await asyncio.to_thread(self._table.read)):
-                yield [flow for flow in flows if resets.public_ends(flow) not in tracked]
-                await self._clock.sleep(0)
+                yield [flow for flow in flows if resets.public_ends(flow) not in seen]
+                seen.update(map(resets.public_ends, flows))
+                await self._clock.sleep(_STEP_PAUSE_S)
 
     async def _tell_gateways(self) -> None:
         while self._untold:
