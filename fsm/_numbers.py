@@ -129,6 +129,8 @@ class Dnat:
 
     TENANTS = -199
     """Gives a tenant's flow a DNAT that changes nothing, so that the host's own rules never see it."""
+    ARRIVALS = -199
+    """Takes the place of the filter chain of that name on an edge without allow or deny lists."""
     COUNT = -198
     """Counts new TCP connections, and translates nothing. Unlike a filter chain, it costs later packets nothing."""
     LOST = -102

@@ -13,7 +13,7 @@ from dataplane.nft._owned import OwnedTable
 from dataplane.nft.clients import expiring_elements
 from dataplane.probe.outside import WINDOW, datagram
 from dataplane.rtnetlink.transport import NETLINK_NETFILTER, NetlinkSocket
-from fsm._numbers import NftTable, Priority
+from fsm._numbers import Dnat, NftTable, Priority
 from fsm.records.forwarding import PortMapping, merged
 
 TABLE = f"inet {NftTable.ARRIVALS}"
@@ -51,8 +51,8 @@ def script(mappings: Collection[PortMapping], token: int, interface_prefix: str,
         *_chain("probe", *(f"{match} drop" for match in inside), *probes, "drop"),
         *_chain(
             "arrivals",
-            f"type filter hook prerouting priority {Priority.ARRIVALS};",
-            "ct state established,related accept",
+            _hook(is_filtered=any(each.is_filtered for each in mappings)),
+            "ct state established,related accept",  # it also turns conntrack on, without which NAT chains are skipped
             f"tcp window {WINDOW} tcp sequence {token} goto probe",
             f"tcp window {WINDOW} tcp option timestamp tsval {token} goto probe",
             f"udp length {8 + len(payload)} @th,64,{8 * len(payload)} {int.from_bytes(payload):#x} goto probe",
@@ -62,6 +62,13 @@ def script(mappings: Collection[PortMapping], token: int, interface_prefix: str,
         ),
     ]
     return "\n".join([f"{program.removal(TABLE)}table {TABLE} {{", *lines, "}\n"])
+
+
+def _hook(*, is_filtered: bool) -> str:
+    """A NAT chain costs the later packets of a flow nothing, but it runs after the allow and deny lists."""
+    if is_filtered:
+        return f"type filter hook prerouting priority {Priority.ARRIVALS};"
+    return f"type nat hook prerouting priority {Dnat.ARRIVALS};"
 
 
 def _chain(name: str, *rules: str) -> list[str]:

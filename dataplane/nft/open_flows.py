@@ -21,6 +21,8 @@ MAX_ELEMENTS = 250_000
 """For each IP version."""
 OPENED_S, ANSWERED_S = 600, 86_400
 """How long a connection stays listed after its handshake, and after the pool has last sent data."""
+_SAMPLING = "meta length >= 1280 meta random & 31 != 0 accept"
+"""A download pushes every other segment, and a few of them suffice."""
 _FAMILIES = {4: "ip", 6: "ip6"}
 _SETS = tuple(f"open{version}" for version in _FAMILIES)
 
@@ -42,7 +44,7 @@ def script(interface_prefix: str, group: int = 0) -> str:
         ]
     chains = {
         "change": changes,
-        "note": ["tcp flags & (fin|syn|rst) != 0 goto change", f"{_not(from_pool)} accept", *replies],
+        "note": ["tcp flags & (fin|syn|rst) != 0 goto change", f"{_not(from_pool)} accept", _SAMPLING, *replies],
         "forward": [
             f"type filter hook forward priority {Priority.COUNT_LAST};",
             "tcp flags & (fin|syn|rst|psh) != 0 goto note",

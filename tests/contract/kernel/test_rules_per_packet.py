@@ -127,9 +127,9 @@ async def count_traffic(host, tunnels, points, pools):
 
 @pytest.mark.parametrize(
     ("size", "options", "extra"),
-    [(1, {}, 0), (30, {}, 0), (30, {"deny": ("192.0.2.0/24",)}, 1), (30, {"client_rate": 10}, 1)],
+    [(1, {}, 0), (30, {}, 0), (30, {"deny": ("192.0.2.0/24",)}, 2), (30, {"client_rate": 10}, 1)],
 )
-async def test_an_edges_path_grows_with_no_gateway_or_exposure_and_by_one_rule_for_a_restriction(size, options, extra):
+async def test_an_edges_path_grows_with_no_gateway_or_exposure_and_by_two_rules_for_a_list(size, options, extra):
     pools = exposures(size)
     tunnels = tuple(f"{PREFIX}g{number}" for number in range(size))
     peers = [f"10.77.{number}.1" for number in range(size)]
@@ -142,9 +142,9 @@ async def test_an_edges_path_grows_with_no_gateway_or_exposure_and_by_one_rule_f
         host.run("nft", "-f", "-", text=arrivals.script(mappings, 7, PREFIX, ()) + routing_guard(tracked=True))
         await ClientLimits(namespace=host.namespace).ensure(limit_rules("web", mappings))
         assert costs(host, ("eth0", CLIENT, OWN), (tunnels[-1], POOL, CLIENT)) == {
-            "request": Cost(8 + extra, 10 + extra),
-            "reply": Cost(8 + extra, 10 + extra),
-            "WireGuard in": Cost(4 + extra, 6 + extra),
+            "request": Cost(7 + extra, 9 + extra),
+            "reply": Cost(7 + extra, 9 + extra),
+            "WireGuard in": Cost(3 + extra, 5 + extra),
             "WireGuard out": Cost(4, 5),
         }
 
@@ -159,7 +159,7 @@ async def test_an_edge_that_only_routes_lists_its_connections_without_conntrack(
         await count_traffic(host, [tunnel], counters.edge_counts(PREFIX, GROUP), [POOL])
         assert costs(host, ("eth0", CLIENT, POOL), (tunnel, POOL, CLIENT)) == {
             "request": Cost(8, 12),
-            "reply": Cost(8, 13),
+            "reply": Cost(8, 14),
             "WireGuard in": Cost(3, 5),
             "WireGuard out": Cost(3, 4),
         }
