@@ -37,6 +37,8 @@ MEASUREMENTS = {
     "sync": f"{BENCH} throughput --pools 1 --case connections --case sync --no-peers",
     "spread": f"{TEST} tests/lab/test_lab_spread_paths.py -k uplinks",
     "instructions": f"{BENCH} instructions",
+    "edge-instructions": "python -m tests.paired instructions",
+    "open-connections": "python -m tests.paired outage",
     "resting": "python -m tests.packages.resting --seconds 90",
     "three-servers": "python -m tests.packages.figures --servers 3 --seconds 90 --settle 300",
     "resting-servers": "python -m tests.packages.resting --servers 3 --scanned --seconds 90",

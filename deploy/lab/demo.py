@@ -9,7 +9,7 @@ import platform
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -405,18 +405,24 @@ def chart_of(cut: PowerCut, services: Mapping[str, str]) -> picture.Chart:
     )
 
 
-def bench_failover(lab: Lab, runs: int, keep: bool = False, without: Component | None = None) -> dict[str, Any]:
+def bench_failover(
+    lab: Lab,
+    runs: int,
+    keep: bool = False,
+    without: Component | None = None,
+    load: Callable[[], AbstractContextManager[object]] = nullcontext,
+) -> dict[str, Any]:
     """Measure `runs` power cuts of one gateway, each followed by recovery and a planned move back.
 
     Raises LabError if a step times out or BFD's detection time cannot be measured; only `PauseRetrier` discards a run.
     `without` names a control-plane component to stop at each cut. The edge must then fail over by itself, and the
-    pool's history must record that exactly once.
+    pool's history must record that exactly once. Each cut and the gateway's return happen within `load`.
     """
     cuts: list[report.CutResult] = []
     site, repeats = lab.topology, PauseRetrier(lab.topology.profile, lab.log)
     with running_lab(lab, keep):
         for number in range(1, runs + 1):
-            cuts.append(cut := repeats.run(partial(_bench_run, lab, without)))
+            cuts.append(cut := repeats.run(partial(_bench_run, lab, without, load)))
             lab.log(
                 f"run {number} of {runs}: outage {cut.outage_ms:.0f} ms, baseline {cut.baseline_ms:.1f} ms, "
                 f"ratio {site.network.ratio(cut.outage_ms, cut.baseline_ms):.3f}; "
@@ -426,15 +432,18 @@ def bench_failover(lab: Lab, runs: int, keep: bool = False, without: Component |
     return document | {"repeated": repeats.count}
 
 
-def _bench_run(lab: Lab, without: Component | None) -> report.CutResult:
+def _bench_run(
+    lab: Lab, without: Component | None, load: Callable[[], AbstractContextManager[object]]
+) -> report.CutResult:
     """Measure one power cut, the gateway's return and a planned move back. It first undoes what a failed run left."""
     catalog.heal_all(lab, lab.log)
     settle_at_owner(lab, "the bench cuts the power of this gateway")
     watch = RouteWatches(lab)
     try:
-        before = observe.wait_armed(lab, MOVE_TIMEOUT_S, OWNER)
-        started_ns = time.monotonic_ns()
-        cut = cut_and_return(lab, watch, before, lambda: None, ControlPlaneOutage(without), BENCH_BASELINE_PROBES)
+        with load():
+            before = observe.wait_armed(lab, MOVE_TIMEOUT_S, OWNER)
+            started_ns = time.monotonic_ns()
+            cut = cut_and_return(lab, watch, before, lambda: None, ControlPlaneOutage(without), BENCH_BASELINE_PROBES)
         if cut.baseline_ms is None:
             raise LabError(f"the edge never dropped the unmanaged prefix {lab.topology.unmanaged}")
         ControlPlaneOutage(without).check_adopted(cut.executed)

@@ -13,7 +13,10 @@ USUAL_MODULES = "nft_chain_nat nft_counter nft_ct nft_fib_inet nft_limit nft_mas
 
 
 def main(program: str, rounds: str, address: str, tcp_port: str, udp_port: str, *folders: str) -> None:
-    """Build all sites, and let them take turns with the compiled `guest/workload.c`."""
+    """Build all sites, and let them take turns with the compiled `guest/workload.c`.
+
+    A site's file `target`, with `HOST ADDRESS`, lets that host connect to that address instead.
+    """
     subprocess.run(["/sbin/modprobe", "--all", *USUAL_MODULES.split()], check=True)
     networks = {Path(folder).name: Network(Path(folder)) for folder in folders}
     for network in networks.values():
@@ -21,8 +24,10 @@ def main(program: str, rounds: str, address: str, tcp_port: str, udp_port: str, 
     counts: dict[str, list[object]] = {name: [] for name in networks}
     for _ in range(int(rounds)):
         for name, network in networks.items():
-            argv = [program, str(network.namespace(CLIENT)), str(network.namespace(SERVICE))]
-            done = subprocess.run([*argv, address, tcp_port, udp_port], capture_output=True, text=True, check=False)
+            target = network.folder / "target"
+            client, to = target.read_text().split() if target.exists() else (CLIENT, address)
+            argv = [program, str(network.namespace(client)), str(network.namespace(SERVICE))]
+            done = subprocess.run([*argv, to, tcp_port, udp_port], capture_output=True, text=True, check=False)
             if done.returncode:
                 raise LabError(f"the site {name!r} does not forward: {done.stderr.strip()}")
             counts[name].append(json.loads(done.stdout))
