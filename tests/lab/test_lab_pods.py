@@ -120,7 +120,7 @@ def test_replacing_the_gateway_pods_moves_no_pool_and_keeps_every_connection(lab
         lab.wait_ok()
         before = observe.pool(lab)
         print(event.__name__, cost := event(lab))
-        assert (cost.broken, observe.pool(lab)["last_move"]) == (0, before["last_move"]), cost
+        assert (cost.broken, observe.pool(lab)["epoch"]) == (0, before["epoch"]), cost
         assert cost.outage_ms < events.MAX_UPDATE_OUTAGE_MS
 
 

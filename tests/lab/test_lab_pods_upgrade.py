@@ -81,9 +81,9 @@ def test_gateways_keep_their_keys_through_an_upgrade_and_a_rollback(lab: RentedS
 
 
 def test_the_next_upgrade_of_the_chart_is_no_move(lab: RentedServerLab) -> None:
-    before = observe.pool(lab)["last_move"]
+    before = observe.pool(lab)["epoch"]
     print(cost := events.upgrade_gateways(lab))
-    assert (cost.broken, observe.pool(lab)["last_move"]) == (0, before), cost
+    assert (cost.broken, observe.pool(lab)["epoch"]) == (0, before), cost
 
 
 def test_upgrading_the_server_loses_no_packet(lab: RentedServerLab) -> None:

@@ -22,11 +22,12 @@ SHUTDOWN = "[Unit]\nDefaultDependencies=no\nRequires=shutdown.target\nAfter=shut
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with QuickStart(tmp_path_factory.mktemp("restarts"), tools=["iproute2"]) as made:
+    with QuickStart(tmp_path_factory.mktemp("restarts")) as made:
         made.install_packages()
         made.init_and_join()
         for host, port in ((made.service, ROUTED), (made.service, HIDDEN), *((made[x], LOCAL) for x in GATEWAYS)):
             made.spawn(host, sys.executable, "-c", ECHO, str(port))
+        made.on_each(GATEWAYS, f"ufw allow {LOCAL}/tcp")
         for port, target in TARGETS.items():
             made.enter(SERVER, f"bgplb expose {port}/tcp --to {target}")
         for port in TARGETS:
