@@ -139,7 +139,7 @@ AREAS = {
     "own-python": _files("packages", "own_python"),
     "platforms": _files("packages", "known_faults platforms"),
     "manual": _files("packages", "manual"),
-    "host-defaults": _files("packages", "host_defaults no_router"),
+    "host-defaults": _files("packages", "host_defaults no_router seen_clients"),
     "busy-clients": _files("packages", "busy_clients"),
     "publishing": _files("packages", "release"),
     "container": _labs("container docker"),

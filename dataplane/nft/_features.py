@@ -87,7 +87,7 @@ MASQUERADE = Feature(
     "masquerade",
     "nft_masq",
     "CONFIG_NFT_MASQ",
-    "service checks, exposures without --keep-client-address",
+    "service checks, exposures with hidden clients",
     _trial("masquerade", "nat hook postrouting"),
     r"\bmasquerade\b",
     NAT_CHAINS,

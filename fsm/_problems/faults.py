@@ -161,6 +161,16 @@ class FaultKind(Declaration):
         "A service does not reply via the session address (docs/client-addresses.md#the-check).",
         "start that host, and run there the script that 'bgplb expose routes HOST' prints",
     )
+    HOST_STEP = _fault(
+        "host-step",
+        "A new port is closed until its host has taken the step (docs/expose.md#the-hosts-step).",
+        "run on that host the script that 'bgplb expose routes HOST' prints",
+    )
+    HOST_STEP_DUE = _fault(
+        "host-step-due",
+        "A port is served, but a converted host or a backup has yet to take the step (docs/expose.md#the-hosts-step).",
+        "run on that host the script that 'bgplb expose routes HOST' prints",
+    )
     OUTDATED_SCRIPT = _note(
         "outdated-script",
         "A host routes only the replies of a UDP port (docs/client-addresses.md#the-check).",

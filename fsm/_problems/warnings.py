@@ -144,6 +144,19 @@ class WarningKind(Declaration):
         "{detail}",
         "for each such port, run either '{command} --allow inherit' or '{command} --allow any'",
     )
+    HIDDEN_CLIENTS = _standing(
+        "hidden-clients",
+        "A service sees a gateway in place of its clients, and nobody has chosen that (docs/expose.md#hidden-clients).",
+        "the services behind {ports} take every client for a host of their LAN",
+        "for each such port, run either '{command} --keep-client-address' or '{command} --no-keep-client-address'; "
+        "see docs/expose.md#hidden-clients",
+    )
+    HIDDEN_BY_MANIFEST = _standing(
+        "hidden-clients/manifest",
+        "The same for forwards that only their manifest can change.",
+        "the services behind {ports} take every client for a host of their LAN",
+        "state 'masquerade' in each such forward, first in EIPPool/{pool}; see docs/expose.md#hidden-clients",
+    )
     ETCD_VERSION = _standing(
         "etcd-version",
         "A member of etcd lacks security fixes. This is only a note if it lets nobody write outside a role.",

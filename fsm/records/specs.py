@@ -235,6 +235,8 @@ class PoolSpec:
     """The labels of the port mappings that admit everyone by choice; see `fsm.same_service`."""
     inheriting_ports: tuple[str, ...] = ()
     """The labels of those whose allow-list is a copy of their service's other ports'."""
+    hiding_ports: tuple[str, ...] = ()
+    """The labels of the forwards that hide their clients by choice: their manifest states `masquerade: true`."""
 
     def with_assigned(self, addresses: tuple[str, ...]) -> "PoolSpec":
         """Return the spec with these addresses of its group's ranges instead of its present ones."""

@@ -4,6 +4,7 @@ import getpass
 import os
 import select
 import sys
+from collections.abc import Callable
 
 import typer
 
@@ -26,6 +27,14 @@ def ask(question: str, timeout_s: float) -> str | None:
     print(question, end=" ", flush=True)
     line = sys.stdin.readline() if select.select([sys.stdin], [], [], timeout_s)[0] else ""
     return line.strip() if line else None
+
+
+def listen(offer: str) -> Callable[[], str]:
+    """Print an offer, and return a function that gives the next typed line without waiting, or "". See `ask`."""
+    if select.select([sys.stdin], [], [], 0)[0]:
+        return lambda: ""
+    print(offer, flush=True)
+    return lambda: sys.stdin.readline().strip() if select.select([sys.stdin], [], [], 0)[0] else ""
 
 
 def read_secret(prompt: str, max_bytes: int) -> str:

@@ -146,7 +146,7 @@ First steps:
   server# bgplb init --open-firewall       # prints the token, which join asks for
   gw-a#   bgplb join SERVER --token - --open-firewall
   gw-b#   bgplb join SERVER --token - --open-firewall
-  server# bgplb expose 443/tcp --to 192.168.1.20:443
+  server# bgplb expose 443/tcp --to 192.168.1.20:443  # prints a line to run there
   server# bgplb verify failover
 
 These publish a service behind two gateways on the server's address, and test its failover.

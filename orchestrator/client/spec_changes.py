@@ -32,6 +32,7 @@ PATHS: Mapping[type, Mapping[str, str | None]] = {
         "priority": "serviceAllocation.priority",
         "open_ports": f"annotations.{OPEN}",
         "inheriting_ports": f"annotations.{INHERITING}",
+        "hiding_ports": "hiddenByChoice",
         **dict.fromkeys(("manual", "per_edge", "assigned_addresses")),
     },
     EdgeGatewaySpec: {

@@ -37,8 +37,8 @@ _NEWER_DEFAULTS = (
     b',"deleted_by":""',
 )
 """Removed in this order. An unmatched brace, which stays, limits an entry to the end of an object."""
-_PORT_MARKS = re.compile(rb',"open_ports":\[("[^"]*",?)*\],"inheriting_ports":\[("[^"]*",?)*\]')
-"""They come from annotations, and change nothing that the agents do."""
+_PORT_MARKS = re.compile(rb',"(open|inheriting|hiding)_ports":\[("[^"]*",?)*\]')
+"""They record the user's choices, and change nothing that the agents do."""
 
 
 def digest_of(specs: object) -> str:

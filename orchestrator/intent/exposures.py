@@ -198,14 +198,20 @@ def is_single_forward(pool: PoolSpec) -> bool:
 def is_editable(pool: PoolSpec) -> bool:
     """Return whether the pool has the form that `bgplb expose` writes.
 
-    That is one address, and for each port mapping, in order, a forward of the same ports to one host.
+    That is for each port mapping, in order, a forward of the same ports to one host. It has one address, and a further
+    one only if a mapping leads there.
     """
     if len(pool.port_mappings) != len(pool.forwards) or len({each.to for each in pool.forwards}) > 1:
         return False
     pairs = zip(pool.port_mappings, pool.forwards, strict=True)
     paired = all((mapping.protocol, mapping.ports) == (each.protocol, each.ports) for mapping, each in pairs)
     one_address = len(pool.addresses) == 1 and ip_network(pool.addresses[0]).num_addresses == 1
-    return paired and one_address and bool(pool.forwards or pool.outbound)
+    mapped = [each.to for each in pool.port_mappings]
+    all_mapped = {*pool.addresses} == {str(ip_network(x)) for x in mapped} and mapped == [
+        x.address for x in pool.forwards
+    ]
+    one_version = len({each.version for each in pool.port_mappings}) == 1
+    return paired and (one_address or (all_mapped and one_version)) and bool(pool.forwards or pool.outbound)
 
 
 def shared_pool_name(host: str, version: int) -> str:
@@ -244,7 +250,10 @@ def with_fields(document: Json, fields: Json) -> Json:
 def with_ports(document: Json, mapping: PortMapping) -> Json:
     """Return a copy of a `bgplb expose` manifest with a further port mapping and its forward."""
     added = manifest("", "", mapping)["spec"]
-    return with_fields(document, {x: [*document["spec"][x], *added[x]] for x in ("portMappings", "forwards")})
+    fields = {x: [*document["spec"][x], *added[x]] for x in ("portMappings", "forwards")}
+    if not any(intersects(span(mapping.to), span(each)) for each in document["spec"]["addresses"]):
+        fields["addresses"] = [*document["spec"]["addresses"], mapping.to]
+    return with_fields(document, fields)
 
 
 def without_ports(document: Json, indices: Collection[int]) -> Json:
@@ -253,6 +262,10 @@ def without_ports(document: Json, indices: Collection[int]) -> Json:
     fields: Json = {x: [y for i, y in enumerate(spec[x]) if i not in indices] for x in ("portMappings", "forwards")}
     if any(_is_checked(spec, spec["forwards"][index]) for index in indices):
         fields["healthCheck"] = None
+    if len(spec["addresses"]) > 1:
+        fields["addresses"] = (
+            list(dict.fromkeys(each["to"] for each in fields["portMappings"])) or spec["addresses"][:1]
+        )
     if not fields["forwards"] and "outbound" in spec:  # its default depends on the port mappings
         fields["outbound"] = {"masquerade": True} | spec["outbound"]
     return with_fields(document, fields)
@@ -260,9 +273,10 @@ def without_ports(document: Json, indices: Collection[int]) -> Json:
 
 def _is_checked(spec: Json, forward: Json) -> bool:
     """Return whether the pool's `healthCheck`, if it has one, concerns this forward."""
-    port = (spec.get("healthCheck") or {}).get("port", 0)
+    check = spec.get("healthCheck") or {}
     ports = range(forward["port"], (forward.get("endPort") or forward["port"]) + 1)
-    return len(spec["forwards"]) == 1 or (forward["protocol"] == "TCP" and port in ports)
+    is_there = len(spec["addresses"]) == 1 or check.get("address") == forward["address"]
+    return len(spec["forwards"]) == 1 or (forward["protocol"] == "TCP" and check.get("port", 0) in ports and is_there)
 
 
 def parse_allow_list(texts: Sequence[str], version: int) -> list[str]:

@@ -296,7 +296,9 @@ class ForwardSpec(_Ports):
     )
     to_port: int | None = ranged(None, "Port of the service, or the first of its range. Default: port", 1, 65535)
     masquerade: bool = flag(
-        True, "Use the gateway's address as the source, so that a service on another host replies to the gateway"
+        True,
+        "Use the gateway's address as the source, so that a service on another host replies to the gateway. "
+        "That service takes clients for LAN hosts, so the status asks you to state this field",
     )
     check: Literal["EveryPort", "FirstPort", "Connect", "Host", "None"] = setting(
         "EveryPort",
@@ -321,6 +323,10 @@ class ForwardSpec(_Ports):
         "The service that gets new connections while this one fails its check. A pool's forwards switch together",
         allowed="a mapping with to, toPort or both",
     )
+
+    @property
+    def hides_by_choice(self) -> bool:
+        return self.masquerade and "masquerade" in self.model_fields_set
 
     def record(self) -> Forward:
         target = self.to or "", self.to_port or self.port, self.masquerade

@@ -82,6 +82,7 @@ class EIPPool(Manifest):
             inheriting_ports=marked(annotations, INHERITING, mappings),
             shared_ports=tuple(each.record() for each in spec.shared_ports),
             forwards=tuple(each.record() for each in spec.forwards),
+            hiding_ports=tuple(each.record().label for each in spec.forwards if each.hides_by_choice),
             proxy_neighbors=spec.proxy_neighbors,
             backend_affinity=spec.backend_affinity,
             outbound=spec.outbound_record(),

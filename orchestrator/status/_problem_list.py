@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, zip_longest
 
-from fsm._problems import REASONS, Layer, default_fix, is_standing
+from fsm._problems import REASONS, Layer, WarningKind, default_fix, is_standing
 from fsm.text import MAX_PROBLEMS, name_list
 from orchestrator.status._reasons import identified, problem_id, source_id
 from orchestrator.status.document import AcknowledgementStatus, ProblemStatus, RawStatus, ReasonCode, WarningStatus
@@ -27,7 +27,9 @@ def reported_reasons(status: RawStatus) -> Iterator[Reason]:
             brief = "" if id_ in seen else f"a further error ({id_})"  # its number may pass to another text
             yield identified(Reason(Layer.CONFIGURATION, code, text, brief), [id_])
     for text, alike in islice(urgent_warnings(urgent), MAX_PROBLEMS):
-        reason = Reason(Layer.CONFIGURATION, ReasonCode.HOST_WARNING, text, fix=alike[0]["fix"])
+        # It may stand for weeks after an upgrade, and must not take the summary line from a failure.
+        layer = Layer.CONSEQUENCE if alike[0]["kind"] == WarningKind.HIDDEN_CLIENTS else Layer.CONFIGURATION
+        reason = Reason(layer, ReasonCode.HOST_WARNING, text, fix=alike[0]["fix"])
         yield identified(reason, map(warning_id, alike))
 
 

@@ -36,7 +36,7 @@ from orchestrator.status.outages import OutageReport
 from orchestrator.status.records import Reader
 from orchestrator.status.service_history import service_changes
 from orchestrator.status.shards import by_shard
-from orchestrator.status.verdict import displayed_states, unconfirmed_pools, unserved_pools, verdict
+from orchestrator.status.verdict import displayed_states, pools_before_step, unconfirmed_pools, unserved_pools, verdict
 from orchestrator.status.view import episodes
 from orchestrator.store.port import KeyValue
 from orchestrator.store.schema.keys import Keys
@@ -142,6 +142,7 @@ def encode_status(
         "lost": unserved_pools(status),
         "unconfirmed": [
             *unconfirmed_pools(status),
+            *sorted(pools_before_step(status)),
             *(x["name"] for x in by_shard(status["pools"]) if not x.get("observed", True)),
         ],
         "troubles": gateway_problems(status),

@@ -31,7 +31,7 @@ def second_port_warnings(cache: StoreCache, pools: Iterable[PoolStatus]) -> Iter
         detail = "; ".join(_describe(each, found[each]) for each in ports[:_NAMED])
         if further := [each.name for each in ports[_NAMED:]]:
             detail += f"; likewise {name_list(further)}"
-        command = _command(ports[0], ports_of(specs), has_groups=len(groups) > 1)
+        command = port_command(ports[0], ports_of(specs), has_groups=len(groups) > 1)
         yield _SITE, [WarningKind.SECOND_PORT.report(detail=detail, command=command)]
 
 
@@ -41,7 +41,7 @@ def _describe(port: Port, source: Port | None) -> str:
     return f"{port.name} leads around the lists of {source.name}"
 
 
-def _command(port: Port, ports: Iterable[Port], *, has_groups: bool) -> str:
+def port_command(port: Port, ports: Iterable[Port], *, has_groups: bool) -> str:
     """Return the command that changes just this port. Only --to tells it from the same one in the other version."""
     mapping = port.mapping
     words = ["bgplb expose", mapping.label.rpartition(":")[2]]

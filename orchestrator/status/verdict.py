@@ -5,7 +5,7 @@ The input is the JSON of `orchestrator.status.view.status`, so the result is the
 
 from collections.abc import Iterator, Sequence
 
-from fsm._problems import OWNER, REASONS, Level, Part, condition_problem
+from fsm._problems import OWNER, REASONS, FaultKind, Level, Part, condition_problem
 from fsm.health.served import UNSERVED, Availability, availability
 from fsm.shards import pool_name
 from fsm.text import name_list
@@ -38,6 +38,7 @@ from orchestrator.status.document import (
 )
 from orchestrator.status.finishing import counted_remainders
 from orchestrator.status.host_reasons import (
+    affected_pools,
     gateway_problem,
     has_blocking_fault,
     has_condition,
@@ -155,10 +156,15 @@ def _summary(status: RawStatus, level: Level) -> tuple[Level, str]:
     unconfirmed = unconfirmed_pools(status)
     unreadable = status.get("unreadable_pools", ())
     names = set(map(pool_name, (*(pool["name"] for pool in pools), *unreadable)))
-    served = names.difference(map(pool_name, (*lost, *unseen, *unconfirmed, *unreadable)))
+    waiting = pools_before_step(status) - {*lost, *unseen, *unconfirmed}
+    served = names.difference(map(pool_name, (*lost, *unseen, *unconfirmed, *unreadable, *waiting)))
     text = f"{len(served)} of {len(names)} pools served"
-    if not served and (unknown := names.difference(map(pool_name, lost))):  # "0 served" would claim an outage
+    if not served and (
+        unknown := names.difference(map(pool_name, (*lost, *waiting)))
+    ):  # "0 served" would claim an outage
         text = f"{len(unknown)} of {len(names)} pools unconfirmed"
+    if waiting:  # it has never worked, so this is no outage
+        text = f"{text}, waiting for the host of {short_names(waiting, labels)}"
     if unreadable:
         level, text = Level.UNKNOWN, f"{text}, this version can't read {name_list(unreadable)}"
     if unconfirmed:
@@ -172,7 +178,7 @@ def _summary(status: RawStatus, level: Level) -> tuple[Level, str]:
         level = Level.UNKNOWN if may_be_cut_off(status) else Level.OUTAGE
         who = "nobody serves" if level is Level.OUTAGE else f"{status['machine']['name']} does not serve"
         text = f"{text}, {who} {short_names(lost, labels)}"
-    down = unseen | set(unconfirmed) | {pool["name"] for pool in pools if has_blocking_fault(pool)}
+    down = unseen | waiting | set(unconfirmed) | {pool["name"] for pool in pools if has_blocking_fault(pool)}
     outlook = _failover_outlook([pool for pool in pools if pool["name"] not in down], status)
     return level, ". ".join([text, *outlook]) + "."
 
@@ -303,6 +309,13 @@ def displayed_states(status: RawStatus) -> dict[str, str]:
 def unserved_pools(status: RawStatus) -> list[str]:
     """Return the pools that are not served, and of an active-active pool the shards."""
     return [name for name, answer in _availabilities(status).items() if not answer.served]
+
+
+def pools_before_step(status: RawStatus) -> set[str]:
+    """Return the pools with a new port that is closed until its host has taken the step."""
+    faults = ((x, fault) for x in status["gateways"] for fault in x.get("faults", ()))
+    steps = ((gateway, fault) for gateway, fault in faults if fault["kind"] == FaultKind.HOST_STEP)
+    return {pool["name"] for gateway, fault in steps for pool in affected_pools(status, gateway, fault)}
 
 
 def _availabilities(status: RawStatus) -> dict[str, Availability]:

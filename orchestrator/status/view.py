@@ -60,6 +60,7 @@ from orchestrator.status.duplicates import duplicate_problems
 from orchestrator.status.egress import dump_egress, egress_notes, summary, unchecked_nodes
 from orchestrator.status.exposures import outbound_sources
 from orchestrator.status.finishing import counted_remainders
+from orchestrator.status.hidden_clients import hidden_client_warnings
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.mtu import too_big_notes
 from orchestrator.status.mute import acknowledgements, mute_notes
@@ -347,10 +348,8 @@ def status(
         document["acknowledged"] = acknowledged
     add_lans(document, cache)
     reported = ((name, x.warnings) for (_, name), x in sorted(cache.agents.items()))
-    return add_host_warnings(
-        document,
-        (*reported, *lan_warnings(cache), *second_port_warnings(cache, document["pools"]), *open_pool_warnings(cache)),
-    )
+    of_ports = (*second_port_warnings(cache, document["pools"]), *hidden_client_warnings(cache))
+    return add_host_warnings(document, (*reported, *lan_warnings(cache), *of_ports, *open_pool_warnings(cache)))
 
 
 def _gateways(

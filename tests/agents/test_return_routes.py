@@ -137,7 +137,7 @@ async def test_a_converted_port_hides_its_clients_until_its_route_is_proven(chec
         await first.check()
         assert first.is_hiding and not first.is_closed
         (fault,) = first.routes.faults()
-        assert not fault.certain and "does not see its clients yet" in fault.detail
+        assert (fault.kind, fault.certain) == ("host-step-due", False)
     async with started(first.agent.state) as second:
         assert second.is_hiding and not second.is_closed
         check.return_value = RouteResult.PRESENT
@@ -172,9 +172,22 @@ async def test_a_host_has_time_to_learn_a_port_before_it_is_told_to_take_its_ste
         await gateway.serve(ROUTED)
         await gateway.routes.after_apply()
         await gateway.clock.advance(4)
-        assert not any(fault.certain for fault in gateway.routes.faults())
+        assert [fault.kind for fault in gateway.routes.faults()] == ["return-route"]
         await gateway.clock.advance(4)
-        assert all(fault.certain for fault in gateway.routes.faults())
+        assert [fault.kind for fault in gateway.routes.faults()] == ["host-step"]
+
+
+async def test_a_missing_step_is_one_fault_and_only_a_lost_route_is_an_outage_also_after_a_restart(check):
+    forwards = tuple(replace(WEB, port=port, end_port=port, to_port=port) for port in range(80, 90))
+    async with started() as first:
+        await first.serve(replace(ROUTED, forwards=forwards))
+        await first.check()
+        assert [(x.kind, x.certain, x.subject) for x in first.routes.faults()] == [("host-step", False, HOST)]
+        for check.return_value in (RouteResult.PRESENT, RouteResult.MISSING):
+            await first.check()
+    async with started(first.agent.state) as second:
+        await second.check()
+        assert second.is_closed and {(x.kind, x.certain) for x in second.routes.faults()} == {("return-route", True)}
 
 
 async def test_the_holder_names_a_port_and_any_gateway_withdraws_it_also_after_a_restart(check, notices):

@@ -19,6 +19,7 @@ from orchestrator.intent.example import example_manifests
 from orchestrator.intent.folder import read_folder
 from orchestrator.site.expose import networks, server
 from tests.cli.exposing import environment, expose, files, routes
+from tests.host_step import HIDDEN
 
 WEB = "443/tcp --to 192.168.1.20:8443"
 
@@ -40,7 +41,7 @@ def test_expose_adds_changes_and_removes_a_port_idempotently(folder):
     assert "created" in expose(folder, WEB)
     pool = read_folder(folder).pools[0]
     assert pool.port_mappings == (PortMapping("", "tcp", 443, 443, "10.79.0.1"),)
-    assert pool.forwards == (Forward("10.79.0.1", "tcp", 443, 443, "192.168.1.20", 8443),)
+    assert pool.forwards == (Forward("10.79.0.1", "tcp", 443, 443, "192.168.1.20", 8443, masquerade=False),)
 
     file = folder / "expose-tcp-443.yaml"
     file.write_text(file.read_text() + "  failover: Manual  # mine\n")
@@ -88,13 +89,6 @@ def test_expose_options_configure_or_disable_the_health_check(folder):
     expose(folder, "53/udp --to gateway --udp-request 00")
     expose(folder, "53/udp --to gateway --check none")
     assert "check: FirstPort" in expose(folder, "53/udp --to gateway --udp-request 00 --dry-run")
-
-
-@pytest.mark.parametrize(
-    ("words", "warned"), [("2200 --to 192.168.1.20:22", True), ("22 --to gateway", False), (WEB, False)]
-)
-def test_exposing_ssh_on_another_host_warns_of_the_shared_address(folder, words, warned):
-    assert ("lock out everyone; --keep-client-address" in expose(folder, f"{words} --address 203.0.113.11")) == warned
 
 
 @pytest.mark.parametrize(
@@ -246,7 +240,7 @@ def test_a_requested_pool_address_must_be_outside_the_sites_networks(folder, on_
 
 
 def test_expose_rejects_a_session_address_as_target(folder):
-    expose(folder, WEB)
+    expose(folder, f"{WEB} {HIDDEN}")
     with (folder / "expose-tcp-443.yaml").open("a") as file:
         file.write("  sessionAddresses: [192.168.1.200]\n")
     assert "a session address of expose-tcp-443" in expose(folder, "80 --to 192.168.1.200", 3)
@@ -285,10 +279,10 @@ def test_http_check_of_several_ports_skips_the_port_of_the_other_scheme(folder, 
 
 
 def test_the_spread_stays_until_it_is_changed_and_its_limits_are_noted(folder):
-    assert "note" not in expose(folder, f"{WEB} --spread 2")
+    assert "note" not in expose(folder, f"{WEB} {HIDDEN} --spread 2")
     assert "unchanged" in expose(folder, WEB)
     assert "the spread is 5, but the site has 2 gateways" in expose(folder, f"{WEB} --spread 5")
-    assert "expose-tcp-443 has 5, expose-tcp-80 has 1" in expose(folder, "80/tcp --to 192.168.1.20")
+    assert "expose-tcp-443 has 5, expose-tcp-80 has 1" in expose(folder, f"80/tcp --to 192.168.1.20 {HIDDEN}")
     env = Environment(etc=folder.parent, run=folder.parent)
     assert "SPREAD" in CliRunner().invoke(app, ["expose", "list"], obj=env).output
     assert "spread is 1, no longer 5" in expose(folder, f"{WEB} --spread 1")

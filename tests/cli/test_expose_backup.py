@@ -12,6 +12,7 @@ from orchestrator.agents.validation import check_pool
 from orchestrator.intent.forwarding import ForwardSpec
 from tests.cli.exposing import expose, files, pools, run
 from tests.cli.test_expose import folder
+from tests.host_step import HIDDEN, printed_steps
 
 __all__ = ["folder"]
 
@@ -27,7 +28,7 @@ def test_a_backup_stays_until_it_is_replaced_or_removed(folder):
         (f"--to {A}:8080 --backup {B}", [f"{B}:8080"]),
         (f"--to {A}:8081", [f"{B}:8081"]),
         ("--backup gateway", ["gateway:8081"]),
-        ("--backup NAS.lan:81", ["nas.lan:81"]),
+        (f"--backup NAS.lan:81 {HIDDEN}", ["nas.lan:81"]),
     ):
         expose(folder, f"80/tcp {options}")
         assert backups(folder) == expected
@@ -44,14 +45,14 @@ def test_each_range_gets_its_own_backup_ports_and_the_pools_avoid_the_backups_ne
 
 
 def test_a_udp_check_that_needs_no_reply_gets_a_warning(folder):
-    assert "misses a hung" in expose(folder, f"53/udp --to {A} --backup {B}")
+    assert "misses a hung" in expose(folder, f"53/udp --to {A} --backup {B} {HIDDEN}")
     assert "misses a hung" not in expose(folder, "53/udp --udp-request 00")
 
 
-def test_both_hosts_get_a_route_script_and_neither_becomes_a_session_address(folder):
+def test_both_hosts_get_a_step_and_neither_becomes_a_session_address(folder):
     run(folder, "range 192.168.1.21-23")
-    output = expose(folder, f"22/tcp --to {A} --backup {B} --keep-client-address")
-    assert f"On {A}, run this script" in output and f"On {B}, run this script" in output
+    output = expose(folder, f"22/tcp --to {A} --backup {B}")
+    assert printed_steps(output).keys() == {A, B}
     assert pools(folder)["expose-tcp-22"].session_addresses == ("192.168.1.22",)
     assert f"{B} is the target of" in run(folder, "range 192.168.1.21-24", 3)
     assert "is a session address" in expose(folder, "22/tcp --backup 192.168.1.22", 3)
@@ -67,9 +68,6 @@ def test_both_hosts_get_a_route_script_and_neither_becomes_a_session_address(fol
         (f"80-81 --to {A} --backup {B}:65535", "must have as many ports"),
         (f"80 --to {A} --backup 203.0.113.77 --address 203.0.113.77", "is where clients connect"),
         (f"80 --to {A} --backup {B} --check none", "only a check can switch"),
-        (f"53/udp --to {A} --backup {B} --keep-client-address", "only one host can send"),
-        (f"80 --to {A} --backup nas.lan --keep-client-address", "needs the host's fixed address"),
-        (f"80 --to gateway --backup {B} --keep-client-address", "need a session address"),
     ],
 )
 def test_what_cannot_work_is_refused_with_the_reason(folder, words, message):

@@ -83,7 +83,10 @@ class Wanted:
         if given.keys() & {"allow", "allow-file"}:
             options = {name: value for name, value in options.items() if not name.startswith("allow")}
         options |= given
-        if options["to"].startswith("gateway") or options.get("spread", 1) > 1:
+        is_on_lan = not options["to"].startswith("gateway")
+        if is_on_lan:
+            options.setdefault("keep-client-address", True)
+        if not is_on_lan or options.get("spread", 1) > 1 or options["keep-client-address"]:
             options.pop("keep-connections", None)
         denied = frozenset() if given.get("deny") == "none" else self.denied
         denied |= covered(options.pop("deny", None), self.version)
@@ -254,6 +257,8 @@ def test_changes_behave_like_one_command_and_print_the_truth(folder, served, see
             del model[public]
             sharing.discard(public)
         given = random_options(rng, public)
+        if any(each.options["to"] == given.get("to") for other, each in model.items() if other != public):
+            given["keep-client-address"] = False  # or they would share a pool, and with it their options
         files = saved(folder)
         print(words := f"{public.words()} {words_of(given)}")
         result = invoke(folder, words)

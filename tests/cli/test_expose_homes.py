@@ -1,6 +1,5 @@
 """`expose --via` and `--lan`, and `gateway backup`. Packets are tested in tests/packages."""
 
-import re
 from dataclasses import replace
 
 import pytest
@@ -17,6 +16,7 @@ from tests.cli.fakes import KEYS, InstantClock
 from tests.cli.test_expose import folder
 from tests.cli.test_gateway_lists import FORMS
 from tests.contract.store.fake import FakeEtcd
+from tests.host_step import HIDDEN, printed_steps
 
 __all__ = ["folder"]
 
@@ -81,17 +81,17 @@ def test_the_lan_is_written_down_where_the_ranges_tell_it_and_never_changes_unas
 
 def test_a_hosts_script_has_only_the_routes_of_its_own_house(folder):
     """The outbound route of the first house's host would cut the second one off from the internet."""
-    first, second = "via 192.168.1.240 ", "via 192.168.1.241 "
+    first, second = "192.168.1.240", "192.168.1.241"
     run(folder, "expose range 192.168.1.240-245")
     run(folder, f"expose outbound {HOST} --lan gw-a", second=SAME)
     printed = run(folder, f"expose 80 --to {HOST} --keep-client-address --lan gw-b", second=SAME)
-    assert re.findall("'bgplb (expose routes .*)'", printed) == [f"expose routes {HOST} --lan gw-b"]
-    scripts = [printed, *(run(folder, f"expose routes {HOST} --lan {x}", second=SAME) for x in ("gw-b", "gw-a"))]
-    assert [(first in each, second in each) for each in scripts] == [(False, True), (False, True), (True, False)]
+    assert f"On {HOST} on the LAN of gw-b, run" in printed and "LAN of gw-a" not in printed
+    scripts = [run(folder, f"expose routes {HOST} --lan {x}", second=SAME) for x in ("gw-b", "gw-a")]
+    assert [(first in each, second in each) for each in scripts] == [(False, True), (True, False)]
     assert "add --lan gw-a (for gw-a) or" in run(folder, f"expose routes {HOST}", 3, SAME)
     assert first in run(folder, f"expose routes {HOST}", second=DISTINCT)
     moved = run(folder, "expose 80 --via gw-a,gw-b", second=SAME)
-    assert re.findall("'bgplb (expose routes .*)'", moved) == [f"expose routes {HOST} --lan gw-a"]
+    assert printed_steps(moved) and f"On {HOST} on the LAN of gw-a, run" in moved
 
 
 def test_the_same_port_of_the_same_address_may_see_its_clients_once_in_each_house(folder):
@@ -100,7 +100,8 @@ def test_the_same_port_of_the_same_address_may_see_its_clients_once_in_each_hous
     for port, lan in ((80, "gw-a"), (81, "gw-b")):
         run(folder, f"expose {port} {words} --lan {lan}", second=SAME)
     run(folder, "expose 81 --label cabin", second=SAME)
-    for change in (f"82 {words} --lan gw-b", "81 --lan gw-a", "81 --via gw-b,gw-a"):
+    assert "joins the pool expose-tcp-81" in run(folder, f"expose 82 {words} --lan gw-b", second=SAME)
+    for change in ("81 --lan gw-a", "81 --via gw-b,gw-a"):
         assert "cannot reply through both" in run(folder, f"expose {change}", 6, SAME)
 
 
@@ -124,10 +125,17 @@ def test_while_the_lans_are_unknown_a_new_port_or_source_does_not_take_a_pool_to
 
 def test_a_session_address_comes_from_the_pools_own_lan(folder):
     run(folder, "expose range 192.168.1.240-241")
-    run(folder, "expose 80 --to 192.168.2.20", second=DISTINCT)
+    run(folder, f"expose 80 --to 192.168.2.20 {HIDDEN}", second=DISTINCT)
     run(folder, "expose range 192.168.1.240-241 192.168.2.240-241")
     run(folder, "expose 81 --to 192.168.2.20", second=DISTINCT)
     assert [each.session_addresses for each in pools(folder).values()] == [(), ("192.168.2.240",)]
+
+
+def test_a_host_behind_a_router_can_only_be_exposed_with_hidden_clients(folder):
+    words = "expose 80 --to 172.16.0.5 --lan gw-a"
+    (error,) = run(folder, words, 3, DISTINCT).splitlines()
+    assert "172.16.0.5 is not on the gateways' link" in error and HIDDEN in error
+    run(folder, f"{words} {HIDDEN}", second=DISTINCT)
 
 
 @pytest.mark.parametrize("file", FORMS)

@@ -1,15 +1,16 @@
 """The options and subcommands of `bgplb expose` for LAN hosts. Packets are tested in tests/lab."""
 
 import json
-import re
 from dataclasses import replace
 
 import pytest
 
+from fsm.records.return_routes import is_next_hop_only
 from orchestrator.client.errors import ExitCode
 from orchestrator.intent.folder import read_folder
 from tests.cli.exposing import HOST, expose, files, pools, run
 from tests.cli.test_expose import folder
+from tests.host_step import HIDDEN
 
 __all__ = ["folder"]
 
@@ -21,18 +22,20 @@ def session_addresses(folder):
 
 
 def test_new_exposures_take_addresses_of_the_range_and_existing_ones_only_on_request(folder):
-    expose(folder, f"25 --to {HOST}")
+    expose(folder, f"25 --to {HOST} {HIDDEN}")
     assert "resets the connections of expose-tcp-25" in run(folder, RANGE)
     for words in (f"25 --to {HOST}", f"80 --to {HOST}", "81 --to gateway", f"82 --to {HOST} --no-keep-connections"):
-        expose(folder, words)
+        expose(folder, f"{words} {HIDDEN}")
     assert [name for name, each in session_addresses(folder).items() if each] == ["expose-tcp-80"]
     assert "0 free" in run(folder, "range --existing")
     taken = sorted(x for each in session_addresses(folder).values() for x in each)
     assert taken == ["192.168.1.240", "192.168.1.241", "192.168.1.242"]
 
     before = files(folder)
-    assert "--share-pool or --no-keep-connections" in expose(folder, f"83 --to {HOST}", 6)
+    assert "--share-pool or --no-keep-connections" in expose(folder, f"83 --to {HOST} {HIDDEN}", 6)
     assert files(folder) == before
+    expose(folder, f"84 --to {HOST}")
+    assert is_next_hop_only(*session_addresses(folder)["expose-tcp-84"]), "a host that sees its clients needs none"
     expose(folder, "remove 80/tcp")
     expose(folder, f"83 --to {HOST}")
     assert session_addresses(folder)["expose-tcp-83"] == ("192.168.1.240",)
@@ -94,50 +97,25 @@ def test_ports_of_one_host_share_a_pool_and_leave_it_one_by_one(folder):
     assert files(folder) == before
 
 
-def test_keeping_client_addresses_needs_a_range_and_prints_the_hosts_script_when_it_changes(folder):
-    words = f"2222 --to {HOST}:22 --keep-client-address"
-    assert "bgplb expose range 192.168.1.240" in expose(folder, words, 8)
-    run(folder, RANGE)
-    printed = expose(folder, words)
-    assert run(folder, f"routes {HOST}") in printed and "lock out" not in printed
-    assert "22/tcp: default via 192.168.1.240" in printed
-    assert "the checks from 198.18.0.0/16" in printed
-    assert "#!/bin/sh" not in expose(folder, f"2222 --to {HOST}:22")
-    (row,) = json.loads(run(folder, "list -o json"))["exposures"]
-    assert (row["keeps_client_address"], row["session_addresses"]) == (True, ["192.168.1.240"])
-    assert "add --no-keep-client-address" in expose(folder, f"2222 --to {HOST}:22 --no-keep-connections", 3)
-    assert "rm -f $unit" in expose(folder, f"2222 --to {HOST}:22 --no-keep-client-address")
-    assert pools(folder)["expose-tcp-2222"].forwards[0].masquerade
-
-
-def test_removing_a_port_that_kept_client_addresses_names_the_host_to_clean(folder):
-    run(folder, RANGE)
-    expose(folder, f"22,80 --to {HOST} --keep-client-address")
-    expose(folder, f"25 --to {HOST}")
-    assert f"bgplb expose routes {HOST}" in expose(folder, "remove 22/tcp")
-    assert "routes" not in expose(folder, "remove 25/tcp")
-
-
 def test_a_masqueraded_udp_port_of_an_outbound_host_gets_a_warning_in_either_order(folder):
     run(folder, RANGE)
-    assert "sends first" not in expose(folder, f"5060/udp --to {HOST}")
+    assert "sends first" not in expose(folder, f"5060/udp --to {HOST} {HIDDEN}")
     assert f"{HOST}:5060/udp sends first" in expose(folder, f"outbound {HOST}")
-    assert f"{HOST}:5061/udp sends first" in expose(folder, f"5061/udp --to {HOST}")
+    assert f"{HOST}:5061/udp sends first" in expose(folder, f"5061/udp --to {HOST} {HIDDEN}")
     assert "sends first" not in expose(folder, f"5061/udp --to {HOST} --keep-client-address")
 
 
 def test_one_port_of_a_host_cannot_reply_through_two_pools(folder):
     run(folder, RANGE)
     expose(folder, f"500-510/udp --to {HOST} --keep-client-address")
-    second = f"600/udp --to {HOST}:505 --keep-client-address"
-    assert "--share-pool" in expose(folder, second, 6)
-    assert "sees no firewall without --udp-request" in expose(folder, f"{second} --share-pool")
-    expose(folder, f"700/udp --to {HOST}:505")
+    expose(folder, f"700/udp --to {HOST}:505 {HIDDEN}")
+    assert HIDDEN in expose(folder, "700/udp --keep-client-address", ExitCode.REFUSED)
 
     file = folder / "expose-udp-700.yaml"  # by hand: its check must then fail
-    file.write_text(file.read_text().replace("toPort: 505", "toPort: 505\n    masquerade: false"))
+    file.write_text(file.read_text().replace("masquerade: true", "masquerade: false"))
     assert not pools(folder)["expose-udp-700"].forwards[0].masquerade
-    assert len(set(re.findall("default via [0-9.]+", run(folder, f"routes {HOST}")))) == 1
+    script = run(folder, f"routes {HOST}")
+    assert ("192.168.1.240" in script, "192.168.1.241" in script) == (True, False)
 
 
 def test_an_allow_list_is_replaced_kept_and_lifted(folder):
@@ -187,12 +165,12 @@ def test_a_bad_outbound_host_changes_nothing(folder, words):
 
 def test_a_spread_exposure_never_gets_a_session_address(folder):
     run(folder, RANGE)
-    expose(folder, f"80 --to {HOST} --spread 2")
+    expose(folder, f"80 --to {HOST} --spread 2 {HIDDEN}")
     expose(folder, f"25 --to {HOST} --keep-client-address")
     before = files(folder)
     run(folder, "range --existing")
     for option in ("--keep-connections", "--keep-client-address"):
-        assert f"{option} needs a session address" in expose(folder, f"80 --to {HOST} {option}", ExitCode.BAD_INPUT)
+        assert "give --spread 1" in expose(folder, f"80 --to {HOST} {option}", ExitCode.BAD_INPUT)
     fix = "--no-keep-connections --no-keep-client-address"
     assert f"add {fix}" in expose(folder, f"25 --to {HOST} --spread 2", ExitCode.BAD_INPUT)
     assert files(folder) == before
@@ -202,16 +180,15 @@ def test_a_spread_exposure_never_gets_a_session_address(folder):
 
 def test_a_service_that_leaves_the_gateways_gets_a_route_for_its_replies_or_is_refused(folder):
     expose(folder, "80 --to gateway --keep-client-address --spread 2")
-    assert "--no-keep-client-address or --spread 1" in expose(folder, f"80 --to {HOST}", ExitCode.BAD_INPUT)
-    assert "bgplb expose range" in expose(folder, f"80 --to {HOST} --spread 1", ExitCode.PREREQUISITE)
-    run(folder, RANGE)
-    assert "default via 192.168.1.240" in expose(folder, f"80 --to {HOST} --spread 1")
+    assert f"give --spread 1, or give {HIDDEN}" in expose(folder, f"80 --to {HOST}", ExitCode.BAD_INPUT)
+    expose(folder, f"80 --to {HOST} --spread 1")
+    assert session_addresses(folder)["expose-tcp-80"]
 
 
 def test_a_manifest_that_routes_replies_in_its_own_way_gets_no_session_address(folder):
-    expose(folder, f"80 --to {HOST} --spread 2")
+    expose(folder, f"80 --to {HOST} --spread 2 {HIDDEN}")
     file = folder / "expose-tcp-80.yaml"
-    file.write_text(file.read_text().replace("toPort: 80", "toPort: 80\n    masquerade: false"))
+    file.write_text(file.read_text().replace("masquerade: true", "masquerade: false"))
     run(folder, RANGE)
     expose(folder, f"80 --to {HOST}:8080 --spread 1")
     assert session_addresses(folder) == {"expose-tcp-80": ()}

@@ -5,6 +5,7 @@ import pytest
 from orchestrator.intent.folder import read_folder
 from tests.cli.exposing import expose, files, run
 from tests.cli.test_expose import folder as folder
+from tests.host_step import HIDDEN
 
 
 def targets(folder):
@@ -13,10 +14,10 @@ def targets(folder):
 
 def test_a_name_is_added_changed_and_removed(folder):
     before = files(folder)
-    expose(folder, "443/tcp --to NAS.lan:8443")
+    expose(folder, f"443/tcp --to NAS.lan:8443 {HIDDEN}")
     assert "unchanged" in expose(folder, "443/tcp --to nas.lan:8443")
     expose(folder, "443/tcp --deny 198.51.100.7 --label files")
-    expose(folder, "443/tcp --to nas.lan --ipv6")
+    expose(folder, f"443/tcp --to nas.lan --ipv6 {HIDDEN}")
     expose(folder, "53/udp --to 192.168.1.53")
     assert targets(folder) == {
         "expose-tcp-443": ["nas.lan:8443"],
@@ -24,18 +25,18 @@ def test_a_name_is_added_changed_and_removed(folder):
         "expose-udp-53": ["192.168.1.53:53"],
     }
     assert "goes to 192.168.1.20:443, no longer to nas.lan:8443" in expose(folder, "443/tcp --to 192.168.1.20")
-    assert "goes to pi_hole:53, no longer to 192.168.1.53:53" in expose(folder, "53/udp --to pi_hole")
+    assert "goes to pi_hole:53, no longer to 192.168.1.53:53" in expose(folder, f"53/udp --to pi_hole {HIDDEN}")
     expose(folder, "remove 443/tcp,53/udp")
     assert files(folder) == before
 
 
 def test_a_name_goes_with_session_addresses_shared_pools_and_outbound_hosts(folder):
     long = f"{'a' * 63}.{'b' * 63}.example."
-    expose(folder, "21/tcp --to nas.lan --share-pool")
+    expose(folder, f"21/tcp --to nas.lan --share-pool {HIDDEN}")
     run(folder, "range 192.168.1.240-192.168.1.250")
     expose(folder, "outbound 192.168.1.20")
-    expose(folder, "5060/udp --to nas.lan --share-pool --keep-connections")
-    expose(folder, f"80,443/tcp --to {long} --share-pool")
+    expose(folder, f"5060/udp --to nas.lan --share-pool --keep-connections {HIDDEN}")
+    expose(folder, f"80,443/tcp --to {long} --share-pool {HIDDEN}")
     assert targets(folder)["expose-host-nas-lan"] == ["nas.lan:21", "nas.lan:5060"]
     assert [f"{long}:80", f"{long}:443"] in targets(folder).values()
     assert all(pool.session_addresses for pool in read_folder(folder).pools if pool.forwards)
@@ -57,12 +58,12 @@ def test_what_is_no_name_is_refused(folder, host):
 def test_options_that_need_a_fixed_address_are_refused_with_the_reason(folder):
     run(folder, "range 192.168.1.240-192.168.1.250")
     expose(folder, "22/tcp --to 192.168.1.20 --keep-client-address")
-    expose(folder, "25/tcp --to nas.lan")
+    expose(folder, f"25/tcp --to nas.lan {HIDDEN}")
     before = files(folder)
     for words, fix in (
-        ("443/tcp --to nas.lan --keep-client-address", "drop the option"),
-        ("25/tcp --keep-client-address", "drop the option"),
-        ("22/tcp --to nas.lan", "add --no-keep-client-address"),
+        ("443/tcp --to nas.lan --keep-client-address", HIDDEN),
+        ("25/tcp --keep-client-address", HIDDEN),
+        ("22/tcp --to nas.lan", HIDDEN),
         ("outbound nas.lan", "match the source"),
     ):
         output = expose(folder, words, 3)
@@ -70,13 +71,13 @@ def test_options_that_need_a_fixed_address_are_refused_with_the_reason(folder):
     assert "fixed address" in run(folder, "routes nas.lan", 3)
     assert "loopback" in expose(folder, "443/tcp --to LocalHost.", 3)
     assert files(folder) == before
-    assert "On 192.168.1.20, run this script" in expose(folder, "22/tcp --to nas.lan --no-keep-client-address")
+    assert "192.168.1.20 no longer needs its step" in expose(folder, "22/tcp --to nas.lan --no-keep-client-address")
 
 
 def test_a_backup_may_be_a_name(folder):
-    expose(folder, "443/tcp --to 192.168.1.20 --backup Spare.lan:8443")
+    expose(folder, f"443/tcp --to 192.168.1.20 --backup Spare.lan:8443 {HIDDEN}")
     run(folder, "range 192.168.1.240-192.168.1.250")
-    expose(folder, "80/tcp --to nas.lan --backup spare.lan")
+    expose(folder, f"80/tcp --to nas.lan --backup spare.lan {HIDDEN}")
     backups = {each.to_backup().target for pool in read_folder(folder).pools for each in pool.forwards}
     assert backups == {"spare.lan:8443", "spare.lan:80"}
     assert "fixed address" in expose(folder, "443/tcp --keep-client-address", 3)

@@ -15,6 +15,7 @@ from orchestrator.site.expose import known_hosts
 from orchestrator.site.expose._homes import Homes
 from tests.cli.exposing import HOST, expose, files, pools
 from tests.cli.test_expose import folder
+from tests.host_step import HIDDEN
 
 __all__ = ["folder"]
 
@@ -57,7 +58,7 @@ def independently(folder, *commands):
     """Write each exposure as if no other existed."""
     saved = {}
     for number, command in enumerate(commands, 1):
-        expose(folder, f"{command} --pool-address {'fd79::' if 'fd00' in command else '10.79.0.'}{number}")
+        expose(folder, f"{command} {HIDDEN} --pool-address {'fd79::' if 'fd00' in command else '10.79.0.'}{number}")
         for file in (*folder.glob("expose-*"), *folder.glob("list-*")):
             saved[file] = file.read_text()
             file.unlink()
@@ -71,7 +72,7 @@ SECOND_WAYS = {
     "address": f"8001 {WEB} --address 203.0.113.77",
     "server's address": f"8001 --to 192.168.1.21 --address {SERVER}",
     "range": f"70-90 --to {HOST}",
-    "backup": f"8002 --to 192.168.1.21:80 --backup {HOST}",
+    "backup": f"8002 --to 192.168.1.21:80 --backup {HOST} {HIDDEN}",
 }
 RESTRICTIONS = {f"--allow {A}": {A}, "--allow-file a.txt": {A}, f"--deny {B}": {A, C}, "--deny-file b.txt": {A, C}}
 
@@ -99,7 +100,9 @@ def test_a_copy_follows_its_original_and_says_so(folder):
 
 
 def test_a_port_that_gets_another_target_meets_its_lists(folder):
-    assert run(folder, f"8001 {WEB} --allow {A} --deny {C}", f"8002 --to {HOST}:81", f"8002 {WEB}") == [{A}] * 2
+    assert (
+        run(folder, f"8001 {WEB} --allow {A} --deny {C}", f"8002 --to {HOST}:81 {HIDDEN}", f"8002 {WEB}") == [{A}] * 2
+    )
 
 
 def test_an_own_list_is_kept_and_never_widens_another(folder):
@@ -120,7 +123,7 @@ def test_inheriting_never_opens_the_only_restricted_port(folder):
 
 @pytest.mark.parametrize("is_first", [True, False])
 def test_allow_any_is_remembered(folder, is_first):
-    commands = [f"8002 {WEB} --allow any", f"8001 {WEB} --allow {A},{B} --deny {B}"]
+    commands = [f"8002 {WEB} {HIDDEN} --allow any", f"8001 {WEB} --allow {A},{B} --deny {B}"]
     assert run(folder, *(commands if is_first else reversed(commands))) == [{A}, ALL]
     assert run(folder, "8002 --label web", f"8001 --allow {C} --deny-file b.txt") == [{C}, ALL]
 
@@ -156,7 +159,7 @@ def test_an_open_port_passes_on_its_bans_but_lifts_none(folder):
 
 def test_a_range_takes_the_lists_of_all_its_services_and_passes_on_no_allow_list(folder):
     services = f"8001 {WEB} --allow {A},{B}", f"8002 --to {HOST}:81 --allow {B},{C}", f"8003 --to {HOST}:82"
-    run(folder, *services, f"80-82 --to {HOST}")
+    run(folder, *services, f"80-82 --to {HOST} {HIDDEN}")
     assert clients(folder) == {"80-82/tcp": {B}, "8001/tcp": {A, B}, "8002/tcp": {B, C}, "8003/tcp": ALL}
 
 
@@ -184,7 +187,7 @@ def test_one_address_in_two_houses_is_two_hosts(folder, monkeypatch):
 
     monkeypatch.setattr(Homes, "place", place)
     for command in (f"8001 {WEB} --lan gw-a --allow {A}", f"8002 {WEB} --lan gw-b", f"8003 {WEB} --lan gw-a"):
-        expose(folder, command)
+        expose(folder, f"{command} {HIDDEN}")
     assert list(clients(folder).values()) == [{A}, ALL, {A}]
 
 
@@ -215,15 +218,15 @@ def gateways(folder, monkeypatch):
 def test_a_name_is_closed_until_its_address_is_known(folder, gateways, address, admitted, restriction):
     gateways.address = address
     expose(folder, f"8001 {WEB} {restriction}")
-    assert "nobody" not in expose(folder, "8002 --to nas.lan:80")
+    assert "nobody" not in expose(folder, f"8002 --to nas.lan:80 {HIDDEN}")
     assert (gateways.seen, list(clients(folder).values())) == ([[{A}, set()]], [{A}, admitted])
-    expose(folder, "8003 --to printer.lan:631")
+    expose(folder, f"8003 --to printer.lan:631 {HIDDEN}")
     assert len(gateways.seen) == 1
 
 
 @pytest.mark.parametrize("is_first", [True, False])
 def test_a_restricted_name_restricts_its_address(folder, gateways, is_first):
-    commands = [f"8001 --to nas.lan:80 --allow {A}", f"8002 {WEB}"]
+    commands = [f"8001 --to nas.lan:80 {HIDDEN} --allow {A}", f"8002 {WEB}"]
     for command in commands if is_first else reversed(commands):
         expose(folder, command)
     assert list(clients(folder).values()) == [{A}] * 2
@@ -233,10 +236,10 @@ def test_a_name_without_an_address_stays_closed_and_is_a_problem(folder, gateway
     gateways.address = None
     expose(folder, f"8001 {WEB} --allow {A}")
     for _ in range(2):
-        assert "nas.lan has no address yet" in expose(folder, "8002 --to nas.lan:80")
+        assert "nas.lan has no address yet" in expose(folder, f"8002 --to nas.lan:80 {HIDDEN}")
         assert (clients(folder)["8002/tcp"], problems(folder)) == (set(), ["8002/tcp"])
     gateways.address = "192.168.1.21"
-    assert run(folder, "8002 --to nas.lan:80") == [{A}, ALL]
+    assert run(folder, f"8002 --to nas.lan:80 {HIDDEN}") == [{A}, ALL]
 
 
 @pytest.mark.parametrize(("choice", "admitted"), [("inherit", {A}), ("any", ALL)])
@@ -253,7 +256,7 @@ def test_an_existing_pair_keeps_its_clients_until_it_is_settled(folder, restrict
 
 
 def test_edits_by_hand_are_judged_too(folder):
-    run(folder, f"8001 {WEB} --allow {A},{B}", f"8002 {WEB}")
+    run(folder, f"8001 {WEB} --allow {A},{B}", f"8002 {WEB} {HIDDEN}")
     original, copy = (folder / f"expose-tcp-{port}.yaml" for port in (8001, 8002))
     original.write_text(original.read_text().replace(B, C))
     assert problems(folder) == ["8002/tcp"]
@@ -262,8 +265,17 @@ def test_edits_by_hand_are_judged_too(folder):
 
 
 def test_a_manifest_that_only_its_author_can_edit_stops_no_ban(folder):
-    run(folder, f"8001 {WEB}", f"8002 {WEB}")
+    run(folder, f"8001 {WEB}", f"8002 {WEB} {HIDDEN}")
     (folder / "expose-tcp-8002.yaml").rename(elsewhere := folder.parent / "own.yaml")
     (folder / "expose-tcp-8002.yaml").symlink_to(elsewhere)
     expose(folder, f"8001 --deny {A} --allow {A},{B}")
     assert (list(clients(folder).values()), problems(folder)) == ([{B}, ALL], ["8002/tcp"])
+
+
+def test_a_port_that_is_open_beside_a_copy_still_takes_a_new_list_of_its_service(folder):
+    on_server = f"8001/tcp --address {SERVER}"
+    for command in (f"8001 {WEB}", f"{on_server} --to gateway --allow-file a.txt", "8001 --to gateway:81 --ipv6"):
+        expose(folder, command)
+    expose(folder, f"remove expose-{SERVER.replace('.', '-')}-tcp-8001")
+    expose(folder, f"8002 {WEB} --allow {B}")
+    assert clients(folder)["8001/tcp"] == {B}

@@ -43,7 +43,11 @@ ANNOTATIONS = "annotations.bgplb/open-ports annotations.bgplb/inheriting-ports"
 @pytest.mark.parametrize(
     ("record", "model", "not_declared"),
     [
-        (POOL, EIPPoolSpec, "name deleted empty leaving locator schema deletedBy services " + ANNOTATIONS),
+        (
+            POOL,
+            EIPPoolSpec,
+            "name deleted empty leaving locator schema deletedBy services hiddenByChoice " + ANNOTATIONS,
+        ),
         (
             GROUP,
             EdgeGatewayManifestSpec,

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from fsm._problems import is_standing
 from fsm.records import AgentRecord, NodePoolReport
 from fsm.records.forwarding import Forward, digest
 from orchestrator.status.records import Reader
@@ -16,7 +17,7 @@ from tests.cli.test_verdict_tcp_probe import NO_TCP, change_spec
 
 def forward(on_stage, to, **settings):
     forwards = (Forward("192.0.2.10", "tcp", 80, 80, to, 80, **settings),)
-    change_spec(on_stage, forwards=forwards)
+    change_spec(on_stage, forwards=forwards, hiding_ports=(forwards[0].label,))
     for name, address in (("gw-a", "192.168.1.11"), ("gw-b", "192.168.1.12")):
         report = NodePoolReport(7, name == "gw-a", True, service="passing", forwarded=digest(forwards))
         on_stage.put(KEYS.observed("node", name, "pool", POOL), report)
@@ -37,3 +38,15 @@ def test_a_service_on_the_standby_is_noted_to_miss_client_addresses(cli_site, to
     found = forward(cli_site, to)
     assert found["word"] == "OK"
     assert [f"pool move {POOL} --to gw-b" in note for note in found["notes"]] == [True] * noted
+
+
+def test_hidden_clients_that_nobody_chose_are_one_problem_that_stops_no_upgrade(cli_site):
+    before = forward(cli_site, "192.168.1.20")
+    assert before["word"] == "OK"
+    change_spec(cli_site, hiding_ports=())
+    found = verdict(status(cli_site))
+    (problem,) = found["problems"]
+    assert found["word"] == "DEGRADED" and "192.0.2.10:80/tcp take every client" in problem["text"]
+    assert is_standing(problem["ids"][0].partition("/")[0])
+    set_observations(cli_site, gw_b=NO_TCP)
+    assert "take every client" not in verdict(status(cli_site))["cause"]

@@ -48,8 +48,8 @@ SEQUENCES = {
         expose add 7000/udp --to 192.168.1.20 --keep-client-address
     """,
     "allow-list-is-bypassed": """
-        expose add 7000/tcp --to 192.168.1.20 --address 203.0.113.1
-        expose add 7000/tcp --to 192.168.1.20 --allow 198.51.100.10
+        expose add 7000/tcp --to 192.168.1.20 --address 203.0.113.1 --no-keep-client-address
+        expose add 7000/tcp --to 192.168.1.20 --allow 198.51.100.10 --no-keep-client-address
     """,
     "long-deny-list-is-flushed": """
         expose add 7001/udp --to 192.168.1.20 --keep-client-address --deny-file /run/others.txt
@@ -58,7 +58,7 @@ SEQUENCES = {
         flush-ruleset edge-1
     """,
     "pool-is-shared-later": """
-        expose add 7000,7001/tcp --to 192.168.1.20
+        expose add 7000,7001/tcp --to 192.168.1.20 --no-keep-client-address
         expose add 7000,7001/tcp --to 192.168.1.20 --share-pool
     """,
     "retarget-from-the-gateways": """
@@ -66,8 +66,8 @@ SEQUENCES = {
         expose add 7000/tcp --to 192.168.1.20
     """,
     "ephemeral-ports": """
-        expose add 32768-51799/udp --to 192.168.1.20 --check host
-        expose add 51900-61000/udp --to 192.168.1.20 --check host
+        expose add 32768-51799/udp --to 192.168.1.20 --check host --no-keep-client-address
+        expose add 51900-61000/udp --to 192.168.1.20 --check host --no-keep-client-address
     """,
     "move-after-lost-replicas": """
         expose add 7000/tcp --to 192.168.1.20 --keep-client-address --limit 12
@@ -75,11 +75,11 @@ SEQUENCES = {
         move expose-tcp-7000
     """,
     "older-rule-set-is-reloaded": """
-        expose add 7000/tcp --to 192.168.1.20 --limit 16 --check-interval 1
-        expose add 7001/udp --to 192.168.1.20 --allow-file /run/others.txt --check-interval 1
+        expose add 7000/tcp --to 192.168.1.20 --limit 16 --check-interval 1 --no-keep-client-address
+        expose add 7001/udp --to 192.168.1.20 --allow-file /run/others.txt --check-interval 1 --no-keep-client-address
         save-ruleset edge-1
         save-ruleset gw-a
-        expose add 7000/tcp --to 192.168.1.21 --limit 12 --deny 198.51.100.70
+        expose add 7000/tcp --to 192.168.1.21 --limit 12 --deny 198.51.100.70 --no-keep-client-address
         expose add 7001/udp --allow any
         reload-ruleset edge-1
         reload-ruleset gw-a
@@ -87,12 +87,12 @@ SEQUENCES = {
         reload-ruleset edge-1
     """,
     "modules-are-missing": """
-        expose add 7000/tcp --to 192.168.1.20 --check-interval 1
+        expose add 7000/tcp --to 192.168.1.20 --check-interval 1 --no-keep-client-address
         lose-module edge-1 nft_hash
         lose-module edge-1 nft_connlimit
-        expose add 7001/tcp --to 192.168.1.21 --spread 2 --check-interval 1
+        expose add 7001/tcp --to 192.168.1.21 --spread 2 --check-interval 1 --no-keep-client-address
         expose add 7000/tcp --deny 198.51.100.70
-        expose add 7100-7102/tcp --to 192.168.1.20 --limit 12 --check-interval 1
+        expose add 7100-7102/tcp --to 192.168.1.20 --limit 12 --check-interval 1 --no-keep-client-address
         flush-ruleset edge-1
         gain-module edge-1 nft_connlimit
     """,
@@ -120,7 +120,7 @@ SEQUENCES = {
         move expose-tcp-7000 gw-c
     """,
     "order-of-gateways": """
-        expose add 7000/tcp+udp --to 192.168.1.20 --via gw-b,gw-a --check-interval 1
+        expose add 7000/tcp+udp --to 192.168.1.20 --via gw-b,gw-a --check-interval 1 --no-keep-client-address
         power-off gw-b
         power-on gw-b
         move expose-tcp-7000
@@ -131,18 +131,18 @@ SEQUENCES = {
         no-backup gw-a
     """,
     "backup-backend-and-name": """
-        expose add 7000/tcp+udp --to 192.168.1.20 --backup 192.168.1.21:8000 --check-interval 1
+        expose add 7000/tcp+udp --to 192.168.1.20 --backup 192.168.1.21:8000 --check-interval 1 --no-keep-client-address
         stop-service worker-1
         move expose-tcp-7000
         start-service worker-1
-        expose add 7001/tcp+udp --to nas.lan --check-interval 1
+        expose add 7001/tcp+udp --to nas.lan --check-interval 1 --no-keep-client-address
         give-name worker-2
         expose add 7000/tcp --backup none
     """,
     "two-houses": """
         expose add 7000/tcp --to 192.168.1.20
         expose add 7000/tcp --to 192.168.1.20 --lan gw-a --keep-client-address --check-interval 1
-        expose add 7001/tcp+udp --to 192.168.1.20 --lan gw-c --check-interval 1
+        expose add 7001/tcp+udp --to 192.168.1.20 --lan gw-c --check-interval 1 --no-keep-client-address
         move expose-tcp-7000 gw-c
         power-off gw-c
         power-on gw-c
@@ -203,7 +203,9 @@ def test_the_captures_catch_a_leak_and_a_stray_packet(site_with):
         site.lab.run_on(owner, "sh", "-c", "ip rule del pref 9; nft delete table ip untracked")
         assert any(each.startswith("home line: ") for each in player.play("save-ruleset edge-1"))
     site.lab.ip_batch(PRINTER, ["address add 192.168.1.30/24 dev lan0"])
-    site.expose("add", "7001/udp", "--to", "192.168.1.30", "--check", "none").check_returncode()
+    site.expose(
+        "add", "7001/udp", "--to", "192.168.1.30", "--no-keep-client-address", "--check", "none"
+    ).check_returncode()
     flow = site.traffic.open(Probe("udp", CLIENTS[4][0], 0, PUBLIC[4], 7001))
     wait_for("a packet at the printer", lambda: site.traffic.take_strays() or None, 30)
     site.traffic.end(flow)

@@ -73,7 +73,7 @@ def test_a_failed_join_gives_one_error_and_leaves_nothing(server_only: tuple[Qui
 
 def test_quick_start_commands_serve_an_outside_client(site: QuickStart) -> None:
     assert len(COMMANDS) == 5
-    assert site.served()
+    assert site.fetch() == ["service", CLIENT]
     site.wait_healthy()
     site.enter(SERVER, "bgplb doctor --all")
 
@@ -127,7 +127,7 @@ def test_a_removed_gateway_hands_over_and_loses_its_access(site: QuickStart) -> 
     (kept,) = set(GATEWAYS) - {removed}
     site.enter(SERVER, f"bgplb gateway remove {removed}")
     site.wait(lambda: f"bgplb:{removed}" not in site[SERVER].run("ip", "link"), "the removal of its tunnel")
-    assert site.fetch() == ["service", site.addresses[kept]]
+    assert site.fetch() == ["service", CLIENT]
     assert [gateway["name"] for gateway in site.status()["gateways"]] == [kept]
     site.enter(removed, "bgplb renew --force", ExitCode.REFUSED)
     assert "this host was removed" in site.enter(removed, "bgplb doctor", ExitCode.CHECK_FAILED)

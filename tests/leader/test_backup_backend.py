@@ -14,7 +14,7 @@ from tests.leader.model import WEB, group, settled
 from tests.leader.status import conditions, moves, status
 
 FORWARD = Forward("192.0.2.10", "tcp", 80, 80, "10.10.0.20", 80, backup="10.10.0.21", backup_port=80)
-POOL = replace(WEB, forwards=(FORWARD,))
+POOL = replace(WEB, forwards=(FORWARD,), hiding_ports=(FORWARD.label,))
 ON_PRIMARY = BackendReport("Primary", "passing", "", "passing")
 ON_BACKUP = BackendReport("Backup", "failing", "refused", "passing")
 

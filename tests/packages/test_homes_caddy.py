@@ -4,7 +4,6 @@ Pebble and its name server run beside the client, so its challenges reach Caddy 
 """
 
 import json
-import re
 import ssl
 import subprocess
 from contextlib import suppress
@@ -14,6 +13,7 @@ from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 import pytest
 
 from tests.docs.pages import read_page
+from tests.host_step import printed_steps
 from tests.notify.receivers import inside
 from tests.packages.home_site import CLIENT, PUBLIC, SERVER, download
 from tests.packages.kept_connections import connect
@@ -104,7 +104,7 @@ def site(tmp_path_factory):
         steps = PAGE.section("Caddy's host")
         install, reload = steps.blocks("sh")
         made.enter(WEB, install)
-        made[WEB].type(re.search(r"#!/bin/sh\n.*", printed, re.DOTALL)[0])
+        made[WEB].type(printed_steps(printed)[WEB_ADDRESS])
         made.start_acme_server()
         caddyfile = PAGE.section("Another ACME server").blocks("text")[0] + steps.blocks("text")[0]
         made[WEB].write("/etc/caddy/Caddyfile", caddyfile)

@@ -40,10 +40,9 @@ def play_and_cut_power(site):
     site.wait_healthy()
     for name in site.hosts:
         site.enter(name, "bgplb doctor")
-    before = site.fetch()
     site.power_off(owner := site.owner())
     site.wait(site.served, "the failover")
-    assert site.fetch() != before
+    site.wait(lambda: site.owner() not in (owner, None), "the new owner in the status")
     site.power_on(owner)
     site.wait_healthy()
 

@@ -39,6 +39,7 @@ WEB = pool(
     f"{POOL_ADDRESS}/32",
     port_mappings=(PortMapping("", "tcp", 443, 443, POOL_ADDRESS),),
     forwards=(Forward(POOL_ADDRESS, "tcp", 443, 443, "10.10.0.20", 443),),
+    hiding_ports=(f"{POOL_ADDRESS}:443/tcp",),
 )
 DROP = PathFault("dropped", "requests are dropped")
 FILES = {

@@ -1243,7 +1243,8 @@ spec:
                         message: must be 1 to 65535
                     masquerade:
                       description: 'Use the gateway''s address as the source, so that a service on another host replies to
-                        the gateway. Allowed: true or false. Default: true.'
+                        the gateway. That service takes clients for LAN hosts, so the status asks you to state this field.
+                        Allowed: true or false. Default: true.'
                       type: boolean
                     check:
                       description: 'Which ports must be open. Connect: the first, and its program must not close a TCP connection

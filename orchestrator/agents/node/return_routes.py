@@ -25,6 +25,7 @@ from fsm.records.host import HostWarning
 from fsm.records.port_notices import INTERVAL_S
 from fsm.records.return_routes import ReturnRoute, direct_forwards, is_next_hop_only, return_routes
 from fsm.targets import Target, permits
+from fsm.text import name_list
 from orchestrator.agents._rules.requests import all_or_nothing
 from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.node._backend_choice import idle_forwards
@@ -41,7 +42,7 @@ MAX_DETAILED, MAX_PREFIXES = 3, 64
 LEARNING_S = 6.0
 """How long a host that has had its step may take to route a new port. Until then, a failed check says nothing."""
 _PROBE = ProbeNamespace()
-_VERDICTS = frozenset(Verdict)
+_VERDICTS, _CLOSED = frozenset(Verdict), (Verdict.CLOSED, Verdict.LOST)
 _OUTDATED_SCRIPT_INTERVAL_S, _CURRENT_SCRIPT_INTERVAL_S = 10, 60
 
 
@@ -102,7 +103,7 @@ class ReturnRoutes(Controller):
         outbound = {route: address for route, address in self._routes.items() if route.next_hop in scripted}
         self._routes |= {ScriptCheck(x.host, x.next_hop, inverted=True): address for x, address in outbound.items()}
         self._track_verdicts()
-        waiting, hiding = self._forwards_with(Verdict.CLOSED), self._forwards_with(Verdict.HIDING)
+        waiting, hiding = self._forwards_with(*_CLOSED), self._forwards_with(Verdict.HIDING)
         if (inputs := (direct, list(self._routes), waiting, hiding)) == self._inputs:
             return
         before, self._inputs = self._desired, inputs
@@ -126,8 +127,8 @@ class ReturnRoutes(Controller):
             self._news.set()
         (self._in_use.set if self._notices.is_needed else self._in_use.clear)()
 
-    def _forwards_with(self, verdict: Verdict) -> list[Forward]:
-        return [route.forward for route in self._routes if route.forward and self._verdicts[route] is verdict]
+    def _forwards_with(self, *verdicts: Verdict) -> list[Forward]:
+        return [route.forward for route in self._routes if route.forward and self._verdicts[route] in verdicts]
 
     def _may_check(self, route: ReturnRoute) -> bool:
         """A check also sends from the gateway itself, which the filter of the allowed targets does not see.
@@ -221,7 +222,7 @@ class ReturnRoutes(Controller):
             if not route.checked_by_ping:
                 by_ping = replace(route, forward=replace(route.forward, check=NO_CHECK))
                 result = await check_route(by_ping, alias, _PROBE.name)
-            return verdict if result is RouteResult.PRESENT else Verdict.CLOSED
+            return verdict if result is RouteResult.PRESENT else Verdict.LOST
         if verdict is Verdict.CLOSED and result is RouteResult.SILENT and route.checked_by_ping and not is_strict:
             return Verdict.UNPROVABLE
         return Verdict.CLOSED if verdict is Verdict.UNPROVABLE and result is RouteResult.MISSING else verdict
@@ -252,14 +253,35 @@ class ReturnRoutes(Controller):
         if further := [fault for fault in found[MAX_DETAILED:] if fault.certain]:
             prefixes = tuple(islice(dict.fromkeys(x for fault in further for x in fault.prefixes), MAX_PREFIXES))
             detail = f"{len(further)} more forwards lack their return route"
-            return (*found[:MAX_DETAILED], FaultKind.RETURN_ROUTE.report(detail, prefixes, subject="more"))
-        return found[:MAX_DETAILED]
+            found[MAX_DETAILED:] = [FaultKind.RETURN_ROUTE.report(detail, prefixes, subject="more")]
+        else:
+            del found[MAX_DETAILED:]
+        return (*found, *self._step_faults())
+
+    def _lacks_step(self, route: ReturnRoute) -> bool:
+        """Whether a port's route is missing and has never worked, so that nothing has failed."""
+        is_missing = self._results.get(route) is RouteResult.MISSING and route.next_hop in self._addresses.held()
+        return is_missing and self._verdicts[route] in (Verdict.CLOSED, Verdict.HIDING)
+
+    def _step_faults(self) -> Iterator[PathFault]:
+        """Yield one fault for all ports that are closed until their hosts' step, and one for those that are served."""
+        lacking: dict[FaultKind, list[ReturnRoute]] = {}
+        for route in filter(self._lacks_step, self._routes):
+            is_closed = self._verdicts[route] is Verdict.CLOSED and route.forward not in self._unused
+            lacking.setdefault(FaultKind.HOST_STEP if is_closed else FaultKind.HOST_STEP_DUE, []).append(route)
+        for kind, routes in lacking.items():
+            hosts = sorted({route.host for route in routes})
+            prefixes = tuple(islice(dict.fromkeys(str(ip_network(self._routes[x])) for x in routes), MAX_PREFIXES))
+            effect = "new ports stay closed" if kind is FaultKind.HOST_STEP else "it cannot see its clients"
+            detail = f"{name_list(hosts)} has not taken its step, or its firewall admits only the LAN, so {effect}"
+            fix = f"run on {hosts[0]} the script that 'bgplb expose routes {hosts[0]}' prints"
+            yield kind.report(detail, prefixes, fix=fix, subject=" ".join(hosts[:MAX_DETAILED]))
 
     def _faults(self) -> Iterator[PathFault]:
         held, taken = self._addresses.held(), self._addresses.taken()
         for route, address in self._routes.items():
             result, verdict = self._results.get(route), self._verdicts[route]
-            if isinstance(route, ScriptCheck):
+            if isinstance(route, ScriptCheck) or self._lacks_step(route):
                 continue
             if route.next_hop in taken:
                 text = f"its next hop {route.next_hop} belongs to {taken[route.next_hop]}"
@@ -276,7 +298,7 @@ class ReturnRoutes(Controller):
             elif route.next_hop in held and (result is None or (result is RouteResult.SILENT and route.forward)):
                 is_unpinged = result is not None and route.checked_by_ping
                 fix = "let the host answer ping, or give --udp-request" if is_unpinged else ""
-                is_closed = is_unpinged and verdict is Verdict.CLOSED
+                is_closed = is_unpinged and verdict in _CLOSED
                 yield _fault(route, address, "its route is not confirmed", fix, verdict, certain=is_closed)
 
     async def close(self) -> None:

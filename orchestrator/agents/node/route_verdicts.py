@@ -23,6 +23,8 @@ class Verdict(IntEnum):
     UNPROVABLE = 3
     """The port is open, although its host ignores the ping that would prove its route."""
     PROVEN = 4
+    LOST = 5
+    """The port is closed although it has worked, which makes that an outage."""
 
 
 def route_name(route: ReturnRoute) -> str:
@@ -60,6 +62,7 @@ class Verdicts:
         if self._masqueraded is None:
             known = dict.fromkeys(services, Verdict.PROVEN) | dict.fromkeys(state.unproven_routes, Verdict.CLOSED)
             known |= dict.fromkeys(set(state.hiding_routes) & set(state.unproven_routes), Verdict.HIDING)
+            known |= dict.fromkeys(set(state.lost_routes) & set(state.unproven_routes), Verdict.LOST)
         else:
             known = {name: Verdict.HIDING for name, each in services.items() if each in self._masqueraded}
             known |= self.by_name
@@ -77,9 +80,10 @@ class Verdicts:
         """Return `state` with the verdicts; the same object if it has them already."""
         unproven = tuple(sorted(name for name, each in self.by_name.items() if each is not Verdict.PROVEN))
         hiding = tuple(name for name in unproven if self.by_name[name] is Verdict.HIDING)
-        if (unproven, hiding) == (state.unproven_routes, state.hiding_routes):
+        lost = tuple(name for name in unproven if self.by_name[name] is Verdict.LOST)
+        if (unproven, hiding, lost) == (state.unproven_routes, state.hiding_routes, state.lost_routes):
             return state
-        return replace(state, unproven_routes=unproven, hiding_routes=hiding)
+        return replace(state, unproven_routes=unproven, hiding_routes=hiding, lost_routes=lost)
 
 
 def _service(forward: Forward) -> str:

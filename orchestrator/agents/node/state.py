@@ -68,6 +68,8 @@ class NodeState:
     """The return routes that are not proven, so that their ports get no clients; see `Verdicts`."""
     hiding_routes: tuple[str, ...] = ()
     """Those of them whose ports get masqueraded clients instead."""
+    lost_routes: tuple[str, ...] = ()
+    """Those of them that were proven before."""
     withdrawn_ports: tuple[PortNotice, ...] = ()
     """Ports that are no longer exposed, and whose hosts are still told so."""
     port_protocols: Mapping[str, str] = field(default_factory=dict)

@@ -2,23 +2,44 @@
 
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 import typer
 
 from fsm.text import name_list
+from orchestrator.cli._terminal import is_typed
+from orchestrator.cli.expose import host_step
 from orchestrator.cli.expose._access import Access, inheritance_notes
 from orchestrator.cli.expose._list_changes import list_changes
 from orchestrator.cli.expose.options import user_input
-from orchestrator.cli.expose.report import print_route_hints, print_warnings, report
+from orchestrator.cli.expose.report import print_warnings, report
+from orchestrator.client.interrupts import noting_interrupt
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Ports
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.expose import _changing, adding, workflow
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import render
+from orchestrator.site.expose.hiding import HidingNeeded
+from orchestrator.site.expose.networks import gateway_addresses
+from orchestrator.site.expose.progress import SAVED, State, while_step_is_missing
 from orchestrator.site.expose.workflow import Planned, Planner, Target
+
+
+@dataclass(frozen=True)
+class Patience:
+    """How long the command waits for its result and for a host's step, and whether a person can answer."""
+
+    result_s: int
+    step_s: int
+    is_typed: bool
+
+    @classmethod
+    def of(cls, wait_s: int, *, is_given: bool) -> "Patience":
+        """A script cannot take the step while it waits, unless it says so with --wait."""
+        typed = is_typed()
+        return cls(wait_s, wait_s if is_given else host_step.PERSON_WAIT_S * typed, typed)
 
 
 @dataclass(frozen=True)
@@ -34,40 +55,65 @@ class AddCommand:
     options: adding.Options
     servers: Servers = field(default_factory=Servers)
 
-    def run(self, env: SetupEnv, target: Target, *, dry_run: bool, open_firewall: bool, wait_s: int) -> None:
+    def run(self, env: SetupEnv, target: Target, *, dry_run: bool, open_firewall: bool, wait: Patience) -> None:
         """Raises BgplbError."""
+        may_offer = wait.is_typed and not dry_run
+        hidden = replace(self, options=replace(self.options, keep_client_address=False))
+        hide = partial(hidden.run, env, target, dry_run=dry_run, open_firewall=open_firewall, wait=wait)
         with user_input():
-            plan = self._for_exposed_ports() if self.to is None else self._for_target(self.to)
-            hosts, homes = self.options.hosts, self.options.homes
-            hosts.connect(env, target.config, homes)
-            apply = partial(workflow.apply, env, target, plan, dry_run=dry_run, servers=self.servers, homes=homes)
             try:
-                planned = apply(open_firewall=open_firewall)
-            except _changing.MissingTarget as error:  # a usage error
-                raise typer.BadParameter(str(error)) from None
-            if hosts.awaited and not dry_run:
-                env.progress("waiting for the gateways to look up the name")
-                if unknown := hosts.await_names():
-                    effect = "if it may be a restricted service, it stays closed until you repeat this command"
-                    print(f"warning: {name_list(unknown)} has no address yet; {effect}", file=sys.stderr)
-                else:
-                    planned = planned.followed_by(apply())
+                planned = self._save(env, target, dry_run=dry_run, open_firewall=open_firewall)
+            except HidingNeeded as error:
+                if may_offer and self.options.keep_client_address is None and host_step.agrees_to_hide(error.reason):
+                    return hide()
+                raise
         access = Access(planned.folder.lists)
         self._print_plan(planned, access, dry_run=dry_run)
         if dry_run:
-            return
-        print_route_hints(planned, self.options.homes)
-        if wait_s:
-            latest, outcomes = workflow.await_results(env, target, planned, wait_s)
-            paired = zip(latest.changes, outcomes, strict=True)
-            results = [(x.spec, outcome) for x, outcome in paired if not (x.follows and outcome.service_failing)]
-            report(
-                results,
-                planned.group,
-                planned.own,
-                access if latest is planned else Access(latest.folder.lists),
-                planned.created,
-            )
+            return None
+        host_step.print_undo_hints((each.before for each in planned.changes if each.before), planned.pools)
+        if not wait.result_s:
+            return self._print_likely_steps(env, target, planned)
+        latest, outcomes = workflow.await_results(env, target, planned, wait.result_s)
+        if hosts := {host for each in outcomes for host in each.needs_step}:
+            host_step.print_steps(hosts, latest, self.options.homes)
+            if wait.step_s:
+                wants_hiding = host_step.offer_to_hide(hosts) if may_offer else lambda: False
+                with noting_interrupt(SAVED):
+                    for _ in while_step_is_missing(env, target.config, latest.specs, wait.step_s):
+                        if wants_hiding():
+                            return hide()
+                latest, outcomes = workflow.await_results(env, target, planned, wait.result_s)
+        elif any(each.state is not State.SERVED for each in outcomes):  # a service that is down proves no route
+            self._print_likely_steps(env, target, planned)
+        paired = zip(latest.changes, outcomes, strict=True)
+        results = [(x.spec, outcome) for x, outcome in paired if not (x.follows and outcome.service_failing)]
+        access = access if latest is planned else Access(latest.folder.lists)
+        return report(results, planned.group, planned.own, access, planned.created)
+
+    def _save(self, env: SetupEnv, target: Target, *, dry_run: bool, open_firewall: bool) -> Planned:
+        plan = self._for_exposed_ports() if self.to is None else self._for_target(self.to)
+        hosts, homes = self.options.hosts, self.options.homes
+        hosts.connect(env, target.config, homes)
+        apply = partial(workflow.apply, env, target, plan, dry_run=dry_run, servers=self.servers, homes=homes)
+        try:
+            planned = apply(open_firewall=open_firewall)
+        except _changing.MissingTarget as error:  # a usage error
+            raise typer.BadParameter(str(error)) from None
+        if not hosts.awaited or dry_run:
+            return planned
+        env.progress("waiting for the gateways to look up the name")
+        if unknown := hosts.await_names():
+            effect = "if it may be a restricted service, it stays closed until you repeat this command"
+            print(f"warning: {name_list(unknown)} has no address yet; {effect}", file=sys.stderr)
+            return planned
+        return planned.followed_by(apply())
+
+    def _print_likely_steps(self, env: SetupEnv, target: Target, planned: Planned) -> None:
+        """Print the steps that are likely to be missing, when no gateway has told."""
+        if hosts := host_step.first_time_hosts(planned, self.options.homes):
+            gateways = gateway_addresses(env, target.config, planned.group.gateways).values()
+            host_step.print_steps(hosts.difference(gateways), planned, self.options.homes, is_certain=False)
 
     def _for_target(self, to: str) -> Planner:
         requested = self.build(self.ranges, exposures.parse_targets(to, self.ranges))
@@ -91,6 +137,9 @@ class AddCommand:
             _note(note)
         for note in inheritance_notes(planned):
             _note(note)
+        for change in (x for x in planned.changes if x.before and x.adds_ports and not self.options.share_pool):
+            labels = name_list(each.label for each in change.new_mappings)
+            _note(f"{labels} joins the pool {change.spec.name}, through which that port of the host replies")
         group = planned.group
         if (
             self.public

@@ -88,14 +88,15 @@ KeepClientAddress = Annotated[
     bool | None,
     typer.Option(
         "--keep-client-address/--no-keep-client-address",
-        help="The service sees its clients' addresses. Its host needs a route, which is printed.",
+        help="The service sees its clients' addresses; the default for a LAN host, which takes one step for that. "
+        "Otherwise it takes every client for a host of its LAN.",
     ),
 ]
 KeepConnections = Annotated[
     bool | None,
     typer.Option(
         "--keep-connections/--no-keep-connections",
-        help="Connections survive a failover. Default for new exposures after 'bgplb expose range'.",
+        help="Hidden clients' connections survive a power cut too. Default after 'bgplb expose range'.",
     ),
 ]
 SharePool = Annotated[

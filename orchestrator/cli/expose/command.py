@@ -10,11 +10,10 @@ import typer
 from typer.core import TyperGroup
 
 from fsm.records._forwards import to_each_target
-from fsm.records.return_routes import return_routes
 from fsm.text import name_list
 from orchestrator.cli.environment import ConfigOption, environment
-from orchestrator.cli.expose import _flags, lan
-from orchestrator.cli.expose._add import AddCommand
+from orchestrator.cli.expose import _flags, host_step, lan
+from orchestrator.cli.expose._add import AddCommand, Patience
 from orchestrator.cli.expose.confirm import confirm
 from orchestrator.cli.expose.options import Address, DryRun, Group, Ipv6, Manifests, Wait, user_input
 from orchestrator.cli.expose.report import outbound_rows, print_list, rows
@@ -117,6 +116,9 @@ def add(
     the server, and a port in use on any server is refused (exit code 6). If the service is down or a firewall is in the
     way, the manifests stay, the fix is printed, and the exit code is 1.
 
+    A host on the LAN sees its clients. For that, it must run one line once, which is printed. A terminal waits for that
+    step, and so does --wait; otherwise the exit code is 8, and the port opens by itself once the step is taken.
+
     Repeat it to change an exposure; options that you leave out keep their values. Without --to, it changes the ports
     on all their addresses and in both IP versions.
 
@@ -124,7 +126,7 @@ def add(
     Examples:
       bgplb expose 443/tcp --to 192.168.1.20:443
       bgplb expose 80,443/tcp --to 192.168.1.20:8080,8443 --label nextcloud
-      bgplb expose 443/tcp --to 192.168.1.20 --spread 3
+      bgplb expose 443/tcp --to gateway --spread 3
       bgplb expose 443/tcp --to 192.168.1.20 --via gw-a,gw-b
       bgplb expose 443/tcp --to 192.168.1.20 --backup 192.168.1.21
       bgplb expose 53/tcp+udp --to 192.168.1.53
@@ -133,7 +135,8 @@ def add(
       bgplb expose 443/tcp --to 192.168.1.20 --https-path / --http-host www.example.com
       bgplb expose 10000-10100/udp --to 192.168.1.30 --check host
       bgplb expose 22/tcp --to 192.168.1.20 --address 203.0.113.11
-      bgplb expose 22/tcp --to 192.168.1.20 --keep-client-address --allow 198.51.100.0/24
+      bgplb expose 22/tcp --to 192.168.1.20 --allow 198.51.100.0/24
+      bgplb expose 443/tcp --to nas.lan --no-keep-client-address
       bgplb expose 443/tcp --deny 198.51.100.7
       bgplb expose 443/tcp --deny-file drop.txt --limit 100 --limit 20/s
     """
@@ -161,7 +164,9 @@ def add(
             ),
         )
     target = workflow.Target(manifests, group, config)
-    command.run(reporting(environment(ctx)), target, dry_run=dry_run, open_firewall=open_firewall, wait_s=wait)
+    source = ctx.get_parameter_source("wait")
+    patience = Patience.of(wait, is_given=source is not None and source.name != "DEFAULT")
+    command.run(reporting(environment(ctx)), target, dry_run=dry_run, open_firewall=open_firewall, wait=patience)
 
 
 @app.command("list")
@@ -252,9 +257,7 @@ def remove(
         print(f"note: still exposed: {name_list(map(str, others))}", file=sys.stderr)
     for forward in (each for pool in done.deleted for each in to_each_target(pool.forwards) if not each.to):
         print(f"If you opened {forward.target}/{forward.protocol} in the gateways' firewalls, you can close it again.")
-    routed = (x for pool in done.deleted for x in return_routes(pool.forwards, (), pool.session_addresses))
-    for host in dict.fromkeys(route.host for route in routed):
-        print(f"On {host}, run what 'bgplb expose routes {host}' now prints, to remove the route of its replies.")
+    host_step.print_undo_hints(done.deleted, done.remaining)
 
 
 app.command()(confirm)

@@ -39,9 +39,9 @@ def range_(
     manifests: Manifests = None,
     config: ConfigOption = None,
 ) -> None:
-    """Name free LAN addresses, so that connections survive a failover.
+    """Name free LAN addresses, so that hidden clients' connections survive a power cut.
 
-    Each new exposure of a LAN host then takes one, and the host sees it as the source. Choose addresses outside the
+    Each new exposure of a LAN host then takes one, as the source of hidden clients. Choose addresses outside the
     router's DHCP range. The ranges replace the earlier ones; without any, they are shown.
 
     \b
@@ -68,7 +68,7 @@ def range_(
     free = sum(1 for _ in session_range.free_addresses(done.folder.intent, done.group, taken))
     print(f"{', '.join(done.group.session_ranges)}: {free} free" if done.group.session_ranges else "no range is named")
     if without := [pool.name for pool in done.pools if adding.lacks_session_address(pool, done.group)]:
-        print(f"A failover still resets the connections of {name_list(without)}; --existing changes that.")
+        print(f"A power cut still resets the connections of {name_list(without)}; --existing changes that.")
 
 
 def routes(

@@ -9,35 +9,33 @@ from itertools import product
 from fsm.health._skipped import KEPT_PORT, NO_FAMILY
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records._forwards import to_each_target
-from fsm.records._host_names import is_name
 from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping
-from fsm.records.return_routes import CHECK_SOURCES, OUTBOUND_ROUTE, RETURN_ROUTE, return_routes
+from fsm.records.return_routes import OUTBOUND_ROUTE, RETURN_ROUTE, nat_addresses
 from fsm.text import name_list
 from orchestrator.cli.expose import _access
 from orchestrator.cli.expose._access import Access
 from orchestrator.cli.output import table
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Json
-from orchestrator.site.expose import host_script
+from orchestrator.site.expose import hiding, host_script
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._outbound_ports import port_warnings
+from orchestrator.site.expose.adding import Change
 from orchestrator.site.expose.host_routes import host_routes
-from orchestrator.site.expose.progress import SAVED, Outcome, State, check_text
+from orchestrator.site.expose.progress import SAVED, STEP_FAULTS, Outcome, State, check_text
 from orchestrator.site.expose.workflow import Planned
 from orchestrator.status._names import address_of, with_address
 from orchestrator.status.backends import uneven_spread_notes
 from orchestrator.status.exposures import outbound_sources, public_addresses
 from orchestrator.status.units import count
 
-_LOCKOUT_WARNING = "so a few failed logins lock out everyone"
-_TRUST_WARNING = "which the service may trust as part of its LAN"
 _SHARED_SOURCE_RISKS = {
-    **dict.fromkeys((22, 2222), _LOCKOUT_WARNING),
-    **dict.fromkeys((25, 465, 587), f"{_TRUST_WARNING}, and so relay mail for anyone"),
-    53: f"{_TRUST_WARNING}, and so resolve names for anyone",
-    3306: "so one client's aborted connections block all others; see max_connect_errors",
+    **dict.fromkeys((22, 2222), ", so a few failed logins lock out everyone"),
+    **dict.fromkeys((25, 465, 587), ", and may relay mail for anyone"),
+    53: ", and may resolve names for anyone",
+    3306: ", so one client's aborted connections block all others; see max_connect_errors",
 }
-"""By well-known port, the harm when all clients have one source address."""
+"""By well-known port, the harm when clients are hidden."""
 
 
 def report(
@@ -55,6 +53,8 @@ def report(
     for spec in (spec for spec, result in results if result.is_off):
         print(f"The service of {spec.name} is off. It is optional, and will be served once it answers.")
     results = [(spec, result) for spec, result in results if not result.is_off]
+    waiting = [(spec, result) for spec, result in results if result.needs_step and not result.service_failing]
+    results = [each for each in results if each not in waiting]
     _print_fixes(result for _, result in results)
     served = [(spec, result) for spec, result in results if result.state is State.SERVED]
     for spec, result in served:
@@ -65,14 +65,28 @@ def report(
         if len(spec.gateways) > spec.spread:
             first, backups = (", ".join(x) for x in (spec.gateways[: spec.spread], spec.gateways[spec.spread :]))
             print(f"Backup: {backups}. It returns to {first} after a hold-down of at least {group.failback_delay_s} s.")
-        if result.keeps_connections:
-            print(f"Connections survive a failover, through {', '.join(spec.session_addresses)}.")
+        if result.keeps_connections and all(_is_portable(spec, each) for each in spec.forwards):
+            print("Open connections survive a gateway's power cut.")
     for reason in dict.fromkeys(reason for _, result in served for reason in result.reasons):
         print(f"warning: {reason}", file=sys.stderr)
     if failed := [(spec, result) for spec, result in results if result.state is not State.SERVED]:
         down = any(result.state is State.DOWN or result.is_refused for _, result in failed)
         lines = [line for spec, result in failed for line in _failure(spec, group, result, is_new=spec in created)]
         raise BgplbError(ExitCode.CHECK_FAILED if down else ExitCode.TIMED_OUT, "\n".join(lines))
+    if waiting:
+        raise BgplbError(ExitCode.PREREQUISITE, "\n".join(_step_is_missing(waiting)))
+
+
+def _step_is_missing(results: Sequence[tuple[PoolSpec, Outcome]]) -> Iterator[str]:
+    hosts = {host for _, result in results for host in result.needs_step}
+    yield f"{name_list(hosts)} has not taken the step above, or its firewall admits only the LAN"
+    yield "the change is saved, and takes effect by itself afterwards; until then a new port stays closed"
+    yield f"if that host cannot take the step, give {hiding.OPTION}, with which {hiding.CONSEQUENCE}"
+
+
+def _is_portable(spec: PoolSpec, forward: Forward) -> bool:
+    """Whether the pool's session address lets another gateway continue the forward's connections."""
+    return bool(forward.to and (nat_addresses(spec.session_addresses) or not forward.masquerade))
 
 
 def _print_fixes(results: Iterable[Outcome]) -> None:
@@ -83,7 +97,7 @@ def _print_fixes(results: Iterable[Outcome]) -> None:
         if x["fix"] and not (host in result.left_out and x["kind"] in (KEPT_PORT, NO_FAMILY))
     )
     for host, kind, fix in dict.fromkeys(fixes):
-        if kind not in (RETURN_ROUTE, OUTBOUND_ROUTE):  # their fix is for another host
+        if kind not in (RETURN_ROUTE, OUTBOUND_ROUTE, *STEP_FAULTS):  # their fix is for another host
             print(f"On {host}, run:\n    {fix}" if kind in ("dropped", "closed") else f"On {host}: {fix}")
         else:
             print(f"To fix it, {fix}.")
@@ -147,11 +161,11 @@ def report_outbound(source: str, spec: PoolSpec, result: Outcome, group: EdgeGat
 
 
 def print_route_hints(planned: Planned, homes: Homes) -> None:
-    """Print the script for each LAN host whose routes the command has changed."""
+    """Print the script for each outbound host whose routes the command has changed."""
     mtu = planned.group.device_mtu
     before = homes.pools_by_lan(planned.folder.intent.pools_of(planned.group))
     specs = [*planned.specs, *(each.before for each in planned.changes if each.before)]
-    hosts = {each.to for spec in specs for each in to_each_target(spec.forwards) if each.to and not is_name(each.to)}
+    hosts = set()
     for network in {ip_network(each.source) for spec in specs for each in spec.outbound_sources}:
         if network.num_addresses == 1:
             hosts.add(str(network.network_address))
@@ -175,21 +189,12 @@ def print_warnings(planned: Planned, *, dry_run: bool) -> None:
 
 def warnings(planned: Planned) -> Iterator[str]:
     """Yield what the changed exposures may do that their user does not expect."""
-    yield from filter(None, map(shared_source_warning, planned.specs))
+    yield from (text for change in planned.changes for text in _hidden_client_warnings(change))
     yield from port_warnings(planned.specs, [x.source for pool in planned.pools for x in pool.outbound_sources])
     yield from filter(None, map(http_check_warning, planned.specs))
     for each in (forward for spec in planned.specs for forward in spec.forwards if forward.backup_port):
         if each.protocol == "udp" and not each.udp_request and each.check != HOST:
             yield f"without --udp-request, the check misses a hung {each.target}/udp, so its backup stays unused"
-    for change in planned.changes:
-        known = return_routes(change.before.forwards, (), change.before.session_addresses) if change.before else ()
-        for route in return_routes(change.spec.forwards, (), change.spec.session_addresses):
-            if route.forward and route not in known:
-                unseen = "; the check of a UDP port sees no firewall without --udp-request" * route.checked_by_ping
-                yield (
-                    f"the firewall of {route.host} must now admit the clients themselves, and the checks from "
-                    f"{CHECK_SOURCES[route.forward.version]} without a rate limit{unseen}"
-                )
 
 
 def _notes_on_spread(planned: Planned) -> Iterator[str]:
@@ -219,13 +224,13 @@ def http_check_warning(spec: PoolSpec) -> str:
     return ""
 
 
-def shared_source_warning(spec: PoolSpec) -> str:
-    """Return a warning if a service sees all clients at one address, and its port suggests that this does harm."""
-    for forward in (each for each in to_each_target(spec.forwards) if each.to and each.masquerade):
-        if risk := _SHARED_SOURCE_RISKS.get(forward.to_port) or _SHARED_SOURCE_RISKS.get(forward.port):
-            source = ", ".join(spec.session_addresses) or "a gateway's address"
-            return f"{forward.target} sees every client at {source}, {risk}; --keep-client-address prevents that"
-    return ""
+def _hidden_client_warnings(change: Change) -> Iterator[str]:
+    """Yield a warning for each service whose clients the command begins to hide."""
+    known = {each.target for each in to_each_target(change.before.forwards if change.before else ()) if each.masquerade}
+    for each in to_each_target(change.spec.forwards):
+        if each.to and each.masquerade and each.target not in known:
+            risk = _SHARED_SOURCE_RISKS.get(each.to_port) or _SHARED_SOURCE_RISKS.get(each.port, "")
+            yield f"{each.target} takes every client for one host of its LAN{risk}"
 
 
 def _route(mapping: PortMapping, forward: Forward, group: EdgeGatewaySpec, left_out: Collection[str] = ()) -> str:
@@ -266,6 +271,7 @@ def print_list(exposures: Sequence[Json], sources: Sequence[Json]) -> None:
         columns.insert(2, "backup")
     shown = (row | {"gateway": ",".join(sorted(set(row["shards"])))} if row.get("shards") else row for row in exposures)
     shown = (row | {"state": f"{row['state']} (optional)"} if row.get("optional") else row for row in shown)
+    shown = (row | {"state": f"{row['state']} (needs step)"} if row.get("needs_step") else row for row in shown)
     shown = (row | {"target": with_address(row["target"], row.get("target_address"))} for row in shown)
     shown = (row | {"via": _via(row)} for row in shown)
     shown = (row | {"backup": f"{row['backup']} (in use)"} if row.get("on_backup") else row for row in shown)
@@ -318,6 +324,8 @@ def rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
         forwards = list(filter(replace(mapping, address=mapping.to).overlaps, pool.forwards))
         addresses = (address_of(result.names, each.to, each.version) for each in forwards)
         named = {"target_address": ", ".join(filter(None, addresses)) or None, "names": list(result.names)}
+        needs_step = sorted({each.to for each in to_each_target(forwards)}.intersection(result.needs_step))
+        is_hidden = any(each.to in needs_step or (each.to and each.masquerade) for each in forwards)
         yield (named if result.names else {}) | {
             "ports": mapping.label,
             "target": ", ".join(forward.target for forward in forwards) or mapping.to,
@@ -338,6 +346,7 @@ def rows(pool: PoolSpec, result: Outcome) -> Iterator[Json]:
             "limit": _access.limit_fields(mapping),
             "mapping": asdict(mapping),
             "session_addresses": list(pool.session_addresses),
-            "keeps_connections": result.keeps_connections and all(each.to for each in forwards),
-            "keeps_client_address": bool(forwards) and not any(each.to and each.masquerade for each in forwards),
+            "needs_step": needs_step,
+            "keeps_connections": result.keeps_connections and all(_is_portable(pool, each) for each in forwards),
+            "keeps_client_address": bool(forwards) and not is_hidden,
         }

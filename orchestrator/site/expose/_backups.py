@@ -7,7 +7,6 @@ import re
 from collections.abc import Sequence
 from ipaddress import ip_address
 
-from fsm.records._host_names import is_name
 from fsm.records.forwarding import NO_CHECK
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Json, Ports
@@ -56,17 +55,6 @@ def _check(forward: Json, *, is_given: bool) -> None:
         raise ValueError(f"--backup: {host} must have the IP version of the exposure: {fix}")
     if forward.get("check") == NO_CHECK:
         raise ValueError(f"--check none: only a check can switch to the backup; choose another, or {drop}")
-    if forward.get("masquerade") is not False:
-        return
-    if forward["protocol"] == "UDP":
-        reason = "a UDP port then maps both ways, and only one host can send from it"
-    elif is_name(host):
-        reason = f"the route on {host} needs the host's fixed address"
-    elif host and not primary:
-        reason = f"the replies of {host} need a session address, which a service on the gateways does not get"
-    else:
-        return
-    raise ValueError(f"--keep-client-address: {reason}; give --no-keep-client-address, or {drop}")
 
 
 def _is_address(text: str) -> bool:

@@ -1,15 +1,17 @@
 """Settles which gateways an exposure may use: `--via`, `--lan`, and the LAN that is meant if there are several."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from fsm.keys import MachineKey
+from fsm.overlap import intersects, span
 from fsm.pool._homes import find_lan, lan_hosts, possible_lans
 from fsm.pool.affinity import backend_lan
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
-from fsm.records._lans import Lan
+from fsm.records._lans import MAX_NETWORKS, Lan
 from fsm.same_service import place_of
 from fsm.text import name_list
 from orchestrator.client.environment import Environment, with_store
@@ -34,6 +36,8 @@ class Homes:
     """The group as the leader has stored it."""
     _records: dict[str, PoolRecord] = field(default_factory=dict, init=False)
     _has_read: bool = field(default=False, init=False)
+    _read_later: Callable[[], None] | None = field(default=None, init=False)
+    """A single gateway has a single LAN, which few commands need to know."""
 
     @property
     def _learned(self) -> EdgeGatewaySpec | None:
@@ -52,10 +56,24 @@ class Homes:
                     record = decode(each.value, PoolRecord, each.key)
                     self._records[record.name] = record
 
+        self._read_later = partial(with_store, env, config, read) if len(group.gateways) == 1 else None
         with suppress(BgplbError, RecordError):
             if len(group.gateways) > 1:
                 with_store(env, config, read)
             self._has_read = True
+
+    def networks_without(self, host: str) -> list[str]:
+        """Return the gateways' networks of this IP version, if they are all known and none has the address `host`."""
+        if read := self._read_later:
+            self._read_later = None
+            with suppress(BgplbError, RecordError):
+                read()
+        if self._stored is None or self._stored.lan_unknown:
+            return []
+        lans = [lan for lan in self._stored.lans if lan.gateways]
+        networks = {each for lan in lans for each in lan.networks if (":" in each) == (":" in host)}
+        is_complete = all(0 < len(lan.networks) < MAX_NETWORKS for lan in lans)
+        return sorted(networks) if is_complete and not any(intersects(span(x), span(host)) for x in networks) else []
 
     def fields(self, group: EdgeGatewaySpec, hosts: Collection[str], before: PoolSpec | None = None) -> Json:
         """Return the changes to the `spec` of a pool with these LAN `hosts`, where None removes a field.

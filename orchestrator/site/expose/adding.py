@@ -11,8 +11,8 @@ from fsm.ranges import POOL_RANGES
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
-from fsm.records.forwarding import PortMapping
-from fsm.records.return_routes import return_routes
+from fsm.records.forwarding import Forward, PortMapping
+from fsm.records.return_routes import nat_addresses, next_hop, return_routes
 from fsm.same_service import PortId
 from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -20,9 +20,10 @@ from orchestrator.intent import exposures
 from orchestrator.intent._client_options import ClientOptions
 from orchestrator.intent.exposures import Json, Ports
 from orchestrator.intent.loader import Intent
-from orchestrator.site.expose import _backups, _sessions, networks, session_range
+from orchestrator.site.expose import _backups, _sessions, hiding, networks, next_hops, session_range
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._servers import Servers
+from orchestrator.site.expose._sessions import Need
 from orchestrator.site.expose.folder import Folder, locked, render
 from orchestrator.site.expose.host_routes import conflict
 from orchestrator.site.expose.inheritance import Inheritance
@@ -204,7 +205,8 @@ def _refuse_second_return_route(changed: Iterable[PoolSpec], pools: Sequence[Poo
         pairs = product(routes[pool.name], routes[other.name]) if pool.gateway_ref == other.gateway_ref else ()
         if forward := next((one.forward for one, two in pairs if conflict(one, two)), None):
             text = f"{forward.target}/{forward.protocol} cannot reply through both {pool.name} and {other.name}"
-            raise BgplbError(ExitCode.REFUSED, f"{text}; expose its public ports in one pool, with --share-pool")
+            fix = f"only a new port with the same --to can join that pool, so give {hiding.OPTION} for any other"
+            raise BgplbError(ExitCode.REFUSED, f"{text}; {fix}")
 
 
 @dataclass
@@ -221,6 +223,7 @@ class Planner:
     servers: Servers
     manifests: dict[str, Json] = field(default_factory=dict)
     named: list[PortId] = field(default_factory=list)
+    reserved_hops: list[str] = field(default_factory=list)
 
     def add(self, item: Exposure) -> None:
         ports, host = item.ports, item.target[0]
@@ -235,20 +238,23 @@ class Planner:
             if self.own and mapping.address in {"", *self.own}:
                 self.servers.require_free_here(mapping, self.own, self.group)
             self.servers.require_free(mapping, self.group)
-            document = self._with_new_ports(mapping, host)
+            document = self._with_new_ports(mapping, item.target)
             index = len(document["spec"]["forwards"]) - 1
         self.edit(document, index, item)
 
     def edit(self, document: Json, index: int, item: Exposure) -> None:
         """Apply the command's options to the port mapping `index` of a manifest."""
-        keep = self.options.keep_client_address
-        settings = item.settings | {"masquerade": None if keep is None else not keep}
+        before, keep = document["spec"]["forwards"][index], self.options.keep_client_address
+        has_lan_host = bool(item.target[0] or _backups.host_of(item.backup))
+        masquerade = hiding.masquerade(before, has_lan_host=has_lan_host, keep_client_address=keep)
+        settings = item.settings | {"masquerade": masquerade}
         document = exposures.with_target(document, item.target, settings, item.http_path, item.http, index)
         document = _backups.applied(document, index, item.backup)
         if backup := _backups.host_of(item.backup):
             _check_target("--backup", backup, self.addresses.public, self.folder, self.group)
             address = document["spec"]["forwards"][index]["address"]
             _refuse_pool_on_lan("--backup", backup, document["metadata"]["name"], address, item.ports.label)
+        self._check_routes(before, document["spec"]["forwards"][index])
         self.named.append((document["metadata"]["name"], index))
         if self.options.label is not None:
             document = exposures.with_fields(document, {"label": self.options.label or None})
@@ -260,6 +266,14 @@ class Planner:
         hosts = {each["to"] for each in targets if each.get("to")}
         document = exposures.with_fields(document, self.options.homes.fields(self.group, hosts, self._before(document)))
         self.manifests[document["metadata"]["name"]] = document
+
+    def _check_routes(self, before: Json, forward: Json) -> None:
+        """Raise HidingNeeded if a host that is to see its clients could not reply to them."""
+        hiding.require_routable(forward)
+        for host in hiding.routed_hosts(forward):
+            if host not in hiding.routed_hosts(before) and (lan := self.options.homes.networks_without(host)):
+                reason = f"{host} is not on the gateways' link ({name_list(lan)}), so it cannot reply via them"
+                raise hiding.HidingNeeded(reason, "give an address on that link")
 
     def _before(self, document: Json) -> PoolSpec | None:
         return next((pool for pool in self.folder.intent.pools if pool.name == document["metadata"]["name"]), None)
@@ -292,20 +306,41 @@ class Planner:
 
     def _document(self, pool: PoolSpec) -> Json:
         document = self.manifests.get(pool.name) or self.folder.document(pool)
-        if self.addresses.pool not in ("", current := pool.port_mappings[0].to):
-            text = f"--pool-address: {pool.name} has {current}; {_only_anew(pool.port_mappings[0].label)}"
+        if self.addresses.pool not in ("", *(current := [each.to for each in pool.port_mappings])):
+            text = f"--pool-address: {pool.name} has {current[0]}; {_only_anew(pool.port_mappings[0].label)}"
             raise BgplbError(ExitCode.REFUSED, text)
         return document
 
-    def _with_new_ports(self, mapping: PortMapping, host: str) -> Json:
-        """Return the manifest of a new pool for these ports or, with --share-pool, that of the host's with them."""
-        if self.options.share_pool and (shared := self._shared(host)):
-            return exposures.with_ports(shared, replace(mapping, to=shared["spec"]["portMappings"][0]["to"]))
+    def _with_new_ports(self, mapping: PortMapping, target: tuple[str, int]) -> Json:
+        """Return the manifest of a new pool for these ports, or that of the pool which they must or may share."""
+        host = target[0]
+        shared = self._replying_pool(mapping, target) or (self._shared(host) if self.options.share_pool else None)
+        if shared:
+            first = shared["spec"]["portMappings"][0]["to"]
+            if not any(replace(mapping, address=first).overlaps(each) for each in _forwards(shared)):
+                return exposures.with_ports(shared, replace(mapping, to=first))
         mapping = replace(mapping, to=pool_address(self.folder.intent, self.addresses, self.reserved, self.in_use()))
         self.reserved.append(mapping.to)
+        if shared:  # it has the same port of another public address
+            return exposures.with_ports(shared, mapping)
         shared_name = exposures.shared_pool_name(host, mapping.version)
         name = free_name(self.folder, shared_name if self.options.share_pool else exposures.pool_name(mapping))
         return exposures.manifest(name, self.group.name, mapping)
+
+    def _replying_pool(self, mapping: PortMapping, target: tuple[str, int]) -> Json | None:
+        """Return the manifest of the pool via which these ports of the host reply already. They can have only one."""
+        host, port = target
+        if not host or self.options.keep_client_address is False:
+            return None
+        new = Forward("", mapping.protocol, mapping.port, mapping.end_port, host, port)
+        pools = {pool.name: pool.forwards for pool in self._pools_of(host) if pool.session_addresses}
+        pools |= {name: _forwards(document) for name, document in self.manifests.items()}
+        for name, forwards in pools.items():
+            if any(_shares_target(new, each) for each in forwards if not each.masquerade):
+                return self.manifests.get(name) or self._document(
+                    next(x for x in self._pools_of(host) if x.name == name)
+                )
+        return None
 
     def _shared(self, host: str) -> Json | None:
         """Return the manifest of a pool of this host, preferring one with a session address or with more ports."""
@@ -329,25 +364,54 @@ class Planner:
 
     def _with_session_address(self, document: Json) -> Json:
         """Add or remove the pool's session address."""
-        version, homes = _version(document), self.options.homes
-        group = session_range.on_lan(
-            self.group, homes.networks(homes.lan_name(document["spec"], self._before(document)))
-        )
-        needed = _sessions.needs_address(
+        version, homes, before = _version(document), self.options.homes, self._before(document)
+        group = session_range.on_lan(self.group, homes.networks(homes.lan_name(document["spec"], before)))
+        need = _sessions.needed_address(
             document,
-            self._before(document),
+            before,
             keep_connections=self.options.keep_connections,
             keep_client_address=self.options.keep_client_address,
             has_range=session_range.has_range(group, version),
         )
-        if needed is False:
+        if need is Need.NOTHING:
             return exposures.with_fields(document, {"sessionAddresses": None})
         present = document["spec"].get("sessionAddresses") or ()
-        if not needed or any(span(each)[0] == version for each in present):
+        usable = nat_addresses(present) if need is Need.LAN_ADDRESS else present
+        if need is Need.UNCHANGED or next_hop(usable, document["spec"]["portMappings"][0]["to"]):
             return document
-        self.reserved += filter(None, (_backups.host_of(each.get("backup")) for each in document["spec"]["forwards"]))
-        self.reserved.append(address := session_range.allocate(self.folder.intent, group, version, self.reserved))
-        return exposures.with_fields(document, {"sessionAddresses": [*present, address]})
+        self.reserved += (host for each in document["spec"]["forwards"] for host in hiding.lan_hosts(each))
+        free = (
+            x for x in session_range.free_addresses(self.folder.intent, group, self.reserved) if span(x)[0] == version
+        )
+        # An address of the LAN would change the source of clients that are hidden until the route is proven.
+        is_converted = before is not None and any(each.to for each in before.forwards)
+        if need is Need.NEXT_HOP and (is_converted or not any(free)):
+            used = [*self.reserved_hops, *(x for pool in self.folder.intent.pools for x in pool.session_addresses)]
+            self.reserved_hops.append(address := next_hops.pick(group, document["metadata"]["name"], version, used))
+        else:
+            self.reserved.append(address := session_range.allocate(self.folder.intent, group, version, self.reserved))
+        return exposures.with_fields(document, {"sessionAddresses": [*usable, address]})
+
+
+def _forwards(document: Json) -> tuple[Forward, ...]:
+    """Return the ports and targets of a manifest's forwards, which are not validated yet."""
+    return tuple(
+        Forward(
+            each["address"],
+            each["protocol"].lower(),
+            each["port"],
+            each.get("endPort") or each["port"],
+            each.get("to") or "",
+            each.get("toPort") or each["port"],
+            masquerade=each.get("masquerade") is not False,
+        )
+        for each in document["spec"]["forwards"]
+    )
+
+
+def _shares_target(one: Forward, other: Forward) -> bool:
+    overlaps = one.to_port <= other.translated(other.end_port) and other.to_port <= one.translated(one.end_port)
+    return overlaps and (one.to, one.protocol) == (other.to, other.protocol)
 
 
 def _only_anew(ports: str) -> str:

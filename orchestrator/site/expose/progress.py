@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec import convert
 
-from fsm._problems import FaultKind, Level
+from fsm._problems import FaultKind, Level, WarningKind
 from fsm._reasons import FILTERS_PENDING
 from fsm.health.availability import blocks
 from fsm.health.conntrack_sync import FLOWS_UNPROTECTED
@@ -25,6 +25,7 @@ from fsm.records.forwarding import (
     Forward,
     PortMapping,
 )
+from fsm.records.return_routes import return_routes
 from fsm.types import CHECK_BACKED_OFF, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, PoolState, Probe
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -32,6 +33,7 @@ from orchestrator.client.status import fetch_status
 from orchestrator.status import outside
 from orchestrator.status._name_status import NameStatus
 from orchestrator.status._optional import is_off
+from orchestrator.status._problem_list import urgent_warnings
 from orchestrator.status._resets import SESSION_FAULTS
 from orchestrator.status._servers import is_gone
 from orchestrator.status.document import EdgeStatus, FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
@@ -44,6 +46,9 @@ SAVED = "the change is saved in the manifest folder, and takes effect without th
 POLL_S = 0.5
 SETTLE_S = 6.0
 """How long an imperfect result must last to be final: standbys report later, and a fault takes time to clear."""
+STEP_FAULTS = FaultKind.HOST_STEP, FaultKind.HOST_STEP_DUE
+_HIDING = WarningKind.HIDDEN_CLIENTS
+"""It concerns the whole site and lasts until the user decides, so no result waits for it."""
 
 
 class State(StrEnum):
@@ -87,6 +92,8 @@ class Outcome:
     """The host names among its targets, with their addresses."""
     on_backup: bool = False
     """New connections go to the backup backend."""
+    needs_step: tuple[str, ...] = ()
+    """The LAN hosts that have yet to take their step, and so to see their clients."""
 
 
 def find_pool(status: Status, name: str) -> PoolStatus | None:
@@ -140,10 +147,13 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
         confirmed = check in (Probe.PASSING, UNCHECKED, UNPROVEN) and all(edge["agent"] == "fresh" for edge in edges)
         confirmed &= allowed is None or pool["owner"] in allowed
         confirmed &= not is_refused and not any(each["type"] == FILTERS_PENDING for each in pool["conditions"])
-        confirmed &= not is_untried
+        confirmed &= not is_untried and not any(fault["kind"] == FaultKind.HOST_STEP for _, fault in faults)
         state = State.SERVED if confirmed and overall["word"] in (Level.OK, Level.DEGRADED) else State.PENDING
     waiting = "the gateways have yet to reach it from outside" if is_untried else overall["text"]
-    reasons = tuple(overall["reasons"]) or (() if state is State.SERVED else (waiting,))
+    hiding = {text for text, (first, *_) in urgent_warnings(status.get("warnings", ())) if first["kind"] == _HIDING}
+    reasons = tuple(each for each in overall["reasons"] if each not in hiding) or (
+        () if state is State.SERVED else (waiting,)
+    )
     absent = next((condition["message"] for condition in pool["conditions"] if condition["type"] == SERVICE_ABSENT), "")
     settling = any(
         gateway_problem(gateway) and gateway.get("not_ready_codes") == [NotReady.PROBES_SETTLING]
@@ -171,7 +181,15 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
         left_out,
         is_refused=is_refused,
         on_backup=pool.get("backend") in ON_BACKUP,
+        needs_step=_hosts_without_step(spec, [fault for _, fault in faults]),
     )
+
+
+def _hosts_without_step(spec: PoolSpec, faults: Sequence[FaultStatus]) -> tuple[str, ...]:
+    """A fault names only its first few hosts. If the pool has none of those, all its own count."""
+    named = {host for each in faults if each["kind"] in STEP_FAULTS for host in each.get("subject", "").split()}
+    hosts = {route.host for route in return_routes(spec.forwards, (), spec.session_addresses)}
+    return tuple(sorted(hosts & named or hosts)) if named else ()
 
 
 def _is_fatal(fault: FaultStatus) -> bool:
@@ -235,19 +253,33 @@ def await_outcomes(
 ) -> list[Outcome]:
     """Wait until each of the pools, as `latest` returns them, is served or clearly down, or `wait_s` has passed."""
     results, since_s = [Outcome(State.PENDING)] * len(latest()), env.clock.now()
-    for status in poll_status(env, config, wait_s):
+    for polls, status in enumerate(poll_status(env, config, wait_s)):
         previous, results = results, [outcome(status, spec) for spec in latest()]
+        if polls == 0:  # a fault from before this command may be about to clear, if the step has just been taken
+            is_step_news = not any(each.needs_step for each in results)
         if any(map(_is_changing, previous, results)):
             since_s = env.clock.now()
-        all_healthy = all(result.state is State.SERVED and not result.reasons for result in results)
-        if all_healthy or env.clock.now() - since_s >= SETTLE_S:
+        is_final = all(is_step_news if x.needs_step else x.state is State.SERVED and not x.reasons for x in results)
+        # A host gets about as long again to learn a new port, before a gateway asks for its step.
+        is_learning = any(fault["kind"] == FaultKind.RETURN_ROUTE for each in results for _, fault in each.faults)
+        if is_final or env.clock.now() - since_s >= SETTLE_S * (2 if is_learning else 1):
             break
     return results
 
 
+def while_step_is_missing(
+    env: Environment, config: Path | None, specs: Sequence[PoolSpec], wait_s: float
+) -> Iterator[None]:
+    """Yield after each poll at which a host of these pools still lacks its step, for at most `wait_s`."""
+    for status in poll_status(env, config, wait_s):
+        if not any(outcome(status, spec).needs_step for spec in specs):
+            return
+        yield
+
+
 def _is_changing(before: Outcome, now: Outcome) -> bool:
     is_waiting = (now.state is State.SERVED and now.settling) or (now.state is State.PENDING and not now.is_refused)
-    return is_waiting or now.state is not before.state
+    return (is_waiting and not now.needs_step) or now.state is not before.state
 
 
 def check_text(spec: PoolSpec, forward: Forward) -> str:

@@ -83,6 +83,7 @@ class Exposure:
     host: str = ""
     to_port: int = 0
     keeps_address: bool = False
+    hides_by_choice: bool = False
     allowed: frozenset | None = None
     denied: frozenset = frozenset()
     deny_files: frozenset = frozenset()
@@ -208,7 +209,9 @@ def _changed(exposure, command):
         host, port = _target(command.to)
         fields.update(host=host, to_port=port or exposure.ports.first)
     if command.keep_client_address is not None:
-        fields["keeps_address"] = command.keep_client_address
+        fields.update(keeps_address=command.keep_client_address, hides_by_choice=not command.keep_client_address)
+    elif replace(exposure, **fields).needs_lan and not exposure.hides_by_choice:
+        fields["keeps_address"] = True
     if command.allow or command.allow_file:
         fields["has_chosen"] = True
     if command.allow:

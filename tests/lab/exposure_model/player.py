@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from dataclasses import replace
 
+from tests.host_step import printed_steps
 from tests.lab.exposure_model.home_site import WORKERS
 from tests.lab.exposure_model.model import (
     BLOCKED,
@@ -219,6 +220,7 @@ class Player:
     def _run_scripts(self, printed, command):
         """Run a host's script only if the command says so, as a user would."""
         hosts = set(re.findall(r"'bgplb expose routes ([\d.a-f:]+)(?: --lan gw-[ab])?'", printed))
+        hosts.update(printed_steps(printed))
         if "'bgplb expose routes'" in printed:
             hosts.add(command.subject)
         self._check_home_line(self._before.model)

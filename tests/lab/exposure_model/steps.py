@@ -143,7 +143,7 @@ def _add(random, model):
         _sometimes(random, 0.3, "--share-pool"),
         _sometimes(random, 0.9, "--check-interval 1"),  # the command waits for three checks
         _sometimes(random, 0.3, _restriction(random, ports, version)),
-        random.choice(("", "--keep-client-address", "--keep-client-address", _mode(random))),
+        random.choice(("", "--keep-client-address", "--no-keep-client-address", _mode(random))),
         _sometimes(random, 0.95 if model.houses > 1 else 0.15, _place(random, model)),
         _sometimes(random, 0.2, _backup(random, ports, version)),
     )
