@@ -385,7 +385,9 @@ class Planner:
         )
         # An address of the LAN would change the source of clients that are hidden until the route is proven.
         is_converted = before is not None and any(each.to for each in before.forwards)
-        if need is Need.NEXT_HOP and (is_converted or not any(free)):
+        # Only a next hop keeps a port closed whose route cannot be checked, so an address of the LAN must be asked for.
+        is_asked_for = self.options.keep_client_address or self.options.keep_connections
+        if need is Need.NEXT_HOP and (is_converted or not is_asked_for or not any(free)):
             used = [*self.reserved_hops, *(x for pool in self.folder.intent.pools for x in pool.session_addresses)]
             self.reserved_hops.append(address := next_hops.pick(group, document["metadata"]["name"], version, used))
         else:
