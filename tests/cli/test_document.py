@@ -228,7 +228,7 @@ def test_gateway_drain_is_recognised_by_its_reason_code_and_not_its_message(cli_
     known, group, view = drained_gateway()
     assert view.not_ready_codes == (NotReady.PROBES_SETTLING, NotReady.DRAINED)
     assert not view.only_drained
-    (ready,) = tunnel_peer(known, group, view)[1]["conditions"]
+    (ready,) = (each for each in tunnel_peer(known, group, view)[1]["conditions"] if each["type"] == "Ready")
     assert ready["message"] == "<Drained> by root: new disks"
 
 
@@ -239,7 +239,7 @@ def test_status_document_with_optional_sections_matches_its_declared_type(cli_si
         port_mappings=(PortMapping("", *rule, "192.0.2.1"),),
         forwards=(Forward("192.0.2.1", *rule, "10.10.0.20", 8443),),
         health_check=HealthCheck("192.0.2.1", 443, "/"),
-        session_addresses=("10.10.7.09",),
+        session_addresses=("10.10.7.9",),
     )
     cli_site.put(KEYS.spec("EIPPool", POOL), spec)
     cli_site.put(KEYS.machine("pool", "unreadable"), b"{")

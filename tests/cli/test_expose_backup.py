@@ -51,7 +51,7 @@ def test_a_udp_check_that_needs_no_reply_gets_a_warning(folder):
 
 def test_both_hosts_get_a_step_and_neither_becomes_a_session_address(folder):
     run(folder, "range 192.168.1.21-23")
-    output = expose(folder, f"22/tcp --to {A} --backup {B}")
+    output = expose(folder, f"22/tcp --to {A} --backup {B} --keep-client-address")
     assert printed_steps(output).keys() == {A, B}
     assert pools(folder)["expose-tcp-22"].session_addresses == ("192.168.1.22",)
     assert f"{B} is the target of" in run(folder, "range 192.168.1.21-24", 3)

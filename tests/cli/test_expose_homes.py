@@ -127,7 +127,7 @@ def test_a_session_address_comes_from_the_pools_own_lan(folder):
     run(folder, "expose range 192.168.1.240-241")
     run(folder, f"expose 80 --to 192.168.2.20 {HIDDEN}", second=DISTINCT)
     run(folder, "expose range 192.168.1.240-241 192.168.2.240-241")
-    run(folder, "expose 81 --to 192.168.2.20", second=DISTINCT)
+    run(folder, f"expose 81 --to 192.168.2.20 {HIDDEN}", second=DISTINCT)
     assert [each.session_addresses for each in pools(folder).values()] == [(), ("192.168.2.240",)]
 
 

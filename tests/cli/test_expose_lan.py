@@ -37,7 +37,9 @@ def test_new_exposures_take_addresses_of_the_range_and_existing_ones_only_on_req
     expose(folder, f"84 --to {HOST}")
     assert is_next_hop_only(*session_addresses(folder)["expose-tcp-84"]), "a host that sees its clients needs none"
     expose(folder, "remove 80/tcp")
-    expose(folder, f"83 --to {HOST}")
+    expose(folder, f"85 --to {HOST}")
+    assert is_next_hop_only(*session_addresses(folder)["expose-tcp-85"]), "and takes none unasked"
+    expose(folder, f"83 --to {HOST} --keep-connections")
     assert session_addresses(folder)["expose-tcp-83"] == ("192.168.1.240",)
 
 
@@ -79,10 +81,10 @@ def test_a_range_outside_the_gateways_lan_gets_a_warning(folder):
 def test_ports_of_one_host_share_a_pool_and_leave_it_one_by_one(folder):
     run(folder, RANGE)
     before = files(folder)
-    expose(folder, f"80,443/tcp --to {HOST} --share-pool")
+    expose(folder, f"80,443/tcp --to {HOST} --share-pool --keep-connections")
     expose(folder, f"443/udp --to {HOST} --share-pool")
     expose(folder, f"80 --to {HOST}:8080 --http-path /up")
-    expose(folder, "25 --to 192.168.1.21 --share-pool")
+    expose(folder, "25 --to 192.168.1.21 --share-pool --keep-connections")
     shared = "expose-host-192-168-1-20"
     assert session_addresses(folder) == {shared: ("192.168.1.240",), "expose-host-192-168-1-21": ("192.168.1.241",)}
     assert [each.to_port for each in pools(folder)[shared].forwards] == [8080, 443, 443]
