@@ -101,6 +101,19 @@ async def test_a_new_port_is_closed_until_its_route_has_passed_once_also_over_a_
             assert not second.is_closed
 
 
+async def test_a_check_ends_before_its_alias_can_lead_to_another_host(check):
+    other = replace(WEB, port=80, end_port=80, to="192.168.1.21", to_port=80)
+    async with started() as gateway:
+        await gateway.serve(replace(POOL, forwards=(WEB, other)))
+        await gateway.check()
+        await gateway.serve(replace(POOL, forwards=(other,)))
+        check.reset_mock()
+        await gateway.clock.advance(61)
+        assert not check.called
+        await gateway.check()
+        assert {each.args[0].host for each in check.call_args_list} == {other.to}
+
+
 async def test_a_standby_follows_the_owners_verdict_also_over_a_restart(check):
     async with started() as owner, started() as standby:
         standby.held = set()

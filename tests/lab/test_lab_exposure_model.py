@@ -65,6 +65,10 @@ SEQUENCES = {
         expose add 7000/tcp --to gateway --keep-client-address
         expose add 7000/tcp --to 192.168.1.20
     """,
+    "retarget-to-another-host": """
+        expose add 7000/udp --to 192.168.1.20 --address 203.0.113.77 --check-interval 1 --keep-client-address
+        expose add 7000/udp --to 192.168.1.21 --address 203.0.113.77
+    """,
     "ephemeral-ports": """
         expose add 32768-51799/udp --to 192.168.1.20 --check host --no-keep-client-address
         expose add 51900-61000/udp --to 192.168.1.20 --check host --no-keep-client-address

@@ -85,6 +85,13 @@ class ReturnRoutes(Controller):
             await self._runtime.reconciler.ensure_rules()
 
     def _compute(self) -> None:
+        self._update_rules()
+        # Once the new rules are loaded, the alias of a running check may lead to another host.
+        current = {(route, check_alias(route, index)) for index, route in enumerate(self._routes)}
+        for key in self._tasks.keys() - current:
+            self._tasks.pop(key).cancel()
+
+    def _update_rules(self) -> None:
         self._seen_pools = self._gateway.state.pools
         pools = [pool for pool in self._gateway.state.pools.values() if pool.floating_addresses]
         state = self._gateway.state
