@@ -71,7 +71,8 @@ def roll(lab: Lab, bgplb: str, machines: list[str]) -> None:
     assert len(after) > len(before) > 0
     for old, new in zip(before, after, strict=False):
         assert all(old[key] == new[key] for key in old.keys() & new.keys())
-    lab.run_on(lab.topology.orchestrators[0], bgplb, "history", "check", "--live")
+    # Only the newer table has the rows of both releases.
+    lab.run_on(lab.topology.orchestrators[0], LOCAL_PROGRAMS.bgplb, "history", "check", "--live")
     assert not list(lab.disk_folder.glob("*/lib/*.damaged"))
 
 
