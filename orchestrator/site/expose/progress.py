@@ -253,6 +253,7 @@ def await_outcomes(
 ) -> list[Outcome]:
     """Wait until each of the pools, as `latest` returns them, is served or clearly down, or `wait_s` has passed."""
     results, since_s = [Outcome(State.PENDING)] * len(latest()), env.clock.now()
+    is_step_news = True
     for polls, status in enumerate(poll_status(env, config, wait_s)):
         previous, results = results, [outcome(status, spec) for spec in latest()]
         if polls == 0:  # a fault from before this command may be about to clear, if the step has just been taken
