@@ -191,8 +191,9 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
     await clients.leave([Element("192.0.2.1", 6, 443), Element("2001:db8::1", 17, 53)], MASK)
     yield NftTable.REPLIES
     ports = [PortMapping("", "tcp", port, port + 9, to) for port in (20, 80) for to in ("10.0.0.1", "fd00::1")]
-    await OwnedTable(arrivals.TABLE, namespace).load(arrivals.script(ports, 7, PREFIX, PRIVATE_RANGES))
-    yield NftTable.ARRIVALS
+    for mappings in (ports, [replace(each, deny=("198.51.100.0/24",)) for each in ports]):
+        await OwnedTable(arrivals.TABLE, namespace).load(arrivals.script(mappings, 7, PREFIX, PRIVATE_RANGES))
+        yield NftTable.ARRIVALS
     for group in (0, 10077):
         await open_flows.OpenFlows(namespace).ensure(open_flows.script(PREFIX, group))
     yield NftTable.FLOWS
