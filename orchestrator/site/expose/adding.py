@@ -20,6 +20,7 @@ from orchestrator.intent import exposures
 from orchestrator.intent._client_options import ClientOptions
 from orchestrator.intent.exposures import Json, Ports
 from orchestrator.intent.loader import Intent
+from orchestrator.intent.session_ranges import has_range
 from orchestrator.site.expose import _backups, _sessions, hiding, networks, next_hops, session_range
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._servers import Servers
@@ -371,7 +372,7 @@ class Planner:
             before,
             keep_connections=self.options.keep_connections,
             keep_client_address=self.options.keep_client_address,
-            has_range=session_range.has_range(group, version),
+            has_range=has_range(group, version),
         )
         if need is Need.NOTHING:
             return exposures.with_fields(document, {"sessionAddresses": None})
@@ -438,7 +439,7 @@ def lacks_session_address(pool: PoolSpec, group: EdgeGatewaySpec) -> bool:
     """
     forwards = pool.forwards if exposures.is_editable(pool) and not (pool.session_addresses or pool.per_edge) else ()
     on_lan = bool(forwards) and pool.spread == 1 and all(each.to and each.masquerade for each in forwards)
-    return on_lan and pool.gateway_ref == group.name and session_range.has_range(group, forwards[0].version)
+    return on_lan and pool.gateway_ref == group.name and has_range(group, forwards[0].version)
 
 
 def plan_existing(folder: Folder, group: EdgeGatewaySpec) -> list[Change]:

@@ -11,8 +11,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import ConfigError, quoted
 from orchestrator.intent.addresses import prefixes_of
 from orchestrator.intent.loader import Intent
-from orchestrator.intent.session_ranges import EXAMPLES, FIELD, addresses_of, assign
-from orchestrator.intent.session_ranges import has_range as has_range
+from orchestrator.intent.session_ranges import EXAMPLES, FIELD, addresses_of, assign, has_range
 from orchestrator.site import gateway_lists
 from orchestrator.site.expose.folder import Folder
 
