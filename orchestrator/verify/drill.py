@@ -35,8 +35,8 @@ BASELINE_S, SECOND_BASELINE_S = 2.0, 8.0
 """How long background loss is measured before the first move, and again after a move that coincides with loss."""
 MAX_OUTAGE_MS = 3000
 """Longest acceptable outage: the specification's failover time."""
-HANDOVER_MS = 200
-"""How long a busy gateway may take to claim a session address. Only kept client addresses delay flows then."""
+HANDOVER_MS = 50
+"""How long a session address may take to follow its pool. Only services that see their clients lose new flows then."""
 
 
 @dataclass(frozen=True)

@@ -159,8 +159,8 @@ def test_verify_failover_fails_on_loss_above_the_background(monkeypatch, rate, o
 @pytest.mark.parametrize(
     ("is_lost", "failed"),
     [
-        (lambda since_s: since_s < 0.1, []),
-        (lambda since_s: since_s < 0.4, ["planned", "planned"]),
+        (lambda since_s: since_s < 0.015, []),
+        (lambda since_s: since_s < 0.1, ["planned", "planned"]),
         (lambda since_s: since_s < 0.015 or 1 < since_s < 1.015, ["planned", "planned"]),
     ],
 )

@@ -69,6 +69,8 @@ class PoolMover:
         self._steering, self._tunnels, self._clock, self._kernel_lock = steering, tunnels, clock, kernel_lock
         self._state, self._spawn, self._on_parked = state, spawn, on_parked
         self.pools: dict[str, PoolEntry] = {name: PoolEntry() for name in state().fence.pools}
+        self.on_rerouted: Callable[[Sequence[PoolUpdate]], None] = lambda updates: None
+        """Called as soon as the routes have changed, before they are read back."""
         self.draining: dict[str, EdgePool] = {}
         """Planned moves that are draining: the old gateway may still send replies."""
         self._max_rtt_s = 0.0
@@ -159,6 +161,7 @@ class PoolMover:
 
     async def confirm(self, updates: Sequence[PoolUpdate], phases: Mapping[str, float]) -> list[PoolUpdate]:
         """Read back a failover that `Steering.fail_over` has applied, and return the commands that are not in force."""
+        self.on_rerouted(updates)
         try:
             read_backs = await self._steering.read_back([(u.command, phases) for u in updates], self._tunnels.links)
         except DataplaneError:
@@ -208,9 +211,10 @@ class PoolMover:
                 each for each in edge_state.commands(state).values() if each.shard == updates[0].command.shard
             )
             gone -= {prefix for command in same_table for prefix in command.prefixes}
-        read_backs = await self._steering.apply(
-            [update.command for update in updates], gone, links, state.base.route_mtu
-        )
+        phases = await self._steering.apply([update.command for update in updates], gone, links, state.base.route_mtu)
+        self.on_rerouted(updates)
+        timed = [(update.command, phases if update.command.owner is not None else {}) for update in updates]
+        read_backs = await self._steering.read_back(timed, links)
         for update, read_back in zip(updates, read_backs, strict=True):
             entry = self.entry_for(update.pool)
             entry.forwarding, entry.error, entry.removed = read_back, "", update.command.deleted

@@ -3,9 +3,13 @@
 This is done only for pools with a session address: a floating SNAT address that must follow the pool's traffic.
 """
 
+from collections.abc import Iterable, Sequence
+
 from dataplane.owner_notices import INTERVAL_S, Channel, Notice, pool_id
+from fsm.records import EdgePool
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge.controller import EdgePoolController
+from orchestrator.agents.edge.moves import PoolUpdate
 from orchestrator.agents.edge.state import device_name
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.store.tasks import wait_for_event
@@ -17,6 +21,9 @@ class OwnerNotices(Controller):
     def __init__(self, config: EdgeAgentConfig, pools: EdgePoolController) -> None:
         self._config, self._pools = config, pools
         self._channels: dict[tuple[str, str, str], Channel] = {}
+        self._gateways: dict[tuple[str, str, str], str] = {}
+        """The gateway at the other end of each channel."""
+        pools.moves.on_rerouted = self._on_rerouted
 
     async def run(self) -> None:
         """Tell the gateways which pools are routed to them, after each pool change and every INTERVAL_S."""
@@ -28,20 +35,33 @@ class OwnerNotices(Controller):
 
     def _send(self) -> None:
         state, moves = self._pools.state, self._pools.moves
-        commands = {n: a.command for n, a in state.fence.pools.items() if a.command.notify and not a.command.is_sharded}
+        commands = {name: each.command for name, each in state.fence.pools.items() if _is_notified(each.command)}
         tunnels = state.base.tunnels if commands else ()
-        gateways = {(device_name(self._config, t), t.edge_ipv4, t.gateway_ipv4): t.name for t in tunnels}
-        for ends in self._channels.keys() - gateways.keys():
+        self._gateways = {(device_name(self._config, t), t.edge_ipv4, t.gateway_ipv4): t.name for t in tunnels}
+        for ends in self._channels.keys() - self._gateways.keys():
             self._channels.pop(ends).close()
-        installed = [
-            (pool_id(name), command)
+        self._notify(
+            (name, command)
             for name, command in commands.items()
             if (forwarding := moves.entry_for(name).forwarding) and forwarding.installed
-        ]
-        for ends, gateway in gateways.items():
-            notices = [Notice(pool, command.epoch, command.owner == gateway) for pool, command in installed]
+        )
+
+    def _on_rerouted(self, updates: Sequence[PoolUpdate]) -> None:
+        """Tell of a move without waiting for its read-back: the former holder gets the replies until then."""
+        moved = (each for each in updates if each.previous and each.previous.owner != each.command.owner)
+        if commands := [(x.pool, x.command) for x in moved if x.command.owner and _is_notified(x.command)]:
+            self._notify(commands)
+
+    def _notify(self, commands: Iterable[tuple[str, EdgePool]]) -> None:
+        pools = [(pool_id(name), command) for name, command in commands]
+        for ends, gateway in self._gateways.items():
+            notices = [Notice(pool, command.epoch, command.owner == gateway) for pool, command in pools]
             self._channels.setdefault(ends, Channel(*ends)).send(notices)
 
     async def close(self) -> None:
         for channel in self._channels.values():
             channel.close()
+
+
+def _is_notified(command: EdgePool) -> bool:
+    return command.notify and not command.is_sharded

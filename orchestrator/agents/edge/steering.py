@@ -135,8 +135,8 @@ class Steering:
 
     async def apply(
         self, commands: Sequence[EdgePool], gone: Collection[str], links: Mapping[str, TunnelLink], mtu: int
-    ) -> list[ForwardingState]:
-        """Apply pool commands to AllowedIPs and routes in one batch, and return each pool's resulting state.
+    ) -> Mapping[str, float]:
+        """Apply pool commands to AllowedIPs and routes in one batch, and return the duration of each phase in ms.
 
         `gone` lists prefixes that no pool has any more. In a planned move, the old gateway keeps its AllowedIPs until
         the caller revokes them with `park`. All commands must be for the same shard index, and no two may share a
@@ -165,7 +165,7 @@ class Steering:
         phases = await self._switch(revocation, routes, targets, {}, links, mtu, await_revocation=True)
         if resized:
             await routes.remove(resized)
-        return await self.read_back([(c, phases if c.owner is not None else {}) for c in commands], links)
+        return phases
 
     async def _carry_over(self, tunnel: TunnelLink, removed: set[str], kept: set[str]) -> None:
         """Prepare the revocation of `removed`, so that it spares the addresses in `kept`. This admits no new source."""
@@ -184,9 +184,8 @@ class Steering:
     ) -> dict[str, float]:
         """Move prefixes from dead gateways to those in `targets`, and return the duration of each phase in ms.
 
-        This does the work of `apply` on whole sets of prefixes, and reads nothing back. If the revocation takes
-        longer than REVOKE_TIMEOUT_S, the traffic is moved and KernelTimeout is raised. `covers` has a cover for some of
-        the gateways.
+        This does the work of `apply` on whole sets of prefixes. If the revocation takes longer than REVOKE_TIMEOUT_S,
+        the traffic is moved and KernelTimeout is raised. `covers` has a cover for some of the gateways.
         """
         revocation = self._revoke(targets, links, dead=True)
         phases = await self._switch(revocation, self.routes, targets, covers, links, mtu, await_revocation=False)
