@@ -17,7 +17,7 @@ from orchestrator.config.files import load
 from orchestrator.config.problems import ConfigError
 from orchestrator.intent.folder import read_folder
 from orchestrator.intent.manifests import API_VERSION
-from orchestrator.site.expose import adding
+from orchestrator.site.expose import saving
 from orchestrator.site.join._exposures import SiteExposures
 from orchestrator.site.servers._exposures import ports_to_keep, site_exposures
 from orchestrator.store.port import Put
@@ -101,11 +101,11 @@ def test_a_pool_address_avoids_the_networks_of_all_servers(expose):
 
 def test_a_conflict_on_an_earlier_port_of_the_pool_does_not_undo_a_new_one(tmp_path):
     (tmp_path / "site.yaml").write_text(GROUP)
-    change = adding.Change({}, replace(POOL, port_mappings=(WEB, replace(WEB, protocol="udp"))), POOL, b"")
+    change = saving.Change({}, replace(POOL, port_mappings=(WEB, replace(WEB, protocol="udp"))), POOL, b"")
     fault = {"kind": "in-use", "detail": "", "fix": ""}
-    adding.undo_if_in_use(tmp_path, [change], [[("two", fault | {"mapping": "443/tcp"})]])
+    saving.undo_if_in_use(tmp_path, [change], [[("two", fault | {"mapping": "443/tcp"})]])
     with pytest.raises(BgplbError, match="as before"):
-        adding.undo_if_in_use(tmp_path, [change], [[("two", fault | {"mapping": "443/udp"})]])
+        saving.undo_if_in_use(tmp_path, [change], [[("two", fault | {"mapping": "443/udp"})]])
 
 
 async def test_a_joining_server_learns_the_ports_of_a_cluster():

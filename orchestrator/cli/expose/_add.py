@@ -18,7 +18,7 @@ from orchestrator.client.interrupts import noting_interrupt
 from orchestrator.intent import exposures
 from orchestrator.intent.exposures import Ports
 from orchestrator.site.environment import SetupEnv
-from orchestrator.site.expose import _changing, adding, workflow
+from orchestrator.site.expose import _changing, adding, requests, workflow
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose.folder import render
 from orchestrator.site.expose.hiding import HidingNeeded
@@ -52,7 +52,7 @@ class AddCommand:
     pool_address: str
     ipv6: bool
     build: _changing.Builder
-    options: adding.Options
+    options: requests.Options
     servers: Servers = field(default_factory=Servers)
 
     def run(self, env: SetupEnv, target: Target, *, dry_run: bool, open_firewall: bool, wait: Patience) -> None:
@@ -122,7 +122,7 @@ class AddCommand:
         version = exposures.ip_version((requested[0].target[0], self.public, self.pool_address), ipv6=self.ipv6)
         if suggestion := exposures.bracketed_form(to):
             _note(f"--to {to} is an address without a port; for a port, write {suggestion}")
-        addresses = adding.Addresses(version, self.public, self.pool_address)
+        addresses = requests.Addresses(version, self.public, self.pool_address)
         return partial(adding.plan_exposures, requested, addresses, self.options, servers=self.servers)
 
     def _for_exposed_ports(self) -> Planner:

@@ -24,10 +24,11 @@ from orchestrator.client.interrupts import noting_interrupt
 from orchestrator.client.status import fetch_status
 from orchestrator.intent import _client_options, exposures
 from orchestrator.intent.exposures import Ports
-from orchestrator.site.expose import adding, closing, removal, selection, workflow
+from orchestrator.site.expose import closing, removal, selection, workflow
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose.folder import locate, locked
 from orchestrator.site.expose.progress import SAVED, Outcome, State, outcome, poll_status
+from orchestrator.site.expose.requests import Options, build_exposures, http_check
 
 
 class _AddByDefault(TyperGroup):
@@ -144,15 +145,15 @@ def add(
         clients = _client_options.parse(allow, allow_file, deny, undeny, deny_file, limit, undeny_file)
         label = label and exposures.parse_label(label)
         settings = {"check": check and check.title().replace("-", ""), "checkIntervalSeconds": check_interval}
-        http = adding.http_check(http_path, https_path, http_host, verify=verify_certificate)
+        http = http_check(http_path, https_path, http_host, verify=verify_certificate)
         command = AddCommand(
             ranges=exposures.parse_port_list(ports),
             to=to,
             public=exposures.parse_address("--address", address),
             pool_address=exposures.parse_address("--pool-address", pool_address),
             ipv6=ipv6,
-            build=partial(adding.build_exposures, settings=settings, udp_request=udp_request, http=http, backup=backup),
-            options=adding.Options(
+            build=partial(build_exposures, settings=settings, udp_request=udp_request, http=http, backup=backup),
+            options=Options(
                 keep_connections,
                 keep_client_address,
                 share_pool,

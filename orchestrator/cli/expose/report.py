@@ -20,9 +20,9 @@ from orchestrator.intent.exposures import Json
 from orchestrator.site.expose import hiding, host_script
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._outbound_ports import port_warnings
-from orchestrator.site.expose.adding import Change
 from orchestrator.site.expose.host_routes import host_routes
 from orchestrator.site.expose.progress import SAVED, STEP_FAULTS, Outcome, State, check_text
+from orchestrator.site.expose.saving import Change
 from orchestrator.site.expose.workflow import Planned
 from orchestrator.status._names import address_of, with_address
 from orchestrator.status.backends import uneven_spread_notes

@@ -77,12 +77,7 @@ def restore(
       bgplb restore bgplb.tar.gz --open-firewall
       bgplb restore bgplb.tar.gz --address edge.example.net
     """
-    if file is not None and (trusted or port):
-        raise BgplbError(ExitCode.BAD_INPUT, "--from and --port are for a restore from the gateways; leave FILE out")
-    if file is None and force:
-        raise BgplbError(ExitCode.BAD_INPUT, "--force needs FILE; for the gateways' backup, run 'bgplb reset' first")
-    if file is not None and file.upper().startswith(f"{PREFIX}-") and not Path(file).exists():
-        raise BgplbError(ExitCode.BAD_INPUT, "FILE looks like the recovery key; leave it out, and it is asked for")
+    _check_source(file, has_gateway_options=bool(trusted or port), force=force)
     with as_root(environment(ctx)) as env:
         from orchestrator.site.recovery import saving
         from orchestrator.site.recovery.gathering import Hearing
@@ -111,17 +106,30 @@ def restore(
         saving.save(env)  # its notice makes each returning gateway hand its revocations back
         if new_keys:
             print(_rejoin_message(env, done.server, open_firewall))
-    if done.server.kubernetes and len(steps.saved_servers(backup)) > 1:
-        print(_as_only_server(done.server))
-    elif not new_keys:
-        print(move_instructions(done.before, done.server) or _reconnect_message(done.server))
-    elif done.server.kubernetes:
-        print(move_instructions(done.before, done.server))
-    elif done.server.endpoint != done.before.endpoint:
-        print(f"The address was {done.before.endpoint}; update the DNS records that lead to it.")
+    _print_next_steps(done.before, done.server, len(steps.saved_servers(backup)), new_keys=new_keys)
     if not done.passable:
         text = "restored, but no client is served until you add the firewall rules above"
         raise BgplbError(ExitCode.CHECK_FAILED, text)
+
+
+def _check_source(file: str | None, *, has_gateway_options: bool, force: bool) -> None:
+    if file is not None and has_gateway_options:
+        raise BgplbError(ExitCode.BAD_INPUT, "--from and --port are for a restore from the gateways; leave FILE out")
+    if file is None and force:
+        raise BgplbError(ExitCode.BAD_INPUT, "--force needs FILE; for the gateways' backup, run 'bgplb reset' first")
+    if file is not None and file.upper().startswith(f"{PREFIX}-") and not Path(file).exists():
+        raise BgplbError(ExitCode.BAD_INPUT, "FILE looks like the recovery key; leave it out, and it is asked for")
+
+
+def _print_next_steps(before: Server, server: Server, saved_servers: int, *, new_keys: bool) -> None:
+    if server.kubernetes and saved_servers > 1:
+        print(_as_only_server(server))
+    elif not new_keys:
+        print(move_instructions(before, server) or _reconnect_message(server))
+    elif server.kubernetes:
+        print(move_instructions(before, server))
+    elif server.endpoint != before.endpoint:
+        print(f"The address was {before.endpoint}; update the DNS records that lead to it.")
 
 
 def _ask_key() -> RecoveryKey:

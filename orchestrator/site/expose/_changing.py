@@ -8,9 +8,11 @@ from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent.exposures import Ports
 from orchestrator.site.expose._servers import Servers
-from orchestrator.site.expose.adding import Addresses, Change, Exposure, Options, Planner
+from orchestrator.site.expose.adding import Planner
 from orchestrator.site.expose.folder import Folder
 from orchestrator.site.expose.networks import Network
+from orchestrator.site.expose.requests import Addresses, Exposure, Options
+from orchestrator.site.expose.saving import Change
 
 Builder = Callable[[Sequence[Ports], Sequence[tuple[str, int]]], list[Exposure]]
 """Adds the command's health check to each range and its target."""

@@ -1,10 +1,8 @@
-"""Plans and saves the manifests of `bgplb expose add`. The ports of one command are saved together or not at all."""
+"""Plans the manifests of `bgplb expose add`."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
-from itertools import product
-from pathlib import Path
 
 from fsm.overlap import intersects, span
 from fsm.ranges import POOL_RANGES
@@ -12,143 +10,21 @@ from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records._forwards import to_each_target
 from fsm.records._host_names import is_name
 from fsm.records.forwarding import Forward, PortMapping
-from fsm.records.return_routes import nat_addresses, next_hop, return_routes
+from fsm.records.return_routes import nat_addresses, next_hop
 from fsm.same_service import PortId
 from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
-from orchestrator.intent._client_options import ClientOptions
-from orchestrator.intent.exposures import Json, Ports
+from orchestrator.intent.exposures import Json
 from orchestrator.intent.loader import Intent
 from orchestrator.intent.session_ranges import has_range
 from orchestrator.site.expose import _backups, _sessions, hiding, networks, next_hops, session_range
-from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._servers import Servers
 from orchestrator.site.expose._sessions import Need
-from orchestrator.site.expose.folder import Folder, locked, render
-from orchestrator.site.expose.host_routes import conflict
+from orchestrator.site.expose.folder import Folder
 from orchestrator.site.expose.inheritance import Inheritance
-from orchestrator.site.expose.known_hosts import KnownHosts
-from orchestrator.status.document import FaultStatus
-
-
-@dataclass(frozen=True)
-class Exposure:
-    """A port range to forward to `target` (address, port). See `exposures.with_target` for the other fields."""
-
-    ports: Ports
-    target: tuple[str, int]
-    settings: Json
-    http_path: str | None
-    http: Json | None = None
-    backup: Json | str | None = None
-    """A result of `_backups.parse`."""
-
-
-@dataclass(frozen=True)
-class Addresses:
-    """The IP version and addresses that a command asks for. An empty address was not given."""
-
-    version: int
-    public: str
-    pool: str
-
-
-@dataclass(frozen=True)
-class Options:
-    """What a command asks for all its ports. None leaves an exposure as it is, or gives a new one the default."""
-
-    keep_connections: bool | None = None
-    keep_client_address: bool | None = None
-    share_pool: bool = False
-    label: str | None = None
-    """The label of the ports' pools; empty for none."""
-    spread: int | None = None
-    clients: ClientOptions = field(default_factory=ClientOptions)
-    optional: bool | None = None
-    homes: Homes = field(default_factory=Homes)
-    hosts: KnownHosts = field(default_factory=KnownHosts)
-
-
-@dataclass(frozen=True)
-class Change:
-    """A pool's manifest and spec after the command, and its spec and file before, which a new pool lacks."""
-
-    document: Json
-    spec: PoolSpec
-    before: PoolSpec | None
-    content_before: bytes | None
-    follows: bool = False
-    """The command names none of its ports, and only passes its lists on to them."""
-
-    @property
-    def adds_ports(self) -> bool:
-        return self.before is None or len(self.spec.port_mappings) > len(self.before.port_mappings)
-
-    @property
-    def new_mappings(self) -> list[PortMapping]:
-        known = {each.label for each in self.before.port_mappings} if self.before else set()
-        return [each for each in self.spec.port_mappings if each.label not in known]
-
-    @property
-    def summary(self) -> str:
-        """What saving does, with the target that it replaces."""
-        if self.before is None or self.before == self.spec:
-            return "unchanged" if self.before else "created"
-        before = dict(zip((x.label for x in self.before.port_mappings), self.before.forwards, strict=True))
-        for mapping, new in zip(self.spec.port_mappings, self.spec.forwards, strict=True):
-            if (old := before.get(mapping.label, new)).target != new.target:
-                return f"updated: {mapping.label} goes to {new.target}, no longer to {old.target}"
-            if old.backup_port and (old.backup, old.backup_port) != (new.backup, new.backup_port):
-                return f"updated: {old.to_backup().target} is no longer the backup of {mapping.label}"
-        if (self.before.gateways, self.before.lan) != (self.spec.gateways, self.spec.lan):
-            lan = f"on the LAN of {self.spec.lan}" if self.spec.lan else "no order of gateways"
-            return f"updated: {'via ' + ','.join(self.spec.gateways) if self.spec.gateways else lan}"
-        if self.before.label not in ("", self.spec.label):
-            return f"updated: no longer labelled {self.before.label}"
-        if self.before.spread != self.spec.spread:
-            return f"updated: spread is {self.spec.spread}, no longer {self.before.spread}"
-        if self.before.optional != self.spec.optional:
-            return f"updated: {'now' if self.spec.optional else 'no longer'} optional"
-        return "updated"
-
-
-def http_check(http_path: str | None, https_path: str | None, host: str | None, *, verify: bool | None) -> Json:
-    """Return the fields of `healthCheck` that these options give. Raises ValueError if they contradict each other."""
-    if http_path is not None and https_path is not None:
-        raise ValueError("give either --http-path or --https-path")
-    scheme = "HTTP" if http_path is not None else "HTTPS" if https_path is not None else None
-    path = https_path if http_path is None else http_path
-    fields = {"path": path, "scheme": scheme, "host": host, "verifyCertificate": verify}
-    return {key: value for key, value in fields.items() if value is not None}
-
-
-def build_exposures(
-    ranges: Sequence[Ports],
-    targets: Sequence[tuple[str, int]],
-    settings: Json,
-    udp_request: str | None,
-    http: Json,
-    backup: str | None = None,
-) -> list[Exposure]:
-    """Return an exposure for each range, with the check options that suit its protocol. Raises ValueError.
-
-    Among several TCP ports, 80 gets no HTTPS check and 443 no HTTP check.
-    """
-    protocols = {ports.protocol for ports in ranges}
-    if http and "tcp" not in protocols:
-        option = "--https-path" if http.get("scheme") == "HTTPS" else "--http-path"
-        raise ValueError(f"{option} needs a TCP port; for UDP there is --udp-request")
-    other_scheme = {"HTTP": 443, "HTTPS": 80}.get(http.get("scheme", ""))
-    tcp = {each: to_port for each, (_, to_port) in zip(ranges, targets, strict=True) if each.protocol == "tcp"}
-    checked = [each for each, to_port in tcp.items() if to_port != other_scheme] or list(tcp)
-    result = []
-    for ports, target, spare in zip(ranges, targets, _backups.parse(backup, ranges), strict=True):
-        request = udp_request if ports.protocol == "udp" or "udp" not in protocols else None
-        http_fields = http if ports in checked else {}
-        fields = settings | {"udpRequest": request}
-        result.append(Exposure(ports, target, fields, http_fields.get("path"), http_fields, spare))
-    return result
+from orchestrator.site.expose.requests import Addresses, Exposure, Options
+from orchestrator.site.expose.saving import Change, changes
 
 
 def plan_exposures(
@@ -186,28 +62,6 @@ def _check_target(option: str, host: str, public: str, folder: Folder, group: Ed
     for pool in folder.intent.pools_of(group):
         if host in pool.session_addresses:
             raise ValueError(f"{option}: {host} is a session address of {pool.name}; give the service's own address")
-
-
-def changes(folder: Folder, documents: Iterable[Json], homes: Homes | None = None) -> list[Change]:
-    """Validate these manifests together with the rest of the folder. Raises BgplbError."""
-    manifests = {document["metadata"]["name"]: document for document in documents}
-    before, after = {pool.name: pool for pool in folder.intent.pools}, folder.preview_all(manifests)
-    for name in (name for name in manifests if not exposures.is_editable(after[name])):
-        text = f"{name} has other ports of its present host; this port can move only if you close it and expose it anew"
-        raise BgplbError(ExitCode.REFUSED, text)
-    for pools in (homes or Homes()).pools_by_lan((before | after).values()).values():
-        _refuse_second_return_route([pool for pool in pools if pool.name in manifests], pools)
-    return [Change(item, after[name], before.get(name), folder.content(name)) for name, item in manifests.items()]
-
-
-def _refuse_second_return_route(changed: Iterable[PoolSpec], pools: Sequence[PoolSpec]) -> None:
-    routes = {pool.name: return_routes(pool.forwards, (), pool.session_addresses) for pool in pools}
-    for pool, other in product(changed, pools):
-        pairs = product(routes[pool.name], routes[other.name]) if pool.gateway_ref == other.gateway_ref else ()
-        if forward := next((one.forward for one, two in pairs if conflict(one, two)), None):
-            text = f"{forward.target}/{forward.protocol} cannot reply through both {pool.name} and {other.name}"
-            fix = f"only a new port with the same --to can join that pool, so give {hiding.OPTION} for any other"
-            raise BgplbError(ExitCode.REFUSED, f"{text}; {fix}")
 
 
 @dataclass
@@ -486,44 +340,3 @@ def free_name(folder: Folder, stem: str) -> str:
         copies += 1
         name = f"{stem[:58]}-n{copies}"
     return name
-
-
-def save(folder: Folder, changes: Sequence[Change]) -> bool:
-    """Write the manifests that differ, and return whether there were any."""
-    modified = (change for change in changes if change.spec != change.before)
-    contents = {change.spec.name: render(change.document).encode() for change in modified}
-    folder.replace_all(contents)
-    return bool(contents)
-
-
-def undo_if_in_use(
-    path: Path,
-    changes: Sequence[Change],
-    faults: Sequence[Sequence[tuple[str, FaultStatus]]],
-    lists: Mapping[str, bytes] | None = None,
-) -> None:
-    """Undo all changes and raise BgplbError if an edge reports that the port of a new exposure is in use.
-
-    `faults` has the (host, fault) pairs of each change. Not every remote edge can be checked before saving.
-    `lists` are the files of the long lists before the changes.
-    """
-    of_new = (
-        (host, fault)
-        for change, found in zip(changes, faults, strict=True)
-        for host, fault in found
-        if change.adds_ports and fault.get("mapping", "") in ("", *(each.label for each in change.new_mappings))
-    )
-    if conflicts := [f"{host}: {x['detail']}; {x['fix']}" for host, x in of_new if x["kind"] == "in-use"]:
-        with locked(path) as folder:
-            folder.offer_lists(lists or {})
-            written = [each for each in changes if each.spec != each.before and each.spec in folder.intent.pools]
-            folder.replace_all({each.spec.name: each.content_before for each in written})
-        undone = (
-            "the manifest was deleted again"
-            if [each.before for each in changes] == [None]
-            else "all manifests are as before"
-        )
-        skipped = {each.spec.name for each in changes if each.spec != each.before and each not in written}
-        if kept := skipped.intersection(pool.name for pool in folder.intent.pools):
-            undone = f"not undone, because another change has followed: {name_list(kept)}"
-        raise BgplbError(ExitCode.REFUSED, "\n".join([*conflicts, undone]))

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from fsm.records import PoolSpec
 from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.site.expose.adding import Change
 from orchestrator.site.expose.folder import Folder
+from orchestrator.site.expose.saving import Change
 
 
 class LaterChanges:

@@ -7,11 +7,11 @@ from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.intent import exposures
-from orchestrator.site.expose import adding, networks, session_range
+from orchestrator.site.expose import adding, networks, requests, saving, session_range
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._servers import Servers
-from orchestrator.site.expose.adding import Change
 from orchestrator.site.expose.folder import Folder
+from orchestrator.site.expose.saving import Change
 
 
 def listing_pool(folder: Folder, group: EdgeGatewaySpec, source: str) -> PoolSpec | None:
@@ -59,12 +59,12 @@ def plan(
     else:
         host = source.partition("/")[0]
         in_use = [*site_networks(), *networks.likely_networks(host, "the source")]
-        address = adding.pool_address(folder.intent, adding.Addresses(version, public, ""), [public, *own], in_use)
+        address = adding.pool_address(folder.intent, requests.Addresses(version, public, ""), [public, *own], in_use)
         hop = session_range.allocate(folder.intent, session_range.on_lan(group, homes.networks(lan)), version, [host])
         name = adding.free_name(folder, exposures.outbound_pool_name(version, public))
         document = exposures.outbound_manifest(name, group.name, address, hop, public)
     sources = dict.fromkeys((*(each.source for each in (pool.outbound_sources if pool else ())), source))
-    return adding.changes(folder, [exposures.with_sources(exposures.with_fields(document, where), list(sources))])
+    return saving.changes(folder, [exposures.with_sources(exposures.with_fields(document, where), list(sources))])
 
 
 def _leaves_from(pool: PoolSpec, version: int, public: str) -> bool:
@@ -77,4 +77,4 @@ def plan_removal(folder: Folder, pool: PoolSpec, source: str) -> Change | None:
     sources = [each.source for each in pool.outbound_sources if each.source != source]
     if not sources and not pool.forwards:
         return None
-    return adding.changes(folder, [exposures.with_sources(folder.document(pool), sources)])[0]
+    return saving.changes(folder, [exposures.with_sources(folder.document(pool), sources)])[0]

@@ -17,7 +17,7 @@ from orchestrator.intent.exposures import Json, Ports, is_single_forward, withou
 from orchestrator.intent.folder import read_folder
 from orchestrator.intent.removals import PendingRemoval
 from orchestrator.site.environment import SetupEnv
-from orchestrator.site.expose import adding, closing, outbound, server
+from orchestrator.site.expose import closing, outbound, saving, server
 from orchestrator.site.expose.folder import Folder, locked
 from orchestrator.site.expose.selection import RemovalRequest, by_name, open_ports
 from orchestrator.status.document import Status
@@ -133,7 +133,7 @@ def remove_source(env: SetupEnv, path: Path, group: str | None, source: str) -> 
         edges = folder.group(group)
         pool, deleted = outbound.listing_pool(folder, edges, source), []
         if pool and (change := outbound.plan_removal(folder, pool, source)):
-            adding.save(folder, [change])
+            saving.save(folder, [change])
             env.report(f"{folder.file_of(pool.name)}: updated")
         elif pool:
             _delete(env, folder, deleted := [pool], {}, [])

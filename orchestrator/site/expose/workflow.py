@@ -10,14 +10,14 @@ from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.interrupts import exit_on_signals, noting_interrupt
 from orchestrator.site.environment import SetupEnv
-from orchestrator.site.expose import adding, server
+from orchestrator.site.expose import saving, server
 from orchestrator.site.expose._homes import Homes
 from orchestrator.site.expose._servers import Servers
-from orchestrator.site.expose.adding import Change
 from orchestrator.site.expose.folder import Folder, locate, locked
 from orchestrator.site.expose.later_changes import LaterChanges
 from orchestrator.site.expose.networks import Network, site_networks
 from orchestrator.site.expose.progress import SAVED, Outcome, await_outcomes
+from orchestrator.site.expose.saving import Change
 
 Planner = Callable[[Folder, EdgeGatewaySpec, set[str], Callable[[], Sequence[Network]]], list[Change]]
 """Gets the folder, the group, this host's addresses if it is an edge, and a reader of the site's networks."""
@@ -100,7 +100,7 @@ def apply(
                 env.report(
                     "note: --open-firewall changes only this server; 'bgplb status' names the rules that others lack"
                 )
-        changed = adding.save(folder, planned.changes)
+        changed = saving.save(folder, planned.changes)
     for change in planned.changes:
         env.report(f"{folder.file_of(change.spec.name)}: {change.summary}")
     if changed:
@@ -121,7 +121,7 @@ def await_results(env: SetupEnv, target: Target, planned: Planned, wait_s: int) 
     with noting_interrupt(SAVED):
         results = await_outcomes(env, target.config, later.latest, wait_s)
     faults = [each.faults for each in results]
-    adding.undo_if_in_use(planned.folder.path, planned.changes, faults, planned.folder.list_files())
+    saving.undo_if_in_use(planned.folder.path, planned.changes, faults, planned.folder.list_files())
     if followed := later.followed():
         env.report(f"note: another change of {name_list(followed)} has followed this one, and keeps it")
     changes = [replace(change, spec=spec) for change, spec in zip(planned.changes, later.specs, strict=True)]
