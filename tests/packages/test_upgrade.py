@@ -5,10 +5,13 @@ import pytest
 from orchestrator.client.errors import ExitCode
 from orchestrator.version import build_version
 from tests.compat.releases import PREVIOUS
-from tests.packages.home_site import GATEWAYS, SERVER
+from tests.packages.home_site import CLIENT, GATEWAYS, SERVER, SERVICE
 from tests.packages.upgrading import UpgradedSite, downgrade, released_packages
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+
+NEW_PORT = 8443
+"""This version exposes it, with its own defaults."""
 
 
 @pytest.fixture(scope="module")
@@ -51,6 +54,8 @@ def test_an_upgrade_and_a_rollback_lose_no_probe_and_no_history(site, released):
         assert site.owner() != owner, "the standby goes first, so that the pools move only once"
         assert running_versions(site) == {build_version()}
         site.enter(SERVER, "bgplb status --wait 60; bgplb doctor --all")
+        site.listen(site.service, NEW_PORT)
+        site.enter(SERVER, f"bgplb expose {NEW_PORT}/tcp --to {SERVICE}")
         upgraded_keys, upgraded_moves = site.lasting_keys(), moves(site)
         assert first_keys < upgraded_keys and first_moves < upgraded_moves
 
@@ -59,10 +64,12 @@ def test_an_upgrade_and_a_rollback_lose_no_probe_and_no_history(site, released):
             site.enter(name, "bgplb upgrade")
         assert running_versions(site) == {previous}
         site.enter(SERVER, "bgplb status --wait 60; bgplb doctor --all")
+    assert site.fetch(NEW_PORT) == ["service", CLIENT]
     assert first_keys <= site.lasting_keys() and upgraded_moves < moves(site)
     assert {each for each in upgraded_keys if "/history/" in each[0]} <= site.lasting_keys()
 
 
 def test_the_site_fails_over_after_the_rollback(site):
-    site.power_off(owner := site.owner())
+    site.power_off(owner := site.pool(f"expose-tcp-{NEW_PORT}")["owner"])
     site.wait(lambda: site.owner() != owner and site.served(), "the failover")
+    site.wait(lambda: site.fetch(NEW_PORT) == ["service", CLIENT], "the next hop's failover")
