@@ -26,7 +26,10 @@ async def main():
     await (await asyncio.start_server(serve, "0.0.0.0", int(sys.argv[1]), backlog=512)).serve_forever()
 asyncio.run(main())
 """
-HOME_LINE = f"table inet test {{ chain c {{ type filter hook forward priority 0; ip daddr {CLIENT} counter; }}; }}"
+HOME_LINE = f"""table inet test {{
+    chain c {{ type filter hook forward priority 0; oifname "out" ip daddr {CLIENT} counter; }}
+}}"""
+"""With br_netfilter, the frames that the router's LAN bridge only switches pass this hook too."""
 
 
 class Site(QuickStart):
