@@ -53,6 +53,8 @@ check() {
 # Repeating an `add` changes nothing, whereas `replace` would wake route monitors and reset learnt path MTUs.
 # systemd-networkd deletes foreign rules and routes unless their protocol is `kernel`.
 # A reply needs some route before it can be marked, and a home without IPv6 has no default route: hence FALLBACK.
+# The kernel records a path MTU by a lookup without ports, which ends in the main table. IPv4 replies therefore have a
+# locked MTU, which lets routers fragment them. For IPv6, see `_PATH_MTU`.
 _ROUTES = """\
 route() { echo "route add $* $to proto kernel"; }
 rule() { pref=$1; shift; echo "rule add $* pref $pref protocol kernel"; }
@@ -60,7 +62,8 @@ hop_table() {
   for net in @NOT_ROUTED@; do route throw $net; done
   route unreachable default metric 4096
   case $hop in @NEXT_HOPS@) link=" dev ${devices%% *} onlink";; *) link=; esac
-  route "default via $hop src $host mtu @MTU@$link"@RETRY_HOP@
+  route "default via $hop src $host mtu @LOCK@@MTU@$link"@RETRY_HOP@
+  [ @V@ = 4 ] || [ -z "$link" ] || route $hop ${link% *}
 }
 port_routes() {
   hop_table; lookup="lookup ${to#* }"
@@ -136,6 +139,30 @@ chain leaving { type filter hook postrouting priority @GUARDS@; jump clients; }
 chain arriving { type filter hook input priority @GUARDS@; ct direction original jump clients; }"
 }
 """
+# IPv6 only. A "packet too big" for UDP finds the next hop's table only by its mark, and with `fwmark_reflect`. In the
+# main table, its cached route would pass for one of the host's own networks, and take that client's replies.
+# firewalld's reverse path check has no ports either, so a request or a packet of the next hop that it would drop gets
+# the mark.
+_PATH_MTU = """\
+too_big() {
+  [ $proto = tcp ] || for side in original reply; do
+    echo "icmpv6 type packet-too-big ct protocol 17 ct $side ip6 daddr $host ct $side proto-dst $ports" \\
+      "meta mark set $mark"
+  done
+}
+requests() {
+  for packets in "ip6 daddr $host $proto dport $ports" "ip6 saddr $hop"; do
+    echo "meta mark & @NO_CLIENT@ == 0 $packets fib saddr . iif oif missing meta mark set $mark"
+  done
+}
+reflect() {
+  setting=/proc/sys/net/ipv6/fwmark_reflect
+  case @V@:$1 in
+  6:*udp*) read -r is_on < $setting; [ "$is_on" != 0 ] || { touch $base.reflect; echo 1 > $setting; };;
+  *) [ ! -e $base.reflect ] || { echo 0 > $setting; rm $base.reflect; }
+  esac
+}
+"""
 # These reverse a container engine's DNAT of UDP ports. They learn it from the flows that arrive, so they work with any
 # engine and take no other container's traffic.
 # nft would leave `meta l4proto udp` out of a saved rule set, which it then could not load: hence `udp dport != 0`.
@@ -176,7 +203,9 @@ meta l4proto != @PROTOCOL@ accept comment \\"$stamp\\""
     echo "chain replies {"; each marks; part=marks; [ -z "$1" ] || each containers
     echo "}
 chain own { type route hook output priority @MARKS@; jump replies; }
-chain containers { type filter hook prerouting priority @MARKS@; jump replies; }"
+chain containers { type filter hook prerouting priority @MARKS@; jump replies"
+    [ @V@ = 4 ] || { each too_big; [ -z "$1" ] || each requests | awk '!seen[$0]++'; }
+    echo "}"
     clients "@OUTBOUND_HOPS@"
   fi
   echo "}"
@@ -254,7 +283,7 @@ look() {
     name && !seen[name]++ { printf "%s ", name }')
 }
 restore() {
-  look; list=$(merged); stamp=$(echo "$list $devices" | cksum)
+  look; list=$(merged); stamp=$(echo "$list $devices" | cksum); reflect "$list"
   if [ "$stamp" != "$applied" ]; then
     if [ "$list" != "$(cat $base.list)" ]; then
       echo "$list" > $base.new && { sync $base.new; mv $base.new $base.list; } || return
@@ -300,7 +329,7 @@ END
   else
     nft delete table $table 2>/dev/null
   fi
-  apply @V@ $base.conf </dev/null; apply @OTHER_V@ $base.other </dev/null; reserve
+  apply @V@ $base.conf </dev/null; apply @OTHER_V@ $base.other </dev/null; reserve; reflect
   rm -f $unit $base.nft $base.ports.sh $base.sh
 }
 case $1 in restore|run|start|undo) $1; esac
@@ -312,6 +341,7 @@ _BY_VERSION = {
         "HOP_ID": "$(($(echo ${hop#*.*.} | sed 's/\\./ * 256 + /')))",
         "CHECK_SOURCE": "198.18.%d.%d $((n / 256)) $((n % 256))",
         "RETRY_HOP": "",
+        "LOCK": "lock ",
         "UNBOUND": "rule @UNBOUND_PORTS@ from 0.0.0.0/32 $own $lookup",
         "SOURCE_KEY": "ip saddr . udp sport",
         "TARGET_KEY": "ip daddr . udp dport",
@@ -323,6 +353,7 @@ _BY_VERSION = {
         "CHECK_SOURCE": "2001:2::%x $n",
         # IPv6 prefers the `unreachable` route to a next hop that has failed to answer, and asks it only once a minute.
         "RETRY_HOP": '; echo "neigh flush to $hop nud failed"',
+        "LOCK": "",
         # No IPv6 rule matches just the sockets that have no source yet.
         "UNBOUND": "for net in ::/1 8000::/1; do rule @OTHER_PORTS@ from $net goto @PORTS_END@; done; "
         "rule @UNBOUND_PORTS@ $own $lookup",
@@ -340,7 +371,8 @@ def file_name(host: str) -> str:
 
 def program(needed: HostRoutes) -> str:
     """Return the text of /etc/NAME.sh, whose commands are `restore`, `run`, `start` and `undo`."""
-    return fill("".join((_HEAD, _VARIABLES, _ROUTES, _MARKS, _CONTAINERS, _TABLE, _RESERVE, _LEARN, _UNDO)), needed)
+    parts = _HEAD, _VARIABLES, _ROUTES, _MARKS, _PATH_MTU, _CONTAINERS, _TABLE, _RESERVE, _LEARN, _UNDO
+    return fill("".join(parts), needed)
 
 
 def fill(template: str, needed: HostRoutes) -> str:

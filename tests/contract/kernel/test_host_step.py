@@ -17,7 +17,7 @@ from orchestrator.site.expose import host_script, next_hops
 from orchestrator.site.expose.host_program import file_name
 from orchestrator.site.expose.host_routes import host_routes
 from tests.contract.kernel.conftest import inside, need
-from tests.contract.kernel.routed_site import RoutedSite, in_folder, script_of_release, source_of
+from tests.contract.kernel.routed_site import RoutedSite, in_folder, is_dropped, script_of_release, source_of
 from tests.pinned import pinned
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
@@ -46,15 +46,21 @@ class Site(RoutedSite):
         found = self.run(self.host, f"ip route get {self.client} from {self.service} ipproto {protocol} sport {port}")
         return found.split(" via ")[1].split()[0]
 
-    def connect(self, port):
+    def connect(self, port, namespace=None):
         """Return the client's socket, and the service's."""
-        listener = self.socket(self.host, "", port, socket.SOCK_STREAM)
+        listener = self.socket(namespace or self.host, "", port, socket.SOCK_STREAM)
         listener.listen()
         client = self.socket(self.internet, self.client, kind=socket.SOCK_STREAM)
         client.connect((self.public, port))
         accepted = self.enter_context(listener.accept()[0])
         listener.close()
         return client, accepted
+
+    def publish(self, port):
+        """Expose a TCP port that a container engine leads to the container."""
+        self.expose(port, protocol="tcp")
+        rule = f"type nat hook prerouting priority dstnat; tcp dport {port} dnat to {self.guest}"
+        self.run(self.host, f"nft 'table {self.family} engine {{ chain c {{ {rule}; }}; }}'")
 
     def pools(self):
         pool = PoolSpec("pool", "", (self.pool,), "g", forwards=tuple(self.forwards))
@@ -202,6 +208,38 @@ async def test_the_step_takes_over_from_the_script_of_0_7_0(make_namespace, vers
         assert works(*connection) and site.leaked() == 0
         site.command("undo")
         assert not list(tmp_path.iterdir())
+
+
+async def test_large_replies_reach_a_client_behind_a_narrow_path(site):
+    """https://github.com/cilium/cilium/issues/34380"""
+    site.expose(5060)
+    site.install()
+    await site.apply()
+    client, accepted = site.connect(443)
+    service, peer = site.socket(site.host, "", 5060), site.socket(site.internet, site.client)
+    site.ip(site.edges[0], f"route add {site.client} dev eth0 mtu lock 1280")
+    accepted.sendall(bytes(5000))
+    assert client.recv(1)
+    for sock, is_first in ((peer, False), (site.socket(site.internet, site.stranger), True)):
+        site.ip(site.edges[0], f"route replace {sock.getsockname()[0]} dev eth0 mtu lock 1280")
+        if not is_first:
+            source_of(sock, service, (site.public, 5060))
+        is_dropped(service, sock, size=1300)  # IPv6 learns from this one
+        assert source_of(service, sock, size=1300) == source_of(service, sock) == (site.public, 5060)
+    assert site.leaked() == 0
+    site.command("undo")
+    assert site.run(site.host, "sysctl -n net.ipv6.fwmark_reflect") == "0\n"
+
+
+async def test_firewalld_passes_clients_on_a_host_without_a_default_route(site):
+    """https://github.com/firewalld/firewalld/issues/603"""
+    site.publish(8443)
+    site.install()
+    await site.apply()
+    site.ip(site.host, "route del default")
+    rules = "icmpv6 type nd-neighbor-solicit accept; meta nfproto ipv6 fib saddr . mark . iif oif missing drop"
+    site.run(site.host, f"nft 'table inet f {{ chain c {{ type filter hook prerouting priority 10; {rules}; }}; }}'")
+    assert works(*site.connect(443)) and works(*site.connect(8443, site.container))
 
 
 def test_the_line_runs_the_script_and_a_damaged_copy_runs_nothing(site, monkeypatch):
