@@ -9,7 +9,7 @@ only conntrack knows: containers' published ports, and ICMP errors.
 
 import re
 from collections.abc import Iterable
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 from fsm._numbers import ROUTED_HOST_NFT_PREFIX, Mark, Priority, RouteTable, RulePriority, Snat
 from fsm.records.forwarding import MAX_CHECK_INTERVAL_S
@@ -21,12 +21,14 @@ MAX_PORTS = 512
 """The most ports and ranges that a host routes."""
 _CLOSING_S = MAX_CHECK_INTERVAL_S + 30
 """How long the gateways may take to find that a route is gone."""
+_NEVER_PASSED = 110
+"""Foreign rules up to this priority stay first. Some programs move the rule for the local table to 100."""
 _PORT_RULES = "LOCAL_PORTS", "BOUND_PORTS", "OTHER_PORTS", "UNBOUND_PORTS", "PORTS_END"
 
 _HEAD = """\
 # Routes of @HOST@ through bgplb. To remove them: sh /etc/@NAME@.sh undo
 host=@HOST@ base=/etc/@NAME@ unit=/etc/systemd/system/@NAME@.service table="@IP@ @TABLE@"
-reserved=/proc/sys/net/ipv4/ip_local_reserved_ports
+reserved=/proc/sys/net/ipv4/ip_local_reserved_ports ahead=0
 """
 # `hop` and `port` set the variables that the other functions use. `check` is `ReturnRoute.check_source`, for which it
 # takes the CRC-32 from gzip's trailer. No policy rule can match port 65535.
@@ -57,7 +59,7 @@ check() {
 # locked MTU, which lets routers fragment them. For IPv6, see `_PATH_MTU`.
 _ROUTES = """\
 route() { echo "route add $* $to proto kernel"; }
-rule() { pref=$1; shift; echo "rule add $* pref $pref protocol kernel"; }
+rule() { pref=$(($1 > @REPLIES@ ? $1 : $1 - ahead)); shift; echo "rule add $* pref $pref protocol kernel"; }
 hop_table() {
   for net in @NOT_ROUTED@; do route throw $net; done
   route unreachable default metric 4096
@@ -69,6 +71,7 @@ port_routes() {
   hop_table; lookup="lookup ${to#* }"
   rule @LOCAL_REPLIES@ fwmark $mark @OWN_ROUTES@
   rule @REPLIES@ fwmark $mark $lookup
+  echo "route get @SOME_CLIENT@ from $host mark $mark"
   rule @FALLBACK@ to $(check /$proto) $lookup
   [ -z "$selector" ] || rule @FALLBACK@ $selector $lookup
   [ "$selector" = "$by_port" ] || rule @NOT_CONFINED@ $selector lookup main
@@ -79,7 +82,7 @@ port_routes() {
     rule @LOCAL_PORTS@ to $(check " both ways True") blackhole
   fi
   [ "$by_port" ] || return 0
-  for net in @EXCLUDED@; do rule @LOCAL_PORTS@ to $net $own goto @PORTS_END@; done
+  for net in @EXCLUDED@; do rule @LOCAL_PORTS@ to $net $own goto $((@PORTS_END@ - ahead)); done
   rule @LOCAL_PORTS@ $own @OWN_ROUTES@
   rule @BOUND_PORTS@ from $host $own $lookup
   [ $proto = tcp ] || { @UNBOUND@; }
@@ -90,12 +93,26 @@ outbound() {
 }
 apply() {
   awk '!seen[$0]++' > $2.new
-  ip -$1 -force -batch $2.new 2>/dev/null
+  ip -$1 -force -batch $2.new >/dev/null 2>&1
   touch $2
   stale=$(grep -vxFf $2.new $2 | sed 's/ add / del /')
   mv $2.new $2
-  { echo "$stale"; cat $2; } | ip -$1 -force -batch - 2>/dev/null
+  { echo "$stale"; cat $2; } | ip -$1 -force -batch - >/dev/null 2>&1
   [ -s $2 ] || rm $2
+}
+routes() { { each port_routes; outbound; } | apply @V@ $base.conf; }
+"""
+# No fixed priority comes before a VPN's, since wg-quick puts its rules before all that exist. So the file has a
+# lookup for each next hop. While another table answers it, the ports' rules move `ahead` of one more foreign rule.
+_OVERTAKE = """\
+restore_routes() {
+  while [ -e $base.conf ]; do
+    case $(ip -@V@ -force -batch $base.conf 2>/dev/null) in ""|*" table 77"??????" "*) return; esac
+    passed=$(ip -@V@ rule | awk -F: -v own=$((@LOCAL_PORTS@ - ahead)) '
+      $1 > @NEVER_PASSED@ && $1 < own { last = $1 } END { print last }')
+    [ "$passed" ] || return 0
+    ahead=$((@REPLIES@ + 1 - passed)); routes
+  done
 }
 """
 # Peer-to-peer programs connect from the TCP port that they listen on, and keep their route.
@@ -289,10 +306,9 @@ restore() {
       echo "$list" > $base.new && { sync $base.new; mv $base.new $base.list; } || return
       sync ${base%/*}
     fi
-    { each port_routes; outbound; } | apply @V@ $base.conf
-    reserve; applied=$stamp
+    routes; reserve; applied=$stamp
   fi
-  [ ! -e $base.conf ] || ip -@V@ -force -batch $base.conf >/dev/null 2>&1
+  restore_routes
   [ ! -e $base.other ] || ip -@OTHER_V@ -force -batch $base.other 2>/dev/null
   [ ! -e $base.ports ] || cat $reserved $base.ports | grep . | paste -sd, - 2>/dev/null > $reserved
   case $1:$listing in :*"\\"$stamp\\""*) ;; *) ! command -v nft >/dev/null || load; esac
@@ -355,8 +371,8 @@ _BY_VERSION = {
         "RETRY_HOP": '; echo "neigh flush to $hop nud failed"',
         "LOCK": "",
         # No IPv6 rule matches just the sockets that have no source yet.
-        "UNBOUND": "for net in ::/1 8000::/1; do rule @OTHER_PORTS@ from $net goto @PORTS_END@; done; "
-        "rule @UNBOUND_PORTS@ $own $lookup",
+        "UNBOUND": "for net in ::/1 8000::/1; do rule @OTHER_PORTS@ from $net goto $((@PORTS_END@ - ahead)); "
+        "done; rule @UNBOUND_PORTS@ $own $lookup",
         # nft 1.0.6 aborts on the update of a map whose key is longer than an IPv6 address.
         "SOURCE_KEY": "udp sport",
         "TARGET_KEY": "udp dport",
@@ -371,7 +387,7 @@ def file_name(host: str) -> str:
 
 def program(needed: HostRoutes) -> str:
     """Return the text of /etc/NAME.sh, whose commands are `restore`, `run`, `start` and `undo`."""
-    parts = _HEAD, _VARIABLES, _ROUTES, _MARKS, _PATH_MTU, _CONTAINERS, _TABLE, _RESERVE, _LEARN, _UNDO
+    parts = _HEAD, _VARIABLES, _ROUTES, _OVERTAKE, _MARKS, _PATH_MTU, _CONTAINERS, _TABLE, _RESERVE, _LEARN, _UNDO
     return fill("".join(parts), needed)
 
 
@@ -394,6 +410,8 @@ def _values(needed: HostRoutes) -> dict[str, object]:
         "REPLIES": RulePriority.ROUTED_HOST[1],
         "NOT_CONFINED": RulePriority.CONFINED_HOST[0],
         "FALLBACK": RulePriority.ROUTED_HOST_FALLBACK,
+        "NEVER_PASSED": _NEVER_PASSED,
+        "SOME_CLIENT": ip_network(CHECK_SOURCES[version])[0],
         "OWN_ROUTES": OWN_ROUTES,
         "FIRST_TABLE": RouteTable.ROUTED_HOST[0],
         "MARK": hex(Mark.ROUTED_HOST),

@@ -242,6 +242,34 @@ async def test_firewalld_passes_clients_on_a_host_without_a_default_route(site):
     assert works(*site.connect(443)) and works(*site.connect(8443, site.container))
 
 
+@pytest.mark.parametrize(
+    "rules",
+    [
+        ("pref 5210 fwmark 0x80000/0xff0000 lookup main", "pref 5270 lookup 52"),
+        ("not fwmark 51820 lookup 52", "lookup main suppress_prefixlength 0"),
+    ],
+    ids=["tailscale", "wg-quick"],
+)
+async def test_only_exposed_ports_bypass_a_vpn_that_takes_all_traffic(site, rules):
+    """https://github.com/tailscale/tailscale/issues/10940"""
+    site.publish(8443)
+    site.expose(5060)
+    site.install()
+    await site.apply()
+    site.ip(site.host, "link add vpn up type veth", "link set veth0 up", "route add default dev vpn table 52")
+    site.ip(site.host, f"route add throw {site.guest} table 52", *(f"rule add {each}" for each in rules))
+    site.command("restore")
+    assert works(*site.connect(443)) and works(*site.connect(8443, site.container))
+    assert source_of(site.socket(site.host, "", 5060), site.socket(site.internet, site.client)) == (site.public, 5060)
+    vpn_peer = "100.64.0.9" if site.version == 4 else "fd7a::9"
+    for target, port in ((site.client, 22), (vpn_peer, 443)):
+        assert " dev vpn " in site.run(site.host, f"ip route get {target} from {site.service} ipproto tcp sport {port}")
+    site.install()
+    assert works(*site.connect(443)) and site.leaked() == 0
+    site.command("undo")
+    assert site.run(site.host, f"ip -{site.version} rule | grep -c 'fwmark\\|sport\\|nop\\|goto'") == "1\n"
+
+
 def test_the_line_runs_the_script_and_a_damaged_copy_runs_nothing(site, monkeypatch):
     script = host_script.script
     monkeypatch.setattr(host_script, "script", lambda needed: in_folder(script(needed), site._folder))
