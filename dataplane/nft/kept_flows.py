@@ -9,6 +9,7 @@ tunnel. Other packets follow the pool's route, so neither the switch itself nor 
 ``kept_replies``                    the fence: a former owner's packet passes only if its flow leads back there
 ``keptN_SIDE``                      finds the gateway of a flow of the Nth group of pools
 ``keptN_SIDE_first``                finds it for a flow without a stamp, after a change of `spread`
+``keptN_request_invalid``           does so for a packet without a flow, and drops one outside its flow's window
 ``keptN_SIDE_M``                    marks it for the Mth former owner, unless the flow has left that one
 """
 
@@ -38,6 +39,8 @@ _ACCEPT: Json = {"accept": None}
 _RETURN: Json = {"return": None}
 _CT_MARK: Json = {"ct": {"key": "mark"}}
 _IS_FIRST_PACKET = is_({"ct": {"key": "status"}}, "confirmed", "!")
+_IS_PLAIN_SEGMENT = is_({"&": [port("tcp", "flags"), 0x07]}, 0)
+"""It has no FIN, SYN or RST."""
 
 Rule = list[Json]
 
@@ -78,8 +81,11 @@ class KeptMarks:
     mask: int
 
 
-def kept_flow_rules(pools: Sequence[KeptPool], marks: KeptMarks) -> str:
-    """Render the rules. They must be joined before those of `dataplane.nft.spread`."""
+def kept_flow_rules(pools: Sequence[KeptPool], marks: KeptMarks, *, picks_up: bool = True) -> str:
+    """Render the rules. They must be joined before those of `dataplane.nft.spread`.
+
+    `picks_up` says that conntrack begins an entry in the middle of a TCP connection, as it does by default.
+    """
     everything = [prefix for pool in pools for prefix in pool.prefixes]
     unspread = [prefix for pool in pools if pool.shard_mark is None for prefix in pool.prefixes]
     is_original = is_({"ct": {"key": "direction"}}, "original")
@@ -97,7 +103,7 @@ def kept_flow_rules(pools: Sequence[KeptPool], marks: KeptMarks) -> str:
         for side, field in _ADDRESS.items():
             name = f"kept{number}_{side}"
             chains[f"kept_{side}"] += ([match, *shard, _jump(name)] for match in _within(field, group.prefixes))
-            chains |= _group_chains(name, side, group, marks)
+            chains |= _group_chains(name, side, group, marks, picks_up)
     chains |= _fence(pools, marks)
     chains["kept_replies"] += (
         [_IS_FIRST_PACKET, match, _goto("kept_stamp_in")] for match in _within("saddr", everything)
@@ -122,7 +128,7 @@ def _grouped(pools: Iterable[KeptPool]) -> Iterator[KeptPool]:
         yield replace(group, prefixes=tuple(prefix for pool in members for prefix in pool.prefixes), stays=stays)
 
 
-def _group_chains(name: str, side: str, group: KeptPool, marks: KeptMarks) -> dict[str, list[Rule]]:
+def _group_chains(name: str, side: str, group: KeptPool, marks: KeptMarks, picks_up: bool) -> dict[str, list[Rule]]:
     names = {stay.device: f"{name}_{position}" for position, stay in enumerate(group.stays)}
     stamp = {"&": [_CT_MARK, marks.stamp_mask]}
     find: list[Rule] = [[_IS_FIRST_PACKET, syn("=="), _RETURN]]
@@ -136,7 +142,14 @@ def _group_chains(name: str, side: str, group: KeptPool, marks: KeptMarks) -> di
     if first := f"{name}_first" if group.first_by_shard else names.get(group.first):
         # Conntrack begins no entry with a FIN, a reset, a SYN-ACK or an ICMP error.
         is_unknown = is_({"ct": {"key": "state"}}, "invalid", "in")
-        find += ([match, _goto(first)] for match in (is_(stamp, 0), is_unknown))
+        invalid = first
+        if picks_up and side == "request":
+            # Any other segment has an entry, and is outside its window. If it is the owner's, the former owner's reset
+            # would close that entry, and the connection would lose its stamp.
+            invalid = f"{name}_invalid"
+            to_former = is_({"&": [meta("mark"), marks.mask]}, one_of([marks.marks[device] for device in names]))
+            chains[invalid] = [[_jump(first)], [_IS_PLAIN_SEGMENT, to_former, {"drop": None}]]
+        find += [[is_(stamp, 0), _goto(first)], [is_unknown, _goto(invalid)]]
     find += ([is_(stamp, marks.stamps[device]), _goto(target)] for device, target in names.items())
     successors = [*map(_goto, list(names.values())[1:]), _RETURN]
     for stay, successor in zip(group.stays, successors, strict=True):

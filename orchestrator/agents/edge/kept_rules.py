@@ -16,6 +16,8 @@ from orchestrator.agents.persistence import PersistedState
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
+_PICKS_UP = "net.netfilter.nf_conntrack_tcp_loose"
+
 
 class Wanted(NamedTuple):
     """The arguments of `kept_state` that change with each move."""
@@ -56,7 +58,8 @@ class KeptRules(Controller):
         inputs = (shares, wanted.unfenced, wanted.learning, state.base, spread, ipv6) if shares else None
         if inputs != self._inputs:
             before = self._desired.kernel
-            self._inputs, self._kernel = inputs, kept_state(self._config, state, *wanted, ipv6=ipv6)
+            picks_up = self._runtime.kernel.sysctls.read([_PICKS_UP]).get(_PICKS_UP) != "0"
+            self._inputs, self._kernel = inputs, kept_state(self._config, state, *wanted, ipv6=ipv6, picks_up=picks_up)
             in_use = {route.key for route in self._kernel.routes}
             routes = frozenset(route for route in before.routes if route.prefix in spread and route.key not in in_use)
             tables = {route.table for route in routes}

@@ -51,6 +51,7 @@ def kept_state(
     learning: Collection[str] = (),
     *,
     ipv6: bool = True,
+    picks_up: bool = True,
 ) -> KernelState:
     """Return what the holds of `shares` need. `unfenced` has pairs of pool and gateway, and `learning` has pools."""
     tunnels, marks = by_gateway(state.base), packet_marks(config.marks, state)
@@ -83,9 +84,8 @@ def kept_state(
     )
     stamped = _renamed(stamps(config.marks, tunnels.values()), devices)
     numbers = KeptMarks(stamped, config.marks.mask, _renamed(marks, devices), edge_marks(config.marks.mask).shards)
-    return KernelState(
-        routes=frozenset[Route]().union(*routes.values()), rules=rules, nft=kept_flow_rules(pools, numbers)
-    )
+    nft = kept_flow_rules(pools, numbers, picks_up=picks_up)
+    return KernelState(routes=frozenset[Route]().union(*routes.values()), rules=rules, nft=nft)
 
 
 def _renamed(by_gateway: Mapping[str, int], devices: Mapping[str, str]) -> dict[str, int]:

@@ -211,6 +211,36 @@ async def test_a_former_owner_answers_only_its_own_flows_also_beside_a_vpn_and_a
         await eventually(lambda: "packets 4 " in site.on("edge", "nft list chain inet bgplb kept_from0"), "four drops")
 
 
+async def test_a_segment_outside_its_window_reaches_no_former_owner(site):
+    """https://github.com/kubernetes/kubernetes/issues/117924"""
+    async with site.running():
+        await site.start()
+        old = await site.open()
+        async with traffic(site, old):
+            await site.move("b")
+            await site.settled()
+            new = await site.open()
+        rule = "type filter hook output priority 0; tcp flags psh quota until 100 bytes tcp sequence set {}"
+        for flow in new:
+            flow.socket.setsockopt(socket.IPPROTO_TCP, 19, 1)  # TCP_REPAIR, to read the send queue's number
+            flow.socket.setsockopt(socket.IPPROTO_TCP, 20, 2)
+            stray = (flow.socket.getsockopt(socket.IPPROTO_TCP, 21) + 2**30) % 2**32
+            flow.socket.setsockopt(socket.IPPROTO_TCP, 19, -1)
+            site.on("client", f"nft 'flush ruleset; table inet t {{ chain c {{ {rule.format(stray)}; }}; }}'")
+            assert await flow.ask() == "b"
+        assert site.resets_sent() == 0 and "CLOSE" not in site.on("edge", "conntrack -L -p tcp")
+
+
+async def test_connections_stay_where_conntrack_picks_none_up(site):
+    async with site.running():
+        await site.start()
+        site.on("edge", "sysctl -qw net.netfilter.nf_conntrack_tcp_loose=0")
+        old = await site.open()
+        await site.move("b")
+        await site.settled()
+        assert (await ask(old), await ask(await site.open())) == (["a", "a"], ["b", "b"])
+
+
 @layouts
 async def test_the_edges_own_connections_stay_too(site, mapped):
     async with site.running():
