@@ -64,7 +64,7 @@ async def traffic(site, flows, *, opening=False):
 
 @layouts
 async def test_open_connections_stay_until_they_end_and_new_ones_go_to_the_new_owner(site, mapped, monkeypatch):
-    monkeypatch.setattr(keeper, "FORGET_AFTER_S", 0)
+    monkeypatch.setattr(keeper, "FORGET_AFTER_S", 2)  # the search for lost connections reads the stamps
     monkeypatch.setattr(liveness, "IDLE_STREAM_S", 2)
     monkeypatch.setattr(liveness, "IDLE_EXCHANGE_S", 2)
     async with site.running():
