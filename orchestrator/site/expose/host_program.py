@@ -64,11 +64,11 @@ hop_table() {
   for net in @NOT_ROUTED@; do route throw $net; done
   route unreachable default metric 4096
   case $hop in @NEXT_HOPS@) link=" dev ${devices%% *} onlink";; *) link=; esac
-  route "default via $hop src $host mtu @LOCK@@MTU@$link"@RETRY_HOP@
+  route "default via $hop src $host mtu ${1:+$1 }@MTU@$link"@RETRY_HOP@
   [ @V@ = 4 ] || [ -z "$link" ] || route $hop ${link% *}
 }
 port_routes() {
-  hop_table; lookup="lookup ${to#* }"
+  hop_table @LOCK@; lookup="lookup ${to#* }"
   rule @LOCAL_REPLIES@ fwmark $mark @OWN_ROUTES@
   rule @REPLIES@ fwmark $mark $lookup
   echo "route get @SOME_CLIENT@ from $host mark $mark"
@@ -357,7 +357,7 @@ _BY_VERSION = {
         "HOP_ID": "$(($(echo ${hop#*.*.} | sed 's/\\./ * 256 + /')))",
         "CHECK_SOURCE": "198.18.%d.%d $((n / 256)) $((n % 256))",
         "RETRY_HOP": "",
-        "LOCK": "lock ",
+        "LOCK": "lock",
         "UNBOUND": "rule @UNBOUND_PORTS@ from 0.0.0.0/32 $own $lookup",
         "SOURCE_KEY": "ip saddr . udp sport",
         "TARGET_KEY": "ip daddr . udp dport",
