@@ -140,6 +140,15 @@ CT_COUNT = Feature(
 JHASH = Feature(
     "jhash", "nft_hash", "CONFIG_NFT_HASH", "--spread", _trial("jhash ip saddr mod 2 seed 1 0"), r"\bjhash\b", TABLES
 )
+REJECT = Feature(
+    "reject",
+    "nft_reject_inet",
+    "CONFIG_NFT_REJECT_INET",
+    "resetting lost connections to Kubernetes Services",
+    _trial("reject with tcp reset", "filter hook forward"),
+    r"\breject\b",
+    TABLES,
+)
 NETDEV = Feature(
     "netdev tables", "", "CONFIG_NF_TABLES_NETDEV", _CILIUM, _netdev_trial("ingress"), r"\bnetdev\b", TABLES
 )
@@ -164,7 +173,7 @@ FWD = Feature(
 
 FEATURES = (
     *(TABLES, CT, CT_MARK, CT_ZONE, NAT_CHAINS, NAT, MASQUERADE, FIB),
-    *(COUNTER, NAMED_COUNTER, LIMIT, CT_COUNT, JHASH, NETDEV, EGRESS_HOOK, FWD),
+    *(COUNTER, NAMED_COUNTER, LIMIT, CT_COUNT, JHASH, REJECT, NETDEV, EGRESS_HOOK, FWD),
 )
 
 
