@@ -47,10 +47,10 @@ class RecoverableSite(ReplaceableSite):
         """What a failed restore must leave as it was."""
         return self[SERVER].type("find /etc/bgplb -type f; ls -d /var/lib/bgplb*; ufw status")
 
-    def check_shut_out(self) -> None:
+    def check_shut_out(self, attempt: str = "bgplb renew --force") -> None:
         """The removed gateway still runs, with its certificate, its WireGuard key and its token."""
         self.wait(lambda: self.served() and self.gateways() == [KEPT], "the site without the removed gateway", 90)
-        assert "was removed from the site" in self.enter(REMOVED, "bgplb renew --force", ExitCode.REFUSED)
+        assert "was removed from the site" in self.enter(REMOVED, attempt, ExitCode.REFUSED)
         serial = self[REMOVED].type(f"openssl x509 -noout -serial -in /etc/bgplb/bgplb-node-{REMOVED}.pem")
         listed = self[SERVER].type("openssl crl -inform DER -noout -text -in /etc/bgplb/etcd.crl")
         assert serial.strip().partition("=")[2] in listed
@@ -131,4 +131,4 @@ def test_a_replaced_key_restores_the_server_at_a_new_address(site: RecoverableSi
         KEPT: f"true; until bgplb join {SECOND}; do test $((tries += 1)) -lt 5; done",  # the restore may not listen yet
     }
     site.in_parallel(lambda host: site.enter(host.name, commands.get(host.name, commands[SERVER])), commands)
-    site.check_shut_out()
+    site.check_shut_out(f"bgplb join {SECOND}")
