@@ -6,7 +6,8 @@ tunnel. Other packets follow the pool's route, so neither the switch itself nor 
 
 ``kept_requests``, ``kept_output``  mark the packets to the pools
 ``kept_stamps``                     stamps a client's flow with the tunnel that its packet really takes
-``kept_replies``                    the fence: a former owner's packet passes only if its flow leads back there
+``kept_replies``                    the fence: a former owner's packet passes only if its flow leads back there;
+                                    the owner's packet takes its flow over
 ``keptN_SIDE``                      finds the gateway of a flow of the Nth group of pools
 ``keptN_SIDE_first``                finds it for a flow without a stamp, after a change of `spread`
 ``keptN_request_invalid``           does so for a packet without a flow, and drops one outside its flow's window
@@ -105,9 +106,10 @@ def kept_flow_rules(pools: Sequence[KeptPool], marks: KeptMarks, *, picks_up: bo
             chains[f"kept_{side}"] += ([match, *shard, _jump(name)] for match in _within(field, group.prefixes))
             chains |= _group_chains(name, side, group, marks, picks_up)
     chains |= _fence(pools, marks)
-    chains["kept_replies"] += (
-        [_IS_FIRST_PACKET, match, _goto("kept_stamp_in")] for match in _within("saddr", everything)
-    )
+    # What is left comes from an owner. Its reply to a former owner's flow shows that a session address has brought the
+    # flow along. If the requests stayed, neither gateway's conntrack would see both directions.
+    chains["kept_replies"].append([is_(port("tcp", "flags"), "rst", "in"), _ACCEPT])
+    chains["kept_replies"] += ([match, _goto("kept_stamp_in")] for match in _within("saddr", everything))
     return ruleset_of(
         [*(chain(name, *hook) for name, hook in _HOOKS.items()), *regular_chains(*sorted(chains.keys() - _HOOKS))],
         [rule for name, listed in chains.items() for rule in rules(name, listed)],
@@ -202,7 +204,8 @@ def _fence(pools: Sequence[KeptPool], marks: KeptMarks) -> dict[str, list[Rule]]
         name, mark = f"kept_from{number}", _set(meta("mark"), marks.marks[device], marks.mask)
         for match in _within("saddr", [prefix for stay, prefix in stays if stay.device == device]):
             chains[REPLY_MARKS].append([is_(meta("iifname"), device), match, mark, _ACCEPT])
-            chains["kept_replies"].append([is_(meta("iifname"), device), match, _jump(name)])
+            chains["kept_replies"].append([is_(meta("iifname"), device), match, _goto(f"{name}_stamp")])
+        chains[f"{name}_stamp"] = [[_jump(name)], [_IS_FIRST_PACKET, _goto("kept_stamp_in")]]
         unfenced = [prefix for stay, prefix in stays if stay.device == device and not stay.is_fenced]
         leads_back = is_({"fib": {"result": "oifname", "flags": ["saddr", "mark"]}}, device)
         is_anothers = is_({"&": [_CT_MARK, marks.stamp_mask]}, one_of([0, marks.stamps[device]]), "!=")

@@ -163,6 +163,30 @@ async def test_portable_traffic_follows_the_pool_and_then_stays_if_it_cannot_fol
 
 
 @layouts
+async def test_a_flow_whose_replies_have_moved_to_the_owner_follows_them(site, mapped):
+    """So do those of a session address, in a pool that has other connections too."""
+    async with site.running():
+        await site.start(mapped=mapped)
+        site.on("a", f"ip link add lan0 up type veth peer name lan0 netns {site.hosts['b']}")
+        site.on("b", "ip link set lan0 up; sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1")
+        for service, (a, b, length) in zip(
+            SERVICES, (("10.1.0.1", "10.1.0.2", 24), ("fd01::1", "fd01::2", 64)), strict=True
+        ):
+            site.on("a", f"ip address add {a}/{length} dev lan0; ip route add default via {b} table 9")
+            site.on(
+                "b", f"ip address add {b}/{length} dev lan0; ip address del {service}/{128 if ':' in a else 32} dev lo"
+            )
+            site.on("b", f"ip route add {service} via {a}")
+        staying, following = await site.open(KINDS), await site.open(KINDS, port=OTHER_PORT)
+        async with traffic(site, staying), traffic(site, following):
+            await site.move("b")
+            await site.counts({"a": 8})
+            site.on("a", f"for v in 4 6; do ip -$v rule add sport {OTHER_PORT} lookup 9; done")
+            await site.counts({"a": 4})
+        assert gateways([*staying, *following]) == {"a"}
+
+
+@layouts
 async def test_icmp_errors_reach_the_gateway_that_has_the_flow(site, mapped):
     async with site.running():
         await site.start(mapped=mapped)
