@@ -48,7 +48,10 @@ class Committer:
     """Whether a write has failed and none has succeeded since."""
     _watched: dict[int, WorkItems] | None = field(default=None, init=False)
     """While transactions are in flight, the work that each watched revision caused; otherwise None."""
-    _busy_since_s: float = field(default=0.0, init=False)
+    _busy_since_s: float = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._busy_since_s = self.clock.now()
 
     def on_changes(self, changes: tuple[Change, ...]) -> None:
         """Apply watch events to the cache and schedule their work, which is held back during a commit.
