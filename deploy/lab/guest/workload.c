@@ -101,15 +101,29 @@ static double now_ns(void)
 	return now.tv_sec * 1e9 + now.tv_nsec;
 }
 
-/* The mean duration of a step, after a few that resolve neighbours, create flows and open TCP's window. */
-static double mean_ns(void (*step)(void), int count)
+static int ascending(const void *one, const void *other)
 {
+	double difference = *(const double *)one - *(const double *)other;
+
+	return (difference > 0) - (difference < 0);
+}
+
+/* The median duration of a step, after a few that resolve neighbours, create flows and open TCP's window.
+ * A mean would include the timers and the garbage collection of all other sites. */
+static double median_ns(void (*step)(void), int count)
+{
+	double durations[count];
+
 	for (int i = 0; i < 5; i++)
 		step();
-	double start = now_ns();
-	for (int i = 0; i < count; i++)
+	for (int i = 0; i < count; i++) {
+		double start = now_ns();
+
 		step();
-	return (now_ns() - start) / count;
+		durations[i] = now_ns() - start;
+	}
+	qsort(durations, count, sizeof *durations, ascending);
+	return durations[count / 2];
 }
 
 int main(int argc, char **argv)
@@ -130,11 +144,11 @@ int main(int argc, char **argv)
 	enter(argv[1]);
 	udp_client = new_socket(SOCK_DGRAM);
 	require(connect(udp_client, (struct sockaddr *)&exposed_udp, sizeof exposed_udp) == 0, "UDP connect");
-	double packet = mean_ns(exchange_datagrams, 200) / 2;
-	double connection = mean_ns(short_connection, 50);
+	double packet = median_ns(exchange_datagrams, 200) / 2;
+	double connection = median_ns(short_connection, 50);
 	open_connection(&bulk_client, &bulk_service);
 	setsockopt(bulk_service, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
-	double segment = mean_ns(download_burst, 20) / BURST;
+	double segment = median_ns(download_burst, 20) / BURST;
 	printf("{\"packet\": %.0f, \"connection\": %.0f, \"segment\": %.0f}\n", packet, connection, segment);
 	return 0;
 }
