@@ -24,27 +24,28 @@ OPENED_S, ANSWERED_S = 600, 86_400
 _SAMPLING = "meta length >= 1280 meta random & 31 != 0 accept"
 """A download pushes every other segment, and a few of them suffice."""
 _FAMILIES = {4: "ip", 6: "ip6"}
+_REQUEST = "{ip} saddr . {ip} daddr . tcp sport . tcp dport"
+_REPLY = "{ip} daddr . {ip} saddr . tcp dport . tcp sport"
 _SETS = tuple(f"open{version}" for version in _FAMILIES)
 
 
 def script(interface_prefix: str, group: int = 0) -> str:
     """Render the table. An element has the ends of a connection's requests. See `tunnel_match` for `group`."""
-    from_pool, to_pool = (tunnel_match(side, f"{interface_prefix}g*", group) for side in "io")
+    not_from_pool, not_to_pool = (tunnel_match(side, f"{interface_prefix}g*", group, negated=True) for side in "io")
     options = f"size {MAX_ELEMENTS}; flags dynamic,timeout; timeout {ANSWERED_S}s; gc-interval 10s;"
-    sets, replies, changes = [], [], []
-    for v, ip in _FAMILIES.items():
-        request = f"{ip} saddr . {ip} daddr . tcp sport . tcp dport"
-        reply = f"{ip} daddr . {ip} saddr . tcp dport . tcp sport"
-        sets.append(f"set open{v} {{ type ipv{v}_addr . ipv{v}_addr . inet_service . inet_service; {options} }}")
-        replies.append(f"update @open{v} {{ {reply} }} accept")
-        changes += [
-            f"{from_pool} tcp flags & (fin|rst) != 0 delete @open{v} {{ {reply} }} accept",
-            f"{from_pool} tcp flags & (syn|ack) == syn|ack update @open{v} {{ {reply} timeout {OPENED_S}s }} accept",
-            f"{to_pool} tcp flags & rst == rst delete @open{v} {{ {request} }} accept",
-        ]
+    types = "ipv{0}_addr . ipv{0}_addr . inet_service . inet_service"
+    sets = [f"set open{version} {{ type {types.format(version)}; {options} }}" for version in _FAMILIES]
     chains = {
-        "change": changes,
-        "note": ["tcp flags & (fin|syn|rst) != 0 goto change", f"{_not(from_pool)} accept", _SAMPLING, *replies],
+        "opened": _changes("update", f"{_REPLY} timeout {OPENED_S}s"),
+        "closed": _changes("delete", _REPLY),
+        "change": ["tcp flags & (fin|rst) != 0 goto closed", "tcp flags & ack != 0 goto opened"],
+        "request": ["tcp flags & rst == 0 accept", f"{not_to_pool} accept", *_changes("delete", _REQUEST)],
+        "note": [
+            f"{not_from_pool} goto request",
+            "tcp flags & (fin|syn|rst) != 0 goto change",
+            _SAMPLING,
+            *_changes("update", _REPLY),
+        ],
         "forward": [
             f"type filter hook forward priority {Priority.COUNT_LAST};",
             "tcp flags & (fin|syn|rst|psh) != 0 goto note",
@@ -54,8 +55,8 @@ def script(interface_prefix: str, group: int = 0) -> str:
     return "\n".join([f"table {TABLE} {{", *sets, *lines, "}\n"])
 
 
-def _not(match: str) -> str:
-    return match.replace("==", "!=")
+def _changes(verb: str, element: str) -> list[str]:
+    return [f"{verb} @open{version} {{ {element.format(ip=ip)} }} accept" for version, ip in _FAMILIES.items()]
 
 
 class OpenFlows:

@@ -15,7 +15,8 @@ from dataclasses import dataclass, replace
 from dataplane.host.interfaces import GUEST_KINDS, GUEST_PREFIXES
 from dataplane.nft import _netlink, program
 from dataplane.nft._owned import OwnedTable, RulesRefused
-from fsm._numbers import NftTable, Priority
+from dataplane.nft._tunnel_match import tunnel_match
+from fsm._numbers import DeviceGroup, NftTable, Priority
 from fsm.overlap import aggregate
 from fsm.records.outbound import INTERNAL_NETWORKS
 
@@ -79,6 +80,8 @@ class GuardRules:
         return *self.enforced, *self.counted
 
     def _forward(self) -> Iterator[str]:
+        # The names alone would do, but cost the clients' packets more.
+        yield from (f"{tunnel_match(side, '', DeviceGroup.TUNNELS)} accept" for side in "io")
         yield from (f'{side}name "{prefix}*" accept' for prefix in self.prefixes for side in ("iif", "oif"))
         yield from ("jump from_guest", "jump to_guest")
         for name, address in self.bridges:
