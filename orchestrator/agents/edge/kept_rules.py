@@ -1,10 +1,12 @@
 """The edge controller that keeps the rules and routes for former owners in the kernel."""
 
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from dataplane.model import KernelState
+from dataplane.errors import DataplaneError
+from dataplane.model import ROUTE_PROTOCOL, KernelState
 from fsm.fence import spread_pools
 from orchestrator.agents._rules.requests import all_or_nothing
 from orchestrator.agents.controller import Controller, DesiredState
@@ -47,7 +49,6 @@ class KeptRules(Controller):
         a former owner's mark would go to the owner of shard 0."""
         self._tables = frozenset(map(table_of, persisted.state.base.tunnels))
         """The routing tables that may have routes, at first those of an earlier process."""
-        self._unused = frozenset[int]()
         self._desired = DesiredState(tables=self._tables)
 
     def desired_state(self) -> DesiredState:
@@ -65,7 +66,6 @@ class KeptRules(Controller):
             tables = {route.table for route in routes}
             self._retired = KernelState(routes=routes, rules=frozenset(x for x in before.rules if x.table in tables))
             self._tables |= self._tables_in_use()
-            self._unused -= self._tables_in_use()  # it may be out of use again before the running pass ends
             self._assemble()
         return self._desired
 
@@ -102,10 +102,15 @@ class KeptRules(Controller):
             if self.desired_state() is desired:
                 self._retired = KernelState()
                 self._assemble()
-        self._unused = self._tables.difference(route.table for route in self._desired.kernel.routes)
 
     async def after_apply(self) -> None:
-        """Stop reading the tables that this pass has emptied."""
-        if self._unused and self._runtime.desired_state().is_complete and not self._runtime.problems.has_retryable:
-            self._tables -= self._unused.difference(route.table for route in self._desired.kernel.routes)
-            self._assemble()
+        """Stop reading the tables that are empty. A pass may have put off deleting their routes."""
+        for table in self._unused_tables():
+            with suppress(DataplaneError):  # the next pass tries again
+                routes = await self._runtime.kernel.netlink.routes(table, ROUTE_PROTOCOL)
+                if not routes and table in self._unused_tables():
+                    self._tables -= {table}
+                    self._assemble()
+
+    def _unused_tables(self) -> frozenset[int]:
+        return self._tables.difference(route.table for route in self._desired.kernel.routes)
