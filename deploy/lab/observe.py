@@ -5,8 +5,10 @@ is a failover that the leader prepares in advance, for the edge to carry out on 
 """
 
 import json
+import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from itertools import filterfalse
 from typing import Any
 
 from bgplb_lab import control
@@ -16,7 +18,7 @@ from bgplb_lab.topology import BGPLB_BIRD_SOCKET, OPERATOR_BIRD_SOCKET, Role
 
 from birdctl.render import SIGNAL_TABLE
 from dataplane.probe.window import WINDOW
-from fsm._numbers import RouteTable
+from fsm._numbers import RouteTable, RulePriority
 from fsm.pool.events import PoolEvent
 from fsm.types import PROBE_SETTLED_AFTER
 from orchestrator.client.sources import MAX_CACHE_AGE_MS
@@ -28,6 +30,8 @@ ALIAS = "bgplb:"
 FOREIGN_PRIORITY = 10085
 FOREIGN_TABLE = "bgplb_other"
 FOREIGN_ROUTES = {Role.EDGE: ("192.0.2.64/26", "main"), Role.GATEWAY: ("198.18.64.0/18", "10077")}
+_BETWEEN_SUBNETS = re.compile(rf"({'|'.join(map(str, RulePriority.LAST))}): from all to \S+ iif ")
+"""The rules of `orchestrator.agents.routing_backstop`, which differ between hosts."""
 
 
 def query_orchestrator(lab: Lab, request: dict[str, Any]) -> dict[str, Any]:
@@ -301,7 +305,7 @@ def leftovers_on(lab: Lab, gateway: str, reference: str) -> tuple[str, ...]:
     for kind, names in (("a route", view.routes), ("AllowedIPs", view.allowed), ("an announcement", view.announced)):
         if gateway in names:
             leftovers.append(f"the edge still has {kind} for {lab.topology.pool} via {gateway}")
-    extra = bgplb_rules(lab, gateway) - bgplb_rules(lab, reference)
+    extra = filterfalse(_BETWEEN_SUBNETS.match, bgplb_rules(lab, gateway) - bgplb_rules(lab, reference))
     leftovers += [f"{gateway} has a rule that {reference} lacks: {rule}" for rule in sorted(extra)]
     return tuple(leftovers)
 

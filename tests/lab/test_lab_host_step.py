@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 
 from orchestrator.client.errors import ExitCode
+from orchestrator.site.expose.host_program import file_name
 from orchestrator.site.expose.host_script import undo_line
 from tests.host_step import HIDDEN, printed_steps
 from tests.notify.receivers import inside
@@ -115,7 +116,7 @@ def test_one_step_serves_all_ports_through_a_power_cut_and_can_be_undone(tmp_pat
         print("200 of 200 connections to each service have survived the power cut", flush=True)
 
         site.power_off("nas")
-        site.power_on("nas")
+        site.power_on("nas", before_network=f"{file_name(HOST)}.service")
         site.echo(nas, 81)
         site.wait(lambda: site.seen_as(81) == CLIENT, "a learnt port after a reboot")
         site[SERVER].ask("bgplb", "expose", "remove", "80/tcp", "--wait", "0")

@@ -211,9 +211,14 @@ class HomeSite(ExitStack):
         ip(router, f"link delete {name}")
         self[name].power_off()
 
-    def power_on(self, name: str) -> None:
-        """Boot a host with its files, a new network stack and its enabled services."""
+    def power_on(self, name: str, *, before_network: str = "") -> None:
+        """Boot a host with its files, a new network stack and its enabled services.
+
+        The unit `before_network` has started when the host gets its address, as network-pre.target would ensure.
+        """
         self[name].power_on()
+        if before_network:
+            self[name].run("systemctl", "start", before_network)
         self._connect(self[name], self.addresses[name])
         self[name].run("systemctl", "start", "--no-block", "multi-user.target")
 

@@ -58,6 +58,7 @@ def site(tmp_path_factory):
             made._start(host, "-c", ECHO, "7000")
         made._start(made.service, "-m", "http.server", "8080", cwd=tmp_path_factory.mktemp("web"))
         made.init_and_join()
+        made.on_each(GATEWAYS, "ufw allow 7000/tcp")
         made.enter(SERVER, f"bgplb expose {ON_GATEWAY}/tcp --to gateway:7000 --wait 0")
         made.enter(SERVER, f"bgplb expose {ON_LAN}/tcp --to {SERVICE}:7000 {HIDDEN} --wait 0")
         made.wait_healthy()
