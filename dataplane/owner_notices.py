@@ -17,7 +17,7 @@ from dataplane.errors import KernelRefused
 from dataplane.host.readable import Readable
 
 PORT = 3779
-INTERVAL_S = 0.25
+INTERVAL_S, IDLE_INTERVAL_S = 0.25, 3.0
 """The edge repeats its notices this often, and sends them at once after a move."""
 _MAGIC = b"bgo1"
 _RECORD = struct.Struct("!8sQ?")

@@ -84,10 +84,14 @@ class SyncSupervisor:
         """Return the conntrack sync process's last status, or None before it starts and after a clean exit."""
         return read_status(self._folder)
 
-    def heartbeat(self) -> None:
-        """Tell the sync process that the agent is managing the session addresses (see `dataplane.conntrack.fence`)."""
+    def heartbeat(self, allowance_s: float = 0.0) -> None:
+        """Tell the sync process that the agent is managing the session addresses (see `dataplane.conntrack.fence`).
+
+        The next heartbeat may come `allowance_s` later than usual.
+        """
+        alive_s = self._clock.now() + allowance_s
         with suppress(OSError):  # no directory yet, or it is full; the addresses still expire
-            atomic_file.write(self._folder / HEARTBEAT_FILE, msgspec.json.encode(self._clock.now()), durable=False)
+            atomic_file.write(self._folder / HEARTBEAT_FILE, msgspec.json.encode(alive_s), durable=False)
 
     def _is_running(self) -> bool:
         try:

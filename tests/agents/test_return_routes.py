@@ -16,6 +16,7 @@ from fsm.records.outbound import SourceNat
 from fsm.records.port_notices import PortNotice
 from orchestrator.agents.node import port_notices, return_routes
 from orchestrator.agents.node.state import NodeState
+from orchestrator.store.idle import Pace
 from tests.contract.store.clocks import VirtualClock
 
 HOST, HOP = "192.168.1.20", "192.168.1.240"
@@ -29,7 +30,7 @@ class Gateway:
     def __init__(self, state):
         self.clock = VirtualClock()
         self.agent = agent = Mock(state=state, own_addresses=tuple)
-        agent.runtime = Mock(clock=self.clock, reconciler=AsyncMock(), problems=Mock(capture=nullcontext))
+        agent.runtime = Mock(clock=self.clock, pace=Pace(), reconciler=AsyncMock(), problems=Mock(capture=nullcontext))
         agent.check_context.clients.is_serving = AsyncMock(return_value=False)
         agent.check_context.limits.of().is_slow = False
         agent.persisted.save_async = lambda saved: setattr(agent, "state", saved)
@@ -256,3 +257,18 @@ async def test_a_host_that_may_have_only_a_default_route_is_not_asked_for_a_scri
         await gateway.serve(replace(POOL, forwards=(WEB,), outbound=(SourceNat(HOST, "10.79.0.1", on_lan=True),)))
         await gateway.check()
         assert gateway.routes.warnings == ()
+
+
+async def test_an_idle_site_watches_a_host_by_its_first_port_and_checks_all_when_that_fails(check):
+    check.return_value = RouteResult.PRESENT
+    async with started() as gateway:
+        await gateway.serve(replace(ROUTED, forwards=(WEB, replace(WEB, port=80, end_port=80, to_port=80))))
+        await gateway.check()
+        gateway.agent.runtime.pace.slow_down()
+        await gateway.clock.advance(2)
+        check.reset_mock()
+        await gateway.clock.advance(20)
+        assert [call.args[0].forward.port for call in check.call_args_list] == [443] * 10
+        check.return_value = RouteResult.MISSING
+        await gateway.clock.advance(2)
+        assert {fault.subject for fault in gateway.routes.faults()} == {f"{HOST}:443/tcp", f"{HOST}:80/tcp"}

@@ -14,7 +14,6 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from tests.host_step import HIDDEN
 from tests.packages import tunnel_packets
 from tests.packages.home_site import GATEWAYS, SERVER, SERVICE
 from tests.packages.several_servers import ADDRESSES, SeveralServers
@@ -58,7 +57,7 @@ class MeasuredSite(SeveralServers):
         for port in MORE_PORTS:
             self.listen(self.service, port)
         for port in (443, *MORE_PORTS):
-            self.enter(SERVER, f"bgplb expose {port}/tcp --to {SERVICE}:{port} {HIDDEN}")
+            self.enter(SERVER, f"bgplb expose {port}/tcp --to {SERVICE}:{port}")
         self.wait_healthy()
         for name in others:
             self.add_server(name)

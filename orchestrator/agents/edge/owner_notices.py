@@ -5,14 +5,14 @@ This is done only for pools with a session address: a floating SNAT address that
 
 from collections.abc import Iterable, Sequence
 
-from dataplane.owner_notices import INTERVAL_S, Channel, Notice, pool_id
+from dataplane.owner_notices import IDLE_INTERVAL_S, INTERVAL_S, Channel, Notice, pool_id
 from fsm.records import EdgePool
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.moves import PoolUpdate
 from orchestrator.agents.edge.state import device_name
 from orchestrator.config.edge_agent import EdgeAgentConfig
-from orchestrator.store.tasks import wait_for_event
+from orchestrator.store._periodic import Periodic
 
 
 class OwnerNotices(Controller):
@@ -27,11 +27,12 @@ class OwnerNotices(Controller):
 
     async def run(self) -> None:
         """Tell the gateways which pools are routed to them, after each pool change and every INTERVAL_S."""
-        changed = self._pools.reporter.pools_changed
+        changed, runtime = self._pools.reporter.pools_changed, self._pools.runtime
+        schedule = Periodic(runtime.clock, INTERVAL_S, runtime.pace, IDLE_INTERVAL_S)
         while True:
             changed.clear()
             self._send()
-            await wait_for_event(changed, INTERVAL_S if self._channels else None)
+            await (schedule.wait(changed) if self._channels else changed.wait())
 
     def _send(self) -> None:
         state, moves = self._pools.state, self._pools.moves

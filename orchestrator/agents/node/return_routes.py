@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from ipaddress import ip_network
-from itertools import islice
+from itertools import islice, takewhile
 from math import inf
 
 from dataplane.model import KernelState
@@ -192,7 +192,7 @@ class ReturnRoutes(Controller):
             self._runtime.wake.set()
 
     async def _repeat(self, route: ReturnRoute, alias: str) -> None:
-        clock, forward, failing_since_s = self._runtime.clock, route.forward, inf
+        clock, pace, forward, failing_since_s = self._runtime.clock, self._runtime.pace, route.forward, inf
         learnt_s = clock.now() + LEARNING_S
         while True:
             result, before = await check_route(route, alias, _PROBE.name), self._results.get(route)
@@ -214,7 +214,22 @@ class ReturnRoutes(Controller):
             if is_news:
                 self._news.set()
                 self._runtime.wake.set()
-            await clock.sleep(self._interval_s(route, result))
+                pace.wake()
+            interval_s = self._interval_s(route, result)
+            await clock.sleep(interval_s)
+            if pace.is_idle and result is RouteResult.PRESENT and self._is_watched_by_another(route, interval_s):
+                await pace.rest(WINDOW_S)
+
+    def _is_watched_by_another(self, route: ReturnRoute, interval_s: int) -> bool:
+        """Whether an earlier route of that host is checked as often. A host that loses its step loses both."""
+        earlier = takewhile(lambda each: each != route, self._routes)
+        return any(
+            each.host == route.host
+            and self._results.get(each) is RouteResult.PRESENT
+            and self._interval_s(each, RouteResult.PRESENT) <= interval_s
+            for each in earlier
+            if not isinstance(each, ScriptCheck)
+        )
 
     async def _verdict(self, route: ReturnRoute, alias: str, result: RouteResult) -> Verdict:
         """Return what follows from a check.

@@ -37,6 +37,7 @@ from orchestrator.agents.node.state import device_name
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.validation import check_pool
 from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.store._periodic import IDLE_TICK_S, Periodic
 from orchestrator.store.port import Change
 from orchestrator.store.schema.records import decode
 from orchestrator.store.tasks import wait_for_event
@@ -45,6 +46,8 @@ RENEW_INTERVAL_S = 2.0
 ANNOUNCE_DELAYS_S = (0.0, 0.05, 0.1, 0.3, 0.5, 1.0)
 """Pauses before the announcements of an address. The last one repeats for as long as the address is held."""
 TICK_S, KEEPALIVE_S, TEST_INTERVAL_S, SURVEY_INTERVAL_S = 0.25, 1.0, 0.5, 5.0
+IDLE_KEEPALIVE_S, IDLE_SURVEY_INTERVAL_S = 15.0, 30.0
+"""A stateful firewall forgets a UDP flow after 30 s."""
 NOTICES_MISSING_S = CONFLICT_AFTER_S = 10.0
 HOLD_PROBLEM, ANNOUNCE_PROBLEM = "session-addresses", "neighbours"
 """Problem keys for holding and announcing."""
@@ -83,7 +86,7 @@ class SessionAddresses(Controller):
         runtime: AgentRuntime,
         config: NodeAgentConfig,
         gateway: GatewayPoolController,
-        heartbeat: Callable[[], None],
+        heartbeat: Callable[[float], None],
     ) -> None:
         self._runtime, self._config, self._gateway, self._heartbeat = runtime, config, gateway, heartbeat
         self._clock, self._netlink = runtime.clock, runtime.kernel.netlink
@@ -106,6 +109,7 @@ class SessionAddresses(Controller):
         """Session addresses that are not used because another device has them, each with that device."""
         self._faults: tuple[PathFault, ...] = ()
         self._wake, self._in_use = asyncio.Event(), asyncio.Event()
+        self._backend_tests = Periodic(self._clock, TEST_INTERVAL_S, runtime.pace)
 
     async def setup(self) -> None:
         """Load the saved pools, so that a restart without etcd keeps their SNAT rules and floating addresses."""
@@ -223,10 +227,11 @@ class SessionAddresses(Controller):
 
     async def run(self) -> None:
         """Hold the addresses, probe backends and look for connections that a failover would break. Idles if unused."""
+        surveys = Periodic(self._clock, SURVEY_INTERVAL_S, self._runtime.pace, IDLE_SURVEY_INTERVAL_S, background=True)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._hold_loop(), name="session addresses")
-            group.create_task(self._repeat("backend tests", self._test_backends, TEST_INTERVAL_S))
-            group.create_task(self._repeat("connection survey", self._survey, SURVEY_INTERVAL_S))
+            group.create_task(self._repeat("backend tests", self._test_backends, self._backend_tests))
+            group.create_task(self._repeat("connection survey", self._survey, surveys))
 
     async def close(self) -> None:
         """Close the sockets and extend the session addresses' lifetimes, so that they survive a restart."""
@@ -239,12 +244,15 @@ class SessionAddresses(Controller):
 
     async def _hold_loop(self) -> None:
         self._tick_s = self._clock.now()  # a slow start is no stall
+        idle_ticks, allowance_s = Periodic(self._clock, TICK_S, self._runtime.pace, IDLE_TICK_S), 0.0
         while True:
-            if self._held and self._clock.now() - self._tick_s > HUNG_AFTER_S:
+            if self._held and self._clock.now() - self._tick_s > HUNG_AFTER_S + allowance_s:
                 await self._clock.sleep(ANNOUNCE_DELAYS_S[1])  # read the queued notices first: the pool may have moved
             self._wake.clear()
+            is_resting = self._runtime.pace.is_idle
+            allowance_s = IDLE_TICK_S - TICK_S if is_resting else 0.0
             if self._pools:
-                self._heartbeat()
+                self._heartbeat(allowance_s)
             with self._runtime.problems.capture(ANNOUNCE_PROBLEM):
                 self._open_sockets()
             self._probe_lan()
@@ -255,9 +263,13 @@ class SessionAddresses(Controller):
                 self._runtime.log("session address warnings changed", faults=[fault.detail for fault in faults])
                 self._runtime.wake.set()
             (self._in_use.set if self._pools else self._in_use.clear)()
-            due = (timers.announce_s - self._clock.now() for timers in self._held.values())
-            pause_s = max(min([TICK_S, *due]), ANNOUNCE_DELAYS_S[1])
-            await wait_for_event(self._wake, pause_s if self._pools or self._held else None)
+            if not self._pools and not self._held:
+                await self._wake.wait()
+            elif is_resting and self._runtime.pace.is_idle:
+                await idle_ticks.wait(self._wake)
+            else:
+                due = (timers.announce_s - self._clock.now() for timers in self._held.values())
+                await wait_for_event(self._wake, max(min([TICK_S, *due]), ANNOUNCE_DELAYS_S[1]))
 
     def _owned(self, now: float) -> set[Address]:
         stalled, self._tick_s = bool(self._held) and now - self._tick_s > LIFETIME_S, now
@@ -284,6 +296,7 @@ class SessionAddresses(Controller):
             except DataplaneError as error:
                 errors.append(error)  # the other addresses must not expire over it
         if self._held.keys() != before:
+            self._runtime.pace.wake()
             self._runtime.wake.set()  # conntrack sync follows the host's addresses
         if self._announcer is not None:
             self._announcer.answer_for([_ip(a) for a in self._held if a.device == ADDRESS_HOLDER.name])
@@ -310,7 +323,8 @@ class SessionAddresses(Controller):
         elif now >= timers.announce_s and self._announcer is not None:
             self._announcer.announce(_ip(address))
             timers.announcements += 1
-            timers.announce_s = now + ANNOUNCE_DELAYS_S[min(timers.announcements, len(ANNOUNCE_DELAYS_S) - 1)]
+            delay_s = ANNOUNCE_DELAYS_S[min(timers.announcements, len(ANNOUNCE_DELAYS_S) - 1)]
+            timers.announce_s = now + (min(delay_s, TICK_S) if self._runtime.pace.is_idle else delay_s)  # each tick
         if new:
             self._runtime.log("session address taken", address=_ip(address))
 
@@ -355,7 +369,7 @@ class SessionAddresses(Controller):
         for ends in wanted - self._channels.keys():
             self._channels[ends] = Channel(*ends, partial(self._on_notice, ends[0]))
         if self._channels and now >= self._keepalive_s:
-            self._keepalive_s = now + KEEPALIVE_S
+            self._keepalive_s = now + (IDLE_KEEPALIVE_S if self._runtime.pace.is_idle else KEEPALIVE_S)
             for channel in self._channels.values():
                 channel.send()
 
@@ -393,16 +407,19 @@ class SessionAddresses(Controller):
     def _held_since(self) -> dict[str, float]:
         return {_ip(address): timers.since_s for address, timers in self._held.items()}
 
-    async def _repeat(self, name: str, work: Callable[[], Awaitable[None]], interval_s: float) -> None:
+    async def _repeat(self, name: str, work: Callable[[], Awaitable[None]], schedule: Periodic) -> None:
         while await self._in_use.wait():
-            await self._clock.sleep(interval_s)
+            await schedule.wait()
             with self._runtime.problems.capture(name):
                 await work()
             if not self._pools:
                 self._runtime.problems.clear(name)
 
     async def _test_backends(self) -> None:
-        if self._held:
+        """Only source NAT needs them. Clients do not wake an idle site, so they must then keep their interval."""
+        has_source_nat = any(not is_next_hop_only(a) for pool in self._pools.values() for a in pool.addresses)
+        self._backend_tests.idle_s = 0.0 if has_source_nat else IDLE_SURVEY_INTERVAL_S
+        if self._held and has_source_nat:
             before = set(self._audit.exempt)
             await self._audit.test_unanswered(self._held_since())
             if self._audit.exempt.keys() != before:

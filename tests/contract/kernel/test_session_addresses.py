@@ -31,6 +31,7 @@ from orchestrator.agents.problems import Problems
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemon.clock import BootClock
 from orchestrator.daemon.sharing import SyncSupervisor
+from orchestrator.store.idle import Pace
 from tests.contract.kernel.conftest import announce_address, inside, ip, socket_in
 from tests.waiting import eventually
 
@@ -75,11 +76,12 @@ async def started(hosts, peers=(), unnumbered=False, **fields):
     )
     kernel, log = SimpleNamespace(netlink=Netlink(hosts[0])), lambda *_, **__: None
     shell = SimpleNamespace(kernel=kernel, clock=BootClock(), problems=Problems(log), log=log, wake=asyncio.Event())
+    shell.pace = Pace()
     if unnumbered:
         await ensure_holder(kernel.netlink)
     state = NodeState(base, {"web": pool}, unnumbered=unnumbered)
     view = SimpleNamespace(state=state, is_isolated=lambda: False, lan_address="10.10.0.11")
-    view.controller = session_addresses.SessionAddresses(shell, config, view, lambda: None)
+    view.controller = session_addresses.SessionAddresses(shell, config, view, lambda _: None)
     await view.controller.setup()
     running = asyncio.create_task(view.controller.run())
     with closing(Channel(TUNNEL, EDGE, GATEWAY)) as edge:
