@@ -23,7 +23,7 @@ from fsm.types import SyncState
 
 STALL_S = 2.0
 """After a stall of this length, queued updates are discarded: the pool may have moved meanwhile."""
-_TICK_S = 1.0
+_TICK_S, _TIMEOUTS_INTERVAL_S = 1.0, 5.0
 _BATCH_S = 0.005
 """The shortest time between two reads of events. Under load, this merges the events of a handshake into one entry."""
 _SCAN_BACKLOG_BYTES = 64 << 10
@@ -56,7 +56,7 @@ class Sync:
         self._mesh.configure(config.peers)
         self._fence = AddressFence(folder, clock)
         self._next_tick_s = self._next_events_s = self._next_full_s = self._scanned_s = self._failing_until_s = 0.0
-        self._refetch_s = math.inf
+        self._refetch_s, self._next_timeouts_s = math.inf, 0.0
         self._full_scan = False
         self._scans_behind = 0
         """Full scans that must end before the peers have what an event overrun has lost."""
@@ -170,7 +170,9 @@ class Sync:
             self._recorder.tick(self.status)
 
     def _scan_if_due(self, now: float) -> None:
-        self._table.read_timeouts()
+        if now >= self._next_timeouts_s:
+            self._next_timeouts_s = now + _TIMEOUTS_INTERVAL_S
+            self._table.read_timeouts()
         sessions = self._mesh.sessions
         requested = any(session.resync_request is not None for session in sessions)
         self._full_scan = requested or self._scans_behind > 0 or now >= self._next_full_s

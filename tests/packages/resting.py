@@ -32,8 +32,8 @@ from tests.packages.home_site import GATEWAYS, SERVER
 from tests.packages.upgrading import released_packages
 
 NOT_PYTHON = ("etcd", "bird", "wireguard-go", "in all")
-SETTLE_S = 55
-"""A gateway becomes ready after 15 s, and the site idle 30 s later."""
+SETTLE_S = 70
+"""The backup follows a change within 30 s, and the site is idle 30 s after that."""
 Figures = dict[str, float]
 HTTP_PORTS, HTTPS_PORT = (80, 8080), 8443
 WEB_SERVER = """
@@ -83,7 +83,7 @@ class RestingSite(MeasuredSite):
             self.start_receiver()
             self.enter(SERVER, f"bgplb notify add {self.web.url}")
         self.enter(SERVER, f"bgplb notify add --heartbeat {self.web.url}/alive")
-        self.active = self.owner()
+        self.active = self.pool("expose-tcp-443")["owner"]
 
     def counters(self) -> Counter[str]:
         """Each is scaled so that its increase in a second has the unit in its name."""

@@ -37,7 +37,7 @@ from orchestrator.agents.node.state import device_name
 from orchestrator.agents.runtime import AgentRuntime
 from orchestrator.agents.validation import check_pool
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.store._periodic import IDLE_TICK_S, Periodic
+from orchestrator.store._periodic import Periodic
 from orchestrator.store.port import Change
 from orchestrator.store.schema.records import decode
 from orchestrator.store.tasks import wait_for_event
@@ -46,8 +46,8 @@ RENEW_INTERVAL_S = 2.0
 ANNOUNCE_DELAYS_S = (0.0, 0.05, 0.1, 0.3, 0.5, 1.0)
 """Pauses before the announcements of an address. The last one repeats for as long as the address is held."""
 TICK_S, KEEPALIVE_S, TEST_INTERVAL_S, SURVEY_INTERVAL_S = 0.25, 1.0, 0.5, 5.0
-IDLE_KEEPALIVE_S, IDLE_SURVEY_INTERVAL_S = 15.0, 30.0
-"""A stateful firewall forgets a UDP flow after 30 s."""
+IDLE_TICK_S, IDLE_KEEPALIVE_S, IDLE_SURVEY_INTERVAL_S = 1.5, 15.0, 30.0
+"""Announcements must follow each other within `HOLD_DOWN_S`. A stateful firewall forgets a UDP flow after 30 s."""
 NOTICES_MISSING_S = CONFLICT_AFTER_S = 10.0
 HOLD_PROBLEM, ANNOUNCE_PROBLEM = "session-addresses", "neighbours"
 """Problem keys for holding and announcing."""
@@ -323,8 +323,7 @@ class SessionAddresses(Controller):
         elif now >= timers.announce_s and self._announcer is not None:
             self._announcer.announce(_ip(address))
             timers.announcements += 1
-            delay_s = ANNOUNCE_DELAYS_S[min(timers.announcements, len(ANNOUNCE_DELAYS_S) - 1)]
-            timers.announce_s = now + (min(delay_s, TICK_S) if self._runtime.pace.is_idle else delay_s)  # each tick
+            timers.announce_s = now + ANNOUNCE_DELAYS_S[min(timers.announcements, len(ANNOUNCE_DELAYS_S) - 1)]
         if new:
             self._runtime.log("session address taken", address=_ip(address))
 
