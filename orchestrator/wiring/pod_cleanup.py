@@ -12,6 +12,7 @@ from orchestrator.config.files import load
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.pod import CERTIFICATES, NodeFiles
 from orchestrator.daemon import _renewal_state
+from orchestrator.daemon.backup_state import SHELF
 from orchestrator.daemon.network_lock import lock_network
 from orchestrator.daemon.process import DONE, run
 from orchestrator.store import known_members
@@ -38,7 +39,7 @@ def purge(node: NodeFiles) -> int:
 
 
 def remove_all(node: NodeFiles) -> int:
-    """Remove the kernel state, keys and certificates. The caller holds the node's network lock.
+    """Remove the kernel state, keys, certificates and backup copies. The caller holds the node's network lock.
 
     The saved configuration goes after the kernel state, so that a failed run can be repeated.
     """
@@ -49,6 +50,7 @@ def remove_all(node: NodeFiles) -> int:
         state_files = (node.state / name for name in (known_members.FILE, known_members.REMOVED_FILE, "instance"))
         for path in (config.wireguard.private_key_file, *state_files):
             path.unlink(missing_ok=True)
+        shutil.rmtree(node.state / SHELF, ignore_errors=True)
         node.saved_config.unlink()
     pod_isolation.remove(node)
     if not any(node.certificates.glob("*.yaml")):  # otherwise an orchestrator or the CLI on the host may use them

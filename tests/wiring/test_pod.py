@@ -12,6 +12,7 @@ from fsm.records import NodePool, TunnelConfig
 from orchestrator.agents.node.state import NodeState
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.pod import NodeFiles
+from orchestrator.daemon.backup_state import SHELF
 from orchestrator.daemon.instance import InstanceError
 from orchestrator.daemon.state_file import save
 from orchestrator.store.known_members import KnownMembers
@@ -112,6 +113,8 @@ def test_gateway_pod_starts_and_purge_restores_the_host(box: Box, node: NodeFile
 
     keys = [(node.state / "wireguard.key").read_text().strip(), (node.certificates / "etcd.key").read_text().split()[4]]
     KnownMembers(frozenset({"https://203.0.113.11:2379"}), frozenset({"https://203.0.113.10:2379"})).save(node.state)
+    (node.state / SHELF).mkdir()
+    (node.state / SHELF / "server.backup").touch()
     (node.pod_run / "bgplb").mkdir(parents=True)  # the chart mounts it as /run
     cleanup = container(box, node, "+net_admin", "purge")
     assert cleanup.end() == 0
