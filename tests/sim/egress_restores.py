@@ -25,7 +25,10 @@ def _cut(hosts, is_cut=True) -> None:
 
 
 def _begin(world, inner: str) -> Story:
-    """Leave only tenant 3, at the first address, and no trace of node-2 in the policies."""
+    """Leave only tenant 3, at the first address, and no trace of node-2 in the policies.
+
+    `inner` must be new: a new leader takes manifests that equal the first ones for an old copy.
+    """
     world.nodes["node-2"].attached = {2}
     world.nodes["node-2"].write_config()
     _set_policies(world)
@@ -81,7 +84,7 @@ def unknown_node(context: FaultContext) -> Story:
 def reused_address(context: FaultContext) -> Story:
     """The backup has the address for tenant 1. The victim names the hosts that are cut off."""
     world = context.world
-    yield from _begin(world, "100.64.1.0/24")
+    yield from _begin(world, "100.64.1.0/25")
     _set_policies(world, 1, 3)
     yield 3.0
     restore = _back_up(world)
@@ -104,7 +107,7 @@ def reused_address(context: FaultContext) -> Story:
 def unseen_address(context: FaultContext) -> Story:
     """No gateway has heard of tenant 2."""
     world = context.world
-    yield from _begin(world, "100.64.1.0/24")
+    yield from _begin(world, "100.64.1.0/25")
     restore = _back_up(world)
     _cut(world.gateways.values())
     _set_policies(world, 2, 3)

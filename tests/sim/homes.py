@@ -137,10 +137,14 @@ class HomesTrial(SharedFaultTrial):
     def _carry_standby(self, _random):
         world = self.world
         (standby,) = (world.gateways[name] for name in AT_HOME if name != self._routes()[ON_LAN])
-        for houses in ({AWAY: CABIN, standby.name: CABIN}, {AWAY: CABIN}):
+        at_home = standby.lan_address
+        for houses, address in (({AWAY: CABIN, standby.name: CABIN}, "10.10.0.99"), ({AWAY: CABIN}, at_home)):
             standby.cut_power()
             world.run(10.0)
             world.wires.house_of = houses
+            if at_home == world.gateways[AWAY].lan_address:  # two hosts of one LAN cannot share it
+                standby.lan_address = address
+                standby.boot()
             standby.power_on()
             world.run(15.0)
             if standby.name in houses:

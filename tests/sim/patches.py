@@ -20,7 +20,7 @@ from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge import _lines, health, kept_counts, tcp_probe
 from orchestrator.agents.edge import controller as edge
 from orchestrator.agents.edge.controller import EdgePoolController
-from orchestrator.agents.node import client_evidence, forwards, service_checks
+from orchestrator.agents.node import client_evidence, forwards, reply_guard, service_checks
 from orchestrator.agents.node import egress as node_egress
 from orchestrator.agents.node.controller import GatewayPoolController
 from orchestrator.agents.runtime import AgentRuntime
@@ -197,6 +197,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (kept_counts, "query"): SimpleNamespace(delete=lambda _flows: None),
     (client_evidence, "clients"): SimpleNamespace(read=lambda *_: {}),
     (service_checks, "ForwardProbe"): inputs.SimForwardProbe,
+    (reply_guard, "default_source"): lambda _version: None,  # it would ask the real kernel
     (forwards, "delete_outdated"): lambda *_forwards: None,
     (forwards, "ephemeral_ports"): lambda: range(32768, 61000),
     (_lines.TunnelLines, "probe"): _no_line_probe,  # the simulated routers have one line
