@@ -363,7 +363,8 @@ class SessionAddresses(Controller):
         wanted = {(device_name(self._config, t), t.gateway_ipv4, t.edge_ipv4) for t in tunnels}
         for ends in self._channels.keys() - wanted:
             self._channels.pop(ends).close()
-        if all(channel.refused for channel in self._channels.values()) or self._gateway.is_isolated():
+        is_placed = any(pool.spec.epoch for pool in self._pools.values())
+        if not is_placed or all(each.refused for each in self._channels.values()) or self._gateway.is_isolated():
             self._notice_s = now  # none is expected
         for ends in wanted - self._channels.keys():
             self._channels[ends] = Channel(*ends, partial(self._on_notice, ends[0]))

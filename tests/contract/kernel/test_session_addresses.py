@@ -67,9 +67,9 @@ async def gateway(hosts):
 
 
 @asynccontextmanager
-async def started(hosts, peers=(), unnumbered=False, **fields):
+async def started(hosts, peers=(), unnumbered=False, epoch=5, **fields):
     """The controller, started from disk without etcd."""
-    pool = NodePool(("192.0.2.0/26", "2001:db8:2::/64"), False, 5, session_addresses=ADDRESSES, **fields)
+    pool = NodePool(("192.0.2.0/26", "2001:db8:2::/64"), False, epoch, session_addresses=ADDRESSES, **fields)
     base = TunnelConfig((Tunnel("edge-1", 0, "", "", 0, EDGE, GATEWAY, "", 0, 0),), lan_peers=peers)
     config = NodeAgentConfig.model_validate(
         {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:2379"]}, "lan": {"address": "10.10.0.11"}}
@@ -347,6 +347,15 @@ async def test_gateway_reports_a_fault_while_the_edges_ownership_notices_are_mis
         lambda: [f.kind for f in gateway.controller.faults()] == ["owner-notices-missing"], "the warning", 30
     )
     await eventually(lambda: gateway.notify(5, True) or not gateway.controller.faults(), "its end", 30)
+
+
+async def test_a_pool_that_waits_for_its_first_gateway_needs_no_notices(hosts, monkeypatch):
+    monkeypatch.setattr(session_addresses, "NOTICES_MISSING_S", 0.3)
+    with socket_in(hosts[1], socket.AF_INET, socket.SOCK_DGRAM) as silent_edge:
+        silent_edge.bind((EDGE, PORT))
+        async with started(hosts, epoch=0) as gateway:
+            await asyncio.sleep(1)
+            assert not gateway.controller.faults()
 
 
 async def test_gateway_ignores_ownership_notices_that_are_malformed_or_have_a_ttl_below_255(hosts):
