@@ -111,7 +111,8 @@ def traces(lab):
     script = (
         "nft list table inet bgplb | grep -E 'mappings|forwards'; ip neigh show proxy;"
         "sysctl net.ipv6.conf.all.proxy_ndp;"
-        "(ip route show table all; ip rule; ip -6 rule) | grep -E '10\\.79\\.|fd79:|metric 4096|bgplb-p0.* proto 77'; true"
+        "(ip route show table all; ip rule; ip -6 rule) |"
+        "grep -E '10\\.79\\.|fd79:|metric 4096|bgplb-p0.* proto 77'; true"
     )
     return {line for host in (EDGE, *GATEWAYS) for line in lab.run_on(host, "sh", "-c", script).splitlines()}
 
