@@ -96,13 +96,14 @@ def set_spread(lab, spread, **fields):
 
 def wait_for_gateways(lab, number):
     """Wait until this many gateways serve clients, and the status is OK."""
-    with Crowd(lab, ROUTED[0], 60) as crowd:
+    sources = [str(CLIENTS[4][next(_numbers)]) for _ in range(60)]
 
-        def is_reached():
+    def is_reached():
+        with Crowd(lab, ROUTED[0], sources=sources) as crowd:  # an earlier flow would stay with its gateway
             answers = Counter(crowd.ask())
-            return (None not in answers and len(answers) == number) or None
+        return (None not in answers and len(answers) == number) or None
 
-        control.wait_for(f"{number} gateways to serve", is_reached, 120, interval_s=0.5)
+    control.wait_for(f"{number} gateways to serve", is_reached, 120, interval_s=0.5)
     wait_ok(lab)
 
 
