@@ -117,7 +117,8 @@ def test_downloads_cross_a_narrow_hop(lab, router):
             gateways = crowd.ask(b"D", DOWNLOAD_BYTES, pause_s=0.01)
             assert set(gateways) == GATEWAYS
             for gateway, client in dict(zip(gateways, crowd.sources, strict=True)).items():
-                assert "pmtu:1280" in lab.run_on(gateway, "ss", "-tni", "dst", f"[{client}]")
+                # IPv4 replies have a locked MTU, and are fragmented on the way.
+                assert ":" not in client or "pmtu:1280" in lab.run_on(gateway, "ss", "-tni", "dst", f"[{client}]")
 
 
 @pytest.mark.parametrize("target", ROUTED)

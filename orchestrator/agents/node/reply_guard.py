@@ -142,10 +142,14 @@ class ReplyGuard(Controller):
         self._desired = _desired(kernel, frozenset({_TABLE}), pools)
 
     def _dead_end(self, version: int) -> Iterator[Route]:
-        """Yield a route that gives a socket the same interface and source address as the default route does."""
+        """Yield a route that gives a socket the same interface and source address as the default route does.
+
+        IPv4 records a path MTU by a lookup without ports, which misses this route. A locked MTU lets routers fragment.
+        """
+        mtu = self._gateway.state.base.route_mtu if version == 4 else None
         hop, source = self._lookup.route(_UNSPECIFIED[version], REMOTE[version], 0), default_source(version)
         if hop and source and (device := self._lookup.device(hop)):
-            yield Route(_DEFAULT[version], _TABLE, device, DEAD_END[version], source=source, onlink=True)
+            yield Route(_DEFAULT[version], _TABLE, device, DEAD_END[version], mtu, source=source, onlink=True)
 
     def _tunnel_endpoints(self, services: Iterable[Service]) -> set[str]:
         """Return the edges' addresses if the tunnels' own ports may be guarded: a flush must not interrupt them."""
