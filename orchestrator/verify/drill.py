@@ -253,6 +253,7 @@ class Drill:
         if outage_ms(points) > MAX_OUTAGE_MS and not self.background.lost:
             self.background.extend(self._sample(SECOND_BASELINE_S))
         lost_ms = outage_ms(loss.longest_outage(points) if self.background.lost else points)
+        lost_ms = max(lost_ms, loss.longest_delay_ms(points))
         observed = f"clients waited {lost_ms:.0f} ms" if points else "loss not measured (no --connect)"
         measured = f"; the edge measured {move['outage_estimate_ms']:.0f} ms" if "outage_estimate_ms" in move else ""
         text = f"{owner} -> {pool['owner']}: {observed}{measured}"

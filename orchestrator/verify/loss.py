@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import exp, lgamma, log
+from statistics import median_low
 
 from orchestrator.verify.picture import Point
 
@@ -17,6 +18,12 @@ RECOVERY_SUCCESSES = 5
 def lost(points: Sequence[Point]) -> int:
     """Return how many of the connection attempts failed."""
     return sum(point.rtt_ms is None for point in points)
+
+
+def longest_delay_ms(points: Sequence[Point]) -> float:
+    """Return how much longer than usual the slowest connection took. A SYN that the edge delivers again is not lost."""
+    times_ms = [point.rtt_ms for point in points if point.rtt_ms is not None]
+    return max(times_ms) - median_low(times_ms) if times_ms else 0.0
 
 
 @dataclass
