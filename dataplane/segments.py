@@ -63,6 +63,10 @@ class SegmentSender(ExitStack):
 
         `translated` is the address to which conntrack will redirect it, since its own destination may have no route.
         """
+        self.send_packet(packet(ends, flags, sequence), ends, translated)
+
+    def send_packet(self, data: bytes, ends: bytes, translated: bytes = b"") -> None:
+        """Like `send`, for a whole IP packet with these `ends`."""
         source, target = addresses_of(ends)
         if len(ends) == IPV4_ENDS:
             family, origin = socket.AF_INET, (socket.IPPROTO_IP, _IP_PKTINFO, bytes(4) + source + bytes(4))
@@ -72,9 +76,7 @@ class SegmentSender(ExitStack):
         # With the source address, the policy rules of a host with several uplinks apply.
         control = [] if translated else [origin]
         with suppress(OSError):
-            sock.sendmsg(
-                [packet(ends, flags, sequence)], control, 0, (socket.inet_ntop(family, translated or target), 0)
-            )
+            sock.sendmsg([data], control, 0, (socket.inet_ntop(family, translated or target), 0))
 
     def _open(self, family: socket.AddressFamily) -> socket.socket:
         # Policy rules do not take the packets of IPPROTO_RAW for TCP, so an edge's reset guard lets them pass.

@@ -1,6 +1,6 @@
 """One-off reads and deletions in the kernel's conntrack table. They block, and raise OSError."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from ipaddress import ip_address
 from pathlib import Path
@@ -46,6 +46,18 @@ def destination(protocol: int, source: tuple[str, int], target: tuple[str, int])
     if isinstance(reply, bytes) and (content := wire.decode(reply)):
         return str(ip_address(content.answering)), int.from_bytes(content.answering_port)
     return target
+
+
+def find_tcp(all_ends: Sequence[bytes]) -> list[Connection | None]:
+    """Return the entry of each TCP connection, given the addresses and then the ports of either direction's packets."""
+    requests = []
+    for ends in all_ends:
+        size = len(ends) // 2 - 2
+        flow = Connection(wire.TCP, ends[:size], ends[-4:-2], ends[size:-4], ends[-2:], b"", b"", b"", b"", 0, 0, 0)
+        requests.append(wire.get_request(flow))
+    with closing(NetlinkSocket(NETLINK_NETFILTER)) as sock:
+        replies = sock.batch(requests, wire.with_sequence)
+    return [wire.decode(reply) if isinstance(reply, bytes) else None for reply in replies]
 
 
 def delete(flows: Iterable[Connection], namespace: str | None = None) -> None:

@@ -149,6 +149,15 @@ REJECT = Feature(
     r"\breject\b",
     TABLES,
 )
+LOG = Feature(
+    "log",
+    "nft_log",
+    "CONFIG_NFT_LOG",
+    "delivering the SYNs that a failover has lost",
+    _trial("log group 1"),
+    r"\blog group\b",
+    TABLES,
+)
 NETDEV = Feature(
     "netdev tables", "", "CONFIG_NF_TABLES_NETDEV", _CILIUM, _netdev_trial("ingress"), r"\bnetdev\b", TABLES
 )
@@ -173,7 +182,7 @@ FWD = Feature(
 
 FEATURES = (
     *(TABLES, CT, CT_MARK, CT_ZONE, NAT_CHAINS, NAT, MASQUERADE, FIB),
-    *(COUNTER, NAMED_COUNTER, LIMIT, CT_COUNT, JHASH, REJECT, NETDEV, EGRESS_HOOK, FWD),
+    *(COUNTER, NAMED_COUNTER, LIMIT, CT_COUNT, JHASH, REJECT, LOG, NETDEV, EGRESS_HOOK, FWD),
 )
 
 

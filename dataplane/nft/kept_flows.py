@@ -6,8 +6,8 @@ tunnel. Other packets follow the pool's route, so neither the switch itself nor 
 
 ``kept_requests``, ``kept_output``  mark the packets to the pools
 ``kept_stamps``                     stamps a client's flow with the tunnel that its packet really takes
-``kept_replies``                    the fence: a former owner's packet passes only if its flow leads back there;
-                                    the owner's packet takes its flow over
+``kept_replies``                    the fence: a former owner's packet passes only if its flow leads back there
+``kept_from_owner``                 lets the owner's packet take its flow over, unless it is a late SYN-ACK
 ``keptN_SIDE``                      finds the gateway of a flow of the Nth group of pools
 ``keptN_SIDE_first``                finds it for a flow without a stamp, after a change of `spread`
 ``keptN_request_invalid``           does so for a packet without a flow, and drops one outside its flow's window
@@ -40,6 +40,8 @@ _ACCEPT: Json = {"accept": None}
 _RETURN: Json = {"return": None}
 _CT_MARK: Json = {"ct": {"key": "mark"}}
 _IS_FIRST_PACKET = is_({"ct": {"key": "status"}}, "confirmed", "!")
+_IS_UNANSWERED = is_({"ct": {"key": "status"}}, "seen-reply", "!")
+_IS_SYN_ACK = is_({"&": [port("tcp", "flags"), {"|": ["syn", "ack"]}]}, {"|": ["syn", "ack"]})
 _IS_PLAIN_SEGMENT = is_({"&": [port("tcp", "flags"), 0x07]}, 0)
 """It has no FIN, SYN or RST."""
 
@@ -55,6 +57,10 @@ class Stay:
     keeps_udp: bool = True
     is_fenced: bool = True
     """If not, the gateway may also send for other flows, whose replies are still in flight."""
+    is_silent: bool = False
+    """It is the owner during a detour. Its UDP flows are only lent to the standby, and so keep their stamps."""
+    takes_connections: bool = False
+    """The pool is about to return to it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,14 +95,17 @@ def kept_flow_rules(pools: Sequence[KeptPool], marks: KeptMarks, *, picks_up: bo
     """
     everything = [prefix for pool in pools for prefix in pool.prefixes]
     unspread = [prefix for pool in pools if pool.shard_mark is None for prefix in pool.prefixes]
+    detoured = [prefix for pool in pools if any(each.is_silent for each in pool.stays) for prefix in pool.prefixes]
+    is_old_udp = [is_(meta("l4proto"), "udp"), is_({"ct": {"key": "status"}}, "confirmed", "in")]
     is_original = is_({"ct": {"key": "direction"}}, "original")
     chains: dict[str, list[Rule]] = {
         "kept_requests": [[match, _goto("kept_request")] for match in _within("daddr", everything)],
         "kept_output": [[match, _goto("kept_request")] for match in _within("daddr", everything)],
         "kept_stamps": [[is_original, match, _goto("kept_stamp_out")] for match in _within("daddr", everything)],
-        "kept_stamp_out": list(_stamping("oifname", marks)),
-        "kept_stamp_in": list(_stamping("iifname", marks)),
     }
+    for name, interface, field in ("kept_stamp_out", "oifname", "daddr"), ("kept_stamp_in", "iifname", "saddr"):
+        lent = ([*is_old_udp, match, _ACCEPT] for match in _within(field, detoured))
+        chains[name] = [*lent, *_stamping(interface, marks)]
     for side, field in _ADDRESS.items():  # wg-quick and Tailscale copy the stamp into the packet's mark
         chains[f"kept_{side}"] = [[match, _set(meta("mark"), 0, marks.mask)] for match in _within(field, unspread)]
     for number, group in enumerate(_grouped(pools)):
@@ -109,7 +118,8 @@ def kept_flow_rules(pools: Sequence[KeptPool], marks: KeptMarks, *, picks_up: bo
     # What is left comes from an owner. Its reply to a former owner's flow shows that a session address has brought the
     # flow along. If the requests stayed, neither gateway's conntrack would see both directions.
     chains["kept_replies"].append([is_(port("tcp", "flags"), "rst", "in"), _ACCEPT])
-    chains["kept_replies"] += ([match, _goto("kept_stamp_in")] for match in _within("saddr", everything))
+    chains["kept_replies"] += ([match, _goto("kept_from_owner")] for match in _within("saddr", everything))
+    chains["kept_from_owner"] = [*_second_answers(marks), [_goto("kept_stamp_in")]]
     return ruleset_of(
         [*(chain(name, *hook) for name, hook in _HOOKS.items()), *regular_chains(*sorted(chains.keys() - _HOOKS))],
         [rule for name, listed in chains.items() for rule in rules(name, listed)],
@@ -133,7 +143,7 @@ def _grouped(pools: Iterable[KeptPool]) -> Iterator[KeptPool]:
 def _group_chains(name: str, side: str, group: KeptPool, marks: KeptMarks, picks_up: bool) -> dict[str, list[Rule]]:
     names = {stay.device: f"{name}_{position}" for position, stay in enumerate(group.stays)}
     stamp = {"&": [_CT_MARK, marks.stamp_mask]}
-    find: list[Rule] = [[_IS_FIRST_PACKET, syn("=="), _RETURN]]
+    find: list[Rule] = [[_IS_UNANSWERED if side == "request" else _IS_FIRST_PACKET, syn("=="), _RETURN]]
     if not group.is_learning:
         find.append([_IS_FIRST_PACKET, is_(meta("l4proto"), "udp"), _RETURN])
     find.append([is_(meta("l4proto"), one_of(["icmp", "tcp", "udp", "icmpv6"]), "!="), _RETURN])
@@ -202,6 +212,10 @@ def _fence(pools: Sequence[KeptPool], marks: KeptMarks) -> dict[str, list[Rule]]
     ]
     for number, device in enumerate(sorted({stay.device for stay, _ in stays})):
         name, mark = f"kept_from{number}", _set(meta("mark"), marks.marks[device], marks.mask)
+        # Its unanswered SYNs go to the standby. A late answer must not reach conntrack, which would follow its numbers.
+        muted = [prefix for x, prefix in stays if x.device == device and x.is_silent and not x.takes_connections]
+        for match in _within("saddr", muted):
+            chains[REPLY_MARKS].append([_IS_SYN_ACK, is_(meta("iifname"), device), match, {"drop": None}])
         for match in _within("saddr", [prefix for stay, prefix in stays if stay.device == device]):
             chains[REPLY_MARKS].append([is_(meta("iifname"), device), match, mark, _ACCEPT])
             chains["kept_replies"].append([is_(meta("iifname"), device), match, _goto(f"{name}_stamp")])
@@ -219,6 +233,14 @@ def _fence(pools: Sequence[KeptPool], marks: KeptMarks) -> dict[str, list[Rule]]
             [{"counter": None}, {"drop": None}],
         ]
     return chains
+
+
+def _second_answers(marks: KeptMarks) -> Iterator[Rule]:
+    """Yield the rules that drop a late SYN-ACK for a connection that another gateway has established."""
+    is_established = is_({"ct": {"key": "status"}}, "assured", "in")
+    for device, stamp in sorted(marks.stamps.items()):
+        is_anothers = is_({"&": [_CT_MARK, marks.stamp_mask]}, one_of([0, stamp]), "!=")
+        yield [_IS_SYN_ACK, is_established, is_(meta("iifname"), device), is_anothers, {"drop": None}]
 
 
 def _stamping(interface: str, marks: KeptMarks) -> Iterator[Rule]:

@@ -164,8 +164,22 @@ def transaction(ruleset: str | None) -> str:
     return json.dumps({"nftables": commands})
 
 
+def addition(before: str, after: str) -> str | None:
+    """Build the JSON transaction from one rule set to the next, if that only adds chains whose order is clear."""
+    (old_chains, old_rules), (chains, listed) = parts_of(before), parts_of(after)
+    kept_rules = [item for item in listed if item["rule"]["chain"] in old_chains]
+    if kept_rules != old_rules or any(chains.get(name) != item for name, item in old_chains.items()):
+        return None
+    added = [item for name, item in chains.items() if name not in old_chains]
+    places = [(item["chain"]["hook"], item["chain"]["prio"]) for item in added if "hook" in item["chain"]]
+    if not added or any((x["chain"].get("hook"), x["chain"].get("prio")) in places for x in old_chains.values()):
+        return None
+    added += (item for item in listed if item["rule"]["chain"] not in old_chains)
+    return json.dumps({"nftables": [{"add": item} for item in added]})
+
+
 def _render(objects: list[Json]) -> str:
-    return json.dumps({"nftables": objects}, sort_keys=True, indent=1)
+    return json.dumps({"nftables": objects}, sort_keys=True)
 
 
 def _without_handles(item: Any) -> Any:

@@ -1,6 +1,6 @@
 """Atomically replaces and reads back the table ``inet bgplb``.
 
-It runs the nft program: no call is on the failover path, and libnftables is GPL-2.0-only.
+It runs the nft program, because libnftables is GPL-2.0-only. A detour waits for that, but no failover does.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ from dataplane.errors import KernelRefused
 from dataplane.nft import named_maps, program
 from dataplane.nft._owned import OwnedTable, RulesRefused
 from dataplane.nft.foreign import ForeignRule, MarkUsage, find_conflicts
-from dataplane.nft.rules import FAMILY, TABLE, normalise, ruleset_of, transaction
+from dataplane.nft.rules import FAMILY, TABLE, addition, normalise, ruleset_of, transaction
 
 
 class Nft:
@@ -56,8 +56,20 @@ class Nft:
 
         Raises KernelRefused with nft's message if it is rejected. The old table then stays.
         """
-        await (self._owned.remove() if ruleset is None else self._owned.load(await self._script(ruleset)))
+        if ruleset is None:
+            await self._owned.remove()
+        elif (added := await self._added_by(ruleset)) is not None:
+            await self._owned.change(self._renamed(added))
+        else:
+            await self._owned.load(await self._script(ruleset))
         self._ruleset = ruleset
+
+    async def _added_by(self, ruleset: str) -> str | None:
+        """Return the commands that add new chains, if nothing else changes. They take a third of the time."""
+        if self._ruleset is None or not await self._owned.is_applied():
+            return None
+        added = addition(self._ruleset, ruleset)
+        return None if added is None or named_maps.has_maps(added) else added
 
     async def ensure(self, ruleset: str | None) -> bool:
         """Apply `ruleset` if the table differs from it, and return whether it did."""
@@ -94,7 +106,10 @@ class Nft:
         return self._conflicts[1]
 
     async def _script(self, ruleset: str) -> str:
-        commands = transaction(named_maps.named(ruleset) if await self._needs_named_maps(ruleset) else ruleset)
+        is_named = await self._needs_named_maps(ruleset)
+        return self._renamed(transaction(named_maps.named(ruleset) if is_named else ruleset))
+
+    def _renamed(self, commands: str) -> str:
         for key in ("table", "name") if self._table != TABLE else ():
             commands = commands.replace(f'"{key}": "{TABLE}"', f'"{key}": "{self._table}"')
         return commands

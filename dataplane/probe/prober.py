@@ -12,11 +12,12 @@ from typing import Literal
 from zlib import crc32
 
 from dataplane.errors import KernelRefused
-from dataplane.host.traffic import Counters
+from dataplane.host.traffic import Counters, Traffic
 from dataplane.probe.congestion import Congestion
 from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.timer import Timer
 from dataplane.probe.window import ProbeStats, ProbeStatus, ProbeWindow, next_probe_time
+from fsm.health.silence import Hearing
 from fsm.ports import Clock
 
 FIRST_REPLY_S = 1.0
@@ -116,6 +117,9 @@ class Prober:
         """Returns when the tunnel's BGP session went down, or None if it is up."""
         self.is_idle: Callable[[], bool] = lambda: False
         """Returns whether the site is idle."""
+        self.hearing: Hearing | None = None
+        self.on_hearing: Callable[[], None] = lambda: None
+        """Called from the event loop after `hearing` has got a regular probe or replies."""
         self._full_size: FullSizeStatus = "unknown"
         self._number = 0
         self._send_errno = 0
@@ -138,6 +142,19 @@ class Prober:
         """Return whether large probes may be rare while they pass: the site is idle, and the tunnel is not in use."""
         return self.is_idle() and not self._congestion.is_in_use(self._clock.now())
 
+    def listen(self) -> None:
+        """Read the tunnel's counters into `hearing`."""
+        self._count(self._counters.read())
+
+    def _count(self, counters: Traffic | None) -> None:
+        if counters is not None and self.hearing is not None:
+            self.hearing.count(counters.sent_packets, counters.received_packets, self._clock.now())
+
+    def probe_at_once(self) -> None:
+        """Send a probe that only `hearing` counts."""
+        self._number += 1
+        self._transmit(None)
+
     def start(self) -> None:
         """Start pinging through the tunnel. A missing interface or address counts as a miss, not an error."""
         self._tick()
@@ -156,6 +173,7 @@ class Prober:
         self._tick_timer.schedule(next_probe_time(now, self._interval_s, self._phase_s))
         if (counters := self._counters.read()) is not None:
             self._congestion.sample(counters, now)
+        self._count(counters)
         if now >= self._large_sent_s + self._full_size_interval_s():
             self._large_sent_s = now
             self._send(self._mtu)
@@ -163,6 +181,7 @@ class Prober:
         # A healthy path needs no timer per reply: the first overdue one decides nothing, and is noticed here.
         if self._is_impaired(now) or self._large_lost or self._notified != _HEALTHY:
             self._check_replies()
+        self.on_hearing()
 
     def _full_size_interval_s(self) -> float:
         if self._large_lost:
@@ -189,6 +208,13 @@ class Prober:
             self._large[self._number] = self._large_sent_s
             if len(self._large) > _MAX_LARGE_PENDING:
                 del self._large[next(iter(self._large))]
+        self._transmit(packet_bytes)
+        if packet_bytes is None and self._socket is not None and self._long_silent():
+            self._socket.renew_identifier()
+
+    def _transmit(self, packet_bytes: int | None) -> None:
+        if packet_bytes is None and self.hearing is not None:
+            self.hearing.probe_sent(self._number, self._clock.now())
         try:
             sock = self._socket or self._open()
             self._send_errno = sock.send(self._destination, self._number, packet_bytes)
@@ -196,8 +222,6 @@ class Prober:
             self._send_errno = error.errno
         if self._send_errno and self._send_errno not in _TRANSIENT_ERRORS:
             self._close_socket()  # it is bound to an interface index, which changes if the interface is recreated
-        elif packet_bytes is None and self._socket is not None and self._long_silent():
-            self._socket.renew_identifier()
 
     def _long_silent(self) -> bool:
         due = self._number % RENEW_AFTER_MISSED == 0
@@ -214,6 +238,7 @@ class Prober:
         self._collect()
         if self._notified != _HEALTHY:  # what a reply can make worse is not urgent, and waits for the next probe
             self._notify()
+        self.on_hearing()
 
     def _check_replies(self) -> None:
         self._collect()
@@ -231,6 +256,8 @@ class Prober:
     def _on_reply(self, number: int, _sender: str) -> bool:
         """Record the echo reply to probe `number`. Returns True if no probe, MTU-sized ones aside, is outstanding."""
         now = self._clock.now()
+        if self.hearing is not None:
+            self.hearing.probe_answered(number, now)
         if number in self._large:
             if (sent_s := self._large.pop(number)) >= self._large_recovered_s:
                 self._large_passed_s = sent_s
@@ -247,7 +274,7 @@ class Prober:
             limit = FULL_SIZE_MISSES_CONGESTED if self._congestion.is_congested(now) else FULL_SIZE_MISSES
             if self._large_lost >= limit:
                 self._full_size = "failing"
-        return not self._window.has_pending
+        return not self._window.has_pending and not (self.hearing and self.hearing.awaits_probe)
 
     def _state(self, now: float) -> ProbeState:
         result = self._window.evaluate(now)

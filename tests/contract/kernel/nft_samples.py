@@ -22,6 +22,7 @@ from dataplane.nft import (
     program,
     replacement,
     silence,
+    syn_log,
     tunnel_filter,
 )
 from dataplane.nft._allow_sets import set_name
@@ -90,7 +91,7 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield ruleset_of((x for x in stand_in if "chain" in x), (x for x in stand_in if "rule" in x))
     yield spread_rules(dict.fromkeys(prefixes, 3), MASK, TUNNELS)
     portable = (PoolPorts(prefixes[0]), *(PoolPorts(each, "udp", 70, 79) for each in prefixes))
-    stays = Stay(TUNNELS[0], portable, keeps_udp=False), Stay(TUNNELS[1], is_fenced=False)
+    stays = Stay(TUNNELS[0], portable, keeps_udp=False, is_silent=True), Stay(TUNNELS[1], is_fenced=False)
     kept = [KeptPool(prefixes, TUNNELS[0], stays), KeptPool((f"{pool}/{bits}",), TUNNELS[1], stays[1:], 0x10, True)]
     kept.append(KeptPool((f"{pool}/{bits}",), "", stays[1:], 0x30, first_by_shard=("", *TUNNELS)))
     numbers = dict(zip(TUNNELS, (0x20, 0x60), strict=True))
@@ -197,6 +198,9 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
     for group in (0, 10077):
         await open_flows.OpenFlows(namespace).ensure(open_flows.script(PREFIX, group))
     yield NftTable.FLOWS
+    for is_tracking in (True, False):
+        await OwnedTable(syn_log.TABLE, namespace).load(syn_log.script(PREFIX, 10077, is_tracking=is_tracking), keep=())
+    yield NftTable.SYNS
     limits = [_limits.Limit(zone, "0a", 100) for zone in (1, 2, 3)]
     for wanted in (limits[:2], limits[1:]):
         await _limits.ConnectionLimits("fab0", namespace).ensure(wanted, partial(asyncio.sleep, 0, {3: 50}))
