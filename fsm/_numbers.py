@@ -59,6 +59,13 @@ class DeviceGroup:
     On an edge with allow or deny lists, the bits above the low 14 hold a hash of those lists."""
 
 
+class LogGroup:
+    """Groups of `nfnetlink_log`."""
+
+    SYNS = 10077
+    """An edge agent receives the clients' SYNs here. If another program has the group, the agent does without them."""
+
+
 class Priority:
     """Priorities of nftables chains of the types `filter` and `route`. The lowest on a hook runs first.
 
@@ -165,6 +172,8 @@ class Snat:
     """Gives outbound connections an edge's public address."""
     PROXY_REPLACEMENT = 105
     """Masquerades what an eBPF kube-proxy replacement has translated, unless another chain has done so."""
+    SYN_LOG = 110
+    """Copies clients' SYNs to an edge's agent, and translates nothing."""
 
 
 class RulePriority:
@@ -261,6 +270,8 @@ class NftTable:
     """The probes and clients that reach an edge's public ports. It exists while the agent runs and maps a port."""
     FLOWS = "bgplb_flows"
     """The open TCP connections of an edge that maps no port, and so needs no conntrack."""
+    SYNS = "bgplb_syns"
+    """Copies clients' SYNs to the agent of an edge with several gateways, while that runs."""
     ROUTING = "bgplb_routing"
     """The routing guard. It exists only if bgplb has turned IP forwarding on."""
     REPLIES = "bgplb_replies"

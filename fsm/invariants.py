@@ -15,9 +15,10 @@ from fsm.types import PoolState
 
 STATEMENTS = {
     "S1": "For each prefix and shard an edge sends new connections to at most one gateway, the owner of the highest "
-    "epoch it accepted for that shard. It accepts the prefix as a source only from the owners of its shards, for a "
-    "while after a planned move from the predecessor, and from a former owner. That gets and answers only its own "
-    "connections, and only up to its limit. A change to one shard takes neither route nor source from another.",
+    "epoch it accepted for that shard, or in a detour a target of its plans. It accepts the prefix as a source only "
+    "from the owners of its shards, for a while after a planned move from the predecessor, and from a former owner. "
+    "That gets and answers only its own connections, and only up to its limit. A change to one shard takes neither "
+    "route nor source from another.",
     "S2": "No two owners share an epoch; no agent applies a command whose epoch is below one it has accepted.",
     "S3": "Nothing foreign is changed or deleted.",
     "S4": "When all is quiet the system equals the desired state exactly: nothing missing, nothing left over.",

@@ -414,6 +414,7 @@ def evidence_of(observation: GatewayObservation) -> dict[str, str]:
         "probe": observation.probe,
         "probe_family": observation.family,
         "session_reason": observation.reason,
+        "silent": observation.silent,
     }
     return {name: str(value) for name, value in values.items() if value}
 
@@ -426,6 +427,7 @@ def _evidence(liveness: Liveness, observations: Mapping[str, GatewayObservation]
         **({"probe_family": f} if (f := _per_edge({e: obs.family for e, obs in observations.items()})) else {}),
         **({"lan": "lost"} if lan_lost else {}),
         **({"session_reason": r} if (r := _per_edge({e: obs.reason for e, obs in observations.items()})) else {}),
+        **({"silent": s} if (s := _per_edge({e: obs.silent for e, obs in observations.items()})) else {}),
     }
 
 

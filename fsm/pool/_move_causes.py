@@ -141,7 +141,7 @@ def _partial_path_move(pool: Pool) -> Event | None:
     # edge has already failed over is preferred, which spares that edge's clients a second move.
     if pool.owner is None or not pool.owner.failing_at:
         return None
-    in_use = split.detours(pool.record, pool.view.edge_reports).values()
+    in_use = split.edge_choices(pool.record, pool.view.edge_reports).values()
     target = min(pool.equal_standbys(), key=lambda name: name not in in_use, default=None)
     return pool.leave(f"the path from {', '.join(pool.owner.failing_at)} to the owner fails", target)
 

@@ -24,8 +24,8 @@ from fsm.pool.evaluate import hold_requested
 from fsm.pool.finishing import finishing_conditions, with_progress
 from fsm.pool.handover import DRAIN_PENDING, NO_HANDOVER, handover_obstacle
 from fsm.pool.portable import is_unreplicated
-from fsm.pool.selection import best_reachable, candidates, is_automatic
-from fsm.pool.split import detours, split_conditions
+from fsm.pool.selection import best_reachable, candidates, is_automatic, unfit_standbys
+from fsm.pool.split import edge_choices, split_conditions
 from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, may_split, still_announcing
 from fsm.records import Condition, EdgePoolReport, EdgeView, PoolRecord, PoolSpec
 from fsm.shards import pool_name
@@ -51,6 +51,8 @@ def update_status(record: PoolRecord, view: PoolView) -> PoolRecord:
         record = with_progress(record, view)
     if is_unreplicated(record, view.spec, view.gateways.get(record.owner or "")) != record.unreplicated:
         record = record.updated(unreplicated=not record.unreplicated)
+    if record.state in STEADY_STATES and (unfit := unfit_standbys(record, view)) != record.unfit_standbys:
+        record = record.updated(unfit_standbys=unfit)
     edges, active = _edge_views(record, view), pool_conditions(record, view)
     addresses = record.addresses or (view.spec.addresses if view.spec else ())
     if (standby, edges, active, addresses) == (record.standby, record.edges, record.conditions, record.addresses):
@@ -163,7 +165,7 @@ def _failed_owner(record: PoolRecord, owner: GatewayView) -> list[Condition]:
 
 def _partial_path(record: PoolRecord, view: PoolView, owner: GatewayView) -> list[Condition]:
     """Return a condition that names the edges which route to an owner that is down for them, and what happens next."""
-    edges = [edge for edge in owner.down_at if edge not in detours(record, view.edge_reports)]
+    edges = [edge for edge in owner.down_at if edge not in edge_choices(record, view.edge_reports)]
     if not edges:
         return []
     text = f"{owner.name} is down at {', '.join(edges)} but not at every edge; {_move_outlook(record, view, owner)}"

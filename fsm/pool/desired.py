@@ -25,6 +25,8 @@ from fsm.records import (
     TunnelConfig,
 )
 from fsm.records._host_names import named_targets
+from fsm.records.finishing import DetourTerms
+from fsm.records.return_routes import nat_addresses
 from fsm.shards import shard_index
 from fsm.types import PROFILES, PoolState
 
@@ -74,6 +76,15 @@ def edge_pool(record: PoolRecord, spec: PoolSpec) -> EdgePool:
         former=former,
         portable=portable_traffic(record, spec),
     )
+
+
+def _detour_terms(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> DetourTerms | None:
+    """Return the terms of a detour, or None if a wrong one would do harm. Tenants follow the fabric, not the edge."""
+    if spec.locator or not group.connection_drain_s or record.state in (S.HELD, S.TERMINATING):
+        return None
+    # A standby masquerades to a session address only once it holds that, and knows a connection only after the sync.
+    keeps_all = bool(nat_addresses(spec.session_addresses))
+    return DetourTerms(group.connection_drain_s, keeps_all, record.unfit_standbys)
 
 
 def announcers(record: PoolRecord) -> frozenset[str]:
@@ -139,7 +150,7 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
     announcing = announcers(record)
     desired: dict[AgentId, EdgePool | NodePool] = {}
     if record.epoch:
-        command = edge_pool(record, spec)
+        command = replace(edge_pool(record, spec), detour=_detour_terms(record, spec, group))
         if len(group.edges) > 1 and not spec.may_split_in(group):
             # Edges that act on their own could disagree, so they do that only for want of a leader.
             has_fallback = command.plan and spec.may_diverge

@@ -57,6 +57,8 @@ def _most_urgent(record: PoolRecord, view: PoolView) -> Event | None:
         return from_edges
     if record.finishing and (of_former := finishing.former_owner_event(record, view)):
         return of_former
+    if detoured := finishing.detour_ended(record, view):
+        return detoured
     if view.departing and (merged := finishing.shards_merged(record, view)):
         return merged
     if view.spec is not None and _addresses_changed(record, view.spec):

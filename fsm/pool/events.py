@@ -37,6 +37,7 @@ class PoolEvent(StrEnum):
     CONNECTIONS_ENDED = "ConnectionsEnded"  # a former owner's remaining connections are reset
     SHARDS_MERGED = "ShardsMerged"  # `spread` fell, and the shards that ended had other gateways
     FORMER_SERVICE_FAILED = "FormerServiceFailed"
+    DETOUR_ENDED = "DetourEnded"  # a standby still has connections that it got while the owner was silent
 
 
 class MoveReason(StrEnum):

@@ -15,7 +15,7 @@ from fsm.pool._homes import is_misplaced
 from fsm.pool._states import AT_REST
 from fsm.pool.desired import routed_gateway
 from fsm.pool.events import Event, PoolEvent
-from fsm.pool.view import PoolView, awaited_edges
+from fsm.pool.view import PoolView, awaited_edges, fresh_edges
 from fsm.records import Condition, EdgePoolReport, PathFault, PoolRecord, PoolSpec
 from fsm.records.finishing import KEEPS_CONNECTIONS, MAX_FORMER_OWNERS, Finishing, Remaining
 from fsm.types import FINISHING, Impairment, Probe
@@ -62,8 +62,23 @@ def with_former_owners(event: Event, record: PoolRecord, view: PoolView, target:
     """Return `event`, which sends all edges to `target`, with the gateways that they leave as its former owners."""
     # An edge that has failed over by itself is not on the owner. Until the switch, the record has the move's epoch.
     epoch = record.base_epoch if record.target else record.epoch
-    detours = sorted({x.owner for x in view.edge_reports.values() if x.owner and x.epoch > epoch and not x.removed})
-    return leaving(event, (record.owner, *detours), view, target)
+    chosen = sorted({x.owner for x in view.edge_reports.values() if x.owner and x.epoch > epoch and not x.removed})
+    return leaving(event, (record.owner, *chosen), view, target)
+
+
+def detour_ended(record: PoolRecord, view: PoolView) -> Event | None:
+    """Return DetourEnded if an edge keeps connections on a standby since a detour, which the record must then know."""
+    reporting = [edge for edge, report in view.edge_reports.items() if report.detoured]
+    if not reporting or record.state not in AT_REST or len(record.finishing) >= MAX_FORMER_OWNERS:
+        return None
+    known = {record.owner, *(each.gateway for each in record.finishing)}
+    for edge in (each for each in fresh_edges(view) if each in reporting):
+        for count in (each for each in view.edge_reports[edge].detoured if each.gateway not in known):
+            cause = f"{edge} sent new connections to {count.gateway} while the owner was silent"
+            event = Event(PoolEvent.DETOUR_ENDED, cause, evidence={"gateway": count.gateway})
+            if (event := leaving(event, [count.gateway], view, record.owner)).former:
+                return event
+    return None
 
 
 def with_siblings_gateways(event: Event, view: PoolView) -> Event:

@@ -108,6 +108,20 @@ def plan_targets(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
     return _endpoints_first(view, (*first, *rest))[:PLAN_CHAIN_LENGTH]
 
 
+def unfit_standbys(record: PoolRecord, view: PoolView) -> tuple[str, ...]:
+    """Return the targets of the pool's plans on which new connections would fare worse than on a healthy owner."""
+    owner = view.gateways.get(record.owner or "")
+
+    def is_fit(standby: GatewayView | None) -> bool:
+        if standby is None or owner is None or standby.blocked or not (standby.ready or standby.usable):
+            return False
+        lacks_endpoints = any(owner.name in each.gateways for each in unserved_services(view.spec, standby.name))
+        return not lacks_endpoints and standby.on_backup_backend <= owner.on_backup_backend
+
+    targets = {plan.target for plan in (*record.plan, *record.reserve)} - {record.owner or ""}
+    return tuple(sorted(name for name in targets if not is_fit(view.gateways.get(name))))
+
+
 def reachable_gateways(
     record: PoolRecord, view: PoolView, exclude: Iterable[str | None], armed: Iterable[str] = ()
 ) -> tuple[str, ...]:

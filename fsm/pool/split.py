@@ -89,7 +89,7 @@ def edges_ahead(record: PoolRecord, view: PoolView) -> dict[str, EdgePoolReport]
     return {e: r for e, r in view.edge_reports.items() if r.epoch > record.epoch and e in fresh_edges(view)}
 
 
-def detours(record: PoolRecord, reports: Mapping[str, EdgePoolReport]) -> dict[str, str]:
+def edge_choices(record: PoolRecord, reports: Mapping[str, EdgePoolReport]) -> dict[str, str]:
     """Return, by edge, the gateway that it uses in place of the one that the leader assigned."""
     assigned = record.target or record.owner
     return {e: r.owner for e, r in reports.items() if r.epoch > record.epoch and r.owner and r.owner != assigned}
@@ -128,7 +128,7 @@ def rejoining_edges(record: PoolRecord, view: PoolView, damped: bool) -> tuple[s
     While the pool is `damped`, they stay on a gateway that serves their clients as well as the owner would.
     """
     reports, owner = edges_ahead(record, view), view.gateways.get(record.owner or "")
-    found = detours(record, reports)
+    found = edge_choices(record, reports)
     if not found or owner is None or not owner.ready:
         return ()
     if not may_split(view) and _has_edge_just_returned(view):
@@ -149,7 +149,7 @@ def _has_edge_just_returned(view: PoolView) -> bool:
 
 def split_conditions(record: PoolRecord, spec: PoolSpec, reports: Mapping[str, EdgePoolReport]) -> list[Condition]:
     """Return a condition if the pool's edges route to different gateways because some failed over by themselves."""
-    if not spec.may_diverge or not detours(record, reports) or len({r.owner for r in reports.values()}) < 2:
+    if not spec.may_diverge or not edge_choices(record, reports) or len({r.owner for r in reports.values()}) < 2:
         return []
     routes = ", ".join(f"{edge} uses {report.owner}" for edge, report in reports.items() if report.owner)
     return [Condition(EDGES_SPLIT, "FailedOverAtSomeEdges", f"{routes}; a connection that changes its edge breaks")]

@@ -86,7 +86,7 @@ CONVERGING = (S.PEER_UPDATED, S.STANDBY_ADVERTISING)
 LIVE = _all_except(S.TERMINATING)
 SERVED = _all_except(S.PENDING, S.TERMINATING)
 """The states in which a pool may have former owners."""
-FORMER_OWNER_EVENTS = (E.CONNECTIONS_FINISHED, E.CONNECTIONS_ENDED, E.FORMER_SERVICE_FAILED)
+FORMER_OWNER_EVENTS = (E.CONNECTIONS_FINISHED, E.CONNECTIONS_ENDED, E.FORMER_SERVICE_FAILED, E.DETOUR_ENDED)
 _DRAINING, _ADVERTISING = (S.DRAINING,), (S.STANDBY_ADVERTISING,)
 
 START_MOVE = (start_move, record_move)
@@ -142,6 +142,10 @@ ROWS: tuple[Row[PoolDraft], ...] = (
     *(Row(E.CONNECTIONS_ENDED, (state,), state, "the edges reset the rest", None, _DROP_FORMER) for state in SERVED),
     *(
         Row(E.FORMER_SERVICE_FAILED, (state,), state, "its UDP flows go to the owner", None, (release_udp_flows,))
+        for state in SERVED
+    ),
+    *(
+        Row(E.DETOUR_ENDED, (state,), state, "the standby becomes a former owner", None, (add_former_owners,))
         for state in SERVED
     ),
     # The target fails during a move, or a step times out.

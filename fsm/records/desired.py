@@ -7,7 +7,7 @@ from fsm.records._egress import InnerClaim, PathProbe
 from fsm.records._lans import LanSurvey
 from fsm.records.cluster import Backend, PodTarget
 from fsm.records.devices import DeviceRuling
-from fsm.records.finishing import FormerOwner, PoolPorts
+from fsm.records.finishing import DetourTerms, FormerOwner, PoolPorts
 from fsm.records.forwarding import Forward, PortMapping, digest
 from fsm.records.outbound import SourceNat
 from fsm.records.schema import SCHEMA
@@ -141,6 +141,8 @@ class EdgePool:
     """The gateways that keep their open connections. The edge resets those of a gateway that leaves this list."""
     portable: tuple[PoolPorts, ...] = ()
     """Where connections follow the pool, because `owner` can continue them. No former owner keeps these."""
+    detour: DetourTerms | None = None
+    """None if the edge must wait for the failover."""
 
     @property
     def plans(self) -> tuple[Plan, ...]:

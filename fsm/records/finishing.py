@@ -25,6 +25,20 @@ class FormerOwner:
     """It also keeps those in `EdgePool.portable`, which cannot follow this move, for example to another LAN."""
     keeps_udp: bool = True
     """Cleared once its service fails. Nothing would end a UDP flow there, so these then go to the owner."""
+    is_silent: bool = False
+    """It is the owner, around which the edge has made a detour. No command of a leader sets this."""
+
+
+@dataclass(frozen=True, slots=True)
+class DetourTerms:
+    """Lets an edge send a silent owner's new connections to the target of a plan, except to the `unfit` ones.
+
+    `limit_s` and `keeps_all` are those of the former owners that result.
+    """
+
+    limit_s: int
+    keeps_all: bool = False
+    unfit: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -169,6 +169,8 @@ class PoolRecord:
     """The former owners that still answer their open connections, oldest first; see `fsm.pool.finishing`."""
     unreplicated: bool = False
     """IPVS or eBPF translates its connections, as its owner last reported, so that no other gateway knows them."""
+    unfit_standbys: tuple[str, ...] = ()
+    """The targets of its plans that are better than a dead owner, but too poor for a detour on a guess."""
 
     @property
     def id(self) -> MachineId:

@@ -95,6 +95,8 @@ class GatewayObservation:
     """The observation for a single address family, where it differs from the combined one."""
     unproven: tuple[str, ...] = ()
     """If its path is impaired, the other gateways that have not passed the same probe since it began to fail it."""
+    silent: str = ""
+    """The evidence of `fsm.health.silence`, such as "for 60 ms while gw-b answered 3 probes"."""
 
     def for_family(self, family: str) -> "GatewayObservation":
         """Return the gateway's observed health for `family` (`ipv4` or `ipv6`); for both if `family` is empty."""
@@ -192,6 +194,8 @@ class EdgePoolReport:
     """The `Outside` result of its port mappings."""
     remaining: tuple[Remaining, ...] = ()
     """One for each of the command's former owners whose connections the edge has counted."""
+    detoured: tuple[Remaining, ...] = ()
+    """The connections that standbys have kept from a detour, until the command lists those as former owners."""
 
 
 TUNNEL_KNOWN = "tunnel-known"

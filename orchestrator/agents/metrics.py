@@ -125,6 +125,11 @@ def edge_metrics(snapshot: EdgeSnapshot) -> Iterator[Metric]:
         value=counts.get("plan carried out", 0),
     )
     yield counter(
+        "detours",
+        "Times this edge sent a silent owner's new connections to a standby, ahead of a failover or in place of one",
+        value=counts.get("detour began", 0),
+    )
+    yield counter(
         "route_event_overruns",
         "Times the kernel dropped route events, so that the whole table was read again",
         value=snapshot.readings.overruns,

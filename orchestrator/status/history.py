@@ -15,7 +15,7 @@ from orchestrator.status.units import duration
 
 BOOKKEEPING = frozenset({"PlanOutdated"})
 """Events that only update an edge's failover plan and do not affect traffic."""
-_FORMER_OWNER_EVENTS = frozenset({"ConnectionsFinished", "ConnectionsEnded", "FormerServiceFailed"})
+_FORMER_OWNER_EVENTS = frozenset({"ConnectionsFinished", "ConnectionsEnded", "FormerServiceFailed", "DetourEnded"})
 """They follow a planned move by up to days, so they have rows of their own."""
 _AT_ONCE = timedelta(seconds=10)
 _GAPS = {SERVER_DOWN: "server down", RESTORED: "restored", NOT_OBSERVED: "not observed"}
@@ -170,14 +170,15 @@ def _service_summaries(pool: str, changes: Iterable[Mapping[str, Any]], state: s
 
 
 def _connection_summaries(pool: str, history: Iterable[Transition]) -> Iterator[dict[str, Any]]:
-    """Yield how the connections on each former owner ended, unless it had none."""
+    """Yield how the connections on each former owner ended, unless it had none, and the detours that left some."""
     for entry in (each for each in history if each["event"] in _FORMER_OWNER_EVENTS):
         counts = {key: int(entry["evidence"].get(key, 0)) for key in ("finished", "ended")}
-        if any(counts.values()):
+        fate = "connections reset" if counts["ended"] else "connections finished"
+        if (is_detour := entry["event"] == "DetourEnded") or any(counts.values()):
             yield {
                 "at": entry["at"],
                 "machine": pool,
-                "what": "connections reset" if counts["ended"] else "connections finished",
+                "what": "detour" if is_detour else fate,
                 "connections": counts,
                 "moved": False,
                 "outage_ms": None,

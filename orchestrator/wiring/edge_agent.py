@@ -31,6 +31,7 @@ from orchestrator.agents.edge.backup_schedule import BackupSchedule
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.journal import EdgeJournal, journal_path
 from orchestrator.agents.edge.list_generation import ListGeneration
+from orchestrator.agents.edge.lost_syns import LostSyns
 from orchestrator.agents.edge.outside_check import OutsideCheck
 from orchestrator.agents.edge.owner_notices import OwnerNotices
 from orchestrator.agents.edge.port_mappings import PortMappings
@@ -112,7 +113,11 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     routing = RoutingGuard(runtime, config, GuardTable(), wall_ms)
     runtime.controllers += (lines, routing, _outside_check(config, pools, mappings, path_controller))
     prefix = config.wireguard.interface_prefix
-    runtime.controllers += (LostFlows(pools, prefix, lambda: bool(mappings.public_side().applied), OpenFlows()),)
+
+    def is_tracking() -> bool:
+        return bool(mappings.public_side().applied)
+
+    runtime.controllers += (LostFlows(pools, prefix, is_tracking, OpenFlows()), LostSyns(pools, prefix, is_tracking))
     backups = BackupSchedule(config.etcd, clock, partial(run, "systemctl", "start", "--no-block"))
     runtime.controllers += (backups,)
     runtime.is_vital = lambda controller: controller is pools

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
+from itertools import count, islice
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -11,6 +12,7 @@ import pytest
 from dataplane.probe.prober import ProbeState
 from dataplane.probe.window import ProbeStats
 from dataplane.rtnetlink.events import RouteChange
+from fsm.health.silence import PROOFS
 from fsm.ports import Clock
 from fsm.records import EdgePool, EdgePoolReport, EdgeReport, TunnelConfig
 from orchestrator.agents.edge import controller as edge_module
@@ -78,8 +80,7 @@ class FakeProber:
     def start(self) -> None:
         pass
 
-    def close(self) -> None:
-        pass
+    listen = probe_at_once = close = start
 
 
 class FakeConnectProbe:
@@ -119,7 +120,7 @@ class EdgeWorld(AgentWorld[EdgePoolController]):
 
     def __init__(self, tmp_path: Path, taken_ports: tuple[int, ...] = ()) -> None:
         super().__init__(tmp_path, taken_ports)
-        self.monitor = FakeMonitor()
+        self.monitor, self._probes = FakeMonitor(), count()
         self.config = EdgeAgentConfig.model_validate(self._settings("edge-1"))
         FakeProber.silent, FakeConnectProbe.blocked = set(), set()
 
@@ -180,6 +181,35 @@ class EdgeWorld(AgentWorld[EdgePoolController]):
         """Set whether a gateway answers probes."""
         tunnel = next(t for t in self.agent.state.base.tunnels if t.name == gateway)
         (FakeProber.silent.discard if passes else FakeProber.silent.add)(tunnel.probe_ipv4)
+
+    def fall_silent(self, gateway: str, *witnesses: str, since_s: float = 0.0) -> None:
+        """Make a gateway miss a burst that the `witnesses` answer. It was last heard `since_s` before that."""
+        watch, began_s = self.agent.health.watch, self.agent.runtime.clock.now() - 0.1
+        for name in (gateway, *witnesses):
+            for number in islice(self._probes, PROOFS):
+                watch.hearings[name].probe_sent(number, began_s - since_s - 0.02)
+                watch.hearings[name].probe_answered(number, began_s - since_s - 0.01)
+        for step, number in enumerate(islice(self._probes, PROOFS)):
+            for name in (gateway, *witnesses):
+                watch.hearings[name].probe_sent(number, began_s + step * 0.01)
+            for name in witnesses:
+                watch.hearings[name].probe_answered(number, began_s + step * 0.01 + 0.01)
+        watch._on_timer()
+
+    def hear(self, gateway: str) -> None:
+        watch, number, now = self.agent.health.watch, next(self._probes), self.agent.runtime.clock.now()
+        watch.hearings[gateway].probe_sent(number, now - 0.01)
+        watch.hearings[gateway].probe_answered(number, now)
+        watch._on_hearing()
+
+    async def routes_via(self, gateway: str, pool: str = "web") -> None:
+        """Wait until the kernel was found to send the pool's new connections to a gateway."""
+
+        def is_routed() -> bool:
+            forwarding = self.agent.moves.entry_for(pool).forwarding
+            return forwarding is not None and forwarding.sends_to == {self.agent.tunnels.links[gateway].device}
+
+        await eventually(is_routed, f"{pool} goes to {gateway}", explain=lambda: self.logged)
 
     def deliver(self, *commands: tuple[str, EdgePool | None], base: TunnelConfig | None = None) -> None:
         """Deliver one batch of changes from the mirror."""

@@ -17,6 +17,7 @@ from fsm.pool.desired import (
     tunnel_ipv6_addresses,
 )
 from fsm.records import EdgePool, Identity, NodePool, Plan, PoolRecord, SyncPeer, Tunnel
+from fsm.records.finishing import DetourTerms
 from fsm.types import PoolState
 from orchestrator.agents.edge.state import probe_source, probe_source_ipv6
 from tests.fsm.test_table import record_in
@@ -57,10 +58,11 @@ def test_each_pool_state_gives_the_expected_edge_and_gateway_commands(
     assert edge_pool(record, SPEC) == EdgePool(PREFIXES, owner, epoch, planned, armed)
     assert announcers(record) == expected_announcers
     wanted = pool_desired(record, SPEC, GROUP)
+    terms = None if state == S.HELD else DetourTerms(GROUP.connection_drain_s)
     assert (
         wanted["edge", "edge-1"]
         == wanted["edge", "edge-2"]
-        == replace(edge_pool(record, SPEC), plan=(), fallback=armed)
+        == replace(edge_pool(record, SPEC), plan=(), fallback=armed, detour=terms)
     )
     for gateway in GROUP.gateways:
         assert wanted["node", gateway] == NodePool(PREFIXES, gateway in expected_announcers, 5)

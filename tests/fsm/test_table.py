@@ -89,6 +89,13 @@ EXPECTED: list[Expectation] = [
         None,
         SUPERSEDED | {"finishing": (Finishing("gw-b", 8, 60, ends_ms=NOW.wall_ms + 60_000, deadline_s=1060.0),)},
     ),
+    (
+        Event(E.DETOUR_ENDED, "a cause", former=(Finishing("gw-b", 0, 60),)),
+        NUMBERED,
+        {"plan": PLAN},
+        None,
+        {"plan": PLAN, "finishing": (Finishing("gw-b", 5, 60, ends_ms=NOW.wall_ms + 60_000, deadline_s=1060.0),)},
+    ),
     (event(E.DELETE_REQUESTED), NUMBERED, FORMER, S.TERMINATING, {"finishing": ()}),
     (
         event(E.CANDIDATE_READY, "gw-c"),

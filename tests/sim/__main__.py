@@ -65,7 +65,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--backends", action="store_true", help="trials with a backup backend")
     parser.add_argument("--homes", action="store_true", help="trials with a second house that has the same range")
     parser.add_argument("--leaderless", action="store_true", help="trials that must fail over before a leader is back")
-    parser.add_argument("--connections", action="store_true", help="trials with open connections in planned moves")
+    parser.add_argument("--connections", action="store_true", help="open connections in moves; stalls from seed 1000")
     return parser.parse_args()
 
 

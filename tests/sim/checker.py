@@ -151,12 +151,20 @@ class InvariantChecker:
                 continue
             name, at = path_name(prefix, shard), self._with_plan(edge, prefix, found)
             edge.applied.append(AppliedEpoch(edge.name, self._fenced_as(edge, prefix, shard), at.epoch))
-            if (first := self._routed.setdefault((name, at.epoch), at.owner)) != at.owner:
-                self.report([f"S2: epoch {at.epoch} of {name} is {at.owner} at {edge.name}, and {first} elsewhere"])
+            owner = self._before_detour(edge, prefix, shard, at)
+            if (first := self._routed.setdefault((name, at.epoch), owner)) != owner:
+                self.report([f"S2: epoch {at.epoch} of {name} is {owner} at {edge.name}, and {first} elsewhere"])
             self.report(check_single_path(EdgeSnapshot(edge.name, {name: replace(at, accepts_from=())})))
         self.report(check_applied_epochs(edge.applied))
         if self._world.on_route is not None:
             self._world.on_route()
+
+    def _before_detour(self, edge: EdgeHost, prefix: str, shard: int, at: PrefixSnapshot) -> str | None:
+        """The owner that the leader has named for the snapshot's epoch."""
+        commands = (each.command for each in edge.agent.state.fence.pools.values())
+        return next(
+            (x.owner for x in commands if prefix in x.prefixes and (x.shard, x.epoch) == (shard, at.epoch)), at.owner
+        )
 
     def applied(self, edge: EdgeHost, op: Op) -> None:
         """An agent has just changed the kernel, in a move or in a reconcile pass."""
@@ -196,7 +204,7 @@ class InvariantChecker:
             if key in self._world.gateway_keys
         }
         found = {}
-        for pool, accepted in agent.state.fence.pools.items():
+        for pool, accepted in agent.state.routed.pools.items():
             command, lingers = accepted.command, pool in agent.moves.draining
             former = {each.gateway: each.limit_s for each in command.former}  # `tests.sim.clients` times them
             for prefix in command.prefixes if command.shard == shard else ():
@@ -260,6 +268,8 @@ class InvariantChecker:
             elif record.finishing:
                 found.append(f"L1: pool {name} still has the former owner {record.finishing[0].gateway}")
         for edge in (world.edges[each.name] for each in world.group.edges):
+            if edge.agent is not None and edge.agent.state.detours:
+                found.append(f"S4: {edge.name} still has a detour for {', '.join(edge.agent.state.detours)}")
             tables = {route.table for route in edge.kernel.state.routes if route.prefix.startswith(world.PUBLIC)}
             if tables.difference(map(TABLES.of_shard, range(MAX_SPREAD))) or '"kept_' in (edge.kernel.ruleset or ""):
                 found.append(f"S4: {edge.name} has rules or routes for a former owner")

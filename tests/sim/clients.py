@@ -81,13 +81,15 @@ class Clients:
         self._accepted_s = {}
         """When each (edge, pool or shard, former owner's epoch) was first seen in an accepted command."""
         self._wrong_since_s = {}
+        self.stalled = set()
+        """The gateways whose silence will end before a failover, and so excuses nothing."""
         self.kept = 0
         """How often a connection was found on a gateway that takes no new ones."""
-        world.on_check.append(self._check)
+        world.on_check.append(self.check)
         world.on_entry.append(self._entered)
 
     def stop(self):
-        self._world.on_check.remove(self._check)
+        self._world.on_check.remove(self.check)
         for edge in self._world.edges.values():
             edge.connections.clear()
 
@@ -98,7 +100,8 @@ class Clients:
         elif entry.event == PoolEvent.CONNECTIONS_ENDED and END_CONNECTIONS_VERB in entry.cause:
             lost = entry.evidence["gateway"].split(", ")
         for gateway in entry.cause.partition("open connections stay on ")[2].split(", "):
-            self._left_s[name, gateway] = self._world.loop.now
+            if entry.event != PoolEvent.DETOUR_ENDED:  # its limit began with the detour's end
+                self._left_s[name, gateway] = self._world.loop.now
         self._left_s.pop((name, entry.target or entry.owner), None)
         self._excuse(pool_name(name), lost)
 
@@ -107,8 +110,11 @@ class Clients:
             for each in edge.connections:
                 each.may_break |= each.pool == pool and each.gateway in gateways
 
-    def _check(self):
+    def check(self):
         world, wrong = self._world, set()
+        for edge in world.edges.values():
+            for name, detour in edge.agent.state.detours.items() if edge.agent else ():
+                self._left_s |= {(name, detour.via): world.loop.now} if detour.via else {}
         for (name, gateway), left_s in self._left_s.items():
             if world.loop.now + 1 >= left_s + world.group.connection_drain_s:
                 self._excuse(pool_name(name), [gateway])
@@ -127,7 +133,8 @@ class Clients:
         world, devices = self._world, _devices(edge)
         for each in list(edge.connections):
             device = world.wires.device(edge.name, each.gateway)
-            is_cut_off = not edge.paths.get(device, (True,))[0] or each.gateway in world.wires.lan_cut
+            is_silent = not edge.paths.get(device, (True,))[0] and each.gateway not in self.stalled
+            is_cut_off = is_silent or each.gateway in world.wires.lan_cut
             each.may_break |= is_cut_off or not world.gateways[each.gateway].powered
             reached = devices.get(path.request(each.request()))
             allowed = edge.tunnels.devices[device].peers.values() if device else ()
@@ -159,10 +166,13 @@ class Clients:
     def _strays(self, edge, path):
         """Yield the violations of S1 by the open connections, and by one that each of their clients would open."""
         devices, now = _devices(edge), self._world.loop.now
-        fence = edge.agent.state.fence
+        fence = edge.agent.state.routed
         paths = {(prefix, shard): at for prefix, shard, at in self._world.checker.snapshot(edge).paths()}
         left_s = {}
         for name, accepted in fence.pools.items():
+            former_owners = {(edge.name, name, x.gateway) for x in accepted.command.former if not x.is_silent}
+            for key in [x for x in self._accepted_s if x[:2] == (edge.name, name) and x[:3] not in former_owners]:
+                del self._accepted_s[key]  # the next detour has the same epoch
             for former in accepted.command.former:
                 since_s = self._accepted_s.setdefault((edge.name, name, former.gateway, former.epoch), now)
                 left_s[pool_name(name), accepted.command.shard, former.gateway] = since_s + former.limit_s - now

@@ -68,7 +68,9 @@ def _is_among(value, operand):
             return _contains(f"{address}/{length}", value)
         case {"range": [first, last]}:
             return first <= value <= last
-    return value == FLAGS.get(operand, operand)
+        case {"|": flags}:
+            return value == sum(FLAGS[each] for each in flags)
+    return operand in value if isinstance(value, set) else value == FLAGS.get(operand, operand)
 
 
 class EdgePath:
@@ -131,10 +133,9 @@ class EdgePath:
             case {"meta": {"key": name}}:
                 return IPPROTO_TCP if name == "l4proto" else getattr(packet, name)
             case {"ct": {"key": name}}:
-                status = "confirmed" if packet.entry.is_confirmed else "new"
-                return {"mark": packet.entry.mark, "direction": packet.direction, "status": status, "state": status}[
-                    name
-                ]
+                status = {"confirmed", "seen-reply", "assured"} if packet.entry.is_confirmed else {"new"}
+                fields = {"mark": packet.entry.mark, "direction": packet.direction, "status": status, "state": status}
+                return fields[name]
             case {"jhash": {"mod": modulus, "seed": seed, "expr": inner}}:
                 address = self._value(inner, packet)
                 return address if address is _ABSENT else jhash(ip_address(address).packed, seed) * modulus >> 32

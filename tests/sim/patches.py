@@ -4,7 +4,6 @@ All other product code runs unchanged. The patches are never undone, so the simu
 """
 
 import asyncio
-import json
 import logging
 import socket
 from collections.abc import AsyncIterator
@@ -14,7 +13,6 @@ from typing import Any
 import structlog
 
 from dataplane.conntrack import liveness
-from dataplane.nft import rules as nft_rules
 from dataplane.probe import connect, lan, prober
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge import _lines, health, kept_counts, tcp_probe
@@ -173,6 +171,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "OneWayTunnels"): lambda *_parts: Controller(),  # nor NAT entries
     (agents, "AddressLists"): lambda *_parts: Controller(),  # nor sets
     (agents, "LostFlows"): lambda *_parts: Controller(),  # nor raw sockets
+    (agents, "LostSyns"): lambda *_parts: Controller(),
     (agents, "ClientGuard"): NoClientGuard,
     (agents, "RoutingGuard"): NoClientGuard,  # it would load its table into the real kernel
     (agents, "TunnelMonitor"): lambda *_parts: Controller(),
@@ -208,7 +207,6 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (connect, "socket"): SimpleNamespace(**vars(socket) | {"socket": uplinks.TcpSocket}),
     (connect, "_reached_responder"): lambda attempt: attempt.reached,
     (tcp_probe, "ConnectProbe"): inputs.SimConnectProbe,
-    (nft_rules, "_render"): lambda objects: json.dumps({"nftables": objects}, sort_keys=True),  # compact, so faster
     (kernel, "read_private_key"): lambda _path: SimpleNamespace(public=current_host().public_key),
 }
 

@@ -17,7 +17,7 @@ SHARD_OF_TABLE = {TABLES.of_shard(shard): shard for shard in range(MAX_SPREAD)}
 
 def holders(edge):
     """The accepted (name, command), by (prefix, shard)."""
-    pools = edge.agent.state.fence.pools.items()
+    pools = edge.agent.state.routed.pools.items()
     return {(p, each.command.shard): (name, each.command) for name, each in pools for p in each.command.prefixes}
 
 
@@ -46,7 +46,7 @@ class ShardChecker(InvariantChecker):
             self.report(check_shards_undisturbed(self.snapshot(edge), [path] if gateway == command.owner else []))
         elif (before := self._written.get(key, (None,))[0]) != gateway:
             linger_s = edge.agent.state.base.drain_linger_ms / 1000 * 0.99  # the edge's clock may be fast
-            drains = command.planned and isinstance(op, ReplaceRoute)
+            drains = (command.planned or name in edge.agent.state.detours) and isinstance(op, ReplaceRoute)
             self._written[key] = gateway, before if drains else None, self._loop.now + linger_s
 
     def allowed(self, edge, key, before, after):

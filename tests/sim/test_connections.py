@@ -3,12 +3,19 @@
 import pytest
 
 from tests.sim.batches import run
+from tests.sim.connections import FIRST_STALL_SEED
 
 
 @pytest.mark.many
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    ("first", "seeds"), [pytest.param(0, 4, marks=pytest.mark.system), pytest.param(4, 36, marks=pytest.mark.chaos)]
+    ("first", "seeds"),
+    [
+        pytest.param(0, 3, marks=pytest.mark.system),
+        pytest.param(3, 37, marks=pytest.mark.chaos),
+        pytest.param(FIRST_STALL_SEED, 1, marks=pytest.mark.system),
+        pytest.param(FIRST_STALL_SEED + 1, 17, marks=pytest.mark.chaos),
+    ],
 )
 def test_former_owners_answer_only_their_own_connections_and_lose_none(first, seeds):
     answer = run("--connections", "--first", str(first), "--seeds", str(seeds))

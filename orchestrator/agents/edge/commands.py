@@ -12,8 +12,8 @@ from fsm.ports import Clock
 from fsm.records import EdgePool
 from orchestrator.agents.bursts import batch_delay_s
 from orchestrator.agents.edge.keeper import FlowKeeper
-from orchestrator.agents.edge.moves import PoolMover, PoolUpdate, updates_between
-from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.edge.moves import PoolMover, PoolUpdate, updates_of
+from orchestrator.agents.edge.state import EdgeState, with_fence
 from orchestrator.agents.persistence import PersistedState
 from orchestrator.store._periodic import Periodic
 from orchestrator.store.tasks import wait_for_event
@@ -81,7 +81,7 @@ class CommandQueue:
         if self._failover.is_set():
             batch = self._without_staged(batch)
         self._failover.clear()
-        async with self._persisted.write_lock:
+        async with self._persisted.write_lock, self._keeper.staging:
             try:
                 while (result := await self._accept(batch, received_s)) is None:
                     self._keeper.unstage()  # a plan ran during the disk write and may have superseded these commands
@@ -115,14 +115,17 @@ class CommandQueue:
         """
         before = self._persisted.state.fence
         after, refused = fence.accept_all(before, [(pool, *update) for pool, update in batch.items()])
-        accepted = [pool for pool in batch if pool not in refused]
-        updates = updates_between(before.pools, after.pools, accepted)
-        await self._keeper.stage(
-            updates, after
-        )  # before the disk has them, since a restart would change the routes first
+        accepted = dict.fromkeys(pool for pool in batch if pool not in refused)
+        routed_before, commanded = self._persisted.state.routed, with_fence(self._persisted.state, after)
+        losing = [pool for pool in before.pools if pool not in accepted and after.pools[pool] is not before.pools[pool]]
+        updates = updates_of((*accepted, *losing), routed_before, commanded.routed)
+        # This precedes the disk write, since a restart would change the routes first.
+        await self._keeper.stage(updates, commanded.routed)
         if self._persisted.state.fence is not before:
             return None
-        saved = replace(self._persisted.state, fence=after, keeping=self._keeper.after(updates))
+        saved = replace(
+            self._persisted.state, fence=after, detours=commanded.detours, keeping=self._keeper.after(updates)
+        )
         if after != before and not await self._persist(saved):
             for pool in accepted:
                 self._moves.entry_for(pool).error = self._persisted.error
@@ -136,7 +139,7 @@ class CommandQueue:
                     self._moves.entry_for(pool).refused = refusal
                 if refusal is not None and not refusal.stale:
                     self._log("command refused", pool=pool, reason=refusal.reason)
-            self._persisted.state = replace(self._persisted.state, fence=after)
+            self._persisted.state = replace(self._persisted.state, fence=after, detours=commanded.detours)
             with self._keeper.moving(updates):
                 self._begin_moves(updates, received_s)
                 failed = await self._moves.apply(updates)

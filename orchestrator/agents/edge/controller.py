@@ -9,6 +9,8 @@ A pool moves in one of two ways, and both write to the kernel at once instead of
 Either way, `reporting` then tells the leader. The periodic work is in `reconciler`. After a planned move, `keeper`
 leaves the open connections with the gateway that answered them.
 
+Long before a failover, `detours` sends the new connections of a silent owner to a standby, on the edge's own word.
+
 A pool is a set of public prefixes that move together. `state.fence` holds the command in force for each pool, and
 rejects commands with an older epoch. `state.base` is the tunnel config.
 
@@ -32,6 +34,7 @@ from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge import _ipv6, _precedence
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.commands import TICK_S, CommandQueue
+from orchestrator.agents.edge.detours import Detours
 from orchestrator.agents.edge.failover import FailoverExecutor
 from orchestrator.agents.edge.fallback import RECHECK_S, LeaderWait
 from orchestrator.agents.edge.health import HealthMonitor
@@ -57,6 +60,7 @@ from orchestrator.store.schema.records import decode
 
 RETRY_S = 0.2
 HEALTH, FAILOVER, FORMER_OWNERS = NoRetry("gateway health"), NoRetry("failovers"), NoRetry("dead former owners")
+DETOURS = NoRetry("silent owners")
 
 
 class EdgePoolController(Controller):
@@ -131,6 +135,7 @@ class EdgePoolController(Controller):
             is_busy=lambda: bool(self.failovers.running),
             leader_wait=self._leader_wait,
             remaining=self.keeper.remaining,
+            detoured=self.keeper.detoured,
         )
         self.failovers: FailoverExecutor = FailoverExecutor(
             runtime,
@@ -143,6 +148,16 @@ class EdgePoolController(Controller):
             self._tasks,
             self._leader_wait,
             self.keeper,
+        )
+        self.detours = Detours(
+            runtime=runtime,
+            persisted=self.persisted,
+            tunnels=self.tunnels,
+            health=self.health,
+            keeper=self.keeper,
+            moves=self.moves,
+            reporter=self.reporter,
+            is_busy=lambda: bool(self.failovers.running),
         )
         self._remover = PoolRemover(runtime, self.persisted, self.command_queue, self.moves)
         self._reconciler = EdgeReconciler(
@@ -207,6 +222,8 @@ class EdgePoolController(Controller):
             self.failovers.start_due(observations)
         with self._problems.capture(FORMER_OWNERS):
             self.keeper.end_dead(observations)
+        with self._problems.capture(DETOURS):
+            self.detours.review()
         self._recheck.cancel()
         if self._leader_wait.awaits_leader:
             self._recheck.schedule(self.runtime.clock.now() + RECHECK_S)
@@ -340,6 +357,7 @@ class EdgePoolController(Controller):
             group.create_task(self._command_loop(), name="commands")
             for name, run in (
                 ("sessions", self.sessions.run),
+                ("detours", self.detours.run),
                 ("announcements", self.reporter.announcements.run),
                 ("route polls", self.reporter.poller.run),
             ):
@@ -349,6 +367,7 @@ class EdgePoolController(Controller):
     async def close(self) -> None:
         self.route_events.close()
         self._recheck.cancel()
+        self.detours.close()
         self.health.close()
         await self.persisted.flush()
         await self.failovers.close()

@@ -20,10 +20,10 @@ from orchestrator.agents.edge.cohorts import CohortIndex, CohortKey
 from orchestrator.agents.edge.fallback import LeaderWait
 from orchestrator.agents.edge.health import HealthMonitor
 from orchestrator.agents.edge.keeper import FlowKeeper
-from orchestrator.agents.edge.moves import PoolMover, PoolUpdate
+from orchestrator.agents.edge.moves import PoolMover, PoolUpdate, updates_of
 from orchestrator.agents.edge.plans import DeadGateway, dead_gateways, due_plans, executed_plans, failover_log_fields
 from orchestrator.agents.edge.reporting import Reporter
-from orchestrator.agents.edge.state import EdgeState, device_name
+from orchestrator.agents.edge.state import EdgeState, device_name, with_fence
 from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.edge.tasks import Tasks
 from orchestrator.agents.edge.tunnels import Tunnels
@@ -109,10 +109,10 @@ class FailoverExecutor:
                 unanswered = self._unanswered  # a leader may answer while the kernel changes
                 phases = await self._switch(due)
                 # Record each pool's new owner.
-                before = self._pools
-                plans = due_plans(before, observations, unanswered, errors={})  # `_due` has reported them
+                before = self._persisted.state.routed
+                plans = due_plans(self._pools, observations, unanswered, errors={})  # `_due` has reported them
                 moved = self.record_executed(plans, observations)
-                updates = [PoolUpdate(pool, self._pools[pool].command, before[pool].command) for pool in moved]
+                updates = updates_of(moved, before, self._persisted.state.routed)
                 rerouted, rerouted_s = await self._reroute_shards(updates), self._runtime.clock.now()
                 with self._keeper.moving(updates):
                     self._begin_moves(updates, began_s)
@@ -177,19 +177,31 @@ class FailoverExecutor:
         if not plans:
             return []
         after, refused = fence.execute_plans(self._persisted.state.fence, plans, observations)
-        self._persisted.state = replace(self._persisted.state, fence=after)
+        self._persisted.state = with_fence(self._persisted.state, after)
         for pool, reason in refused.items():
             self._moves.entry_for(pool).error = reason
         return [pool for pool in plans if pool not in refused]
 
     async def recover(self, config: EdgeAgentConfig) -> None:
-        """Find in the kernel's routes the failovers that were executed, but not saved, before the agent restarted."""
-        state, executed = self._persisted.state, dict[str, int]()
+        """Find in the kernel's routes what had changed, but was not saved, before the agent restarted.
+
+        Those are failovers, and the ends of detours. A detour that was not saved passes for a failover.
+        """
+        state, executed, detours = self._persisted.state, dict[str, int](), dict(self._persisted.state.detours)
         devices = {tunnel.name: device_name(config, tunnel) for tunnel in state.base.tunnels}
         for shard in {accepted.command.shard for accepted in state.fence.pools.values()}:
             routed = {prefix: route.device for prefix, route in (await self._steering.routes_of(shard).read()).items()}
             pools = {name: each for name, each in state.fence.pools.items() if each.command.shard == shard}
+            for name in [name for name in detours if name in pools and detours[name].via]:
+                if {routed.get(prefix) for prefix in pools[name].command.prefixes} == {
+                    devices.get(detours[name].via or "")
+                }:
+                    del pools[name]
+                else:
+                    del detours[name]
             executed |= executed_plans(pools, routed, devices)
+        if detours != state.detours:
+            self._persisted.save_async(replace(self._persisted.state, detours=detours))
         if recovered := self.record_executed(executed):
             self._persisted.save_async(self._persisted.state)
         for pool in recovered:

@@ -10,6 +10,7 @@ from dataplane.probe.prober import Prober, ProbeState
 from dataplane.probe.timer import Timer
 from dataplane.probe.window import FAILING_AFTER, ProbeStats
 from fsm.health.path_mtu import probe_sizes
+from fsm.health.silence import tick_s
 from fsm.ports import Clock
 from fsm.records import GatewayObservation, Tunnel, TunnelConfig
 from fsm.types import PROBE_UNFIT_AFTER, Feature
@@ -17,6 +18,7 @@ from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge._site_outages import SiteOutages
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.proof import unproven_targets
+from orchestrator.agents.edge.silence_watch import SilenceWatch
 from orchestrator.agents.edge.tcp_probe import TcpProbes
 from orchestrator.agents.problems import Problems
 from orchestrator.config.edge_agent import EdgeAgentConfig
@@ -145,6 +147,7 @@ class HealthMonitor:
         self._outages = {family: SiteOutages() for family in _FAMILIES}
         self._recheck = Timer(clock, on_change)
         self._interval_s = 0.0
+        self.watch = SilenceWatch(clock, problems)
 
     def configure(self, tunnel_config: TunnelConfig) -> None:
         """Start and stop probers to match the tunnels in `tunnel_config`. Unchanged probers keep their history."""
@@ -168,6 +171,8 @@ class HealthMonitor:
             peers = [peer for gateway, theirs in self._probers.items() if gateway != name for peer in theirs.values()]
             for prober in own.values():
                 prober.peers = peers
+        first = {name: next(iter(own.values())) for name, own in self._probers.items()}
+        self.watch.set_probers(first if tick_s(self._interval_s) else {}, self._interval_s)
         for obsolete in before.values():
             for prober in obsolete.values():
                 prober.close()
@@ -285,6 +290,7 @@ class HealthMonitor:
                 lossy=state.stats.lossy,
                 congested=state.congested,
                 awaited=gateway in in_grace,
+                silent=str(self.watch.silence(gateway) or "") if status == "failing" else "",
             )
         judge_impairments = partial(self._with_impairments, observations, results, counted)
         return attempt(f"impairments{suffix}", judge_impairments, observations)
@@ -321,6 +327,7 @@ class HealthMonitor:
         self._tcp_probes.close()
         self._configure_mtu_probers(TunnelConfig())
         self._recheck.cancel()
+        self.watch.close()
         for probers in self._probers.values():
             for prober in probers.values():
                 prober.close()

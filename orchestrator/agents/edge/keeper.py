@@ -22,7 +22,7 @@ from fsm.types import family_of
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge import kept_counts, kept_state
 from orchestrator.agents.edge._state_views import probe_sources
-from orchestrator.agents.edge.keeping import Hold, Keeping, begun_hold, following, with_hold, without
+from orchestrator.agents.edge.keeping import Hold, Keeping, begun_hold, following, with_hold, with_lent_flows, without
 from orchestrator.agents.edge.kept_rules import KeptRules, Wanted
 from orchestrator.agents.edge.moves import PoolMover, PoolUpdate
 from orchestrator.agents.edge.plans import DeadGateway, dead_gateways
@@ -48,6 +48,8 @@ COUNT_SHARE, COUNT_S_PER_POOL = 0.05, 0.005
 """Longer intervals limit the share of a core that counting takes, and the reports to 200 a second."""
 FORGET_AFTER_S = 10.0
 """Stamps outlast their pool's last hold by this time, in which the connections that were lost are reset."""
+LASTING_S = 7.0
+"""The leader hears of a detour's connections after this long. Until 5 s, those that have closed still count."""
 COUNTING = NoRetry("counting connections")
 
 Held = tuple[str, str]
@@ -74,6 +76,8 @@ class FlowKeeper(Controller):
         self.untracked_flows: Callable[[], Iterable[Connection]] = tuple
         """Returns the TCP connections that began while conntrack was off. It may block."""
         self.rules = KeptRules(self.runtime, self.config, self.persisted, self.tunnels, self._wanted)
+        self.staging = asyncio.Lock()
+        """Hold this from `stage` to `unstage`, and take it before the kernel lock."""
         self._clock, self._wake = self.runtime.clock, asyncio.Event()
         self._staged: dict[str, tuple[EdgePool, Hold | None]] = {}
         self._frozen: Wanted | None = None
@@ -100,16 +104,26 @@ class FlowKeeper(Controller):
     def remaining(self, pool: str, command: EdgePool) -> tuple[Remaining, ...]:
         """Return the counts for a pool's report. A former owner without a hold has nothing left at this edge."""
         held = self._keeping[pool].gateways if pool in self._keeping else ()
-        found = []
+        detour, found = self.persisted.state.detours.get(pool), []
         for former in command.former[:MAX_FORMER_OWNERS]:
             count = self._counts.get((pool, former.gateway))
             if former.gateway == command.owner:  # after a failover that the leader has yet to hear of
+                continue
+            if detour is not None and former.gateway == detour.via:  # it gets more
                 continue
             if count is not None and count.epoch == former.epoch:
                 found.append(count)
             elif former.gateway not in held:
                 found.append(Remaining(former.gateway, former.epoch, 0))
         return tuple(found)
+
+    def detoured(self, pool: str) -> tuple[Remaining, ...]:
+        """Return the counts of the standbys whose connections from a detour have lasted."""
+        detour, keeping = self.persisted.state.detours.get(pool), self._keeping.get(pool)
+        unlisted = {each.gateway for each in detour.former if not each.is_silent} if detour else set()
+        holds = (hold for hold in (keeping.holds if keeping else ()) if hold.gateway in unlisted)
+        counts = (self._counts.get((pool, x.gateway)) for x in holds if self._clock.now() >= x.since_s + LASTING_S)
+        return tuple(count for count in counts if count and count.connections)[:MAX_FORMER_OWNERS]
 
     def shard_counts(self) -> tuple[Mapping[str, int], Mapping[str, int]]:
         """Return by prefix the number of shards that get clients now, and that of a staged change.
@@ -130,7 +144,7 @@ class FlowKeeper(Controller):
         return [Share(pool, command, spread.get(command.prefixes[0], 1), keeping) for pool, command, keeping in routed]
 
     def _current(self, pools: Iterable[str]) -> dict[str, tuple[EdgePool, Keeping | None]]:
-        accepted = self.persisted.state.fence.pools
+        accepted = self.persisted.state.routed.pools
         return {pool: (accepted[pool].command, self._keeping.get(pool)) for pool in pools if pool in accepted}
 
     def _wanted(self) -> Wanted:
@@ -162,12 +176,12 @@ class FlowKeeper(Controller):
         is_resized = pool in self._keeping and previous is not None and previous.prefixes != command.prefixes
         return is_resized or (bool(command.former) and begun_hold(previous, command, 0.0) is not None)
 
-    async def stage(self, updates: Sequence[PoolUpdate], fence: FenceState) -> None:
-        """Load the rules for `updates`, until `moving` or `unstage`. If that fails, the pools move without them."""
+    async def stage(self, updates: Sequence[PoolUpdate], fence: FenceState) -> bool:
+        """Load the rules for `updates`, until `moving` or `unstage`. If it returns False, a move keeps nothing."""
         staged = [each for each in updates if self._needs_staging(each.pool, each.previous, each.command)]
-        resize = find_resize(updates, self.persisted.state.fence, fence, self._keeping, self._clock.now())
+        resize = find_resize(updates, self.persisted.state.routed, fence, self._keeping, self._clock.now())
         if not staged and not resize:
-            return
+            return True
         moving = [each.command for each in (updates if resize else staged)]
         is_tracked, now = await self._is_tracked(moving), self._clock.now()
         self._resize = resize and resize.with_tracking(is_tracked, self._keeping)
@@ -189,6 +203,7 @@ class FlowKeeper(Controller):
         if failure:
             self.runtime.log("connections cannot stay on their gateway", pools=len(staged), reason=failure)
             self.unstage()
+        return not failure
 
     async def _is_tracked(self, moving: Sequence[EdgePool]) -> bool:
         """Whether conntrack knows these pools' flows, because a port mapping or the host's firewall needs it."""
@@ -263,7 +278,7 @@ class FlowKeeper(Controller):
         ended, left, previous = list[Held](), list[Held](), dict[str, tuple[EdgePool, Keeping | None]]()
         for pool, command, old in ((each.pool, each.command, each.previous) for each in updates):
             if old is not None and (pool in before or old.owner != command.owner):
-                previous[pool] = old, before.get(pool)
+                previous[pool] = old, before.get(pool) and with_lent_flows(before[pool])
                 in_use = {command.owner, *(self._keeping[pool].gateways if pool in self._keeping else ())}
                 ended += ((pool, gateway) for gateway in (before[pool].gateways - in_use if pool in before else ()))
                 left += [(pool, old.owner)] if old.owner and old.owner not in in_use else []
@@ -298,6 +313,8 @@ class FlowKeeper(Controller):
         async with self.runtime.kernel_lock:
             families = {pool: family_of(x.prefixes) for pool, (x, _) in self._current(self._keeping).items()}
             held = [(pool, x.gateway) for pool, x in self._holds() if (x.gateway, families[pool]) in dead]
+            detoured = {(pool, x.gateway) for pool, x in self._holds() if x.is_silent}  # they wait for the failover
+            held = [each for each in held if each not in detoured]
         self._end(held, "the gateway is dead")
 
     def _holds(self) -> list[tuple[str, Hold]]:
@@ -418,6 +435,7 @@ class FlowKeeper(Controller):
     async def _count(self) -> None:
         began_s, settled = self._clock.now(), (each for each in self._holds() if each[0] not in self._staged)
         holds = [(pool, hold) for pool, hold in settled if (pool, hold.gateway) not in self._unfenced]
+        holds = [(pool, hold) for pool, hold in holds if not hold.is_silent]
         if not holds:
             return
         is_learning = set(self._learning)
@@ -436,7 +454,7 @@ class FlowKeeper(Controller):
             held, count = (pool, hold.gateway), Remaining(hold.gateway, hold.epoch, counts[pool, hold.gateway])
             if (pool, hold) not in current:
                 continue
-            if count.connections and count != self._counts.get(held):
+            if count.connections and (count != self._counts.get(held) or pool in self.persisted.state.detours):
                 self._counts[held] = count
                 changed.add(pool)
             elif not count.connections and pool not in is_learning:

@@ -26,6 +26,7 @@ class Hold:
     is_tracked: bool = True
     """Whether conntrack knew the pool's flows before the move. Otherwise it learns of each by its next packet."""
     keeps_udp: bool = True
+    is_silent: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,13 +61,20 @@ def begun_hold(previous: EdgePool | None, command: EdgePool, now_s: float) -> Ho
     if former is None or former.limit_s <= 0:
         return None
     portable = () if former.keeps_all else command.portable
-    if {each.prefix for each in portable if not each.protocol}.issuperset(command.prefixes):
+    all_follow = {each.prefix for each in portable if not each.protocol}.issuperset(command.prefixes)
+    if all_follow and not former.is_silent:
         return None
-    return Hold(former.gateway, former.epoch, now_s, former.limit_s, portable, keeps_udp=former.keeps_udp)
+    hold = Hold(former.gateway, former.epoch, now_s, former.limit_s, portable)
+    return replace(hold, keeps_udp=former.keeps_udp, is_silent=former.is_silent)
 
 
 def with_hold(keeping: Keeping | None, hold: Hold) -> Keeping:
     return Keeping(hold.gateway, (hold,)) if keeping is None else replace(keeping, holds=(*keeping.holds, hold))
+
+
+def with_lent_flows(keeping: Keeping) -> Keeping:
+    """Return `keeping` as if no flow had left a silent owner. If that is dead, the standby may lack some of them."""
+    return replace(keeping, holds=tuple(replace(x, portable=()) if x.is_silent else x for x in keeping.holds))
 
 
 def following(keeping: Keeping, command: EdgePool, now_s: float) -> Keeping | None:
@@ -82,6 +90,7 @@ def following(keeping: Keeping, command: EdgePool, now_s: float) -> Keeping | No
                 since_s=since_s,
                 limit_s=former.limit_s,
                 keeps_udp=hold.keeps_udp and former.keeps_udp,
+                is_silent=former.is_silent,
             )
         holds.append(hold)
     return without(replace(keeping, holds=tuple(holds)), keeping.gateways - listed.keys(), command.owner or "")

@@ -55,7 +55,7 @@ class KeptRules(Controller):
         wanted, state, ipv6 = self._wanted(), self._persisted.state, not self._tunnels.ipv6_disabled
         spread = spread_pools(state.fence) if wanted.shares or self._kernel.routes else {}
         # Most commands change only an epoch or a plan, which the rules do not depend on.
-        shares = [(each.pool, each.command.prefixes, each.keeping) for each in wanted.shares]
+        shares = [(each.pool, each.command.prefixes, each.keeping, _is_returning(each)) for each in wanted.shares]
         inputs = (shares, wanted.unfenced, wanted.learning, state.base, spread, ipv6) if shares else None
         if inputs != self._inputs:
             before = self._desired.kernel
@@ -114,3 +114,7 @@ class KeptRules(Controller):
 
     def _unused_tables(self) -> frozenset[int]:
         return self._tables.difference(route.table for route in self._desired.kernel.routes)
+
+
+def _is_returning(share: Share) -> bool:
+    return share.keeping is not None and share.command.owner in share.keeping.gateways

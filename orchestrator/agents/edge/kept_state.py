@@ -63,7 +63,15 @@ def kept_state(
         if share.keeping is None or not holds or not prefixes:
             continue
         stays = tuple(
-            Stay(devices[x.gateway], x.portable, x.keeps_udp, (share.pool, x.gateway) not in unfenced) for x in holds
+            Stay(
+                devices[hold.gateway],
+                hold.portable,
+                hold.keeps_udp,
+                is_fenced=(share.pool, hold.gateway) not in unfenced,
+                is_silent=hold.is_silent,
+                takes_connections=hold.gateway == share.command.owner,
+            )
+            for hold in holds
         )
         shard_mark = share.command.shard << config.marks.shift if share.shards > 1 else None
         pools.append(

@@ -10,11 +10,13 @@ from dataclasses import dataclass, replace
 
 from dataplane.errors import DataplaneError, KernelTimeout
 from dataplane.probe.prober import ProbeState
-from fsm.fence import AcceptedCommand
+from fsm.fence import FenceState
+from fsm.health.silence import Silence
 from fsm.ports import Clock
 from fsm.records import EdgePool
 from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge.pool import PoolEntry
+from orchestrator.agents.edge.routing import assigned_owner
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.edge.tunnels import Tunnels
@@ -34,14 +36,9 @@ class PoolUpdate:
     previous: EdgePool | None = None
 
 
-def updates_between(
-    before: Mapping[str, AcceptedCommand], now: Mapping[str, AcceptedCommand], passed: Sequence[str]
-) -> list[PoolUpdate]:
-    """Return an update for each pool in `passed`, whose command is new, and for each that lost prefixes to them."""
-    commanded = set(passed)
-    losing = (pool for pool, entry in before.items() if pool not in commanded and now[pool] is not entry)
-    old = {pool: entry.command for pool, entry in before.items()}
-    return [PoolUpdate(pool, now[pool].command, old.get(pool)) for pool in (*passed, *losing)]
+def updates_of(pools: Iterable[str], before: FenceState, after: FenceState) -> list[PoolUpdate]:
+    previous = before.pools
+    return [PoolUpdate(x, after.pools[x].command, previous[x].command if x in previous else None) for x in pools]
 
 
 class PoolMover:
@@ -69,8 +66,8 @@ class PoolMover:
         self._steering, self._tunnels, self._clock, self._kernel_lock = steering, tunnels, clock, kernel_lock
         self._state, self._spawn, self._on_parked = state, spawn, on_parked
         self.pools: dict[str, PoolEntry] = {name: PoolEntry() for name in state().fence.pools}
-        self.on_rerouted: Callable[[Sequence[PoolUpdate]], None] = lambda updates: None
-        """Called as soon as the routes have changed, before they are read back."""
+        self.on_rerouted: list[Callable[[Sequence[PoolUpdate]], None]] = []
+        """Each is called as soon as the routes have changed, before they are read back."""
         self.draining: dict[str, EdgePool] = {}
         """Planned moves that are draining: the old gateway may still send replies."""
         self._max_rtt_s = 0.0
@@ -98,15 +95,28 @@ class PoolMover:
         `probes` and `down_at_s` give each gateway's probe state and the time its session went down.
         """
         self._max_rtt_s = max((p.stats.round_trip_s or 0.0 for p in probes.values() if p), default=0.0)
-        self._steering.shared.update(self._state().fence)
+        self._steering.shared.update(self._state().routed)
         for update in updates:
-            self._steering.shared.begin_move(update.pool, update.previous, update.command)
-            entry = self.entry_for(update.pool)
-            if update.previous != update.command and not self._is_already_applied(update):
-                entry.forwarding = None
-            old_owner = update.previous.owner if update.previous else None
-            if update.previous is not None and old_owner != update.command.owner:
+            entry = self._begin(update)
+            old_owner = assigned_owner(update.previous) if update.previous else None
+            if update.previous is not None and old_owner != assigned_owner(update.command):
                 entry.begin_move(probes.get(old_owner or ""), down_at_s(old_owner or ""), now)
+                entry.count_detour(is_target=update.previous.owner == update.command.owner)
+
+    def begin_detours(self, updates: Iterable[PoolUpdate], silences: Mapping[str, Silence | None]) -> None:
+        """Like `begin`, for the start or the end of detours. `silences` has the verdict on each owner."""
+        self._steering.shared.update(self._state().routed)
+        for update in updates:
+            owner = assigned_owner(update.command)
+            silence = silences.get(owner or "") if owner != update.command.owner else None
+            self._begin(update).detour_s = (silence.since_s, self._clock.now()) if silence else None
+
+    def _begin(self, update: PoolUpdate) -> PoolEntry:
+        self._steering.shared.begin_move(update.pool, update.previous, update.command)
+        entry = self.entry_for(update.pool)
+        if update.previous != update.command and not self._is_already_applied(update):
+            entry.forwarding = None
+        return entry
 
     def _is_already_applied(self, update: PoolUpdate) -> bool:
         """Whether a command changes only the epoch or plans of a pool that the kernel was last seen to route rightly.
@@ -116,7 +126,7 @@ class PoolMover:
         new, old, entry = update.command, update.previous, self.entry_for(update.pool)
         if old is None or old == new or (old.owner, old.prefixes) != (new.owner, new.prefixes) or entry.error:
             return False
-        if new.is_sharded or old.is_sharded:
+        if new.is_sharded or old.is_sharded or assigned_owner(old) != old.owner:
             return False
         forwarding = entry.forwarding
         return forwarding is not None and forwarding.installed and forwarding.accepts_from == {new.owner}
@@ -161,7 +171,7 @@ class PoolMover:
 
     async def confirm(self, updates: Sequence[PoolUpdate], phases: Mapping[str, float]) -> list[PoolUpdate]:
         """Read back a failover that `Steering.fail_over` has applied, and return the commands that are not in force."""
-        self.on_rerouted(updates)
+        self._tell_rerouted(updates)
         try:
             read_backs = await self._steering.read_back([(u.command, phases) for u in updates], self._tunnels.links)
         except DataplaneError:
@@ -172,6 +182,10 @@ class PoolMover:
                 entry = self.entry_for(update.pool)
                 entry.forwarding, entry.error, entry.removed = read_back, "", False
         return [update for update, read_back in zip(updates, read_backs, strict=True) if not read_back.installed]
+
+    def _tell_rerouted(self, updates: Sequence[PoolUpdate]) -> None:
+        for listener in self.on_rerouted:
+            listener(updates)
 
     async def _apply_batch(self, updates: Sequence[PoolUpdate]) -> set[str]:
         if not updates:
@@ -212,7 +226,7 @@ class PoolMover:
             )
             gone -= {prefix for command in same_table for prefix in command.prefixes}
         phases = await self._steering.apply([update.command for update in updates], gone, links, state.base.route_mtu)
-        self.on_rerouted(updates)
+        self._tell_rerouted(updates)
         timed = [(update.command, phases if update.command.owner is not None else {}) for update in updates]
         read_backs = await self._steering.read_back(timed, links)
         for update, read_back in zip(updates, read_backs, strict=True):
@@ -255,7 +269,7 @@ class PoolMover:
     async def audit(self, commands: Mapping[str, EdgePool]) -> None:
         """Reapply each pool routing command for which the kernel's routes or AllowedIPs do not match the owner."""
         links = self._tunnels.links
-        self._steering.shared.update(self._state().fence)
+        self._steering.shared.update(self._state().routed)
         self._steering.shared.end_moves(commands)
         checkable: dict[str, EdgePool] = {}
         for pool, command in commands.items():

@@ -10,6 +10,7 @@ from fsm.records import EdgePool
 from orchestrator.agents.controller import Controller
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.moves import PoolUpdate
+from orchestrator.agents.edge.routing import is_apart
 from orchestrator.agents.edge.state import device_name
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.store._periodic import Periodic
@@ -23,7 +24,7 @@ class OwnerNotices(Controller):
         self._channels: dict[tuple[str, str, str], Channel] = {}
         self._gateways: dict[tuple[str, str, str], str] = {}
         """The gateway at the other end of each channel."""
-        pools.moves.on_rerouted = self._on_rerouted
+        pools.moves.on_rerouted.append(self._on_rerouted)
 
     async def run(self) -> None:
         """Tell the gateways which pools are routed to them, after each pool change and every INTERVAL_S."""
@@ -36,7 +37,7 @@ class OwnerNotices(Controller):
 
     def _send(self) -> None:
         state, moves = self._pools.state, self._pools.moves
-        commands = {name: each.command for name, each in state.fence.pools.items() if _is_notified(each.command)}
+        commands = {name: each.command for name, each in state.routed.pools.items() if _is_notified(each.command)}
         tunnels = state.base.tunnels if commands else ()
         self._gateways = {(device_name(self._config, t), t.edge_ipv4, t.gateway_ipv4): t.name for t in tunnels}
         for ends in self._channels.keys() - self._gateways.keys():
@@ -54,10 +55,18 @@ class OwnerNotices(Controller):
             self._notify(commands)
 
     def _notify(self, commands: Iterable[tuple[str, EdgePool]]) -> None:
-        pools = [(pool_id(name), command) for name, command in commands]
+        pools = [(pool_id(name), command.epoch, self._holders(name, command)) for name, command in commands]
         for ends, gateway in self._gateways.items():
-            notices = [Notice(pool, command.epoch, command.owner == gateway) for pool, command in pools]
+            notices = [Notice(pool, epoch, gateway in holders) for pool, epoch, holders in pools]
             self._channels.setdefault(ends, Channel(*ends)).send(notices)
+
+    def _holders(self, pool: str, command: EdgePool) -> list[str]:
+        """Return the gateway that gets the pool's traffic, and one on each other LAN on which a detour left some."""
+        state, holders = self._pools.state, [command.owner or ""]
+        for former in reversed(state.detours[pool].former if pool in state.detours else ()):
+            if all(is_apart(former.gateway, holder, state.base.lans) for holder in holders):
+                holders.append(former.gateway)
+        return holders
 
     async def close(self) -> None:
         for channel in self._channels.values():

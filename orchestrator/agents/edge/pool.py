@@ -32,6 +32,8 @@ class PoolEntry:
     """Estimated outage of the last move; None until the new gateway replies."""
     _detection_phases_ms: dict[str, float] = field(default_factory=dict)
     """Durations before the edge acted: from the last reply to session down, and from there to the command or plan."""
+    detour_s: tuple[float, float] | None = None
+    """During a detour: when the owner was last heard, and when the traffic left it."""
     _report_cache: tuple[tuple[object, ...], EdgePoolReport] | None = None
     """Cache of the last report: its inputs and the result."""
 
@@ -49,6 +51,12 @@ class PoolEntry:
             self._detection_phases_ms = {"detect": (down_at_s - last_reply_s) * 1000, "order": (now - down_at_s) * 1000}
         if probe is not None and probe.status == "passing":
             self.outage_ms, self._outage_start_s = 0.0, None
+
+    def count_detour(self, is_target: bool) -> None:
+        """After `begin_move`: if a detour has led to the move's target already, the outage ended with that."""
+        if self.detour_s is not None and is_target and self._outage_start_s is not None:
+            self._outage_start_s, self._moved_s = self.detour_s
+        self.detour_s = None
 
     def finish_move(self, now: float) -> None:
         if self._outage_start_s is not None and self._moved_s is None:

@@ -54,6 +54,7 @@ class Reporter:
     is_busy: Callable[[], bool]
     leader_wait: LeaderWait
     remaining: Callable[[str, EdgePool], tuple[Remaining, ...]]
+    detoured: Callable[[str], tuple[Remaining, ...]]
 
     @property
     def _fence(self) -> FenceState:
@@ -145,6 +146,8 @@ class Reporter:
             report = replace(report, mapped=mapped, unfiltered=unfiltered, service_probe=probe, outside=outside)
         if accepted is not None and accepted.command.former:
             report = replace(report, remaining=self.remaining(pool, accepted.command))
+        if pool in self.persisted.state.detours:
+            report = replace(report, detoured=self.detoured(pool))
         self.runtime.publish(report, "pool", pool)
 
     def _digests(self, pool: str) -> tuple[str, str]:

@@ -19,6 +19,7 @@ from fsm.records.public_ports import PortProof
 from orchestrator.agents.controller import BirdFragment
 from orchestrator.agents.edge._ipv6 import without_ipv6
 from orchestrator.agents.edge.keeping import Keeping
+from orchestrator.agents.edge.routing import Detour, after_commands, routed_fence
 from orchestrator.config.edge_agent import EdgeAgentConfig
 
 MAX_SIGNALLED_PREFIXES = 100
@@ -58,6 +59,35 @@ class EdgeState:
     """What the outside check has found; None until it first runs."""
     keeping: Mapping[str, Keeping] = field(default_factory=dict)
     """For each pool or shard that has open connections on a former owner."""
+    detours: Mapping[str, Detour] = field(default_factory=dict)
+    """For each pool or shard that avoids its silent owner, or has connections left from that."""
+
+    @property
+    def routed(self) -> FenceState:
+        """`fence` with the commands that the kernel must follow. It is the same object while nothing changes."""
+        return _routed.of(self.fence, self.detours)
+
+
+class _RoutedCache:
+    def __init__(self) -> None:
+        self._latest: tuple[object, object, FenceState] = None, None, FenceState()
+
+    def of(self, fence: FenceState, detours: Mapping[str, Detour]) -> FenceState:
+        if not detours:
+            return fence
+        if self._latest[0] is not fence or self._latest[1] is not detours:
+            self._latest = fence, detours, routed_fence(fence, detours)
+        return self._latest[2]
+
+
+_routed = _RoutedCache()
+
+
+def with_fence(state: EdgeState, fence: FenceState) -> EdgeState:
+    """Return the state with newly accepted commands, and with the detours that still fit them."""
+    return replace(
+        state, fence=fence, detours=after_commands(state.detours, state.fence, fence, state.keeping, state.base.lans)
+    )
 
 
 def with_tunnel_config(state: EdgeState, tunnel_config: TunnelConfig, groups: frozenset[str]) -> EdgeState:
@@ -85,7 +115,7 @@ def without_idle_tunnels(state: EdgeState) -> EdgeState:
 
 
 def _owners(state: EdgeState) -> set[str | None]:
-    return {command.owner for command in commands(state).values() if not command.deleted}
+    return {each.command.owner for each in state.fence.pools.values() if not each.command.deleted}
 
 
 def device_name(config: EdgeAgentConfig, tunnel: Tunnel) -> str:
@@ -118,8 +148,8 @@ def by_gateway(tunnel_config: TunnelConfig) -> dict[str, Tunnel]:
 
 
 def commands(state: EdgeState) -> dict[str, EdgePool]:
-    """Return the routing command that is currently in force on this edge for each pool, keyed by pool name."""
-    return {pool: accepted.command for pool, accepted in state.fence.pools.items()}
+    """Return the routing command that is currently in force on this edge for each pool, with its detour."""
+    return {pool: accepted.command for pool, accepted in state.routed.pools.items()}
 
 
 def by_prefix(pools: Mapping[str, AcceptedCommand]) -> dict[str, list[str]]:
@@ -152,13 +182,13 @@ class DesiredStateCache:
     def kernel(self, state: EdgeState, gateways: frozenset[str]) -> KernelState:
         """Return the kernel state for the tunnels to `gateways`, which are those that exist."""
         cached = self._kernel
-        if cached is None or cached[0] is not state.base or cached[1] is not state.fence or cached[2] != gateways:
+        if cached is None or cached[0] is not state.base or cached[1] is not state.routed or cached[2] != gateways:
             existing = replace(state.base, tunnels=tuple(t for t in state.base.tunnels if t.name in gateways))
             desired = kernel_state(self._config, replace(state, base=self.usable(existing)), commands(state))
             if not self._ipv6:
                 desired = replace(desired, routes=frozenset(x for x in desired.routes if x.family == "ipv4"))
             desired = replace(desired, nft=nft_rules(self._config, state.base))
-            cached = self._kernel = state.base, state.fence, gateways, desired
+            cached = self._kernel = state.base, state.routed, gateways, desired
         return cached[3]
 
     def bird(self, tunnel_config: TunnelConfig) -> tuple[BirdFragment, ...]:

@@ -27,6 +27,7 @@ from fsm.records import EdgePool, Identity, PoolSpec
 from fsm.records.finishing import FormerOwner
 from fsm.records.forwarding import PortMapping
 from orchestrator.agents.edge.journal import EdgeJournal
+from orchestrator.agents.edge.lost_syns import LostSyns
 from orchestrator.agents.edge.port_mappings import PortMappings
 from orchestrator.agents.edge.resets import LostFlows
 from orchestrator.agents.edge.spread import ClientSpreader
@@ -127,6 +128,7 @@ class MovingSite(EdgeWorld):
     def _run_agent(self, link, parts=()):
         self.auxiliary = PortMappings(self.config, self.agent), ClientSpreader(self.config, self.agent)
         self.auxiliary += (LostFlows(self.agent, self.prefix, lambda: self.mapped, OpenFlows()),)
+        self.auxiliary += (LostSyns(self.agent, self.prefix, lambda: self.mapped),)
         return super()._run_agent(link, parts)
 
     @asynccontextmanager
