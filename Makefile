@@ -1,11 +1,7 @@
 # `make help` lists the targets. Those that need .venv run the setup first (deploy/setup), which does nothing if
 # everything is up to date.
 
-# Prefer the distribution's Python to one earlier on PATH, which may not outlive .venv.
-SYSTEM_PYTHON := /usr/bin/python3
-ifndef PYTHON
-PYTHON := $(shell $(SYSTEM_PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && echo $(SYSTEM_PYTHON) || echo python3)
-endif
+PYTHON ?= python3
 BIN := .venv/bin
 BUILD := build
 
@@ -21,8 +17,8 @@ help: ## list the targets
 	@grep -E '^[a-z0-9-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z0-9-]+):.*## /\1\t/' | expand -t 17
 
 python: ## check that python3 is new enough for the setup
-	@command -v $(PYTHON) >/dev/null || { echo "setup: failed: no $(PYTHON): apt-get install python3 python3-venv" >&2; exit 8; }
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 8))' || { echo "setup: failed: $(PYTHON) is too old: install Python 3.11 or newer" >&2; exit 8; }
+	@command -v $(PYTHON) >/dev/null || { echo "setup: failed: no $(PYTHON): install Python 3.15" >&2; exit 8; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 8))' || { echo "setup: failed: $(PYTHON) is too old: install Python 3.15 or newer" >&2; exit 8; }
 
 setup: python ## install what is missing: system packages (no service started or enabled) and .venv
 	@$(PYTHON) deploy/setup/setup.py

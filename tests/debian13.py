@@ -36,7 +36,7 @@ HOST_FILES = ("etc/resolv.conf", "etc/hosts", "etc/pip.conf", "etc/ssl/certs/ca-
 """What apt and pip need in order to reach the host's mirrors."""
 HOST_VARIABLES = ("http_proxy", "https_proxy", "no_proxy", "PIP_INDEX_URL", "GOPROXY", "PYTEST_ADDOPTS")
 ENVIRONMENT = {
-    "PATH": "/usr/sbin:/usr/bin",
+    "PATH": "/usr/sbin:/usr/bin:/opt/python/bin",
     "HOME": "/root",
     "LC_ALL": "C.UTF-8",
     "DEBIAN_FRONTEND": "noninteractive",
@@ -52,6 +52,7 @@ mount -t tmpfs -o mode=755 run run
 mount --rbind /dev dev
 mount --rbind /sys sys
 mount --mkdir --bind -o ro "$2" "root/.cache/bgplb/$(basename "$2")"
+mount --mkdir --bind -o ro "$4" opt/python
 pivot_root . mnt
 cd /{CLONE}
 umount --lazy /mnt
@@ -97,6 +98,7 @@ def run(root: Path, minimal: Path, script: str) -> bool:
     """Run shell commands in the clone inside `root`, and return whether all succeeded."""
     inherited = {name: os.environ[name] for name in HOST_VARIABLES if name in os.environ}
     command = ["unshare", "--mount", "--pid", "--kill-child", "sh", "-ec", ENTER, "sh", root, minimal, script]
+    command.append(sys.base_prefix)
     return subprocess.run(command, env=ENVIRONMENT | inherited, check=False).returncode == 0
 
 

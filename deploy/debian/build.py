@@ -6,8 +6,6 @@ The output directory is an apt or dnf repository, signed if --sign names a gpg k
 `gateway` hold the packages for one host each. The same commit and Debian package lists give the same .deb files.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

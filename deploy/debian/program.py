@@ -1,7 +1,5 @@
 """The files of the `bgplb` package, and of the orchestrator's etcd."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import re

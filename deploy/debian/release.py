@@ -5,8 +5,6 @@
 The folder is static, and can be served as it is. docs/building.md lists its contents.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

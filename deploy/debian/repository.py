@@ -1,7 +1,5 @@
 """Turns a directory of packages into an apt or dnf repository, optionally signed."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import subprocess

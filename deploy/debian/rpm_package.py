@@ -1,7 +1,5 @@
 """Packs the files, control fields and maintainer scripts of a Debian package as an .rpm."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import textwrap

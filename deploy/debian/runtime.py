@@ -1,7 +1,5 @@
 """Rearranges the image's layers into one folder that needs no program or library of the host."""
 
-from __future__ import annotations
-
 import filecmp
 import hashlib
 import shutil
@@ -9,6 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import contents
+import cpython
 from contents import IMAGE_PYTHON, Component
 from debian_archive import DebianArchive, unpacked_command
 from parts import Parts, unpack
@@ -25,7 +24,6 @@ PROGRAMS = {
 }
 PATCHELF_RELEASE = "12"
 """Debian 13's patchelf 0.18 gives Python overlapping segments, and it then crashes at its start."""
-UNUSED = ("test", "pydoc_data", "sitecustomize.*", "_test*", "_dbm.*")
 SITECUSTOMIZE = """import os
 
 # The host's openssl.cnf is for its own OpenSSL, and may name providers that ours lacks.
@@ -49,14 +47,14 @@ class Runtime:
         self._patchelf = unpacked_command(tools / "root", "usr/bin/patchelf")
 
     def install(self, licences: Path) -> list[Component]:
-        """Copy the files, and the copyright notices of the Debian packages that they come from."""
+        """Copy the files, and the copyright notices of the packages that they come from."""
         components = self._parts.install_product(staged := self._parts.folder / "modules")
         unpack(self._parts.libraries, staged)
         self._home.parent.mkdir(parents=True, exist_ok=True)
         (staged / "usr").rename(self._home)
-        for folder in (self._system / f"usr/lib/python{IMAGE_PYTHON}", self._libraries / "xtables"):
-            ignore = shutil.ignore_patterns(*UNUSED)
-            shutil.copytree(folder, self._home / "lib" / folder.name, True, ignore, self._take)
+        for folder in (self._system / cpython.STANDARD_LIBRARY, self._libraries / "xtables"):
+            target = self._home / "lib" / folder.name
+            shutil.copytree(folder, target, symlinks=True, copy_function=self._take, dirs_exist_ok=True)
         (self._home / f"lib/python{IMAGE_PYTHON}/sitecustomize.py").write_text(SITECUSTOMIZE)
         (self._home / "bin").mkdir()
         for name, source in PROGRAMS.items():
@@ -97,7 +95,7 @@ class Runtime:
         self._reasons[library] = f"It loads extensions from {installed}/xtables instead of {default.decode()}."
 
     def with_edits(self, components: list[Component]) -> list[Component]:
-        """Return the components with a patch for each file that now differs from Debian's."""
+        """Return the components with a patch for each file that now differs from the image's."""
         edited = (x for x, path in self._taken.items() if not filecmp.cmp(self._system / x, path, shallow=False))
         edits = {name: self._reasons.get(self._taken[name], "It is edited.") for name in edited}
         edits[f"usr/lib/python{IMAGE_PYTHON}/site.py"] = f"It runs this sitecustomize.py:\n\n{SITECUSTOMIZE}"
@@ -108,6 +106,8 @@ class Runtime:
         shutil.copy(source, target)
 
     def _files_of(self, component: Component) -> list[str]:
+        if component["name"] == cpython.NAME:
+            return [str(cpython.PROGRAM), f"{cpython.STANDARD_LIBRARY}/site.py"]
         listing = self._system / f"var/lib/dpkg/info/{component['name']}.md5sums"
         return listing.read_text().split() if component.get("purl", "").startswith("pkg:deb/") else []
 

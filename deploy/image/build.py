@@ -6,8 +6,6 @@ FILE is build/image.tar by default; the SBOM is written next to it, as image.cdx
 sources give the same digest. The layers of Debian's packages, the Python libraries and bgplb are cached.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

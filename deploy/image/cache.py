@@ -1,7 +1,5 @@
 """Keeps built layers in the user's cache, each under a hash of everything that it is made from."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json
@@ -15,6 +13,7 @@ from oci import Layer
 from pinned import CACHE
 
 FOLDER = CACHE / "image"
+BUILDER = ("contents", "cpython", "oci", "parts")
 KEPT = 3
 """How many versions of a layer stay, so that checkouts with different inputs do not evict each other."""
 
@@ -23,7 +22,7 @@ Built = tuple[Layer, list[Component]]
 
 def cached(name: str, inputs: str, build: Callable[[], Built]) -> Built:
     """Return the layer `name` for these inputs and this builder, calling `build` unless the cache has it intact."""
-    builder = [Path(__file__).with_name(f"{module}.py").read_text() for module in ("contents", "oci", "parts")]
+    builder = [Path(__file__).with_name(f"{module}.py").read_text() for module in BUILDER]
     key = hashlib.sha256(repr((inputs, builder, sys.version, platform.machine())).encode()).hexdigest()[:16]
     blob = FOLDER / f"{name}-{key}.tgz"
     FOLDER.mkdir(parents=True, exist_ok=True)
@@ -45,7 +44,7 @@ def cached(name: str, inputs: str, build: Callable[[], Built]) -> Built:
 def _read(blob: Path) -> Built | None:
     try:
         data, facts = blob.read_bytes(), json.loads(blob.with_suffix(".json").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     intact = hashlib.sha256(data).hexdigest() == facts["sha256"]
     return (Layer(data, facts["diff_id"]), facts["components"]) if intact else None

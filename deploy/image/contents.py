@@ -1,9 +1,7 @@
-"""Installs what the image and the packages contain: Debian packages, Go programs, locked Python packages and bgplb.
+"""Installs what the image and the packages contain: Debian packages, Python, Go programs, locked libraries and bgplb.
 
-Only Debian's Python for the build host is run, to compile bytecode, so neither root, an engine nor emulation is needed.
+Only the Python for the build host is run, to compile bytecode, so neither root, an engine nor emulation is needed.
 """
-
-from __future__ import annotations
 
 import hashlib
 import json
@@ -16,16 +14,17 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+import cpython
 import pinned
 from debian_archive import MACHINES, DebianArchive, unpacked_command
 from steps import run_logged
 
 ROOT = Path(__file__).resolve().parents[2]
 LOG = ROOT / "build" / "contents.log"
-IMAGE_RELEASE, IMAGE_PYTHON, GLIBC_MINOR = "13", "3.13", 41
+IMAGE_RELEASE, IMAGE_PYTHON, GLIBC_MINOR = "13", cpython.SERIES, 41
 """The same on every build host: Debian 12's nft crashes on sets that a node's newer nft has written."""
 DEBIAN = (
-    *("base-files", f"python{IMAGE_PYTHON}-minimal", f"libpython{IMAGE_PYTHON}-stdlib", "libstdc++6"),
+    *("base-files", "libstdc++6", *cpython.LIBRARIES),
     *("bird2", "nftables", "iproute2"),
     "iptables",  # nft needs its extensions to list the matches of rules that iptables wrote
     "netbase",  # nft reads and prints protocol names by /etc/protocols
@@ -43,8 +42,7 @@ LINKS = {
 }
 """Symbolic links that only a full installation would create."""
 UNREAD = ("usr/share/man", "usr/share/info", "usr/share/locale", "usr/share/lintian", "usr/share/doc-base")
-PACKAGES = Path("usr/lib/python3/dist-packages")
-"""The site-packages directory of Debian's Python."""
+PACKAGES = cpython.STANDARD_LIBRARY / "site-packages"
 USER = 10077
 OWNED = {"var/lib/bgplb": USER, "run/bgplb": USER}
 LAUNCHER = f"""#!/usr/bin/python{IMAGE_PYTHON} -I
@@ -62,9 +60,14 @@ Component = dict[str, Any]
 """A package, as CycloneDX describes it."""
 
 
-def debian(root: Path, archive: DebianArchive, python: Sequence[str]) -> list[Component]:
-    """Unpack the Debian packages into `root`, and list them. Without `python`, their own compiles the bytecode."""
+def system(root: Path, archive: DebianArchive, arch: str, compiler: Sequence[str], folder: Path) -> list[Component]:
+    """Unpack the Debian packages and Python into `root`, and list them. `folder` is for temporary files.
+
+    Without `compiler`, that Python compiles its own bytecode.
+    """
     packages = archive.unpack(DEBIAN, root)
+    tools = DebianArchive(IMAGE_RELEASE, pinned.CACHE, folder, LOG)
+    python = cpython.install(root, arch, tools, folder / "root", LOG)
     _write_dpkg_database(root / "var/lib/dpkg", packages)
     for name in UNREAD:
         shutil.rmtree(root / name, ignore_errors=True)
@@ -77,10 +80,11 @@ def debian(root: Path, archive: DebianArchive, python: Sequence[str]) -> list[Co
         f"root:x:0:0:root:/:/nologin\nbgplb:x:{USER}:{USER}:bgplb:/var/lib/bgplb:/nologin\n"
     )
     (root / "etc/group").write_text(f"root:x:0:\nbgplb:x:{USER}:\n")
-    compile_in(root, f"usr/lib/python{IMAGE_PYTHON}", python or python_in(root))
+    compile_in(root, str(cpython.STANDARD_LIBRARY), compiler or python_in(root))
     return [
         {"type": "operating-system", "bom-ref": "debian", "name": "debian", "version": IMAGE_RELEASE},
         *map(_debian_component, packages),
+        with_patches(python, cpython.CHANGES),
     ]
 
 
@@ -98,7 +102,7 @@ def _write_dpkg_database(folder: Path, packages: list[Path]) -> None:
 
 def python_in(root: Path) -> list[str]:
     """The command that runs the Python of the unpacked system layer."""
-    return ["env", f"PYTHONHOME={root}/usr", *unpacked_command(root, f"usr/bin/python{IMAGE_PYTHON}"), "-B", "-S"]
+    return ["env", f"PYTHONHOME={root}/usr", *unpacked_command(root, str(cpython.PROGRAM)), "-B", "-S"]
 
 
 def _keep_programs(root: Path) -> None:
@@ -130,7 +134,8 @@ def with_patches(component: Component, changes: Mapping[str, str]) -> Component:
     """Add a pedigree if there are `changes`, which are descriptions by the patch's or the changed file's name."""
     issues = ({"type": "enhancement", "name": name, "description": text} for name, text in sorted(changes.items()))
     patches = [{"type": "unofficial", "resolves": [issue]} for issue in issues]
-    return component | {"pedigree": {"patches": patches}} if patches else component
+    earlier = component.get("pedigree", {}).get("patches", [])
+    return component | {"pedigree": {"patches": earlier + patches}} if patches else component
 
 
 def libraries(place: Path, arch: str) -> None:

@@ -3,8 +3,6 @@
 Timestamps, owner names and file order are normalized, so the same directories give the same digest.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

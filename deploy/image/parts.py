@@ -1,7 +1,5 @@
 """The third-party parts of one architecture, from which both the image and the packages are made."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from datetime import UTC, datetime
@@ -10,6 +8,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 import contents
+import cpython
 import oci
 from cache import Built, cached
 from contents import ROOT, Component
@@ -20,7 +19,7 @@ from steps import say
 from orchestrator._build import FILE
 
 SHOWN = {
-    f"python{contents.IMAGE_PYTHON}-minimal": "python",
+    cpython.NAME: "python",
     "bird2": "bird",
     "nftables": "nft",
     "iproute2": "ip",
@@ -49,12 +48,14 @@ class Parts:
     @cached_property
     def system(self) -> Built:
         def build() -> Built:
-            say(f"parts: Debian's packages for {self.arch}")
+            say(f"parts: Debian's packages and Python for {self.arch}")
             (root := self.folder / "system").mkdir()
-            components = contents.debian(root, self._archive, () if self.arch == HOST_ARCH else self._python)
+            compiler = () if self.arch == HOST_ARCH else self._python
+            components = contents.system(root, self._archive, self.arch, compiler, self.folder / "tools")
             return oci.packed(root, contents.OWNED), components
 
-        return cached(f"debian-{self.arch}", self._archive.files(contents.DEBIAN), build)
+        inputs = self._archive.files(contents.DEBIAN), cpython.pins(self.arch)
+        return cached(f"debian-{self.arch}", repr(inputs), build)
 
     @cached_property
     def system_root(self) -> Path:
@@ -69,7 +70,8 @@ class Parts:
             components = self._compile(root)
             return oci.packed(root, contents.OWNED), components
 
-        return cached(f"wheels-{self.arch}", (ROOT / "requirements-run.lock").read_text(), build)
+        inputs = (ROOT / "requirements-run.lock").read_text(), cpython.VERSION
+        return cached(f"wheels-{self.arch}", repr(inputs), build)
 
     @cached_property
     def product(self) -> Built:

@@ -103,6 +103,7 @@ def audit_patch_releases() -> int:
     try:
         outdated = [
             *patch_releases.outdated_go(patch_releases.go_pins()),
+            *patch_releases.outdated_interpreter(),
             *patch_releases.outdated_python(SHIPPED_LOCK),
         ]
     except SetupError as problem:

@@ -69,10 +69,10 @@ def fingerprint(python: Interpreter) -> dict[str, str]:
     return {"files": digest.hexdigest(), "python": python.version, "folder": str(ROOT)}
 
 
-def environment_state(python: Interpreter | None) -> str:
+def environment_state(python: Interpreter) -> str:
     """Return `ready`, `stale` (can be updated in place) or `absent` (must be created)."""
     present = installed()
-    if python is None or python.path != str(VENV / "bin" / "python") or "pip" not in present:
+    if python.path != str(VENV / "bin" / "python") or "pip" not in present:
         return "absent"
     try:
         stamp = json.loads(STAMP.read_text())

@@ -1,15 +1,14 @@
-"""Finds a Python 3.11 or newer that can create virtual environments."""
+"""Finds a Python 3.15 or newer that can create virtual environments."""
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from pathlib import Path
 from typing import NamedTuple
 
-CANDIDATES = ("python3.11", "python3.12", "python3.13", "python3.14", "python3")
-OLDEST = (3, 11)
+CANDIDATES = ("python3.15", "python3")
+OLDEST = (3, 15)
 # ensurepip is what Debian splits off into python3-venv: without it `-m venv` fails half-way.
 PROBE = (
     "import sys, ensurepip, venv; print(sys.version_info[0], sys.version_info[1], sys.version_info[2], sys.executable)"
@@ -49,8 +48,3 @@ def find_interpreter(venv: Path) -> Interpreter | None:
         if found is not None:
             return found
     return None
-
-
-def distribution_version(python: Path = Path("/usr/bin/python3")) -> tuple[int, ...]:
-    """The version for which python3-venv would be installed; empty if the distribution's Python is missing."""
-    return tuple(map(int, re.findall(r"\d+", python.resolve().name))) if python.is_symlink() else ()

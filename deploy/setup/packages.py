@@ -78,10 +78,9 @@ NEEDED_FOR_KERNEL = {
 """Tools for building the lab's guest kernel."""
 ALTERNATIVES = {"bird2": ("bird3",)}
 """Packages that serve as well as a needed one, and that installing it would remove."""
-VENV_PACKAGE = "python3-venv"
 
 
-def missing_packages(need_venv: bool, more: Iterable[str], base: Iterable[str] = NEEDED) -> list[str]:
+def missing_packages(more: Iterable[str], base: Iterable[str] = NEEDED) -> list[str]:
     """The sorted packages of `base` and `more` that are not installed.
 
     Raises:
@@ -90,7 +89,6 @@ def missing_packages(need_venv: bool, more: Iterable[str], base: Iterable[str] =
     wanted = [*base, *more]
     if shutil.which("dpkg-query") is None or shutil.which("apt-get") is None:
         raise SetupError("this is not Debian (no dpkg, no apt-get): install these by hand: " + " ".join(sorted(wanted)))
-    wanted += [VENV_PACKAGE] if need_venv else []
     return sorted(name for name in wanted if not any(map(is_installed, (name, *ALTERNATIVES.get(name, ())))))
 
 

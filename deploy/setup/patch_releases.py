@@ -5,6 +5,7 @@ The Go modules and Python packages are looked up by `go` and `pip`, and so with 
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import subprocess
@@ -14,7 +15,10 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import conda_package
 import pinned
+from rattler import Gateway
+from rattler.exceptions import GatewayError
 from steps import SetupError
 
 LIMIT_S = 300
@@ -50,6 +54,23 @@ def outdated_go(pins: Iterable[Pin]) -> Iterator[tuple[Pin, str]]:
                 raise SetupError(f"go lists no release {series} of {pin.name}")
             if max(patches) > int(patch):
                 yield pin, f"{series}.{max(patches)}"
+
+
+def outdated_interpreter() -> Iterator[tuple[Pin, str]]:
+    """Likewise for the Python that we ship."""
+    program = pinned.PROGRAMS["python-amd64"]
+    pin = Pin(pinned.HERE / program.folder / "packages.txt", "python", program.version)
+    series, _, patch = pin.version.rpartition(".")
+    query = Gateway().query([conda_package.CHANNEL], ["linux-64"], [f"python {series}.*"], recursive=False)
+    try:
+        (records,) = asyncio.run(asyncio.wait_for(query, LIMIT_S))
+    except (GatewayError, TimeoutError) as problem:
+        raise SetupError(f"python: conda-forge does not answer: {problem}") from None
+    patches = [str(each.version).removeprefix(f"{series}.") for each in records]
+    if (newest := max(map(int, filter(str.isdigit, patches)), default=-1)) < 0:
+        raise SetupError(f"conda-forge lists no release {series} of python")
+    if newest > int(patch):
+        yield pin, f"{series}.{newest}"
 
 
 def outdated_python(lock: Path) -> Iterator[tuple[Pin, str]]:

@@ -1,4 +1,4 @@
-"""Download or build, and cache, the pinned servers and tools that the tests need, and the Go programs that we ship.
+"""Download or build, and cache, the pinned programs that the tests need, and those that we ship.
 
     python3 deploy/setup/pinned.py [--no-build | --wait NAME... | --cached NAME]
 
@@ -89,6 +89,8 @@ PROGRAMS = {
         Program("kube-proxy", "packages", "kubernetes-node", "bin/kube-proxy"),
         Program("kube-scheduler", "packages", "kubernetes-server", "bin/kube-scheduler"),
         Program("kubelet", "packages", "kubernetes-node", "bin/kubelet"),
+        Program("python-amd64", "python", "python-amd64"),
+        Program("python-arm64", "python", "python-arm64"),
         Program("container-runtime", "runtime", "containerd"),
         Program("nft11", "nft-11", "nftables", "usr/sbin/nft"),
         Program("nft12", "nft-12", "nftables", "usr/sbin/nft"),
@@ -110,8 +112,8 @@ PROGRAMS = {
     )
 }
 """All pinned programs, in the order in which tests need them."""
-ON_DEMAND = ("debian11", "debian13", "etcd", "grype", "nft11", "old-kernel")
-"""Programs that are prepared only when named, because CI does not need them."""
+ON_DEMAND = ("debian11", "debian13", "etcd", "grype", "nft11", "old-kernel", "python-amd64", "python-arm64")
+"""Programs that are prepared only when named, because CI does not need them or a build asks for them."""
 SHIPPED = ("wireguard-go", "etcd35")
 BOOT_MODULES = ("virtio_pci", "9pnet_virtio", "9p", "overlay")
 """What the old kernel needs to mount its root. All other modules load on demand."""
@@ -198,9 +200,10 @@ def copy_from_go_module(program: Program, go: str, folder: Path) -> Path:
 def unpack_conda_package(program: Program, _go: str, folder: Path) -> Path:
     """Extract the program from its conda-forge package."""
     pin = next(line for line in program.pins.decode().splitlines() if line.startswith(f"{program.module} "))
-    command = [str(VENV / "bin" / "python"), str(HERE / "conda_package.py"), *pin.split()[2:], str(folder)]
+    (unpacked := folder / "package").mkdir()
+    command = [str(VENV / "bin" / "python"), str(HERE / "conda_package.py"), *pin.split()[2:], str(unpacked)]
     run_logged(command, LOG, f"cannot fetch {program.name} {program.version}")
-    return folder / program.main
+    return unpacked / program.main
 
 
 def unpack_debian_packages(program: Program, _go: str, folder: Path) -> Path:
@@ -218,7 +221,7 @@ def unpack_debian_packages(program: Program, _go: str, folder: Path) -> Path:
 
 def compile_kernel(program: Program, _go: str, folder: Path) -> Path:
     """Build User-Mode Linux from Debian's kernel source, with the options in `config` and the edit in `dcache.sed`."""
-    if missing := missing_packages(False, (f"{program.module}-{program.version}", *NEEDED_FOR_KERNEL)):
+    if missing := missing_packages((f"{program.module}-{program.version}", *NEEDED_FOR_KERNEL)):
         install_packages(missing, LOG)
     name, failure = f"{program.module}-{program.version}", f"cannot build {program.name}"
     run_logged(["tar", "-C", str(folder), "-xf", f"/usr/src/{name}.tar.xz"], LOG, failure)
@@ -240,7 +243,7 @@ def compile_kernel(program: Program, _go: str, folder: Path) -> Path:
 
 def unpack_kernel(program: Program, _go: str, folder: Path) -> Path:
     """Unpack a Debian kernel into `vmlinux`, `config`, `modules/VERSION`, and an `initrd` that runs `init`."""
-    if missing := missing_packages(False, NEEDED_FOR_OLD_KERNEL, base=()):
+    if missing := missing_packages(NEEDED_FOR_OLD_KERNEL, base=()):
         install_packages(missing, LOG)
     version, failure = (
         re.findall(r"(?m)^linux-image \d+ (\S+)", program.pins.decode())[0],
@@ -292,7 +295,7 @@ def package_lists(program: Program) -> list[str]:
 
 def bootstrap_debian(program: Program, _go: str, folder: Path) -> Path:
     """Build a minimal Debian root file system for test hosts."""
-    if missing := missing_packages(False, ("mmdebstrap",)):
+    if missing := missing_packages(("mmdebstrap",)):
         install_packages(missing, LOG)
     included, *fetched = package_lists(program)
     # Download Recommends too: apt-get will want them, and mmdebstrap disables them by default.

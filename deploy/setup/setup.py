@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 
 from debian_archive import check_build_host
 from environment import LOG, ROOT, VENV, build_environment, environment_state, locked
-from interpreter import OLDEST, Interpreter, distribution_version, find_interpreter
+from interpreter import Interpreter, find_interpreter
 from packages import (
     NEEDED_FOR_BROWSER,
     NEEDED_FOR_CONTAINERS,
@@ -42,14 +42,13 @@ from units import disable_newly_enabled
 EXIT_MISSING, EXIT_PREREQUISITE = 1, 8
 
 
-def print_plan(missing: list[str], state: str, python: Interpreter | None) -> None:
+def print_plan(missing: list[str], state: str, python: Interpreter) -> None:
     """Print what setup is about to install."""
     say("this will be installed:")
     if missing:
         say("  system packages, with apt-get, no service started or enabled: " + " ".join(missing))
     if state != "ready":
-        version = f"Python {python.version}" if python else "the Python that comes with python3-venv"
-        say(f"  .venv in this folder: {version}, {len(locked())} packages of requirements.lock with their hashes")
+        say(f"  .venv in this folder: Python {python.version}, {len(locked())} packages of requirements.lock")
     say(f"  nothing else; the full output goes to {LOG.relative_to(ROOT)}")
 
 
@@ -64,12 +63,12 @@ def set_up(check_only: bool, more: list[str], venv_only: bool = False) -> int:
     if venv_only:
         check_build_host()
     python = find_interpreter(VENV)
-    if python is None and (offered := distribution_version() or OLDEST) < OLDEST:
+    if python is None:
         raise SetupError(
-            f"this system has Python {offered[0]}.{offered[1]}, and a checkout needs 3.11: use Debian 12, Ubuntu 24.04 "
-            "or later. Packages that you build there run here too. Nothing was installed"
+            "no Python 3.15 or newer that can make a virtual environment: put one on the PATH, or name it with "
+            "`make PYTHON=...` (docs/platforms.md#python). Nothing was installed"
         )
-    missing = missing_packages(python is None, more, base=()) if venv_only else missing_packages(python is None, more)
+    missing = missing_packages(more, base=()) if venv_only else missing_packages(more)
     state = environment_state(python)
     if not missing and state == "ready":
         say(f"everything is there: system packages, and {len(locked())} Python packages in .venv")
@@ -84,12 +83,6 @@ def set_up(check_only: bool, more: list[str], venv_only: bool = False) -> int:
             )
         with disable_newly_enabled(ROOT / "build" / "setup-enabled-before.json"):
             install_packages(missing, LOG)
-        python = find_interpreter(VENV)
-        state = environment_state(python)
-    if python is None:
-        raise SetupError(
-            "no Python 3.11 or newer that can make a virtual environment: install python3 (3.11+) and python3-venv"
-        )
     if state != "ready":
         build_environment(python, state)
     say("done")

@@ -40,17 +40,13 @@ def test_image_sbom_lists_its_packages(unpacked: Path) -> None:
     assert {"golang.zx2c4.com/wireguard", "stdlib"} <= {
         x.name for x in components if x.purl and x.purl.type == "golang"
     }
-    assert {each.name for each in components if each.pedigree} == {"golang.zx2c4.com/wireguard", "kubernetes"}
+    assert {each.name for each in components if each.pedigree} == {"golang.zx2c4.com/wireguard", "kubernetes", "python"}
     debian = set(
         subprocess.check_output(
             ["dpkg-query", f"--admindir={unpacked}/var/lib/dpkg", "-Wf${Package} "], text=True
         ).split()
     )
-    assert (
-        {"libc6", "libssl3t64", "python3.13-minimal"}
-        <= debian
-        == {x.name for x in components if x.purl and x.purl.type == "deb"}
-    )
+    assert {"libc6", "libssl3t64"} <= debian == {x.name for x in components if x.purl and x.purl.type == "deb"}
 
 
 def test_image_has_only_the_expected_programs_and_no_shell(unpacked: Path) -> None:
@@ -58,7 +54,7 @@ def test_image_has_only_the_expected_programs_and_no_shell(unpacked: Path) -> No
         path.name for folder in ("bin", "sbin", "usr/bin", "usr/sbin") for path in (unpacked / folder).glob("*")
     }
     iptables = {"iptables", "ip6tables", "xtables-nft-multi"}
-    assert programs == {"bgplb", "python3", "python3.13", *iptables, "bird", "birdc", "nft", "ip", "wireguard-go"}
+    assert programs == {"bgplb", "python3", "python3.15", *iptables, "bird", "birdc", "nft", "ip", "wireguard-go"}
 
 
 @pytest.mark.parametrize(

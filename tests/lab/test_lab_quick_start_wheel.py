@@ -15,7 +15,7 @@ from tests.trust.systemd_machine import SystemdMachine
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 
-INSTALL = """python3 -m venv /opt/bgplb
+INSTALL = """python3.15 -m venv /opt/bgplb
 /opt/bgplb/bin/pip install --no-index --find-links wheels bgplb
 ln -s -t /usr/local/bin /opt/bgplb/bin/bgplb"""
 
@@ -46,10 +46,11 @@ def test_quick_start_installed_from_python_wheels_serves_clients_behind_one_to_o
         if host.name == SERVER:
             host.receive([fixed], "/root")
             host.type(f"mv {fixed.name} etcd\n{replace_etcd}")
+        host.install_python()
         host.receive(files, "/root/wheels")
         host.type(INSTALL)
 
-    with QuickStart(tmp_path, behind_nat=True, tools=["python3-venv"]) as site:
+    with QuickStart(tmp_path, behind_nat=True) as site:
         site.in_parallel(install)
         for host, command in COMMANDS[:-1]:
             typed = command.replace(" --open-firewall", "").replace("bgplb init", f"bgplb init --address {PUBLIC}")

@@ -29,7 +29,7 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_packages_contain_exactly_the_locked_dependencies(unpacked: Path) -> None:
     lock = (REPOSITORY / "requirements-run.lock").read_text()
     locked = {name.lower(): version for name, version in re.findall(r"^([\w.-]+)==(\S+)", lock, re.MULTILINE)}
-    (place,) = unpacked.glob("usr/lib/bgplb/package/lib/python3/dist-packages")
+    (place,) = unpacked.glob("usr/lib/bgplb/package/lib/python3.*/site-packages")
     found = {re.sub(r"[-_.]+", "-", each.name).lower(): each.version for each in distributions(path=[str(place)])}
     assert found["bgplb"] == build_version(place) == build_version()
     del locked["setuptools"], found["bgplb"]  # what only builds, and what was built

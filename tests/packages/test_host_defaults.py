@@ -59,7 +59,8 @@ class NetworkdSite(HomeSite):
         sources = (REPOSITORY / name for name in ("birdctl", "dataplane", "deploy", "fsm", "orchestrator"))
         subprocess.run(["cp", "-a", *sources, f"{opt}/bgplb"], check=True)
         subprocess.run(["cp", "-a", PACKAGES, f"{opt}/packages"], check=True)
-        host.write("/usr/local/bin/bgplb", PROGRAM.replace("/opt/python", "/usr"), 0o755)
+        host.install_python()
+        host.write("/usr/local/bin/bgplb", PROGRAM, 0o755)
 
     def served(self):
         self.wait(self.fetch, "a client is served", 30)

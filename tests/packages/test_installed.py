@@ -97,8 +97,14 @@ def test_the_packaged_python_keeps_its_strict_certificate_checks(machine: System
 def test_the_sbom_names_the_parts_that_the_build_changes(machine: SystemdMachine) -> None:
     components = json.loads(machine.read("/usr/share/doc/bgplb/sbom.cdx.json"))["components"]
     changed = {each["name"]: json.dumps(each["pedigree"]) for each in components if "pedigree" in each}
-    debian = {"bird2", "iproute2", "nftables", "libxtables12", "python3.13-minimal", "libpython3.13-minimal"}
-    assert changed.keys() == {*debian, "kubernetes", "golang.zx2c4.com/wireguard", "go.etcd.io/etcd/server/v3"}
+    debian = {"bird2", "iproute2", "nftables", "libxtables12"}
+    assert changed.keys() == {
+        *debian,
+        "python",
+        "kubernetes",
+        "golang.zx2c4.com/wireguard",
+        "go.etcd.io/etcd/server/v3",
+    }
     assert "/usr/lib/bgplb/package/xtables" in changed["libxtables12"]
 
 

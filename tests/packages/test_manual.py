@@ -71,6 +71,7 @@ def programs_of(tmp_path_factory) -> dict[str, set[str]]:
     found["iptables"].add("iptables")  # an alternative, which its installation registers
     for name in ("python3", "python3-venv"):
         found[name] |= found["python3-minimal"]
+    found[""].add("python3.15")  # docs/platforms.md says where to get it
     return found
 
 

@@ -1,4 +1,4 @@
-"""The quick tests pass on the Python that the packages ship, which is not the one in `.venv`."""
+"""The quick tests pass on the Python that the packages ship, whose libraries are not those of `.venv`."""
 
 import subprocess
 import sys

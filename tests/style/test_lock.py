@@ -15,7 +15,7 @@ from tests.style.banned import imported_names
 from tests.style.sources import PRODUCT, REPOSITORY, sources
 
 ALL, RUN = "requirements.lock", "requirements-run.lock"
-PYTHONS = ("3.11", "3.12", "3.13")
+PYTHONS = ("3.15",)
 PROJECT = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())
 EXTRAS = PROJECT["project"]["optional-dependencies"]
 WANTED = [*PROJECT["project"]["dependencies"], *PROJECT["build-system"]["requires"], *EXTRAS["kubernetes"]]

@@ -160,9 +160,11 @@ def test_conda_package_is_unpacked_only_if_its_hash_matches(
     with tarfile.open(package, "w:bz2") as archive:
         archive.addfile(tarfile.TarInfo("bin/tool"))
     monkeypatch.setattr(fetching, "CHANNEL", Channel(package.parent.parent.as_uri()))
-    assert fetching.main(package.name, "0" * 64, str(tmp_path)) == 8
+    assert fetching.main(f"linux-64/{package.name}", "0" * 64, str(tmp_path)) == 8
     assert re.search("tool-1.2.3.* has the SHA-256 .*, expected 0000", capsys.readouterr().err)
     assert not (tmp_path / "bin" / "tool").exists()
-    assert fetching.main(package.name, hashlib.sha256(package.read_bytes()).hexdigest(), str(tmp_path)) == 0
+    assert (
+        fetching.main(f"linux-64/{package.name}", hashlib.sha256(package.read_bytes()).hexdigest(), str(tmp_path)) == 0
+    )
     assert (tmp_path / "bin" / "tool").exists()
     assert fetching.main("missing-1.tar.bz2", "0" * 64, str(tmp_path)) == 8

@@ -32,9 +32,9 @@ def test_setup_rejects_a_stub_or_outdated_python(tmp_path: Path) -> None:
     probe = script("interpreter").Interpreter.probe
     assert probe(str(tmp_path / "absent")) is None
     assert probe(write_program(tmp_path / "stub", "#!/bin/sh\necho 'version not selected' >&2; exit 127\n")) is None
-    assert probe(write_program(tmp_path / "old", "#!/bin/sh\necho 3 10 4 /usr/bin/python3.10\n")) is None
-    found = probe(write_program(tmp_path / "new", "#!/bin/sh\necho 3 12 1 /usr/bin/python3.12\n"))
-    assert found == ("/usr/bin/python3.12", "3.12.1")
+    assert probe(write_program(tmp_path / "old", "#!/bin/sh\necho 3 14 4 /usr/bin/python3.14\n")) is None
+    found = probe(write_program(tmp_path / "new", "#!/bin/sh\necho 3 15 1 /usr/bin/python3.15\n"))
+    assert found == ("/usr/bin/python3.15", "3.15.1")
 
 
 def test_setup_prefers_the_existing_virtualenvs_interpreter(tmp_path: Path) -> None:
@@ -140,7 +140,7 @@ def test_setup_without_root_lists_missing_apt_packages_and_installs_none(
     module, steps = script("setup"), script("steps")
     said: list[str] = []
     monkeypatch.setattr(module, "say", said.append)
-    monkeypatch.setattr(module, "missing_packages", lambda need_venv, more: ["bird2", "nftables"])
+    monkeypatch.setattr(module, "missing_packages", lambda more: ["bird2", "nftables"])
     monkeypatch.setattr(module.os, "geteuid", lambda: 1000)
     monkeypatch.setattr(module, "install_packages", lambda *_: pytest.fail("installed without root"))
     with pytest.raises(steps.SetupError, match=r"not root.*bird2 nftables"):
@@ -162,22 +162,10 @@ def test_build_targets_install_no_server(target: str, monkeypatch: pytest.Monkey
     assert [line.split("setup.py")[1] for line in plan.stdout.splitlines() if "setup.py" in line] == [" --venv-only"]
 
 
-@pytest.mark.parametrize(
-    ("system_python", "options", "expected"),
-    [
-        ("exit 0", [], "system"),
-        ("exit 1", [], "python3"),  # too old
-        (None, [], "python3"),
-        ("exit 0", ["PYTHON=python3.13"], "python3.13"),
-    ],
-)
-def test_make_prefers_a_recent_system_python_unless_another_is_named(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, system_python: str | None, options: list[str], expected: str
-) -> None:
+@pytest.mark.parametrize(("options", "expected"), [([], "python3"), (["PYTHON=python3.15"], "python3.15")])
+def test_make_runs_the_setup_with_the_python_that_is_named(monkeypatch, options: list[str], expected: str) -> None:
     monkeypatch.delenv("PYTHON", raising=False)
-    if system_python:
-        write_program(tmp_path / "system", f"#!/bin/sh\n{system_python}\n")
-    argv = ["make", "--dry-run", "setup", f"SYSTEM_PYTHON={tmp_path}/system", *options]
+    argv = ["make", "--dry-run", "setup", *options]
     plan = subprocess.run(argv, cwd=REPOSITORY, capture_output=True, text=True, check=True).stdout
     assert [Path(line.split()[0]).name for line in plan.splitlines() if "setup.py" in line] == [expected]
 
@@ -185,11 +173,11 @@ def test_make_prefers_a_recent_system_python_unless_another_is_named(
 def test_setup_requires_qemu_packages_only_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
     module, steps = script("packages"), script("steps")
     monkeypatch.setattr(module, "is_installed", lambda name: False)
-    assert "qemu-system-x86" not in module.missing_packages(need_venv=False, more=[])
-    assert set(module.NEEDED_FOR_VM) <= set(module.missing_packages(need_venv=False, more=module.NEEDED_FOR_VM))
+    assert "qemu-system-x86" not in module.missing_packages(more=[])
+    assert set(module.NEEDED_FOR_VM) <= set(module.missing_packages(more=module.NEEDED_FOR_VM))
     monkeypatch.setattr(module.shutil, "which", lambda name: None)
     with pytest.raises(steps.SetupError, match=r"by hand: .*qemu-system-x86"):
-        module.missing_packages(need_venv=False, more=module.NEEDED_FOR_VM)
+        module.missing_packages(more=module.NEEDED_FOR_VM)
 
 
 @pytest.mark.parametrize(("absent", "missing"), [({"bird2"}, []), ({"bird3"}, []), ({"bird2", "bird3"}, ["bird2"])])
@@ -198,7 +186,7 @@ def test_setup_accepts_either_bird_package(
 ) -> None:
     module = script("packages")
     monkeypatch.setattr(module, "is_installed", lambda name: name not in absent)
-    assert module.missing_packages(need_venv=False, more=[]) == missing
+    assert module.missing_packages(more=[]) == missing
 
 
 def test_setup_refuses_to_remove_a_conflicting_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -221,13 +209,11 @@ def test_setup_refuses_to_remove_a_conflicting_package(tmp_path: Path, monkeypat
         module.install_packages(["bird2"], tmp_path / "log")
 
 
-def test_a_host_with_an_old_python_is_refused_before_anything_is_installed(tmp_path, monkeypatch) -> None:
+def test_a_host_with_an_old_python_is_refused_before_anything_is_installed(monkeypatch) -> None:
     setup = script("setup")
-    (python := tmp_path / "python3").symlink_to("python3.10")
     monkeypatch.setattr(setup, "find_interpreter", lambda _: None)
-    monkeypatch.setattr(setup, "distribution_version", lambda: script("interpreter").distribution_version(python))
     monkeypatch.setattr(setup, "missing_packages", pytest.fail)
-    with pytest.raises(setup.SetupError, match=r"has Python 3\.10"):
+    with pytest.raises(setup.SetupError, match=r"no Python 3\.15"):
         setup.set_up(False, [])
 
 

@@ -58,7 +58,7 @@ def cgroup_mount() -> Path:
 class SystemdMachine:
     """A host that boots on creation, with no network links. `close` ends all its processes."""
 
-    running: ClassVar[set["SystemdMachine"]] = set()
+    running: ClassVar[set[SystemdMachine]] = set()
 
     def __init__(self, folder: Path, name: str, debian: str = "", on_disk: bool = False) -> None:
         """Boot the host. `debian` is a root file system to use instead of this host's programs.
@@ -99,6 +99,11 @@ class SystemdMachine:
         self._disk = subprocess.Popen(hold, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self._disk.stdout.readline(), "cannot mount the disk"
         self.power_on()
+
+    def install_python(self) -> None:
+        """Give a Debian host the Python of this process, in /opt/python and as `python3.15`."""
+        subprocess.run(["cp", "--archive", f"{sys.base_prefix}/.", f"/proc/{self.pid}/root/opt/python"], check=True)
+        self.run("ln", "-s", "-t", "/usr/local/bin", "/opt/python/bin/python3.15")
 
     def power_on(self) -> None:
         """Boot to basic.target, with an empty network. A Debian host keeps its files from before `power_off`."""

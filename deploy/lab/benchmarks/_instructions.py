@@ -63,7 +63,7 @@ def count(folder: Path, rounds: int) -> Json:
         shared, sites = Path(name), sites_in(folder)
         for site in sites:
             shutil.copytree(site, shared / "sites" / site.name)
-        control.run(["cc", "-O2", "-o", str(shared / "workload"), str(WORKLOAD)])
+        control.run(["cc", "-std=gnu23", "-O2", "-o", str(shared / "workload"), str(WORKLOAD)])
         argv = [sys.executable, "-m", "bgplb_lab._old_kernel.count", str(machine.SHARED / "workload"), str(rounds)]
         argv += [home.PUBLIC, str(TCP_PORT), str(UDP_PORT), *(f"{machine.SHARED}/sites/{each.name}" for each in sites)]
         print_progress(f"counting instructions of {', '.join(site.name for site in sites)}")

@@ -45,7 +45,7 @@ def without_kube_proxy(host: Host, cni: Cni, programs: Programs) -> Host:
 
 
 def configure(
-    lab: "Lab", *only: str, devices: str = TUNNELS, dsr: bool = False, host_namespace_only: bool = False
+    lab: Lab, *only: str, devices: str = TUNNELS, dsr: bool = False, host_namespace_only: bool = False
 ) -> None:
     """Change the stand-in's settings on some or all nodes. They apply within a second.
 
@@ -70,7 +70,7 @@ def compile_programs(folder: Path) -> Path:
     """Return the object file, which is written to `folder`. Raises MissingPrerequisite."""
     if not shutil.which("clang", path=control.SERVICE_PATH) or not Path("/usr/include/bpf/bpf_helpers.h").exists():
         raise MissingPrerequisite("clang and libbpf-dev for the eBPF stand-ins: python3 deploy/setup/setup.py --ebpf")
-    flags = ("-target", "bpf", "-O2", "-g", "-Wall", f"-I/usr/include/{os.uname().machine}-linux-gnu")
+    flags = ("-target", "bpf", "-std=gnu2x", "-O2", "-g", "-Wall", f"-I/usr/include/{os.uname().machine}-linux-gnu")
     source = f"{LOCAL_PROGRAMS.scripts}/guest/ebpf_proxy.c"
     control.run(["clang", *flags, "-c", source, "-o", str(folder / OBJECT)], timeout_s=COMPILE_TIMEOUT_S)
     return folder / OBJECT

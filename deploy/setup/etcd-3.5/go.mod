@@ -1,8 +1,8 @@
 module etcd
 
-go 1.26.0
+go 1.27.0
 
-toolchain go1.26.12
+toolchain go1.27.5
 
 require (
 	github.com/spf13/cobra v1.1.3

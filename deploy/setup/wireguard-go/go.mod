@@ -1,8 +1,8 @@
 module wireguard-go
 
-go 1.26.0
+go 1.27.0
 
-toolchain go1.26.12
+toolchain go1.27.5
 
 tool golang.zx2c4.com/wireguard
 

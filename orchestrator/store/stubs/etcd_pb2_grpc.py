@@ -5,7 +5,7 @@ import warnings
 
 from orchestrator.store.stubs import etcd_pb2 as orchestrator_dot_store_dot_stubs_dot_etcd__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
