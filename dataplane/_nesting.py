@@ -1,18 +1,17 @@
 """The limit on the nesting of JSON that comes from other hosts or from users.
 
-The decoders stop only at the interpreter's recursion limit, even in a field that they skip. That is about 1,000 levels
-in Python 3.11 and 10,000 in 3.13, so hosts would disagree on what is valid.
+The decoders stop only at the interpreter's recursion limit, even in a field that they skip. That depends on the size of
+the stack, so hosts would disagree on what is valid.
 """
 
 import re
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import accumulate
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
-T = TypeVar("T")
 MAX_DEPTH = 100
 
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
@@ -40,7 +39,7 @@ def checked(data: bytes) -> bytes:
     return data
 
 
-def decode(data: bytes, type_: type[T]) -> T:
+def decode[T](data: bytes, type_: type[T]) -> T:
     """Like `msgspec.json.decode`, within the limit."""
     return msgspec.json.decode(checked(data), type=type_)
 

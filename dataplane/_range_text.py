@@ -50,7 +50,7 @@ def address_number(version: int, address: str) -> int:
     """Parse an address of that IP version. Raises ValueError with what is allowed."""
     try:
         return int.from_bytes(inet_pton(_FAMILIES[version], address))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         if version == 4 and any(len(x) > 1 and x[0] == "0" and x.isdigit() for x in address.split(".")):
             raise ValueError("an address without leading zeros, which some programs read as octal") from None
         raise ValueError(RANGE_RULE) from None

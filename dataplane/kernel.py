@@ -22,7 +22,7 @@ class LinuxKernel:
     @classmethod
     def of(
         cls, namespace: str | None = None, make_link: Callable[[Link], Awaitable[None]] | None = None
-    ) -> "LinuxKernel":
+    ) -> LinuxKernel:
         """Create a LinuxKernel for a network namespace. It does not save the original values of sysctls it changes."""
         return cls(Netlink(namespace, make_link=make_link), Nft(namespace), Sysctls(namespace))
 

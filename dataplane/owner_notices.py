@@ -59,7 +59,7 @@ class TunnelSocket(ABC):
             sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)  # a pending ICMP error would fail this send
             for data in datagrams:
                 sock.send(data)
-        except (OSError, KernelRefused):
+        except OSError, KernelRefused:
             self.close()
 
     def close(self) -> None:

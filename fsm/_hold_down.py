@@ -1,12 +1,9 @@
 """The hold-down timer: for how long a condition has been observed without a break."""
 
 from collections.abc import Iterable
-from typing import TypeVar
-
-K = TypeVar("K")
 
 
-class HoldDown(dict[K, float]):
+class HoldDown[K](dict[K, float]):
     """Maps each key for which a condition holds to the time at which it began, in seconds on a monotonic clock.
 
     The condition is taken to hold between two observations. Only observed time may count: the leader calls `skip`

@@ -6,23 +6,19 @@ The mappings given to this module are snapshots: neither they nor their values m
 from collections.abc import Callable, Mapping
 from itertools import compress, zip_longest
 from operator import is_not
-from typing import Generic, TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
-def changed_keys(before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
+def changed_keys[K](before: Mapping[K, object], after: Mapping[K, object]) -> list[K]:
     """Return the keys that were added, removed or given another object, even an equal one. None counts as absent."""
     if before is after:
         return []
     if list(before) == list(after):
-        return list(compress(after, map(is_not, before.values(), after.values())))
-    replaced = compress(after, map(is_not, map(before.get, after), after.values()))
+        return list(compress(after, map(is_not, before.values(), after.values(), strict=False)))
+    replaced = compress(after, map(is_not, map(before.get, after), after.values(), strict=False))
     return [*replaced, *(key for key in before if key not in after)]
 
 
-class Derived(Generic[K, V]):
+class Derived[K, V]:
     """Applies the pure function `compute` to the values that one or more mappings have for each key."""
 
     def __init__(self, compute: Callable[..., V | None]) -> None:

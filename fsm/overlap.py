@@ -4,15 +4,12 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Set
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 Span = tuple[int, int, int]
 """(version, first address, last address)"""
 
 
-class PrefixIndex(Generic[T]):
+class PrefixIndex[T]:
     """An index from IP prefixes to their holders, such as pools, that answers overlap queries.
 
     It relies on the fact that two prefixes are either disjoint or nested.

@@ -4,8 +4,6 @@ Shard 0 is the pool's own state machine, so it serves all clients wherever the o
 named POOL.INDEX, which no manifest can be. Their specs are derived and never stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -6,7 +6,7 @@ The engine knows nothing of pools or egress policies. The `transitions` library 
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from transitions import EventData, Machine
 
@@ -15,9 +15,6 @@ class Draft(Protocol):
     """The mutable object that guards and actions work on during a transition."""
 
     state: str
-
-
-D = TypeVar("D", bound=Draft)
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +27,7 @@ class State:
 
 
 @dataclass(frozen=True, slots=True)
-class Row(Generic[D]):
+class Row[D: Draft]:
     """A transition: in any state of `sources`, if `guard` holds, `event` runs `actions` in order and enters `dest`."""
 
     event: str
@@ -54,7 +51,7 @@ class TableError(Exception):
     """An invalid table. The message lists every error."""
 
 
-class Table(Generic[D]):
+class Table[D: Draft]:
     """A validated transition table. The constructor raises `TableError` for an invalid one."""
 
     def __init__(

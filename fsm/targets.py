@@ -31,7 +31,7 @@ class Target:
     ports: range | None = None
 
     @classmethod
-    def parse(cls, text: str) -> "Target":
+    def parse(cls, text: str) -> Target:
         """Parse a target as `TARGET_RULE` describes it. Raises ValueError with that rule."""
         if (found := _TARGET.fullmatch(text)) is None:
             raise ValueError(TARGET_RULE)

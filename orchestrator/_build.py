@@ -30,7 +30,7 @@ def read_build(prefix: Path | None = None) -> Build | None:
         fields = json.loads(Path(prefix or sys.prefix, FILE).read_text())
         day = date.fromisoformat(fields["parts_date"])
         return Build(day, fields["parts"], fields.get("package", ""), fields.get("bird_digest", ""))
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return None
 
 

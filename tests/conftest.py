@@ -220,13 +220,13 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(wrapper=True, specname="pytest_runtest_setup")
-def pytest_runtest_setup_if_pure(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_setup_if_pure(item: pytest.Item) -> Generator[None]:
     with needs.refusing_programs() if PURE in item.stash else nullcontext():
         return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     with needs.refusing_programs() if PURE in item.stash else nullcontext():
         return (yield)
 

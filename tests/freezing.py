@@ -21,5 +21,5 @@ def _is_stopped(stat: Path) -> bool:
     """Whether a thread is stopped, or gone (proc_pid_stat(5): the state follows the name in brackets)."""
     try:
         return stat.read_text().rpartition(")")[2].split()[0] in "TtXZ"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True

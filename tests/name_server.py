@@ -55,7 +55,7 @@ class Knot:
         (self.folder / "knot.conf").write_text(text)
         (self.folder / f"{ZONE}.zone").write_text("@ 30 SOA ns admin 1 60 60 600 30\n@ 30 NS ns\nns 30 A 192.0.2.53\n")
 
-    def __enter__(self) -> "Knot":
+    def __enter__(self) -> Knot:
         self.start()
         return self
 

@@ -111,7 +111,7 @@ class _Search:
                     last_ms = max(last_ms, record.end_ms)
                     if record.end_ms >= query.start_ms and record.start_ms <= query.end_ms + _NOTICED_MS:
                         self._periods.append(record)
-        except (FileNotFoundError, EOFError, gzip.BadGzipFile, zlib.error, msgspec.DecodeError, ValueError):
+        except FileNotFoundError, EOFError, gzip.BadGzipFile, zlib.error, msgspec.DecodeError, ValueError:
             pass  # rotated out, being written, or damaged: the periods that were not read are gaps
         self._last_ms = max(self._last_ms, last_ms)
         for each in holdings:

@@ -26,11 +26,11 @@ class Translations:
             self._by_source.setdefault(ip_address(source).packed, []).append((ports, ip_address(to).packed, first))
 
     @classmethod
-    def of_gateway(cls, forwards: Iterable[Forward]) -> "Translations":
+    def of_gateway(cls, forwards: Iterable[Forward]) -> Translations:
         return cls((each.to, host_ports(each), each.address, each.port) for each in forwards)
 
     @classmethod
-    def of_edge(cls, exposed: Iterable[PublicPorts]) -> "Translations":
+    def of_edge(cls, exposed: Iterable[PublicPorts]) -> Translations:
         return cls((each.pool, each.ports, each.public, each.ports[0]) for each in exposed)
 
     def explains(self, flow: Connection) -> bool:

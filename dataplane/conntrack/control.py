@@ -4,14 +4,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_network
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from dataplane.conntrack.wire import SEQ_ADJUST, Connection
 from fsm.records import SyncPeer
 
-T = TypeVar("T")
 PORT = 3780
 """TCP."""
 CONFIG_FILE, STATUS_FILE = "sharing.json", "status.json"
@@ -77,7 +75,7 @@ class SyncConfig:
     def restart_settings(self) -> tuple[str, str, int, str]:
         return self.interface, self.address, self.mask, self.version
 
-    def needs_restart(self, running: "SyncConfig") -> bool:
+    def needs_restart(self, running: SyncConfig) -> bool:
         credentials_changed = (self.key_file, self.certificate) != (running.key_file, running.certificate)
         log_changed = (self.log and self.log.storage) != (running.log and running.log.storage)
         return credentials_changed or log_changed or self.restart_settings != running.restart_settings
@@ -202,8 +200,8 @@ def read_heartbeat(folder: Path) -> float | None:
     return _decoded(folder / HEARTBEAT_FILE, float)
 
 
-def _decoded(path: Path, type_: type[T]) -> T | None:
+def _decoded[T](path: Path, type_: type[T]) -> T | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=type_)
-    except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+    except FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError:
         return None

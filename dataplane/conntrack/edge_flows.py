@@ -31,7 +31,7 @@ class FlowPolicy:
         """Whether it has an allow-list, a deny list or source NAT."""
         return bool(self.source_nat) or any(each.is_filtered for each in self.mappings)
 
-    def enforce(self, before: "FlowPolicy") -> None:
+    def enforce(self, before: FlowPolicy) -> None:
         """Delete the conntrack entries that these rules would not have created. Blocks, and raises OSError.
 
         `before` is the policy that was last enforced, or an empty one. If nothing has changed, only untranslated flows

@@ -147,7 +147,7 @@ class Mesh:
     def _accept(self) -> None:
         try:
             connection, (address, *_) = self._listener.accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return
         peer = next((peer for spec, peer in self._peers.items() if spec.address == address), None)
         if peer is None or peer.context is None or peer.dial:

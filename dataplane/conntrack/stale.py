@@ -5,14 +5,12 @@ NAT is decided by a flow's first packet. A UDP client that keeps sending would k
 
 from collections.abc import Collection, Iterable, Sequence
 from ipaddress import ip_address
-from typing import TypeVar
 
 from dataplane.conntrack import query, wire
 from dataplane.conntrack.wire import Connection
 from fsm.records.forwarding import Forward, PortRule
 
 PROTOCOL_NUMBERS = {"tcp": wire.TCP, "udp": wire.UDP}
-R = TypeVar("R", bound=PortRule)
 
 
 def delete_outdated(before: Sequence[PortRule], now: Sequence[PortRule], own: Collection[str] = ()) -> None:
@@ -61,7 +59,7 @@ def _target(rules: Iterable[PortRule], flow: Connection, own_addresses: Collecti
     return (rule.to, rule.translated(int.from_bytes(flow.target_port))) if rule else None
 
 
-def matching_rule(rules: Iterable[R], flow: Connection, own_addresses: Collection[str]) -> R | None:
+def matching_rule[R: PortRule](rules: Iterable[R], flow: Connection, own_addresses: Collection[str]) -> R | None:
     """Return the first DNAT rule that matches the flow's original destination."""
     port = int.from_bytes(flow.target_port)
     for rule in rules:

@@ -9,9 +9,7 @@ import sys
 import threading
 from collections.abc import Coroutine
 from functools import cache
-from typing import Any, TypeVar
-
-_T = TypeVar("_T")
+from typing import Any
 
 _SWITCH_S = 0.0005
 """The GIL switch interval: how long the side thread can delay the main thread at each event or system call.
@@ -20,7 +18,7 @@ Python's default of 5 ms is as long as a whole failover decision.
 """
 
 
-async def in_side_thread(work: Coroutine[Any, Any, _T]) -> _T:
+async def in_side_thread[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on the side thread, propagating cancellation. Objects it creates belong to that loop."""
     return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, _loop()))
 

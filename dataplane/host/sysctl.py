@@ -61,7 +61,7 @@ class Sysctls:
     Network sysctls are written through `net_dir`, which may be another mount of /proc/sys/net.
     """
 
-    def __init__(self, namespace: str | None = None, store: "SysctlStore | None" = None, net_dir: Path = NET) -> None:
+    def __init__(self, namespace: str | None = None, store: SysctlStore | None = None, net_dir: Path = NET) -> None:
         self._net_dir = net_dir
         self._namespace = namespace
         self._store = store

@@ -62,7 +62,7 @@ class Counters:
             sock = self._socket.open()
             sock.send(self._request)
             received, sent, received_bytes, sent_bytes = _REPLY.unpack_from(sock.recv(_REPLY.size))
-        except (OSError, KernelRefused, struct.error):
+        except OSError, KernelRefused, struct.error:
             self.close()  # a recreated interface has another index
             return None
         return Traffic(received_bytes, received, sent_bytes, sent)

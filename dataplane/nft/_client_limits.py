@@ -35,7 +35,7 @@ class Rules(NamedTuple):
     sets: Mapping[str, str] = {}
     counters: Mapping[str, Holder] = {}
 
-    def then(self, other: "Rules") -> "Rules":
+    def then(self, other: Rules) -> Rules:
         return Rules((*self.lines, *other.lines), {**self.sets, **other.sets}, {**self.counters, **other.counters})
 
 

@@ -29,7 +29,7 @@ class Feature:
     """The smallest nft script that uses it."""
     pattern: str = ""
     """Matches the scripts that use it, as text or JSON."""
-    base: "Feature | None" = None
+    base: Feature | None = None
     """The feature whose absence also fails this one's trial."""
 
 

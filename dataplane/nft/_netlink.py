@@ -60,7 +60,7 @@ COUNTER = b"counter\0"
 _COUNTER_OBJECT = (1).to_bytes(4)
 
 
-def connect(namespace: str | None = None) -> "closing[NetlinkSocket]":
+def connect(namespace: str | None = None) -> closing[NetlinkSocket]:
     """Return a context manager for a socket. Closing one waits for a running transaction, so pollers keep theirs."""
     return closing(NetlinkSocket(NETLINK_NETFILTER, namespace))
 

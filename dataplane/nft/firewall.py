@@ -58,7 +58,7 @@ class Packets:
     in_sets: bool = False
     """Whether to look up their interface names and single addresses in named sets. Otherwise such a match is None."""
 
-    def replies(self) -> "Packets":
+    def replies(self) -> Packets:
         """Return the packet class of the reply direction, with interfaces, addresses and ports swapped."""
         reverse = replace(self, iif=self.oif, oif=self.iif, saddr=self.daddr, daddr=self.saddr)
         return replace(reverse, sport=self.dport, dport=self.sport, reply=True, asymmetric=None)

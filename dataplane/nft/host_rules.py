@@ -52,7 +52,7 @@ class Rule:
         table = self.undo[1] if self.undo[0] == "-t" else "filter"
         return "ip" if self.program == "iptables" else "ip6", table, self.undo[self.undo.index("-D") + 1]
 
-    def placed_in(self, chain: Chain | None, drop: Drop | None = None) -> "Rule":
+    def placed_in(self, chain: Chain | None, drop: Drop | None = None) -> Rule:
         """Return the rule with its place in `chain`: after the operator's deny rules, and before `drop`."""
         traffic = self.opening or self.transit or self.flow
         if not (chain and traffic and (after := last_deny_rule(chain, traffic, drop)) and after.handle):

@@ -71,7 +71,7 @@ class Chain:
     family: str
     table: str
     name: str
-    siblings: dict[str, "Chain"] = field(repr=False)
+    siblings: dict[str, Chain] = field(repr=False)
     hook: str = ""
     policy: str = "accept"
     after_dnat: bool = True
@@ -87,7 +87,7 @@ class Chain:
         handles = [line.rpartition(" # handle ")[2] for line in self.lines if " # handle " in line]
         return handles.index(rule.handle) + 1
 
-    def below(self, rule: FilterRule) -> set["Chain"]:
+    def below(self, rule: FilterRule) -> set[Chain]:
         """Return the chains that `rule` leads to, directly or not."""
         found, pending = set[Chain](), [rule]
         while pending:

@@ -29,7 +29,7 @@ def has_ingress_program(device: str, namespace: str | None = None) -> bool | Non
         with in_namespace(namespace):
             index = socket.if_nametoindex(device)
             return _has_filter(index) or _has_tcx_program(index)
-    except (OSError, KernelRefused):
+    except OSError, KernelRefused:
         return None
 
 

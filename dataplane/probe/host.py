@@ -13,7 +13,7 @@ async def answers_ping(address: str, timeout_s: float, namespace: str | None = N
     with suppress(TimeoutError, KernelRefused), closing(EchoSocket(None, address, namespace=namespace)) as echo:
         echo.listen(lambda: echo.receive(lambda _number, _sender: answered.set()))
         echo.send(address, 0)
-        async with asyncio.timeout(timeout_s):  # Python 3.11's wait_for loses a cancellation that meets the reply
+        async with asyncio.timeout(timeout_s):
             await answered.wait()
     return answered.is_set()
 

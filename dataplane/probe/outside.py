@@ -47,7 +47,7 @@ def decode(body: bytes) -> Request | None:
         address, probes = body[_HEAD.size :][:length], body[_HEAD.size + length :]
         ports = tuple((_PROTOCOLS[protocol], port) for protocol, port in _PROBE.iter_unpack(probes))
         request = Request(token, str(ip_address(address)) if length else "", is_shared, ports)
-    except (struct.error, KeyError, ValueError):
+    except struct.error, KeyError, ValueError:
         return None
     return request if len(ports) <= MAX_PROBES and all(port for _, port in ports) else None
 

@@ -35,7 +35,7 @@ class ProbeNamespace:
     receive_mtu: int = 0
     """The largest packet that the namespace must take, if that is above 1500 bytes. It never sends such a packet."""
 
-    def with_ipv6(self, *, unnumbered: bool = False) -> "ProbeNamespace":
+    def with_ipv6(self, *, unnumbered: bool = False) -> ProbeNamespace:
         """Add IPv6. If `unnumbered`, the host's end has only a link-local address, and needs `host_routes`."""
         outside = _IPV6_UNNUMBERED if unnumbered else _IPV6_OUTSIDE
         return replace(self, outside=(*self.outside, outside), inside=(*self.inside, _IPV6_INSIDE))

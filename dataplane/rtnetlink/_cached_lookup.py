@@ -4,7 +4,7 @@ import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from dataplane.model import Address, Link, Rule
 from dataplane.rtnetlink.lookup import RouteLookup
@@ -15,7 +15,6 @@ AUDIT_S = 60.0
 """The kernel does not announce everything, such as some changes of an interface that is down."""
 _GROUPS = (1, 5, 8, 9, 19)
 """RTNLGRP_LINK, and for each family IFADDR and RULE (linux/rtnetlink.h)."""
-_T = TypeVar("_T")
 
 
 class CachedLookup(RouteLookup):
@@ -44,7 +43,7 @@ class CachedLookup(RouteLookup):
         self._unsubscribe()
         super().close()
 
-    def _cached(self, what: str, read: Callable[[], _T], inputs: object = None) -> _T:
+    def _cached[T](self, what: str, read: Callable[[], T], inputs: object = None) -> T:
         if not self._is_current():
             self._unsubscribe()  # cheaper than emptying the queue
             self._audit_s = self._clock.now() + AUDIT_S
@@ -52,7 +51,7 @@ class CachedLookup(RouteLookup):
                 self._events = open_socket(socket.NETLINK_ROUTE, self._namespace, groups=_GROUPS)
         if what not in self._cache or self._cache[what][0] != inputs:
             self._cache[what] = inputs, read()
-        return cast(_T, self._cache[what][1])
+        return cast(T, self._cache[what][1])
 
     def _is_current(self) -> bool:
         if self._events is not None and self._clock.now() < self._audit_s:

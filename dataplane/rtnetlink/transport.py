@@ -10,7 +10,6 @@ import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TypeVar
 
 from dataplane.errors import KernelError, KernelRefused, KernelTimeout
 from dataplane.host.namespace import in_namespace
@@ -24,7 +23,6 @@ DUMP_ATTEMPTS = 5
 _SOL_NETLINK, _ADD_MEMBERSHIP, _GET_STRICT_CHK = 270, 1, 12
 _DATAGRAM_BYTES, _REPLY_BYTES = 1 << 17, 1 << 16
 """The largest part of a dump or event, and the largest reply to any other request."""
-_T = TypeVar("_T")
 
 
 def open_socket(
@@ -127,7 +125,7 @@ class NetlinkSocket:
                 elif code := wire.error_code(body) or (errno.EINTR if interrupted else 0):
                     raise OSError(code, os.strerror(code))
 
-    def batch(self, requests: Sequence[_T], encode: Callable[[_T, int], bytes]) -> list[bytes | int | None]:
+    def batch[T](self, requests: Sequence[T], encode: Callable[[T, int], bytes]) -> list[bytes | int | None]:
         """Send requests in one datagram. `encode` takes a request and its sequence number.
 
         Returns for each the body of its reply, its errno, 0 for an acknowledgement, or None if there was no reply.
@@ -136,7 +134,7 @@ class NetlinkSocket:
             return []
         sock, first = self.open(), self._reserve(count)
         results: list[bytes | int | None] = [None] * count
-        sock.send(b"".join(map(encode, requests, range(first, first + count))))
+        sock.send(b"".join(map(encode, requests, range(first, first + count), strict=False)))
         try:
             while results[-1] is None:
                 for kind, _flags, sequence, body in wire.frames(_receive(sock, _REPLY_BYTES)):

@@ -37,7 +37,7 @@ async def kernel_has_wireguard(netlink: Netlink, probe_name: str) -> bool:
     return True
 
 
-async def has_userspace_tunnels(netlink: Netlink, wireguard: "KernelWireGuard", prefix: str) -> bool:
+async def has_userspace_tunnels(netlink: Netlink, wireguard: KernelWireGuard, prefix: str) -> bool:
     """Whether any existing bgplb tunnel with this name prefix is run by wireguard-go rather than the kernel."""
     for link in (await netlink.read(())).links:
         if link.ours and link.kind == "wireguard" and link.name.startswith(prefix):

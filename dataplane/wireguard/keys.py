@@ -33,7 +33,7 @@ class PrivateKey:
         self._raw = raw
 
     @classmethod
-    def generate(cls) -> "PrivateKey":
+    def generate(cls) -> PrivateKey:
         return cls(X25519PrivateKey.generate().private_bytes_raw())
 
     @property

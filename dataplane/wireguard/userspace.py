@@ -49,7 +49,7 @@ class _Control:
             async with asyncio.timeout(self._timeout_s), self._lock:
                 try:
                     reply = await self._once(request)
-                except (EOFError, ConnectionError):
+                except EOFError, ConnectionError:
                     # wireguard-go restarted since the last call. The old connection applied nothing, so retry.
                     self.close()
                     reply = await self._once(request)

@@ -27,7 +27,7 @@ class Conditions:
     shared_nat: bool = False
     firewalls: bool = False
 
-    def override(self, values: Mapping[str, Any]) -> "Conditions":
+    def override(self, values: Mapping[str, Any]) -> Conditions:
         """Return a copy with the non-None `values` applied; raises ValueError for a queue without a rate limit."""
         result = replace(self, **{name: value for name, value in values.items() if value is not None})
         if values.get("queue_ms") and not result.rate_mbit:

@@ -8,7 +8,7 @@ import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from bgplb_lab.errors import LabError, TimedOut, Unreachable
 
@@ -18,10 +18,8 @@ POLL_BACKOFF_FACTOR = 3
 """`wait_for` sleeps at least this multiple of the time that the last poll took."""
 SERVICE_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
-T = TypeVar("T")
 
-
-def wait_for(what: str, probe: Callable[[], T | None], timeout_s: float, interval_s: float = 0.05) -> T:
+def wait_for[T](what: str, probe: Callable[[], T | None], timeout_s: float, interval_s: float = 0.05) -> T:
     """Poll `probe` and return its first result that is not None; raises TimedOut naming `what` after `timeout_s`.
 
     A slow probe is polled less often, so that it does not starve the process being waited for.
@@ -41,7 +39,7 @@ def is_init(pid: int) -> bool:
     """Whether the process is PID 1 of a child PID namespace."""
     try:
         status = Path(f"/proc/{pid}/status").read_text(encoding="utf-8")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     numbers = next((line.split()[1:] for line in status.splitlines() if line.startswith("NSpid:")), [])
     return len(numbers) > 1 and numbers[-1] == "1"
@@ -59,7 +57,7 @@ def processes_of(specs_folder: Path) -> dict[int, str]:
             continue
         try:
             argv = (entry / "cmdline").read_bytes().split(b"\0")[:-1]
-        except (FileNotFoundError, ProcessLookupError, PermissionError):
+        except FileNotFoundError, ProcessLookupError, PermissionError:
             continue
         if len(argv) >= 2 and argv[-1].startswith(prefix) and argv[-2].endswith(b"/machine.py"):
             hosts[int(entry.name)] = Path(os.fsdecode(argv[-1])).stem
@@ -81,7 +79,7 @@ def kill_host(name: str, pid: int) -> None:
     def has_exited() -> bool | None:
         try:
             state = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()[0]
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             return True
         return True if state in ("Z", "X") else None
 

@@ -31,7 +31,7 @@ class ProbeStats:
     outage_ms: float
     outage_first: int | None
     sched_gaps: tuple[SchedulingGap, ...]
-    families: Mapping[str, "ProbeStats"] = field(default_factory=dict)
+    families: Mapping[str, ProbeStats] = field(default_factory=dict)
 
     @property
     def sched_gap_ms(self) -> float:

@@ -30,18 +30,18 @@ METALLB_KINDS = (
 """The kinds of MetalLB's chart that are applied unchanged."""
 
 
-def kubectl(lab: "Lab", *args: str, given: str = "", timeout_s: float = TIMEOUT_S) -> str:
+def kubectl(lab: Lab, *args: str, given: str = "", timeout_s: float = TIMEOUT_S) -> str:
     """Run kubectl as administrator with `given` on stdin and return its output. Raises LabError if it fails."""
     program = str(lab.programs_folder / "kubectl")
     return lab.run_on(CONTROL_PLANE, program, *args, stdin=given, timeout_s=timeout_s, environment=lab.environment)
 
 
-def apply(lab: "Lab", text: str, *args: str) -> None:
+def apply(lab: Lab, text: str, *args: str) -> None:
     """Apply YAML or JSON manifests with `kubectl apply --server-side`; `args` are extra kubectl arguments."""
     kubectl(lab, "apply", "--server-side", "--filename=-", *args, given=text)
 
 
-def install(lab: "Lab") -> None:
+def install(lab: Lab) -> None:
     """Wait for the API server, install MetalLB's and bgplb's CRDs and RBAC, and create the Nodes and the Pod.
 
     With kubelets, only MetalLB and the Service's namespace are installed.
@@ -68,7 +68,7 @@ def install(lab: "Lab") -> None:
     apply(lab, cluster.serialise([pod, *nodes]), "--subresource=status")
 
 
-def is_ready(lab: "Lab") -> bool | None:
+def is_ready(lab: Lab) -> bool | None:
     """True if the API server's /readyz succeeds, otherwise None (for `wait_for`)."""
     try:
         return kubectl(lab, "get", "--raw=/readyz") == "ok" or None
@@ -87,7 +87,7 @@ def kind_of(text: str) -> str:
     return match[1] if match else ""
 
 
-def apply_services(lab: "Lab") -> None:
+def apply_services(lab: Lab) -> None:
     """Apply the pool and Service manifests, and wait until the lab's client host can reach every Service address."""
     lab.log("waiting for both gateways to be ready")
     if group := lab.topology.manifests.get("edge-gateway.yaml"):
@@ -103,25 +103,25 @@ def apply_services(lab: "Lab") -> None:
     lab.log(f"address assigned {address_s:.2f} s after kubectl apply; {targets} reachable after {answer_s:.2f} s")
 
 
-def wait_reachable(lab: "Lab", *addresses: str) -> int:
+def wait_reachable(lab: Lab, *addresses: str) -> int:
     """Probe `addresses` from the client host until each has replied, and return that time (CLOCK_MONOTONIC, ns)."""
     script = lab.programs.script("wait_reachable", str(UDP_PORT), str(TIMEOUT_S), *addresses)
     return int(lab.run_on("client", *script, timeout_s=TIMEOUT_S + control.COMMAND_TIMEOUT_S))
 
 
-def get(lab: "Lab", *args: str) -> Any:
+def get(lab: Lab, *args: str) -> Any:
     """Run `kubectl get` and parse its JSON output."""
     return json.loads(kubectl(lab, "get", *args, "--output=json"))
 
 
-def addresses(lab: "Lab") -> dict[str, str]:
+def addresses(lab: Lab) -> dict[str, str]:
     """Return the load balancer addresses in each Service's status, by Service name."""
     services = get(lab, "services", f"--namespace={cluster.NAMESPACE}")["items"]
     ingresses = {each["metadata"]["name"]: each["status"]["loadBalancer"].get("ingress", ()) for each in services}
     return {name: " and ".join(each["ip"] for each in ingress) for name, ingress in ingresses.items()}
 
 
-def wait_for_proxy(lab: "Lab", node: str) -> None:
+def wait_for_proxy(lab: Lab, node: str) -> None:
     """Wait until a node's kube-proxy has programmed the Service; a power cut erases its rules."""
     listing = {
         ProxyMode.NFTABLES: ("nft", "list", "map", "ip", "kube-proxy", "service-ips"),

@@ -272,14 +272,14 @@ class Lab:
         self.configure_network(host)
         self.start_services(host, daemons)
 
-    def launch(self, host: Host) -> tuple[Host, "subprocess.Popen[str]"]:
+    def launch(self, host: Host) -> tuple[Host, subprocess.Popen[str]]:
         """Start a host's init; `finish_launch` waits for it."""
         spec = self.specs_folder / f"{host.name}.json"
         spec.write_text(json.dumps(self.host_spec(host)), encoding="utf-8")
         argv = [*self.programs.script("machine"), str(spec)]
         return host, subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
 
-    def finish_launch(self, host: Host, process: "subprocess.Popen[str]") -> None:
+    def finish_launch(self, host: Host, process: subprocess.Popen[str]) -> None:
         """Wait until the host has booted; raises LabError naming its log if it failed."""
         try:
             process.communicate(timeout=BOOT_TIMEOUT_S)

@@ -4,14 +4,12 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import LogFn
 from bgplb_lab.topology import Profile
 
 MAX_ATTEMPTS = 8
-T = TypeVar("T")
 
 
 def stolen_ms() -> int:
@@ -27,7 +25,7 @@ class PauseRetrier:
     say: LogFn
     count: int = 0
 
-    def run(self, attempt: Callable[[], T]) -> T:
+    def run[T](self, attempt: Callable[[], T]) -> T:
         """Return the result of `attempt`. Its LabError propagates unless a pause may explain it."""
         for _ in range(MAX_ATTEMPTS - 1 if self.profile is Profile.LAN else 0):
             before_ms = stolen_ms()

@@ -56,7 +56,7 @@ class ProbeRun:
             },
         )
 
-    def subrange(self, first: int, last: int) -> "ProbeRun":
+    def subrange(self, first: int, last: int) -> ProbeRun:
         """Return the probes with sequence numbers first <= n < last as a new run, renumbered from 0."""
         sent = self.sent_ns[first:last]
         arrived = {version: arrived[first:last] for version, arrived in self.arrived_by.items()}
@@ -108,7 +108,7 @@ class Prober:
         """The sequence number of the probe that is due now."""
         return (time.monotonic_ns() - self.start_ns) // (self.interval_us * 1000)
 
-    def __enter__(self) -> "Prober":
+    def __enter__(self) -> Prober:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:

@@ -35,7 +35,7 @@ def report_fault(
     fix: str = "",
     mapping: str = "",
     subject: str = "",
-) -> "PathFault":
+) -> PathFault:
     """Return the record of a fault. Only a kind of the severity OUTAGE can be `certain`.
 
     `fix` replaces the declared one with the command for this host.

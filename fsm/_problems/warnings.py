@@ -309,7 +309,7 @@ class WarningKind(Declaration):
 
     def report(
         self, subject: object = "", *, urgent: bool | None = None, fix: str = "", **values: object
-    ) -> "HostWarning":
+    ) -> HostWarning:
         """Return the record of a warning. `subject` tells it from others of its kind, and `values` fill in its texts.
 
         `urgent` is for a warning that has two levels. `fix` replaces the declared one where that does not apply.

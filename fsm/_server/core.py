@@ -101,7 +101,7 @@ class Machine:
         if seen.report is not None or seen.heard is False:
             self._last_report = seen.report
 
-    def compare(self, others: Sequence["Machine"]) -> None:
+    def compare(self, others: Sequence[Machine]) -> None:
         """Find out what this server does worse than the `others`, which are reached."""
         report = self.seen.report
         if report is None or not self.is_reached:

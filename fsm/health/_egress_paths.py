@@ -39,7 +39,7 @@ UNCONFIGURED = EgressFault("its node-agent.yaml has no section egress", unconfig
 class PathIndex:
     """The probe results in the nodes' reports. `before` is the index that this one replaces."""
 
-    def __init__(self, reports: Mapping[str, EgressReport], before: "PathIndex | None" = None) -> None:
+    def __init__(self, reports: Mapping[str, EgressReport], before: PathIndex | None = None) -> None:
         self._nodes: dict[tuple[str, str, str, str], set[str]] = defaultdict(set)
         """The nodes that report a result, by NetworkGateway, gateway, family and result."""
         self._of_sid: dict[tuple[str, str], dict[str, str]] = defaultdict(dict)

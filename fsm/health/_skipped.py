@@ -13,11 +13,11 @@ KEPT_PORT = str(FaultKind.KEPT_PORT)
 ALL_ADDRESSES = {4: "0.0.0.0/0", 6: "::/0"}
 
 
-def no_family(version: int, reason: str, fix: str) -> "PathFault":
+def no_family(version: int, reason: str, fix: str) -> PathFault:
     return FaultKind.NO_FAMILY.report(f"IPv{version} is not served: {reason}", (ALL_ADDRESSES[version],), fix=fix)
 
 
-def lacking_versions(faults: Iterable["PathFault"]) -> frozenset[int]:
+def lacking_versions(faults: Iterable[PathFault]) -> frozenset[int]:
     """Return the IP versions that the edge with these faults does not have."""
     prefixes = {prefix for fault in faults if fault.kind == NO_FAMILY for prefix in fault.prefixes}
     return frozenset(version for version, prefix in ALL_ADDRESSES.items() if prefix in prefixes)

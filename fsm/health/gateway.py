@@ -130,7 +130,7 @@ class GatewayView:
         """Whether it would be ready if it were not drained."""
         return self.health is Health.HEALTHY and self.not_ready_codes == (NotReady.DRAINED,) and not self.blocked
 
-    def not_ready_because(self, code: NotReady, message: str) -> "GatewayView":
+    def not_ready_because(self, code: NotReady, message: str) -> GatewayView:
         """Return a copy that is not ready, with one more reason."""
         codes = (*self.not_ready_codes, code)
         return replace(self, ready=False, not_ready=(*self.not_ready, message), not_ready_codes=codes)

@@ -47,7 +47,7 @@ def availability(state: str, owner: str | None, conditions: Mapping[str, str], o
     return Availability(True, state, f"{owner} carries it")
 
 
-def availability_of(record: "PoolRecord | None", ignoring: str = "") -> Availability:
+def availability_of(record: PoolRecord | None, ignoring: str = "") -> Availability:
     """Apply `availability` to a pool's record, without the condition `ignoring`. None is a pool with no record yet."""
     if record is None:
         return availability(PoolState.PENDING, None, {})
@@ -55,7 +55,7 @@ def availability_of(record: "PoolRecord | None", ignoring: str = "") -> Availabi
     return availability(record.state, record.owner, conditions)
 
 
-def doubt_about(record: "PoolRecord", owner_confirmed: bool) -> str:
+def doubt_about(record: PoolRecord, owner_confirmed: bool) -> str:
     """Return why a pool that counts as served may not be; empty if nothing speaks against it."""
     if record.owner and not owner_confirmed:
         return f"no live report shows that {record.owner} works"
@@ -72,7 +72,7 @@ def is_unplaced(name: str, state: str, owner: str | None) -> bool:
     return owner is None and state != PoolState.STRANDED and shard_index(name) > 0
 
 
-def placed_shards(shards: "Iterable[PoolRecord]") -> "list[PoolRecord]":
+def placed_shards(shards: Iterable[PoolRecord]) -> list[PoolRecord]:
     """Return the shards that must all be served for their pool to be."""
     return [each for each in shards if not is_unplaced(each.name, each.state, each.owner)]
 

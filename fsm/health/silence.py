@@ -205,20 +205,20 @@ class Hearing:
 
     # ---- the verdict -------------------------------------------------------------------------------------------------
 
-    def judge(self, witnesses: Mapping[str, "Hearing"], now: float) -> None:
+    def judge(self, witnesses: Mapping[str, Hearing], now: float) -> None:
         """Set `silence` if it is proven. Read the witnesses' answers first, and then `count`."""
         if self.silence is None and self._burst_s is not None and now - self.heard_s >= self._patience_s(now):
             witness = next((name for name, each in witnesses.items() if self.is_outlived_by(each, now)), None)
             if witness is not None and self.heard_s > -inf:
                 self.silence = Silence(self.heard_s, now, witness)
 
-    def is_outlived_by(self, witness: "Hearing", now: float) -> bool:
+    def is_outlived_by(self, witness: Hearing, now: float) -> bool:
         """Whether `witness` has answered `PROOFS` probes, and this gateway has missed as many that are no older."""
         sent = [each.latest_s for each in self._unanswered if each.kind is Sent.PROBE]
         missed = [at_s for at_s in sent if at_s + self.timeout_s <= now]
         if len(missed) < PROOFS:
             return False
-        answered = [each for each in witness._answered if each[0] >= missed[0]]  # noqa: SLF001
+        answered = [each for each in witness._answered if each[0] >= missed[0]]
         if len(answered) < PROOFS:
             return False
         # After a shared outage only the probes since its end count, and after a shared delay a longer path is later.

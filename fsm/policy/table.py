@@ -241,7 +241,10 @@ ROWS: tuple[Row[PolicyDraft], ...] = (
     Row(E.ROUTE_ERROR, _except(ROUTED, S.ROUTE_FAILED), S.ROUTE_FAILED, "the node keeps trying, and probing"),
     Row(E.NODE_LOST, _except(ROUTED, S.NODE_SILENT), S.NODE_SILENT, "traffic may still flow, so the route stays"),
     *(Row(E.ROUTE_CONFIRMED, UNCONFIRMED, s, "read back and probed on each node", _pool_is(s)) for s in CONFIRMED),
-    *(Row(FAILOVER_EVENTS[s], sources, s, "recorded once, by the pool") for s, sources in _FAILOVER_SOURCES.items()),
+    *(
+        Row[PolicyDraft](FAILOVER_EVENTS[state], sources, state, "recorded once, by the pool")
+        for state, sources in _FAILOVER_SOURCES.items()
+    ),
     Row(E.DELETE_REQUESTED, LIVE, S.TERMINATING, "the tenant loses access", None, (remove_routes,)),
     Row(E.RECREATED, (S.TERMINATING,), S.PENDING, "a new policy of the same name", None, (release_gateway,)),
     *(Row(E.ROUTE_REMOVED, (s,), s, "the node has no route or flow left", None, (release_addresses,)) for s in ALL),

@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from fsm.health.gateway import GatewayView
 from fsm.pool._homes import NO_HOME, allowed_gateways, is_misplaced
@@ -10,8 +9,6 @@ from fsm.pool.desired import NODE, AgentId
 from fsm.records import EdgeGatewaySpec, EdgePool, EdgePoolReport, NodePool, PoolRecord, PoolSpec
 from fsm.records._lans import Home
 from fsm.types import SETTLED, NotReady
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +30,7 @@ class Placement:
         """Return 0 for a gateway of the first choice. A higher tier is used only while no lower one is ready."""
         return self.tiers.get(gateway or "", 0)
 
-    def visible(self, by_gateway: Mapping[str, T]) -> Mapping[str, T]:
+    def visible[T](self, by_gateway: Mapping[str, T]) -> Mapping[str, T]:
         """Return the entries of the gateways that may hold the pool, or still do."""
         if not self.excluded:
             return by_gateway

@@ -187,7 +187,10 @@ ROWS: tuple[Row[PoolDraft], ...] = (
         Row(E.EDGE_RENEWED, (state,), state, "supersede the edge's earlier epochs", None, _RENEW)
         for state in (*STABLE, S.STRANDED, S.HELD, S.TERMINATING)
     ),
-    *(Row(E.OUTAGE_MEASURED, (state,), state, "record the last move's outage") for state in (*STABLE, S.HELD)),
+    *(
+        Row[PoolDraft](E.OUTAGE_MEASURED, (state,), state, "record the last move's outage")
+        for state in (*STABLE, S.HELD)
+    ),
     *(
         Row(E.NUMBER_REFUSED, (state,), state, "supersede the epoch accepted by an edge", None, (supersede_epoch,))
         for state in _all_except(S.PENDING, S.TERMINATING)

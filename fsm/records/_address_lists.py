@@ -46,7 +46,7 @@ class PackedList:
     data: bytes = field(repr=False)
     schema: int = SCHEMA
 
-    def unpack(self, digest: str) -> "Ranges":
+    def unpack(self, digest: str) -> Ranges:
         """Raises ValueError unless this is a valid list with that digest."""
         try:
             text = zlib.decompressobj().decompress(self.data, _MAX_TEXT_BYTES)
@@ -71,7 +71,7 @@ class Ranges:
     """By IP version and in order: the first address of each range, and the one after its last."""
 
     @classmethod
-    def merging(cls, ranges: Iterable[Range]) -> "Ranges":
+    def merging(cls, ranges: Iterable[Range]) -> Ranges:
         """Join the ranges that overlap or touch."""
         by_version: dict[int, list[int]] = {4: [], 6: []}
         for version, first, last in sorted(ranges):

@@ -79,7 +79,7 @@ class NameAnswer:
     def key(self) -> NameKey:
         return self.name, self.version
 
-    def agrees_with(self, other: "NameAnswer") -> bool:
+    def agrees_with(self, other: NameAnswer) -> bool:
         """Return whether one of the two uses an address that the other has for the name too."""
         return self.address in (other.address, *other.alternatives) or other.address in self.alternatives
 

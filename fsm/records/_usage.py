@@ -23,7 +23,7 @@ class PortUse:
     rule: str = ""
 
     @classmethod
-    def parse(cls, label: str) -> "PortUse":
+    def parse(cls, label: str) -> PortUse:
         """Parse a `label`. Raises ValueError."""
         found = re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?/(tcp|udp)", label)
         if found is None or not 1 <= int(found[1]) <= int(found[2] or found[1]) <= 65535:
@@ -59,7 +59,7 @@ class UsageReport:
     """False if a list was cut short, or the NAT rules could not be read."""
     schema: int = SCHEMA
 
-    def truncated(self) -> "UsageReport":
+    def truncated(self) -> UsageReport:
         """Return a report whose lists are short enough for etcd."""
         short = replace(
             self,

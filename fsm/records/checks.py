@@ -24,7 +24,7 @@ class CheckBasis:
     application: bool = False
     """The port is open, and the application behind it fails."""
 
-    def __or__(self, other: "CheckBasis") -> "CheckBasis":
+    def __or__(self, other: CheckBasis) -> CheckBasis:
         return CheckBasis(
             self.overruled or other.overruled,
             self.unproven or other.unproven,

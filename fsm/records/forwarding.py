@@ -59,7 +59,7 @@ class PortRule:
         """Return the destination port that `port` has after the NAT."""
         return port
 
-    def overlaps(self, other: "PortRule") -> bool:
+    def overlaps(self, other: PortRule) -> bool:
         """Return whether both rules claim the same port of the same address."""
         same = (self.address, self.protocol, self.version) == (other.address, other.protocol, other.version)
         return same and self.port <= other.end_port and other.port <= self.end_port
@@ -96,7 +96,7 @@ class PortMapping(PortRule):
     def is_limited(self) -> bool:
         return bool(self.client_connections or self.client_rate)
 
-    def unrestricted(self) -> "PortMapping":
+    def unrestricted(self) -> PortMapping:
         """Return the mapping without its lists and limits."""
         return PortMapping(self.address, self.protocol, self.port, self.end_port, self.to)
 
@@ -140,11 +140,11 @@ class Forward(PortRule):
         """The service's address and ports, such as `192.168.1.20:443` or `gateway:8080`."""
         return format_ports(self.to or "gateway", self.to_port, self.translated(self.end_port))
 
-    def to_primary(self) -> "Forward":
+    def to_primary(self) -> Forward:
         """Return the forward without its backup."""
         return replace(self, backup="", backup_port=0) if self.backup_port else self
 
-    def to_backup(self) -> "Forward":
+    def to_backup(self) -> Forward:
         """Return the forward with its backup, if it has one, as the only target."""
         return replace(self.to_primary(), to=self.backup, to_port=self.backup_port) if self.backup_port else self
 

@@ -177,7 +177,7 @@ class PoolRecord:
         """The identifier of this record's state machine."""
         return MachineId(self.type, self.name)
 
-    def updated(self, **changes: object) -> "PoolRecord":
+    def updated(self, **changes: object) -> PoolRecord:
         """Return a copy with these fields changed, like `dataclasses.replace` but faster: a failover makes a dozen."""
         values = list(_pool_values(self))
         for name, value in changes.items():

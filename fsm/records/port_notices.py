@@ -30,7 +30,7 @@ class PortNotice:
     next_hop: str
 
     @classmethod
-    def of(cls, forward: Forward, next_hop: str) -> "PortNotice":
+    def of(cls, forward: Forward, next_hop: str) -> PortNotice:
         return cls(forward.to, forward.protocol, forward.to_port, forward.translated(forward.end_port), next_hop)
 
     def payload(self, *, withdrawn: bool) -> bytes:

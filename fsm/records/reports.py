@@ -90,15 +90,15 @@ class GatewayObservation:
     """The path is saturated, which explains packet loss and a dropped session."""
     awaited: bool = False
     """The gateway went silent together with all others and has a grace period to return with them."""
-    ipv4: "GatewayObservation | None" = None
-    ipv6: "GatewayObservation | None" = None
+    ipv4: GatewayObservation | None = None
+    ipv6: GatewayObservation | None = None
     """The observation for a single address family, where it differs from the combined one."""
     unproven: tuple[str, ...] = ()
     """If its path is impaired, the other gateways that have not passed the same probe since it began to fail it."""
     silent: str = ""
     """The evidence of `fsm.health.silence`, such as "for 60 ms while gw-b answered 3 probes"."""
 
-    def for_family(self, family: str) -> "GatewayObservation":
+    def for_family(self, family: str) -> GatewayObservation:
         """Return the gateway's observed health for `family` (`ipv4` or `ipv6`); for both if `family` is empty."""
         return {"ipv4": self.ipv4, "ipv6": self.ipv6}.get(family) or self
 

@@ -38,7 +38,7 @@ class ServiceTarget:
     def is_optional(self) -> bool:
         return self.doubt in (Doubt.NO_ENDPOINTS, Doubt.TERMINATING)
 
-    def through(self, gateway: str) -> "ServiceTarget":
+    def through(self, gateway: str) -> ServiceTarget:
         """Return the target with all the filters that apply on the path through `gateway`."""
         policies = self.policy_filter if gateway in self.policy_gateways else ""
         return replace(self, source_filter=self.source_filter + policies, policy_filter="", policy_gateways=())

@@ -86,7 +86,7 @@ class EdgeGatewaySpec:
     connection_drain_s: int = DEFAULT_DRAIN_S
     """How long a former owner may keep its connections after a planned move; 0 for not at all."""
 
-    def as_declared(self) -> "EdgeGatewaySpec":
+    def as_declared(self) -> EdgeGatewaySpec:
         """Return the spec as its manifest states it, without what the leader added, such as tunnel indices."""
         declared = tuple(gateway for gateway in self.gateways if gateway not in self.leaving)
         spec = replace(self, cordoned={}, nodes_not_ready=(), pods=None, host_backends={}, lans=(), lan_unknown=())
@@ -102,7 +102,7 @@ class EdgeGatewaySpec:
         """Whether it has several edges that each fail over by themselves, and a dead one holds nothing up."""
         return self.decided_by == "edges" and len(self.edges) > 1
 
-    def with_lans_of(self, stored: "EdgeGatewaySpec | None") -> "EdgeGatewaySpec":
+    def with_lans_of(self, stored: EdgeGatewaySpec | None) -> EdgeGatewaySpec:
         """Return this declared spec with what the leader has learned about the LANs and their devices."""
         if stored is None:
             return self
@@ -238,24 +238,24 @@ class PoolSpec:
     hiding_ports: tuple[str, ...] = ()
     """The labels of the forwards that hide their clients by choice: their manifest states `masquerade: true`."""
 
-    def with_assigned(self, addresses: tuple[str, ...]) -> "PoolSpec":
+    def with_assigned(self, addresses: tuple[str, ...]) -> PoolSpec:
         """Return the spec with these addresses of its group's ranges instead of its present ones."""
         if addresses == self.assigned_addresses:
             return self
         own = (each for each in self.session_addresses if each not in self.assigned_addresses)
         return replace(self, session_addresses=(*own, *addresses), assigned_addresses=addresses)
 
-    def without_assigned(self) -> "PoolSpec":
+    def without_assigned(self) -> PoolSpec:
         return self.with_assigned(())
 
-    def as_declared(self) -> "PoolSpec":
+    def as_declared(self) -> PoolSpec:
         """Return the spec without `services` and the port mappings that were derived from them."""
         if self.services is None:
             return self
         derived = {claim.mapping for claim in self.services.claims}
         return replace(self, services=None, port_mappings=tuple(m for m in self.port_mappings if m not in derived))
 
-    def with_services(self, services: PoolServices | None) -> "PoolSpec":
+    def with_services(self, services: PoolServices | None) -> PoolSpec:
         """Return this declared spec with `services` and the port mappings of their claims."""
         if services is None or services == PoolServices():
             return self
@@ -266,7 +266,7 @@ class PoolSpec:
     def closed(self) -> tuple[str, ...]:
         return self.services.closed if self.services is not None else ()
 
-    def with_closed(self, closed: tuple[str, ...]) -> "PoolSpec":
+    def with_closed(self, closed: tuple[str, ...]) -> PoolSpec:
         if closed == self.closed:
             return self
         return self.as_declared().with_services(replace(self.services or PoolServices(), closed=closed))

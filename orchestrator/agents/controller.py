@@ -7,7 +7,6 @@ of all its controllers and applies it to the kernel and BIRD.
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import TypeVar
 
 from dataplane.model import Address, KernelState, Route
 from dataplane.nft.rules import parts_of, ruleset_of
@@ -15,8 +14,6 @@ from fsm.keys import DesiredKey
 from fsm.records import PathFault, Precondition, TunnelConfig
 from orchestrator.agents._rules.requests import RuleSource
 from orchestrator.store.port import Change
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +145,7 @@ def merge_desired(states: Mapping[str, DesiredState]) -> tuple[DesiredState, dic
     return merged, resolver.conflicts | conflicts
 
 
-def _merge_routes(states: Mapping[str, DesiredState], resolver: "_ConflictResolver") -> frozenset[Route]:
+def _merge_routes(states: Mapping[str, DesiredState], resolver: _ConflictResolver) -> frozenset[Route]:
     """Controllers that each have their own tables cannot conflict, which spares comparing thousands of routes."""
     parts = {controller: part for controller, part in states.items() if part.kernel.routes}
     tables = [table for part in parts.values() for table in part.tables]
@@ -174,7 +171,7 @@ class _ConflictResolver:
     def __init__(self) -> None:
         self.conflicts: dict[str, str] = {}
 
-    def resolve(self, kind: str, definitions: Mapping[str, Iterable[tuple[Hashable, T]]]) -> list[T]:
+    def resolve[T](self, kind: str, definitions: Mapping[str, Iterable[tuple[Hashable, T]]]) -> list[T]:
         """Return the first definition of each object. `definitions` maps controllers to (object key, definition)."""
         winners: dict[Hashable, tuple[str, T]] = {}
         for controller, pairs in definitions.items():

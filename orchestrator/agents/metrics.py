@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TypeVar
 
 from prometheus_client.core import Metric
 
@@ -30,8 +29,7 @@ PHASES = ("detect", "order", "withdraw", "peer_move")
 POOL_BATCH_SIZE = 50
 """Pools per batch. Metrics are built in batches so that thousands of pools do not block the event loop."""
 
-T = TypeVar("T")
-Batch = Sequence[tuple[str, T]]
+type Batch[T] = Sequence[tuple[str, T]]
 """A batch of (pool name, report) pairs."""
 
 

@@ -7,12 +7,9 @@ agent: a restart would find the same disk, and the gateways would be unmonitored
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Generic, TypeVar
 
 from orchestrator.agents.problems import Problems
 from orchestrator.daemon.state_file import StateFileError
-
-S = TypeVar("S")
 
 PROBLEM_KEY = "disk"
 """The key of disk errors in `Problems`."""
@@ -20,7 +17,7 @@ DISK_TIMEOUT_S = 2.0
 """How long reconciliation waits for a hung disk."""
 
 
-class PersistedState(Generic[S]):
+class PersistedState[S]:
     """Holds the authoritative `state`. `save` must write durably or raise StateFileError."""
 
     def __init__(self, state: S, save: Callable[[S], None], problems: Problems) -> None:

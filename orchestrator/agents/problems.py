@@ -2,7 +2,6 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from traceback import extract_tb
-from typing import TypeVar
 
 from birdctl.errors import BirdError
 from dataplane.errors import DataplaneError
@@ -14,8 +13,6 @@ MAX_CHARS = 500
 """Length limit of a message. An error may name a thousand pools, and every problem is written to the store."""
 RESTART_S, RECOVERED_S = 1.0, 10.0
 """The pause before a failed background task starts again, and how long it must then run to clear its problem."""
-
-T = TypeVar("T")
 
 
 class NoRetry(str):
@@ -83,14 +80,14 @@ class Problems:
         else:
             self.clear(component)
 
-    def capture(self, component: str) -> "ErrorCapture":
+    def capture(self, component: str) -> ErrorCapture:
         """Return a context manager that records an exception as a problem and clears the problem on success.
 
         Exiting instead would not help: the daemon would hit the same error after its restart, and do no other work.
         """
         return ErrorCapture(self, component)
 
-    def attempt(self, component: str, work: Callable[[], T], otherwise: T) -> T:
+    def attempt[T](self, component: str, work: Callable[[], T], otherwise: T) -> T:
         """Return the result of `work`. If that fails, record the problem and return `otherwise`."""
         with self.capture(NoRetry(component)):
             return work()

@@ -8,7 +8,6 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import chain
-from typing import TypeVar
 
 from birdctl.apply import Applier
 from dataplane.kernel import LinuxKernel
@@ -43,8 +42,6 @@ CONTROLLER_CONFLICT = "controllers"
 MAX_FAULTS = 16
 """The leader rejects a report with more forwarding faults."""
 
-C = TypeVar("C", bound=Controller)
-T = TypeVar("T")
 Log = Callable[..., None]
 TunnelFilter = Callable[[TunnelConfig], tuple[TunnelConfig, dict[str, str]]]
 """Returns the acceptable part of a tunnel config, and an error message for each rejected item."""
@@ -105,7 +102,7 @@ class AgentRuntime:
     def progress(self) -> int:
         return sum(controller.progress for controller in self.controllers)
 
-    def controller_of(self, type_: type[C]) -> C | None:
+    def controller_of[C: Controller](self, type_: type[C]) -> C | None:
         return next((controller for controller in self.controllers if isinstance(controller, type_)), None)
 
     # ---- the store ---------------------------------------------------------------------------------------------------
@@ -133,7 +130,7 @@ class AgentRuntime:
         tunnel_config = self.groups.merged() if groups_changed else None
         self._call_each("update", lambda controller: controller.on_batch_end(tunnel_config))
 
-    def _call_each(self, step: str, call: Callable[[Controller], T]) -> list[T]:
+    def _call_each[T](self, step: str, call: Callable[[Controller], T]) -> list[T]:
         """Return the controllers' results. One that fails becomes a problem, and holds up no other."""
         results = []
         for controller in self.controllers:

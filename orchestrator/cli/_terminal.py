@@ -16,7 +16,7 @@ def is_typed() -> bool:
     """
     try:
         return sys.stdout.isatty() and sys.stderr.isatty() and os.tcgetpgrp(sys.stdin.fileno()) == os.getpid()
-    except (OSError, ValueError, AttributeError):  # stdin is no terminal, or is closed
+    except OSError, ValueError, AttributeError:  # stdin is no terminal, or is closed
         return False
 
 
@@ -48,7 +48,7 @@ def read_secret(prompt: str, max_bytes: int) -> str:
         while not secret:
             # typer.prompt asks before it turns the echo off, so a quick answer would be shown and then discarded.
             secret = getpass.getpass(f"{prompt}: ", sys.stderr)
-    except (KeyboardInterrupt, EOFError):
+    except KeyboardInterrupt, EOFError:
         print(file=sys.stderr)
         raise typer.Abort from None
     return secret.strip()

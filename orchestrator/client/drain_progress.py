@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import TypeVar
 
 from fsm.health.edges import unheard_edges
 from fsm.keys import ObservedKey
@@ -17,8 +16,6 @@ from orchestrator.store.port import Store
 from orchestrator.store.schema.admission import admit
 from orchestrator.store.schema.keys import DRAIN_KIND, EDGE_GATEWAY_KIND, POOL_KIND, Keys
 from orchestrator.store.schema.records import RecordError, decode
-
-T = TypeVar("T")
 
 POLL_S = 0.25
 QUIET_S = 2.0
@@ -121,7 +118,7 @@ async def _unheard_edges(store: Store, keys: Keys, group: EdgeGatewaySpec) -> fr
     return unheard_edges(group, silent)
 
 
-async def _records(store: Store, prefix: str, type_: type[T]) -> dict[str, T]:
+async def _records[T](store: Store, prefix: str, type_: type[T]) -> dict[str, T]:
     return {kv.key.removeprefix(prefix): decode(kv.value, type_, kv.key) for kv in (await store.list(prefix)).items}
 
 

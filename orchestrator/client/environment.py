@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from fsm.ports import Clock
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from orchestrator.config.sections import Etcd
     from orchestrator.store.port import Store
 
-T = TypeVar("T")
 ETC = Path("/etc/bgplb")
 RUN = Path("/run/bgplb")
 DEFAULT_CONFIG_FILES = ("cli.yaml", "orchestrator.yaml", "edge-agent.yaml", "node-agent.yaml")
@@ -30,7 +29,7 @@ def silence_grpc() -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 
-def open_etcd(etcd: "Etcd", clock: Clock) -> "Store":
+def open_etcd(etcd: Etcd, clock: Clock) -> Store:
     """Open the etcd store from within a running event loop. Raises BgplbError if a credential file is unreadable."""
     silence_grpc()
     from orchestrator.store.connect import as_daemon, open_store
@@ -72,7 +71,7 @@ def _wall_ms() -> int:
 class Environment:
     """A client's external dependencies, replaceable in tests. `wall_ms` is for timestamps, never for timeouts."""
 
-    open_store: Callable[["Etcd", Clock], "Store"] = open_etcd
+    open_store: Callable[[Etcd, Clock], Store] = open_etcd
     clock: Clock = field(default_factory=_clock)
     wall_ms: Callable[[], int] = _wall_ms
     user: Callable[[], str] = _user
@@ -86,7 +85,7 @@ def default_config_file(env: Environment) -> Path | None:
     return next((env.etc / name for name in DEFAULT_CONFIG_FILES if (env.etc / name).is_file()), None)
 
 
-def cli_config(env: Environment, path: Path | None) -> "CliConfig":
+def cli_config(env: Environment, path: Path | None) -> CliConfig:
     """Load the CLI configuration, or the `etcd` section of a daemon's. Raises BgplbError listing every problem."""
     from orchestrator.config.cli import CliConfig
     from orchestrator.config.files import load
@@ -113,13 +112,13 @@ def cli_config(env: Environment, path: Path | None) -> "CliConfig":
         raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
 
 
-def _ignore_late_grpc_events(loop: "AbstractEventLoop", context: dict[str, Any]) -> None:
+def _ignore_late_grpc_events(loop: AbstractEventLoop, context: dict[str, Any]) -> None:
     """gRPC gives the end of a connection attempt that timed out to the next loop, and fails to wake the closed one."""
     if not (isinstance(context.get("exception"), RuntimeError) and "PollerCompletionQueue" in context["message"]):
         loop.default_exception_handler(context)
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a private event loop, leaving the caller's loop alone, whether or not it is running."""
     import asyncio
     from concurrent.futures import Future, ThreadPoolExecutor
@@ -145,13 +144,13 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
         executor.submit(lambda: None).result()  # a thread whose start is interrupted would not be waited for
         try:
             return executor.submit(run, interruptible()).result()
-        except (KeyboardInterrupt, SystemExit):  # signals reach only the main thread
+        except KeyboardInterrupt, SystemExit:  # signals reach only the main thread
             interrupted.set_result(None)
             raise
 
 
-def with_store(
-    env: Environment, path: Path | None, action: Callable[["Store", "CliConfig"], Awaitable[T]], *, check: bool = True
+def with_store[T](
+    env: Environment, path: Path | None, action: Callable[[Store, CliConfig], Awaitable[T]], *, check: bool = True
 ) -> T:
     """Connect to the etcd named in the configuration file `path`, run `action` on it, and return the result.
 

@@ -46,7 +46,7 @@ def pool_in_history(
     return resolve_pool(given, map(KnownPool.of_status, fetch_status(env, None, config, socket)["pools"]))
 
 
-async def _read(env: Environment, store: "Store", cli: "CliConfig", pool: str | None, history: int) -> dict[str, Any]:
+async def _read(env: Environment, store: Store, cli: CliConfig, pool: str | None, history: int) -> dict[str, Any]:
     from fsm.keys import HistoryKey, MachineKey, SpecKey
     from fsm.records.outages import OUTAGE_TYPE
     from orchestrator.status import view

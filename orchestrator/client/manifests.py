@@ -4,7 +4,6 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import product
-from typing import TypeVar
 
 from fsm.keys import DesiredKey
 from fsm.policy.table import PolicyState
@@ -23,7 +22,6 @@ from orchestrator.store.port import Store
 from orchestrator.store.schema import keys
 from orchestrator.store.schema.records import RecordError, decode
 
-T = TypeVar("T")
 ACCEPT_TIMEOUT_S = 10.0
 POLL_S = 0.2
 _SpecsByKind = tuple[Iterable[ManifestSpec], ...]
@@ -68,7 +66,7 @@ async def compare(store: Store, cli: CliConfig, intent: Intent) -> ManifestDiff:
     prefix = keys.Keys(cli.etcd.prefix).specs_prefix
     stored = {kv.key.removeprefix(prefix): kv for kv in (await store.list(prefix)).items}
 
-    def specs(kind: str, record: type[T]) -> list[T]:
+    def specs[T](kind: str, record: type[T]) -> list[T]:
         return [decode(kv.value, record, kv.key) for name, kv in stored.items() if name.startswith(f"{kind}/")]
 
     pools = {pool.name: pool for pool in specs(keys.POOL_KIND, PoolSpec) if not pool.deleted}

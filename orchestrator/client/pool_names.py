@@ -33,12 +33,12 @@ class KnownPool(NamedTuple):
     ports: Sequence[PublicPorts] = ()
 
     @classmethod
-    def of_spec(cls, spec: "PoolSpec") -> "KnownPool":
+    def of_spec(cls, spec: PoolSpec) -> KnownPool:
         rules = spec.port_mappings or spec.forwards
         return cls(spec.name, spec.label, [PublicPorts(x.address, x.protocol, x.port, x.end_port) for x in rules])
 
     @classmethod
-    def of_status(cls, pool: PoolStatus) -> "KnownPool":
+    def of_status(cls, pool: PoolStatus) -> KnownPool:
         rules = pool.get("port_mappings") or pool.get("forwards", ())
         ports = [PublicPorts(x["address"], x["protocol"], x["port"], x["end_port"]) for x in rules]
         return cls(pool_name(pool["name"]), pool.get("label", ""), ports)

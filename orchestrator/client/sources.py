@@ -37,7 +37,7 @@ def fetch_document(
         return cached
     health: Json = {}  # of etcd's members; recorded even if the read fails
 
-    async def run(store: "Store", cli: "CliConfig") -> Json:
+    async def run(store: Store, cli: CliConfig) -> Json:
         import asyncio
 
         from orchestrator.store.discovery import voter_names
@@ -65,7 +65,7 @@ def fetch_document(
     return document | health
 
 
-async def read_keys(store: "Store", *prefixes: str) -> "dict[str, KeyValue]":
+async def read_keys(store: Store, *prefixes: str) -> dict[str, KeyValue]:
     """Return what etcd has below the prefixes, by key. Each prefix is read at a revision of its own."""
     return {kv.key: kv for prefix in prefixes for kv in (await store.list(prefix)).items}
 
@@ -129,7 +129,7 @@ def _etcd_settings(path: Path | None) -> tuple[Any, ...] | None:
     try:
         settings = documents(path.read_bytes())[0].value if path is not None else {}
         return settings.get("name"), set(settings["etcd"]["endpoints"]), settings["etcd"].get("prefix")
-    except (OSError, YamlError, LookupError, TypeError, AttributeError):
+    except OSError, YamlError, LookupError, TypeError, AttributeError:
         return None
 
 

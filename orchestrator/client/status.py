@@ -65,7 +65,7 @@ def _has_name(pool: PoolStatus, name: str) -> bool:
     return pool["name"] == machine_name(name) or any(each["name"] == name for each in pool.get("shards", ()))
 
 
-async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str, Any]:
+async def _read(env: Environment, store: Store, cli: CliConfig) -> dict[str, Any]:
     from orchestrator.store.schema.keys import EGRESS_POLICY_KIND, Keys
 
     keys = Keys(cli.etcd.prefix)
@@ -90,7 +90,7 @@ async def _read(env: Environment, store: "Store", cli: "CliConfig") -> dict[str,
     return dict(view.status(items, keys, cache, revision=revision, age_ms=age_ms, now_ms=env.wall_ms()))
 
 
-def _stale_after_s(keys: "Keys", beats: "dict[str, KeyValue]") -> float:
+def _stale_after_s(keys: Keys, beats: dict[str, KeyValue]) -> float:
     """Return the orchestrators' longest `lease.stale_after_ms`, or its default if none of them publishes it."""
     from fsm.types import STALE_AFTER_MS
     from orchestrator.store.session.heartbeat import decode_beat
@@ -99,7 +99,7 @@ def _stale_after_s(keys: "Keys", beats: "dict[str, KeyValue]") -> float:
     return (max((beat.stale_after_ms for beat in published), default=0) or STALE_AFTER_MS) / 1000
 
 
-async def _without_live_idlers(env: Environment, store: "Store", beats: "dict[str, KeyValue]") -> "dict[str, KeyValue]":
+async def _without_live_idlers(env: Environment, store: Store, beats: dict[str, KeyValue]) -> dict[str, KeyValue]:
     """Return `beats` without those of idle daemons that are seen to renew their lease, which takes up to 2 s."""
     import asyncio
 
@@ -113,8 +113,8 @@ async def _without_live_idlers(env: Environment, store: "Store", beats: "dict[st
 
 
 async def _await_heartbeats(
-    env: Environment, store: "Store", keys: "Keys", earlier: "dict[str, KeyValue]", timeout_s: float
-) -> "dict[str, KeyValue]":
+    env: Environment, store: Store, keys: Keys, earlier: dict[str, KeyValue], timeout_s: float
+) -> dict[str, KeyValue]:
     """Poll the daemons' heartbeat keys in etcd until all have changed since `earlier`, and return their latest values.
 
     Polling stops after `timeout_s` even if some have not changed.

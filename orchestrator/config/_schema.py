@@ -5,7 +5,7 @@ A document without `schema` is of version 1. A new field that readers may ignore
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -16,8 +16,6 @@ FIELD = "schema"
 SCHEMA = 1
 _IDENTIFIERS = ("name", "key")
 """The fields by which the entries of a list are recognised."""
-
-T = TypeVar("T")
 
 
 class UnknownSchema(ValueError):
@@ -41,7 +39,7 @@ def content_of(document: object, file: str) -> object:
     return {key: value for key, value in document.items() if key != FIELD} if isinstance(document, dict) else document
 
 
-def decode(data: bytes, type_: type[T], decoder: Callable[..., Any] = msgspec.json.decode) -> T:
+def decode[T](data: bytes, type_: type[T], decoder: Callable[..., Any] = msgspec.json.decode) -> T:
     """Check the version first, because a later one may have any form. Raises UnknownSchema and DecodeError."""
     check(_nesting.document(data, decoder))
     record: T = decoder(data, type=type_)

@@ -1,17 +1,14 @@
 """Load and validate a configuration file."""
 
 from pathlib import Path
-from typing import TypeVar
 
 from pydantic import BaseModel, ValidationError
 
 from orchestrator.config.problems import ConfigError, Problem, problems_of
 from orchestrator.config.yaml_text import MAX_BYTES, YamlError, documents
 
-Model = TypeVar("Model", bound=BaseModel)
 
-
-def load(path: Path, model: type[Model]) -> Model:
+def load[Model: BaseModel](path: Path, model: type[Model]) -> Model:
     """Read a configuration file. Raises ConfigError with everything that is wrong with it."""
     try:
         with path.open("rb") as stream:
@@ -22,7 +19,7 @@ def load(path: Path, model: type[Model]) -> Model:
     return parse(data, model, str(path))
 
 
-def parse(data: bytes, model: type[Model], file: str) -> Model:
+def parse[Model: BaseModel](data: bytes, model: type[Model], file: str) -> Model:
     """Parse and validate YAML configuration as `model`. `file` is the name used in errors. Raises ConfigError."""
     try:
         parsed = documents(data, keep_ambiguous=True)

@@ -20,7 +20,7 @@ def is_enrolled(etcd: Etcd) -> bool:
         begin, end = validity(cert, etcd, EARLIEST)
         is_requested = cert.name == "etcd.pem" and end - begin == REQUESTED_LIFETIME + SKEW
         return is_requested or _has_key_id(atomic_file.read(cert))
-    except (OSError, ValueError):  # connecting reports it
+    except OSError, ValueError:  # connecting reports it
         return False
 
 

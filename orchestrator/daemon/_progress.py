@@ -5,7 +5,6 @@ import os
 import signal
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
-from typing import TypeVar
 
 from dataplane._watchdog import container, host, procfs
 from dataplane._watchdog.beacon import Beacon
@@ -14,13 +13,12 @@ from orchestrator.daemon.clock import BootClock
 from orchestrator.store._main_loops import stuck_loops
 from orchestrator.store._periodic import Periodic
 
-T = TypeVar("T")
 INTERVAL_S, RESUME_INTERVAL_S = 3.0, 12.0
 _LOGGED_AFTER = 6
 """Intervals without progress. The watchdog acts a few later."""
 
 
-async def with_progress(main: Awaitable[T]) -> T:
+async def with_progress[T](main: Awaitable[T]) -> T:
     """Await a daemon's `main`. Meanwhile the watchdog kills the process if its event loop or a `main_loop` hangs."""
     with closing(Beacon()) as beacon:
         tasks = (

@@ -30,11 +30,11 @@ class RenewalState(msgspec.Struct, omit_defaults=True):
     """The end of the certificate that an enrolment pod's record is about. The file may outlast it."""
 
     @classmethod
-    def read(cls, etc: Path) -> "RenewalState":
+    def read(cls, etc: Path) -> RenewalState:
         """A file that cannot be read counts as absent, and the next run replaces it."""
         try:
             return _nesting.decode(atomic_file.read(etc / FILE), cls)
-        except (OSError, ValueError, msgspec.DecodeError):
+        except OSError, ValueError, msgspec.DecodeError:
             return cls()
 
     def save(self, etc: Path) -> None:

@@ -104,7 +104,7 @@ def _due_time(cert: Path, etcd: Etcd) -> datetime | None:
     """Return when bgplb should renew the certificate, or None if that is left to the operator."""
     try:
         begin, end = validity(cert, etcd, EARLIEST)
-    except (OSError, ValueError):  # connecting reports it
+    except OSError, ValueError:  # connecting reports it
         return None
     if os.access(cert.with_name("join"), os.F_OK):
         return due_time(begin, end, FOLDER_LIFETIME)

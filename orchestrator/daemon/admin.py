@@ -70,7 +70,7 @@ class AdminServer:
                         return  # the client is gone, and uvloop would raise RuntimeError on write
                     writer.write(reply + b"\n")
                     await writer.drain()
-        except (TimeoutError, ConnectionError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+        except TimeoutError, ConnectionError, asyncio.IncompleteReadError, asyncio.LimitOverrunError:
             pass  # the client timed out, disconnected or sent too long a line
         finally:
             self._connections -= 1
@@ -83,7 +83,7 @@ class AdminServer:
             return _error(f"more than {MAX_CONNECTIONS} connections; ask again later")
         try:
             request = json.loads(_nesting.checked(line))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return _error("a request is one line of JSON")
         name = request.get("cmd") if isinstance(request, dict) else None
         command = self._commands.get(name) if isinstance(name, str) else None
@@ -118,7 +118,7 @@ async def _is_served(path: Path) -> bool:
     try:
         async with asyncio.timeout(1.0):
             _, writer = await asyncio.open_unix_connection(path)
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False
     writer.close()
     return True

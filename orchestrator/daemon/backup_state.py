@@ -7,14 +7,11 @@ gateway's *keeper* then downloads it from the join endpoint. The agents only dec
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from dataplane import _nesting
 from dataplane.host import atomic_file
-
-T = TypeVar("T")
 
 NOTICE_TYPE = "backup"
 """A `Notice` is stored in etcd as `desired/node/GATEWAY/backup/SERVER`."""
@@ -58,7 +55,7 @@ class ServerFolders:
     received: Path
 
     @classmethod
-    def beside(cls, etc: Path) -> "ServerFolders":
+    def beside(cls, etc: Path) -> ServerFolders:
         """Return those of the host whose /etc/bgplb is `etc`."""
         root = etc.parent.parent if etc.parent.name == "etc" else etc.parent
         return cls(root / "var/lib/bgplb-backup", root / "var/lib/bgplb-join")
@@ -96,7 +93,7 @@ class ShelfIndex(msgspec.Struct):
     schema: int = 1
 
     @classmethod
-    def read(cls, shelf: Path) -> "ShelfIndex":
+    def read(cls, shelf: Path) -> ShelfIndex:
         return _read(shelf / _INDEX, cls)
 
     def save(self, shelf: Path) -> None:
@@ -117,9 +114,9 @@ class KeeperJob(msgspec.Struct, frozen=True):
     """The parcels to download, by server. None asks it to call for a new server, until its standard input closes."""
 
 
-def _read(path: Path, type_: type[T]) -> T:
+def _read[T](path: Path, type_: type[T]) -> T:
     """A file that cannot be read counts as absent, and the next run replaces it."""
     try:
         return _nesting.decode(atomic_file.read(path), type_)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return type_()

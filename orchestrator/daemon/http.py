@@ -100,7 +100,7 @@ class HttpServer:
                 writer.writelines((_head(reply),) if head_only else (_head(reply), reply.body))  # no copy of the body
                 writer.close()
                 await writer.wait_closed()
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             pass  # the client timed out or disconnected
         finally:
             self._connections.pop(writer, None)

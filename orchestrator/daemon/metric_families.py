@@ -1,11 +1,9 @@
 """Builds the Prometheus metric families that the daemons compute at scrape time."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Generic, TypeVar
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-T = TypeVar("T")
 Labels = tuple[str, ...]
 Samples = Iterable[tuple[Labels, float]]
 
@@ -20,7 +18,7 @@ class CallbackCollector:
         return self._callback()
 
 
-class Series(Generic[T]):
+class Series[T]:
     """Builds gauges with a sample for each of `items`, such as pools. An item's name is the value of `label`."""
 
     def __init__(self, label: str, items: Iterable[tuple[str, T]]) -> None:
@@ -32,7 +30,7 @@ class Series(Generic[T]):
         return gauge(name, text, (self._label,), samples)
 
 
-def in_batches(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+def in_batches[T](items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
     """Split `items` into batches. Without items there is an empty one, so that its families are still exposed."""
     return (items[start : start + size] for start in range(0, max(len(items), 1), size))
 

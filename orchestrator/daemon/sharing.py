@@ -138,7 +138,7 @@ def main(arguments: list[str]) -> int:
     sync.on_tick = Beacon().advance
     try:
         sync.run()
-    except (OSError, DataplaneError):
+    except OSError, DataplaneError:
         return 1  # the agent starts a new process
     finally:
         (folder / STATUS_FILE).unlink(missing_ok=True)

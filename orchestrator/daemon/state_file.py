@@ -3,12 +3,9 @@
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from dataplane.host import atomic_file
 from orchestrator.store.schema.records import RecordError, UnsupportedFormat, decode, encode
-
-T = TypeVar("T")
 
 
 class StateFileError(Exception):
@@ -33,13 +30,13 @@ def read(path: Path) -> bytes | None:
         raise StateFileError(f"{path}: can't be read: {error.strerror}") from error
 
 
-def load(path: Path, type_: type[T], default: T) -> T:
+def load[T](path: Path, type_: type[T], default: T) -> T:
     """Return the record in a state file, or `default` if there is no file. Raises as `read` and `parse` do."""
     data = read(path)
     return default if data is None else parse(data, type_, str(path))
 
 
-def parse(data: bytes, type_: type[T], where: str) -> T:
+def parse[T](data: bytes, type_: type[T], where: str) -> T:
     """Decode saved state. Raises DamagedStateError if it is corrupt, and StateFileError if it has a newer schema."""
     try:
         return decode(data, type_, where)
@@ -49,7 +46,7 @@ def parse(data: bytes, type_: type[T], where: str) -> T:
         raise DamagedStateError(str(error)) from error
 
 
-def load_or_reset(load: Callable[[], T], default: T, *files: Path) -> tuple[T, str]:
+def load_or_reset[T](load: Callable[[], T], default: T, *files: Path) -> tuple[T, str]:
     """Call `load` to read a daemon's saved state and return `(state, "")`, or `(default, reason)` if it is corrupt.
 
     In that case `files` are renamed to `*.damaged`. This is for daemons that can start without saved state; an edge

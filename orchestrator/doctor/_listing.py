@@ -7,7 +7,7 @@ import msgspec
 
 from fsm.ports import Clock
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.api.informer import Informer, T
+from orchestrator.kube.api.informer import HasMetadata, Informer
 from orchestrator.kube.api.resources import Resource
 
 DEPLOYMENTS = Resource("apps/v1", "Deployment", "deployments")
@@ -21,7 +21,7 @@ class Lister:
     clock: Clock
     missing: set[Resource] = field(default_factory=set)
 
-    async def read(
+    async def read[T: HasMetadata](
         self, resource: Resource, decode: Callable[[bytes | msgspec.Raw], T], selector: str = "", labels: str = ""
     ) -> list[T]:
         """Return the objects that match the field and label selectors. Raises ApiError."""

@@ -63,7 +63,7 @@ async def check_daemon(role: str, config: DaemonConfig) -> list[Finding]:
             *path_faults(status),
         ]
         findings += await _tunnel_findings(role, status)
-    except (KeyError, TypeError, AttributeError):  # another version's response format
+    except KeyError, TypeError, AttributeError:  # another version's response format
         findings, running = [], "another version"
     if running != VERSION:
         text = f"{running} is running, {VERSION} is installed"

@@ -69,7 +69,7 @@ def check_revocation_list(etc: Path) -> list[Finding]:
     """Check that the etcd member which bgplb set up on this host, if any, has a revocation list that it can read."""
     try:
         settings = dict(line.partition("=")[::2] for line in (etc / "etcd.env").read_text().splitlines())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     repeat = "repeat 'bgplb init' here, or 'bgplb site apply' and 'bgplb site join'"
     if not (name := settings.get(CRL_SETTING, "").strip("\"' ")):
@@ -78,7 +78,7 @@ def check_revocation_list(etc: Path) -> list[Finding]:
         return [warn(REVOCATION_PART, "etcd has no revocation list, so a removed gateway passes TLS", repeat)]
     try:
         revoked, status = load_der_x509_crl((file := Path(name)).read_bytes()), file.stat()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         text = f"{name} is missing or damaged, so etcd refuses all new connections"
         return [fail(REVOCATION_PART, text, f"remove it, and {repeat}")]
     if status.st_uid == status.st_gid == 0 and not status.st_mode & 0o004:

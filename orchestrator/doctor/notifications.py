@@ -15,7 +15,7 @@ async def check_notifications(config: DaemonConfig) -> list[Finding]:
     """Warn of a rejected receivers file, of failing receivers and of a mute."""
     try:
         report = await asyncio.to_thread(query_admin, config.admin_socket, {"cmd": "notify"})
-    except (AdminError, CommandRefused):
+    except AdminError, CommandRefused:
         return []  # the check of the daemon reports that it is stopped or outdated
     findings = [warn(PART, report["problem"], "correct the file")] if report["problem"] else []
     if until := report.get("muted_until"):
@@ -34,7 +34,7 @@ async def check_dns(config: DaemonConfig) -> list[Finding]:
     """Warn of DNS updates and server events that fail, and of settings that only other orchestrators have."""
     try:
         report = await asyncio.to_thread(query_admin, config.admin_socket, {"cmd": "dns"})
-    except (AdminError, CommandRefused):
+    except AdminError, CommandRefused:
         return []
     findings = [warn(each["kind"], each["detail"], each["fix"]) for each in report["warnings"]]
     return findings or [ok("dns", f"{x['name']} follows the live servers") for x in report["names"] if not x["error"]]

@@ -1,7 +1,6 @@
 """Checks of etcd's health as seen from this host."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from fsm.ports import Clock
 from orchestrator.config.sections import DaemonConfig, Etcd
@@ -13,12 +12,11 @@ from orchestrator.store.port import Store, StoreError, Unavailable
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import UnsupportedFormat
 
-_Config = TypeVar("_Config")
 SLOW_READ_MS = 100
 """Read latency that triggers a warning. At a few hundred ms, renewals of a 3 s lease start to be late."""
 
 
-def with_discovered_members(config: _Config) -> _Config:
+def with_discovered_members[Config](config: Config) -> Config:
     """Return a configuration with the endpoints that its agent uses now."""
     if not isinstance(config, DaemonConfig) or not config.etcd.discover:
         return config

@@ -25,7 +25,7 @@ async def check_tunnels(config: NodeAgentConfig, clock: Clock) -> list[Finding]:
         deadline_s = clock.now() + CONNECT_S
         while (down := await _without_session(Bird(client), tunnels)) and clock.now() < deadline_s:
             await clock.sleep(POLL_S)
-    except (BirdError, StateFileError):
+    except BirdError, StateFileError:
         return []
     finally:
         await client.close()

@@ -124,7 +124,7 @@ class StoredList:
         self,
         before: Iterable[ListRef],
         lists: ByName,
-        given: Sequence["StoredList"] = (),
+        given: Sequence[StoredList] = (),
         versions: Iterable[int] = ADDRESS_BITS,
     ) -> None:
         """Raise ValueError if this looks like the start of a long list in `before`, and a port would lose most of that.
@@ -144,7 +144,7 @@ class StoredList:
                 fix = f"to keep them, give the earlier file too; {IF_COMPLETE}"
                 raise ValueError(f"{self.given.source}: {text}: {loss}; {fix}")
 
-    def _predecessor(self, before: Sequence[str], lists: ByName, given: Sequence["StoredList"]) -> Ranges | None:
+    def _predecessor(self, before: Sequence[str], lists: ByName, given: Sequence[StoredList]) -> Ranges | None:
         """Files in different folders may share a name. Those that have changed are paired by size."""
         sizes = {each.name: each.given.ranges.total for each in given}
         alike = {x.name for x in given if self.is_update_of(x.name, x.given.ranges.digest)}

@@ -113,7 +113,7 @@ class IntentFolder:
     is_idle: Callable[[], bool] = field(default=lambda: False, repr=False, compare=False)
     _cache: ParseCache = field(default_factory=ParseCache, init=False, repr=False, compare=False)
 
-    async def changes(self) -> AsyncGenerator[Intent, None]:
+    async def changes(self) -> AsyncGenerator[Intent]:
         """Yield the desired state parsed from the manifest folder, at the start and again whenever it changes."""
         last: Intent | None = None
         while True:

@@ -74,13 +74,13 @@ def client_prefix(text: str) -> str:
     return str(network(text, CLIENT_RULE) if slash else ip_network(parsed))
 
 
-def _within_total(mappings: "tuple[PortMappingSpec, ...]") -> "tuple[PortMappingSpec, ...]":
+def _within_total(mappings: tuple[PortMappingSpec, ...]) -> tuple[PortMappingSpec, ...]:
     if sum(len(each.sources or ()) for each in mappings) > MAX_ALLOWED_PER_POOL:
         raise ValueError(ALLOWED_TOTAL_RULE)
     return mappings
 
 
-def _within_denied_total(mappings: "tuple[PortMappingSpec, ...]") -> "tuple[PortMappingSpec, ...]":
+def _within_denied_total(mappings: tuple[PortMappingSpec, ...]) -> tuple[PortMappingSpec, ...]:
     if sum(len(each.deny or ()) for each in mappings) > MAX_ALLOWED_PER_POOL:
         raise ValueError(_DENIED_TOTAL_RULE)
     return mappings

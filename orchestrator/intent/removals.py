@@ -35,7 +35,7 @@ class PendingRemoval:
     forwards: tuple[Forward, ...] = ()
 
     @classmethod
-    def of_pool(cls, pool: PoolSpec, cause: str, *, only_ports: bool = False) -> "PendingRemoval":
+    def of_pool(cls, pool: PoolSpec, cause: str, *, only_ports: bool = False) -> PendingRemoval:
         mappings = tuple(each.unrestricted() for each in pool.port_mappings)
         return cls(f"EIPPool/{pool.name}", cause, only_ports, pool.gateway_ref, mappings, pool.forwards)
 

@@ -52,7 +52,7 @@ def parse(text: str, option: str = "RANGE") -> str:
         is_valid = not entry.startswith("0.") and not entry.endswith("-")  # an inverse netmask, or half a range
         if is_valid and sum(network.num_addresses for network in networks) <= MAX_ADDRESSES:
             return entry
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         pass
     rule = f"at most {MAX_ADDRESSES} unused LAN addresses, such as {EXAMPLES[4]} or {EXAMPLES[6]}"
     raise ValueError(f"{option}: {quoted(text)}: must be {rule}")

@@ -58,7 +58,7 @@ class Controller:
     wall_ms: Callable[[], int]
     lease_ttl_ms: int
     log: Callable[..., None]
-    term: "Term | None" = field(default=None, init=False)
+    term: Term | None = field(default=None, init=False)
     """The controller state of the current leadership term; None on a follower."""
     _changed: set[str] = field(default_factory=set, init=False)
     publish_problems: Callable[[tuple[str, ...]], None] = lambda problems: None

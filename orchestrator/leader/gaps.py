@@ -6,7 +6,6 @@ A running orchestrator times them itself. One that has just started relies on th
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 from fsm.health.uptime import DRIFT_MS, add_gap, undo_jump
 from fsm.pool.outages import Coverage
@@ -22,8 +21,6 @@ from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import RecordError, encode
 from orchestrator.store.session.heartbeat import decode_beat
-
-T = TypeVar("T")
 
 TICK_S = 1.0
 CHECKPOINT_S = 10.0
@@ -169,7 +166,7 @@ class GapRecorder:
         restart = next((gap for gap in reversed(gaps) if gap.code in (SERVER_DOWN, RESTORED)), None)
         self._coverage = self._coverage._replace(gaps=gaps, restart=restart)
 
-    def read(self, key: str, type_: type[T]) -> T | None:
+    def read[T](self, key: str, type_: type[T]) -> T | None:
         """Return a record, or None. A corrupt checkpoint or list of gaps is overwritten later."""
         with suppress(RecordError):
             return admit_as(type_, key, found.value) if (found := self.stored(key)) else None

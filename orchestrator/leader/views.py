@@ -119,7 +119,7 @@ class ViewBuilder:
         """Return the pools whose state has timed out, or whose flap damping back-off ended since the last call."""
         return self._deadlines.due(now)
 
-    def views(self, now: float, write_failed: bool, missing: Collection[MachineId]) -> "PoolViews":
+    def views(self, now: float, write_failed: bool, missing: Collection[MachineId]) -> PoolViews:
         """Return a lazy mapping from each pool to its `PoolView`. `missing` lists pools absent from the manifests."""
         stale, registered = self._cache.stale_counts(now)
         degraded = write_failed or (stale >= 2 and stale * 2 > registered)

@@ -25,7 +25,7 @@ class WorkSet:
             else:
                 self.pools.add(item)
 
-    def take(self) -> "WorkSet":
+    def take(self) -> WorkSet:
         """Remove and return all work."""
         taken, self.pools, self.jobs = WorkSet(self.pools, self.jobs), set(), set()
         return taken

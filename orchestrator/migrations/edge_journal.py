@@ -17,7 +17,7 @@ def migrated_snapshot(data: bytes) -> bytes:
         state = _object(data)
         fence = _object(state["fence"])
         fence["pools"] = _merged(fence["pools"], state.pop("saved_shards"))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, KeyError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, KeyError:
         return data
     return msgspec.json.encode({**state, "fence": fence})
 
@@ -29,7 +29,7 @@ def migrated_delta(data: bytes) -> bytes:
     try:
         delta = _object(data)
         delta["pools"] = _merged(delta["pools"], delta.pop("shards"))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, KeyError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, KeyError:
         return data
     return msgspec.json.encode(delta)
 

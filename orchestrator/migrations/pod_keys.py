@@ -22,7 +22,7 @@ def copy_login(node: NodeFiles) -> None:
     try:
         ca, certificate, key = ((node.certificates / file).read_bytes() for file in CERTIFICATES)
         users = x509.load_pem_x509_certificate(certificate).subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
-    except (OSError, ValueError):  # enrolment will request one
+    except OSError, ValueError:  # enrolment will request one
         return
     if not any(str(user.value).startswith(USER) for user in users):  # an orchestrator's, or an operator's
         return

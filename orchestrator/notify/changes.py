@@ -50,20 +50,20 @@ class Snapshot:
     without_etcd: bool = False
     """The facts are those that one of several servers sees."""
 
-    def moves_since(self, before: "Snapshot") -> dict[str, tuple[str, str]]:
+    def moves_since(self, before: Snapshot) -> dict[str, tuple[str, str]]:
         """Map each pool that has another owner than in `before` to (old, new). A new or deleted pool has not moved."""
         pairs = ((pool, before.owners.get(pool, owner), owner) for pool, owner in self.owners.items())
         return {pool: (old, new) for pool, old, new in pairs if old != new}
 
-    def differs_from(self, before: "Snapshot") -> bool:
+    def differs_from(self, before: Snapshot) -> bool:
         """Whether there is anything to report since `before`."""
         return replace(self, owners={}) != replace(before, owners={}) or bool(self.moves_since(before))
 
-    def is_worse_than(self, before: "Snapshot") -> bool:
+    def is_worse_than(self, before: Snapshot) -> bool:
         """Whether this is bad news since `before`. The outage of another pool is, even if others have recovered."""
         return self.severity > before.severity or bool(self.lost_since(before))
 
-    def lost_since(self, before: "Snapshot") -> set[str]:
+    def lost_since(self, before: Snapshot) -> set[str]:
         """Return the pools with an outage that `before` does not have."""
         return set(map(pool_name, set(self.unserved).difference(before.unserved))).difference(before.unserved)
 

@@ -43,7 +43,7 @@ class Move:
     def subjects(self) -> list[str]:
         return with_shards(self.pools, self.shards or ())
 
-    def of(self, subjects: Sequence[str]) -> "Move":
+    def of(self, subjects: Sequence[str]) -> Move:
         """Return the same move of these pools and shards."""
         return replace(self, pools=_pools(subjects), shards=_shards(subjects) or msgspec.UNSET)
 

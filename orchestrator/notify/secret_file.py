@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import structlog
 
@@ -10,10 +9,8 @@ from orchestrator.config.problems import ConfigError
 from orchestrator.config.yaml_text import MAX_BYTES
 from orchestrator.store.secret_files import read_secret
 
-T = TypeVar("T")
 
-
-class SecretFile(Generic[T]):
+class SecretFile[T]:
     """`value` has the entries of the last good file, and `problem` says why a later one was rejected."""
 
     def __init__(self, path: Path, parse: Callable[[bytes, Path], tuple[T, ...]], log_event: str) -> None:

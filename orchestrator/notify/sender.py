@@ -76,7 +76,7 @@ def _send(job: Job) -> Result:
     return replace(result, error=errors, rejected=all(failure.rejected for failure in failures), reached=reached)
 
 
-def _deliver(job: Job, service: str, plugin: "Plugin | None") -> Failure:
+def _deliver(job: Job, service: str, plugin: Plugin | None) -> Failure:
     import apprise
 
     from orchestrator.notify.services import MAIL, NTFY, WEBHOOK
@@ -103,7 +103,7 @@ def _deliver(job: Job, service: str, plugin: "Plugin | None") -> Failure:
     return failure
 
 
-def _limit_ntfy(plugin: "Plugin", body: str) -> None:
+def _limit_ntfy(plugin: Plugin, body: str) -> None:
     """Lower the plugin's limit, which counts characters, so that any part of `body` meets ntfy's limits in bytes."""
     from apprise import NotifyFormat
     from apprise.conversion import convert_between
@@ -121,7 +121,7 @@ def _limit_ntfy(plugin: "Plugin", body: str) -> None:
         plugin.body_maxlen = bisect(range(len(body)), False, key=lambda count: is_too_long(widest_first[:count])) - 1
 
 
-def _track_targets(plugin: "Plugin") -> list[object]:
+def _track_targets(plugin: Plugin) -> list[object]:
     """Return a list that grows whenever the plugin reports a target as delivered."""
     reached, mark_delivered = list[object](), plugin.mark_delivered
 

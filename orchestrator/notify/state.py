@@ -48,7 +48,7 @@ class QueuedEvent:
     done: tuple[Recipient, ...] = ()
     """The recipients of those receivers that no longer wait for it."""
 
-    def without(self, recipient: Recipient) -> "QueuedEvent":
+    def without(self, recipient: Recipient) -> QueuedEvent:
         """Return the entry once `recipient` no longer waits for it."""
         done, name = (*self.done, recipient), recipient.receiver
         if any(replace(recipient, index=index) not in done for index in range(recipient.total)):
@@ -90,7 +90,7 @@ class State:
         queue = (queued for queued in self.queue if recipient.receiver in queued.receivers)
         return [queued.event for queued in queue if recipient not in queued.done]
 
-    def after_delivery(self, recipient: Recipient, finished: Collection[str], error: str, now_ms: int) -> "State":
+    def after_delivery(self, recipient: Recipient, finished: Collection[str], error: str, now_ms: int) -> State:
         """Return the state after a delivery. The events `finished` (IDs) arrived or, with `error`, are dropped."""
         before = self.deliveries.get(recipient.receiver, Delivery())
         errors = list(before.errors) if len(before.errors) == recipient.total else [""] * recipient.total
@@ -104,7 +104,7 @@ class State:
         deliveries = {**self.deliveries, recipient.receiver: delivery}
         return replace(self, queue=tuple(queued for queued in queue if queued.receivers), deliveries=deliveries)
 
-    def pruned(self, receivers: Collection[str], now_ms: int) -> "State":
+    def pruned(self, receivers: Collection[str], now_ms: int) -> State:
         """Return the state without removed receivers, and without the messages that are too old or too many."""
         queue = [replace(each, receivers=tuple(n for n in each.receivers if n in receivers)) for each in self.queue]
         deliveries = {name: delivery for name, delivery in self.deliveries.items() if name in receivers}

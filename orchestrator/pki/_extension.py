@@ -64,7 +64,7 @@ def outlasts(old: bytes, new: bytes, ca: bytes) -> bool:
     try:
         before, after, authority = map(x509.load_pem_x509_certificate, (old, new, ca))
         before.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion:
         return False
     logins = [(each.subject, each.serial_number, each.public_key()) for each in (before, after)]
     begins_in_time = before.not_valid_before_utc <= after.not_valid_before_utc

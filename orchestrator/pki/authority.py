@@ -36,7 +36,7 @@ CA_KEY_USAGE, LEAF_KEY_USAGE = (
     )
     for authority in (True, False)
 )
-"""Key usage of the CA and of leaf certificates. Python 3.13 requires this extension."""
+"""Key usage of the CA and of leaf certificates. Python's TLS requires this extension."""
 
 _Extension = tuple[x509.ExtensionType, bool]
 """An extension, and whether it is critical."""

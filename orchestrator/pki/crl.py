@@ -104,7 +104,7 @@ def newest(pem: str, installed: Path) -> str:
     """Return the CRL `pem`, or the DER one in `installed` if that is later, as PEM. Raises OSError."""
     try:
         other = x509.load_der_x509_crl(atomic_file.read(installed))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return pem
     is_later = not pem or _number(other) > _number(x509.load_pem_x509_crl(pem.encode()))
     return other.public_bytes(Encoding.PEM).decode() if is_later else pem

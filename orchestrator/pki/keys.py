@@ -37,7 +37,7 @@ def key_pem(key: PrivateKeyTypes) -> bytes:
 def load_key(key: bytes) -> ec.EllipticCurvePrivateKey:
     try:
         parsed = load_pem_private_key(key, None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         parsed = None
     if not isinstance(parsed, ec.EllipticCurvePrivateKey):
         raise InvalidRequest("etcd.key: not an EC private key in PEM format; move the file away to generate a new one")
@@ -68,7 +68,7 @@ def needs_renewal(certificate: bytes, key: bytes, now: datetime) -> bool:
     try:
         parsed = x509.load_pem_x509_certificate(certificate)
         return parsed.public_key() != load_key(key).public_key() or is_due(parsed, now)
-    except (ValueError, InvalidRequest):
+    except ValueError, InvalidRequest:
         return True
 
 
@@ -88,7 +88,7 @@ def check_pair(cert: str, key: str, ca: str, common_name: str) -> None:
     try:
         certificate, authority = (x509.load_pem_x509_certificate(text.encode()) for text in (cert, ca))
         private_key = load_pem_private_key(key.encode(), None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         raise ValueError("a certificate and its key in PEM, without a password") from None  # hide key material
     if private_key.public_key() != certificate.public_key():
         raise ValueError("a certificate with its own key")
@@ -97,5 +97,5 @@ def check_pair(cert: str, key: str, ca: str, common_name: str) -> None:
         raise ValueError(f"a certificate for {common_name}")
     try:
         certificate.verify_directly_issued_by(authority)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         raise ValueError("a certificate that ca has signed") from None

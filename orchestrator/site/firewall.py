@@ -191,7 +191,7 @@ async def close(etc: Path, namespace: str | None = None) -> list[str]:
     for rule in with_reload(reversed(rules)):
         try:
             await _remove(rule, namespace)
-        except (ProgramMissing, FileNotFoundError):
+        except ProgramMissing, FileNotFoundError:
             pass  # the firewall was uninstalled
         except (DataplaneError, OSError) as error:
             errors.append(str(error))

@@ -3,7 +3,6 @@
 from collections.abc import Awaitable, Callable
 from contextlib import closing
 from pathlib import Path
-from typing import TypeVar
 
 from dataplane.errors import DataplaneError
 from dataplane.nft.handshakes import Handshakes
@@ -12,7 +11,6 @@ from orchestrator.site import firewall
 from orchestrator.store._main_loops import main_loop
 from orchestrator.store._periodic import Periodic
 
-T = TypeVar("T")
 POLL_S, RETRY_S = 0.25, 5.0
 
 
@@ -33,7 +31,7 @@ async def watch(etc: Path, clock: Clock, log: Callable[[str], None], namespace: 
                 await clock.sleep(RETRY_S)
 
 
-async def while_paused(etc: Path, change: Callable[[Path], Awaitable[T]]) -> T:
+async def while_paused[T](etc: Path, change: Callable[[Path], Awaitable[T]]) -> T:
     """Stop the service while `change(etc)` changes rules. Afterwards it runs if, and only if, a rule needs it.
 
     Raises DataplaneError and OSError.

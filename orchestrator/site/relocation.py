@@ -70,7 +70,7 @@ def _manifests(old: Server, new: ControlHost) -> dict[Path, str]:
         try:
             text = decode(data)
             edits = [edit for document in compose(text) for edit in _edits(document, changes)]
-        except (YamlError, yaml.YAMLError, RecursionError):
+        except YamlError, yaml.YAMLError, RecursionError:
             continue  # reported below, unless the orchestrator skips the file
         if edits:
             texts[name] = _apply(text, edits)

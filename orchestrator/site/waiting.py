@@ -1,14 +1,11 @@
 """The polling loop of all setup workflows."""
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from fsm.ports import Clock
 
-T = TypeVar("T")
 
-
-async def wait_until(
+async def wait_until[T](
     clock: Clock,
     read: Callable[[], Awaitable[T]],
     is_done: Callable[[T], object],

@@ -14,7 +14,7 @@ if TYPE_CHECKING:  # `bgplb status` starts without loading the records
     from fsm.records import Identity
 
 
-def add_remembered_dates(status: RawStatus, identities: Mapping[tuple[str, str], "Identity"], now_ms: int) -> None:
+def add_remembered_dates(status: RawStatus, identities: Mapping[tuple[str, str], Identity], now_ms: int) -> None:
     present = {(each["role"], each["name"]) for each in status["agents"]}
     for role, hosts in (("edge", status["edges"]), ("node", status["gateways"])):
         for host in hosts:

@@ -64,7 +64,7 @@ def dump_overloads(reader: Reader, pool: str | None = None) -> list[Json]:
 
 def overload_stories(overloads: Iterable[Mapping[str, Any]]) -> list[Json]:
     """Return the result of `dump_overloads` as rows like those of the pools' history."""
-    rows = []
+    rows: list[Json] = []
     for each in overloads:
         deed = "exceeded the limit on" if each["reason"] == Reason.LIMIT else "nearly filled the conntrack table of"
         why = f"{name_list(each['clients'], 'clients')} {deed} {each['host']}; attempts refused: {each['refused']}"

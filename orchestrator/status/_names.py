@@ -12,7 +12,7 @@ if TYPE_CHECKING:  # `bgplb status` starts without loading the records
     from fsm.records import PoolRecord
 
 
-def names_status(owner: str, answers: "Answers") -> list[NameStatus]:
+def names_status(owner: str, answers: Answers) -> list[NameStatus]:
     result = []
     for (name, version), by_gateway in answers.items():
         gateways = {gateway: each.address or None for gateway, each in by_gateway.items()}
@@ -61,7 +61,7 @@ def name_summaries(machine: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         }
 
 
-def name_changes(record: "PoolRecord", limit: int) -> dict[str, Any]:
+def name_changes(record: PoolRecord, limit: int) -> dict[str, Any]:
     """Return the last `limit` addresses of a pool's host names as `name_changes`, if there are any."""
     changes = [
         {

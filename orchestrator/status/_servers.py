@@ -19,7 +19,7 @@ WORKING = (Phase.SERVING, Phase.PROVING, Phase.DRAINED)
 _SKIPS = (NO_FAMILY, KEPT_PORT)
 
 
-def server_status(record: "ServerRecord") -> ServerStatus:
+def server_status(record: ServerRecord) -> ServerStatus:
     from orchestrator.daemon.clock import iso
 
     return {
@@ -36,7 +36,7 @@ def server_status(record: "ServerRecord") -> ServerStatus:
     }
 
 
-def dump_servers(records: Iterable["ServerRecord"], limit: int) -> dict[str, Any]:
+def dump_servers(records: Iterable[ServerRecord], limit: int) -> dict[str, Any]:
     """Return the servers' part of `fsm dump`, with the last `limit` transitions of each."""
     from orchestrator.daemon.clock import iso
 

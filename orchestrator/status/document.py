@@ -67,7 +67,7 @@ class TrafficStatus(TypedDict):
     inbound: FlowStatus | None
     outbound: FlowStatus | None
     partial: NotRequired[bool]
-    owner: NotRequired["TrafficStatus | None"]
+    owner: NotRequired[TrafficStatus | None]
 
 
 class RouteStatus(TypedDict):
@@ -204,7 +204,7 @@ class PoolHealth(TypedDict, total=False):
     last_outage_ms: int
     spread: int
     """The number of shards that its manifest asks for, unless that is 1."""
-    shards: list["PoolStatus"]
+    shards: list[PoolStatus]
 
 
 class PoolStatus(PoolHealth):
@@ -311,8 +311,8 @@ class ObservationStatus(TypedDict):
     congested: NotRequired[bool]
     awaited: NotRequired[bool]
     unproven: NotRequired[list[str]]
-    ipv4: NotRequired["ObservationStatus | None"]
-    ipv6: NotRequired["ObservationStatus | None"]
+    ipv4: NotRequired[ObservationStatus | None]
+    ipv6: NotRequired[ObservationStatus | None]
 
 
 class TunnelStatus(TypedDict):

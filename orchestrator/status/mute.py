@@ -44,7 +44,7 @@ class Mute:
     def covers(self, id_: str, *, urgent: bool) -> bool:
         return any(id_ in each.ids and each.urgent >= urgent for each in self.acknowledged)
 
-    def without(self, ids: Collection[str], now_ms: int) -> "Mute":
+    def without(self, ids: Collection[str], now_ms: int) -> Mute:
         """Return it without the acknowledgements of `ids`, and without all whose time is up."""
         current = (each for each in self.acknowledged if now_ms < each.until_ms)
         kept = (replace(each, ids=tuple(id_ for id_ in each.ids if id_ not in ids)) for each in current)
@@ -80,7 +80,7 @@ def mute_notes(stored: KeyValue | None) -> list[str]:
     """Return the status note for the notifier's state in etcd, if muted. The notifier clears an expired mute."""
     try:
         until = iso(decode(stored.value, _Stored).mute.until_ms) if stored else None
-    except (RecordError, ValueError, OverflowError, OSError):
+    except RecordError, ValueError, OverflowError, OSError:
         return []
     return [f"{describe_mute(until)}; 'bgplb notify unmute' ends that"] if until else []
 
@@ -92,5 +92,5 @@ def acknowledgements(stored: KeyValue | None) -> list[AcknowledgementStatus]:
             {"ids": list(x.ids), "urgent": x.urgent, "until": iso(x.until_ms) or "", "reason": printable(x.reason)}
             for x in (decode(stored.value, _Stored).mute.acknowledged if stored else ())
         ]
-    except (RecordError, ValueError, OverflowError, OSError):
+    except RecordError, ValueError, OverflowError, OSError:
         return []

@@ -2,14 +2,11 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from orchestrator.store.port import KeyValue
 from orchestrator.store.schema.admission import admit, admit_as
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import RecordError, decode
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -20,7 +17,7 @@ class Reader:
     keys: Keys
     problems: list[str] = field(default_factory=list)
 
-    def all(self, prefix: str, type_: type[T]) -> dict[str, T]:
+    def all[T](self, prefix: str, type_: type[T]) -> dict[str, T]:
         """Return all records under a prefix, keyed and sorted by the rest of their key."""
         records: dict[str, T] = {}
         for key in sorted(key for key in self.items if key.startswith(prefix)):
@@ -29,7 +26,7 @@ class Reader:
                 records[key[len(prefix) :]] = record
         return records
 
-    def one(self, key: str, type_: type[T]) -> T | None:
+    def one[T](self, key: str, type_: type[T]) -> T | None:
         """Return the record at `key`, or None if it is missing or invalid."""
         kv = self.items.get(key)
         if kv is None:
@@ -41,7 +38,7 @@ class Reader:
             self.problems.append(str(error))
             return None
 
-    def unparsed(self, key: str, type_: type[T]) -> T | None:
+    def unparsed[T](self, key: str, type_: type[T]) -> T | None:
         """Like `one`, for a key that `Keys.parse` rejects."""
         try:
             return admit_as(type_, key, self.items[key].value) if key in self.items else None

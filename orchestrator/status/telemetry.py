@@ -1,7 +1,7 @@
 """Adds the agents' traffic and tunnel measurements to the status JSON. No I/O. What is not known is None, never 0."""
 
 from collections.abc import Mapping, Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 from msgspec import to_builtins
 
@@ -16,8 +16,6 @@ from orchestrator.status.verdict import STALE_CACHE_MS
 from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.records import RecordError
 
-T = TypeVar("T")
-
 
 def add_telemetry(status: RawStatus, reader: Reader) -> None:
     """Add `traffic` to the pools, edges and gateways of `status`, and `tunnels` and `clients` to its edges.
@@ -27,7 +25,7 @@ def add_telemetry(status: RawStatus, reader: Reader) -> None:
     """
     keys, current = reader.keys, 0 <= status["store"]["age_ms"] <= STALE_CACHE_MS
 
-    def report(host: HostStatus, key: str, type_: type[T]) -> T | None:
+    def report[T](host: HostStatus, key: str, type_: type[T]) -> T | None:
         return _report(reader, key, type_) if current and host["agent"] == Heartbeat.FRESH else None
 
     edges: dict[str | None, list[TrafficReport | None]] = {}
@@ -97,7 +95,7 @@ def _sum(flows: Sequence[FlowStats]) -> FlowStatus | None:
     return cast(FlowStatus, {name: None if None in each else round(sum(each), 2) for name, each in columns.items()})
 
 
-def _report(reader: Reader, key: str, type_: type[T]) -> T | None:
+def _report[T](reader: Reader, key: str, type_: type[T]) -> T | None:
     try:
         return admit_as(type_, key, reader.items[key].value) if key in reader.items else None
     except RecordError as error:

@@ -5,17 +5,15 @@ from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from functools import wraps
 from types import FrameType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from dataplane._watchdog.waits import allowed_s
 from orchestrator.store._periodic import Periodic
 
-F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
-
 
 @dataclass(eq=False, slots=True)
 class _Call:
-    task: "asyncio.Task[Any]"
+    task: asyncio.Task[Any]
     counter: Callable[[], int] | None
     position: object = None
     waited_s: float = 0.0
@@ -38,7 +36,9 @@ class _Call:
 _calls: set[_Call] = set()
 
 
-def main_loop(counter: Callable[[Any], int] | None = None) -> Callable[[F], F]:
+def main_loop[F: Callable[..., Coroutine[Any, Any, Any]]](
+    counter: Callable[[Any], int] | None = None,
+) -> Callable[[F], F]:
     """Have the watchdog restart the daemon if a call of the decorated coroutine function gets stuck.
 
     It makes progress whenever `counter(self)` changes or, without a counter, whenever one of its waits ends, even by a

@@ -7,7 +7,7 @@ from copy import copy
 from enum import StrEnum
 from itertools import islice
 from types import MappingProxyType
-from typing import TypeVar, cast
+from typing import cast
 
 from fsm.health._egress_paths import UNCONFIGURED, EgressFault, PathIndex
 from fsm.health.gateway import HealthSnapshot, Liveness
@@ -82,7 +82,6 @@ from orchestrator.store.schema.records import RecordError
 from orchestrator.store.session.heartbeat import decode_beat
 from orchestrator.store.shards import ShardIndex, index_shards
 
-V = TypeVar("V")
 ManifestSpec = PoolSpec | EdgeGatewaySpec | NetworkGatewaySpec | EgressPolicySpec
 """The specs that come from users' manifests."""
 
@@ -432,7 +431,7 @@ class StoreCache:
         """Return the revision for a `ModifiedAt` guard on `key`: 0 if the key is absent, whatever value it holds."""
         return 0 if key in self._deleted else self.revisions.get(key, 0)
 
-    def snapshot(self) -> "StoreCache":
+    def snapshot(self) -> StoreCache:
         """Return a point-in-time copy that another thread can read safely. Only immutable values are shared."""
         clone = copy(self)
         vars(clone).update({name: copy(field) for name, field in vars(self).items() if isinstance(field, dict | set)})
@@ -533,7 +532,7 @@ class StoreCache:
         """Return the saved public key and LAN address of every agent ever seen with a key, by role and name."""
         return {(s.role, s.name): s for s in self._specs(IDENTITY_KIND, Identity).values()}
 
-    def _specs(self, kind: str, type_: type[V]) -> Mapping[str, V]:
+    def _specs[V](self, kind: str, type_: type[V]) -> Mapping[str, V]:
         """Return the specs of one kind by name. The same read-only mapping is returned until one of them changes."""
         specs = self._specs_by_kind.get(kind)
         if specs is None:

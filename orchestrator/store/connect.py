@@ -87,7 +87,7 @@ def certificate_expiry_ms(etcd: Etcd) -> int:
         return 0
     try:
         return round(min(expiry_s(path, etcd) for path in paths) * 1000)
-    except (OSError, ValueError):  # connecting reports the problem
+    except OSError, ValueError:  # connecting reports the problem
         return 0
 
 
@@ -95,7 +95,7 @@ def _require_loadable(load: Callable[[], None], path: Path, message: str) -> Non
     """Call `load`; on failure raise SecretFileError with `message`, never with file content."""
     try:
         load()
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         raise SecretFileError(path, message) from None
 
 

@@ -27,7 +27,7 @@ async def _fault_of(etcd: Etcd, endpoint: str, now_ms: int) -> str:
     try:
         async with asyncio.timeout(TRY_S):
             fault = await _shake_hands(etcd, now_ms, scheme, host.strip("[]"), int(port))
-    except (OSError, TimeoutError, ssl.SSLError):
+    except OSError, TimeoutError, ssl.SSLError:
         return ""  # unreachable, or not a TLS problem
     return f"{endpoint}: {fault}" if fault else ""
 

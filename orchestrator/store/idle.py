@@ -16,7 +16,7 @@ IDLE_REREAD_S = 300.0
 class Pace:
     """Whether a daemon is idle. One that nobody slows down keeps the normal timers."""
 
-    def __init__(self, parent: "Pace | None" = None) -> None:
+    def __init__(self, parent: Pace | None = None) -> None:
         """It also wakes whenever `parent` does."""
         self._children: list[Pace] = []
         if parent is not None:

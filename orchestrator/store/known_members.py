@@ -23,7 +23,7 @@ class KnownMembers(NamedTuple):
     removed: frozenset[str]
 
     @classmethod
-    def read(cls, state_dir: Path) -> "KnownMembers":
+    def read(cls, state_dir: Path) -> KnownMembers:
         """An unreadable file counts as empty."""
         return cls(_read(state_dir / FILE), _read(state_dir / REMOVED_FILE))
 
@@ -32,7 +32,7 @@ class KnownMembers(NamedTuple):
         for name, urls in ((REMOVED_FILE, self.removed), (FILE, self.current)):
             atomic_file.write(state_dir / name, "".join(f"{url}\n" for url in sorted(urls)).encode())
 
-    def updated(self, urls: Iterable[str]) -> "KnownMembers":
+    def updated(self, urls: Iterable[str]) -> KnownMembers:
         return KnownMembers(current := frozenset(urls), (self.removed | self.current) - current)
 
     def endpoints(self, configured: Iterable[str]) -> tuple[str, ...]:

@@ -185,7 +185,7 @@ class Store(Protocol):
         Raises ValueError as `check_txn` does, and `LeaseLost` if an operation names a lease that does not exist.
         """
 
-    def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
+    def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...]]:
         """Yield every change under `prefix` from `start_revision` on (0 means now), in order and exactly once.
 
         Each batch is one server response, and a revision is never split across batches. An empty batch means that etcd

@@ -50,7 +50,7 @@ class Reply:
     """Whether it answers in HTTP or TLS. Such servers expect idle connections, which others may count as attacks."""
 
 
-def run_check(check: "HealthCheck", namespace: str | None) -> Reply:
+def run_check(check: HealthCheck, namespace: str | None) -> Reply:
     """Run a pool's HTTP health check once, as a client."""
     from dataplane.probe.service import attempt
 

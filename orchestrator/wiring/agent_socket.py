@@ -41,7 +41,7 @@ _GATEWAY_CHECKS = frozenset(
 
 def agent_socket(
     config: AgentConfig,
-    pools: "EdgePoolController | GatewayPoolController",
+    pools: EdgePoolController | GatewayPoolController,
     unready_reasons: Callable[[], Sequence[str]],
     warnings: Callable[[], Sequence[HostWarning]] = tuple,
 ) -> AdminServer:

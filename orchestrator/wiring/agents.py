@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import structlog
 from prometheus_client import CollectorRegistry
@@ -68,7 +68,6 @@ if TYPE_CHECKING:  # an agent does not load the other role's controller
     from orchestrator.agents.edge.controller import EdgePoolController
     from orchestrator.agents.node.controller import GatewayPoolController
 
-T = TypeVar("T")
 EDGE_STATE, EGRESS_STATE = "edge.json", "egress.json"
 BIRD_TIMEOUT_S = 1.0
 STATE_LOST = "the state on disk was damaged: leaving the kernel and BIRD unchanged until desired state arrives"
@@ -210,7 +209,7 @@ def create_runtime(
     )
 
 
-def saved_state(log: CountingLog, read: Callable[[T], T], default: T, *files: Path) -> T:
+def saved_state[T](log: CountingLog, read: Callable[[T], T], default: T, *files: Path) -> T:
     """Return `read(default)`. If the `files` are damaged, set them aside, log that and return `default`."""
     state, lost = load_or_reset(partial(read, default), default, *files)
     if lost:
@@ -221,7 +220,7 @@ def saved_state(log: CountingLog, read: Callable[[T], T], default: T, *files: Pa
 async def serve(
     config: AgentConfig,
     ended: Callable[[], Coroutine[object, object, object]],
-    pools: "EdgePoolController | GatewayPoolController",
+    pools: EdgePoolController | GatewayPoolController,
     parts: HostResources,
     store: EtcdStore,
     monitor: HostMonitor,

@@ -60,7 +60,7 @@ async def enrol(node: str, folder: Path, kubeconfig: Path | None, group: str = G
     return await serve(api, asyncio.create_task(Enrolment(api, BootClock(), node, folder, utc_now).run(at_start)))
 
 
-async def serve(api: Api, *tasks: "asyncio.Task[None]") -> int:
+async def serve(api: Api, *tasks: asyncio.Task[None]) -> int:
     """Wait until SIGTERM or the failure of a task, then cancel the tasks and close `api`."""
     try:
         await wait_first(*tasks, asyncio.create_task(shutdown_event().wait()))

@@ -1,7 +1,7 @@
 """Connects running agents to their Prometheus collectors."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from prometheus_client.core import Metric
 
@@ -29,10 +29,8 @@ if TYPE_CHECKING:  # an agent does not load the other role's controller
     from orchestrator.agents.edge.controller import EdgePoolController
     from orchestrator.agents.node.controller import GatewayPoolController
 
-T = TypeVar("T")
 
-
-def edge_metrics_of(pools: "EdgePoolController", counts: Mapping[str, int]) -> Callable[[], Iterable[Metric]]:
+def edge_metrics_of(pools: EdgePoolController, counts: Mapping[str, int]) -> Callable[[], Iterable[Metric]]:
     """Return the metrics callback of an edge agent. `counts` maps each log event to how often it occurred."""
     runtime = pools.runtime
 
@@ -55,7 +53,7 @@ def tunnel_telemetry(runtime: AgentRuntime) -> Mapping[str, TunnelTelemetry]:
 
 
 def gateway_metrics_of(
-    controller: "GatewayPoolController", sync_status: Callable[[], SyncStatus | None], tenants: Iterable[TenantNetwork]
+    controller: GatewayPoolController, sync_status: Callable[[], SyncStatus | None], tenants: Iterable[TenantNetwork]
 ) -> Callable[[], Iterable[Metric]]:
     from orchestrator.agents.node._egress_limits import TenantLimits  # an edge does not load them
     from orchestrator.agents.node._egress_probes import PathProbes
@@ -92,13 +90,13 @@ def _store_session_stats(runtime: AgentRuntime) -> StoreSessionStats:
     return StoreSessionStats(session.heartbeat_age_s(), bool(session.refusal), session.gate.stalls, problems)
 
 
-def _last_report(runtime: AgentRuntime, type_: type[T]) -> T | None:
+def _last_report[T](runtime: AgentRuntime, type_: type[T]) -> T | None:
     key = runtime.keys.host_report(runtime.role, runtime.name)
     data = runtime.store_session.reports.latest(key) if runtime.store_session is not None else None
     return None if data is None else decode(data, type_, key)
 
 
-def _pools(runtime: AgentRuntime, type_: type[T]) -> Iterator[Batch[T]]:
+def _pools[T](runtime: AgentRuntime, type_: type[T]) -> Iterator[Batch[T]]:
     """Decode pool reports lazily, in batches. Yields one empty batch if there are no pools."""
     prefix = f"{runtime.keys.observed_prefix(runtime.role, runtime.name)}pool/"
     found = sorted(runtime.store_session.reports.with_prefix(prefix).items()) if runtime.store_session else []

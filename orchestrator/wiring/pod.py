@@ -150,5 +150,5 @@ def _was_removed(config: NodeAgentConfig, since: float) -> bool:
     path = config.state_dir / NODE_STATE
     try:
         return path.stat().st_mtime >= since and load(path, NodeState, NodeState()).base == TunnelConfig()
-    except (OSError, StateFileError):
+    except OSError, StateFileError:
         return False

@@ -271,7 +271,7 @@ class Replica:
         name, digest = self.config.name, self.manifests_digest
         return AgentRecord(name, ROLE, instance, VERSION, certificate_ends_ms=ends_ms, manifests=digest)
 
-    def _controller(self, settings: Kubernetes) -> "Controller":
+    def _controller(self, settings: Kubernetes) -> Controller:
         """Create the Kubernetes controller. The import is lazy because the client costs 50 MB and half a second."""
         from orchestrator.kube.controller import Controller
         from orchestrator.kube.views import LeaderHandle

@@ -87,7 +87,7 @@ async def run_jobs(jobs: Sequence[Job], timeout_s: float) -> AsyncIterator[Resul
         error = timeout_error
     except OSError as failure:
         error = f"cannot start the sender process: {failure.strerror}; {LOCAL_CAUSE}"
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         pass  # it ended without an answer
     finally:
         if may_stay and not pending and _spare.is_wanted and _spare.process is None:

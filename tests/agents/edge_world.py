@@ -87,7 +87,7 @@ class FakeConnectProbe:
     """A TCP probe that passes unless its destination is in `blocked`."""
 
     blocked: ClassVar[set[str]] = set()
-    instances: ClassVar[list["FakeConnectProbe"]] = []
+    instances: ClassVar[list[FakeConnectProbe]] = []
     recovering = 0
 
     def __init__(

@@ -391,11 +391,11 @@ class FakeStoreSession:
     generation: str = ""
 
     @property
-    def reports(self) -> "FakeStoreSession":
+    def reports(self) -> FakeStoreSession:
         return self
 
     @property
-    def mirror(self) -> "FakeStoreSession":
+    def mirror(self) -> FakeStoreSession:
         return self
 
     def set(self, key: str, value: Any) -> None:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.node.controller import GatewayPoolController
@@ -23,8 +23,6 @@ from tests.agents.fakes import (
 )
 from tests.waiting import eventually
 
-Controller = TypeVar("Controller", EdgePoolController, GatewayPoolController)
-
 
 class ObservedRuntime(AgentRuntime):
     """A runtime that shows whether it is between two reconcile passes."""
@@ -37,7 +35,7 @@ class ObservedRuntime(AgentRuntime):
         self.between_passes = False
 
 
-class AgentWorld(Generic[Controller]):
+class AgentWorld[Controller: (EdgePoolController, GatewayPoolController)]:
     """A fake kernel, WireGuard, BIRD and store session. They outlive the agents that run on them."""
 
     def __init__(self, tmp_path: Path, taken_ports: tuple[int, ...] = ()) -> None:

@@ -34,7 +34,7 @@ class Page:
         """Bodies of fenced blocks in that language."""
         return [match["body"] for match in _FENCE.finditer(self.text) if match["language"] == language]
 
-    def section(self, title: str) -> "Page":
+    def section(self, title: str) -> Page:
         """The text under this heading, up to the next heading of the same or a higher level."""
         (heading,) = re.finditer(rf"^(##+) {re.escape(title)}$", self.text, re.MULTILINE)
         rest = self.text[heading.end() :]

@@ -14,7 +14,7 @@ INDEX = "# Manual\n\n## Start\n\n- [First](first.md): a page\n"
 FIRST = "# First\n\n## A `heading`\n\n```mermaid\nsequenceDiagram\n    A->>B: hello\n```\n\n"
 
 
-def build_site(source: Path, files: dict[str, str]) -> "subprocess.CompletedProcess[str]":
+def build_site(source: Path, files: dict[str, str]) -> subprocess.CompletedProcess[str]:
     """Run the Makefile's own command on other pages."""
     for name, text in files.items():
         (source / name).parent.mkdir(exist_ok=True)

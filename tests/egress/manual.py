@@ -330,7 +330,7 @@ def main(systems: Path) -> None:
             answer_abuse_report(site)
             reboot_compute_node(site)
             remove_compute_node(site, pristine)
-        except (AssertionError, TimedOut, subprocess.TimeoutExpired):
+        except AssertionError, TimedOut, subprocess.TimeoutExpired:
             site.diagnose()
             raise
 

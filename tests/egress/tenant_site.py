@@ -175,10 +175,10 @@ def play(scenarios):
                     site.cleanup.callback(site.file.write_text, site.original)
                     try:
                         scenario(site)
-                    except (AssertionError, LabError, OSError):
+                    except AssertionError, LabError, OSError:
                         error = f"{traceback.format_exc()}{site.describe()}"
                 site.wait_healthy()
-            except (AssertionError, LabError):
+            except AssertionError, LabError:
                 error += f"\nthe lab is not healthy: {site.describe()}"
             results[scenario.__name__] = error
             record.write_text(json.dumps(results))

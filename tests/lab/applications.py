@@ -77,7 +77,7 @@ class Applications(ExitStack):
         found = next(root.glob(pattern), None)
         return self._debian.program(str(found.relative_to(root))) if found else str(max(Path("/").glob(pattern)))
 
-    def _start(self, stack: ExitStack, pid: int, log: Path, *argv: str, given: str = "") -> "subprocess.Popen[bytes]":
+    def _start(self, stack: ExitStack, pid: int, log: Path, *argv: str, given: str = "") -> subprocess.Popen[bytes]:
         with log.open("w") as output:
             command = control.nsenter(pid, argv, all_namespaces=False)
             process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, stderr=output, cwd="/")
@@ -149,7 +149,7 @@ def _is_holder(pid: int) -> bool:
         return False
 
 
-def _interrupt(process: "subprocess.Popen[bytes]") -> None:
+def _interrupt(process: subprocess.Popen[bytes]) -> None:
     """End a process that may have ended already. psql ends only its `\\watch` at a signal."""
     if process.poll() is None:
         process.stdin.close()

@@ -23,7 +23,7 @@ def quiet(line: str) -> None:
     """The tests need no progress lines."""
 
 
-def lab(*arguments: str, timeout_s: float = 60.0) -> "subprocess.CompletedProcess[str]":
+def lab(*arguments: str, timeout_s: float = 60.0) -> subprocess.CompletedProcess[str]:
     return subprocess.run([COMMAND, "lab", *arguments], capture_output=True, text=True, timeout=timeout_s, check=False)
 
 

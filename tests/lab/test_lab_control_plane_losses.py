@@ -36,7 +36,7 @@ def another_leads(lab: Lab, first: str) -> bool | None:
     """True once an orchestrator other than `first` leads, None before."""
     try:
         return True if roles.leader(lab) != first else None
-    except (Unreachable, InvalidState):  # between two leaders there is none
+    except Unreachable, InvalidState:  # between two leaders there is none
         return None
 
 

@@ -240,7 +240,7 @@ def read(path: Path) -> bytes:
     """A file of /proc whose process may have gone."""
     try:
         return path.read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return b""
 
 

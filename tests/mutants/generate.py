@@ -128,4 +128,4 @@ def _trim(old: list[str], new: list[str]) -> tuple[list[str], list[str], list[st
 
 
 def _common_length(old: list[str], new: list[str]) -> int:
-    return sum(takewhile(bool, map(str.__eq__, old, new)))
+    return sum(takewhile(bool, map(str.__eq__, old, new, strict=False)))

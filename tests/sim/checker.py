@@ -56,7 +56,7 @@ MAX_DRIFT_S = 12.5
 class InvariantChecker:
     """Records observations and collects invariant violations."""
 
-    def __init__(self, world: "Installation", loop: VirtualLoop) -> None:
+    def __init__(self, world: Installation, loop: VirtualLoop) -> None:
         self._world, self._loop = world, loop
         self.findings: list[str] = []
         self.histories: dict[str, list[HistoryEntry]] = {}

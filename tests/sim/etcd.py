@@ -144,7 +144,7 @@ def _under(prefix: str, changes: Sequence[Change]) -> tuple[Change, ...]:
 class Watch:
     """One prefix, watched by one client."""
 
-    client: "SimStore"
+    client: SimStore
     prefix: str
     due: int
     """The next revision to deliver."""
@@ -316,7 +316,7 @@ class SimStore:
         result: TxnResult = await self._call(act, True)
         return result
 
-    async def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
+    async def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...]]:
         server = self.server
         watch = Watch(self, prefix, start_revision or server.revision + 1, missed=True)
         watch.broken = server.revision < watch.due - 1

@@ -5,7 +5,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 
 from dataplane.model import TABLE_MAIN, Route
 from fsm.invariants import AppliedEpoch
@@ -22,8 +22,6 @@ from tests.sim.etcd import EtcdLink, SimStore
 from tests.sim.inputs import Probe, SimLanProbe, SimRemovalMonitor, SimRouteEvents
 from tests.sim.machines import Bird, Kernel, Tunnels
 from tests.sim.virtual_time import Process, ProcessState, VirtualClock
-
-T = TypeVar("T")
 
 RESTART_S = 1.0
 """What systemd waits before it starts a service again."""
@@ -61,7 +59,7 @@ class Host:
     def latency_s(self) -> float:
         return float(self.disk_s * self.random.uniform(0.5, 1.5))
 
-    def perform(self, work: Callable[[], T]) -> T:
+    def perform[T](self, work: Callable[[], T]) -> T:
         if self.disk_full:
             raise StateFileError("no space left on device")
         return work()

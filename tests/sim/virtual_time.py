@@ -11,10 +11,7 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
 from enum import IntEnum
 from itertools import count
-from typing import Any, Protocol, TypeVar, TypeVarTuple
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
+from typing import Any, Protocol
 
 BEGIN_S = 1000.0
 LIVELOCK_CALLBACKS = 60_000
@@ -42,7 +39,7 @@ class Disk(Protocol):
     def latency_s(self) -> float:
         """How long the next piece of work takes."""
 
-    def perform(self, work: Callable[[], T]) -> T:
+    def perform[T](self, work: Callable[[], T]) -> T:
         """Run a disk operation, or raise the error of a faulty disk."""
 
 
@@ -79,7 +76,7 @@ class Call(asyncio.TimerHandle):
         return self.at
 
 
-class Task(asyncio.Task[T]):
+class Task[T](asyncio.Task[T]):
     """A task whose hash does not depend on its memory address, so that set order is deterministic."""
 
     numbers = count()
@@ -118,12 +115,12 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def is_closed(self) -> bool:
         return False
 
-    def call_soon(self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None) -> Call:
+    def call_soon[*Ts](self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None) -> Call:
         call = Call(self.now, callback, args, copy_context() if context is None else context)
         self._ready.append(call)
         return call
 
-    def call_later(
+    def call_later[*Ts](
         self, delay: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> Call:
         when = self.now + delay
@@ -131,7 +128,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         heapq.heappush(self._later, (when, next(self._number), call))
         return call
 
-    def call_at(
+    def call_at[*Ts](
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> Call:
         call = Call(when, callback, args, copy_context() if context is None else context)
@@ -144,7 +141,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def create_task(self, coro: Any, **options: Any) -> Task[Any]:
         return Task(coro, self, **options)
 
-    def run_in_executor(self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
+    def run_in_executor[T, *Ts](self, executor: Any, func: Callable[[*Ts], T], *args: *Ts) -> asyncio.Future[T]:
         """Simulate a worker thread, which takes the host's disk latency and ends with its process."""
         process, done = CURRENT.get(), self.create_future()
 
@@ -230,7 +227,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     # ---- processes ---------------------------------------------------------------------------------------------------
 
-    def spawn(self, process: Process, coroutine: Coroutine[Any, Any, T]) -> Task[T]:
+    def spawn[T](self, process: Process, coroutine: Coroutine[Any, Any, T]) -> Task[T]:
         """Start a coroutine as that process."""
         context = copy_context()
         context.run(CURRENT.set, process)

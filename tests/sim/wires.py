@@ -57,7 +57,7 @@ class SimNetwork:
 
     # ---- reachability ------------------------------------------------------------------------------------------------
 
-    def can_receive(self, host: "AgentHost", public_key: str) -> bool:
+    def can_receive(self, host: AgentHost, public_key: str) -> bool:
         """Whether packets of that peer arrive at a host."""
         for other in (*self.edges.values(), *self.gateways.values()):
             if other.public_key == public_key and (other.name, host.name) not in self.cut:
@@ -84,13 +84,13 @@ class SimNetwork:
     def _is_connected(self, edge: str, gateway: str) -> bool:
         return not self.cut & {(edge, gateway), (gateway, edge)}
 
-    def on_lan(self, host: "GatewayHost") -> set[str]:
+    def on_lan(self, host: GatewayHost) -> set[str]:
         """Addresses that answer a gateway on the cluster's LAN."""
         if not host.powered or host.name in self.lan_cut:
             return set()
         return {self.lan_router} | {other.lan_address for other in self.neighbours(host)}
 
-    def neighbours(self, host: "GatewayHost") -> list["GatewayHost"]:
+    def neighbours(self, host: GatewayHost) -> list[GatewayHost]:
         """The other gateways that a gateway's packets reach on its LAN."""
         house = self.house_of.get(host.name, "")
         plugged_in = [each for each in self.gateways.values() if each.powered and each.name not in self.lan_cut]
@@ -112,7 +112,7 @@ class SimNetwork:
             if gateway.lan is not None and gateway.process is not None:
                 gateway.lan.poll()
 
-    def _update_path(self, edge: "EdgeHost", gateway: "GatewayHost", passes: bool) -> None:
+    def _update_path(self, edge: EdgeHost, gateway: GatewayHost, passes: bool) -> None:
         """Probes come back where the gateway forwards them."""
         good = passes and gateway.forwards and gateway.kernel.ruleset is not None
         for device, state in edge.tunnels.devices.items():
@@ -121,7 +121,7 @@ class SimNetwork:
                 for probe in [probe for probe in edge.probes if probe.device == device]:
                     probe.path_changed()
 
-    def _update_session(self, edge: "EdgeHost", gateway: "GatewayHost", device: str, passes: bool) -> None:
+    def _update_session(self, edge: EdgeHost, gateway: GatewayHost, device: str, passes: bool) -> None:
         key = (edge.name, gateway.name)
         able = passes and edge.bird.alive and gateway.bird.alive and bool(edge.bird.text and gateway.bird.text)
         able = able and gateway.name.replace("-", "_") in edge.bird.text and gateway.name not in self.starved
@@ -151,7 +151,7 @@ class SimNetwork:
             self._up.pop(key, None)
         self.changed()
 
-    def _update_signal_table(self, edge: "EdgeHost") -> None:
+    def _update_signal_table(self, edge: EdgeHost) -> None:
         """The edge's signal table, as its sessions have it; a dead BIRD leaves it as it is until it is back."""
         if not edge.bird.alive:
             return
@@ -175,5 +175,5 @@ class SimNetwork:
                 if edge.signals is not None and edge.process is not None:
                     self._loop.call_soon(edge.signals.notify, prefix, device, context=edge.signals.context)
 
-    def _tunnels(self, edge: "EdgeHost") -> tuple[Tunnel, ...]:
+    def _tunnels(self, edge: EdgeHost) -> tuple[Tunnel, ...]:
         return edge.agent.state.base.tunnels if edge.agent is not None else ()

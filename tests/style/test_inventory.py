@@ -18,7 +18,7 @@ FIX = "add these to orchestrator/site/backup/_inventory.py"
 def is_known(path):
     """Whether it is in the inventory, or is a folder on the way to an entry."""
     parts, entries = PurePosixPath(path).parts, (PurePosixPath(x).parts for each in INVENTORY.values() for x in each)
-    return handling_of(path) or any(all(map(fnmatchcase, parts, entry)) for entry in entries)
+    return handling_of(path) or any(all(map(fnmatchcase, parts, entry, strict=False)) for entry in entries)
 
 
 def value_of(node, source, imports=False):

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import hypothesis
 import pytest
@@ -49,7 +49,6 @@ PAUSE_S = 0.01
 """The pause between two writes of one principal."""
 MAX_SLOWDOWN = 4.0
 """The factor by which a move may slow down during the writes, which compete for the CPU."""
-T = TypeVar("T")
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(SECONDS + 400)]
 
@@ -90,7 +89,7 @@ class HonestSite:
         for name in ORCHESTRATORS:
             self.orchestrators.start(name)
 
-    def do(self, work: Coroutine[Any, Any, T]) -> T:
+    def do[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the background loop and return its result."""
         return asyncio.run_coroutine_threadsafe(work, self.loop).result(3 * WITHIN_S)
 

@@ -156,7 +156,7 @@ def boot(kernel: Path, program: list[str], results: Path, within_s: float, say: 
     return BootResult(up.is_set(), tuple(said))
 
 
-def _read(process: "subprocess.Popen[str]", said: list[str], up: threading.Event, say: LogFn) -> None:
+def _read(process: subprocess.Popen[str], said: list[str], up: threading.Event, say: LogFn) -> None:
     assert process.stdout is not None
     for line in process.stdout:
         text = line.strip()
@@ -168,7 +168,7 @@ def _read(process: "subprocess.Popen[str]", said: list[str], up: threading.Event
                 say(text)
 
 
-def _end(process: "subprocess.Popen[str]") -> None:
+def _end(process: subprocess.Popen[str]) -> None:
     """Stop the virtual machine and the other processes of its own session."""
     if process.poll() is None:
         os.killpg(process.pid, 15)

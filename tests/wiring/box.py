@@ -79,7 +79,7 @@ class Box:
     def _inside(self, command: tuple[str, ...]) -> list[str]:
         return ["nsenter", f"--target={self._holder.pid}", "--net", "--mount", "--", *command]
 
-    def wire(self, other: "Box", ours: str, theirs: str) -> None:
+    def wire(self, other: Box, ours: str, theirs: str) -> None:
         """Connect to another host with a veth pair that has an address (CIDR) at each end."""
         name = f"w{self._holder.pid}"
         self.run("ip", "link", "add", name, "type", "veth", "peer", "name", name, "netns", str(other._holder.pid))

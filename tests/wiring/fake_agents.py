@@ -150,6 +150,6 @@ class FakeAgents:
         """Write to the store, and return whether that succeeded. It may time out on a busy host."""
         try:
             await self._store.txn([], ops)
-        except (Unavailable, Indeterminate):
+        except Unavailable, Indeterminate:
             return False
         return True

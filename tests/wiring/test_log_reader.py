@@ -17,14 +17,14 @@ def leading(box: Box) -> bool:
     return "/bgplb/v1/leader" in box.stored()
 
 
-def start(box: Box, log: int) -> "subprocess.Popen[bytes]":
+def start(box: Box, log: int) -> subprocess.Popen[bytes]:
     """An orchestrator whose standard error is that descriptor."""
     config = box.config("orchestrator", manifests=str(box.folder))
     command = box._inside((*BGPLB, "orchestrator", "--config", str(config)))
     return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=REPOSITORY)
 
 
-def assert_leads_and_exits(box: Box, process: "subprocess.Popen[bytes]") -> None:
+def assert_leads_and_exits(box: Box, process: subprocess.Popen[bytes]) -> None:
     try:
         box.wait(lambda: leading(box) or process.poll() is not None, "it leads")
         assert process.poll() is None, f"it ended with {process.returncode}"

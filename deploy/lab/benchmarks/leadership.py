@@ -66,7 +66,7 @@ class StoreWatch(EtcdWatch):
                 self.events += events
                 self.changed.notify_all()
 
-    def next_leader(self, after_ns: int) -> "Handover":
+    def next_leader(self, after_ns: int) -> Handover:
         """Wait for a leader elected after `after_ns` to write to etcd, and return the timings; raises TimedOut."""
 
         def poll() -> Handover | None:

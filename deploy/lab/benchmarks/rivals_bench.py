@@ -11,7 +11,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from bgplb_lab import control, counting, report
 from bgplb_lab.addresses import UDP_PORT
@@ -36,8 +36,6 @@ RANDOM_DELAY_PROBES = 1000
 MOVE_PROBES, PROBES_AFTER_MOVE = 2000, 250
 """Minimum number of probes for a planned move, and the number sent after it completes."""
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
 class RoundResult:
@@ -55,7 +53,7 @@ class RoundResult:
     move_sent: int
 
 
-def rounds(each: Sequence[T], count: int) -> list[tuple[T, ...]]:
+def rounds[T](each: Sequence[T], count: int) -> list[tuple[T, ...]]:
     """Return `count` orderings of `each`, rotated by one position per round: A B C, B C A, C A B."""
     return [(*each[first:], *each[:first]) for first in (number % len(each) for number in range(count))]
 

@@ -94,7 +94,7 @@ def run_workload(
             process.wait()
 
 
-def _final_output(process: "subprocess.Popen[str]") -> str:
+def _final_output(process: subprocess.Popen[str]) -> str:
     output, errors = process.communicate("")
     if process.returncode != 0:
         raise LabError(f"a tenant's work ended early: {errors.strip()[-300:]}")

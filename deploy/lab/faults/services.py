@@ -177,7 +177,7 @@ def processes_in(first: int, program: str | None = None) -> list[int]:
             inside = (entry / "ns/pid").readlink() == namespace
             if inside and program in (None, (entry / "comm").read_text(encoding="utf-8").strip()):
                 pids.append(int(entry.name))
-        except (FileNotFoundError, ProcessLookupError, PermissionError):
+        except FileNotFoundError, ProcessLookupError, PermissionError:
             continue
     return pids
 

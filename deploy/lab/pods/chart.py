@@ -24,13 +24,13 @@ PYTHON = "python3"
 """The image has the Python version that built it."""
 
 
-def helm(lab: "Lab", *args: str, given: str = "") -> str:
+def helm(lab: Lab, *args: str, given: str = "") -> str:
     """Run helm as administrator for the release's namespace, and return its output."""
     argv = (str(lab.programs_folder / "helm"), *args, f"--namespace={NAMESPACE}")
     return lab.run_on(kubectl.CONTROL_PLANE, *argv, stdin=given, timeout_s=TIMEOUT_S, environment=lab.environment)
 
 
-def install(lab: "Lab") -> None:
+def install(lab: Lab) -> None:
     """Install the chart for the lab's etcd, with Secrets from the lab's CA, and wait for the orchestrators."""
     kubectl.kubectl(lab, "create", "namespace", NAMESPACE)
     kubectl.apply(lab, cluster.serialise(_secrets(lab)))
@@ -43,7 +43,7 @@ def install(lab: "Lab") -> None:
     start_workloads(lab)
 
 
-def start_workloads(lab: "Lab") -> None:
+def start_workloads(lab: Lab) -> None:
     """Once the chart is installed: label the gateways' Nodes, start the echo server, and wait for the orchestrators."""
     started = time.monotonic()
 
@@ -61,7 +61,7 @@ def start_workloads(lab: "Lab") -> None:
     lab.log(f"orchestrator pods ready {time.monotonic() - started:.0f} s after helm install")
 
 
-def wait_for_rollout(lab: "Lab", namespace: str, workload: str) -> None:
+def wait_for_rollout(lab: Lab, namespace: str, workload: str) -> None:
     """Wait until all pods of a workload are up to date and ready; raises LabError with a list of all pods."""
     args = ("rollout", "status", f"--namespace={namespace}", f"--timeout={TIMEOUT_S:.0f}s", workload)
     try:
@@ -71,13 +71,13 @@ def wait_for_rollout(lab: "Lab", namespace: str, workload: str) -> None:
         raise TimedOut(f"{workload} is not ready after {TIMEOUT_S:.0f} s:\n{pods}") from error
 
 
-def run_echo(lab: "Lab", node: str) -> None:
+def run_echo(lab: Lab, node: str) -> None:
     """Run the Service's only pod on `node`, replacing any other, and wait until it is ready."""
     kubectl.apply(lab, cluster.serialise([_echo(lab, node)]))
     wait_for_rollout(lab, cluster.NAMESPACE, f"deployment/{ECHO}")
 
 
-def _secrets(lab: "Lab") -> list[dict[str, Any]]:
+def _secrets(lab: Lab) -> list[dict[str, Any]]:
     pki = {path.name: path.read_text() for path in lab.path_in(kubectl.CONTROL_PLANE, "/etc/bgplb/pki").iterdir()}
     auth, root = lab.topology.auth, credentials.ROOT
     orchestrators = {name: text for name, text in pki.items() if name.startswith(("orch-", "ca.pem"))}
@@ -92,7 +92,7 @@ def _secrets(lab: "Lab") -> list[dict[str, Any]]:
     ]
 
 
-def _echo(lab: "Lab", node: str) -> dict[str, Any]:
+def _echo(lab: Lab, node: str) -> dict[str, Any]:
     """Return the echo server's Deployment, which borrows the Python of bgplb's image."""
     image = yaml.safe_load((CHART / "values.yaml").read_text())["image"]
     source = Path(lab.programs.script("echo")[-1]).read_text()

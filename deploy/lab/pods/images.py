@@ -23,7 +23,7 @@ RUNTIME_PROGRAMS = ("containerd", "containerd-shim-runc-v2", "ctr", "runc")
 BUILD_TIMEOUT_S = 1800.0
 
 
-def prepare(lab: "Lab") -> None:
+def prepare(lab: Lab) -> None:
     """Put the runtime's programs on the lab's PATH, and build the images."""
     runtime, folder = (lab.programs_folder / nodes.RUNTIME).resolve(), lab.disk_folder / FOLDER
     for name in RUNTIME_PROGRAMS:

@@ -2,14 +2,11 @@
 
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable
 from itertools import islice
-from typing import Generic, TypeVar
-
-T = TypeVar("T", bound=Hashable)
 
 MAX_INLINE, BATCH_SIZE = 500, 100
 
 
-class Backlog(Generic[T]):
+class Backlog[T: Hashable]:
     """Passes items to `work`: a few at once, many in steps. `before_batch` is awaited before each step."""
 
     def __init__(

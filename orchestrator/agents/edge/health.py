@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
 
 from dataplane.probe.path_mtu import MtuProber, MtuTarget
 from dataplane.probe.prober import Prober, ProbeState
@@ -33,8 +32,6 @@ _BEST_TO_WORST = ("passing", "doubtful", "unknown", "failing")
 
 _FAMILIES = {"": slice(None), Feature.IPV4: slice(1), Feature.IPV6: slice(-1, None)}
 """Which of a tunnel's probers count: both, or one alone."""
-
-W = TypeVar("W", bound=str)
 
 
 def combine_families(states: Sequence[ProbeState]) -> ProbeState:
@@ -84,7 +81,7 @@ def _is_counted(result: ProbeStats) -> bool:
     return result.last_reply_s is not None or result.missed >= GRACE_MISSES
 
 
-def _worst(results: Sequence[W]) -> W:
+def _worst[W: str](results: Sequence[W]) -> W:
     return max(results, key=_BEST_TO_WORST.index)
 
 

@@ -23,7 +23,7 @@ class Resize:
     keeping: dict[str, Keeping] = field(default_factory=dict)
     ended: set[str] = field(default_factory=set)
 
-    def with_tracking(self, is_tracked: bool, earlier: Mapping[str, Keeping]) -> "Resize":
+    def with_tracking(self, is_tracked: bool, earlier: Mapping[str, Keeping]) -> Resize:
         """Return it with `Hold.is_tracked` set in the holds that are not among the `earlier` ones."""
         old = {(name, hold) for name, each in earlier.items() for hold in each.holds}
         keeping = {}

@@ -23,7 +23,7 @@ async def read_closed_ports(namespace: str | None = None) -> ClosedPorts:
     """Return nothing while a firewall reload has removed the table."""
     try:
         return await asyncio.to_thread(_closed_ports.read, namespace)
-    except (DataplaneError, OSError):
+    except DataplaneError, OSError:
         return {}
 
 

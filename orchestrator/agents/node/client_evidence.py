@@ -39,7 +39,7 @@ async def read_activity(namespace: str | None = None) -> Activities:
     """Return what the kernel has recorded; nothing while a firewall reload has removed the table."""
     try:
         return await asyncio.to_thread(clients.read, TABLE, namespace)
-    except (DataplaneError, OSError):
+    except DataplaneError, OSError:
         return {}
 
 
@@ -55,7 +55,7 @@ async def read_waiting(address: str, port: int, silent_s: float, namespace: str 
 
     try:
         return await asyncio.to_thread(read)
-    except (DataplaneError, OSError):
+    except DataplaneError, OSError:
         return Unanswered()
 
 

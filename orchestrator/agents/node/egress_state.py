@@ -215,7 +215,7 @@ def _gateway_state(config: Egress, state: EgressState, uplink: Uplink) -> Kernel
             if version not in addresses:
                 continue
             action, next_hop = _DECAPSULATION[version]
-            served, probed = map(srv6.sid, (spec.locator, config.locator), functions[version])
+            served, probed = map(srv6.sid, (spec.locator, config.locator), functions[version], strict=False)
             routes.add(Route(f"{served}/128", TABLE_MAIN, config.interface, encap=f"seg6local {action} {next_hop}"))
             # Direct probes may reach only an edge, so they need no next hop.
             routes.add(Route(f"{probed}/128", TABLE_MAIN, config.interface, encap=f"seg6local {action}"))

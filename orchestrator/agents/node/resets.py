@@ -94,7 +94,7 @@ class LostConnections(Controller):
     async def after_apply(self) -> None:
         try:
             self._listener.ensure()
-        except (OSError, DataplaneError):
+        except OSError, DataplaneError:
             self._listener.close()  # `OutsideProbes` logs why, and the next pass tries again
 
     def _on_request(self, source: str, body: bytes) -> None:

@@ -1,7 +1,6 @@
 """The controller that periodically reports firewall rules and routes that block pool traffic on this host."""
 
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
 
 from dataplane.host.loop_thread import in_side_thread
 from fsm._problems import FaultKind
@@ -17,10 +16,8 @@ _IDLE_INTERVAL_S = 4.5
 _EDGE_IDLE_INTERVAL_S = 3.0
 """With the round that confirms it, a fault takes 4.5 s to show. DNS waits for that."""
 
-T = TypeVar("T")
 
-
-class PathController(Controller, Generic[T]):
+class PathController[T](Controller):
     """Periodically checks whether this host's firewall and routing let pool traffic through.
 
     `state` returns an immutable snapshot of the agent's state. `layout` derives from it the tunnels, prefixes and ports

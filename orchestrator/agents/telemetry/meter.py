@@ -6,7 +6,6 @@ The work is proportional to the number of pools, so it is done in slices, betwee
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TypeVar
 
 from dataplane.nft.counters import (
     IN_PASSED,
@@ -22,8 +21,6 @@ from dataplane.nft.counters import (
 )
 from fsm.ports import Clock
 
-T = TypeVar("T")
-
 BATCH_SIZE = 200
 """Items between two pauses: about half a millisecond of work."""
 PAUSE_S = 0.002
@@ -31,7 +28,7 @@ _SMALL_GROUP = 3072
 """Up to this many prefixes of one length are in sets of a fixed size, which take 32 kB and are a third faster."""
 
 
-async def paced_batches(items: Iterable[T], clock: Clock, size: int = BATCH_SIZE) -> AsyncIterator[list[T]]:
+async def paced_batches[T](items: Iterable[T], clock: Clock, size: int = BATCH_SIZE) -> AsyncIterator[list[T]]:
     """Yield `items` in lists of `size`, pausing after each full one. `items` must not change meanwhile."""
     remaining = iter(items)
     while batch := list(islice(remaining, size)):

@@ -36,7 +36,7 @@ class Patience:
     is_typed: bool
 
     @classmethod
-    def of(cls, wait_s: int, *, is_given: bool) -> "Patience":
+    def of(cls, wait_s: int, *, is_given: bool) -> Patience:
         """A script cannot take the step while it waits, unless it says so with --wait."""
         typed = is_typed()
         return cls(wait_s, wait_s if is_given else host_step.PERSON_WAIT_S * typed, typed)

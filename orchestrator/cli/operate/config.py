@@ -29,7 +29,7 @@ RoleArgument = Annotated[
 ]
 
 
-def config_model(role: str) -> "type[BaseModel]":
+def config_model(role: str) -> type[BaseModel]:
     """Return the pydantic model that validates the configuration file of `role`, such as "edge-agent"."""
     from orchestrator.config.roles import MODELS
 

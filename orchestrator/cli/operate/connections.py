@@ -7,7 +7,7 @@ from enum import StrEnum
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import typer
 
@@ -22,8 +22,6 @@ from orchestrator.client.requests import pool_of, send_request
 from orchestrator.status.finishing import Remainder
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import Keys
-
-T = TypeVar("T")
 
 MOVE_S = 5.0
 """How long a move is waited for if the user has asked for no more."""
@@ -157,5 +155,5 @@ def _hint(command: str) -> str:
     return f"To wait for them or to end them: bgplb {command} --connections wait|end --reason TEXT"
 
 
-def _run(env: Environment, config: Path | None, work: Callable[[Store, Keys], Awaitable[T]]) -> T:
+def _run[T](env: Environment, config: Path | None, work: Callable[[Store, Keys], Awaitable[T]]) -> T:
     return with_store(env, config, lambda store, cli: work(store, Keys(cli.etcd.prefix)))

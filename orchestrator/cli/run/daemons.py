@@ -164,7 +164,7 @@ node_app.command("enrol")(enrol)
 node_app.add_typer(pod.app, name="pod")
 
 
-def _run(daemon: Callable[..., int], config: "DaemonConfig", *arguments: object) -> NoReturn:
+def _run(daemon: Callable[..., int], config: DaemonConfig, *arguments: object) -> NoReturn:
     """Run a daemon and exit with its code. An unexpected exception is logged with its traceback and exits with 1."""
     from orchestrator.daemon import log
 
@@ -179,7 +179,7 @@ def _run(daemon: Callable[..., int], config: "DaemonConfig", *arguments: object)
     raise typer.Exit(code)
 
 
-def _load(env: Environment, path: Path | None, role: str) -> "DaemonConfig":
+def _load(env: Environment, path: Path | None, role: str) -> DaemonConfig:
     """Load a daemon's logging library and configuration. Raises BgplbError, also for an agent without root."""
     if role != "orchestrator" and not env.is_root():
         text = f"{role} needs root: it creates interfaces, routes and rules; use sudo or its systemd unit"

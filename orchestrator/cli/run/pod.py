@@ -186,7 +186,7 @@ def stop_all(
     from orchestrator.kube._detach import Detacher, revoke_orchestrators
     from orchestrator.kube.uninstall import Uninstall
 
-    async def stop(api: "Api") -> None:
+    async def stop(api: Api) -> None:
         await Uninstall(api, BootClock(), namespace, wait).stop(compute=compute)
         if detach:
             await revoke_orchestrators(api)
@@ -213,13 +213,13 @@ def await_purge(
     from orchestrator.daemon.clock import BootClock
     from orchestrator.kube.uninstall import Uninstall
 
-    async def finish(api: "Api") -> None:
+    async def finish(api: Api) -> None:
         await Uninstall(api, BootClock(), namespace, wait).finish(keep=keep)
 
     _uninstall("finish", kubeconfig, DEFAULT_GROUP, finish)
 
 
-def _uninstall(step: str, kubeconfig: Path | None, group: str, action: "Callable[[Api], Awaitable[None]]") -> None:
+def _uninstall(step: str, kubeconfig: Path | None, group: str, action: Callable[[Api], Awaitable[None]]) -> None:
     import asyncio
 
     from orchestrator.kube.api.client import Api, ApiError

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -22,8 +22,9 @@ OpenFirewallOption = Annotated[
 def reporting(env: Environment) -> SetupEnv:
     """Return `env` for a workflow, with reports on stdout and progress on stderr. Call it before importing one."""
     silence_grpc()
-    printers = {"report": partial(print, flush=True), "progress": partial(print, file=sys.stderr, flush=True)}
-    return SetupEnv(**vars(env) | printers)
+    report, progress = partial(print, flush=True), partial(print, file=sys.stderr, flush=True)
+    fields: dict[str, Any] = {**vars(env), "report": report, "progress": progress}
+    return SetupEnv(**fields)
 
 
 @contextmanager

@@ -160,7 +160,7 @@ def join(
     print(f"{name} has joined {options.server}. {step}")
 
 
-def _join_as_node(env: SetupEnv, options: "GatewayOptions") -> str:
+def _join_as_node(env: SetupEnv, options: GatewayOptions) -> str:
     from orchestrator.site.setup._lan import LanUnclear
     from orchestrator.site.setup.gateway import join_with_token
 
@@ -177,7 +177,7 @@ def _join_as_node(env: SetupEnv, options: "GatewayOptions") -> str:
     return join_with_token(env, options, partial(failed_checks, env))
 
 
-def _ask_for_lan(choice: "Choice") -> "Network | None":
+def _ask_for_lan(choice: Choice) -> Network | None:
     """Return None if nobody answers."""
     numbered = {str(number): each for number, each in enumerate(choice.candidates, 1)}
     print("This host has several networks:", *(f"  {number}  {each}" for number, each in numbered.items()), sep="\n")
@@ -192,7 +192,7 @@ def _ask_for_lan(choice: "Choice") -> "Network | None":
 
 
 def _join_as_server(
-    env: SetupEnv, given: "GatewayOptions", address: str | None, local_address: str | None, keep_used_ports: bool
+    env: SetupEnv, given: GatewayOptions, address: str | None, local_address: str | None, keep_used_ports: bool
 ) -> None:
     from orchestrator.site.servers.edges import cluster_commands
     from orchestrator.site.servers.joining import join_as_server
@@ -216,7 +216,7 @@ def parse_options(
     targets: list[str] | None,
     open_firewall: bool,
     allowed_targets: list[str] | None,
-) -> "GatewayOptions":
+) -> GatewayOptions:
     """Check the arguments of `join`. Raises BgplbError."""
     from orchestrator.site.setup.gateway import GatewayOptions
 

@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 app = command_group("Manage the encrypted backups that the server makes by itself, and that the gateways keep.")
 
 
-def key_message(key: "RecoveryKey") -> str:
+def key_message(key: RecoveryKey) -> str:
     return (
         "\nThe gateways keep encrypted backups of this server. 'bgplb restore' needs this recovery key for them.\n"
         f"Save it away from the site's hosts, as in a password manager. It is not shown again:\n\n    {key.text()}\n"
     )
 
 
-def new_key(env: SetupEnv) -> "RecoveryKey | None":
+def new_key(env: SetupEnv) -> RecoveryKey | None:
     """Create the recovery key if this host is a server whose site has none. The caller must show it."""
     from orchestrator.site.recovery import saving
 

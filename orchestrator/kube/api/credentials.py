@@ -29,7 +29,7 @@ async def load(kubeconfig: Path | None) -> Configuration:
     """Read a kubeconfig, or the pod's service account if it is None. Raises ConfigException, OSError or ValueError."""
     configuration = Configuration()
     configuration.retries = False
-    # Unlike kubectl, Python 3.13 requires X.509 extensions that the CAs of older clusters lack.
+    # Unlike kubectl, Python requires X.509 extensions that the CAs of older clusters lack.
     configuration.disable_strict_ssl_verification = True
     if kubeconfig is None:
         load_incluster_config(client_configuration=configuration)  # type: ignore[no-untyped-call]
@@ -44,6 +44,6 @@ async def load(kubeconfig: Path | None) -> Configuration:
         raise ConfigException(str(error).partition("/{")[0]) from None
     except TimeoutError:
         raise ConfigException(f"the login took more than {LOGIN_TIMEOUT_S:g} s") from None
-    except (yaml.YAMLError, TypeError, KeyError, AttributeError):  # their messages may quote a token
+    except yaml.YAMLError, TypeError, KeyError, AttributeError:  # their messages may quote a token
         raise ConfigException("not a kubeconfig with a cluster and a user; check it with kubectl config view") from None
     return configuration

@@ -5,7 +5,7 @@ It reads objects of any size. The API server limits that, by default to 1.5 MiB,
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Generic, NoReturn, Protocol, TypeVar
+from typing import NoReturn, Protocol
 
 import msgspec
 
@@ -42,7 +42,6 @@ class HasMetadata(Protocol):
         """The object's name, namespace and version."""
 
 
-T = TypeVar("T", bound=HasMetadata)
 ObjectKey = tuple[str, str]
 """(namespace, name)"""
 
@@ -81,7 +80,7 @@ class LineSplitter:
         self._partial.append(rest)
 
 
-class Informer(Generic[T]):
+class Informer[T: HasMetadata]:
     """An informer: a cache of one kind's objects, kept current by list and watch."""
 
     def __init__(

@@ -26,7 +26,7 @@ class Resource:
         within = f"/namespaces/{self.namespace}" if self.namespace else ""
         return f"{root}{self.api_version}{within}/{self.plural}"
 
-    def in_namespace(self, namespace: str) -> "Resource":
+    def in_namespace(self, namespace: str) -> Resource:
         return replace(self, namespace=namespace)
 
 

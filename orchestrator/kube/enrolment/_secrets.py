@@ -49,7 +49,7 @@ class Layout(NamedTuple):
                     load_key(data[entry])
                 elif entry.endswith(".pem"):
                     x509.load_pem_x509_certificate(data[entry])
-        except (KeyError, ValueError, InvalidRequest):
+        except KeyError, ValueError, InvalidRequest:
             return False
         return True
 

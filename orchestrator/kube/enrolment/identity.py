@@ -75,7 +75,7 @@ def validate_request(request: Request, namespace: str) -> tuple[str, x509.Certif
     try:
         csr = x509.load_pem_x509_csr(spec.request)
         signed, key, extensions = csr.is_signature_valid, csr.public_key(), len(csr.extensions)
-    except (ValueError, UnsupportedAlgorithm, x509.DuplicateExtension, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.DuplicateExtension, x509.InvalidVersion:
         raise InvalidRequest("spec.request: must be a request in PEM format") from None
     if not signed:
         raise InvalidRequest("spec.request: must be signed with its own key")

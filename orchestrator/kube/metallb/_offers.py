@@ -30,7 +30,7 @@ def offered(ranges: Iterable[str], addresses: Iterable[str]) -> set[str]:
     """Return those of the addresses that an IPAddressPool's ranges contain, which anybody may have edited."""
     try:
         spans = merge(_spans(ranges))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return set()
 
     def is_offered(address: Span) -> bool:

@@ -6,7 +6,7 @@ package sees Services only through `read_service`.
 
 from collections.abc import Callable, Hashable
 from functools import cache, lru_cache
-from typing import TypeVar, cast
+from typing import cast
 from zlib import crc32
 
 import msgspec
@@ -293,12 +293,9 @@ def read_service(data: bytes | msgspec.Raw, group: str = GROUP) -> Service:
     )
 
 
-_T = TypeVar("_T", bound=Hashable)
-
-
-def _shared(value: _T) -> _T:
+def _shared[T: Hashable](value: T) -> T:
     """Return an equal object that other Services already use, to save memory."""
-    return cast(_T, _first_equal(value))
+    return cast(T, _first_equal(value))
 
 
 @lru_cache(maxsize=1024)

@@ -31,7 +31,7 @@ def published_assignment(policy: Object) -> Assignment:
 def _time_ms(text: str) -> int:
     try:
         at_ms = round(datetime.fromisoformat(text).timestamp() * 1000)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return 0
     return at_ms if 0 < at_ms < _MAX_MS else 0
 

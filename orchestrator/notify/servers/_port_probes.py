@@ -42,7 +42,7 @@ async def knock(address: str, port: int) -> bool | None:
     """Return whether a port answers, if only with a reset, or None if this host cannot send to it."""
     try:
         await handshake(address, port, TIMEOUT_S)
-    except (TimeoutError, Rejected):
+    except TimeoutError, Rejected:
         return False
     except ConnectionRefusedError:
         return True

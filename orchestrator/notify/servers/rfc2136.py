@@ -144,11 +144,11 @@ class NameServer:
         request.use_tsig(self._key)
         try:
             response = await self._send(request)
-        except (dns.tsig.PeerBadTime, dns.tsig.BadTime):
+        except dns.tsig.PeerBadTime, dns.tsig.BadTime:
             raise DnsError("the name server's clock and this host's differ too much") from None
         except dns.tsig.PeerError:
             raise DnsError("the name server rejects the key, or does not allow it for this name") from None
-        except (OSError, EOFError):
+        except OSError, EOFError:
             raise DnsError(f"no name server answers at {self.settings.server}, TCP port {self.settings.port}") from None
         except dns.exception.DNSException as error:
             raise DnsError(f"invalid answer ({type(error).__name__}); does the name server have this zone?") from None

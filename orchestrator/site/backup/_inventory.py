@@ -97,6 +97,6 @@ def handling_of(path: str) -> Handling | None:
     parts = PurePosixPath(path).parts
     for handling, patterns in INVENTORY.items():
         for pattern in (PurePosixPath(each).parts for each in patterns):
-            if len(parts) >= len(pattern) and all(map(fnmatchcase, parts, pattern)):
+            if len(parts) >= len(pattern) and all(map(fnmatchcase, parts, pattern, strict=False)):
                 return handling
     return None

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import islice
 from pathlib import PurePosixPath
-from typing import Annotated, BinaryIO, TypeVar
+from typing import Annotated, BinaryIO
 
 import msgspec
 
@@ -37,8 +37,6 @@ from orchestrator.site.server import REGISTRY_DIR, SITE_FILE
 from orchestrator.store.identity.generation import Meta, read_meta
 from orchestrator.store.schema.records import RecordError, UnsupportedFormat, decode, require_supported
 from orchestrator.version import RELEASE
-
-T = TypeVar("T")
 
 FORMAT = 1
 """The version of the archive's layout. Raise it if a reader of this one would restore a new backup incorrectly."""
@@ -163,7 +161,7 @@ def unpack(data: bytes) -> Backup:
             header = _header(archive)
             members = _members(archive)
             _check_end(stream, archive.offset)
-    except (tarfile.TarError, ValueError, RecursionError):
+    except tarfile.TarError, ValueError, RecursionError:
         raise BadBackup("not a bgplb backup: it is no valid tar archive") from None
     etcd = _decode(ETCD, members[ETCD].data if ETCD in members else None, EtcdContent)
     files = {name.removeprefix(f"{FILES}/"): member for name, member in members.items() if name.startswith(f"{FILES}/")}
@@ -194,7 +192,7 @@ def _check_head(head: bytes) -> None:
     try:
         with tarfile.open(fileobj=io.BytesIO(head), mode="r|*") as archive:
             names = [PurePosixPath(member.name) for member in islice(archive, 1)]
-    except (tarfile.TarError, ValueError, RecursionError):
+    except tarfile.TarError, ValueError, RecursionError:
         raise BadBackup("not a bgplb backup: it is no valid tar archive") from None
     if any(name.parts and name.parts[0] not in (HEADER, ETCD, FILES, _HOST) for name in names):
         raise BadBackup(f"not a bgplb backup: it begins with {printable(str(names[0]), 80)}")
@@ -226,7 +224,7 @@ def _open_tar(data: bytes) -> BinaryIO | gzip.GzipFile:
         deque(_chunks(stream, min(MAX_BYTES, max(_SMALL_BYTES, _MAX_RATIO * len(data)))), maxlen=0)
     except EOFError:
         raise BadBackup("truncated: its end is missing") from None
-    except (OSError, zlib.error):
+    except OSError, zlib.error:
         if (bare := data.rstrip(b"\r\n")) != data:
             return _open_tar(bare)
         raise BadBackup("damaged: its compressed data or checksum is wrong") from None
@@ -290,7 +288,7 @@ def _entry(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Entry:
     return Entry(stream.read() if stream else None, member.mode & 0o777, member.uname, member.gname)
 
 
-def _decode(name: str, data: bytes | None, type_: type[T]) -> T:
+def _decode[T](name: str, data: bytes | None, type_: type[T]) -> T:
     if data is None:
         raise BadBackup(f"incomplete: it lacks {name}")
     try:
@@ -330,7 +328,7 @@ def _check_files(backup: Backup) -> None:
     stem = PurePosixPath(SITE_FILE).with_name("pki") / CA
     try:
         Authority(CA, backup.header.created, 0, (backup.read(f"{stem}.pem"), backup.read(f"{stem}.key")))
-    except (ValueError, TypeError, OverflowError):
+    except ValueError, TypeError, OverflowError:
         raise BadBackup(f"damaged: {FILES}/{stem}.pem and {CA}.key must be a certificate and its key") from None
     _decode(f"{FILES}/{RECORD_FILE}", backup.read(RECORD_FILE), InstallRecord)
     if (registry := f"{REGISTRY_DIR}/{REGISTRY}") in backup.files:

@@ -47,7 +47,7 @@ class Progress(msgspec.Struct, frozen=True):
     step: Literal["files", "services", "done"] = "files"
 
     @classmethod
-    def read(cls, etc: Path) -> "Progress | None":
+    def read(cls, etc: Path) -> Progress | None:
         """Return the progress of the last restore, or None. Raises OSError."""
         with suppress(FileNotFoundError, msgspec.DecodeError):
             return msgspec.json.decode(atomic_file.read(etc / PROGRESS), type=cls)

@@ -113,7 +113,7 @@ def _has_same_ca(etc: Path, pki: Path) -> bool:
     """Compare the keys, because only one of the certificates may have been extended yet."""
     try:
         return read_certificate(etc / f"{CA}.pem").public_key() == read_certificate(pki / f"{CA}.pem").public_key()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

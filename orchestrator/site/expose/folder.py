@@ -53,7 +53,7 @@ def locate(env: Environment, given: Path | None) -> Path:
 
 
 @contextmanager
-def locked(path: Path, *, read_only: bool = False) -> Iterator["Folder"]:
+def locked(path: Path, *, read_only: bool = False) -> Iterator[Folder]:
     """Read the folder under a lock, so that two commands cannot take the same port or pool address.
 
     With several servers, the lock and the changes extend to all of them. That needs etcd, unless `read_only` is set.
@@ -108,7 +108,7 @@ class Folder:
         self.lists |= {each.digest: each for each in intent.address_lists.values()}
         return intent
 
-    def reread(self) -> "Folder":
+    def reread(self) -> Folder:
         """Return the folder as it is now, without a lock; or this one, if that is the same or not valid."""
         with suppress(FolderUnreadable, BgplbError):
             if read_files(self.path) != self._files:

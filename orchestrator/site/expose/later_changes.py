@@ -36,7 +36,7 @@ class LaterChanges:
         """Whether the same command would now change nothing."""
         try:
             return all(each.spec == each.before for each in self._replan(self.folder))
-        except (BgplbError, ValueError):
+        except BgplbError, ValueError:
             return False
 
 

@@ -258,7 +258,7 @@ def await_outcomes(
         previous, results = results, [outcome(status, spec) for spec in latest()]
         if polls == 0:  # a fault from before this command may be about to clear, if the step has just been taken
             is_step_news = not any(each.needs_step for each in results)
-        if any(map(_is_changing, previous, results)):
+        if any(map(_is_changing, previous, results, strict=False)):
             since_s = env.clock.now()
         is_final = all(is_step_news if x.needs_step else x.state is State.SERVED and not x.reasons for x in results)
         # A host gets about as long again to learn a new port, before a gateway asks for its step.

@@ -93,7 +93,7 @@ def _is_known(env: Environment, config: Path | None, name: str) -> bool:
 
     try:
         return with_store(env, config, look)
-    except (BgplbError, ValueError):  # no etcd, or no valid name
+    except BgplbError, ValueError:  # no etcd, or no valid name
         return False
 
 

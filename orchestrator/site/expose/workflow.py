@@ -57,7 +57,7 @@ class Planned:
         pools = {pool.name: pool for pool in (*self.folder.intent.pools, *self.specs)}
         return [pool for pool in pools.values() if pool.gateway_ref == self.group.name]
 
-    def followed_by(self, later: "Planned") -> "Planned":
+    def followed_by(self, later: Planned) -> Planned:
         """Return the changes of both, as if they had been made at once."""
         merged = {each.spec.name: each for each in self.changes}
         for change in later.changes:

@@ -57,7 +57,7 @@ class JoinClient:
     port: int = JOIN_PORT
 
     @classmethod
-    def parse(cls, text: str) -> "JoinClient":
+    def parse(cls, text: str) -> JoinClient:
         """Parse HOST, HOST:PORT or [IPV6]:PORT. Raises ValueError."""
         if text.count(":") > 1 and "[" not in text:
             return cls(str(ip_address(text)))
@@ -81,7 +81,7 @@ class JoinClient:
             ca.verify_directly_issued_by(ca)
             if pin_of(ca) == pin:
                 return ca.public_bytes(Encoding.PEM).decode()  # drops any other certificate in the response
-        except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
+        except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion:
             pass
         raise Denied(f"{self} has another CA than the token pins, so the token was not sent; check address and token")
 

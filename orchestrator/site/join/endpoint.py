@@ -162,7 +162,7 @@ class Endpoint:
             message = _nesting.decode(body, JoinRequest)
         except web.HTTPRequestEntityTooLarge:
             return web.Response(status=413, text=f"the request is larger than {MAX_BODY_BYTES} bytes")
-        except (msgspec.DecodeError, UnicodeError, OSError, web.RequestPayloadError):
+        except msgspec.DecodeError, UnicodeError, OSError, web.RequestPayloadError:
             return web.Response(status=400, text="not a join request")
         try:
             if join_messages.is_outdated(body):
@@ -185,7 +185,7 @@ async def _ask(responder: Responder, request: web.BaseRequest) -> web.StreamResp
         return web.Response(status=413, text="the request is too large")
     except Denied as error:
         return web.Response(status=403, text=str(error))
-    except (OSError, web.RequestPayloadError):
+    except OSError, web.RequestPayloadError:
         return web.Response(status=503, text="the server could not store that; is its disk full?")
 
 
@@ -196,7 +196,7 @@ async def _take_sealed(request: web.BaseRequest, on_sealed: Callable[[bytes], No
         return web.Response(status=413, text=f"the request is larger than {MAX_SEALED_BYTES} bytes")
     except Denied as error:
         return web.Response(status=403, text=str(error))
-    except (ConfigError, OSError, web.RequestPayloadError):
+    except ConfigError, OSError, web.RequestPayloadError:
         return web.Response(status=503, text="the server could not store the files; is its disk full?")
     return web.Response()
 

@@ -50,7 +50,7 @@ class Membership:
     """The installed one, if any."""
 
     @classmethod
-    def read(cls, etc: Path) -> "Membership | None":
+    def read(cls, etc: Path) -> Membership | None:
         """Load the identity that `bgplb join` saved in `etc`; None if absent. Raises ConfigError and OSError."""
         if not (etc / FILE).exists():
             return None

@@ -53,7 +53,7 @@ class Token:
     pin: str
 
     @classmethod
-    def parse(cls, text: str) -> "Token":
+    def parse(cls, text: str) -> Token:
         """Parse ID.SECRET.PIN. Raises ValueError, without quoting the text."""
         match = re.fullmatch(r"([0-9a-f]{8})\.([0-9a-f]{32})\.([0-9a-f]{64})", text.strip())
         if match is None:
@@ -176,7 +176,7 @@ def read_key(text: str, name: str = "") -> tuple[Applicant, list[tuple[x509.Obje
         csr = x509.load_pem_x509_csr(text.encode())
         key, subject = csr.public_key(), [(part.oid, part.value) for part in csr.subject]
         signed = csr.is_signature_valid
-    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion:
         raise Denied("the certificate request is not in PEM format") from None
     if not (signed and isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name == "secp256r1"):
         raise Denied("the certificate request must be signed with its own P-256 key")

@@ -92,7 +92,7 @@ class Keeper:
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 greeting = protocol.decode(await server.exchange("GET", protocol.RESTORE_PATH), Greeting)
-        except (Denied, Unreachable, TimeoutError):
+        except Denied, Unreachable, TimeoutError:
             return False
         with suppress(Denied, Unreachable):  # the next call repeats it
             if greeting.wants_copy and self._sent_copy.get(server) != greeting.nonce:

@@ -36,11 +36,11 @@ class RecoveryKey:
     secret: bytes = field(repr=False)
 
     @classmethod
-    def generate(cls) -> "RecoveryKey":
+    def generate(cls) -> RecoveryKey:
         return cls(secrets.token_bytes(_SECRET_BYTES))
 
     @classmethod
-    def parse(cls, text: str) -> "RecoveryKey":
+    def parse(cls, text: str) -> RecoveryKey:
         """Raises ValueError, without quoting the text."""
         letters = re.sub(r"[-\s]", "", text).upper()
         body = letters.removeprefix(PREFIX).translate(_LOOKALIKES)

@@ -5,7 +5,6 @@ port instead. The gateway cannot verify it, and so sends only what is encrypted 
 """
 
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 from cryptography import x509
@@ -17,8 +16,6 @@ from cryptography.x509.oid import NameOID
 
 from orchestrator.daemon.backup_state import MAX_BACKUP_BYTES
 from orchestrator.site.join.protocol import Denied
-
-T = TypeVar("T")
 
 PARCEL_PATH = "/v1/parcel/"
 """Followed by the parcel's SHA-256, which only those know who may read it in etcd. A POST is the receipt."""
@@ -53,7 +50,7 @@ class Testimony(msgspec.Struct, frozen=True):
     signature: bytes
 
     @classmethod
-    def sign(cls, lists: list[str], nonce: str, certificate: bytes, key: bytes) -> "Testimony":
+    def sign(cls, lists: list[str], nonce: str, certificate: bytes, key: bytes) -> Testimony:
         """Raises ValueError for an invalid key."""
         if not isinstance(private := load_pem_private_key(key, None), ec.EllipticCurvePrivateKey):
             raise ValueError("the gateway's key must be an EC key")
@@ -79,9 +76,9 @@ def encode(message: object) -> bytes:
     return msgspec.msgpack.encode(message)
 
 
-def decode(data: bytes, type_: type[T]) -> T:
+def decode[T](data: bytes, type_: type[T]) -> T:
     """Raises Denied."""
     try:
         return msgspec.msgpack.decode(data, type=type_)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         raise Denied(f"not a {type_.__name__.lower()} of this version of bgplb") from None

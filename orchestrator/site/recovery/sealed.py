@@ -48,7 +48,7 @@ def read_envelope(data: bytes) -> Envelope:
             envelope = msgspec.msgpack.decode(body, type=Envelope)
             Ed25519PublicKey.from_public_bytes(envelope.key.signer).verify(signature, signed)
             return envelope
-    except (msgspec.DecodeError, InvalidSignature, ValueError, RecursionError):
+    except msgspec.DecodeError, InvalidSignature, ValueError, RecursionError:
         raise BadCopy("damaged: it is incomplete, or was changed after the server signed it") from None
     raise BadCopy(f"it has format {file_format}, and this version reads format {FORMAT}; update bgplb")
 
@@ -62,5 +62,5 @@ def unseal(data: bytes, key: RecoveryKey) -> bytes:
         raise BadCopy("forged: no server of this recovery key's site has signed it")
     try:
         return _SUITE.decrypt(envelope.ciphertext, private, info=MAGIC)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise BadCopy("damaged: it cannot be decrypted") from None

@@ -104,7 +104,7 @@ async def _enrol(env: SetupEnv, client: JoinClient, token: Token, host: ControlH
         join, servers = _read_reply(host, reply)
         try:
             Authority(CA, utc_now(env), 1, (ca.encode(), reply.ca_key.encode()))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise Denied(f"{client} did not send the key of the site's CA") from None
         with Folder(pki := env.etc / PKI).lock():
             atomic_file.write(pki / f"{CA}.key", reply.ca_key.encode(), mode=0o600)

@@ -57,7 +57,7 @@ def joined(env: SetupEnv, options: GatewayOptions, settings: Mapping[str, object
 def _last_join(env: SetupEnv) -> _LastJoin:
     try:
         return msgspec.json.decode(atomic_file.read(env.etc / FILE), type=_LastJoin)
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return _LastJoin()
 
 

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from dataplane.conntrack.control import PORT as SYNC_PORT
 from dataplane.errors import DataplaneError
@@ -20,7 +19,6 @@ from orchestrator.site import _firewalld, firewall, firewall_service, systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.server import read_server
 
-_Traffic = TypeVar("_Traffic", bound=Opening | Flow)
 _NOT_PERSISTENT = "A reboot clears nft and iptables rules, so also add them to your firewall's configuration."
 
 
@@ -51,7 +49,7 @@ async def check_firewall(env: SetupEnv, openings: Sequence[Opening | Flow], *, a
     return True
 
 
-def with_devices(etc: Path, openings: Sequence[_Traffic]) -> list[_Traffic]:
+def with_devices[Traffic: Opening | Flow](etc: Path, openings: Sequence[Traffic]) -> list[Traffic]:
     """Add the interfaces on which each opening's packets arrive: its LAN's, or the uplinks and the server's own."""
     networks, server = host_networks(routes=False), read_server(etc)
     uplinks = {*default_devices(), *(each.device for each in networks if server and each.address == server.address)}

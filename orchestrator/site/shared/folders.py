@@ -95,7 +95,7 @@ class SharedFolder(ABC):
         """Return the digests by file name, beside which the file has its other fields. Raises UnknownSchema."""
         try:
             return _schema.decode(atomic_file.read(self.path / BASE_FILE), dict[str, Any])
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             return None
         except _schema.UnknownSchema as error:
             raise _schema.UnknownSchema(f"{BASE_FILE}: {error}") from None

@@ -85,7 +85,7 @@ def after_conflict(path: str, loser: bytes | None, winner: bytes | None) -> tupl
         return winner, loser
     try:
         joined = {each.key for each in _schema.decode(loser, Records).gateways.values()}
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return winner, loser
     _schema.decode(winner, Records)
     records = _schema.decode(united := united_records(loser, winner), Records)

@@ -103,7 +103,7 @@ class Inbox:
     def _open(self, sealed: bytes) -> Versions:
         try:
             return _decode(self._fernet.decrypt(sealed))
-        except (InvalidToken, msgspec.DecodeError):
+        except InvalidToken, msgspec.DecodeError:
             raise Denied("the files are not from a server of this site") from None
 
     def put(self, sealed: bytes) -> None:

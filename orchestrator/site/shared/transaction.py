@@ -92,7 +92,7 @@ class _Session:
         self._before: dict[str, Files] = {}
 
     @classmethod
-    async def open(cls, env: Environment, ca_key: bytes) -> "_Session":
+    async def open(cls, env: Environment, ca_key: bytes) -> _Session:
         """Create it on the running loop, to which gRPC binds its channels."""
         return cls(env, ca_key)
 

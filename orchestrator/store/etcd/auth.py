@@ -54,7 +54,7 @@ class EtcdAuth:
         tls: Tls | None = None,
         username: str | None = None,
         password: str | None = None,
-    ) -> "EtcdAuth":
+    ) -> EtcdAuth:
         """Return a client that uses the password only if etcd has auth enabled. Raises `Unavailable`, `Refused`."""
         probe = MemberPool(endpoints, clock, Credentials(tls), _ATTEMPT_S, _CALL_S)
         try:
@@ -92,7 +92,7 @@ class EtcdAuth:
         try:
             await member.wait_connected(_ATTEMPT_S)
             await member.auth.Authenticate(request, timeout=_ATTEMPT_S)
-        except (grpc.aio.AioRpcError, NotConnected):
+        except grpc.aio.AioRpcError, NotConnected:
             return False  # in doubt it is set again, which does no harm
         return True
 
@@ -129,7 +129,7 @@ class EtcdAuth:
 
 
 def _send(
-    auth: "rpc.AuthAsyncStub", step: Step, passwords: Mapping[str, str], metadata: Metadata, timeout_s: float
+    auth: rpc.AuthAsyncStub, step: Step, passwords: Mapping[str, str], metadata: Metadata, timeout_s: float
 ) -> Awaitable[object]:
     match step:
         case AddRole(role):

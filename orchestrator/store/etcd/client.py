@@ -112,7 +112,7 @@ class EtcdStore:
             request = pb.RangeRequest(key=start, range_end=end, limit=limit, revision=head.revision if head else 0)
             try:
                 response = await self._range(f"list of {prefix}", request)
-            except (ResponseTooLarge, Unavailable):
+            except ResponseTooLarge, Unavailable:
                 if limit == 1:
                     raise
                 await self._head(prefix)  # raises if etcd is unreachable, rather than the page too large
@@ -154,7 +154,7 @@ class EtcdStore:
         response = await self._members.send(operation, lambda m: m.kv.Txn, request, write=True, lease_id=lease_id)
         return TxnResult(response.succeeded, response.header.revision)
 
-    def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
+    def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...]]:
         start = prefix.encode()
         head = partial(self._head, prefix)
         return EtcdWatch(

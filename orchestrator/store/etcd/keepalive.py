@@ -77,7 +77,7 @@ class EtcdKeepalive:
                 try:
                     await self._members.wait_ready(member, self._members.attempt_timeout_s)
                     metadata = await self._members.metadata(member)
-                except (NotConnected, grpc.aio.AioRpcError):
+                except NotConnected, grpc.aio.AioRpcError:
                     self._members.rotate(member)
                     raise
                 self.opened += 1

@@ -91,7 +91,7 @@ class Authenticator:
         self._token = None
         self._auth_disabled = False
 
-    async def token(self, auth: "rpc.AuthAsyncStub", endpoint: str) -> str | None:
+    async def token(self, auth: rpc.AuthAsyncStub, endpoint: str) -> str | None:
         """Return the etcd auth token, logging in at `endpoint` if needed. Returns None if no token is required.
 
         While access control is off, no further login is tried until etcd demands one, so it can be enabled under
@@ -110,7 +110,7 @@ class Authenticator:
         task.result()
         return self._token
 
-    async def _log_in(self, auth: "rpc.AuthAsyncStub", endpoint: str) -> None:
+    async def _log_in(self, auth: rpc.AuthAsyncStub, endpoint: str) -> None:
         """Make one attempt to obtain an etcd auth token. A timeout doubles the time limit of the next attempt."""
         self.reload()
         name = self.credentials.username or ""

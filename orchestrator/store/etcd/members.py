@@ -6,7 +6,6 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import grpc
 import grpc.aio
@@ -25,8 +24,6 @@ from orchestrator.store.port import Compacted, Indeterminate, LeaseLost, Refused
 from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 
 Metadata = tuple[tuple[str, str], ...]
-Result = TypeVar("Result")
-_Request = TypeVar("_Request")
 
 # Pings of the transport are only a backstop; a hung member is found by deadlines and by the heartbeat of each watch.
 # etcd answers pings more often than every 5 s, and any without a call under way, with GOAWAY too_many_pings.
@@ -312,7 +309,7 @@ class MemberPool:
         leader: Metadata = (("hasleader", "true"),)
         return leader if token is None else (*leader, ("token", token))
 
-    async def call(
+    async def call[Result](
         self,
         what: str,
         invoke: Callable[[Member, Metadata, float], Awaitable[Result]],
@@ -373,11 +370,11 @@ class MemberPool:
             pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
         raise Unavailable(f"{what}: no etcd member answered within {round(limit_s, 2)} s, last {last}; is etcd up?")
 
-    async def send(
+    async def send[Request, Result](
         self,
         what: str,
-        method: Callable[[Member], "grpc.aio.UnaryUnaryMultiCallable[_Request, Result]"],
-        request: _Request,
+        method: Callable[[Member], grpc.aio.UnaryUnaryMultiCallable[Request, Result]],
+        request: Request,
         *,
         write: bool = False,
         lease_id: int = 0,
@@ -406,7 +403,7 @@ class MemberPool:
         results = await asyncio.gather(*map(is_unreachable, members))
         return tuple(member.endpoint for member, down in zip(members, results, strict=True) if down)
 
-    async def ask_each(self, invoke: Callable[[Member, Metadata, float], Awaitable[Result]]) -> list[Result]:
+    async def ask_each[Result](self, invoke: Callable[[Member, Metadata, float], Awaitable[Result]]) -> list[Result]:
         """Run the read `invoke` once on every member, concurrently. Return the replies of those that gave one."""
 
         async def ask(member: Member) -> list[Result]:

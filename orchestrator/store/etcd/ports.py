@@ -60,7 +60,7 @@ def server_version(url: str, context: ssl.SSLContext) -> str | None:
         with closing(_connection(url, context)) as connection:
             connection.request("GET", "/version")
             return _nesting.decode(connection.getresponse().read(_MAX_BYTES), _Versions).etcdserver
-    except (OSError, http.client.HTTPException, msgspec.DecodeError):
+    except OSError, http.client.HTTPException, msgspec.DecodeError:
         return None
 
 
@@ -70,6 +70,6 @@ def members_at_peer_port(url: str, context: ssl.SSLContext) -> list[ClusterMembe
         with closing(_connection(url, context)) as connection:
             connection.request("GET", "/members")
             entries = _nesting.decode(connection.getresponse().read(_MAX_BYTES), list[_Entry])
-    except (OSError, http.client.HTTPException, msgspec.DecodeError):
+    except OSError, http.client.HTTPException, msgspec.DecodeError:
         return None
     return [ClusterMember(entry.id, entry.name, entry.peer_urls, (), entry.learner) for entry in entries]

@@ -66,7 +66,7 @@ class EtcdWatch:
         self._followed: LeaseStream | None = None
         """The stream to whose member the watch has tried to move, without having rested there since."""
 
-    async def changes(self) -> AsyncGenerator[tuple[Change, ...], None]:
+    async def changes(self) -> AsyncGenerator[tuple[Change, ...]]:
         """Yield the key changes of each etcd watch response. Raises `Compacted`, `StoreChanged`, `Refused`."""
         pause_s = _MIN_BACKOFF_S
         member = self._members.current
@@ -84,7 +84,7 @@ class EtcdWatch:
             except _Move as move:
                 member = move.member
                 continue
-            except (NotConnected, _StreamEnded, TimeoutError, Unavailable):
+            except NotConnected, _StreamEnded, TimeoutError, Unavailable:
                 pass
             except grpc.aio.AioRpcError as error:
                 self._raise_if_permanent(error, member)

@@ -45,7 +45,7 @@ class StoreInitialiser:
             try:
                 if not await self._store_identity.load_generation(self._store) and self._leads():
                     await self._initialise()
-            except (Unavailable, Indeterminate):
+            except Unavailable, Indeterminate:
                 pass  # the next read shows whether the write was applied
             await self._clock.sleep(POLL_INTERVAL_S)
         await self._store_identity.persist()

@@ -12,7 +12,7 @@ from dataclasses import replace
 from enum import StrEnum
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from fsm._server.states import Phase
 from fsm.keys import AgentKey, Key, MachineKey, RequestKey
@@ -85,7 +85,6 @@ from orchestrator.store.schema.key_text import MAX_VALUE_BYTES, TOO_LARGE
 from orchestrator.store.schema.keys import MAX_SEGMENT_LENGTH, record_type
 from orchestrator.store.schema.records import RecordError, decode
 
-T = TypeVar("T")
 Rule = Callable[[Any], Any]
 """A field validator. Returns the value, possibly truncated or normalised, or raises ValueError with what is allowed."""
 
@@ -566,7 +565,7 @@ def admit(key_ref: Key, where: str, data: bytes) -> object | None:
     return None if type_ is None else admit_as(type_, where, data, key_ref)
 
 
-def admit_as(type_: type[T], where: str, data: bytes, key_ref: Key | None = None) -> T:
+def admit_as[T](type_: type[T], where: str, data: bytes, key_ref: Key | None = None) -> T:
     """Like `admit`, for a record of a known type. Telemetry keys have no `key_ref`, so that the leader skips them."""
     where = printable(where)
     if data == TOO_LARGE:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -10,8 +10,6 @@ from dataplane import _nesting
 from fsm import records
 from fsm.text import printable
 from orchestrator.migrations.records import migrated
-
-T = TypeVar("T")
 
 
 def _encode_hook(value: object) -> object:
@@ -48,7 +46,7 @@ def encode(value: object) -> bytes:
     return _encoder.encode(value)
 
 
-def decode(data: bytes, type_: type[T], key: str = "") -> T:
+def decode[T](data: bytes, type_: type[T], key: str = "") -> T:
     """Decode a record from JSON, ignoring unknown fields.
 
     Raises RecordError for invalid JSON, a field of the wrong type, or an unsupported schema version.
@@ -78,7 +76,7 @@ def require_supported(data: bytes, key: str) -> None:
 def _check_schema(data: bytes, key: str) -> None:
     try:
         schema = _decoder(_Schema).decode(_nesting.checked(data)).schema
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return
     if schema is not None and schema != records.SCHEMA:
         found = printable(repr(schema), 50)

@@ -41,7 +41,7 @@ def decode_beat(value: bytes) -> Beat:
     """Decode a stored heartbeat. An unreadable one has the default values."""
     try:
         return _nesting.decode(value, Beat)
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return Beat()
 
 

@@ -147,7 +147,7 @@ class LeaseSession:
             return
         try:
             await self._store.revoke(lease_id)
-        except (Unavailable, Indeterminate, Refused):
+        except Unavailable, Indeterminate, Refused:
             self.failures += 1
 
     def _extend(self, sent_s: float, ttl_s: int) -> None:

@@ -119,7 +119,7 @@ class Registration:
                 await self._claim()
         except LeaseLost:
             self._session.report_lost(lease_id)
-        except (Unavailable, Indeterminate):
+        except Unavailable, Indeterminate:
             pass  # `verify` tries again
 
     async def register(self) -> None:

@@ -75,7 +75,7 @@ class FabricNetwork:
             command = ["birdc", "-s", str(self.folder / f"{name}.ctl"), "configure", "soft"]
             subprocess.run(command, check=True, capture_output=True, timeout=START_S)
 
-    def start(self, name: str) -> "subprocess.Popen[bytes]":
+    def start(self, name: str) -> subprocess.Popen[bytes]:
         path = self.folder / name
         command = ["ip", "netns", "exec", self.netns(name), "bird", "-f", "-c", f"{path}.conf", "-s", f"{path}.ctl"]
         return subprocess.Popen(command, stderr=subprocess.DEVNULL)

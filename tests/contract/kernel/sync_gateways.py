@@ -48,7 +48,7 @@ class Gateways:
     server: str
     names: tuple[str, str]
     folders: dict[str, Path]
-    server_processes: list["subprocess.Popen[bytes]"]
+    server_processes: list[subprocess.Popen[bytes]]
 
     def serve(self, name: str) -> None:
         """Have both ends use this gateway."""

@@ -47,16 +47,16 @@ class Gateway:
         (found,) = self.table.get([one])
         return found.timeout_s if found else None
 
-    def send_events(self, peer: "Gateway") -> None:
+    def send_events(self, peer: Gateway) -> None:
         entries, deletions = self.replicator.on_events(self.table.events())
         peer.replicator.delete(one for _, one in decoded(deletions))
         peer.replicator.install(decoded(entries))
 
-    def scan(self, peer: "Gateway", full: bool = False) -> list[tuple[int, Connection]]:
+    def scan(self, peer: Gateway, full: bool = False) -> list[tuple[int, Connection]]:
         self.replicator.begin_scan(full=full)
         return self.finish_scan(peer)
 
-    def finish_scan(self, peer: "Gateway") -> list[tuple[int, Connection]]:
+    def finish_scan(self, peer: Gateway) -> list[tuple[int, Connection]]:
         sent = []
         while self.replicator.scanning:
             sent += decoded(self.replicator.continue_scan())

@@ -66,7 +66,7 @@ def endpoint(address: str, port: int) -> str:
 
 def serve_with_ipvs(gateways: Gateways, backends: tuple[str, str]) -> None:
     """Set up both gateways as kube-proxy and the agent do."""
-    translations = tuple(map(SessionNat, POOL, SESSION_ADDRESSES))
+    translations = tuple(map(SessionNat, POOL, SESSION_ADDRESSES, strict=False))
     for index, name in enumerate(gateways.names):
         inside(name, "nft", "delete table inet t").check_returncode()
         asyncio.run(Nft(name).apply(SessionRules("out0", translations, own_addresses=NODES[index]).ruleset()))

@@ -41,7 +41,7 @@ def gateways(make_namespace, tmp_path):
 @pytest.fixture
 def flows(gateways):
     """TCP and UDP flows of both IP versions through the first gateway, which has the session addresses."""
-    translations = tuple(map(SessionNat, POOL, SESSION_ADDRESSES))
+    translations = tuple(map(SessionNat, POOL, SESSION_ADDRESSES, strict=False))
     for name, own in zip(gateways.names, NODES, strict=True):
         inside(name, "nft", f"delete table inet t\n{FORWARDS}").check_returncode()
         asyncio.run(Nft(name).apply(SessionRules("out0", translations, own_addresses=own).ruleset()))

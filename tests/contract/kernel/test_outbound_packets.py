@@ -31,9 +31,9 @@ def prefixes(name):
 
 
 POOL = OutboundPool(
-    tuple(map(SourceNat, prefixes("host"), ADDRESSES["pool"])), prefixes("excluded"), ADDRESSES["session"]
+    tuple(map(SourceNat, prefixes("host"), ADDRESSES["pool"], strict=False)), prefixes("excluded"), ADDRESSES["session"]
 )
-WHOLE_LAN = OutboundPool(tuple(map(SourceNat, prefixes("lan"), ADDRESSES["other_pool"])), (), ())
+WHOLE_LAN = OutboundPool(tuple(map(SourceNat, prefixes("lan"), ADDRESSES["other_pool"], strict=False)), (), ())
 
 
 @pytest.fixture(params=[4, 6])

@@ -52,7 +52,7 @@ class FakeEtcd:
         self._next_lease = 0x1000
         self._expiries: set[asyncio.Task[None]] = set()
 
-    def client(self) -> "FakeStore":
+    def client(self) -> FakeStore:
         """A client with faults of its own."""
         return FakeStore(self)
 
@@ -209,7 +209,7 @@ class FakeStore:
             return TxnResult(False, self.server.revision)
         return TxnResult(True, self._commit(ops))  # nothing may come between the guards and the operations
 
-    async def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
+    async def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...]]:
         """See `Store.watch`."""
         server = self.server
         due = start_revision or server.revision + 1

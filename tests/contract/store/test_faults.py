@@ -57,7 +57,7 @@ async def eventually_put(store: EtcdStore, key: str, value: bytes) -> None:
             try:
                 await store.put(key, value)
                 return
-            except (Unavailable, Indeterminate):
+            except Unavailable, Indeterminate:
                 continue
 
 

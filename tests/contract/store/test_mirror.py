@@ -50,7 +50,7 @@ class MirrorHarness:
 
 
 @asynccontextmanager
-async def running(harness: MirrorHarness) -> AsyncIterator["asyncio.Task[None]"]:
+async def running(harness: MirrorHarness) -> AsyncIterator[asyncio.Task[None]]:
     task = asyncio.create_task(harness.mirror.run())
     try:
         yield task
@@ -299,7 +299,7 @@ async def test_mirror_stops_when_the_store_is_replaced(cluster_id: int | None) -
 async def test_mirror_detects_a_replaced_store_by_a_full_read_alone(cluster_id: int | None) -> None:
     harness = MirrorHarness()
 
-    async def oblivious(prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...], None]:
+    async def oblivious(prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...]]:
         assert (prefix, start_revision) == (P, 5)
         while True:
             await harness.clock.sleep(0.5)

@@ -25,7 +25,7 @@ from tests.contract.store.conftest import StoreHarness
 LIMIT_S = 20.0
 
 
-async def take(stream: AsyncGenerator[tuple[Change, ...], None], count: int) -> list[tuple[Change, ...]]:
+async def take(stream: AsyncGenerator[tuple[Change, ...]], count: int) -> list[tuple[Change, ...]]:
     """The next items that are not empty, until they hold that many changes."""
     items: list[tuple[Change, ...]] = []
     async with asyncio.timeout(LIMIT_S):

@@ -7,7 +7,7 @@ from functools import cache
 from http import HTTPStatus
 from ipaddress import ip_address
 from threading import Lock
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 import msgspec
@@ -35,7 +35,6 @@ _NO_RECORD = "0" * 32
 _MALFORMED_TOKEN = 6003
 _INVALID = "Cloudflare's answer is not valid"
 _TLS_LOCK = Lock()
-_T = TypeVar("_T")
 
 
 class _Zone(msgspec.Struct):
@@ -173,8 +172,8 @@ class Cloudflare(HostedClient):
                 problem = f"the zone {name} is not active at Cloudflare; check its name servers at the registrar"
         raise DnsError(problem)
 
-    async def _list(self, path: str, filters: Mapping[str, str], kind: type[_T]) -> list[_T]:
-        found: list[_T] = []
+    async def _list[T](self, path: str, filters: Mapping[str, str], kind: type[T]) -> list[T]:
+        found: list[T] = []
         for page in range(1, MAX_PAGES + 1):
             answer = await self._request("GET", path, params={**filters, "page": page, "per_page": PAGE_SIZE})
             try:
@@ -194,7 +193,7 @@ class Cloudflare(HostedClient):
             raise self._pause(float(seconds) if seconds.isdecimal() else DEFAULT_PAUSE_S)
         try:
             answer = _nesting.decode(body, _Answer)
-        except (msgspec.MsgspecError, UnicodeError):
+        except msgspec.MsgspecError, UnicodeError:
             answer = _Answer()
         if status == HTTPStatus.OK and answer.success:
             return answer
@@ -227,12 +226,12 @@ class Cloudflare(HostedClient):
                 return response, body
         except aiohttp.ClientConnectorCertificateError:
             raise DnsError("Cloudflare's certificate is not trusted; check this host's clock and CAs") from None
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError):
+        except aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError:
             self._is_unreachable = True
             raise DnsError(
                 "this host cannot connect to Cloudflare's API; check its resolver and TCP port 443"
             ) from None
-        except (aiohttp.ClientError, OSError):
+        except aiohttp.ClientError, OSError:
             raise DnsError("Cloudflare's API does not answer") from None
 
 

@@ -33,7 +33,7 @@ class Record:
 class Account:
     """What this process's names at one provider share. A limit usually applies to all of a user's tokens."""
 
-    clients: WeakSet["HostedClient"] = field(default_factory=WeakSet)
+    clients: WeakSet[HostedClient] = field(default_factory=WeakSet)
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     paused_until_s: float = -inf
 
