@@ -5,7 +5,6 @@ Ed25519 signatures are deterministic, so the agent and the sync process compute 
 """
 
 import base64
-import os
 import ssl
 from datetime import UTC, datetime
 
@@ -15,6 +14,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from dataplane.host._tls import load_identity
 from dataplane.wireguard.keys import PrivateKey
 
 _PURPOSE = b"bgplb conntrack sync TLS identity 1"
@@ -53,9 +53,6 @@ class TlsIdentity:
         context.load_verify_locations(cadata=base64.b64decode(peer_certificate, validate=True))
         if server:
             context.num_tickets = 0  # no resumption: every connection is authenticated in full
-        # The ssl module loads keys only from a path. An anonymous file keeps this one off the disk.
-        with os.fdopen(os.memfd_create("identity"), "wb", buffering=0) as file:
-            file.write(self._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-            file.write(self._certificate.public_bytes(Encoding.PEM))
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        key = self._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        load_identity(context, key + self._certificate.public_bytes(Encoding.PEM))
         return context

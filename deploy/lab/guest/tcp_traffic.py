@@ -20,6 +20,8 @@ STALL_TIMEOUT_S = 10.0
 """A transfer without progress for this long is broken."""
 CONNECT_INTERVAL_S, CONNECT_TIMEOUT_S = 0.5, 3.0
 LIFETIME_S = 3600
+TCP_NOTSENT_LOWAT = 25
+"""Not every build of Python has this name."""
 
 
 def log(**fields: object) -> None:
@@ -36,7 +38,7 @@ def cubic_socket() -> socket.socket:
     """Return a TCP socket that uses CUBIC, which fills queues. The host's default may be BBR, which does not."""
     sock = socket.socket()
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, len(BLOCK))
+    sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, len(BLOCK))
     return sock
 
 

@@ -1,7 +1,6 @@
 """The HTTPS join endpoint: aiohttp behind limits on connections, rate, size and time. It returns when idle."""
 
 import asyncio
-import os
 import socket
 import ssl
 from collections import Counter
@@ -16,6 +15,7 @@ from aiohttp import web
 from cryptography import x509
 
 from dataplane import _nesting
+from dataplane.host._tls import load_identity
 from fsm.ports import Clock
 from orchestrator.config.problems import ConfigError
 from orchestrator.migrations import join_messages
@@ -58,10 +58,8 @@ def server_context(ca: bytes, ca_key: bytes, now: datetime) -> ssl.SSLContext:
     authority = Authority(CA, now, TIMELESS_DAYS, (ca, ca_key), backdate=True)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    with os.fdopen(os.memfd_create("join"), "w") as file:
-        file.writelines(authority.issue(SERVER_NAME, "join", [x509.DNSName(SERVER_NAME)]).values())
-        file.flush()
-        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    issued = authority.issue(SERVER_NAME, "join", [x509.DNSName(SERVER_NAME)])
+    load_identity(context, "".join(issued.values()).encode())
     return context
 
 
