@@ -3,17 +3,15 @@
 It reads a JSON list of jobs from standard input, runs them in parallel, and prints one JSON result per line.
 """
 
-import json
 import os
 import re
 import ssl
 import sys
-from bisect import bisect
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -31,11 +29,6 @@ if TYPE_CHECKING:
 
 _SEPARATOR_LENGTH = 2
 """Of the line break between the title and the body, where a service takes them as one text."""
-_NTFY_BYTES, _NTFY_JSON_BYTES = 4095, 6500
-"""What a message may take in UTF-8, and in JSON, where a request has 8,000 bytes and needs room for title and topic.
-
-A longer one becomes an attachment, which a self-hosted ntfy refuses by default.
-"""
 _IGNORED_PINGS = {
     b"OK (not found)": "the monitor does not know this check",
     b"OK (rate limited)": "the monitor ignored the ping: too many requests",
@@ -79,7 +72,7 @@ def _send(job: Job) -> Result:
 def _deliver(job: Job, service: str, plugin: Plugin | None) -> Failure:
     import apprise
 
-    from orchestrator.notify.services import MAIL, NTFY, WEBHOOK
+    from orchestrator.notify.services import MAIL, WEBHOOK
 
     if plugin is None:
         return _request("POST", job.url, job.message)
@@ -88,8 +81,8 @@ def _deliver(job: Job, service: str, plugin: Plugin | None) -> Failure:
         plugin.payload_extras["event"] = job.message["event"]
     elif service != MAIL:
         title, body = _without_mentions(title), _without_mentions(body)
-    if plugin.service_name == NTFY:
-        _limit_ntfy(plugin, body)
+    if plugin.overflow_mode == apprise.OverflowMode.ATTACH:  # a self-hosted ntfy refuses attachments by default
+        plugin.overflow_mode = apprise.OverflowMode.TRUNCATE
     if plugin.overflow_mode == apprise.OverflowMode.UPSTREAM:
         body = _truncate(body, plugin.body_maxlen - len(title) - _SEPARATOR_LENGTH)
     reached = _track_targets(plugin)
@@ -101,24 +94,6 @@ def _deliver(job: Job, service: str, plugin: Plugin | None) -> Failure:
     if reached and len(plugin) > plugin.retry + 1:  # the URL was not split, so a retry would flood the other targets
         return Failure(f"some recipients: {failure.error}", rejected=True)
     return failure
-
-
-def _limit_ntfy(plugin: Plugin, body: str) -> None:
-    """Lower the plugin's limit, which counts characters, so that any part of `body` meets ntfy's limits in bytes."""
-    from apprise import NotifyFormat
-    from apprise.conversion import convert_between
-
-    def sizes(text: str) -> tuple[int, int]:
-        sent = convert_between(NotifyFormat.TEXT, plugin.notify_format, text)  # type: ignore[no-untyped-call]
-        return len(sent.encode()), len(json.dumps(sent))
-
-    def is_too_long(text: str) -> bool:
-        size, size_in_json = sizes(text)
-        return size > _NTFY_BYTES or size_in_json > _NTFY_JSON_BYTES
-
-    if is_too_long(body):
-        widest_first = "".join(sorted(body, key=cache(sizes), reverse=True))
-        plugin.body_maxlen = bisect(range(len(body)), False, key=lambda count: is_too_long(widest_first[:count])) - 1
 
 
 def _track_targets(plugin: Plugin) -> list[object]:

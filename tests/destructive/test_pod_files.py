@@ -38,7 +38,9 @@ def mode(path):
 def issue(node, user):
     for name in CERTIFICATES:
         write(node.certificates / name, name)
-    trustme.CA().issue_cert(common_name=user).cert_chain_pems[0].write_to_path(node.certificates / "etcd.pem")
+    trustme.CA().issue_cert("gateway.test", common_name=user).cert_chain_pems[0].write_to_path(
+        node.certificates / "etcd.pem"
+    )
 
 
 def test_a_login_is_copied_into_a_private_locked_folder_with_its_key_last_and_only_once(host, node):
