@@ -3,8 +3,9 @@
 Layouts: linux/netfilter/nfnetlink_log.h.
 """
 
+import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 
 from dataplane.nft._tunnel_match import tunnel_match
@@ -57,6 +58,11 @@ def subscribe(on_copies: Callable[[list[Copy]], None]) -> Subscription:
         netlink.ask(_CONFIGURE, _HEADER.pack(0, 0, LogGroup.SYNS), settings, wire.ACK)
         on_error.pop_all()
     return Subscription(netlink.open(), lambda data: on_copies(_copies(data)), lambda _: None, _DATAGRAMS_PER_TURN)
+
+
+def by_index(names: Mapping[str, str]) -> dict[int, str]:
+    """Return `names`, which are by interface, by the index that a `Copy` has. Missing interfaces are left out."""
+    return {index: names[device] for index, device in socket.if_nameindex() if device in names}
 
 
 def _copies(data: bytes) -> list[Copy]:

@@ -310,6 +310,7 @@ class ObservationStatus(TypedDict):
     lossy: NotRequired[bool]
     congested: NotRequired[bool]
     awaited: NotRequired[bool]
+    silent: NotRequired[str]
     unproven: NotRequired[list[str]]
     ipv4: NotRequired[ObservationStatus | None]
     ipv6: NotRequired[ObservationStatus | None]

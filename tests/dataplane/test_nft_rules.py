@@ -31,8 +31,8 @@ def test_nft_rule_sets_match_golden_files(name: str) -> None:
     path = GOLDEN / f"nft-{name}.json"
     if os.environ.get("BGPLB_REWRITE_GOLDEN"):
         path.parent.mkdir(exist_ok=True)
-        path.write_text(SETS[name] + "\n")
-    assert SETS[name] + "\n" == path.read_text()
+        path.write_text(json.dumps(json.loads(SETS[name]), indent=1) + "\n")
+    assert json.loads(SETS[name]) == json.loads(path.read_text())
 
 
 @pytest.mark.parametrize("name", sorted(SETS))

@@ -44,7 +44,9 @@ async def test_two_edge_failover_writes_both_edge_commands_in_one_transaction() 
     await world.round(leader, ticks=2)
     assert world.state() == ("ActiveHealthy", other(owner))
     keys = [KEYS.desired("edge", edge, "pool", "web") for edge in TWO]
-    assert {world.read(key, EdgePool) for key in keys} == {EdgePool(WEB.addresses, other(owner), world.machine().epoch)}
+    (command,) = {world.read(key, EdgePool) for key in keys}
+    assert command.detour.unfit == (owner,)
+    assert command == EdgePool(WEB.addresses, other(owner), world.machine().epoch, detour=command.detour)
     assert world.server.items[keys[0]].mod_revision == world.server.items[keys[1]].mod_revision
     assert {edge.routes["web"] for edge in world.edges.values()} == {other(owner)}
 

@@ -4,7 +4,6 @@ Each SYN also tells `silence_watch` that an answer is due.
 """
 
 import asyncio
-import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -52,11 +51,8 @@ class LostSyns(Controller):
         pools.detours.on_abandoned = lambda owners: self._start(dict.fromkeys(owners, False), set(), 0.0)
 
     async def after_apply(self) -> None:
-        self._gateways = {}
-        for link in self._pools.tunnels.links.values():
-            with suppress(OSError):
-                self._gateways[socket.if_nametoindex(link.device)] = link.gateway
         try:
+            self._gateways = syn_log.by_index({x.device: x.gateway for x in self._pools.tunnels.links.values()})
             await self._ensure(is_needed=len(self._gateways) > 1 and bool(self._pools.state.fence.pools))
         except (OSError, DataplaneError) as error:
             self._log_once(error)
