@@ -8,9 +8,10 @@ import json
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib.metadata import distributions
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 from urllib.parse import quote
 
@@ -53,6 +54,7 @@ main()
 BUILD_ONLY = ("setuptools", "_distutils_hack", "distutils-precedence.pth", "pkg_resources")
 PRUNED = {"kubernetes": ("**/client/api/[!_]*.py", "**/client/models/[!_]*.py")}
 """Files that are left out of a Python package. bgplb uses only the credentials and TLS of Kubernetes' client."""
+STRIPPED = {"uvloop": "loop.*.so"}
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-input"]
 SOURCES = ("pyproject.toml", "setup.py", "README.md", "LICENSE", "fsm", "birdctl", "dataplane", "orchestrator")
 
@@ -60,14 +62,10 @@ Component = dict[str, Any]
 """A package, as CycloneDX describes it."""
 
 
-def system(root: Path, archive: DebianArchive, arch: str, compiler: Sequence[str], folder: Path) -> list[Component]:
-    """Unpack the Debian packages and Python into `root`, and list them. `folder` is for temporary files.
-
-    Without `compiler`, that Python compiles its own bytecode.
-    """
+def system(root: Path, archive: DebianArchive, arch: str, compiler: Sequence[str]) -> list[Component]:
+    """Unpack the Debian packages and Python into `root`, and list them. Without `compiler`, it compiles itself."""
     packages = archive.unpack(DEBIAN, root)
-    tools = DebianArchive(IMAGE_RELEASE, pinned.CACHE, folder, LOG)
-    python = cpython.install(root, arch, tools, folder / "root", LOG)
+    python = cpython.install(root, arch, _strip)
     _write_dpkg_database(root / "var/lib/dpkg", packages)
     for name in UNREAD:
         shutil.rmtree(root / name, ignore_errors=True)
@@ -86,6 +84,13 @@ def system(root: Path, archive: DebianArchive, arch: str, compiler: Sequence[str
         *map(_debian_component, packages),
         with_patches(python, cpython.CHANGES),
     ]
+
+
+def _strip(binaries: Iterable[Path]) -> None:
+    """Remove debugging symbols, which are most of the size. Unlike binutils, elfutils reads every architecture."""
+    with TemporaryDirectory() as name:
+        DebianArchive(IMAGE_RELEASE, pinned.CACHE, Path(name), LOG).unpack(["elfutils"], tools := Path(name, "root"))
+        run_logged([*unpacked_command(tools, "usr/bin/eu-strip"), *map(str, binaries)], LOG, "cannot remove symbols")
 
 
 def _write_dpkg_database(folder: Path, packages: list[Path]) -> None:
@@ -150,6 +155,7 @@ def libraries(place: Path, arch: str) -> None:
     for name, patterns in PRUNED.items():
         for found in [path for pattern in patterns for path in (place / name).glob(pattern)]:
             found.unlink()
+    _strip([path for name, pattern in STRIPPED.items() for path in (place / name).glob(pattern)])
 
 
 def product_sources() -> dict[Path, bytes]:
@@ -213,7 +219,10 @@ def python_components(root: Path) -> Iterator[Component]:
     for found in sorted(distributions(path=[str(root / PACKAGES)]), key=lambda each: each.name.lower()):
         purl = f"pkg:pypi/{found.name.lower().replace('_', '-')}@{quote(found.version)}"
         component = {"type": "library", "bom-ref": purl, "name": found.name, "version": found.version, "purl": purl}
-        yield with_patches(component, dict.fromkeys(PRUNED.get(found.name, ()), "These files are left out."))
+        changes = dict.fromkeys(PRUNED.get(found.name, ()), "These files are left out.")
+        if found.name in STRIPPED:
+            changes[STRIPPED[found.name]] = "It has no debugging symbols."
+        yield with_patches(component, changes)
 
 
 def sbom(found: list[Component]) -> str:

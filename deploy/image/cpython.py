@@ -5,12 +5,12 @@ No release of Debian has this version. Its OpenSSL and other libraries stay Debi
 
 import json
 import shutil
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
 import pinned
-from debian_archive import HOST_ARCH, DebianArchive, unpacked_command
-from steps import run_logged
+from debian_archive import HOST_ARCH
 
 NAME = "python"
 VERSION = pinned.PROGRAMS[f"python-{HOST_ARCH}"].version
@@ -36,8 +36,8 @@ def pins(arch: str) -> bytes:
     return pinned.PROGRAMS[f"python-{arch}"].pins
 
 
-def install(root: Path, arch: str, tools: DebianArchive, folder: Path, log: Path) -> dict[str, Any]:
-    """Install Python under `root`, and return its CycloneDX component. `folder` is for temporary files."""
+def install(root: Path, arch: str, strip: Callable[[Iterable[Path]], None]) -> dict[str, Any]:
+    """Install Python under `root`, and return its CycloneDX component."""
     package = pinned.make(pinned.PROGRAMS[f"python-{arch}"])
     library = root / STANDARD_LIBRARY
     shutil.copy(package / PROGRAM.relative_to("usr"), root / PROGRAM)
@@ -51,10 +51,7 @@ def install(root: Path, arch: str, tools: DebianArchive, folder: Path, log: Path
     (settings,) = library.glob("_sysconfigdata_*.py")
     settings.write_text(settings.read_text().replace(placeholder, "/usr"))
 
-    # Symbols are four fifths of the size. Unlike binutils' strip, this one reads every architecture.
-    tools.unpack(["elfutils"], folder)
-    binaries = [root / PROGRAM, *library.glob("lib-dynload/*.so")]
-    run_logged([*unpacked_command(folder, "usr/bin/eu-strip"), *map(str, binaries)], log, "cannot strip Python")
+    strip([root / PROGRAM, *library.glob("lib-dynload/*.so")])
 
     index = json.loads((package / "info/index.json").read_text())
     purl = f"pkg:conda/{NAME}@{VERSION}?build={index['build']}&channel=conda-forge&subdir={index['subdir']}"

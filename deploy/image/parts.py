@@ -51,7 +51,7 @@ class Parts:
             say(f"parts: Debian's packages and Python for {self.arch}")
             (root := self.folder / "system").mkdir()
             compiler = () if self.arch == HOST_ARCH else self._python
-            components = contents.system(root, self._archive, self.arch, compiler, self.folder / "tools")
+            components = contents.system(root, self._archive, self.arch, compiler)
             return oci.packed(root, contents.OWNED), components
 
         inputs = self._archive.files(contents.DEBIAN), cpython.pins(self.arch)

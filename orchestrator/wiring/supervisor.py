@@ -38,7 +38,7 @@ class Child:
         if not self.pid and time.monotonic() >= self.due_s:
             self.started_s = time.monotonic()
             # In a session of its own, so that Ctrl-C does not end BIRD before the handover.
-            self.pid = os.posix_spawn(self.command[0], [*self.command], os.environ, setsigmask=(), setsid=True)
+            self.pid = os.posix_spawn(self.command[0], [*self.command], os.environ, setsigmask=(), setpgroup=0)
 
     def on_exit(self, code: int) -> None:
         self.pid, self.due_s = 0, self.started_s + (self.retry_s if code else self.repeat_s)

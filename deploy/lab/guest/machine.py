@@ -179,9 +179,8 @@ class Supervised:
         defaults = [signal.SIGPIPE, signal.SIGTERM, signal.SIGINT, signal.SIGCHLD]
         self.starts += 1
         try:
-            self.pid = os.posix_spawnp(
-                self.argv[0], self.argv, os.environ, file_actions=actions, setsid=True, setsigdef=defaults
-            )
+            command = ["setsid", *self.argv]  # not every build of Python has that option of posix_spawn
+            self.pid = os.posix_spawnp(command[0], command, os.environ, file_actions=actions, setsigdef=defaults)
         except OSError as error:
             with Path(self.log).open("a", encoding="utf-8") as log:
                 log.write(f"{self.argv[0]} failed to start: {error}\n")
