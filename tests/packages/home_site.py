@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import NamedTuple
 
 from bgplb_lab.guest import link_emulator
 
@@ -26,7 +27,6 @@ from tests.wiring.box import need
 
 SERVER, GATEWAYS = "server", ("gw-a", "gw-b")
 PUBLIC, PRIVATE, CLIENT, SERVICE = "203.0.113.10", "10.0.0.4", "198.51.100.2", "192.168.1.20"
-RTT_MS = 40
 ONE_TO_ONE_NAT = f"""table ip nat {{
   chain in {{ type nat hook prerouting priority -100; ip daddr {PUBLIC} dnat to {PRIVATE}; }}
   chain out {{ type nat hook postrouting priority 100; oifname != "cloud" ip saddr {PRIVATE} snat to {PUBLIC}; }}
@@ -51,6 +51,15 @@ import contextlib, socket, sys
 with contextlib.suppress(OSError):
     print(socket.create_connection((sys.argv[1], int(sys.argv[2])), 2).recv(100).decode())
 """
+
+
+class Line(NamedTuple):
+    """The settings of `link_emulator`. A rate of 0 is unlimited."""
+
+    rtt_ms: float = 40
+    jitter_percent: float = 0
+    rate_mbit: float = 0
+    queue_ms: float = 0
 
 
 def download(system: str, folder: Path, *names: str) -> list[Path]:
@@ -89,6 +98,7 @@ class HomeSite(ExitStack):
     """The packages of the hosts' firewall."""
     public = PUBLIC
     """The first server's public address."""
+    line = Line()
 
     def __init__(self, folder: Path, system: str = "", behind_nat: bool = False, tools: Iterable[str] = ()) -> None:
         super().__init__()
@@ -123,7 +133,7 @@ class HomeSite(ExitStack):
             # Without an address of its own, a bridge changes it as ports come and go.
             ip(router, f"link add {bridge} up address 02:00:00:00:00:01 type bridge forward_delay 0")
             ip(router, f"address add {first_hop(address)}/24 dev {bridge}", "link set lo up")
-        self._add_long_link("home", self.router, RTT_MS)
+        self.emulator = self._add_long_link("home", self.router, self.line)
         for router, device, address in ((self.internet, "home", "100.64.0.1"), (self.router, "out", "100.64.0.2")):
             ip(router, f"address add {address}/30 dev {device}")
         ip(self.router, "route add default via 100.64.0.1")
@@ -134,13 +144,14 @@ class HomeSite(ExitStack):
         self._connect(self.service, SERVICE)
         self.listen(self.service, 443)
 
-    def _add_long_link(self, name: str, router: NetworkNamespace, rtt_ms: int) -> None:
+    def _add_long_link(self, name: str, router: NetworkNamespace, line: Line) -> subprocess.Popen:
         """Connect the internet's new interface `name` to `out` on `router`."""
-        self._start(self.internet, link_emulator.__file__, str(rtt_ms), "0", "0", "0", name, "far")
+        emulator = self._start(self.internet, link_emulator.__file__, *map(str, line), name, "far")
         until(lambda: "far:" in self.internet.run("ip", "link"), "the link emulator", 20)
         ip(self.internet, f"link set far netns {router.pid} name out")
         for host, device in ((self.internet, name), (router, "out")):
             ip(host, f"link set {device} addrgenmode none", f"link set {device} up")
+        return emulator
 
     def _switch(self, address: str) -> tuple[NetworkNamespace, str]:
         if first_hop(address) == first_hop(SERVICE):
@@ -210,6 +221,11 @@ class HomeSite(ExitStack):
         router, _ = self._switch_of(name, self.addresses[name])
         ip(router, f"link delete {name}")
         self[name].power_off()
+
+    def set_plugged(self, name: str, is_plugged: bool) -> None:
+        """Connect a host to its switch, or disconnect it. Unlike a pulled cable, this shows on neither side."""
+        router, bridge = self._switch_of(name, self.addresses[name])
+        ip(router, f"link set {name} " + (f"master {bridge}" if is_plugged else "nomaster"))
 
     def power_on(self, name: str, *, before_network: str = "") -> None:
         """Boot a host with its files, a new network stack and its enabled services.

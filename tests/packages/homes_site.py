@@ -13,7 +13,7 @@ import json
 from contextlib import closing
 from functools import cached_property
 
-from tests.packages.home_site import RTT_MS, SERVICE, first_hop, ip
+from tests.packages.home_site import SERVICE, Line, first_hop, ip
 from tests.packages.quick_start import QuickStart
 from tests.trust.small_internet import MASQUERADE, NetworkNamespace
 from tests.trust.systemd_machine import SystemdMachine
@@ -57,7 +57,7 @@ class HomesSite(QuickStart):
 
     @cached_property
     def router2(self) -> NetworkNamespace:
-        router = self._add_router("router2", SECOND_HOUSE_SOURCE, RTT_MS)
+        router = self._add_router("router2", SECOND_HOUSE_SOURCE, self.line.rtt_ms)
         ip(router, "link add lan up address 02:02:00:00:00:01 type bridge forward_delay 0")
         ip(router, f"address add {first_hop(SERVICE)}/24 dev lan")
         return router
@@ -105,7 +105,7 @@ class HomesSite(QuickStart):
         """A NAT router with a line of its own, on which it has the address `source`."""
         router = self.enter_context(closing(NetworkNamespace(name)))
         router.run("sysctl", "-qw", "net.ipv4.ip_forward=1")
-        self._add_long_link(name, router, rtt_ms)
+        self._add_long_link(name, router, Line(rtt_ms))
         ip(self.internet, f"address add {first_hop(source)}/30 dev {name}")
         ip(router, "link set lo up", f"address add {source}/30 dev out")
         ip(router, f"route add default via {first_hop(source)} metric 1")

@@ -20,6 +20,7 @@ from tests.packages.home_site import (
     PUBLIC,
     SERVER,
     SERVICE,
+    Line,
     fetch_from,
     first_hop,
     ip,
@@ -72,7 +73,7 @@ class SeveralServers(QuickStart):
     def boot(self, *servers: str, packages: Path | None = None) -> None:
         """Boot more servers, and install the packages everywhere."""
         self.abroad = self.enter_context(closing(NetworkNamespace("abroad")))
-        self._add_long_link("abroad", self.abroad, SECOND_RTT_MS)
+        self._add_long_link("abroad", self.abroad, Line(SECOND_RTT_MS))
         ip(self.abroad, "link add cloud up type bridge forward_delay 0", "link set out master cloud")
         ip(self.internet, "link set abroad master cloud")
         ip(self.internet, "link add provider up address 02:00:00:00:00:01 type bridge forward_delay 0")
