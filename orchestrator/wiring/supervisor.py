@@ -37,7 +37,7 @@ class Child:
     def start_if_due(self) -> None:
         if not self.pid and time.monotonic() >= self.due_s:
             self.started_s = time.monotonic()
-            # In a session of its own, so that Ctrl-C does not end BIRD before the handover.
+            # In a process group of its own, so that Ctrl-C does not end BIRD before the handover.
             self.pid = os.posix_spawn(self.command[0], [*self.command], os.environ, setsigmask=(), setpgroup=0)
 
     def on_exit(self, code: int) -> None:

@@ -40,7 +40,12 @@ def test_image_sbom_lists_its_packages(unpacked: Path) -> None:
     assert {"golang.zx2c4.com/wireguard", "stdlib"} <= {
         x.name for x in components if x.purl and x.purl.type == "golang"
     }
-    assert {each.name for each in components if each.pedigree} == {"golang.zx2c4.com/wireguard", "kubernetes", "python"}
+    assert {each.name for each in components if each.pedigree} == {
+        "golang.zx2c4.com/wireguard",
+        "kubernetes",
+        "python",
+        "uvloop",
+    }
     debian = set(
         subprocess.check_output(
             ["dpkg-query", f"--admindir={unpacked}/var/lib/dpkg", "-Wf${Package} "], text=True

@@ -101,6 +101,7 @@ def test_the_sbom_names_the_parts_that_the_build_changes(machine: SystemdMachine
     assert changed.keys() == {
         *debian,
         "python",
+        "uvloop",
         "kubernetes",
         "golang.zx2c4.com/wireguard",
         "go.etcd.io/etcd/server/v3",
