@@ -11,6 +11,7 @@ import socket
 import struct
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from typing import Literal
 from zlib import crc32
 
@@ -22,6 +23,8 @@ from fsm.ports import Clock
 
 INTERVAL_S, PASSING_INTERVAL_S = 1.0, 2.0
 """The probe interval, and the longer one used while it passes. One attempt costs as much as a dozen ICMP probes."""
+RESTING_SKIPS = 3
+"""The attempts that are left out after each one, while the tunnel rests and no client connects."""
 FAILING_AFTER = 4
 """Misses in a row that mean failing.
 
@@ -126,6 +129,9 @@ class ConnectProbe:
         self.has_replied = False
         self.recovering = 0
         """The successes that it still needs after a miss, before it counts as proof against another tunnel."""
+        self.is_unused_since: Callable[[float], bool] = lambda since_s: False
+        """Returns whether the tunnel rests, and no client has connected since then."""
+        self._attempted_s, self._skipped = -inf, 0
 
     @property
     def status(self) -> ConnectStatus:
@@ -144,7 +150,7 @@ class ConnectProbe:
 
     def _tick(self) -> None:
         before = self.missed, self.has_replied
-        if any(_reached_responder(attempt) for attempt in self._attempts):
+        if self._skipped or any(_reached_responder(attempt) for attempt in self._attempts):
             self.missed, self.has_replied, self.recovering = 0, True, max(self.recovering - 1, 0)
             self._close_attempts()
         else:
@@ -158,6 +164,11 @@ class ConnectProbe:
         """Start a non-blocking TCP connect through the tunnel, and set the timer that checks its result."""
         interval_s = PASSING_INTERVAL_S if self.status == "passing" and not self.missed else INTERVAL_S
         self._tick_timer.schedule(next_probe_time(self._clock.now(), interval_s, self._phase * interval_s))
+        is_sound = interval_s == PASSING_INTERVAL_S and not self.recovering
+        if is_sound and self._skipped < RESTING_SKIPS and self.is_unused_since(self._attempted_s):
+            self._skipped += 1
+            return
+        self._attempted_s, self._skipped = self._clock.now(), 0
         with suppress(OSError):  # EINPROGRESS; or there is no such device or address, which counts as a missing reply
             with in_namespace(self._namespace):
                 attempt = socket.socket(self._family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)

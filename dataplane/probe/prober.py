@@ -17,6 +17,7 @@ from dataplane.probe.congestion import Congestion
 from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.timer import Timer
 from dataplane.probe.window import ProbeStats, ProbeStatus, ProbeWindow, next_probe_time
+from fsm.health.rest import RestingProbes
 from fsm.health.silence import Hearing
 from fsm.ports import Clock
 
@@ -117,6 +118,9 @@ class Prober:
         """Returns when the tunnel's BGP session went down, or None if it is up."""
         self.is_idle: Callable[[], bool] = lambda: False
         """Returns whether the site is idle."""
+        self.may_rest: Callable[[bool], bool] = lambda is_calm: False
+        """Takes whether this tunnel is clean and quiet, and returns whether its probes may be rare."""
+        self._resting_probes = RestingProbes()
         self.hearing: Hearing | None = None
         self.on_hearing: Callable[[], None] = lambda: None
         """Called from the event loop after `hearing` has got a regular probe or replies."""
@@ -177,11 +181,25 @@ class Prober:
         if now >= self._large_sent_s + self._full_size_interval_s():
             self._large_sent_s = now
             self._send(self._mtu)
+        if self._skips(counters, now):
+            self._window.record_skipped(now)
+            return
         self._send(None)
         # A healthy path needs no timer per reply: the first overdue one decides nothing, and is noticed here.
         if self._is_impaired(now) or self._large_lost or self._notified != _HEALTHY:
             self._check_replies()
         self.on_hearing()
+
+    def _skips(self, counters: Traffic | None, now: float) -> bool:
+        """Return whether this tick needs no small probe."""
+        is_in_use = self._congestion.is_in_use(now) or (self.hearing is not None and self.hearing.is_busy)
+        is_calm = self._notified == _HEALTHY and not (is_in_use or self._large_lost or self._is_impaired(now))
+        is_resting = self.may_rest(is_calm) and is_calm
+        # A full-size probe counts as lost only once a small one has overtaken it.
+        is_awaiting = self._window.has_pending or self._large_sent_s == now or self._window.has_stalled(now)
+        return counters is not None and self._resting_probes.skips(
+            counters.sent_packets, counters.received_packets, is_resting=is_resting and not is_awaiting
+        )
 
     def _full_size_interval_s(self) -> float:
         if self._large_lost:

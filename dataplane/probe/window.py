@@ -103,7 +103,7 @@ class ProbeWindow:
 
         They are excused once per silence, so that a process that stalls all the time still notices a dead path.
         """
-        if self._numbers and self._stalled(now) and self._stall_s[1] <= self._last_sent_s:
+        if self._numbers and self.has_stalled(now) and self._stall_s[1] <= self._last_sent_s:
             self._stall_s = self._last_sent_s + self._interval_s, now
             if not self._excused:
                 in_flight = [n for n, sent_s in self._pending.items() if sent_s + self._timeout_s > self._last_sent_s]
@@ -116,11 +116,15 @@ class ProbeWindow:
         if len(self._numbers) == WINDOW:
             self._pending.pop(self._numbers[0], None)
             self._lost.discard(self._numbers[0])
-        if self._stalled(now):
+        if self.has_stalled(now):
             self._resumed_s = now
         self._numbers.append(number)
         self._pending[number] = self._last_sent_s = now
         return now + self._timeout_s
+
+    def record_skipped(self, now: float) -> None:
+        """Record that a probe was left out on purpose, so that the pause is not taken for a stall."""
+        self._last_sent_s = now
 
     def record_reply(self, number: int, now: float) -> bool:
         """Record the reply to probe `number`, however late. Returns False for an unknown or duplicate reply."""
@@ -147,7 +151,7 @@ class ProbeWindow:
         self._steady += 1
         # A reply that waited in the socket during a stall does not show that the path works now.
         self._last_reply_s = min(now, sent_s + self._timeout_s) if sent_s < self._stall_s[0] else now
-        if sent_s >= self._resumed_s and not self._stalled(now):
+        if sent_s >= self._resumed_s and not self.has_stalled(now):
             self.delay.sample(now - sent_s, now)
             self._timeout_s = now - sent_s + tolerance_s(self.delay.jitter_s, self._interval_s)
         return True
@@ -211,5 +215,6 @@ class ProbeWindow:
         """Whether `PROBE_SETTLED_AFTER` replies have arrived without outage or heavy loss. Only a reply changes it."""
         return self._steady >= PROBE_SETTLED_AFTER
 
-    def _stalled(self, now: float) -> bool:
+    def has_stalled(self, now: float) -> bool:
+        """Whether this process has stood still since the last probe."""
         return now - self._last_sent_s > _STALL_INTERVALS * self._interval_s

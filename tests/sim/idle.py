@@ -3,6 +3,7 @@
 I1  All daemons of a stable site become idle, stay so, and then write little.
 I2  Every agent is back to its normal heartbeats soon after a fault or a request.
 I3  Neither falling idle nor waking up makes a live agent look stale, or changes the leader.
+I9  A lone edge rests its tunnels. It still leaves a dead owner within `DETOUR_S`, and fails over within `FAILOVER_S`.
 """
 
 from functools import partial
@@ -17,6 +18,8 @@ from tests.sim.shared_faults import SharedFaultTrial
 from tests.sim.trial import Task
 
 IDLE_WITHIN_S = 150
+DETOUR_S, FAILOVER_S = 2.0, 6.5
+"""On resting tunnels, without clients."""
 MAX_WRITES_PER_MINUTE = 4
 """For each daemon."""
 FIRST_SERVERS_SEED = 1000
@@ -53,14 +56,17 @@ class IdleTrial(SharedFaultTrial):
     def _phases(self):
         harmless, others = super()._phases()
         others += [self._cut_power, self._kill_leader, self._add_orchestrator, *[self._any_fault] * 3]
-        return [self._stay_idle, self._request, self._hang_agent, *harmless], others
+        return [self._stay_idle, self._request, self._hang_agent, *harmless, self._forget_mappings], others
 
     def _before_phase(self):
         for _ in range(IDLE_WITHIN_S):
-            if self._idlers() >= self._running() and not self._is_any_settling():
+            if self._idlers() >= self._running() and not self._is_any_settling() and self._is_rested():
                 return
             self.world.run(1.0)
-        self.world.report_violation(f"I1: only {sorted(self._idlers())} are idle")
+        self.world.report_violation(f"I1: only {sorted(self._idlers())} are idle; rested: {self._is_rested()}")
+
+    def _is_rested(self):
+        return len(self.world.edges) > 1 or self.edge.agent.health.rest.is_resting
 
     def _is_any_settling(self):
         """A site may fall idle before a gateway that has returned is ready."""
@@ -108,10 +114,21 @@ class IdleTrial(SharedFaultTrial):
     def _cut_power(self, _random):
         owner = self.world.gateways[self._routes()[self.pool]]
         owner.cut_power()
-        self._expect_awake(1.5, owner.name)
+        self._expect_awake(DETOUR_S, owner.name)
         if self._routes()[self.pool] == owner.name:
-            self.world.report_violation(f"M3: {owner.name} has no power, and keeps its pools")
+            self.world.report_violation(f"I9: {owner.name} has no power, and keeps its traffic")
+        self.world.run(FAILOVER_S - DETOUR_S)
+        if self._owners()[self.pool] == owner.name:
+            self.world.report_violation(f"I9: {owner.name} has no power, and keeps its pools")
         owner.power_on()
+
+    def _forget_mappings(self, random):
+        """The home router loses its NAT table. Each tunnel returns with its gateway's next packet, the owner's last."""
+        owner = self._routes()[self.pool]
+        for gateway in self.world.gateways:
+            self._set("uplink", gateway, True)
+            back_s = random.uniform(1.8, 3.0) if gateway == owner else random.uniform(0, 0.5)
+            self.world.later(back_s, partial(self._set, "uplink", gateway, False))
 
     def _kill_leader(self, _random):
         leader = self.world.leader

@@ -15,15 +15,17 @@ from birdctl.render import Announcements
 from dataplane.diff import AddRoute, Op, ReplaceRoute
 from dataplane.model import Address, KernelState, Link, Route
 from dataplane.wireguard.port import DeviceState, PeerState, PeerUpdate
+from fsm.health import rest
 from tests.agents import fakes
 
 MAX_TUNNELS = 8
 
 
 @lru_cache
-def _session(address: str) -> BfdSession:
+def _session(address: str, is_slow: bool) -> BfdSession:
     """A session that is up."""
-    return BfdSession(ip_address(address), None, "Up", fakes.SINCE, 50.0, 150.0)
+    interval_ms = rest.BFD_INTERVAL_MS if is_slow else 50.0
+    return BfdSession(ip_address(address), None, "Up", fakes.SINCE, interval_ms, 3 * interval_ms)
 
 
 class Kernel(fakes.Netlink):
@@ -127,6 +129,7 @@ class Bird(fakes.FakeApplier):
         self.number, self._changed = number, changed
         self.alive = True
         self.bfd_up: set[str] = set()
+        self.bfd_slow: set[str] = set()
 
     @property
     def process(self) -> str:
@@ -160,7 +163,7 @@ class Bird(fakes.FakeApplier):
         await asyncio.sleep(0.0005)
         if self.failing is not None:
             raise self.failing
-        return tuple(map(_session, sorted(self.bfd_up)))
+        return tuple(_session(each, each in self.bfd_slow) for each in sorted(self.bfd_up))
 
     def announces(self) -> dict[str, str]:
         """Prefixes that it announces, each with its pool."""

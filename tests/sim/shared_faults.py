@@ -1,7 +1,8 @@
 """Trials in which the server pauses, or a fault hits every gateway. The product's own probes run, packet by packet.
 
 M1  When a fault hits all gateways, a pool moves only to one that passed a probe between the fault's arrival at the
-    owner and at itself. The fault ends seconds apart, which moves nothing.
+    owner and at itself. The fault ends seconds apart, which moves nothing. A detour is no move: it serves the clients
+    while only a standby is reachable, and must end with the fault.
 M2  If the owner dies during a pause, a live gateway has its pools within `SERVED_AGAIN_S` of the pause's end.
 M3  If only the owner has the fault, its pools move.
 """
@@ -62,9 +63,13 @@ class SharedFaultTrial(Trial):
                 world.run(random.random())
                 self.done.append(f"{number}: at {world.loop.now - BEGIN_S:.3f} s")
                 self.hit_s, self.passed_s = {}, {}
-                world.on_route = partial(self._must_stay, self._routes()) if phase in shared else None
+                world.on_route = partial(self._must_stay, self._owners()) if phase in shared else None
                 phase(random)
                 world.run(10 + 50 * self.interval_s)
+                if world.on_route is not None:
+                    world.on_route()  # a move that follows a detour changes no route
+                    if self._routes() != self._owners():
+                        world.report_violation(f"M1: a detour has outlasted {self.done[-1]}")
 
     def _annotate_step(self, text):
         self.done[-1] += f", {text}"
@@ -76,8 +81,12 @@ class SharedFaultTrial(Trial):
         routes = self.edge.kernel.state.routes
         return {pools[r.prefix]: gateways[r.device] for r in routes if r.table == TABLE_MAIN and r.prefix in pools}
 
+    def _owners(self):
+        """The gateway in the edge's accepted command, by pool."""
+        return {pool: each.command.owner for pool, each in self.edge.agent.state.fence.pools.items()}
+
     def _must_stay(self, before):
-        for pool, gateway in self._routes().items() - before.items():
+        for pool, gateway in self._owners().items() - before.items():
             if self.passed_s.get(gateway, -inf) < self.hit_s.get(before[pool], inf):
                 self.world.report_violation(f"M1: {pool} moved from {before[pool]} to {gateway} in {self.done[-1]}")
             before[pool] = gateway

@@ -110,6 +110,7 @@ class Echo:
         self.on_readable = on_readable
 
     def send(self, destination, number, packet_bytes):
+        self.host.wires.probes[self.host.name, self.device] += 1
         if _passes(self.host, self.device, "large packets" if packet_bytes else ""):
             self._travel("down", self._reflect, number)
         return 0
@@ -164,7 +165,8 @@ class TunnelCounters:
             self.packets += data + acks + span_s / BFD_IDLE_S
             self.bytes += data * PACKET_BYTES + acks * ACK_BYTES
         packets = int(self.packets) + wires.replies[host.name, self.device]
-        return Traffic(int(self.bytes), packets, int(self.sent) * PACKET_BYTES, int(self.sent))
+        sent_packets = int(self.sent) + wires.probes[host.name, self.device]
+        return Traffic(int(self.bytes), packets, int(self.sent) * PACKET_BYTES, sent_packets)
 
     def close(self):
         pass

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from random import Random
 from typing import TYPE_CHECKING
 
+from fsm.health import rest
 from fsm.records import Tunnel
 from tests.sim.uplinks import Uplink
 from tests.sim.virtual_time import NO_PROCESS, Call, VirtualLoop
@@ -43,7 +44,7 @@ class SimNetwork:
         """Whether probes travel packet by packet, over `uplinks`, with a round trip of `rtt_s`."""
         self.rtt_s = 0.0
         self.uplinks = defaultdict(Uplink)
-        self.replies = Counter()
+        self.probes, self.replies = Counter(), Counter()
         self.starved: set[str] = set()
         """Gateways whose BFD packets are stuck in a queue."""
         self.detect_s = DETECT_S
@@ -125,12 +126,18 @@ class SimNetwork:
         key = (edge.name, gateway.name)
         able = passes and edge.bird.alive and gateway.bird.alive and bool(edge.bird.text and gateway.bird.text)
         able = able and gateway.name.replace("-", "_") in edge.bird.text and gateway.name not in self.starved
+        address = next((each.gateway_ipv4 for each in self._tunnels(edge) if each.name == gateway.name), "")
+        if able or key not in self._up:  # a change of timers needs the gateway's consent
+            is_slow = able and f"interval {rest.BFD_INTERVAL_MS} ms" in edge.bird.text
+            (set.add if is_slow else set.discard)(edge.bird.bfd_slow, address)
         if able == (key in self._up):
             if key in self._pending_sessions:
                 self._pending_sessions.pop(key).cancel()
         elif key not in self._pending_sessions:
             # A killed BIRD's connections are closed, but a dead host or link is silent.
             falls_s = 0.003 if passes else self.detect_s * self._random.uniform(0.75, 1.05)
+            if address in edge.bird.bfd_slow and not passes:
+                falls_s = rest.BFD_INTERVAL_MS / 1000 * self._random.uniform(2, 3)
             seconds = self._random.uniform(0.3, 1.5) + 4 * self.rtt_s if able else falls_s + self.rtt_s / 2
             self._pending_sessions[key] = self._loop.call_later(
                 seconds, self._set_session, key, device if able else "", context=NO_PROCESS

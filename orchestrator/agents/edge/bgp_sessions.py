@@ -5,13 +5,15 @@ that the edge probes, so the deletion of that route shows that the session is do
 the table can be trusted.
 """
 
+import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from math import inf
 
-from birdctl.commands import Bird
+from birdctl.commands import BfdSession, Bird
 from birdctl.errors import BirdError
 from dataplane.rtnetlink.events import RouteChange
+from fsm.health import rest
 from fsm.ports import Clock
 from fsm.records import Tunnel
 from fsm.types import Session
@@ -38,6 +40,8 @@ class _Peer:
     is_overdue: bool = False
     down_at_s: float | None = None
     last_down_s: float = -inf
+    slow_until_s: float = -inf
+    """BFD has had the timers of a resting tunnel until then."""
 
     def forget(self) -> None:
         self.was_up, self.expected_s, self.is_overdue = False, inf, False
@@ -52,6 +56,7 @@ class BgpSessions:
         self._peers: dict[str, _Peer] = {}
         self._process: str | None = None
         self.is_bird_up = False
+        self._is_resting, self._rest_changed = False, asyncio.Event()
 
     def set_tunnels(self, tunnels: Iterable[Tunnel], routes: Iterable[str]) -> None:
         """Set the tunnels whose BGP sessions are tracked. `routes` lists the prefixes that BIRD has learned."""
@@ -75,6 +80,9 @@ class BgpSessions:
                 peer.last_down_s = peer.last_down_s if peer.down_at_s is None else peer.down_at_s
                 self._on_change(gateway)
 
+    def has_route(self, gateway: str) -> bool:
+        return gateway in self._peers and self._peers[gateway].has_route
+
     def down_at_s(self, gateway: str) -> float | None:
         """Return when the BGP session with `gateway` went down, or None if it is up or was never seen to fail."""
         peer = self._peers.get(gateway)
@@ -83,10 +91,23 @@ class BgpSessions:
     def interrupted_s(self, gateway: str, stall_ended_s: float) -> float:
         """Return when the gateway last lost its session, or the end of the agent's stall if it has none to lose.
 
-        A session that outlives a stall shows that only the agent stood still, and not the host.
+        A session that outlives a stall shows that only the agent stood still, and not the host, unless BFD was slow.
         """
-        peer = self._peers.get(gateway)
-        return -inf if peer is None else max(peer.last_down_s, -inf if peer.has_route else stall_ended_s)
+        if (peer := self._peers.get(gateway)) is None:
+            return -inf
+        is_proof = peer.has_route and peer.slow_until_s < stall_ended_s
+        return max(peer.last_down_s, -inf if is_proof else stall_ended_s)
+
+    def set_resting(self, is_resting: bool) -> None:
+        """Record whether BIRD is told to use slow timers. A session keeps them until its gateway confirms the end."""
+        self._is_resting = is_resting
+        self._rest_changed.set()
+        for peer in self._peers.values():
+            peer.slow_until_s = inf
+
+    def was_slow(self, gateway: str, since_s: float) -> bool:
+        """Return whether the session is up, and has had the timers of a resting tunnel at any time after `since_s`."""
+        return self.has_route(gateway) and self._peers[gateway].slow_until_s > since_s
 
     def status(self, gateway: str, probes_pass: Callable[[str], bool]) -> tuple[Session, str]:
         """Return the state of the BGP session with `gateway` (up, down or unknown), and the reason if unknown.
@@ -117,13 +138,18 @@ class BgpSessions:
         return max(times) - min(times) <= SIMULTANEOUS_S
 
     async def run(self) -> None:
-        async for _ in Periodic(self._clock, POLL_S, self._pace, IDLE_POLL_S):
+        schedule = Periodic(self._clock, POLL_S, self._pace, IDLE_POLL_S)
+        while True:
+            self._rest_changed.clear()
             await self.poll()
+            is_speeding_up = not self._is_resting and any(each.slow_until_s == inf for each in self._peers.values())
+            schedule.idle_s = 0.0 if is_speeding_up else IDLE_POLL_S
+            await schedule.wait(self._rest_changed)
 
     async def poll(self) -> None:
         """Read BIRD's BFD sessions once, and detect whether BIRD is unreachable or has restarted."""
         try:
-            up = {str(session.address) for session in await self._bird.bfd_sessions() if session.up}
+            up = {str(session.address): session for session in await self._bird.bfd_sessions() if session.up}
         except BirdError:
             self._mark_bird_unreachable()
             return
@@ -136,6 +162,10 @@ class BgpSessions:
         for peer in self._peers.values():
             peer.bfd_up = peer.neighbor in up
             peer.was_up = peer.was_up or (peer.has_route and peer.bfd_up)
+            if self._is_resting or _is_slow(up.get(peer.neighbor)):
+                peer.slow_until_s = inf
+            else:
+                peer.slow_until_s = min(peer.slow_until_s, self._clock.now())
         self._expect_sessions()
         for name, peer in self._peers.items():
             if before[name] != self._key(peer):
@@ -161,3 +191,7 @@ class BgpSessions:
 
     def _key(self, peer: _Peer) -> tuple[bool, ...]:
         return (self.is_bird_up, peer.has_route, peer.bfd_up, peer.was_up, peer.is_overdue)
+
+
+def _is_slow(session: BfdSession | None) -> bool:
+    return session is not None and session.timeout_ms >= 2 * rest.BFD_INTERVAL_MS

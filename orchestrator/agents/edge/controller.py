@@ -43,6 +43,7 @@ from orchestrator.agents.edge.moves import PoolMover, PoolUpdate
 from orchestrator.agents.edge.orphans import PoolRemover
 from orchestrator.agents.edge.reconciler import EdgeReconciler, validate_state
 from orchestrator.agents.edge.reporting import Reporter
+from orchestrator.agents.edge.rest import Rest
 from orchestrator.agents.edge.state import EdgeState
 from orchestrator.agents.edge.steering import Steering
 from orchestrator.agents.edge.tasks import Tasks
@@ -91,7 +92,8 @@ class EdgePoolController(Controller):
         steering = Steering(wireguard, netlink, clock, tables.main, state.parking_key, tables.of_shard)
         self.route_events = RouteEvents(config.tables.signal, self._on_route, self._report_all)
         self.sessions = BgpSessions(session_reader, clock, self._on_session, runtime.pace)
-        self.health = HealthMonitor(config, clock, self.sessions, self.observe, runtime.pace, runtime.problems)
+        rest = Rest(clock, runtime.pace, lambda: self.state, self._on_rest)
+        self.health = HealthMonitor(config, clock, self.sessions, self.observe, runtime.pace, runtime.problems, rest)
         self.tunnels = Tunnels(config, wireguard, state.parking_key, state.endpoints)
         self.moves = PoolMover(
             steering=steering,
@@ -203,6 +205,10 @@ class EdgePoolController(Controller):
         self.reporter.poller.session_changed(gateway)
         self.observe()
         self.runtime.pace.wake()
+
+    def _on_rest(self) -> None:
+        self.sessions.set_resting(self.health.rest.is_resting)
+        self.runtime.wake.set()
 
     def observe(self) -> None:
         """Evaluate every gateway's health, fail over the pools of dead gateways, and publish the edge's report.

@@ -32,8 +32,6 @@ MAX_WITNESSES = 3
 MIN_RETURN_DELAY_S = 0.05
 """An owner that wakes first answers the SYNs in its queue, which a standby may have answered too. The pool returns
 after that: a round trip later, but at least this."""
-PREFIXES_PER_S = 10_000
-"""A failover must not wait for a detour. So none begins that moves more prefixes than fit into a probe interval."""
 
 Observations = Mapping[str, GatewayObservation]
 Changes = Mapping[str, Detour | None]
@@ -108,8 +106,7 @@ class Detours:
             for pool, accepted in (state.fence.pools.items() if silent else ())
             if accepted.command.owner in silent and not (pool in state.detours and state.detours[pool].via)
         }
-        prefixes = sum(len(command.prefixes) for command in candidates.values())
-        if not candidates or prefixes > PREFIXES_PER_S * state.base.probe_interval_ms / 1000:
+        if not candidates or not routing.fits_in_time(candidates.values(), state.base):
             return changes
         observations, chosen = self.health.observations(self.tunnels.links), dict[object, str | None]()
         for pool, command in candidates.items():

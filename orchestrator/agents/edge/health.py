@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from math import inf
 
 from dataplane.probe.path_mtu import MtuProber, MtuTarget
 from dataplane.probe.prober import Prober, ProbeState
@@ -17,6 +18,7 @@ from orchestrator.agents.edge import state as edge_state
 from orchestrator.agents.edge._site_outages import SiteOutages
 from orchestrator.agents.edge.bgp_sessions import BgpSessions
 from orchestrator.agents.edge.proof import unproven_targets
+from orchestrator.agents.edge.rest import Rest
 from orchestrator.agents.edge.silence_watch import SilenceWatch
 from orchestrator.agents.edge.tcp_probe import TcpProbes
 from orchestrator.agents.problems import Problems
@@ -27,6 +29,8 @@ GRACE_MISSES = 100
 """Missed probes that are ignored while IPv6 has never replied, since the gateway may still be setting it up."""
 PROOF_RECHECK_S = 0.1
 """How often to look for a standby's proof. A probe that passes as it did before triggers no callback."""
+RECOVERY_INTERVALS = 2
+"""The probes of a tunnel that works again need this many intervals and a round trip to show it."""
 
 _BEST_TO_WORST = ("passing", "doubtful", "unknown", "failing")
 
@@ -134,12 +138,14 @@ class HealthMonitor:
         on_change: Callable[[], None],
         pace: Pace,
         problems: Problems,
+        rest: Rest,
     ) -> None:
-        self._pace, self._problems = pace, problems
+        self._pace, self._problems, self.rest = pace, problems, rest
         self._config, self._clock, self.sessions, self._on_change = config, clock, sessions, on_change
         self._probers: dict[str, dict[_ProbeSpec, Prober]] = {}
         """Each gateway's probers, IPv4 first."""
         self._tcp_probes = TcpProbes(config, clock, on_change)
+        self._tcp_probes.is_unused_since = self._is_unused_since
         self._mtu_probers: dict[str, MtuProber] = {}
         self._outages = {family: SiteOutages() for family in _FAMILIES}
         self._recheck = Timer(clock, on_change)
@@ -164,6 +170,7 @@ class HealthMonitor:
                 prober.sibling = other if other is not prober else None
                 prober.session_down_at_s = partial(self.sessions.down_at_s, name)
                 prober.is_idle = lambda: self._pace.is_idle
+                prober.may_rest = partial(self._may_rest, name)
         for name, own in self._probers.items():
             peers = [peer for gateway, theirs in self._probers.items() if gateway != name for peer in theirs.values()]
             for prober in own.values():
@@ -189,6 +196,13 @@ class HealthMonitor:
 
     def _can_rest(self, gateway: str) -> bool:
         return self._pace.is_idle and all(prober.can_rest() for prober in self._probers[gateway].values())
+
+    def _may_rest(self, gateway: str, is_calm: bool) -> bool:
+        """A gateway that is off does not keep the others awake."""
+        return self.rest.update(is_calm or not self.sessions.has_route(gateway))
+
+    def _is_unused_since(self, gateway: str, since_s: float) -> bool:
+        return self.rest.is_resting and self.watch.last_syn_s.get(gateway, -inf) < since_s
 
     def path_mtus(self) -> dict[str, int]:
         """Return the proven MTU of each tunnel that has one, by gateway."""
@@ -268,6 +282,7 @@ class HealthMonitor:
         results = {gateway: combine_families(per_family[counted]) for gateway, per_family in states.items()}
         judge_outages = partial(self._judge_outages, family, results)
         undecided, in_grace = attempt(f"shared outages{suffix}", judge_outages, (frozenset[str](), frozenset[str]()))
+        undecided |= self._slow_to_return(results)
         observations = {}
         for gateway, (session, reason) in sessions.items():
             if (state := results.get(gateway)) is None:
@@ -291,6 +306,20 @@ class HealthMonitor:
             )
         judge_impairments = partial(self._with_impairments, observations, results, counted)
         return attempt(f"impairments{suffix}", judge_impairments, observations)
+
+    def _slow_to_return(self, results: Mapping[str, ProbeState]) -> set[str]:
+        """Return the failing gateways that may be alive, but have had no chance to show it since their rest.
+
+        Once a router has forgotten its NAT mappings, only a gateway's own packet restores its tunnel. Those are seconds
+        apart while BFD is slow, so its session decides, or else the probes that follow its return.
+        """
+        now, found = self._clock.now(), set()
+        for gateway, state in results.items():
+            recovery_s = RECOVERY_INTERVALS * self._interval_s + (state.stats.round_trip_s or 0.0)
+            if state.status == "failing" and self.sessions.was_slow(gateway, now - recovery_s):
+                found.add(gateway)
+                self._recheck.schedule(now + self._interval_s)
+        return found
 
     def _judge_outages(self, family: str, results: Mapping[str, ProbeState]) -> tuple[frozenset[str], frozenset[str]]:
         """Return the failing gateways that may not have failed alone, and those in the grace after a shared outage."""

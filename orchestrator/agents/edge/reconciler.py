@@ -106,7 +106,8 @@ class EdgeReconciler:
         state = self.persisted.state
         if not state.base.tunnels and not self._synced:
             return DesiredState(is_complete=False)
-        kernel, bird = self._desired.kernel(state, frozenset(self.tunnels.links)), self._desired.bird(state.base)
+        kernel = self._desired.kernel(state, frozenset(self.tunnels.links))
+        bird = self._desired.bird(state.base, is_resting=self.health.rest.is_resting)
         is_complete = self._applied_config is state.base and not self.tunnels.problems
         self._sweeping = is_complete and not self.queue.pending
         shards = {0, *map(shard_index, state.fence.shard_floor)} if self._swept else range(MAX_SPREAD)

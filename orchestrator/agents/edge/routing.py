@@ -8,11 +8,14 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from fsm.fence import FenceState
-from fsm.records import EdgePool
+from fsm.records import EdgePool, TunnelConfig
 from fsm.records.finishing import DEFAULT_DRAIN_S, DetourTerms, FormerOwner
 from orchestrator.agents.edge.keeping import Keeping
 
 Lans = Iterable[Collection[str]]
+
+PREFIXES_PER_S = 10_000
+"""A failover must not wait for a detour. So none begins that moves more prefixes than fit into a probe interval."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,3 +112,8 @@ def _unlisted(detour: Detour, command: EdgePool) -> Detour | None:
     named = {command.owner, *(each.gateway for each in command.former)}
     former = tuple(each for each in detour.former if each.is_silent or each.gateway not in named)
     return replace(detour, former=former) if former else None
+
+
+def fits_in_time(commands: Iterable[EdgePool], config: TunnelConfig) -> bool:
+    """Return whether one detour may move all these pools."""
+    return sum(len(command.prefixes) for command in commands) <= PREFIXES_PER_S * config.probe_interval_ms / 1000

@@ -25,6 +25,8 @@ class SilenceWatch:
         self._probers: Mapping[str, Prober] = {}
         self._timer, self._due_s = Timer(clock, self._on_timer), inf
         self._silent: set[str] = set()
+        self.last_syn_s: dict[str, float] = {}
+        """When a client's SYN last went to each gateway."""
 
     def set_probers(self, probers: Mapping[str, Prober], interval_s: float) -> None:
         """Set one prober for each gateway. Unchanged probers keep their history."""
@@ -44,6 +46,7 @@ class SilenceWatch:
 
     def syns_sent(self, gateway: str, earliest_s: float) -> None:
         """Record that clients' SYNs have gone to `gateway` since `earliest_s`."""
+        self.last_syn_s[gateway] = self._clock.now()
         if (hearing := self.hearings.get(gateway)) is None or gateway not in self.witnesses():
             return
         if not hearing.is_busy:  # its last reading is old, and what has arrived since must not pass for an answer

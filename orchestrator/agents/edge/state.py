@@ -12,6 +12,7 @@ from dataplane.model import Address, KernelState, Link, Route
 from dataplane.nft.rules import EdgeRules
 from fsm._numbers import RulePriority
 from fsm.fence import AcceptedCommand, FenceState
+from fsm.health import rest
 from fsm.records import EdgePool, Tunnel, TunnelConfig
 from fsm.records._sources import SourceHistory
 from fsm.records.forwarding import PortRule
@@ -177,7 +178,7 @@ class DesiredStateCache:
         self._config = config
         self._ipv6 = ipv6
         self._kernel: tuple[TunnelConfig, FenceState, frozenset[str], KernelState] | None = None
-        self._bird: tuple[TunnelConfig, tuple[BirdFragment, ...]] | None = None
+        self._bird: tuple[TunnelConfig, bool, tuple[BirdFragment, ...]] | None = None
 
     def kernel(self, state: EdgeState, gateways: frozenset[str]) -> KernelState:
         """Return the kernel state for the tunnels to `gateways`, which are those that exist."""
@@ -191,15 +192,18 @@ class DesiredStateCache:
             cached = self._kernel = state.base, state.routed, gateways, desired
         return cached[3]
 
-    def bird(self, tunnel_config: TunnelConfig) -> tuple[BirdFragment, ...]:
+    def bird(self, tunnel_config: TunnelConfig, *, is_resting: bool = False) -> tuple[BirdFragment, ...]:
         """Return BIRD's configuration; empty without a tunnel."""
-        if self._bird is None or self._bird[0] is not tunnel_config:
+        if self._bird is None or self._bird[0] is not tunnel_config or self._bird[1] != is_resting:
             # Without IPv6, only the import filter changes. The gateways expect the channel, and BIRD asks for their
             # routes again when the filter changes back.
-            config = bird_config(self._config, replace(tunnel_config, accept=self.usable(tunnel_config).accept))
+            accept = self.usable(tunnel_config).accept
+            interval_ms = rest.BFD_INTERVAL_MS if is_resting else tunnel_config.bfd_interval_ms
+            config = bird_config(self._config, replace(tunnel_config, accept=accept, bfd_interval_ms=interval_ms))
             peers = tuple(session.name for session in config.sessions) if config else ()
-            self._bird = tunnel_config, (BirdFragment("pools", edge_text(config), peers),) if config else ()
-        return self._bird[1]
+            fragments = (BirdFragment("pools", edge_text(config), peers),) if config else ()
+            self._bird = tunnel_config, is_resting, fragments
+        return self._bird[2]
 
     def usable(self, tunnel_config: TunnelConfig) -> TunnelConfig:
         return tunnel_config if self._ipv6 else without_ipv6(tunnel_config)

@@ -1,6 +1,7 @@
 """Checks that gateways accept new connections, with one TCP probe per tunnel and address family."""
 
 from collections.abc import Callable
+from functools import partial
 
 from dataplane.probe.connect import ConnectProbe
 from fsm.ports import Clock
@@ -23,6 +24,7 @@ class TcpProbes:
     def __init__(self, config: EdgeAgentConfig, clock: Clock, on_change: Callable[[], None]) -> None:
         self._config, self._clock, self._on_change = config, clock, on_change
         self._probes: dict[str, dict[_Key, ConnectProbe]] = {}
+        self.is_unused_since: Callable[[str, float], bool] = lambda gateway, since_s: False
 
     def configure(self, tunnel_config: TunnelConfig) -> None:
         """Start and stop TCP probes to match the tunnels in `tunnel_config`. Unchanged probes keep their history."""
@@ -31,6 +33,8 @@ class TcpProbes:
             device, existing = edge_state.device_name(self._config, tunnel), before.get(name, {})
             keys = [(device, source, to) for source, to in edge_state.probe_pairs(tunnel)]
             self._probes[name] = {key: existing.pop(key) if key in existing else self._start(*key) for key in keys}
+            for probe in self._probes[name].values():
+                probe.is_unused_since = partial(self.is_unused_since, name)
         for obsolete in before.values():
             for probe in obsolete.values():
                 probe.close()
