@@ -6,10 +6,11 @@ from itertools import pairwise
 import pytest
 
 from fsm.health.rest import RestingProbes, may_rest
-from fsm.records import EdgePool, EdgeSpec, Plan, SourceNat, TunnelConfig
+from fsm.records import EdgePool, EdgeSpec, Plan, TunnelConfig
 from fsm.records.finishing import DetourTerms
+from fsm.records.outbound import SourceNat
 
-POOL = EdgePool(("203.0.113.8/32",), "gw-a", 1, plan=(Plan("gw-b", 2),), detour=DetourTerms(60))
+POOL = EdgePool(("203.0.113.8/32",), "gw-a", 1, plan=(Plan("gw-b", 2, 1),), detour=DetourTerms(60))
 
 
 def probed_ticks(others=lambda tick: (0, 0), is_resting=True):
