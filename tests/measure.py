@@ -20,7 +20,10 @@ from tests.style.sources import REPOSITORY
 BENCH, TEST = "bgplb lab bench", "pytest -q -s -m 'chaos or not chaos'"
 CUTS = f"{BENCH} failover --runs 5"
 MEASUREMENTS = {
-    "one-server": "python -m tests.packages.figures --seconds 90 --cuts 5",
+    "one-server": "python -m tests.packages.figures --seconds 90",
+    "cuts": "python -m tests.packages.cuts",
+    "cuts-at-rest": "python -m tests.packages.cuts --rtt 40 --cuts 3 --pause 70 --alone",
+    "stalls": "python -m tests.packages.stalls",
     "failover": f"{BENCH} failover --runs 15",
     "without-etcd": f"{CUTS} --without etcd",
     "edges": f"{CUTS} --edges 2",

@@ -428,7 +428,7 @@ def bench_failover(
                 f"ratio {site.network.ratio(cut.outage_ms, cut.baseline_ms):.3f}; "
                 f"{OWNER} ready again after {cut.return_s:.1f} s, {cut.drain_lost} lost in the move back"
             )
-    document = report.bench_json(cuts, without, site.profile, site.network, bool(site.kubelets), len(site.edges))
+    document = report.bench_json(cuts, without, site.profile, site.network, bool(site.kubelets))
     return document | {"repeated": repeats.count}
 
 

@@ -15,7 +15,8 @@ from rich.table import Table
 from rich.text import Text
 
 SCHEMA = 1
-TARGET_RATIO, TARGET_RATIO_WITH_DELAY = 1.05, 1.15
+TARGET_RATIO, TARGET_RATIO_WITH_DELAY = 0.6, 1.15
+"""A detour takes two round trips, so on a long path BFD is the limit. The profile `lan` makes none."""
 
 
 def ratio(outage_ms: float, baseline_ms: float | None, network: Conditions = IDEAL) -> float | None:
@@ -185,11 +186,9 @@ class CutResult:
     flaps: int = 0
 
 
-def outage_target(
-    cuts: Sequence[CutResult], network: Conditions, pods: bool = False, edges: int = 1, profile: str = "fast"
-) -> Check:
+def outage_target(cuts: Sequence[CutResult], network: Conditions, pods: bool = False, profile: str = "fast") -> Check:
     """Check that the median outage is within its target: a multiple of BFD's detection time, plus one round trip."""
-    factor = TARGET_RATIO_WITH_DELAY if network.rtt_ms or pods or edges > 1 or profile == "lan" else TARGET_RATIO
+    factor = TARGET_RATIO_WITH_DELAY if network.rtt_ms or pods or profile == "lan" else TARGET_RATIO
     outage_ms, bfd_ms = (
         median([cut.outage_ms for cut in cuts]),
         network.bfd_ms(median([cut.baseline_ms for cut in cuts])),
@@ -205,7 +204,6 @@ def bench_json(
     profile: str = "fast",
     network: Conditions = IDEAL,
     pods: bool = False,
-    edges: int = 1,
 ) -> dict[str, Any]:
     """Return the failover benchmark's JSON result; raises ValueError if there are no runs.
 
@@ -243,7 +241,7 @@ def bench_json(
         "phases_ms": [dict(cut.phases_ms) for cut in cuts],
         "network": asdict(network),
         "bfd_ms": [round(network.bfd_ms(cut.baseline_ms), 3) for cut in cuts],
-        "checks": [asdict(outage_target(cuts, network, pods, edges, profile))],
+        "checks": [asdict(outage_target(cuts, network, pods, profile))],
     }
 
 

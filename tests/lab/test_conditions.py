@@ -63,7 +63,7 @@ def test_baseline_includes_the_one_way_delay(floor_ms: int, ok: bool) -> None:
     assert checks.floor_is_bfd(replace(GOOD, network=LONG, baseline_ms=floor_ms))[0] is ok
 
 
-@pytest.mark.parametrize(("network", "floor_ms", "limit_ms"), [(IDEAL, 100, 105), (LONG, 250, 415)])
+@pytest.mark.parametrize(("network", "floor_ms", "limit_ms"), [(IDEAL, 100, 60), (LONG, 250, 415)])
 def test_benchmark_outage_limit_includes_the_network_delay_only_once(
     network: Conditions, floor_ms: int, limit_ms: int
 ) -> None:

@@ -13,7 +13,7 @@ from bgplb_lab.demo import EDGE, OWNER
 from bgplb_lab.errors import MissingPrerequisite
 from bgplb_lab.lab import port_name
 from bgplb_lab.standard import FORWARDING_SYSCTLS
-from bgplb_lab.topology import Host
+from bgplb_lab.topology import Host, Profile
 from rich.console import Console
 
 SYSTEMS = {way.name: way.topology for way in rivals.failover_systems()}
@@ -83,7 +83,7 @@ def test_rivals_benchmark_rotates_the_starting_order() -> None:
 
 def test_rivals_table_shows_median_and_worst_of_all_rounds() -> None:
     turns = [
-        RoundResult(120, 100, 2.5, 180, 0, 2000),
+        RoundResult(120, 100, 2.5, 180, 0, 2000, 20),
         RoundResult(150, 100, 0, None, 3, 2100),
         RoundResult(90, 100, 0, 190, 0, 2050),
     ]
@@ -99,7 +99,14 @@ def test_rivals_table_shows_median_and_worst_of_all_rounds() -> None:
         ["cluster LAN lost, outage (ms)", "190, > 3000", "> 3000, > 3000"],
         ["power cut, outage / baseline", "1.20, 1.50", "1.50, 1.50"],
         ["planned move, probes lost", "0, 3", "3, 3"],
+        ["idle packets a second", "0, 20", "0, 0"],
     ]
+
+
+def test_rivals_benchmark_fails_unless_bgplb_is_quicker_by_its_target() -> None:
+    limit_ms, keepalived = 100 * rivals_bench.TARGET_RATIOS[Profile.FAST], [RoundResult(100, 100, 0, 0, 0, 0)]
+    ours = ([RoundResult(limit_ms + extra, 100, 0, 0, 0, 0)] for extra in (0, 1))
+    assert [rivals_bench.outage_target(each, keepalived, Profile.FAST).ok for each in ours] == [True, False]
 
 
 def test_rivals_benchmark_refuses_to_start_without_keepalived(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Measure an idle default installation with five exposures, and then power cuts of the owner. Needs root."""
+"""Measure an idle default installation with five exposures, and then a power cut of the owner. Needs root."""
 
 import argparse
 import json
@@ -163,11 +163,8 @@ def report_programs(site: MeasuredSite, usage: Usage) -> None:
             print(f"{host:<9}{name:<35}{cpu * 100:6.2f} % of a core {memory}{disk}")
 
 
-def report_power_cut(site: MeasuredSite) -> str:
-    """Print the longest time between two new connections of a client at each server that tries every 50 ms.
-
-    Returns the gateway that is now off.
-    """
+def report_power_cut(site: MeasuredSite) -> None:
+    """Print the longest time between two new connections of a client at each server that tries every 50 ms."""
     site.wait_served(*site.servers)
     owner = site.owner()
     client = partial(site.client.run, sys.executable, "-I", "-S", "-c", LONGEST_SILENCE)
@@ -179,19 +176,14 @@ def report_power_cut(site: MeasuredSite) -> str:
     for name, silence in silences.items():
         print(f"{name}: no new connection for {float(silence.result()):.2f} s")
     site.wait_served(*site.servers)
-    return owner
 
 
-def report(site: MeasuredSite, seconds: float, settle_s: float, cuts: int) -> None:
+def report(site: MeasuredSite, seconds: float, settle_s: float) -> None:
     used = measure(site, seconds, settle_s)
     report_traffic(used)
     assert used[IDLE][SECONDS], f"the site was never idle\n{site.diagnosis()}"
     report_programs(site, used[IDLE])
-    off = report_power_cut(site)
-    for _ in range(cuts - 1):
-        site.power_on(off)
-        site.wait(lambda: site.pace() == IDLE, "an idle site", settle_s + 60, interval_s=4)
-        off = report_power_cut(site)
+    report_power_cut(site)
 
 
 if __name__ == "__main__":
@@ -199,9 +191,8 @@ if __name__ == "__main__":
     parser.add_argument("--servers", type=int, choices=range(1, len(ADDRESSES) + 1), default=1)
     parser.add_argument("--seconds", type=float, default=120, help="idle time")
     parser.add_argument("--settle", type=float, default=120, help="the most seconds to wait while it is not idle")
-    parser.add_argument("--cuts", type=int, default=1, help="power cuts, each once the site is idle again")
     parser.add_argument("--packages", type=Path, help="the output of 'make packages'; by default they are built")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, MeasuredSite(Path(folder)) as measured:
         measured.set_up(options.packages, options.servers)
-        report(measured, options.seconds, options.settle, options.cuts)
+        report(measured, options.seconds, options.settle)

@@ -1,11 +1,13 @@
 """Measure the disk writes, CPU time and control traffic of a stable site, healthy and then with a host off. Needs root.
 
 With --baseline, a second site runs that commit's packages at the same time, so that both meet the same load.
+Exits with 1 if one server costs its gateway more than MAX_TRAFFIC_GB.
 """
 
 import argparse
 import multiprocessing
 import os
+import sys
 import tempfile
 import time
 from collections import Counter
@@ -34,6 +36,7 @@ from tests.packages.upgrading import released_packages
 NOT_PYTHON = ("etcd", "bird", "wireguard-go", "in all")
 SETTLE_S = 70
 """The backup follows a change within 30 s, and the site is idle 30 s after that."""
+TRAFFIC, MAX_TRAFFIC_GB = "gateway, GB of control traffic in 30 days", 2.5
 Figures = dict[str, float]
 HTTP_PORTS, HTTPS_PORT = (80, 8080), 8443
 WEB_SERVER = """
@@ -89,7 +92,7 @@ class RestingSite(MeasuredSite):
         """Each is scaled so that its increase in a second has the unit in its name."""
         found = Counter({"etcd, revisions a second": self.etcdctl(SERVER, "get /")["header"]["revision"]})
         traffic_bytes = read_counters(self)["traffic", f"{self.active} in all"]
-        found["gateway, GB of control traffic in 30 days"] = traffic_bytes * MONTH_S / 1e9
+        found[TRAFFIC] = traffic_bytes * MONTH_S / 1e9
         for role, host in (("server", SERVER), ("gateway", self.active)):
             found[f"{role}, GB written a day"] = self[host].written_bytes() * DAY_S / 1e9
             for name, seconds in by_program(self, host, cpu_s).items():
@@ -137,7 +140,7 @@ def report(own: dict[str, Figures], baseline: dict[str, Figures] | None = None) 
             print(f"{name:<59}" + "".join(f"{each:9.2f}" for each in row))
 
 
-def main() -> None:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--servers", type=int, choices=(1, 2, 3), default=1)
     parser.add_argument("--seconds", type=float, default=300, help="in each state")
@@ -154,8 +157,10 @@ def main() -> None:
         runs = [
             pool.submit(measure, each, options.servers, options.seconds, options.scanned, barrier) for each in folders
         ]
-        report(*(run.result() for run in runs))
+        results = [run.result() for run in runs]
+    report(*results)
+    return int(options.servers == 1 and results[0]["healthy"][TRAFFIC] > MAX_TRAFFIC_GB)
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

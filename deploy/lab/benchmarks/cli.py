@@ -47,6 +47,7 @@ from bgplb_lab.options import (
 )
 from bgplb_lab.standard import Family, Options
 from bgplb_lab.topology import Auth, Profile, ProxyMode
+from rich.console import RenderableType
 
 from orchestrator.cli.verify.reports import (
     JsonOption,
@@ -101,7 +102,7 @@ def failover(
     Each run also restores power and moves the pool back, and takes about 15 s. A failed run ends the benchmark, except
     that with --profile lan it is repeated if the hypervisor paused this machine. --without stops etcd or all
     orchestrators before each cut, or kills the leader at the cut. The edge must then fail over by itself, and the
-    restarted control plane must record that move exactly once.
+    restarted control plane must record that move exactly once. Exits with 1 if the median misses its target.
 
     \b
     Examples:
@@ -128,13 +129,19 @@ def failover(
         lab = new_lab(lab_id, replace(options, per_edge=per_edge or (edges > 1 and without is not None)))
         if pools:
             document = scale.bench_failover(lab, pools, runs, keep)
-            write(json_file, json.dumps(document, indent=2) + "\n")
-            out.print(scale.failover_table(document))
-            return
-        document = demo.bench_failover(lab, runs, keep, without)
-        write(json_file, json.dumps(document, indent=2) + "\n")
-        out.print(report.bench_table(document))
-        out.print(report.check_table(document["checks"]))
+        else:
+            document = demo.bench_failover(lab, runs, keep, without)
+    table = scale.failover_table(document) if pools else report.bench_table(document)
+    conclude(document, json_file, table, report.check_table(document["checks"]))
+
+
+def conclude(document: stability.Json, json_file: Path | None, *tables: RenderableType) -> None:
+    """Save and print a result, and exit with 1 if one of its checks has failed."""
+    write(json_file, json.dumps(document, indent=2) + "\n")
+    for table in tables:
+        out.print(table)
+    if not all(check["ok"] for check in document["checks"]):
+        raise typer.Exit(1)
 
 
 SecondsOption = Annotated[int, typer.Option("--seconds", min=1, max=3000, help="How long to observe.")]
@@ -152,10 +159,7 @@ def run_against_targets(measure: Callable[[], stability.Json], json_file: Path |
     check_writable(json_file)
     with lab_errors():
         document = measure()
-    write(json_file, json.dumps(document, indent=2) + "\n")
-    out.print(stability.tables(document))
-    if not all(check["ok"] for check in document["checks"]):
-        raise typer.Exit(1)
+    conclude(document, json_file, stability.tables(document))
 
 
 @app.command()
@@ -337,7 +341,7 @@ def rivals(
     """Compare bgplb, keepalived and plain BIRD: power cut, LAN failure and planned move on the same network.
 
     A run covers all three systems and takes about 55 s. A failed run ends the benchmark, except that with --profile lan
-    it is repeated if the hypervisor paused this machine.
+    it is repeated if the hypervisor paused this machine. Exits with 1 if bgplb's median outage misses its target.
 
     \b
     Example:
@@ -346,8 +350,7 @@ def rivals(
     check_writable(json_file)
     with lab_errors():
         document = rivals_bench.bench(lab_id or new_lab_id(), print_progress, rounds, profile)
-        write(json_file, json.dumps(document, indent=2) + "\n")
-        out.print(rivals_bench.table(document))
+    conclude(document, json_file, rivals_bench.table(document), report.check_table(document["checks"]))
 
 
 app.command("soak")(lab_errors()(soak.command))
@@ -378,7 +381,4 @@ def on_real_nodes(
     check_writable(json_file)
     with lab_errors():
         document = pods.bench(new_lab(lab_id, Options(profile=profile, pods=True, proxy_mode=proxy_mode)), runs, keep)
-        write(json_file, json.dumps(document, indent=2) + "\n")
-        out.print(pods.table(document))
-        if not all(check["ok"] for check in document["checks"]):
-            raise typer.Exit(1)
+    conclude(document, json_file, pods.table(document))

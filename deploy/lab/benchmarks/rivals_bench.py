@@ -8,14 +8,17 @@ import math
 import os
 import secrets
 import shutil
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from bgplb_lab import control, counting, report
 from bgplb_lab.addresses import UDP_PORT
-from bgplb_lab.benchmarks.rivals import KEEPALIVED, READY_TIMEOUT_S, FailoverSystem, failover_systems
+from bgplb_lab.benchmarks.rivals import EDGE_PORT, KEEPALIVED, READY_TIMEOUT_S, FailoverSystem, failover_systems
+from bgplb_lab.checks import Check
 from bgplb_lab.demo import EDGE, OWNER, other_gateway, running_lab
 from bgplb_lab.errors import LabError, MissingPrerequisite
 from bgplb_lab.faults import catalog
@@ -35,6 +38,9 @@ RANDOM_DELAY_PROBES = 1000
 """Range of the random delay before a fault, in probes. It avoids a fixed phase to keepalived's 1 s LAN check."""
 MOVE_PROBES, PROBES_AFTER_MOVE = 2000, 250
 """Minimum number of probes for a planned move, and the number sent after it completes."""
+IDLE_S = 2.0
+TARGET_RATIOS = {Profile.FAST: 0.5, Profile.WAN: 0.2, Profile.LAN: 1.5}
+"""The most that bgplb's median outage may be of keepalived's, which has the same timers."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +48,8 @@ class RoundResult:
     """One system's results for a planned move, a cluster LAN failure and a power cut.
 
     `lan_ms`: the outage after the LAN failure, or None if it lasted until the LAN was restored. `sched_gap_ms`: the
-    probe sender's longest stall during the power cut.
+    probe sender's longest stall during the power cut. `idle_per_s`: the packets on the edge's LAN without clients,
+    including those of the baseline's BFD sessions.
     """
 
     outage_ms: float
@@ -51,6 +58,7 @@ class RoundResult:
     lan_ms: float | None
     move_lost: int
     move_sent: int
+    idle_per_s: float = 0.0
 
 
 def rounds[T](each: Sequence[T], count: int) -> list[tuple[T, ...]]:
@@ -72,7 +80,14 @@ def bench(lab_id: str, log: LogFn, count: int, profile: Profile = Profile.FAST) 
             result = repeats.run(partial(_in_new_lab, lab_id, system))
             measurements[system.name].append(result)
             log(f"round {number} of {count}, {system.name}: {summary(result)}")
-    return document_of(measurements, load) | {"profile": profile.value, "repeated": repeats.count}
+    checks = [asdict(outage_target(measurements["bgplb"], measurements["keepalived"], profile))]
+    return document_of(measurements, load) | {"profile": profile.value, "repeated": repeats.count, "checks": checks}
+
+
+def outage_target(ours: Sequence[RoundResult], keepalived: Sequence[RoundResult], profile: Profile) -> Check:
+    ours_ms, theirs_ms = (counting.median([result.outage_ms for result in each]) for each in (ours, keepalived))
+    detail = f"{ours_ms / theirs_ms:.2f} times keepalived's, target at most {TARGET_RATIOS[profile]}"
+    return Check("median outage", ours_ms <= TARGET_RATIOS[profile] * theirs_ms, detail)
 
 
 def _in_new_lab(lab_id: str, system: FailoverSystem) -> RoundResult:
@@ -86,6 +101,7 @@ def measure_system(lab: Lab, system: FailoverSystem) -> RoundResult:
     reach = lab.programs.script("wait_reachable", str(UDP_PORT), str(READY_TIMEOUT_S), *lab.topology.services.values())
     system.ready(lab)
     lab.run_on(PROBE_HOST, *reach, timeout_s=2 * READY_TIMEOUT_S)
+    idle_per_s = idle_packets_per_s(lab)
     moved = planned_move(lab, system)
     system.move(lab, OWNER)
     system.ready(lab)
@@ -94,7 +110,21 @@ def measure_system(lab: Lab, system: FailoverSystem) -> RoundResult:
     system.ready(lab)
     cut, baseline_ms = power_cut(lab)
     lan_ms = cut_off.counts.outage_ms if has_recovered(cut_off) else None
-    return RoundResult(cut.outage_ms, round(baseline_ms, 3), round(cut.sched_gap_ms, 3), lan_ms, moved.lost, moved.sent)
+    gap_ms = round(cut.sched_gap_ms, 3)
+    return RoundResult(cut.outage_ms, round(baseline_ms, 3), gap_ms, lan_ms, moved.lost, moved.sent, idle_per_s)
+
+
+def idle_packets_per_s(lab: Lab) -> float:
+    """Return the rate of packets that the edge sends to its LAN or receives there, which includes VRRP's multicast."""
+
+    def packets() -> int:
+        lines = Path(f"/proc/{lab.pid(EDGE)}/net/dev").read_text().splitlines()
+        (counters,) = (line.split()[1:] for line in lines if line.split()[0] == f"{EDGE_PORT}:")
+        return int(counters[1]) + int(counters[9])
+
+    before = packets()
+    time.sleep(IDLE_S)
+    return (packets() - before) / IDLE_S
 
 
 def planned_move(lab: Lab, system: FailoverSystem) -> counting.ProbeStats:
@@ -170,6 +200,8 @@ def table(document: Mapping[str, Any]) -> Table:
     found.add_row("power cut, outage / baseline", *(f"{counting.median(each):.2f}, {max(each):.2f}" for each in ratios))
     lost = ([result["move_lost"] for result in results] for results in by_system.values())
     found.add_row("planned move, probes lost", *(f"{counting.median(each):g}, {max(each)}" for each in lost))
+    idle = ([result["idle_per_s"] for result in results] for results in by_system.values())
+    found.add_row("idle packets a second", *(f"{counting.median(each):.0f}, {max(each):.0f}" for each in idle))
     return found
 
 

@@ -10,13 +10,14 @@ import os
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 from bgplb_lab import configs, control, demo, observe, report
 from bgplb_lab.benchmarks.record_watch import RECORDS_PREFIX, RecordWatch, first_records
+from bgplb_lab.checks import Check
 from bgplb_lab.errors import LabError, TimedOut
 from bgplb_lab.etcdctl import etcdctl
 from bgplb_lab.faults import catalog
@@ -34,6 +35,7 @@ MANIFEST = "/etc/bgplb/manifests/many.yaml"
 POOLS_PER_FILE = 2000
 """Keeps each manifest below the limit of 1 MiB."""
 MAX_POOLS = 10_000
+TARGET_RATIO = 1.1
 STEP_TIMEOUT_S = 120.0
 """Time limit of each step, for up to 2,500 pools. It grows in proportion beyond that."""
 RECORD_S = 3.0
@@ -260,6 +262,7 @@ def bench_failover(lab: Lab, pools: int, runs: int, keep: bool = False) -> dict[
                 f"drained back in {cut.drained_s:.1f} s"
             )
     ratios = [cut.last_ms / cut.floor_ms for cut in cuts]
+    detail = f"{median(ratios):.2f} times the baseline, target at most {TARGET_RATIO}"
     return {
         "schema": SCHEMA,
         "bench": "failover-many",
@@ -270,6 +273,7 @@ def bench_failover(lab: Lab, pools: int, runs: int, keep: bool = False) -> dict[
         "ratio": [round(ratio, 4) for ratio in ratios],
         "ratio_median": round(median(ratios), 4),
         "ratio_worst": round(max(ratios), 4),
+        "checks": [asdict(Check("last pool rerouted", median(ratios) <= TARGET_RATIO, detail))],
     }
 
 
