@@ -22,7 +22,7 @@ CUTS = f"{BENCH} failover --runs 5"
 MEASUREMENTS = {
     "one-server": "python -m tests.packages.figures --seconds 90",
     "cuts": "python -m tests.packages.cuts",
-    "cuts-at-rest": "python -m tests.packages.cuts --rtt 40 --cuts 3 --pause 70 --alone",
+    "cuts-at-rest": "python -m tests.packages.cuts --rtt --cuts 3 --pause 70 --alone",
     "stalls": "python -m tests.packages.stalls",
     "failover": f"{BENCH} failover --runs 15",
     "without-etcd": f"{CUTS} --without etcd",

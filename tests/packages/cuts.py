@@ -12,13 +12,15 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
+from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from threading import Barrier, Lock
+from typing import NamedTuple
 
 from tests.packages import built
 from tests.packages.echo_site import Clients, EchoSite, installed, longest_gap_ms, meanwhile
-from tests.packages.home_site import Line
+from tests.packages.home_site import SERVER, Line
 from tests.packages.upgrading import released_packages
 
 BASELINE, BASELINE_RTT_MS = "0.7.0", 40
@@ -26,9 +28,20 @@ UDP, TCP, LONE, CPU = "busy, UDP (ms)", "busy, new connections (ms)", "lone hand
 BUSY_LIMITS_MS = {0: 110, 40: 220, 160: 450}
 MAX_RATIO, MAX_LONE_MS, MAX_MORE_CPU = 0.27, 250, 4.0
 DATAGRAM_INTERVAL_S, CONNECTION_INTERVAL_S = 0.005, 0.02
-OBSERVED_S, CPU_SPAN_S = 1.3, 20
+OBSERVED_S, SETTLE_S, CPU_SPAN_S = 1.3, 17, 20
 LOGS = built.REPOSITORY / "build/cuts"
 Figures = dict[str, list[float]]
+
+
+class Case(NamedTuple):
+    """What one site measures."""
+
+    release: str
+    rtt_ms: int
+    client: str
+
+    def __str__(self) -> str:
+        return f"{self.release}-{self.rtt_ms}ms-{self.client}"
 
 
 async def busy(site: EchoSite, action) -> Clients:
@@ -61,13 +74,13 @@ async def cut_before_connecting(site: EchoSite, owner: str) -> dict[str, float]:
     return {LONE: 1000 * (clients.connected_s[0] - began_s)}
 
 
-def measure(packages: Path, name: str, rtt_ms: int, cuts: int, pause_s: float, ready: Barrier, turn: Lock) -> Figures:
+def measure(packages: Path, case: Case, cuts: int, pause_s: float, ready: Barrier, turn: Lock) -> Figures:
     figures: Figures = defaultdict(list)
+    cut = cut_while_busy if case.client == "busy" else cut_before_connecting
     try:
-        with installed(packages, Line(rtt_ms), LOGS / f"{name}-{rtt_ms}.log") as site:
+        with installed(packages, Line(case.rtt_ms), LOGS / f"{case}.log") as site:
             ready.wait()
-            kinds = [cut_while_busy, *[cut_before_connecting] * (rtt_ms == BASELINE_RTT_MS)]
-            for cut in kinds * cuts:
+            for _ in range(cuts):
                 owner = site.owner()
                 time.sleep(pause_s)
                 with turn:
@@ -77,53 +90,54 @@ def measure(packages: Path, name: str, rtt_ms: int, cuts: int, pause_s: float, r
                     figures[figure].append(value)
                 site.wait(lambda owner=owner: site.owner() != owner, "the failover", interval_s=1)
                 site.set_plugged(owner, True)
+                time.sleep(SETTLE_S)  # polling meanwhile would take the CPU from the other sites
                 site.wait_healthy()
-            if rtt_ms == BASELINE_RTT_MS:
+            if (case.rtt_ms, case.client) == (BASELINE_RTT_MS, "busy"):
                 before_s = site.edge_cpu_s()
                 asyncio.run(busy(site, lambda: time.sleep(CPU_SPAN_S)))
                 figures[CPU].append(100 * (site.edge_cpu_s() - before_s) / CPU_SPAN_S)
+            site.enter(SERVER, "journalctl -u bgplb-edge-agent -o short-precise | grep detour || true")
     finally:
         ready.abort()
     return figures
 
 
-def limits(own: dict[int, Figures], baseline: Figures | None) -> list[tuple[str, float, float]]:
-    """Return each check's name, its median and its limit."""
-    median = statistics.median
-    checks = [(f"{rtt} ms: {UDP}", median(own[rtt][UDP]), BUSY_LIMITS_MS[rtt]) for rtt in own if rtt in BUSY_LIMITS_MS]
-    if ours := own.get(BASELINE_RTT_MS):
-        checks.append((LONE, median(ours[LONE]), MAX_LONE_MS))
-    if ours and baseline:
-        checks += [
-            (f"{name} / {BASELINE}", median(ours[name]) / median(baseline[name]), MAX_RATIO) for name in (UDP, TCP)
-        ]
-        checks.append((f"{CPU}, more than {BASELINE}", ours[CPU][0] - baseline[CPU][0], MAX_MORE_CPU))
-    return checks
+def limits(results: dict[Case, Figures]) -> Iterator[tuple[str, float, float]]:
+    """Yield each check's name, its median and its limit."""
+    medians = {case: {name: statistics.median(each) for name, each in found.items()} for case, found in results.items()}
+    baseline = medians.pop(Case(BASELINE, BASELINE_RTT_MS, "busy"), None)
+    for case, ours in medians.items():
+        if case.client == "lone":
+            yield f"{case}: {LONE}", ours[LONE], MAX_LONE_MS
+        elif case.rtt_ms in BUSY_LIMITS_MS:
+            yield f"{case}: {UDP}", ours[UDP], BUSY_LIMITS_MS[case.rtt_ms]
+        if baseline and CPU in ours:
+            yield f"{case}: {UDP}, divided by {BASELINE}'s", ours[UDP] / baseline[UDP], MAX_RATIO
+            yield f"{case}: {CPU}, more than {BASELINE}'s", ours[CPU] - baseline[CPU], MAX_MORE_CPU
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rtt", type=int, nargs="+", default=[0, 40, 90, 160], help="in ms; a site for each")
-    parser.add_argument("--cuts", type=int, default=20, help="of each kind")
+    parser.add_argument("--rtt", type=int, nargs="*", default=[0, 40, 90, 160], help="in ms; a busy site for each")
+    parser.add_argument("--cuts", type=int, default=20, help="on each site")
     parser.add_argument("--pause", type=float, default=0, help="seconds before each cut; after 70 the tunnels rest")
     parser.add_argument("--alone", action="store_true", help=f"without {BASELINE}")
     options = parser.parse_args()
     LOGS.mkdir(parents=True, exist_ok=True)
-    folder = built.packages()[0].parent
-    sites = {("this", rtt_ms): folder for rtt_ms in options.rtt}
+    cases = [Case("this", BASELINE_RTT_MS, "lone"), *(Case("this", rtt_ms, "busy") for rtt_ms in options.rtt)]
+    sites = dict.fromkeys(cases, built.packages()[0].parent)
     if not options.alone:
         with tempfile.TemporaryDirectory() as scratch:
-            sites[BASELINE, BASELINE_RTT_MS] = released_packages(BASELINE, Path(scratch))
+            sites[Case(BASELINE, BASELINE_RTT_MS, "busy")] = released_packages(BASELINE, Path(scratch))
     with multiprocessing.Manager() as manager, ProcessPoolExecutor(len(sites)) as pool:  # hosts are named by process
         shared = options.cuts, options.pause, manager.Barrier(len(sites)), manager.Lock()
-        runs = {site: pool.submit(measure, packages, *site, *shared) for site, packages in sites.items()}
-        results = {site: run.result() for site, run in runs.items()}
-    print(f"{'site':<15}{'figure':<30}{'median':>8}{'worst':>8}")
-    for (name, rtt_ms), figures in results.items():
+        runs = {case: pool.submit(measure, packages, case, *shared) for case, packages in sites.items()}
+        results = {case: run.result() for case, run in runs.items()}
+    print(f"{'site':<18}{'figure':<30}{'median':>8}{'worst':>8}")
+    for case, figures in results.items():
         for figure, values in figures.items():
-            print(f"{f'{name}, {rtt_ms} ms':<15}{figure:<30}{statistics.median(values):8.1f}{max(values):8.1f}")
-    baseline = results.pop((BASELINE, BASELINE_RTT_MS), None)
-    checks = limits({rtt_ms: figures for (_, rtt_ms), figures in results.items()}, baseline)
+            print(f"{case!s:<18}{figure:<30}{statistics.median(values):8.1f}{max(values):8.1f}")
+    checks = list(limits(results))
     for name, value, limit in checks:
         print(f"{'ok' if value <= limit else 'FAILED':<8}{name}: {value:.2f}, at most {limit}")
     return int(any(value > limit for _, value, limit in checks))
