@@ -15,7 +15,7 @@ import pytest
 from dataplane.probe.application import Speaks
 from orchestrator.cli.verify import command
 from orchestrator.client.errors import BgplbError
-from orchestrator.verify import application, clients, drill
+from orchestrator.verify import application, clients, drill, loss
 from orchestrator.verify.application import Protocol, Reply, Result
 from orchestrator.verify.open_connection import open_connection
 from orchestrator.verify.picture import Point
@@ -349,3 +349,8 @@ def test_application_protocol_is_guessed_from_the_ports(port, target, protocol):
         protocol
         in clients.application_probe(found, drill.ConnectAttempts(None, ("192.0.2.1", port)), Protocol.AUTO).args
     )
+
+
+def test_a_delivered_syn_counts_with_its_delay_beyond_the_usual_round_trip():
+    points = [Point(0, 40), Point(10, 240), Point(20, None), Point(30, 41), Point(40, 40)]
+    assert (loss.longest_delay_ms(points), loss.longest_delay_ms([Point(0, None)])) == (200, 0)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, normalise, transaction
+from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, addition, normalise, transaction
 
 GOLDEN = Path(__file__).parent / "golden"
 GATEWAY = GatewayRules(
@@ -95,3 +95,20 @@ def test_nft_transaction_replaces_the_table_atomically() -> None:
     table = {"table": {"family": "inet", "name": "bgplb"}}
     assert commands[:3] == [{"add": table}, {"delete": table}, {"add": table}]
     assert json.loads(transaction(None))["nftables"] == [{"add": table}, {"delete": table}]
+
+
+def with_objects(*added: dict[str, Any]) -> str:
+    objects = json.loads(SETS["edge"])["nftables"]
+    return json.dumps({"nftables": [*objects, *added]})
+
+
+def test_only_new_chains_whose_order_is_clear_are_added_to_a_loaded_table() -> None:
+    base = next(each["chain"] for each in json.loads(SETS["edge"])["nftables"] if "hook" in each.get("chain", {}))
+    chain, rival = ({"chain": {**base, "name": "new", "prio": base["prio"] + offset}} for offset in (1, 0))
+    rule = {"rule": {"family": "inet", "table": "bgplb", "chain": "new", "expr": [{"accept": None}]}}
+    assert json.loads(addition(SETS["edge"], with_objects(chain, rule))) == {
+        "nftables": [{"add": chain}, {"add": rule}]
+    }
+    assert addition(SETS["edge"], with_objects(rival, rule)) is None
+    assert addition(SETS["edge"], with_objects(chain, {"rule": {**rule["rule"], "chain": base["name"]}})) is None
+    assert addition(with_objects(chain, rule), SETS["edge"]) is None

@@ -77,3 +77,10 @@ def test_stranded_pool_reports_no_standby_even_if_none_is_required() -> None:
         world.power_cut(name)
     world.run(1)
     assert world.state == PoolState.STRANDED and [c.reason for c in standby_conditions(world)] == ["OwnerUnfit"]
+
+
+@pytest.mark.parametrize("drained", [(), ("gw-b",), ("gw-b", "gw-c")])
+def test_no_detour_may_lead_to_a_drained_standby(drained: tuple[str, ...]) -> None:
+    record = world_with_standbys(1, *drained).machine
+    allowed = {plan.target for plan in record.plan} - {*record.unfit_standbys}
+    assert allowed == {"gw-b", "gw-c"} - {*drained}

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from fsm._problems import FaultKind
-from fsm.records import AgentRecord, EdgePool, NodePool, NodeReport, PathFault
-from fsm.records.finishing import KEEPS_CONNECTIONS, MAX_FORMER_OWNERS
+from fsm.records import AgentRecord, EdgePool, EdgePoolReport, NodePool, NodeReport, PathFault
+from fsm.records.finishing import KEEPS_CONNECTIONS, MAX_FORMER_OWNERS, Remaining
 from fsm.records.services import LocalService, PoolServices
 from fsm.types import END_CONNECTIONS_VERB
 from tests.leader.model import KEYS, MAIL, WEB, World, group, other, pool, settled
@@ -233,3 +233,16 @@ async def test_a_shard_that_gets_clients_from_other_shards_names_their_gateways(
     assert (command(world).spread, former(world), former(world, "web.1")) == (2, [third], [third])
     keys = (f"{KEYS.desired_prefix('edge', 'edge-1')}pool/{name}" for name in ("web", "web.1"))
     assert len({world.server.items[key].mod_revision for key in keys}) == 1, "the edge needs them at once"
+
+
+async def test_a_standby_that_got_connections_in_a_detour_becomes_a_former_owner_once():
+    world, leader = await settled()
+    owner, epoch = world.machine().owner, world.machine().epoch
+    key = KEYS.observed("edge", "edge-1", "pool", "web")
+    world.edges["edge-1"].connections["web"] = 3
+    world.put(key, replace(world.read(key, EdgePoolReport), detoured=(Remaining(other(owner), epoch, 3),)))
+    leader.sync()
+    await leader.loop.run_pass()
+    await world.round(leader, ticks=2)
+    assert (world.machine().owner, former(world)) == (owner, [other(owner)])
+    assert [entry.event for entry in world.history()].count("DetourEnded") == 1
