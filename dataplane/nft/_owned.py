@@ -9,8 +9,8 @@ import asyncio
 import json
 import threading
 import weakref
-from collections.abc import Collection, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from math import inf
 from socket import socket
@@ -32,6 +32,7 @@ _CHANGES_BY_ITSELF = _netlink.SET_TIMEOUT | _netlink.SET_DYNAMIC
 _EVENT_BYTES = 1 << 17
 
 Row = tuple[bytes, ...]
+OnCommit = Callable[[], object] | None
 
 
 class RulesRefused(KernelRefused):
@@ -159,24 +160,27 @@ class OwnedTable:
         await self.load(script, keep=keep)
         return True
 
-    async def load(self, script: str, *, keep: Collection[str] | None = None) -> None:
+    async def load(self, script: str, *, keep: Collection[str] | None = None, on_commit: OnCommit = None) -> None:
         """Replace the table in one transaction.
 
         Without `keep`, the script must begin by deleting the table. With it, the owner first clears the table of all
         but the sets and counters with these names, and the script only adds.
+
+        `on_commit` is called once the kernel announces a change of the table, which is this one unless the load then
+        fails. After a deletion, nft takes some 20 ms more to exit.
         """
         async with self._lock:
             if keep and (await self.read()).is_dormant:  # no transaction may both wake a table and add a base chain
                 await self._run(f"add table {self.name}\n")
-            self._applied = await self._run(await self._whole(script, keep))
+            self._applied = await self._run(await self._whole(script, keep), on_commit)
             self._script = script
 
-    async def change(self, script: str) -> None:
+    async def change(self, script: str, on_commit: OnCommit = None) -> None:
         """Change a part of the table. If it was not intact before, it still is not."""
         async with self._lock:
             before = await self.read()
             was_intact = before == self._applied
-            after = await self._run(script)
+            after = await self._run(script, on_commit)
             self._script = self._script if was_intact else None
             self._applied = after if was_intact or not before.exists else None
 
@@ -201,9 +205,9 @@ class OwnedTable:
     async def _whole(self, script: str, keep: Collection[str] | None) -> str:
         return script if keep is None else _cleared(self.name, await self.read(), keep, script)
 
-    async def _run(self, script: str) -> Content:
+    async def _run(self, script: str, on_commit: OnCommit = None) -> Content:
         """Load a script, and return the table as it left it."""
-        with _events(self.namespace) as events:
+        with self._watching(on_commit) as transactions:
             before = int.from_bytes(self.generation())
             self._written_until, after = inf, before
             try:
@@ -212,7 +216,7 @@ class OwnedTable:
                 self._applied, self._missing = None, {}
                 after = int.from_bytes(self.generation())
             except KernelRefused as error:
-                if not self._transactions(events):  # else the script may only have been out of date
+                if not transactions():  # else the script may only have been out of date
                     raise await self._explained(script, error) from error
                 raise self._interference() from error
             finally:
@@ -220,9 +224,7 @@ class OwnedTable:
             content = await self.read()
             if int.from_bytes(self.generation()) > before + 1 and script != program.removal(self.name):
                 # A deletion is harmless if it came first, and shows in the content if it came last.
-                writes = [
-                    x for x in self._transactions(events) if Message.NEW_TABLE in x or Message.DELETE_TABLE not in x
-                ]
+                writes = [x for x in transactions() if Message.NEW_TABLE in x or Message.DELETE_TABLE not in x]
                 if len(writes) > 1 or not content.exists:
                     raise self._interference()
         return content
@@ -249,14 +251,23 @@ class OwnedTable:
         own = {Message.NEW_ELEMENTS, Message.DELETE_ELEMENTS} if transaction.generation <= self._filled_until else set()
         return transaction.changes.get(self.name, set()) - own
 
-    def _transactions(self, events: socket) -> list[set[int]]:
-        """Return the kinds of changes to this table in each transaction that `events` has received."""
+    @contextmanager
+    def _watching(self, on_commit: OnCommit) -> Iterator[Callable[[], list[set[int]]]]:
+        """Yield a function that returns the kinds of changes to this table in each transaction so far."""
         found: list[set[int]] = []
-        transactions = _netlink.Transactions(self.name.split()[1])
-        with suppress(OSError):  # the end of the queue
-            while data := events.recv(_EVENT_BYTES):
-                found += filter(None, map(self._changes_in, transactions.feed(data)))
-        return found
+        transactions, loop = _netlink.Transactions(self.name.split()[1]), asyncio.get_running_loop()
+
+        def read() -> list[set[int]]:
+            with suppress(OSError):  # the end of the queue
+                while data := events.recv(_EVENT_BYTES):
+                    found.extend(filter(None, map(self._changes_in, transactions.feed(data))))
+            return found
+
+        with _events(self.namespace) as events, ExitStack() as stack:
+            if on_commit is not None:
+                loop.add_reader(events, lambda: read() and on_commit())
+                stack.callback(loop.remove_reader, events)
+            yield read
 
     async def _explained(self, script: str, error: KernelRefused) -> RulesRefused:
         if isinstance(error, ProgramKilled | program.UnreadableTable):

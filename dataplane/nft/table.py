@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from dataplane.errors import KernelRefused
 from dataplane.nft import named_maps, program
-from dataplane.nft._owned import OwnedTable, RulesRefused
+from dataplane.nft._owned import OnCommit, OwnedTable, RulesRefused
 from dataplane.nft.foreign import ForeignRule, MarkUsage, find_conflicts
 from dataplane.nft.rules import FAMILY, TABLE, addition, normalise, ruleset_of, transaction
 
@@ -33,6 +33,8 @@ class Nft:
         self._owned = OwnedTable(self._qualified, namespace, deadline_s=deadline_s)
         self._ruleset: str | None = None
         self._lock = asyncio.Lock()
+        self.on_commit: OnCommit = None
+        """For the `ensure` that begins while it is set; see `OwnedTable.load`."""
 
     async def read(self) -> str | None:
         """Return the normalised table, or None if it does not exist.
@@ -51,7 +53,7 @@ class Nft:
                 return None
             raise
 
-    async def apply(self, ruleset: str | None) -> None:
+    async def apply(self, ruleset: str | None, on_commit: OnCommit = None) -> None:
         """Replace the table with `ruleset` (see :mod:`dataplane.nft.rules`) in one transaction; None deletes it.
 
         Raises KernelRefused with nft's message if it is rejected. The old table then stays.
@@ -59,9 +61,9 @@ class Nft:
         if ruleset is None:
             await self._owned.remove()
         elif (added := await self._added_by(ruleset)) is not None:
-            await self._owned.change(self._renamed(added))
+            await self._owned.change(self._renamed(added), on_commit)
         else:
-            await self._owned.load(await self._script(ruleset))
+            await self._owned.load(await self._script(ruleset), on_commit=on_commit)
         self._ruleset = ruleset
 
     async def _added_by(self, ruleset: str) -> str | None:
@@ -73,10 +75,11 @@ class Nft:
 
     async def ensure(self, ruleset: str | None) -> bool:
         """Apply `ruleset` if the table differs from it, and return whether it did."""
+        on_commit = self.on_commit
         async with self._lock:
             if await self._is_in_force(ruleset):
                 return False
-            await self.apply(ruleset)
+            await self.apply(ruleset, on_commit)
             return True
 
     async def _is_in_force(self, ruleset: str | None) -> bool:

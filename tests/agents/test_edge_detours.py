@@ -86,7 +86,7 @@ async def test_no_detour_begins_without_the_leaders_consent(world, pool):
 async def test_no_detour_begins_if_open_connections_could_not_stay(world):
     async with armed(world) as agent:
 
-        async def refuse():
+        async def refuse(_tasks):
             raise KernelRefused(0, "nft")
 
         agent.keeper.rules.install = refuse
@@ -98,8 +98,8 @@ async def test_an_owner_that_is_heard_while_the_rules_load_keeps_its_pool(world)
     async with armed(world) as agent:
         install, abandoned = agent.keeper.rules.install, []
 
-        async def slow():
-            await install()
+        async def slow(tasks):
+            await install(tasks)
             world.hear("gw-a")
 
         agent.keeper.rules.install = slow

@@ -87,7 +87,7 @@ async def test_a_move_goes_ahead_without_rules_that_cannot_be_loaded(world):
         losses = []
         agent.keeper.on_lost = losses.extend
 
-        async def refuse():
+        async def refuse(_tasks):
             raise KernelRefused(2, "to load the rules")
 
         agent.keeper.rules.install = refuse

@@ -239,10 +239,10 @@ async def test_a_standby_that_got_connections_in_a_detour_becomes_a_former_owner
     world, leader = await settled()
     owner, epoch = world.machine().owner, world.machine().epoch
     key = KEYS.observed("edge", "edge-1", "pool", "web")
-    world.edges["edge-1"].connections["web"] = 3
     world.put(key, replace(world.read(key, EdgePoolReport), detoured=(Remaining(other(owner), epoch, 3),)))
     leader.sync()
     await leader.loop.run_pass()
-    await world.round(leader, ticks=2)
     assert (world.machine().owner, former(world)) == (owner, [other(owner)])
+    leader.sync()
+    await leader.loop.run_pass()
     assert [entry.event for entry in world.history()].count("DetourEnded") == 1

@@ -164,7 +164,7 @@ class Detours:
         fence, updates = self.persisted.state.fence, self._updates(changes)
         silences = {owner: self._watch.silence(owner) for owner in _owners(updates)}
         try:
-            if not await self.keeper.stage(updates, self.persisted.state.routed):
+            if not await self.keeper.stage(updates, self.persisted.state.routed, is_urgent=True):
                 self._refused |= silences
                 return
             async with self.runtime.kernel_lock:

@@ -176,7 +176,7 @@ class FlowKeeper(Controller):
         is_resized = pool in self._keeping and previous is not None and previous.prefixes != command.prefixes
         return is_resized or (bool(command.former) and begun_hold(previous, command, 0.0) is not None)
 
-    async def stage(self, updates: Sequence[PoolUpdate], fence: FenceState) -> bool:
+    async def stage(self, updates: Sequence[PoolUpdate], fence: FenceState, *, is_urgent: bool = False) -> bool:
         """Load the rules for `updates`, until `moving` or `unstage`. If it returns False, a move keeps nothing."""
         staged = [each for each in updates if self._needs_staging(each.pool, each.previous, each.command)]
         resize = find_resize(updates, self.persisted.state.routed, fence, self._keeping, self._clock.now())
@@ -193,7 +193,7 @@ class FlowKeeper(Controller):
                 async with self.runtime.kernel_lock:
                     desired = self.runtime.desired_state()
                     await self.runtime.kernel.restore(desired.kernel, desired.tables)
-            await self.rules.install()
+            await self.rules.install(self.tasks if is_urgent else None)
             failure = self.rules.refusal
         except DataplaneError as error:
             failure = format_error(error)

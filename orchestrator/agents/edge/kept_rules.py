@@ -1,5 +1,6 @@
 """The edge controller that keeps the rules and routes for former owners in the kernel."""
 
+import asyncio
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -13,6 +14,7 @@ from orchestrator.agents.controller import Controller, DesiredState
 from orchestrator.agents.edge.kept_state import kept_state, table_of
 from orchestrator.agents.edge.shares import Share
 from orchestrator.agents.edge.state import EdgeState
+from orchestrator.agents.edge.tasks import Tasks
 from orchestrator.agents.edge.tunnels import Tunnels
 from orchestrator.agents.persistence import PersistedState
 from orchestrator.agents.runtime import AgentRuntime
@@ -85,15 +87,38 @@ class KeptRules(Controller):
         source, refused = self.desired_state().rules, self._runtime.rules.refused
         return next((refused[each] for each in source.requests if each in refused), "") if source else ""
 
-    async def install(self) -> None:
+    async def install(self, tasks: Tasks | None = None) -> None:
         """Add what is wanted now, without waiting for a pass. Raises DataplaneError.
 
-        A failover can go ahead while nft runs.
+        A failover can go ahead while nft runs. With `tasks`, it returns as soon as the kernel has the rules, and leaves
+        the wait for nft and the read-back to them.
         """
         async with self._runtime.kernel_lock:
             desired = self.desired_state()
             await self._runtime.kernel.restore(desired.kernel, desired.tables)
-        await self._runtime.reconciler.load_rules()
+        await (self._runtime.reconciler.load_rules() if tasks is None else self._load_until_commit(tasks))
+
+    async def _load_until_commit(self, tasks: Tasks) -> None:
+        nft, settled = self._runtime.kernel.nft, asyncio.Event()
+        errors: list[DataplaneError] = []
+
+        async def load() -> None:
+            try:
+                await self._runtime.reconciler.load_rules()
+            except DataplaneError as error:
+                errors.append(error)
+                self._runtime.wake.set()
+            finally:
+                settled.set()
+
+        nft.on_commit = settled.set
+        try:
+            tasks.start(load(), "kept rules")
+            await settled.wait()
+        finally:
+            nft.on_commit = None
+        if errors:
+            raise errors[0]
 
     async def prepare(self) -> None:
         desired = self.desired_state()

@@ -347,3 +347,20 @@ async def test_a_changed_range_of_a_long_list_is_corrected(namespace, host, edit
         await eventually(lambda: removals[1:], "the reload is reported", 30)
         await reconcile(1)
     assert (host.listing(), len(removals)) == (wanted, 2)
+
+
+async def test_a_commit_is_told_once_the_kernel_has_the_rules_and_never_for_a_refusal(namespace):
+    table, seen = OwnedTable("inet bgplb_test", namespace), []
+
+    def script(chain, rule=""):
+        return f"{program.removal(table.name)}table {table.name} {{\nchain {chain} {{\n{rule}\n}}\n}}\n"
+
+    def on_commit():
+        seen.append(table.content().chains)
+
+    await table.load(script("old"))
+    with pytest.raises(RulesRefused):
+        await table.load(script("bad", "jump nowhere"), on_commit=on_commit)
+    assert seen == []
+    await table.load(script("new"), on_commit=on_commit)
+    assert seen[0] == ["new"] and await table.is_applied()
