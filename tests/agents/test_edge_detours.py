@@ -122,7 +122,8 @@ async def test_the_failover_has_the_evidence_and_the_outage_until_the_detour(wor
         assert not agent.state.detours and not agent.state.keeping
 
 
-async def test_an_owner_that_only_this_edge_has_lost_keeps_its_connections_while_the_leader_decides(world):
+async def test_an_owner_that_only_this_edge_has_lost_keeps_its_connections_while_the_leader_decides(world, monkeypatch):
+    flow_table(monkeypatch, flow("198.51.100.8:4000", "192.0.2.1:80"))  # without any, the first count ends the hold
     async with armed(world, replace(ARMED, plan=(), fallback=ARMED.plan)) as agent:
         await detour(world)
         die(world)
@@ -130,6 +131,7 @@ async def test_an_owner_that_only_this_edge_has_lost_keeps_its_connections_while
         assert held(agent) == {"gw-a"} and await reviewed(world) == ["bgplb-g1"]
         world.reply("gw-a", passes=True)
         await send(world, command("gw-b", 3, planned=True, former=(FormerOwner("gw-a", 3, 600),)))
+        await eventually(lambda: world.report().remaining, "a count")
         assert held(agent) == {"gw-a"} and not agent.state.detours
         assert not agent.state.keeping["web"].holds[0].is_silent
 

@@ -14,7 +14,7 @@ import pytest
 from dataplane._fragmenter import TunnelLimit, host_table
 from dataplane.errors import KernelError
 from dataplane.host.programs import path_of
-from dataplane.nft import arrivals, device_pins, hosted, open_flows, program, silence
+from dataplane.nft import arrivals, device_pins, hosted, open_flows, program, silence, syn_log
 from dataplane.nft._allow_sets import set_name
 from dataplane.nft._client_limits import ClientLimits, limit_rules
 from dataplane.nft._limits import ConnectionLimits, Limit
@@ -81,6 +81,11 @@ def clients(namespace):
 def public_ports(namespace):
     table = Arrivals(namespace)
     return lambda n: table.ensure(arrivals.script([PORT], n, "bgplb-", ()) if n else None)
+
+
+def syns(namespace):
+    table = OwnedTable(syn_log.TABLE, namespace)
+    return lambda n: table.ensure(syn_log.script("bgplb-", n, is_tracking=True) if n else None, keep=())
 
 
 def flows(namespace):
@@ -180,6 +185,7 @@ FEATURES = {
     NftTable.FRAGMENTS: fragments,
     NftTable.DEVICES: devices,
     NftTable.DRILL: drill,
+    NftTable.SYNS: syns,
 }
 
 
