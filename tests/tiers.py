@@ -150,7 +150,7 @@ AREAS = {
     "neglect": _files("packages", "neglect"),
     "watchdog": (*_files("packages", "hung_daemons watchdog_packaging"), *_labs("pods_hung")),
     "reboot": _files("packages", "reboot restarts"),
-    "resting": _files("packages", "resting"),
+    "resting": _files("packages", "resting resting_tunnels"),
     "servers": _files("packages", "dns three_servers"),
     "server-states": _files("packages", "server_states"),
     "two-servers": _files("packages", "server_guards two_servers"),
