@@ -178,3 +178,13 @@ async def test_a_silent_owner_keeps_its_session_address_only_on_another_lan(worl
         agent.persisted.state = replace(agent.state, base=replace(agent.state.base, lans=lans))
         await detour(world)
         assert OwnerNotices(world.config, agent)._holders("web", commands(agent.state)["web"]) == holders
+
+
+async def test_an_owner_that_returns_as_its_session_times_out_is_given_one_more_probe(world):
+    async with armed(world) as agent:
+        world.fall_silent("gw-a", "gw-b", since_s=0.5)
+        await world.routes_via("gw-b")
+        world.hear("gw-a")
+        die(world)
+        assert agent.health.observation("gw-a").probe == "doubtful"
+        await eventually(lambda: world.report().executed_plan == 2, "the failover, since that probe fails too")

@@ -161,3 +161,13 @@ def test_stalls_that_are_usual_give_no_verdict_until_they_are_forgotten():
 
 def test_the_fastest_profile_has_no_bursts():
     assert tick_s(0.01) is None and tick_s(FAST_S) < tick_s(WAN_S)
+
+
+@pytest.mark.parametrize(("stall_s", "has_returned"), [(0.3, False), (0.55, True)])
+def test_only_the_end_of_a_long_silence_gives_the_probes_time_to_recover(stall_s, has_returned):
+    line = Line((0.04, 0.04))
+    end_s = line.now + stall_s
+    line.fate = lambda tunnel, now: None if tunnel == OWNER and now < end_s else now
+    line.run(stall_s + 0.1)
+    until_s = line.hearings[OWNER].recovers_until_s
+    assert (line.now + WAN_S / 2 < until_s < line.now + 2 * WAN_S) if has_returned else until_s == -inf

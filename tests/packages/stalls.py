@@ -5,7 +5,6 @@ Each case has a site of its own, and all run at once. Exits with 1 if any of tha
 
 import argparse
 import asyncio
-import itertools
 import random
 import signal
 import sys
@@ -26,6 +25,8 @@ LINES = {
     "uplink": Line(40, rate_mbit=10, queue_ms=400),
 }
 STALLS_S, LOSS_PERCENT = (0.2, 0.5), 5
+PAUSE_S = 2, 12
+"""A stall lengthens the timeouts for 10 s, so that the next makes no detour."""
 LOSS = f"""table ip loss {{ chain c {{
   type filter hook forward priority 0; numgen random mod 100 < {LOSS_PERCENT} drop
 }}; }}"""
@@ -42,8 +43,8 @@ class Result(NamedTuple):
     messages: list[str]
 
 
-def stall_in_turn(site: EchoSite, seconds: float, done: list[str]) -> None:
-    """Stop the owner, the line and the server, and drop the owner's packets, each for every length."""
+def stall_at_random(site: EchoSite, seconds: float, done: list[str]) -> None:
+    """Stop the owner, the line and the server, and drop the owner's packets."""
 
     def freeze(host: str, is_stalled: bool) -> None:
         (site[host].group / "cgroup.freeze").write_text(str(int(is_stalled)))
@@ -55,10 +56,9 @@ def stall_in_turn(site: EchoSite, seconds: float, done: list[str]) -> None:
         "line stopped": lambda is_stalled: site.emulator.send_signal(signal.SIGSTOP if is_stalled else signal.SIGCONT),
         "server stopped": partial(freeze, SERVER),
     }
-    for (name, set_stalled), length_s in itertools.cycle(itertools.product(kinds.items(), STALLS_S)):
-        time.sleep(random.uniform(4, 8))
-        if time.monotonic() > end_s:
-            return
+    while time.monotonic() < end_s:
+        name, set_stalled = random.choice([*kinds.items()])
+        length_s = random.choice(STALLS_S)
         print(time.strftime("%T"), name, length_s)
         set_stalled(True)
         try:
@@ -66,6 +66,7 @@ def stall_in_turn(site: EchoSite, seconds: float, done: list[str]) -> None:
         finally:
             set_stalled(False)
         done.append(name)
+        time.sleep(random.uniform(*PAUSE_S))
 
 
 async def disturb(site: EchoSite, case: str, seconds: float, stalls: list[str]) -> Clients:
@@ -76,7 +77,7 @@ async def disturb(site: EchoSite, case: str, seconds: float, stalls: list[str]) 
         site.router.run("nft", LOSS)
     elif case == "uplink":
         load += [clients.converse(forever, pause_s=0, size=TRANSFER_BYTES) for _ in range(TRANSFERS)]
-    action = partial(stall_in_turn, site, seconds, stalls) if case == "stalls" else partial(time.sleep, seconds)
+    action = partial(stall_at_random, site, seconds, stalls) if case == "stalls" else partial(time.sleep, seconds)
     await meanwhile(action, *load)
     return clients
 

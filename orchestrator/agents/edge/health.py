@@ -282,7 +282,7 @@ class HealthMonitor:
         results = {gateway: combine_families(per_family[counted]) for gateway, per_family in states.items()}
         judge_outages = partial(self._judge_outages, family, results)
         undecided, in_grace = attempt(f"shared outages{suffix}", judge_outages, (frozenset[str](), frozenset[str]()))
-        undecided |= self._slow_to_return(results)
+        undecided |= self._returning(results)
         observations = {}
         for gateway, (session, reason) in sessions.items():
             if (state := results.get(gateway)) is None:
@@ -307,16 +307,19 @@ class HealthMonitor:
         judge_impairments = partial(self._with_impairments, observations, results, counted)
         return attempt(f"impairments{suffix}", judge_impairments, observations)
 
-    def _slow_to_return(self, results: Mapping[str, ProbeState]) -> set[str]:
-        """Return the failing gateways that may be alive, but have had no chance to show it since their rest.
+    def _returning(self, results: Mapping[str, ProbeState]) -> set[str]:
+        """Return the failing gateways that may be alive, but whose probes have had no chance to show it.
 
-        Once a router has forgotten its NAT mappings, only a gateway's own packet restores its tunnel. Those are seconds
-        apart while BFD is slow, so its session decides, or else the probes that follow its return.
+        A stall can end just before BFD times out. And once a router has forgotten its NAT mappings, only a gateway's
+        own packet restores its tunnel. Those are seconds apart after a rest, so the session decides then.
         """
         now, found = self._clock.now(), set()
-        for gateway, state in results.items():
-            recovery_s = RECOVERY_INTERVALS * self._interval_s + (state.stats.round_trip_s or 0.0)
-            if state.status == "failing" and self.sessions.was_slow(gateway, now - recovery_s):
+        for gateway in (name for name, state in results.items() if state.status == "failing"):
+            recovery_s = RECOVERY_INTERVALS * self._interval_s + (results[gateway].stats.round_trip_s or 0.0)
+            if (until_s := self.watch.recovers_until_s(gateway)) > now:
+                found.add(gateway)
+                self._recheck.schedule(until_s)
+            elif self.sessions.was_slow(gateway, now - recovery_s):
                 found.add(gateway)
                 self._recheck.schedule(now + self._interval_s)
         return found

@@ -38,6 +38,9 @@ class SilenceWatch:
     def silence(self, gateway: str) -> Silence | None:
         return self.hearings[gateway].silence if gateway in self.hearings else None
 
+    def recovers_until_s(self, gateway: str) -> float:
+        return self.hearings[gateway].recovers_until_s if gateway in self.hearings else -inf
+
     def is_still_silent(self, gateway: str) -> bool:
         """Like `silence`, after another look at the tunnel's counters."""
         if gateway in self._probers:
