@@ -1,5 +1,7 @@
-"""Tells which of an edge's conntrack entries are open connections, and removes stamps. Blocks, and raises OSError."""
+"""Tells which of an edge's conntrack entries are open connections, and changes them. Blocks, and raises OSError."""
 
+import errno
+import os
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
@@ -35,6 +37,8 @@ def open_test() -> Callable[[Connection], bool]:
     exchange_s, stream_s = _timeout_s("udp_timeout"), _timeout_s("udp_timeout_stream")
 
     def is_open(flow: Connection) -> bool:
+        if flow.status & wire.OFFLOADED:  # it has no timeout, and a flowtable keeps no idle flow
+            return True
         if flow.state in passing_s:
             return passing_s[flow.state] - flow.timeout_s <= IDLE_EXCHANGE_S
         if not flow.status & wire.SEEN_REPLY:  # a scan, or datagrams that any gateway can take
@@ -72,3 +76,24 @@ def clear_marks(flows: Iterable[Connection], mask: int) -> None:
     with closing(NetlinkSocket(NETLINK_NETFILTER)) as sock:
         while batch := list(islice(requests, _BATCH)):
             sock.batch(batch, wire.with_sequence)
+
+
+def end_offload(is_wanted: Callable[[Connection], object]) -> int:
+    """Take the wanted flows out of all flowtables, and return their number. The kernel needs up to a second more.
+
+    A flowtable lets a flow go only when its entry does. A copy takes the entry's place at once, since the flow's next
+    packet could otherwise get another translation, or none if it is a reply.
+    """
+    flows = filter(is_wanted, query.entries(wire.OFFLOADED, wire.OFFLOADED))
+    timeouts_s = {wire.TCP: _timeout_s("tcp_timeout_established"), wire.UDP: _timeout_s("udp_timeout_stream")}
+    requests = list[bytes]()
+    for flow in flows:  # all are read first, or the dump could find a copy that is offloaded again
+        copy = flow._replace(status=flow.status & (wire.SEEN_REPLY | wire.ASSURED), timeout_s=timeouts_s[flow.protocol])
+        requests += wire.delete_requests(flow)[1], wire.create_request(copy)
+    errors = set[object]()
+    with closing(NetlinkSocket(NETLINK_NETFILTER)) as sock:
+        for first in range(0, len(requests), _BATCH):
+            errors.update(sock.batch(requests[first : first + _BATCH], wire.with_sequence))
+    if errno.EBUSY in errors:  # early releases of Linux 5.10 delete no offloaded entry
+        raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
+    return len(requests) // 2

@@ -22,7 +22,8 @@ def entries(status: int, mask: int, namespace: str | None = None) -> Iterator[Co
     body = attribute(CTA_STATUS, status.to_bytes(4)) + attribute(CTA_STATUS_MASK, mask.to_bytes(4))
     with closing(NetlinkSocket(NETLINK_NETFILTER, namespace)) as sock:
         # Streamed, since the table may be huge. The kernel never marks a conntrack dump as interrupted.
-        for content in map(wire.decode, sock.stream(wire.dumping(body))):
+        for reply in sock.stream(wire.dumping(body)):
+            content = wire.decode(reply, offloaded=True)
             if content is not None and content.status & mask == status:  # older kernels ignore the filter
                 yield content
 
@@ -57,7 +58,7 @@ def find_tcp(all_ends: Sequence[bytes]) -> list[Connection | None]:
         requests.append(wire.get_request(flow))
     with closing(NetlinkSocket(NETLINK_NETFILTER)) as sock:
         replies = sock.batch(requests, wire.with_sequence)
-    return [wire.decode(reply) if isinstance(reply, bytes) else None for reply in replies]
+    return [wire.decode(reply, offloaded=True) if isinstance(reply, bytes) else None for reply in replies]
 
 
 def delete(flows: Iterable[Connection], namespace: str | None = None) -> None:

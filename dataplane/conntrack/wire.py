@@ -18,7 +18,7 @@ TCP, UDP = socket.IPPROTO_TCP, socket.IPPROTO_UDP
 NEW, GET, DELETE = 0x100, 0x101, 0x102
 """IPCTNL_MSG_CT_*: create or update, read, delete. Kernel events are NEW or DELETE."""
 ERROR, DONE = 2, 3
-SEEN_REPLY, ASSURED, CONFIRMED, SEQ_ADJUST = 0x2, 0x4, 0x8, 0x40
+SEEN_REPLY, ASSURED, CONFIRMED, SEQ_ADJUST, OFFLOADED = 0x2, 0x4, 0x8, 0x40, 0x4000
 ESTABLISHED, CLOSED = 3, 8
 """TCP states (enum tcp_conntrack); 4 to 8 are closing states."""
 
@@ -107,9 +107,14 @@ def parse(data: bytes) -> Iterator[tuple[int, int, Connection | int | None]]:
         offset += (length + 3) & ~3
 
 
-def decode(body: bytes) -> Connection | None:
-    """Parse the body of a ctnetlink reply into an entry, or return None if the flow is unsupported."""
+def decode(body: bytes, offloaded: bool = False) -> Connection | None:
+    """Parse the body of a ctnetlink reply into an entry, or return None if the flow is unsupported.
+
+    The kernel gives no timeout and no TCP state for a flow in a flowtable. With `offloaded`, it counts as established.
+    """
     flow = _connection(body, _FAMILY.size, len(body))
+    if offloaded and flow is not None and flow.status & OFFLOADED and flow.protocol == TCP and not flow.state:
+        return flow._replace(state=ESTABLISHED)
     return flow if flow is not None and (flow.protocol == TCP) == (flow.state > 0) else None
 
 

@@ -36,6 +36,7 @@ class Message(IntEnum):
     NEW_GENERATION = _SUBSYSTEM << 8 | 15
     GET_GENERATION = _SUBSYSTEM << 8 | 16
     GET_OBJECT = _SUBSYSTEM << 8 | 19
+    GET_FLOWTABLE = _SUBSYSTEM << 8 | 23
 
 
 class Attr:

@@ -21,6 +21,12 @@ def tables(namespace: str | None = None) -> list[str]:
         return [table for table, _ in _netlink.dump(sock, Message.GET_TABLE)]
 
 
+def has_flowtable(namespace: str | None = None) -> bool:
+    """Return whether any table has a flowtable."""
+    with _netlink.connect(namespace) as sock:
+        return bool(_netlink.dump(sock, Message.GET_FLOWTABLE))
+
+
 def incompatible_tables(namespace: str | None) -> set[str]:
     """Return the tables that have a set on which nft before 1.1.2 crashes."""
     with _netlink.connect(namespace) as sock:

@@ -1,6 +1,6 @@
 """Assembles and runs the edge agent."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -32,6 +32,7 @@ from orchestrator.agents.edge.controller import EdgePoolController
 from orchestrator.agents.edge.journal import EdgeJournal, journal_path
 from orchestrator.agents.edge.list_generation import ListGeneration
 from orchestrator.agents.edge.lost_syns import LostSyns
+from orchestrator.agents.edge.offloaded import OffloadedFlows
 from orchestrator.agents.edge.outside_check import OutsideCheck
 from orchestrator.agents.edge.owner_notices import OwnerNotices
 from orchestrator.agents.edge.port_mappings import PortMappings
@@ -117,7 +118,7 @@ async def edge_main(config: EdgeAgentConfig) -> int:
     def is_tracking() -> bool:
         return bool(mappings.public_side().applied)
 
-    runtime.controllers += (LostFlows(pools, prefix, is_tracking, OpenFlows()), LostSyns(pools, prefix, is_tracking))
+    runtime.controllers += (*_moved_flows(pools, prefix, is_tracking), LostSyns(pools, prefix, is_tracking))
     backups = BackupSchedule(config.etcd, clock, partial(run, "systemctl", "start", "--no-block"))
     runtime.controllers += (backups,)
     runtime.is_vital = lambda controller: controller is pools
@@ -188,6 +189,12 @@ def _outside_check(
     config: EdgeAgentConfig, pools: EdgePoolController, mappings: PortMappings, path: Controller
 ) -> Controller:
     return OutsideCheck(pools, config.wireguard.interface_prefix, mappings.public_side, path.faults, Arrivals())
+
+
+def _moved_flows(pools: EdgePoolController, prefix: str, is_tracking: Callable[[], bool]) -> tuple[Controller, ...]:
+    lost, offloaded = LostFlows(pools, prefix, is_tracking, OpenFlows()), OffloadedFlows(pools)
+    lost.on_lost = offloaded.on_lost
+    return lost, offloaded
 
 
 def _edge_telemetry(

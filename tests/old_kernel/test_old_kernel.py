@@ -29,6 +29,11 @@ def bare_failures(kernel, tmp_path_factory):
     return run_checks("in_bare", tmp_path_factory.mktemp("bare"))
 
 
+@pytest.fixture(scope="module")
+def flowtable_failures(kernel, tmp_path_factory):
+    return run_checks("in_flowtable", tmp_path_factory.mktemp("flowtable"))
+
+
 @pytest.mark.parametrize("check", checks.names_in("in_site"))
 def test_a_site(site_failures, check):
     assert not site_failures[check], site_failures[check]
@@ -37,3 +42,8 @@ def test_a_site(site_failures, check):
 @pytest.mark.parametrize("check", checks.names_in("in_bare"))
 def test_a_bare_kernel(bare_failures, check):
     assert not bare_failures[check], bare_failures[check]
+
+
+@pytest.mark.parametrize("check", checks.names_in("in_flowtable"))
+def test_an_operators_flowtable(flowtable_failures, check):
+    assert not flowtable_failures[check], flowtable_failures[check]

@@ -170,7 +170,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (agents, "TrafficCounters"): lambda *_parts: Controller(),  # nor packet counters
     (agents, "OneWayTunnels"): lambda *_parts: Controller(),  # nor NAT entries
     (agents, "AddressLists"): lambda *_parts: Controller(),  # nor sets
-    (agents, "LostFlows"): lambda *_parts: Controller(),  # nor raw sockets
+    (agents, "_moved_flows"): lambda *_parts: (),  # nor raw sockets
     (agents, "LostSyns"): lambda *_parts: Controller(),
     (agents, "ClientGuard"): NoClientGuard,
     (agents, "RoutingGuard"): NoClientGuard,  # it would load its table into the real kernel

@@ -60,12 +60,15 @@ class LostFlows(Controller):
         """By gateway and pool."""
         self._lost, self._queued, self._recorded = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._error = ""
+        self.on_lost: Callable[[Sequence[Loss]], None] = lambda losses: None
+        """Passes on the keeper's call."""
         pools.keeper.on_lost = self._on_lost
         pools.keeper.untracked_flows = lambda: table.read() if self._has_table else ()
 
     def _on_lost(self, losses: Sequence[Loss]) -> None:
         self._losses.append(losses)
         self._lost.set()
+        self.on_lost(losses)
 
     async def after_apply(self) -> None:
         is_needed = bool(self._pools.state.fence.pools) and not self._is_tracking()
