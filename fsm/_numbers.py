@@ -121,7 +121,8 @@ class Priority:
     KEPT_REQUESTS = 291
     """Marks the requests of a former owner's connections, in place of their shard."""
     GUARDS = 300
-    """Sets the leak guard's mark on an edge. Other hosts drop what would leave untranslated or by the wrong route."""
+    """Sets the leak guard's mark on an edge. Other hosts drop what would leave untranslated or by the wrong route. A
+    gateway clamps the MSS of what enters a tunnel in the same chain."""
     FRAGMENTS = 310
     """Passes Cilium's large replies to the probe responder, and their fragments back to the tunnel."""
     COUNT_LAST = 2_000_000_000

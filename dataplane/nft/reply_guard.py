@@ -4,13 +4,14 @@ Policy rules send the unmarked packets of exposed services to `DEAD_END`; see `o
 
 ``guard_own``, ``guard_hosts``  select those packets, of the gateway itself and of the hosts behind it
 ``guard_release``               marks them as keeping their usual route, unless conntrack has lost their connection
-``guard_last``                  drops the rest, and replies whose tunnel or policy rule is missing
+``postrouting``                 drops the rest. It is shared with `dataplane.nft.rules`, in either order
+``guard_astray``                drops replies whose tunnel or policy rule is missing
 """
 
 from collections.abc import Collection, Iterable, Iterator
 
 from dataplane.nft.matches import address, family, one_of, syn
-from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, regular_chains, rules, ruleset_of
+from dataplane.nft.rules import Json, chain, is_, last_chain, meta, prefix_of, regular_chains, rules, ruleset_of
 from fsm._numbers import Priority
 from fsm.overlap import aggregate
 from fsm.records.outbound import INTERNAL_NETWORKS
@@ -23,10 +24,18 @@ _RELEASE: Json = {"goto": {"target": "guard_release"}}
 
 
 def reply_guard_rules(
-    hosts: Collection[str], edge_marks: Collection[int], tunnels: str, mask: int, usual_mark: int
+    hosts: Collection[str],
+    versions: Collection[int],
+    edge_marks: Collection[int],
+    tunnels: str,
+    mask: int,
+    usual_mark: int,
 ) -> str:
-    """Render the rules. `hosts` have exposed services, and `tunnels` is the pattern of the tunnels' names."""
-    at_dead_end = [is_({"rt": {"key": "nexthop", "family": family(v)}}, hop) for v, hop in DEAD_END.items()]
+    """Render the rules for the IP `versions` that have a dead end.
+
+    `hosts` have exposed services, and `tunnels` is the pattern of the tunnels' names.
+    """
+    at_dead_end = [is_({"rt": {"key": "nexthop", "family": family(v)}}, DEAD_END[v]) for v in sorted(versions)]
     from_hosts = [
         [is_(meta("mark"), 0), is_(address(version, "saddr"), operand), _to_internet(version), _RELEASE]
         for version, operand in _by_version(hosts)
@@ -36,18 +45,18 @@ def reply_guard_rules(
         [_state("new"), syn("!="), _ACCEPT],
         [{"mangle": {"key": meta("mark"), "value": usual_mark}}],
     ]
-    astray = _astray(edge_marks, tunnels, mask)
     return ruleset_of(
         [
             chain("guard_own", "route", "output", Priority.REPLY_GUARD),
             *([chain("guard_hosts", "filter", "prerouting", Priority.REPLY_GUARD)] if from_hosts else []),
-            _last_chain(),
-            *regular_chains("guard_release"),
+            last_chain(),
+            *regular_chains("guard_release", "guard_astray"),
         ],
         [
             *rules("guard_own", [[match, _RELEASE] for match in at_dead_end]),
             *rules("guard_hosts", from_hosts),
-            *rules("guard_last", [*([match, _DROP] for match in at_dead_end), *astray]),
+            *rules("postrouting", [[match, _DROP] for match in at_dead_end]),
+            *_astray(edge_marks, tunnels, mask),
             *rules("guard_release", release),
         ],
     )
@@ -55,23 +64,17 @@ def reply_guard_rules(
 
 def astray_rules(edge_marks: Collection[int], tunnels: str, mask: int) -> str:
     """Render only the rules for a missing tunnel, for a gateway whose services another program selects."""
-    return ruleset_of([_last_chain()], rules("guard_last", _astray(edge_marks, tunnels, mask)))
+    return ruleset_of([last_chain(), *regular_chains("guard_astray")], _astray(edge_marks, tunnels, mask))
 
 
-def _last_chain() -> Json:
-    return chain("guard_last", "filter", "postrouting", Priority.GUARDS)
-
-
-def _astray(edge_marks: Collection[int], tunnels: str, mask: int) -> list[list[Json]]:
+def _astray(edge_marks: Collection[int], tunnels: str, mask: int) -> list[Json]:
+    if not edge_marks:
+        return []
+    elsewhere = [is_({"ct": {"key": "direction"}}, "reply"), is_(meta("oifname"), tunnels, "!=")]
+    of_an_edge = is_({"&": [{"ct": {"key": "mark"}}, mask]}, one_of(sorted(edge_marks)))
     return [
-        [
-            is_({"ct": {"key": "direction"}}, "reply"),
-            is_(meta("oifname"), tunnels, "!="),
-            is_({"&": [{"ct": {"key": "mark"}}, mask]}, one_of(sorted(edge_marks))),
-            _to_internet(version),
-            _DROP,
-        ]
-        for version in (DEAD_END if edge_marks else ())
+        *rules("postrouting", [[*elsewhere, {"jump": {"target": "guard_astray"}}]]),
+        *rules("guard_astray", [[of_an_edge, _to_internet(version), _DROP] for version in DEAD_END]),
     ]
 
 

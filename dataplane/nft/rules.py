@@ -31,6 +31,7 @@ _ALL_BITS = 0xFFFFFFFF
 _PROTOCOL_NUMBERS = {"icmp": 1, "tcp": 6, "udp": 17, "icmpv6": 58, "ipv6-icmp": 58, "sctp": 132}
 
 Json = dict[str, Any]
+_ACCEPT: Json = {"accept": None}
 
 
 @dataclass(frozen=True)
@@ -65,14 +66,14 @@ class GatewayRules:
         devices = [tunnel.device for tunnel in self.tunnels]
         replies = [_copy_mark(tunnel.mark, self.mask) for tunnel in self.tunnels]
         requests = [self._mark_rule(tunnel) for tunnel in self.tunnels]
-        no_request = [is_(_ct("direction"), "reply"), {"accept": None}]  # also most of WireGuard's own packets
-        prerouting = [*replies, *_clamp_on("iifname", devices), no_request, *requests]
+        no_request = [is_(_ct("direction"), "reply"), _ACCEPT]  # also most of WireGuard's own packets
+        prerouting = [*_clamp_on("iifname", devices), *([*each, _ACCEPT] for each in replies), no_request, *requests]
         return _render(
             [
                 chain("prerouting", "filter", "prerouting", Priority.MARKS),
                 chain("probe", "nat", "prerouting", Dnat.FORWARDS),
                 chain("output", "route", "output", Priority.MARKS),
-                chain("postrouting", "filter", "postrouting", MANGLE),
+                last_chain(),
                 *regular_chains("clamp"),
                 *rules("prerouting", prerouting),
                 *rules("probe", self._probe_rules(devices)),
@@ -119,6 +120,11 @@ class EdgeRules:
                 *rules("clamp", _clamp(self.mtu)),
             ]
         )
+
+
+def last_chain() -> Json:
+    """Build a gateway's chain ``postrouting``. Several rule sets share it, so no rule in it may accept."""
+    return chain("postrouting", "filter", "postrouting", Priority.GUARDS)
 
 
 def normalise(listing: str) -> str:

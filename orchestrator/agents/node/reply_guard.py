@@ -131,9 +131,8 @@ class ReplyGuard(Controller):
         if (all_inputs := (services, routes, spared, pools, edges, marks.mask)) == self._inputs:
             return
         self._inputs = all_inputs
-        nft = reply_guard_rules(
-            {x.address for x in services if x.address}, edges, _tunnels(self._config), marks.mask, usual
-        )
+        hosts = {each.address for each in services if each.address}
+        nft = reply_guard_rules(hosts, versions, edges, _tunnels(self._config), marks.mask, usual)
         kernel = KernelState(
             routes=_table(versions, spared) | routes,
             rules=frozenset(policy_rules(each for each in services if each.version in versions)),

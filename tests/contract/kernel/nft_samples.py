@@ -114,7 +114,7 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield return_route_rules(forwards, [], PROBE)
     yield waiting_rules(forwards, PROBE)
     yield hiding_rules(forwards)
-    yield reply_guard_rules(hosts, (0x10, 0x20), f"{PREFIX}e*", MASK, 0x60)
+    yield reply_guard_rules(hosts, (4, 6), (0x10, 0x20), f"{PREFIX}e*", MASK, 0x60)
     yield outbound_rules([OutboundPool(source_nat, prefixes, (session, public))], TUNNELS, MASK)
     routed = [RoutedPort(forwards[1], session), RoutedPort(Forward(public, "udp", 70, 79, hosts[1], 70), session)]
     marked = [MarkedTunnel(TUNNELS[0], 0x10), MarkedTunnel(TUNNELS[1], 0x20)]

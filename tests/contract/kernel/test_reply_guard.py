@@ -103,7 +103,7 @@ def remove_guard(site):
     """Leave the gateway as it would be without the guard."""
     for priority in (32764, 32765):
         site.run(site.gateway, f"while ip -{site.version} rule del pref {priority}; do :; done")
-    site.run(site.gateway, f"nft 'flush chain inet bgplb guard_last; delete table inet {NftTable.REPLIES}'")
+    site.run(site.gateway, f"nft 'flush chain inet bgplb postrouting; delete table inet {NftTable.REPLIES}'")
 
 
 @both_protocols
@@ -139,7 +139,7 @@ async def test_a_pod_behind_kube_proxy_does_not_reply_by_the_home_line(site, fau
     await site.apply()
     _, service = through_tunnel(site, "tcp", site.probe)
     if not is_guarded:
-        site.run(site.gateway, "nft flush chain inet bgplb guard_last")
+        site.run(site.gateway, "nft flush chain inet bgplb guard_astray")
     inject(site, fault)
     stream(service)
     assert (site.leaked() == 0) == is_guarded

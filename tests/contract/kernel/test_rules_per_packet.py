@@ -176,15 +176,15 @@ async def test_a_gateways_path_grows_with_no_exposure_and_by_two_rules_at_most_f
     forwards = [Forward(pool, "tcp", port, port, SERVER, port) for port, pool in pools.items()]
     guard = gateway_filter(TunnelEnds(tunnels, ["10.77.0.1"], 1179, [3784]), pools.values())
     with Router(4, {"eth0": ["default"], tunnels[-1]: [CLIENT]}, [OWN]) as host:
-        replies = reply_guard_rules([SERVER], marks.values(), f"{PREFIX}e*", MASK, 0xFE00_0000)
+        replies = reply_guard_rules([SERVER], [4], marks.values(), f"{PREFIX}e*", MASK, 0xFE00_0000)
         resets = forward_resets(dict.fromkeys(forwards, range(1024, 32768)), [OWN], {4: "169.254.77.2"}, PREFIX)
         host.load(joined(marking, forward_rules(forwards), guard, replies, resets))
         path = _path_table.for_gateway(PREFIX, f"{PREFIX}p0", MASK, marks.values(), GROUP)
         host.run("nft", "-f", "-", text=path.resting + routing_guard(tracked=True))
         await count_traffic(host, tunnels, counters.gateway_counts(PREFIX, GROUP), pools.values())
         assert costs(host, (tunnels[-1], CLIENT, POOL), ("eth0", SERVER, OWN)) == {
-            "request": Cost(9, 18 + 2 * edges),
-            "reply": Cost(9, 20 + edges),
+            "request": Cost(8, 16 + 2 * edges),
+            "reply": Cost(8, 17 + edges),
             "WireGuard in": Cost(4, 5 + edges),
-            "WireGuard out": Cost(8, 14 + edges),
+            "WireGuard out": Cost(7, 11 + edges),
         }
