@@ -114,9 +114,9 @@ def test_instruction_benchmark_judges_each_figures_lowest_round() -> None:
     def rounds(*rows: tuple[int, int, int]) -> list[dict[str, int]]:
         return [dict(zip(_instructions.FIGURES, row, strict=True)) for row in rows]
 
-    counts = {"baseline": rounds((100, 1300, 50), (130, 1000, 50)), "bgplb": rounds((115, 1160, 99), (150, 1200, 99))}
+    counts = {"baseline": rounds((100, 1300, 50), (130, 1000, 50)), "bgplb": rounds((139, 1510, 99), (150, 1600, 99))}
     result = _instructions.summarise("5.10", counts | {"variant": rounds((500, 5000, 500))})
-    assert result["sites"]["bgplb"]["ratios"] == {"packet": 1.15, "connection": 1.16, "segment": 1.98}
+    assert result["sites"]["bgplb"]["ratios"] == {"packet": 1.39, "connection": 1.51, "segment": 1.98}
     assert [(check["name"], check["ok"]) for check in result["checks"]] == [
         ("small UDP packet", True),
         ("TCP connection", False),

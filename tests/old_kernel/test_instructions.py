@@ -5,11 +5,11 @@ from bgplb_lab.benchmarks import _by_hand, _instructions
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
 
-RULES = "".join(f"ip saddr 192.0.2.{number} drop\n" for number in range(250))
+RULES = "".join(f"ip saddr 192.0.2.{number % 250} drop\n" for number in range(1000))
 FILTER = f"table ip more {{\nchain forward {{\ntype filter hook forward priority 0;\n{RULES}}}\n}}\n"
 
 
-def test_equal_sites_take_equal_counts_and_many_more_rules_miss_the_target(kernel, tmp_path):
+def test_equal_sites_take_equal_counts_and_many_more_rules_exceed_the_limits(kernel, tmp_path):
     for name in (_instructions.BASELINE, "twin", _instructions.PRODUCT):
         _by_hand.save_site(tmp_path / name)
     with (tmp_path / _instructions.PRODUCT / "gateway-1.nft").open("a") as rules:
