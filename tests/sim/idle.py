@@ -8,7 +8,9 @@ I9  A lone edge rests its tunnels. It still leaves a dead owner within `DETOUR_S
 
 from functools import partial
 from random import Random
+from typing import ClassVar
 
+from dataplane.probe.connect import PASSING_INTERVAL_S, RESTING_SKIPS
 from dataplane.probe.prober import FULL_SIZE_IDLE_INTERVAL_S
 from orchestrator.store.session.heartbeat import decode_beat
 from tests.sim.checker import KEYS
@@ -39,7 +41,10 @@ def idle_task(seed):
 class IdleTrial(SharedFaultTrial):
     """Even seeds have one orchestrator, until a second one joins."""
 
-    unnoticed_s = FULL_SIZE_IDLE_INTERVAL_S
+    unnoticed_s: ClassVar = {
+        "large packets": FULL_SIZE_IDLE_INTERVAL_S,
+        "new connections": RESTING_SKIPS * PASSING_INTERVAL_S,  # these trials have no client whose SYN would shorten it
+    }
 
     def _draw(self):
         return {"gateways": 2, "edges": 1, "pools": 2}, []

@@ -10,6 +10,7 @@ M3  If only the owner has the fault, its pools move.
 from functools import partial
 from math import inf
 from random import Random
+from typing import ClassVar
 
 from dataplane.model import TABLE_MAIN
 from fsm.types import PROFILES
@@ -31,8 +32,8 @@ def shared_fault_task(seed):
 class SharedFaultTrial(Trial):
     """Each kind of shared fault once, then a fault of the owner alone. `only` selects among them."""
 
-    unnoticed_s = 0.0
-    """How much longer than usual the loss of large packets may go unnoticed."""
+    unnoticed_s: ClassVar[dict[str, float]] = {}
+    """How much longer than usual a kind of fault may go unnoticed."""
 
     def _draw(self):
         return {"gateways": 3 if self.seed % 5 == 4 else 2, "edges": 1, "pools": 3}, []
@@ -148,7 +149,7 @@ class SharedFaultTrial(Trial):
     def _share(self, kind, random):
         world = self.world
         length_s = 150 * self.interval_s if kind == "loss" else random.choice((3.5, 10.0))
-        length_s += self.unnoticed_s * (kind == "large packets")
+        length_s += self.unnoticed_s.get(kind, 0.0)
         self._annotate_step(f"all gateways: {kind} for {length_s} s")
         spread_s = random.choice((0.002, 0.002, 0.1, 1.2))
         self._annotate_step(f"within {spread_s} s")
@@ -178,7 +179,7 @@ class SharedFaultTrial(Trial):
         kind, owner = random.choice(GRAY), self._routes()[self.pool]
         self._annotate_step(f"{owner} alone: {kind}")
         self._set(kind, owner, True)
-        self.world.run(150 * self.interval_s if kind == "loss" else 9.0 + self.unnoticed_s * (kind == "large packets"))
+        self.world.run(150 * self.interval_s if kind == "loss" else 9.0 + self.unnoticed_s.get(kind, 0.0))
         if owner in self._routes().values():
             self.world.report_violation(f"M3: {owner} alone has a fault ({kind}), and keeps its pools")
         self._set(kind, owner, False)
