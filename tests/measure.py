@@ -21,8 +21,9 @@ BENCH, TEST = "bgplb lab bench", "pytest -q -s -m 'chaos or not chaos'"
 CUTS = f"{BENCH} failover --runs 5"
 MEASUREMENTS = {
     "one-server": "python -m tests.packages.figures --seconds 90",
-    "cuts": "python -m tests.packages.cuts",
-    "cuts-at-rest": "python -m tests.packages.cuts --rtt --cuts 3 --pause 70 --alone",
+    "cuts": "python -m tests.packages.cuts --rtt 40 --lone --baseline",
+    "cuts-by-rtt": "python -m tests.packages.cuts --rtt 0 90 160",
+    "cuts-at-rest": "python -m tests.packages.cuts --lone --cuts 3 --pause 70",
     "stalls": "python -m tests.packages.stalls",
     "failover": f"{BENCH} failover --runs 15",
     "without-etcd": f"{CUTS} --without etcd",

@@ -1,6 +1,7 @@
 """Measure what clients notice when the owner of an installed site is cut off, beside the previous release. Needs root.
 
-All sites run at once, and take turns for their cuts. Exits with 1 if a median misses its limit.
+All sites run at once, and take turns for their cuts. Two cores carry three sites. Exits with 1 if a median misses
+its limit.
 """
 
 import argparse
@@ -118,15 +119,17 @@ def limits(results: dict[Case, Figures]) -> Iterator[tuple[str, float, float]]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rtt", type=int, nargs="*", default=[0, 40, 90, 160], help="in ms; a busy site for each")
+    parser.add_argument("--rtt", type=int, nargs="*", default=[], help="in ms; a busy site for each")
     parser.add_argument("--cuts", type=int, default=20, help="on each site")
     parser.add_argument("--pause", type=float, default=0, help="seconds before each cut; after 70 the tunnels rest")
-    parser.add_argument("--alone", action="store_true", help=f"without {BASELINE}")
+    parser.add_argument("--lone", action="store_true", help="a site at 40 ms whose only client connects after the cut")
+    parser.add_argument("--baseline", action="store_true", help=f"a busy site of {BASELINE} at 40 ms")
     options = parser.parse_args()
     LOGS.mkdir(parents=True, exist_ok=True)
-    cases = [Case("this", BASELINE_RTT_MS, "lone"), *(Case("this", rtt_ms, "busy") for rtt_ms in options.rtt)]
+    cases = [Case("this", rtt_ms, "busy") for rtt_ms in options.rtt]
+    cases += [Case("this", BASELINE_RTT_MS, "lone")] * options.lone
     sites = dict.fromkeys(cases, built.packages()[0].parent)
-    if not options.alone:
+    if options.baseline:
         with tempfile.TemporaryDirectory() as scratch:
             sites[Case(BASELINE, BASELINE_RTT_MS, "busy")] = released_packages(BASELINE, Path(scratch))
     with multiprocessing.Manager() as manager, ProcessPoolExecutor(len(sites)) as pool:  # hosts are named by process

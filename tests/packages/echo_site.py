@@ -41,6 +41,9 @@ class EchoSite(SeveralServers):
         self.enter(SERVER, f"bgplb expose {TCP_PORT}/tcp --to {SERVICE}")
         self.enter(SERVER, f"bgplb expose {UDP_PORT}/udp --to {SERVICE} --check host")
         self.wait_healthy()
+        for verb in ("drain", "undrain"):
+            self.enter(SERVER, f"bgplb gateway {verb} gw-b --reason 'one owner for both pools'")
+        self.wait_healthy()
 
     def client_socket(self, kind: socket.SocketKind = socket.SOCK_STREAM) -> socket.socket:
         with in_namespace(f"/proc/{self.client.pid}/ns/net"):
