@@ -16,6 +16,7 @@ from math import inf
 from socket import socket
 
 from dataplane.errors import DataplaneError, KernelError, KernelRefused, ProgramKilled
+from dataplane.host.readable import Readable
 from dataplane.nft import _features, _netlink, program
 from dataplane.nft._netlink import Attr, Fields, Message
 from dataplane.rtnetlink import wire
@@ -255,7 +256,7 @@ class OwnedTable:
     def _watching(self, on_commit: OnCommit) -> Iterator[Callable[[], list[set[int]]]]:
         """Yield a function that returns the kinds of changes to this table in each transaction so far."""
         found: list[set[int]] = []
-        transactions, loop = _netlink.Transactions(self.name.split()[1]), asyncio.get_running_loop()
+        transactions = _netlink.Transactions(self.name.split()[1])
 
         def read() -> list[set[int]]:
             with suppress(OSError):  # the end of the queue
@@ -265,8 +266,7 @@ class OwnedTable:
 
         with _events(self.namespace) as events, ExitStack() as stack:
             if on_commit is not None:
-                loop.add_reader(events, lambda: read() and on_commit())
-                stack.callback(loop.remove_reader, events)
+                stack.enter_context(closing(Readable(events.fileno(), lambda: read() and on_commit())))
             yield read
 
     async def _explained(self, script: str, error: KernelRefused) -> RulesRefused:
