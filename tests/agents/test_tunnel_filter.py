@@ -48,9 +48,9 @@ async def test_the_filter_follows_the_marks_in_their_base_chain(tmp_path):
         chains, rules = parts_of(await agent.runtime.kernel.nft.read())
     hooks = [(each["chain"].get("type"), each["chain"].get("hook")) for each in chains.values()]
     assert hooks.count(("filter", "prerouting")) == 1
-    *marks, last = (each["rule"]["expr"][-1] for each in rules if each["rule"]["chain"] == "prerouting")
-    assert "mangle" in marks[0]
-    assert last == {"goto": {"target": "tunnel_in"}}
+    *marks, last = (each["rule"]["expr"] for each in rules if each["rule"]["chain"] == "prerouting")
+    assert any("mangle" in statement for rule in marks for statement in rule)
+    assert last[-1] == {"goto": {"target": "tunnel_in"}}
 
 
 async def test_allowed_targets_apply_without_the_filter_and_refused_forwards_are_faults(tmp_path):

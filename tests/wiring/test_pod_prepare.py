@@ -16,7 +16,7 @@ from tests.wiring.test_pod import container, files, node_in
 
 def issue(folder: Path, user: str = "bgplb-node-gw-a") -> dict[str, bytes]:
     authority = trustme.CA()
-    issued = authority.issue_cert(common_name=user)
+    issued = authority.issue_cert("gateway.test", common_name=user)
     folder.mkdir(parents=True, exist_ok=True)
     authority.cert_pem.write_to_path(folder / "ca.pem")
     issued.cert_chain_pems[0].write_to_path(folder / "etcd.pem")

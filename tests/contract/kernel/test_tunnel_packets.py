@@ -190,7 +190,7 @@ def with_mss(segment, mss):
 def test_the_mss_is_clamped_in_both_directions_of_every_tunnel_and_nowhere_else(host, at, rules):
     host.load(rules.ruleset())
     mss = {4: 1240, 6: 1220}[at.version]
-    host.add_foreign_rule("filter hook postrouting priority 0", f"tcp option maxseg size != {mss} drop")
+    host.add_foreign_rule("filter hook postrouting priority 400", f"tcp option maxseg size != {mss} drop")
     for device, peer in (("t0", at.peer), ("t1", at.other_peer)):
         ways = (device, peer, at.server), ("lan", at.server, peer)
         for there, back in (ways, reversed(ways)):
