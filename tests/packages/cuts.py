@@ -29,7 +29,9 @@ UDP, TCP, LONE, CPU = "busy, UDP (ms)", "busy, new connections (ms)", "lone hand
 BUSY_LIMITS_MS = {0: 110, 40: 220, 160: 450}
 MAX_RATIO, MAX_LONE_MS, MAX_MORE_CPU = 0.27, 250, 4.0
 DATAGRAM_INTERVAL_S, CONNECTION_INTERVAL_S = 0.005, 0.02
-OBSERVED_S, SETTLE_S, CPU_SPAN_S = 1.3, 17, 20
+OBSERVED_S, CPU_SPAN_S = 1.3, 20
+SETTLE_S = 28
+"""The gateway is ready again after 15 s, but three moves in a minute would start flap damping."""
 LOGS = built.REPOSITORY / "build/cuts"
 Figures = dict[str, list[float]]
 
