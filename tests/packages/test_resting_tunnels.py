@@ -64,4 +64,4 @@ def test_the_first_client_after_a_cut_is_served_before_the_failover(site):
     site.set_plugged(owner, False)
     clients = run_clients(site, lambda: site.wait(lambda: site.owner() != owner, "the failover", 20), 60)
     assert (len(clients.connected_s), clients.broken) == (1, [])
-    assert (site.moves(), site.detours()) == (moves + 1, detours + 1)
+    assert (site.moves(), site.detours()) == (moves + len(site.status()["pools"]), detours + 1)
