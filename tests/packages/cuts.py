@@ -30,8 +30,7 @@ BUSY_LIMITS_MS = {0: 110, 40: 220, 160: 450}
 MAX_RATIO, MAX_LONE_MS, MAX_MORE_CPU = 0.27, 250, 4.0
 DATAGRAM_INTERVAL_S, CONNECTION_INTERVAL_S = 0.005, 0.02
 OBSERVED_S, CPU_SPAN_S = 1.3, 20
-SETTLE_S = 28
-"""The gateway is ready again after 15 s, but three moves in a minute would start flap damping."""
+SETTLE_S = 17
 LOGS = built.REPOSITORY / "build/cuts"
 Figures = dict[str, list[float]]
 
@@ -94,7 +93,8 @@ def measure(packages: Path, case: Case, cuts: int, pause_s: float, ready: Barrie
                 site.wait(lambda owner=owner: site.owner() != owner, "the failover", interval_s=1)
                 site.set_plugged(owner, True)
                 time.sleep(SETTLE_S)  # polling meanwhile would take the CPU from the other sites
-                site.wait_healthy()
+                # Not the status OK: repeated cuts start flap damping, which delays no failover.
+                site.wait(lambda: all(each["ready"] for each in site.status()["gateways"]), "a standby", interval_s=2)
             if (case.rtt_ms, case.client) == (BASELINE_RTT_MS, "busy"):
                 before_s = site.edge_cpu_s()
                 asyncio.run(busy(site, lambda: time.sleep(CPU_SPAN_S)))
