@@ -20,6 +20,14 @@ lazy from orchestrator.status.document import Status
 TIMEOUT_S = 10.0
 _PLAIN_WORD = re.compile(r"\w[-\w./]*")
 """A label is free text, and the shells' scripts would split or evaluate anything else."""
+_BASH = f"""\
+_bgplb_completion() {{
+    local IFS=$'\\n'
+    COMPREPLY=($(env COMP_WORDS="${{COMP_LINE:0:COMP_POINT}}''" COMP_CWORD=-1 {COMPLETE_VAR}=complete_bash "$1"))
+}}
+complete -o default -F _bgplb_completion bgplb"""
+"""typer's script passes bash's own words, which end at each `@`, `:` and `=`. This one passes the line up to the
+cursor. The quotes make a word of an empty last one."""
 
 
 class Shell(StrEnum):
@@ -41,6 +49,8 @@ def completion(shell: Annotated[Shell, typer.Argument(metavar="SHELL", help="bas
 
 
 def script(shell: Shell) -> str:
+    if shell is Shell.BASH:
+        return _BASH
     fields = {"prog_name": "bgplb", "complete_var": COMPLETE_VAR, "shell": shell}
     text = get_completion_script(**fields)
     if shell is Shell.ZSH:  # a file in $fpath is itself run for the first completion

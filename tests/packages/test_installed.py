@@ -24,7 +24,7 @@ NEEDED = ("etcd-server", "netbase", "nftables")
 CONFIG = 'name: edge-1\netcd: {endpoints: ["http://127.0.0.1:2379"]}\n'
 COMPLETE = """\
 . /usr/share/bash-completion/completions/bgplb
-COMP_WORDS=(bgplb gateway dr) COMP_CWORD=2
+COMP_LINE='bgplb gateway dr' COMP_POINT=16
 _bgplb_completion bgplb
 echo "${COMPREPLY[@]}"
 """

@@ -13,6 +13,7 @@ import pytest
 from orchestrator.cli import completion
 from orchestrator.cli.completion import Shell
 from tests.unpacked import Unpacked
+from tests.wiring.bash import tab_in_bash
 from tests.wiring.exposed_site import exposed_site
 
 LABEL = "$(touch evaluated) x"
@@ -21,13 +22,15 @@ CASES = {
     "bgplb gateway drain ": {"gw-a", "gw-b"},
     "bgplb pool move w": {"web"},
     "bgplb pool move web --to gw-": {"gw-a", "gw-b"},
+    "bgplb pool move web --to=gw-": {"gw-a", "gw-b"},
+    "bgplb pool move 203.0.113.11:22 --reason 'a b' --to=": {"gw-a", "gw-b"},
+    "bgplb pool move w --to gw-a" + "\x02" * 10: {"web"},  # Ctrl-B moves the cursor back
     "bgplb expose remove w": {"web"},
     "bgplb expose 443 --via ": {"gw-a", "gw-b"},
     "bgplb history 800": {"8000/tcp", "8001/tcp"},
     "bgplb leader handover --to ": {"orch-1"},
     "bgplb status ": {"web", "8000/tcp", "8001/tcp", "expose-tcp-8000", "expose-tcp-8001"},
 }
-BASH = 'eval "$(bgplb completion bash)"; COMP_WORDS=("$@") COMP_CWORD=$(($# - 1)); _bgplb_completion bgplb'
 
 
 @pytest.fixture(scope="module")
@@ -48,8 +51,7 @@ def output(variables, *command):
 
 @pytest.mark.parametrize(("line", "offered"), CASES.items())
 def test_bash(variables, line, offered):
-    script = f'{BASH}; printf "%s\\n" "${{COMPREPLY[@]}}"'
-    assert set(output(variables, "bash", "-c", script, "bash", *line.split(" ")).splitlines()) == offered
+    assert set(output(variables, "bash", "-c", tab_in_bash(line)).split()) == offered
 
 
 @pytest.mark.parametrize("line", ["bgplb lea", "bgplb status "])
@@ -83,5 +85,4 @@ def test_zsh_completes_at_the_first_tab_from_the_packages_file(variables, shells
 
 def test_without_a_site_nothing_is_offered_or_printed(variables, tmp_path):
     settings = variables | {"BGPLB_CONFIG": str(tmp_path / "missing.yaml")}
-    script = f'exec 2>&1; {BASH}; echo "${{#COMPREPLY[@]}}"'
-    assert output(settings, "bash", "-c", script, "bash", "bgplb", "status", "") == "0\n"
+    assert output(settings, "bash", "-c", tab_in_bash("bgplb status ")) == "\n"

@@ -16,6 +16,7 @@ import pytest
 
 from tests.unpacked import Unpacked
 from tests.waiting import until
+from tests.wiring.bash import tab_in_bash
 from tests.wiring.box import REPOSITORY, Box, need
 from tests.wiring.orchestrators import edge_gateway, write_manifests
 
@@ -225,9 +226,9 @@ def test_the_command_ends_with_its_client(hosts):
     hosts.assert_clean()
 
 
-def test_completion_offers_the_servers_names(hosts):
-    script = "COMP_WORDS='bgplb --host vps gateway drain ' COMP_CWORD=5 _BGPLB_COMPLETE=complete_bash bgplb"
-    assert hosts.type(script).stdout.split() == ["gw-a", "gw-b"]
+@pytest.mark.parametrize("option", ["--host vps", "--host=root@vps", "--host ssh://root@vps:22"])
+def test_completion_offers_the_servers_names(hosts, option):
+    assert hosts.type(tab_in_bash(f"bgplb {option} gateway drain ")).stdout.split() == ["gw-a", "gw-b"]
 
 
 @pytest.mark.parametrize("argument", ["site/services.yaml", f"{HOME}/site/services.yaml", "- < site/services.yaml"])
