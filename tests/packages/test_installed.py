@@ -82,7 +82,7 @@ def test_installing_the_debian_packages_starts_and_enables_no_bgplb_unit(
 
 
 def test_packaged_bgplb_command_runs_with_its_own_python(machine: SystemdMachine) -> None:
-    assert re.match(r"bgplb \S+, Python 3\.13\.", machine.run("bgplb", "version"))
+    assert re.match(r"bgplb \S+, Python 3\.15\.", machine.run("bgplb", "version"))
     assert "no bgplb configuration" in machine.ask("bgplb", "doctor").stdout
     assert machine.run("bash", "-c", COMPLETE) == "drain\n"
     for package, role in (("orchestrator", "orchestrator"), ("edge", "edge-agent"), ("gateway", "node-agent")):
