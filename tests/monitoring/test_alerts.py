@@ -36,7 +36,7 @@ def test_alerts_and_dashboard_use_only_existing_metrics_and_labels() -> None:
     assert len(known) > 40
     assert len(asked) > 25
     for place, (expression, legend) in asked.items():
-        found = re.findall(r"\b(bgplb_\w+)(?:\{(.*?)\})?", expression)
+        found = re.findall(r"\b(bgplb_(?!site\b)\w+)(?:\{(.*?)\})?", expression)
         assert found or "up{" in expression, place
         for name, selector in found:
             assert name in known, f"{place}: there is no {name}"
@@ -131,11 +131,11 @@ def expected(alert: str, fires: bool, series: dict[str, str]) -> list[dict[str, 
         return []
     rule = RULES[alert]
     labels = dict(re.findall(r'(\w+)="(.*?)"', next(iter(series))))
-    if "by (pool)" in rule["expr"] and not rule["expr"].startswith(("bgplb", "min without")):
+    if "by (bgplb_site, pool)" in rule["expr"] and not rule["expr"].startswith(("bgplb", "min without")):
         labels = {"pool": labels["pool"]}
-    elif "by (gateway)" in rule["expr"]:
+    elif "by (bgplb_site, gateway)" in rule["expr"]:
         labels = {"gateway": labels["gateway"]}
-    elif "sum(" in rule["expr"] or rule["expr"].startswith("max("):
+    elif "by (bgplb_site)" in rule["expr"]:
         labels = {}
     summary = re.sub(r"\{\{ \$labels\.(\w+) \}\}", lambda found: labels[found[1]], rule["annotations"]["summary"])
     summary = summary.replace("{{ $value | humanizeDuration }}", "4m 0s")

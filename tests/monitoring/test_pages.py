@@ -1,12 +1,13 @@
 """Each fault pages once, whether Prometheus scrapes only the orchestrators or the agents too."""
 
+import re
 import subprocess
 from pathlib import Path
 
 import pytest
 import yaml
 
-from tests.monitoring.test_alerts import ALERTS
+from tests.monitoring.test_alerts import ALERTS, RULES
 from tests.pinned import pinned
 
 pytestmark = pytest.mark.servers
@@ -62,21 +63,59 @@ FAULTS = {
     "the orchestrator refuses etcd": ({REFUSED: RISES, HEARD: FALLS}, "StoreRefused", "StoreRefused"),
     "Prometheus has not found the pods yet": (dict.fromkeys(HEALTHY, "_"), "", ""),
 }
-ALL_PAGES = 'count by (alertname) (max_over_time(ALERTS{severity="page",alertstate="firing"}[5m]))'
+ALL_PAGES = 'count by (alertname, bgplb_site) (max_over_time(ALERTS{severity="page",alertstate="firing"}[5m]))'
 
 
-@pytest.mark.parametrize("scrapes_edge", [False, True], ids=["orchestrators", "agents too"])
-@pytest.mark.parametrize("fault", FAULTS)
-def test_a_fault_raises_its_pages_once(fault, scrapes_edge, tmp_path: Path):
-    changes, *pages = FAULTS[fault]
-    series = {name: values for name, values in (HEALTHY | changes).items() if scrapes_edge or EDGE not in name}
-    expected = [{"labels": f'{{alertname="Bgplb{name}"}}', "value": 1} for name in pages[scrapes_edge].split()]
+def series_of(fault, scrapes_edge, site):
+    series = HEALTHY | FAULTS[fault][0]
+    return [
+        {"series": name.replace("{", f'{{bgplb_site="{site}",') if site else name, "values": values}
+        for name, values in series.items()
+        if scrapes_edge or EDGE not in name
+    ]
+
+
+def pages_of(fault, scrapes_edge, site):
+    label = f',bgplb_site="{site}"' if site else ""
+    names = FAULTS[fault][1 + scrapes_edge].split()
+    return [{"labels": f'{{alertname="Bgplb{name}"{label}}}', "value": 1} for name in names]
+
+
+def assert_alerts(folder: Path, series, expected, query=ALL_PAGES):
     test = {
         "interval": "10s",
-        "input_series": [{"series": name, "values": values} for name, values in series.items()],
-        "promql_expr_test": [{"expr": ALL_PAGES, "eval_time": "4m", "exp_samples": expected}],
+        "input_series": series,
+        "promql_expr_test": [{"expr": query, "eval_time": "4m", "exp_samples": expected}],
     }
-    file = tmp_path / "tests.yaml"
+    file = folder / "tests.yaml"
     file.write_text(yaml.safe_dump({"rule_files": [str(ALERTS)], "evaluation_interval": "1s", "tests": [test]}))
     done = subprocess.run([pinned("promtool"), "test", "rules", file], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_each_fault_raises_its_pages_once_and_only_for_its_site(tmp_path: Path):
+    """Each case is a site with the same names as all others. One has no label, like the only site of a Prometheus."""
+    sites = [(fault, edge, f"{fault}{', agents too' * edge}") for fault in FAULTS for edge in (False, True)]
+    sites.append(("the edge dies with the orchestrator", False, ""))
+    series, pages = ([each for site in sites for each in of(*site)] for of in (series_of, pages_of))
+    assert_alerts(tmp_path, series, pages)
+
+
+def test_another_sites_leader_does_not_count(tmp_path: Path):
+    series = {
+        f'bgplb_leader{{{ORCH},bgplb_site="led"}}': ON,
+        f'bgplb_leader{{{ORCH},bgplb_site="leaderless"}}': FALLS,
+        f'bgplb_leader{{{ORCH},bgplb_site="dead"}}': VANISHES,
+        f'up{{{ORCH},bgplb_site="dead"}}': FALLS,
+    }
+    assert_alerts(
+        tmp_path,
+        [{"series": name, "values": values} for name, values in series.items()],
+        [{"labels": f'{{bgplb_site="{site}"}}', "value": 1} for site in ("leaderless", "dead")],
+        'count by (bgplb_site) (ALERTS{alertname="BgplbNoLeader",alertstate="firing"})',
+    )
+
+
+def test_every_rule_keeps_the_sites_apart():
+    for name, rule in RULES.items():
+        assert not re.search(r"\b(max|min|sum|count)\(|\b(by|on) \((?!bgplb_site\b)", rule["expr"]), name
