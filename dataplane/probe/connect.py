@@ -7,6 +7,7 @@ gateway counts as success.
 
 import asyncio
 import errno
+import os
 import socket
 import struct
 from collections.abc import Callable
@@ -43,6 +44,7 @@ ConnectStatus = Literal["passing", "failing", "unknown"]
 _RECVERR = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}
 """IP_RECVERR and IPV6_RECVERR (ip(7)), which queue ICMP errors so that they can be distinguished from a reset."""
 _MSG_ERRQUEUE = 0x2000
+_NONBLOCKING_STREAM, _RESET_ON_CLOSE = socket.SOCK_STREAM | socket.SOCK_NONBLOCK, struct.pack("ii", 1, 0)
 _TTL, _HOP_LIMIT = 8, 7
 _INITIAL_HOP_LIMITS = (64, 128, 255)
 """Initial hop limits. A reset that has one was not forwarded, so it came from a firewall, not the responder."""
@@ -73,10 +75,9 @@ def half_open_socket(address: str, namespace: str | None) -> socket.socket:
     server's kernel discards the request and its program has nothing to count or log.
     """
     with in_namespace(namespace):
-        sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
-    sock.setblocking(False)
+        sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, _NONBLOCKING_STREAM)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
     return sock
 
 
@@ -94,16 +95,40 @@ async def handshake(
     `address` is an IP address. Returns the source address and port. Raises OSError, such as ConnectionRefusedError or
     TimeoutError, and KernelRefused if `namespace` cannot be entered.
     """
-    with await call_in_namespace(namespace, partial(half_open_socket, address, None)) as sock:
+    with await call_in_namespace(namespace, partial(_send_syn, address, port, source, device)) as sock:
+        # While the other handshakes of a batch were sent, most hosts on a LAN have answered. Waiting costs far more.
+        if not _is_connected(sock):
+            async with asyncio.timeout(timeout_s):
+                await connect(sock, address, port)
+        own_address, own_port, *_ = sock.getsockname()
+        return own_address, own_port
+
+
+def _send_syn(address: str, port: int, source: tuple[str, int] | None, device: str) -> socket.socket:
+    """Return a `half_open_socket` that has begun to connect. `connect` awaits the result. Raises OSError."""
+    sock = half_open_socket(address, None)
+    try:
+        sock.setsockopt(*_RECVERR[socket.AF_INET6 if ":" in address else socket.AF_INET], 1)
         if device:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
         if source is not None:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind(source)
-        async with asyncio.timeout(timeout_s):
-            await connect(sock, address, port)
-        own_address, own_port, *_ = sock.getsockname()
-        return own_address, own_port
+        if (code := sock.connect_ex((address, port))) not in (0, errno.EINPROGRESS):
+            raise OSError(code, os.strerror(code))
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+def _is_connected(sock: socket.socket) -> bool:
+    """Unlike SO_ERROR, this leaves a failed connection its error."""
+    try:
+        sock.getpeername()
+    except OSError:
+        return False
+    return True
 
 
 class ConnectProbe:
