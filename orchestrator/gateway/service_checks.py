@@ -4,9 +4,9 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial, reduce
+from functools import lru_cache, partial, reduce
 from itertools import groupby
-from math import ceil, inf
+from math import inf
 from operator import or_
 from zlib import crc32
 
@@ -31,8 +31,8 @@ gateway before any of them reports the new state, so that a failing owner never 
 """
 QUICK_INTERVAL_S, MAX_QUICK = 0.1, 64
 """Between the first attempts for a new exposure while they pass, if no more than so many checks start together."""
-BATCH_S = 0.102
-"""Many checks run in batches this far apart, which halves their cost. With 0.1 s, being late would skip a batch."""
+BATCH_S = 0.125
+"""Many checks run in batches this far apart, which halves their cost. Times are rounded down, so none gets later."""
 MIN_BATCHED = 40
 HISTORY_LENGTH = 30
 """The attempts for which a flaky check stays doubtful: a flaky backend is flaky everywhere."""
@@ -225,8 +225,8 @@ class ServiceChecks:
         wake_s = due_s = self._clock.now() + (0.0 if is_quick else offset_s)
         quick_until_s = wake_s + CHECK_INTERVAL_S if is_quick else -inf
         while True:
-            if len(self._running) >= MIN_BATCHED and wake_s >= quick_until_s:
-                wake_s = ceil(wake_s / BATCH_S) * BATCH_S
+            if len(self._running) >= MIN_BATCHED and self._clock.now() >= quick_until_s:
+                wake_s, due_s = wake_s - wake_s % BATCH_S, due_s - due_s % BATCH_S
             await self._clock.sleep(max(wake_s - self._clock.now(), 0.0))
             now, forward = max(wake_s, self._clock.now()), _forward_of(target, self._context.pool(pool))
             backoff = self._backoff(target, forward)
@@ -309,8 +309,13 @@ class ServiceChecks:
             recent = self._clock.now() - target.changed_s < SETTLED_S
             exhausted = backoff.limited and last.reach is Reach.REJECTED
             if slow or recent or exhausted:
-                basis = replace(basis, backed_off=name if slow else "", tentative=recent or exhausted)
+                basis = _with_backoff(basis, name if slow else "", tentative=recent or exhausted)
         target.result, target.basis = (state, error), basis
+
+
+@lru_cache(maxsize=64)  # nearly all checks have the same
+def _with_backoff(basis: CheckBasis, backed_off: str, *, tentative: bool) -> CheckBasis:
+    return replace(basis, backed_off=backed_off, tentative=tentative)
 
 
 def _has_new_forwards(check: Check, earlier: Check | None) -> bool:

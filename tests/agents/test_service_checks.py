@@ -279,7 +279,7 @@ async def test_port_forward_health_checks_start_fast_and_then_use_their_own_inte
         ({"digest": "old"}, 1, "", 0.2),
         ({}, 1, "refused", 4),
         ({"unresolved": frozenset({(None, "")})}, 1, "", 4),
-        ({}, service_checks.MAX_QUICK + 1, "", 4.08),
+        ({}, service_checks.MAX_QUICK + 1, "", 4),
     ],
     ids=["new", "changed", "failing", "new only here", "many"],
 )
@@ -319,8 +319,8 @@ async def test_many_checks_run_in_batches_and_keep_their_interval(monkeypatch):
     await clock.advance(11)
     await checks.close()
     assert len(times) == 200
-    assert 15 <= len({round(each[2], 6) for each in times.values()}) <= 21
-    assert all(2 <= later - earlier < 2.05 for each in times.values() for earlier, later in pairwise(each))
+    assert len({round(each[2], 6) for each in times.values()}) == 16
+    assert all(later - earlier == pytest.approx(2) for each in times.values() for earlier, later in pairwise(each))
 
 
 def test_port_forward_digest_equals_that_of_earlier_releases():
