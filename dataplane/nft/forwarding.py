@@ -9,8 +9,8 @@ from dataplane.nft.matches import address, arrives_at, family, not_hairpin, one_
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
 from dataplane.nft.source_nat import source_nat_rules
 from dataplane.nft.two_way import edge_rules
+from fsm import overlap
 from fsm.numbers import Dnat, Mark, Priority, Snat
-from fsm.overlap import aggregate
 from fsm.records.forwarding import Forward, PortMapping, PortRule
 from fsm.records.outbound import INTERNAL_NETWORKS, SourceNat
 from fsm.records.two_way import PublicPorts, covers
@@ -101,8 +101,7 @@ def forward_rules(
     """
     if not forwards:
         return None
-    limits = nat_ports or {}
-    masqueraded = [rule for each in forwards if each.masquerade for rule in _masquerade(each, limits.get(each))]
+    masqueraded = list(_masquerade_all(forwards, nat_ports or {}))
     public = [each for each in forwards if not covers(INTERNAL_NETWORKS, each.address)]
     chains, listed = _dnat_chains("forwards", "prerouting", forwards, local)
     own_chains, own_rules = _dnat_chains("own_forwards", "output", public, local) if public else ([], [])
@@ -117,7 +116,7 @@ def forward_rules(
 def _from_lan(forwards: Sequence[Forward], lan_subnets: Collection[str]) -> Iterator[list[Json]]:
     """Yield at most one rule for each IP version, since every new connection passes them."""
     for version in (4, 6):
-        subnets = [prefix_of(each) for each in aggregate(lan_subnets) if (":" in each) == (version == 6)]
+        subnets = [prefix_of(each) for each in overlap.aggregate(lan_subnets) if (":" in each) == (version == 6)]
         pool_addresses = sorted({each.address for each in forwards if each.version == version})
         if subnets and pool_addresses:
             source = is_(address(version, "saddr"), one_of(subnets))
@@ -142,21 +141,44 @@ def _dnat_chains(
     return chains, [*rules(name, first), *rules(f"{name}_local", last)]
 
 
-def _masquerade(rule: Forward, ports: range | None) -> Iterator[list[Json]]:
+def _masquerade_all(forwards: Sequence[Forward], limits: Mapping[Forward, range]) -> Iterator[list[Json]]:
+    """Single ports of one host share their rules, because every new connection passes them all.
+
+    A shared rule matches any of its pool addresses with any of its ports. So it has only the addresses whose ports to
+    that host are all treated alike.
+    """
+    by_address: dict[tuple[str, str, str], list[Forward]] = {}
+    for each in forwards:
+        by_address.setdefault((each.address, each.protocol, each.to), []).append(each)
+    shared: dict[object, list[Forward]] = {}
+    for same in by_address.values():
+        ports = limits.get(same[0])
+        if all(each.masquerade and each.port == each.end_port and limits.get(each) == ports for each in same):
+            shared.setdefault((same[0].protocol, same[0].to, ports), []).extend(same)
+        else:
+            shared |= {each: [each] for each in same if each.masquerade}
+    for same in shared.values():
+        yield from _masquerade(same, limits.get(same[0]))
+
+
+def _masquerade(same: Sequence[Forward], ports: range | None) -> Iterator[list[Json]]:
     if ports:  # a client with a privileged port keeps one, because NFS servers check that
-        source = is_(port(rule.protocol, "sport"), ports[0], ">=")
+        source = is_(port(same[0].protocol, "sport"), ports[0], ">=")
         # A busy client's consecutive ports would form a block in which the kernel finds none for others, so it would
         # reuse one that the service has in TIME_WAIT. Two flags, because nft's versions list a single one differently.
         scattered = {"port": span(ports[0], ports[-1]), "flags": ["random", "fully-random"]}
-        yield [*_after_translation(rule), source, {"masquerade": scattered}]
-    yield [*_after_translation(rule), {"masquerade": None}]
+        yield [*_after_translation(*same), source, {"masquerade": scattered}]
+    yield [*_after_translation(*same), {"masquerade": None}]
 
 
-def _after_translation(rule: Forward) -> list[Json]:
+def _after_translation(*same: Forward) -> list[Json]:
+    """Several forwards must be single ports with one protocol and host."""
+    rule, addresses = same[0], sorted({each.address for each in same}, key=overlap.span)
+    ports = sorted({(each.to_port, each.translated(each.end_port)) for each in same})
     return [
-        is_(_original_destination(rule.version), rule.address),
+        is_(_original_destination(rule.version), one_of(addresses)),
         is_(_destination(rule), rule.to),
-        is_(_port(rule), span(rule.to_port, rule.translated(rule.end_port))),
+        is_(_port(rule), one_of([span(*each) for each in ports])),
     ]
 
 

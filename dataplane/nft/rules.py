@@ -17,6 +17,7 @@ A rule that is joined to ``prerouting`` sees no replies.
 import json
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
 
@@ -161,7 +162,10 @@ def parts_of(ruleset: str) -> tuple[dict[str, Json], list[Json]]:
 
 
 class Outline(NamedTuple):
-    """A rule set whose rules stay text: parsing thousands of them would take longer than loading a change."""
+    """A rule set whose rules stay text: parsing thousands of them would take longer than loading a change.
+
+    It is shared, and must not be changed.
+    """
 
     chains: dict[str, Json]
     rules: dict[str, list[str]]
@@ -177,6 +181,7 @@ class _Item(Struct):
     rule: _Rule | None = None
 
 
+@lru_cache(maxsize=32)  # of the parts of an agent's table, few change at a time
 def outline_of(ruleset: str) -> Outline:
     outline = Outline({}, {})
     for text in decode(ruleset, type=dict[str, list[Raw]])["nftables"]:

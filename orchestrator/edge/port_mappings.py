@@ -275,7 +275,8 @@ class PortMappings(Controller):
             self._bound.clear()
         self._digests, self._faults, self._active = _digests(pools), [], []
         self._lacking = self._find_lacking_versions()
-        for mapping in sorted(stated, key=lambda each: not each.address):  # one address takes precedence over all
+        # One address takes precedence over all. A new pool usually comes last, where its rules are quickest to add.
+        for mapping in sorted(stated, key=lambda each: (not each.address, span(each.to))):
             self._active.extend(self._usable(mapping))
         self._elsewhere = self._other_edges() - host.addresses
         source_nat = [self._resolved(each) for _, pool in sorted(pools.items()) for each in _source_nat(pool)]

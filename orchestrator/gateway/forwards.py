@@ -15,6 +15,7 @@ from dataplane.host.sockets import Listener, default_source, ephemeral_ports, li
 from dataplane.model import TABLE_MAIN, KernelState, Route
 from dataplane.nft.forwarding import forward_rules
 from dataplane.probe.responder import ProbeNamespace
+from fsm.overlap import span
 from fsm.problems import FaultKind
 from fsm.records import NodePool, PathFault, TunnelConfig
 from fsm.records.forwarding import Forward
@@ -162,7 +163,7 @@ class PortForwards(Controller):
     async def _compute(self) -> None:
         state = self._pools.state
         stated = state.pools.items() if state.base.tunnels else ()
-        served = ((name, pool) for name, pool in sorted(stated) if pool.forwards or pool.next_hops)
+        served = ((name, pool) for name, pool in sorted(stated, key=_by_address) if pool.forwards or pool.next_hops)
         pools = {name: _with_forwards(pool, self._forwards_of(name, pool)) for name, pool in served}
         targets = to_each_target(each for pool in pools.values() for each in pool.forwards)
         local_udp = any(each.protocol == "udp" and not each.to for each in targets)
@@ -231,6 +232,12 @@ class PortForwards(Controller):
         for version in {forward.version for forward in self.active if forward.protocol == "udp"}:
             if source := default_source(version):
                 yield Route(_RESPONDER.inside_address(version), TABLE_MAIN, _RESPONDER.host_device, source=source)
+
+
+def _by_address(item: tuple[str, NodePool]) -> tuple[object, ...]:
+    """A new pool usually has the highest address. Its rules then go to the end of their chains, which is quickest."""
+    name, pool = item
+    return [span(each) for each in pool.prefixes[:1]], name
 
 
 def _with_forwards(pool: NodePool, forwards: tuple[Forward, ...]) -> NodePool:

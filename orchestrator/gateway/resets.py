@@ -67,11 +67,12 @@ class LostConnections(Controller):
         self._wake = asyncio.Event()
         self._ends_here: Callable[[Connection], bool] = lambda _: False
         self._inputs: object = None
+        self._rendered: tuple[object, str | None] = None, None
         self._desired = DesiredState()
 
     def desired_state(self) -> DesiredState:
         state, own = self._pools.state, self._pools.lan.own_addresses()
-        if (inputs := (state, own, self._nat_ports())) != self._inputs:
+        if (inputs := (state.base, state.pools, state.unnumbered, own, self._nat_ports())) != self._inputs:
             self._inputs, self._desired = inputs, self._rules()
         return self._desired
 
@@ -88,7 +89,9 @@ class LostConnections(Controller):
         responders: dict[int, str] = {ip_address(address).version: address for address in inside}
         services = [x for pool in unkept if state.unnumbered and not pool.forwards for x in pool.prefixes]
         tunnels = f"{self._config.wireguard.interface_prefix}e"
-        kernel = KernelState(nft=joined(forward_resets(hidden, own, responders, tunnels), service_resets(services)))
+        if (arguments := (hidden, own, responders, tunnels)) != self._rendered[0]:
+            self._rendered = arguments, forward_resets(*arguments)
+        kernel = KernelState(nft=joined(self._rendered[1], service_resets(services)))
         effect = "clients may learn late that a failover has ended their connections"
         concerned = (*services, *(each.address for each in hidden))
         return DesiredState(kernel, rules=all_or_nothing(kernel, "the reset of lost connections", effect, concerned))

@@ -2,13 +2,27 @@
 
 import json
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from dataplane.nft.edits import edit
-from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, assembled, normalise, outline_of, transaction
+from dataplane.nft.edits import MAX_REWRITTEN, edit
+from dataplane.nft.forwarding import forward_rules
+from dataplane.nft.rules import (
+    EdgeRules,
+    GatewayRules,
+    MarkedTunnel,
+    assembled,
+    is_,
+    meta,
+    normalise,
+    outline_of,
+    rules,
+    transaction,
+)
+from fsm.records.forwarding import Forward
 
 GOLDEN = Path(__file__).parent / "golden"
 GATEWAY = GatewayRules(
@@ -113,8 +127,38 @@ def test_only_new_chains_whose_order_is_clear_are_added_to_a_loaded_table() -> N
     rule = {"rule": {"family": "inet", "table": "bgplb", "chain": "new", "expr": [{"accept": None}]}}
     assert json.loads(edit_of(SETS["edge"], with_objects(chain, rule))) == {"nftables": [{"add": chain}, {"add": rule}]}
     assert edit_of(SETS["edge"], with_objects(rival, rule)) is None
-    assert edit_of(with_objects(chain, rule), SETS["edge"]) is None
+    named = {"chain": {"family": "inet", "table": "bgplb", "name": "new"}}
+    removal = {"nftables": [{"flush": named}, {"delete": named}]}
+    assert json.loads(edit_of(with_objects(chain, rule), SETS["edge"])) == removal
+    assert edit_of(with_objects(chain, rule), with_objects(rival, rule)) is None
     assert edit(SETS["edge"], with_objects(chain, rule), {}) is None
+
+
+@pytest.mark.parametrize(("following", "verbs"), [(2, "delete delete add add add"), (MAX_REWRITTEN + 1, "insert")])
+def test_a_rule_is_inserted_only_before_many_others(following: int, verbs: str) -> None:
+    def numbered(first: int) -> str:
+        return with_objects(*rules("clamp", ([is_(meta("mark"), n)] for n in range(first, following + 1))))
+
+    commands = json.loads(edit_of(numbered(1), numbered(0)))["nftables"]
+    assert [verb for each in commands for verb in each] == verbs.split()
+
+
+def test_ports_of_one_host_share_their_masquerading_unless_a_pool_treats_them_differently() -> None:
+    def forward(pool: int, port: int, host: int = 20, **fields: Any) -> Forward:
+        plain = Forward(f"10.79.0.{pool}", "tcp", port, port, f"192.168.1.{host}", port, masquerade=True)
+        return replace(plain, **fields)
+
+    alike = [forward(10, 443), forward(9, 80), forward(9, 81)]
+    others = [forward(3, 22), forward(3, 443, masquerade=False), forward(4, 5000, end_port=5010), forward(5, 80, 21)]
+    listed = expressions(forward_rules([*alike, *others]), "forwards_out")
+    assert [[part["match"]["right"] for part in rule[:-1]] for rule in listed] == [
+        [{"set": ["10.79.0.9", "10.79.0.10"]}, "192.168.1.20", {"set": [80, 81, 443]}],
+        ["10.79.0.3", "192.168.1.20", 22],
+        ["10.79.0.4", "192.168.1.20", {"range": [5000, 5010]}],
+        ["10.79.0.5", "192.168.1.21", 80],
+    ]
+    limited = expressions(forward_rules(alike, nat_ports={alike[0]: range(1024, 32768)}), "forwards_out")
+    assert [rule[0]["match"]["right"] for rule in limited] == ["10.79.0.10", "10.79.0.10", "10.79.0.9"]
 
 
 @pytest.mark.parametrize("name", SETS)

@@ -104,6 +104,8 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     yield kept_flow_rules(kept, KeptMarks(numbers, MASK, numbers, MASK), picks_up=True)
     yield forwarding.forward_rules(forwards, nat_ports={forwards[0]: range(1024, 32768)})
     yield forwarding.forward_rules(forwards, local=forwards)
+    singles = [Forward(each, "tcp", port, port, hosts[0], port) for each, port in ((pool, 80), (public, 443))]
+    yield forwarding.forward_rules(singles, nat_ports=dict.fromkeys(singles, range(1024, 32768)))
     kept = [replace(each, masquerade=False) for each in forwards]
     yield forwarding.forward_rules(kept, lan_subnets=("192.168.1.0/24", "192.168.7.0/24", "2001:db8:1::/64"))
     yield lost.forward_resets({forwards[0]: range(1024, 32768)}, hosts, {forwards[0].version: public}, PREFIX)
