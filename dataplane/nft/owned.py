@@ -9,6 +9,7 @@ import asyncio
 import json
 import threading
 import weakref
+from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -31,6 +32,7 @@ _COMPARED = {
 }
 _CHANGES_BY_ITSELF = netlink.SET_TIMEOUT | netlink.SET_DYNAMIC
 _EVENT_BYTES = 1 << 17
+_REMEMBERED_WRITES = 256
 
 Row = tuple[bytes, ...]
 OnCommit = Callable[[], object] | None
@@ -104,6 +106,8 @@ class OwnedTable:
         self.namespace, self._deadline_s, self._large_sets = namespace, deadline_s, large_sets
         self.writes = 0
         """The transactions so far."""
+        self.generations: deque[int] = deque(maxlen=_REMEMBERED_WRITES)
+        """Those of its latest loads, each of which changed no other table."""
         self._script: str | None = None
         self._applied: Content | None = None
         """What the kernel had after the last load. None before the first, and while that is in doubt."""
@@ -131,18 +135,26 @@ class OwnedTable:
                     self._socket.close()
 
     def content(self) -> Content:
-        """Return what the kernel has now. It blocks only after a transaction on some table."""
-        generation, reading = self.generation(), self._reading  # first, so that a change during the read is not missed
-        if generation != reading[0] or self.namespace is not None:
-            reading = self._reading = generation, _read(self.name, self.namespace, self._large_sets)
-        return reading[1]
+        """Return what the kernel has now. It blocks only after a transaction that may have changed it."""
+        generation = self.generation()  # first, so that a change during the read is not missed
+        if (content := self._known_content(generation)) is None:
+            content = _read(self.name, self.namespace, self._large_sets)
+            self._reading = generation, content
+        return content
 
     async def read(self) -> Content:
         """Like `content`, without blocking the event loop."""
-        generation, content = self._reading
-        if self.namespace is None and generation == self.generation():
+        if self.namespace is None and (content := self._known_content(self.generation())) is not None:
             return content
         return await asyncio.to_thread(self.content)
+
+    def _known_content(self, generation: bytes) -> Content | None:
+        """Return the last reading if only loads of other tables have followed it."""
+        read_at, content = self._reading
+        if self.namespace is not None or (loaded := loaded_between(read_at, generation)) is None or self.name in loaded:
+            return None
+        self._reading = generation, content
+        return content
 
     def is_intact(self) -> bool:
         """Whether the kernel has the table as the last load left it. It blocks as `content` does."""
@@ -225,15 +237,18 @@ class OwnedTable:
                 self._applied, self._missing = None, {}
                 after = int.from_bytes(self.generation())
             except KernelRefused as error:
-                if not transactions():  # else the script may only have been out of date
+                if not any(map(self._changes_in, transactions())):  # else the script may only have been out of date
                     raise await self._explained(script, error) from error
                 raise self._interference() from error
             finally:
                 self._written_until = after
+            if after == before + 1 and [set(each.changes) for each in transactions()] == [{self.name}]:
+                self.generations.append(after)
             content = await self.read()
             if int.from_bytes(self.generation()) > before + 1 and script != program.removal(self.name):
                 # A deletion is harmless if it came first, and shows in the content if it came last.
-                writes = [x for x in transactions() if Message.NEW_TABLE in x or Message.DELETE_TABLE not in x]
+                changes = filter(None, map(self._changes_in, transactions()))
+                writes = [x for x in changes if Message.NEW_TABLE in x or Message.DELETE_TABLE not in x]
                 if len(writes) > 1 or not content.exists:
                     raise self._interference()
         return content
@@ -261,20 +276,23 @@ class OwnedTable:
         return transaction.changes.get(self.name, set()) - own
 
     @contextmanager
-    def _watching(self, on_commit: OnCommit) -> Iterator[Callable[[], list[set[int]]]]:
-        """Yield a function that returns the kinds of changes to this table in each transaction so far."""
-        found: list[set[int]] = []
-        transactions = netlink.Transactions(self.name.split()[1])
+    def _watching(self, on_commit: OnCommit) -> Iterator[Callable[[], list[netlink.Transaction]]]:
+        """Yield a function that returns the transactions so far on this table and on bgplb's others."""
+        found: list[netlink.Transaction] = []
+        transactions = netlink.Transactions(self.name.split()[1].partition("_")[0])
 
-        def read() -> list[set[int]]:
+        def read() -> list[netlink.Transaction]:
             with suppress(OSError):  # the end of the queue
                 while data := events.recv(_EVENT_BYTES):
-                    found.extend(filter(None, map(self._changes_in, transactions.feed(data))))
+                    found.extend(transactions.feed(data))
             return found
+
+        def has_committed() -> bool:
+            return any(map(self._changes_in, read()))
 
         with _events(self.namespace) as events, ExitStack() as stack:
             if on_commit is not None:
-                stack.enter_context(closing(Readable(events.fileno(), lambda: read() and on_commit())))
+                stack.enter_context(closing(Readable(events.fileno(), lambda: has_committed() and on_commit())))
             yield read
 
     async def _explained(self, script: str, error: KernelRefused) -> RulesRefused:
@@ -295,6 +313,20 @@ def owned_tables(namespace: str | None = None) -> list[OwnedTable]:
     """Return the tables of a network namespace that have an owner in this process."""
     with _registry_lock:
         return [table for table in _registry if table.namespace == namespace]
+
+
+def loaded_between(earlier: bytes, later: bytes, namespace: str | None = None) -> set[str] | None:
+    """Return the tables that this process has loaded between two generations of a network namespace.
+
+    Returns None if there may have been any other transaction, or `earlier` is empty.
+    """
+    if earlier == later:
+        return set()
+    between = range(int.from_bytes(earlier) + 1, int.from_bytes(later) + 1)
+    if not earlier or not 0 < len(between) <= _REMEMBERED_WRITES:
+        return None
+    loads = {x: table.name for table in owned_tables(namespace) for x in tuple(table.generations) if x in between}
+    return set(loads.values()) if len(loads) == len(between) else None
 
 
 def _first_error(message: str) -> str:

@@ -10,7 +10,7 @@ from dataplane.errors import KernelRefused
 from dataplane.nft import named_maps, program
 from dataplane.nft.edits import edit
 from dataplane.nft.foreign import ForeignRule, MarkUsage, find_conflicts
-from dataplane.nft.owned import OnCommit, OwnedTable, RulesRefused
+from dataplane.nft.owned import OnCommit, OwnedTable, RulesRefused, loaded_between
 from dataplane.nft.rules import FAMILY, TABLE, normalise, ruleset_of, transaction
 
 
@@ -24,9 +24,9 @@ class Nft:
         table: str = TABLE,
         generation: Callable[[], bytes] | None = None,
     ) -> None:
-        """`generation` returns the kernel's ID of the whole ruleset. While that stays, `conflicts` lists nothing."""
+        """`generation` returns the kernel's ID of the whole ruleset. `conflicts` lists it after foreign changes."""
         self._generation = generation
-        self._conflicts: tuple[object, tuple[ForeignRule, ...]] = None, ()
+        self._conflicts: tuple[bytes, MarkUsage | None, tuple[ForeignRule, ...]] = b"", None, ()
         self._table, self._qualified = table, f"{FAMILY} {table}"
         self._has_typeof = False
         self._namespace = namespace
@@ -102,11 +102,13 @@ class Nft:
 
     async def conflicts(self, ours: MarkUsage) -> tuple[ForeignRule, ...]:
         """Return the foreign rules that conflict with our marks. Expensive: it lists the whole ruleset."""
-        inputs = self.ruleset_id(), ours  # first, so that a change during the listing is not missed
-        if inputs[0] is None or inputs != self._conflicts[0]:
+        generation = self.ruleset_id() or b""  # first, so that a change during the listing is not missed
+        listed_at, listed_for, found = self._conflicts
+        if not generation or ours != listed_for or loaded_between(listed_at, generation, self._namespace) is None:
             listing = await program.list_ruleset(self._namespace, self._deadline_s, as_json=True)
-            self._conflicts = inputs, find_conflicts(listing, ours)
-        return self._conflicts[1]
+            found = find_conflicts(listing, ours)
+        self._conflicts = generation, ours, found
+        return found
 
     async def _script(self, ruleset: str) -> str:
         is_named = await self._needs_named_maps(ruleset)
