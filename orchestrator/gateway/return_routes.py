@@ -41,6 +41,7 @@ from orchestrator.tasks.periodic import Periodic
 MAX_DETAILED, MAX_PREFIXES = 3, 64
 LEARNING_S = 6.0
 """How long a host that has had its step may take to route a new port. Until then, a failed check says nothing."""
+_LEARNING_PAUSE_S = 0.1
 _PROBE = ProbeNamespace()
 _VERDICTS, _CLOSED = frozenset(Verdict), (Verdict.CLOSED, Verdict.LOST)
 _OUTDATED_SCRIPT_INTERVAL_S, _CURRENT_SCRIPT_INTERVAL_S = 10, 60
@@ -198,7 +199,7 @@ class ReturnRoutes(Controller):
             result, before = await check_route(route, alias, _PROBE.name), self._results.get(route)
             is_proven = self._verdicts[route] is Verdict.PROVEN
             if result is RouteResult.MISSING and not is_proven and clock.now() < learnt_s:
-                await clock.sleep(1)
+                await clock.sleep(_LEARNING_PAUSE_S)
                 continue
             failing_since_s = inf if result is RouteResult.PRESENT else min(failing_since_s, clock.now())
             # The clients of an unproven route are masqueraded.
