@@ -18,9 +18,9 @@ from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import ConfigError
 from orchestrator.site import local_network
-from orchestrator.site.address_plan import PORT_BLOCK
 from orchestrator.site.environment import SetupEnv
-from orchestrator.site.server import DISTRIBUTE_MANIFESTS, read_server
+lazy from orchestrator.site.address_plan import PORT_BLOCK
+lazy from orchestrator.site.server import DISTRIBUTE_MANIFESTS, read_server
 lazy from orchestrator.site.setup.firewall_rules import check_firewall
 
 

@@ -15,11 +15,11 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.cli import CliConfig
 from orchestrator.expose import server
 from orchestrator.expose.networks import Network
-from orchestrator.site.address_plan import PORT_BLOCK
 from orchestrator.store.port import Store
 from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import RecordError
+lazy from orchestrator.site.address_plan import PORT_BLOCK
 
 
 class Servers:

@@ -4,6 +4,7 @@ import os
 import time
 from datetime import UTC, datetime
 from pathlib import Path
+lazy import asyncio
 
 _TICK_S = 0.001
 """uvloop's timers count milliseconds, and may be early by as much."""
@@ -23,8 +24,6 @@ class BootClock:
 
     async def sleep(self, seconds: float) -> None:
         """Sleep for at least `seconds`, and up to two milliseconds more."""
-        import asyncio  # imported late: it would dominate the start-up time of most CLI commands
-
         deadline_s = self.now() + seconds
         await asyncio.sleep(seconds + _TICK_S if seconds > 0 else 0)
         while (left_s := deadline_s - self.now()) > 0:  # noqa: ASYNC110 - there is nothing to wait for but time

@@ -15,7 +15,6 @@ from orchestrator.config.node_agent import Lan
 from orchestrator.config.problems import raise_if_invalid, setting
 from orchestrator.config.sections import NODE_NAME, NODE_NAME_RULE, Section
 from orchestrator.config.servers import ListedServer
-from orchestrator.pki.crl import as_der
 from orchestrator.site.description import ControlHost, Name, host_of, voters_for
 from orchestrator.site.etcd.settings import (
     CRL_FILE,
@@ -27,6 +26,7 @@ from orchestrator.site.etcd.settings import (
 )
 from orchestrator.store.auth import NAME_PREFIX
 from orchestrator.store.known_members import member_name
+lazy from orchestrator.pki.crl import as_der
 
 Role = Literal["orchestrator", "edge-agent", "node-agent"]
 USERS: Mapping[Role, str] = {"orchestrator": "orchestrator", "edge-agent": "edge", "node-agent": "node"}
