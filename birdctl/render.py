@@ -40,20 +40,24 @@ _STANDARD_IDLE_INTERVAL_MS = 1000
 
 @dataclass(frozen=True, slots=True)
 class Bfd:
-    """BFD timers (RFC 5880), equal on both ends. A neighbour is down after multiplier x interval.
+    """BFD timers (RFC 5880). A neighbour is down after multiplier x interval.
 
     `interval_ms` is 10..10000 and `multiplier` 2..255. `idle_interval_ms` applies while the session is down. It is
     below the 1000 ms of RFC 5880 section 6.8.3 to detect recovery sooner, and so applies only on our own tunnels.
+    With `send_interval_ms`, this end sends at another interval than it asks of the neighbour.
     """
 
     interval_ms: int = 50
     multiplier: int = 3
     idle_interval_ms: int = 300
+    send_interval_ms: int | None = None
 
     def __post_init__(self) -> None:
         _check_range("BFD interval_ms", self.interval_ms, 10, 10_000)
         _check_range("BFD multiplier", self.multiplier, 2, 255)
         _check_range("BFD idle_interval_ms", self.idle_interval_ms, 10, 10_000)
+        if self.send_interval_ms is not None:
+            _check_range("BFD send_interval_ms", self.send_interval_ms, 10, 10_000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,9 +342,10 @@ def _bfd(bfd: Bfd, sessions: Sequence[BgpSession], fabric: Fabric | None = None)
 def _bfd_interfaces(interfaces: Sequence[str], bfd: Bfd) -> str:
     # Named interfaces only: a pattern would also match tunnels that are not in this configuration.
     patterns = ", ".join(f'"{_checked_interface(name)}"' for name in interfaces)
+    sending = "" if bfd.send_interval_ms is None else f"\t\tmin tx interval {bfd.send_interval_ms} ms;\n"
     return (
         f"\tinterface {patterns} {{\n"
-        f"\t\tinterval {bfd.interval_ms} ms;\n\t\tmultiplier {bfd.multiplier};\n"
+        f"\t\tinterval {bfd.interval_ms} ms;\n{sending}\t\tmultiplier {bfd.multiplier};\n"
         f"\t\tidle tx interval {bfd.idle_interval_ms} ms;\n\t}};\n"
     )
 

@@ -15,7 +15,10 @@ from fsm.types import PROFILES
 
 REST_AFTER_S = 30.0
 """How long all tunnels must have been clean and quiet."""
-BFD_INTERVAL_MS = 2000
+BFD_INTERVAL_MS, EDGE_BFD_INTERVAL_MS = 1000, 5000
+"""How often a gateway sends, and how often its edge does. Only the gateway's packets decide anything."""
+SURVIVED_STALL_S = 0.65
+"""The normal timers outlast any stall of about this length, and so must those at rest."""
 MAX_QUIET_TICKS = 2
 """A gateway must get a packet in every third tick: after a second without one, it takes itself for isolated."""
 MAX_SKIPPED_TICKS = 4
@@ -39,9 +42,13 @@ def session_ends_s(hearing: Hearing) -> float:
     """Return when the slow session of a gateway that is proven silent counts as down, two intervals before BFD says so.
 
     It must have missed one whole interval: after a router has forgotten its NAT mappings, only the gateway's own next
-    packet restores the tunnel.
+    packet restores the tunnel. Most of that interval may have passed before a stall began, so that is waited for too.
     """
-    return hearing.silence.since_s + BFD_INTERVAL_MS / 1000 + hearing.timeout_s if hearing.silence else inf
+    if hearing.silence is None:
+        return inf
+    jitter_s = hearing.timeout_s - hearing.shortest_s
+    own_packet_due_s = hearing.silence.since_s + BFD_INTERVAL_MS / 1000 + jitter_s
+    return max(own_packet_due_s, hearing.silence.probed_s + SURVIVED_STALL_S + hearing.timeout_s)
 
 
 class RestingProbes:

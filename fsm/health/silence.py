@@ -67,9 +67,13 @@ class _Unanswered(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Silence:
-    """The verdict on a gateway that was last heard at `since_s`. It was reached at `found_s`, thanks to `witness`."""
+    """The verdict on a gateway that was last heard at `since_s`, and has answered no probe from `probed_s` on.
+
+    It was reached at `found_s`, thanks to `witness`.
+    """
 
     since_s: float
+    probed_s: float
     found_s: float
     witness: str
 
@@ -220,12 +224,11 @@ class Hearing:
         if self.silence is None and self._burst_s is not None and now - self.heard_s >= self._patience_s(now):
             witness = next((name for name, each in witnesses.items() if self.is_outlived_by(each, now)), None)
             if witness is not None and self.heard_s > -inf:
-                self.silence = Silence(self.heard_s, now, witness)
+                self.silence = Silence(self.heard_s, self._unanswered_probes_s()[0], now, witness)
 
     def is_outlived_by(self, witness: Hearing, now: float) -> bool:
         """Whether `witness` has answered `PROOFS` probes, and this gateway has missed as many that are no older."""
-        sent = [each.latest_s for each in self._unanswered if each.kind is Sent.PROBE]
-        missed = [at_s for at_s in sent if at_s + self.timeout_s <= now]
+        missed = [sent_s for sent_s in self._unanswered_probes_s() if sent_s + self.timeout_s <= now]
         if len(missed) < PROOFS:
             return False
         answered = [each for each in witness._answered if each[0] >= missed[0]]
@@ -234,6 +237,9 @@ class Hearing:
         # After a shared outage only the probes since its end count, and after a shared delay a longer path is later.
         first_sent_s, first_released_s = answered[0]
         return now >= first_released_s + self.timeout_s and missed[-PROOFS] >= first_sent_s - self.tick_s / 4
+
+    def _unanswered_probes_s(self) -> list[float]:
+        return [each.latest_s for each in self._unanswered if each.kind is Sent.PROBE]
 
     def _patience_s(self, now: float) -> float:
         lengths = sorted(length_s for ended_s, length_s in self._stalls if now - ended_s < STALL_MEMORY_S)

@@ -327,7 +327,7 @@ class HealthMonitor:
         """Return the failing gateways that may be alive, but whose probes have had no chance to show it.
 
         A stall can end just before BFD times out. And once a router has forgotten its NAT mappings, only a gateway's
-        own packet restores its tunnel. Those are seconds apart after a rest, so the session decides then.
+        own packet restores its tunnel. Those are a second apart after a rest, so the session decides then.
         """
         now, found = self._clock.now(), set()
         for gateway in (name for name, state in results.items() if state.status == "failing"):

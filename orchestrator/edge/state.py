@@ -184,8 +184,10 @@ class DesiredStateCache:
             # Without IPv6, only the import filter changes. The gateways expect the channel, and BIRD asks for their
             # routes again when the filter changes back.
             accept = self.usable(tunnel_config).accept
-            interval_ms = rest.BFD_INTERVAL_MS if is_resting else tunnel_config.bfd_interval_ms
-            config = bird_config(self._config, replace(tunnel_config, accept=accept, bfd_interval_ms=interval_ms))
+            config = bird_config(self._config, replace(tunnel_config, accept=accept))
+            if config and is_resting:
+                slow = replace(config.bfd, interval_ms=rest.BFD_INTERVAL_MS, send_interval_ms=rest.EDGE_BFD_INTERVAL_MS)
+                config = replace(config, bfd=slow)
             peers = tuple(session.name for session in config.sessions) if config else ()
             fragments = (BirdFragment("pools", edge_text(config), peers),) if config else ()
             self._bird = tunnel_config, is_resting, fragments

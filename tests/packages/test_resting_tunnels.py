@@ -11,7 +11,7 @@ from tests.packages.home_site import SERVER
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
 SESSIONS = "birdc -s /run/bgplb/bird.ctl show bfd sessions"
-QUICK, SLOW = "0.900", "6.000"
+QUICK, SLOW = "0.900", "3.000"
 ONLY_ONE_SYN = """table ip once { chain c {
   type filter hook output priority 0; tcp flags syn limit rate over 1/hour burst 1 packets drop
 }; }"""

@@ -18,12 +18,12 @@ from tests.sim.faults import FAULTS, FaultContext
 from tests.sim.installation import Installation
 from tests.sim.shared_faults import SharedFaultTrial
 from tests.sim.trial import Task
+from tests.sim.uplinks import LONGEST_BFD_GAP_S
 
 IDLE_WITHIN_S = 150
-DETOUR_S, FAILOVER_S = 2.0, 2.8
+DETOUR_S, FAILOVER_S = 1.7, 2.0
 """On resting tunnels, without clients."""
-LONGEST_BFD_GAP_S = 1.8
-"""BIRD sends after 75 to 90 % of the interval."""
+QUIET_S, MAX_WAIT_S, STALL_S = 0.58, 20.0, 0.5
 MAX_WRITES_PER_MINUTE = 4
 """For each daemon."""
 FIRST_SERVERS_SEED = 1000
@@ -63,7 +63,8 @@ class IdleTrial(SharedFaultTrial):
     def _phases(self):
         harmless, others = super()._phases()
         others += [self._cut_power, self._kill_leader, self._add_orchestrator, *[self._any_fault] * 3]
-        return [self._stay_idle, self._request, self._hang_agent, *harmless, self._forget_mappings], others
+        harmless += [self._forget_mappings, self._stall_owner]
+        return [self._stay_idle, self._request, self._hang_agent, *harmless], others
 
     def _before_phase(self):
         for _ in range(IDLE_WITHIN_S):
@@ -136,8 +137,21 @@ class IdleTrial(SharedFaultTrial):
         next_packet_s = watch.hearings[owner].heard_s + LONGEST_BFD_GAP_S - self.edge.agent.runtime.clock.now()
         for gateway in self.world.gateways:
             self._set("uplink", gateway, True)
-            back_s = next_packet_s if gateway == owner else random.uniform(0, 0.5)
+            back_s = max(next_packet_s, 0) if gateway == owner else random.uniform(0, 0.5)
             self.world.later(back_s, partial(self._set, "uplink", gateway, False))
+
+    def _stall_owner(self, _random):
+        """The stall begins just before a probe, when the owner has been quiet for most of BFD's interval."""
+        owner, agent = self._routes()[self.pool], self.edge.agent
+        hearing = agent.health.watch.hearings[owner]
+        for _ in range(round(MAX_WAIT_S / 0.01)):
+            if agent.runtime.clock.now() - hearing.heard_s >= QUIET_S:
+                break
+            self.world.run(0.01)
+        else:
+            self.world.report_violation(f"I9: {owner} is never quiet for {QUIET_S} s")
+        self._set("uplink", owner, True)
+        self.world.later(STALL_S, partial(self._set, "uplink", owner, False))
 
     def _kill_leader(self, _random):
         leader = self.world.leader

@@ -11,6 +11,8 @@ from tests.sim.virtual_time import NO_PROCESS, current_host
 BYTES_PER_S, PACKET_BYTES, ACK_BYTES = 1_250_000, 1280, 52
 JITTER = 0.1
 BFD_IDLE_S = 0.3
+RESTING_BFD_GAP_S, LONGEST_BFD_GAP_S = 0.825, 0.9
+"""BIRD sends after 75 to 90 % of the interval."""
 MAX_BURST = 2
 """Losses in a row. A longer burst before any other loss cannot be told from a failure of that one path."""
 
@@ -162,7 +164,7 @@ class TunnelCounters:
         self.sent += full * link.down.load
         if wires.gateways[gateway].powered and (gateway, host.name) not in wires.cut:
             data, acks = full * min(link.up.load, 1), full * min(link.down.load, 1) / 2
-            self.packets += data + acks + span_s / BFD_IDLE_S
+            self.packets += data + acks + span_s / (RESTING_BFD_GAP_S if host.bird.bfd_slow else BFD_IDLE_S)
             self.bytes += data * PACKET_BYTES + acks * ACK_BYTES
         packets = int(self.packets) + wires.replies[host.name, self.device]
         sent_packets = int(self.sent) + wires.probes[host.name, self.device]

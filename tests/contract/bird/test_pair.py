@@ -164,6 +164,25 @@ async def test_bfd_ends_a_silent_neighbour_long_before_the_hold_time(pair: Pair,
     await until_seen(real, set(PROBES))
 
 
+async def test_the_edge_can_send_bfd_less_often_than_the_gateway(pair: Pair, edge: Bird) -> None:
+    before, config = await until_up(edge, EDGE_SESSION), pair.edge_config()
+    await until_bfd(edge)
+    applier = Applier(
+        edge,
+        LoopClock(),
+        config_file=pair.config_file("edge"),
+        announce_file=pair.folder / "edge" / "none",
+        write=write_for_bird,
+    )
+    slow = replace(config.bfd, interval_ms=200, send_interval_ms=500)
+    for bfd, timers in ((slow, (500, 2000)), (config.bfd, (100, 1000))):
+        await applier.configure(edge_text(replace(config, bfd=bfd)))
+        async with asyncio.timeout(START_S):
+            while ((session := await until_bfd(edge)).interval_ms, session.timeout_ms) != timers:
+                await asyncio.sleep(0.05)
+    assert same_timestamp(await until_up(edge, EDGE_SESSION), before)
+
+
 async def test_adding_a_pool_or_session_on_the_edge_keeps_existing_sessions(pair: Pair, edge: Bird) -> None:
     before = await until_up(edge, EDGE_SESSION)
     config = pair.edge_config()
