@@ -78,6 +78,12 @@ def test_leadership_benchmark_reports_median_and_worst() -> None:
     assert leadership.table(document).row_count == 5
 
 
+def test_leadership_benchmark_allows_more_time_after_a_kill():
+    found = {end: [Handover("o", 1.0, 800.0)] for end in leadership.STOP_FAULTS}
+    checks = leadership.document(found, [1.0])["checks"]
+    assert {check["name"]: check["ok"] for check in checks} == {"SIGTERM": False, "SIGKILL": True}
+
+
 @pytest.mark.usefixtures("healthy")
 @pytest.mark.benchmark
 def test_new_leader_acts_within_the_handover_bound(whole_lab: Lab) -> None:

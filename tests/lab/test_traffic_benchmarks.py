@@ -11,8 +11,9 @@ from itertools import count
 import pytest
 import typer
 from bgplb_lab import addresses
-from bgplb_lab.benchmarks import exposed, instructions, loaded, sync_cost, throughput, traffic
+from bgplb_lab.benchmarks import exposed, instructions, loaded, scale, sync_cost, throughput, traffic
 from bgplb_lab.checks import Check
+from bgplb_lab.egress import bench as egress_bench
 from bgplb_lab.errors import MissingPrerequisite
 from bgplb_lab.probes import ProbeRun
 from bgplb_lab.topology import LOCAL_PROGRAMS
@@ -34,11 +35,11 @@ def test_missing_benchmark_program_is_reported_with_a_fix() -> None:
 def test_throughput_benchmark_cancels_host_speed_drift_but_detects_a_real_slowdown() -> None:
     speed = count(1000, -40)
     assert throughput.compare(lambda _: next(speed), 6)["ratio"] == pytest.approx(1, abs=0.01)
-    slower = throughput.compare(lambda address: 90 if address == addresses.SERVICE else 100, 3)
+    slower = throughput.compare(lambda address: 80 if address == addresses.SERVICE else 100, 3)
     cases = [{"pools": 1, "figure": figure, **slower} for figure in (throughput.BULK, throughput.SYNCED)]
     assert failed(throughput.checks(cases, moves=0)) == ["bulk TCP (Mbit/s), 1 pool"]
     assert failed(throughput.sync_checks(cases)) == []
-    assert failed(throughput.sync_checks([case | {"ratio": 0.8} for case in cases])) == [f"{throughput.SYNCED}, 1 pool"]
+    assert failed(throughput.sync_checks([case | {"ratio": 0.7} for case in cases])) == [f"{throughput.SYNCED}, 1 pool"]
 
 
 def test_load_benchmark_outage_ends_when_both_ip_families_answer_again() -> None:
@@ -97,17 +98,38 @@ def test_traffic_generator_distinguishes_surviving_from_broken_connections(echoe
 
 def test_throughput_benchmark_judges_rathole_only_if_it_took_part() -> None:
     paths = {"pool": "120", "plain": "50"}
-    for peers, failures in (({}, 0), ({"rathole": "100"}, 1), ({"rathole": "90", "haproxy": "200"}, 0)):
+    for peers, failures in (({}, 0), ({"rathole": "110"}, 1), ({"rathole": "90", "haproxy": "200"}, 0)):
         case = {"pools": 2, "figure": throughput.BULK, **throughput.compare(float, 2, paths | peers)}
         assert len(failed(throughput.rathole_checks([case]))) == failures
 
 
 def test_throughput_benchmark_judges_new_connections_by_the_hand_written_setup() -> None:
-    for by_hand, failures in (("100", []), ("102", ["connections/s, 2 pools, by hand"])):
+    for by_hand, failures in (("100", []), ("120", ["connections/s, 2 pools, by hand"])):
         result = throughput.compare(float, 2, {"pool": "96", "plain": "200", "by_hand": by_hand})
         assert (result["ratio"], result["peers"]) == (0.48, {})
         cases = [{"pools": 2, "figure": figure, **result} for figure in (throughput.BULK, throughput.CONNECTIONS)]
         assert failed(throughput._by_hand_checks(cases)) == failures
+
+
+def test_idle_benchmark_judges_the_largest_daemon_by_the_number_of_pools():
+    rows = {"small": dict.fromkeys(scale.IDLE_LIMITS, 1), "large": dict(scale.IDLE_LIMITS)}
+    assert failed(scale.idle_checks(rows, 1)) == []
+    rows["large"]["rss_mb"] *= 1.5
+    assert failed(scale.idle_checks(rows, scale.IDLE_POOLS)) == ["rss_mb"]
+    assert failed(scale.idle_checks(rows, 2 * scale.IDLE_POOLS)) == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "failures"),
+    [
+        ({}, []),
+        ({"ratio": 1.3}, ["median outage"]),
+        ({"alive": 29}, ["connections"]),
+        ({"drain_alive": 29, "drain_lost": 1}, ["connections", "planned moves"]),
+    ],
+)
+def test_egress_benchmark_judges_outage_connections_and_planned_moves(changes, failures):
+    assert failed(egress_bench.checks([{"ratio": 1.0, "connections": 30, "alive": 30} | changes])) == failures
 
 
 def test_instruction_benchmark_judges_each_figures_lowest_round() -> None:

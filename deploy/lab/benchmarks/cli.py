@@ -252,6 +252,7 @@ def leader(
     """Measure leader handover after SIGTERM and SIGKILL, up to the new leader's first etcd write.
 
     A run covers both signals and takes about 15 s. A failed run ends the benchmark, so none is left out.
+    Exits with 1 if a median exceeds the limit that it prints.
 
     \b
     Examples:
@@ -260,8 +261,7 @@ def leader(
     check_writable(json_file)
     with lab_errors():
         document = leadership.bench(new_lab(lab_id, Options(auth=auth)), runs, keep)
-        write(json_file, json.dumps(document, indent=2) + "\n")
-        out.print(leadership.table(document))
+    conclude(document, json_file, leadership.table(document), report.check_table(document["checks"]))
 
 
 @app.command()
@@ -274,6 +274,8 @@ def idle(
 ) -> None:
     """Measure each daemon's idle CPU and memory use with many pools.
 
+    Exits with 1 if a daemon exceeds a limit that it prints.
+
     \b
     Examples:
       bgplb lab bench idle --pools 1000
@@ -282,8 +284,7 @@ def idle(
     check_writable(json_file)
     with lab_errors():
         document = scale.bench_idle(new_lab(lab_id), pools, seconds, keep)
-        write(json_file, json.dumps(document, indent=2) + "\n")
-        out.print(scale.idle_table(document))
+    conclude(document, json_file, scale.idle_table(document), report.check_table(document["checks"]))
 
 
 @app.command()
@@ -300,6 +301,7 @@ def tenants(
 
     A run takes about two minutes. If this host has no SRv6, it uses the guest kernel on virtual time, which hides
     processing delays; --real-time includes them. A failed run ends the benchmark, so none is left out.
+    Exits with 1 if the median outage exceeds its limit, a connection breaks, or a planned move loses a probe.
 
     \b
     Example:
@@ -320,8 +322,7 @@ def tenants(
                 print_progress, *words, timeout_s=(runs + 1) * egress_bench.RUN_TIMEOUT_S, real_time=real_time
             )  # one for the boot
         document["host_load"] = [round(each, 2) for each in os.getloadavg()]
-        write(json_file, json.dumps(document, indent=2) + "\n")
-        out.print(egress_bench.table(document))
+    conclude(document, json_file, egress_bench.table(document), report.check_table(document["checks"]))
 
 
 @app.command()

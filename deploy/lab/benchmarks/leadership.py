@@ -5,11 +5,12 @@ import json
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from statistics import median
 from typing import Any
 
 from bgplb_lab import control, demo, observe, report, roles
+from bgplb_lab.checks import Check
 from bgplb_lab.counting import nearest_rank
 from bgplb_lab.errors import LabError, Unreachable
 from bgplb_lab.etcdctl import EtcdWatch, etcdctl
@@ -22,6 +23,8 @@ LEADER_KEY = "/bgplb/v1/leader"
 RECORDS_PREFIX = "/bgplb/v1/machines/"
 STOP_FAULTS = {"term": "orchestrator-term", "kill": "orchestrator-kill"}
 """JSON key and fault name for each way of stopping the leader."""
+LIMITS_MS = {"term": 100, "kill": 1000}
+"""For the median time to the new leader's first write. After a kill, the followers wait for three heartbeats."""
 FIRST_WRITE_TIMEOUT_S = 20.0
 FOLLOW_TIMEOUT_S = 30.0
 WARM_UP_S = 1.5
@@ -191,7 +194,13 @@ def document(by_signal: Mapping[str, list[Handover]], baseline_ms: list[float]) 
         "runs": len(next(iter(by_signal.values()))),
         "store_read_ms": [round(value, 3) for value in baseline_ms],
         **results,
+        "checks": [asdict(_check(name, result["acted_median_ms"])) for name, result in results.items()],
     }
+
+
+def _check(signal_name: str, median_ms: float) -> Check:
+    limit_ms = LIMITS_MS[signal_name]
+    return Check(f"SIG{signal_name.upper()}", median_ms <= limit_ms, f"{median_ms:.0f} ms, limit {limit_ms} ms")
 
 
 def table(document: Mapping[str, Any]) -> Table:

@@ -8,7 +8,7 @@ gateway's route.
 import json
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -47,6 +47,9 @@ PROBE_INTERVAL_US = 5000
 """Sparser than in other benchmarks: the probes only confirm the times taken from the kernel's events."""
 CONTROL_PLANE_NICE = -10
 IDLE_S = 30.0
+IDLE_LIMITS = {"cpu_percent": 10.0, "rss_mb": 200.0}
+"""For each daemon, with up to `IDLE_POOLS` pools. They grow in proportion beyond that."""
+IDLE_POOLS = 1000
 MAIN_TABLE = 254
 DAEMONS = ("orchestrator", "edge-agent", "node-agent")
 
@@ -331,7 +334,16 @@ def bench_idle(lab: Lab, pools: int, seconds: float = IDLE_S, keep: bool = False
         "accepted_s": round(accepted_s, 1),
         "leader": leader and leader["name"],
         "daemons": rows,
+        "checks": [asdict(check) for check in idle_checks(rows, pools)],
     }
+
+
+def idle_checks(rows: Mapping[str, Mapping[str, float]], pools: int) -> Iterator[Check]:
+    """Judge the daemon that uses the most of each resource."""
+    for figure, limit in IDLE_LIMITS.items():
+        used, daemon = max((row[figure], name) for name, row in rows.items())
+        allowed = limit * max(1, pools / IDLE_POOLS)
+        yield Check(figure, used <= allowed, f"{used:g} in {daemon}, limit {allowed:g}")
 
 
 def measure_usage(

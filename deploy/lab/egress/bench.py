@@ -1,10 +1,13 @@
 """Benchmark of egress failovers and planned moves, compared with the detection time of BIRD and BFD alone."""
 
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, replace
+from statistics import median
 from typing import Any
 
 import yaml
 from bgplb_lab import configs, minimal, observe, standard, usermode
+from bgplb_lab.checks import Check
 from bgplb_lab.demo import OWNER
 from bgplb_lab.egress import demo as egress
 from bgplb_lab.egress import power_cut, tenants
@@ -19,6 +22,8 @@ from bgplb_lab.topology import Host, Profile, Topology
 from rich.table import Table
 
 SCHEMA = 1
+MAX_RATIO = 1.15
+"""Of the median outage to the baseline: egress makes no detour, and follows BFD."""
 DRAIN_PROBES, MOVE_AT_PROBE = 10_000, 2_000
 """Probes sent around a planned move, and the probe at which the move is requested."""
 LIGHT_LOAD = 5, 10_000
@@ -68,7 +73,18 @@ def bench(lab: Lab, log: LogFn, runs: int, light: bool = False) -> dict[str, Any
             results.append(_cut(lab, OWNER, connections, interval_us) | drained)
         log(f"run {number} of {runs}: {summary(results[-1])}")
     setup = {"clock": usermode.clock(), "profile": str(lab.topology.profile), "interval_us": interval_us}
-    return {"schema": SCHEMA, "scenario": "bench egress", **setup, "runs": results}
+    judged = [asdict(check) for check in checks(results)]
+    return {"schema": SCHEMA, "scenario": "bench egress", **setup, "runs": results, "checks": judged}
+
+
+def checks(runs: Sequence[dict[str, Any]]) -> Iterator[Check]:
+    """Judge the outages, the connections and, where the runs had one, the planned move."""
+    ratio = median(run["ratio"] for run in runs)
+    yield Check("median outage", ratio <= MAX_RATIO, f"{ratio:.2f} times the baseline, limit {MAX_RATIO}")
+    broken = sum(run["connections"] - run[key] for run in runs for key in ("alive", "drain_alive") if key in run)
+    yield Check("connections", not broken, f"{broken} broken")
+    if lost := [run["drain_lost"] for run in runs if "drain_lost" in run]:
+        yield Check("planned moves", not any(lost), f"{sum(lost)} probes lost")
 
 
 def _drain(lab: Lab) -> dict[str, Any]:
