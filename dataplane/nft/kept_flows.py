@@ -16,6 +16,7 @@ tunnel. Other packets follow the pool's route, so neither the switch itself nor 
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 
 from dataplane.nft.matches import address, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, regular_chains, rules, ruleset_of
@@ -249,9 +250,17 @@ def _stamping(interface: str, marks: KeptMarks) -> Iterator[Rule]:
 
 
 def _within(field: str, prefixes: Sequence[str], versions: Iterable[int] = (4, 6)) -> Iterator[Json]:
-    for version in versions:
-        if same := aggregate({each for each in prefixes if (":" in each) == (version == 6)}):
-            yield is_(address(version, field), one_of([prefix_of(each) for each in same]))
+    operands = _operands(frozenset(prefixes))
+    return (is_(address(version, field), operands[version]) for version in versions if version in operands)
+
+
+@lru_cache(maxsize=32)
+def _operands(prefixes: frozenset[str]) -> dict[int, Json]:
+    """By IP version. A detour waits for the rules, and dozens of them name the same prefixes."""
+    by_version: dict[int, list[Json]] = {}
+    for prefix in aggregate(prefixes):
+        by_version.setdefault(6 if ":" in prefix else 4, []).append(prefix_of(prefix))
+    return {version: one_of(same) for version, same in by_version.items()}
 
 
 def _bits(offset: int, length: int) -> Json:

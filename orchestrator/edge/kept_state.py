@@ -5,6 +5,7 @@ Each gateway has a packet mark and a routing table, in which the prefixes that i
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
+from functools import cache
 from itertools import islice
 
 from dataplane.model import KernelState, Route, Rule
@@ -33,9 +34,14 @@ def packet_marks(marks: Marks, state: EdgeState) -> dict[str, int]:
     if len(stamps(marks, tunnels)) < len(tunnels):
         return {}
     taken = {shard << marks.shift & bits for shard in range(max(spread_pools(state.fence).values(), default=1))}
-    descending = (number << marks.shift for number in range(bits >> marks.shift, 0, -1))
-    values = list(islice((value for value in descending if value & bits == value), len(RouteTable.FORMER_OWNERS)))
+    values = _highest_values(bits, marks.shift)
     return {x.name: values[x.slot] for x in tunnels if x.slot < len(values) and values[x.slot] not in taken}
+
+
+@cache
+def _highest_values(bits: int, shift: int) -> tuple[int, ...]:
+    descending = (number << shift for number in range(bits >> shift, 0, -1))
+    return tuple(islice((value for value in descending if value & bits == value), len(RouteTable.FORMER_OWNERS)))
 
 
 def _packet_bits(marks: Marks) -> int:
