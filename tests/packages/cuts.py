@@ -22,12 +22,14 @@ from typing import NamedTuple
 from tests.packages import built
 from tests.packages.echo_site import Clients, EchoSite, installed, longest_gap_ms, meanwhile
 from tests.packages.home_site import SERVER, Line
+from tests.packages.several_servers import THIRD
 from tests.packages.upgrading import released_packages
 
 BASELINE, BASELINE_RTT_MS = "0.7.0", 40
 UDP, TCP, LONE, CPU = "busy, UDP (ms)", "busy, new connections (ms)", "lone handshake (ms)", "edge agent, % of a core"
 BUSY_LIMITS_MS = {0: 110, 40: 220, 160: 450}
 MAX_RATIO, MAX_LONE_MS, MAX_MORE_CPU = 0.27, 250, 4.0
+MAX_TWO_SERVERS_RATIO = 1.05
 DATAGRAM_INTERVAL_S, CONNECTION_INTERVAL_S = 0.005, 0.02
 OBSERVED_S, CPU_SPAN_S = 1.3, 20
 SETTLE_S = 17
@@ -41,9 +43,10 @@ class Case(NamedTuple):
     release: str
     rtt_ms: int
     client: str
+    more_servers: tuple[str, ...] = ()
 
     def __str__(self) -> str:
-        return f"{self.release}-{self.rtt_ms}ms-{self.client}"
+        return "-".join([self.release, f"{self.rtt_ms}ms", self.client, *["two-servers"] * bool(self.more_servers)])
 
 
 async def busy(site: EchoSite, action) -> Clients:
@@ -80,7 +83,7 @@ def measure(packages: Path, case: Case, cuts: int, pause_s: float, ready: Barrie
     figures: Figures = defaultdict(list)
     cut = cut_while_busy if case.client == "busy" else cut_before_connecting
     try:
-        with installed(packages, Line(case.rtt_ms), LOGS / f"{case}.log") as site:
+        with installed(packages, Line(case.rtt_ms), LOGS / f"{case}.log", case.more_servers) as site:
             ready.wait()
             for _ in range(cuts):
                 owner = site.owner()
@@ -114,6 +117,8 @@ def limits(results: dict[Case, Figures]) -> Iterator[tuple[str, float, float]]:
             yield f"{case}: {LONE}", ours[LONE], MAX_LONE_MS
         elif case.rtt_ms in BUSY_LIMITS_MS:
             yield f"{case}: {UDP}", ours[UDP], BUSY_LIMITS_MS[case.rtt_ms]
+        if case.more_servers and (alone := medians.get(case._replace(more_servers=()))):
+            yield f"{case}: {UDP}, divided by one server's", ours[UDP] / alone[UDP], MAX_TWO_SERVERS_RATIO
         if baseline and CPU in ours:
             yield f"{case}: {UDP}, divided by {BASELINE}'s", ours[UDP] / baseline[UDP], MAX_RATIO
             yield f"{case}: {CPU}, more than {BASELINE}'s", ours[CPU] - baseline[CPU], MAX_MORE_CPU
@@ -126,10 +131,12 @@ def main() -> int:
     parser.add_argument("--pause", type=float, default=0, help="seconds before each cut; after 70 the tunnels rest")
     parser.add_argument("--lone", action="store_true", help="a site at 40 ms whose only client connects after the cut")
     parser.add_argument("--baseline", action="store_true", help=f"a busy site of {BASELINE} at 40 ms")
+    parser.add_argument("--two-servers", action="store_true", help="a busy site with two servers at 40 ms")
     options = parser.parse_args()
     LOGS.mkdir(parents=True, exist_ok=True)
     cases = [Case("this", rtt_ms, "busy") for rtt_ms in options.rtt]
     cases += [Case("this", BASELINE_RTT_MS, "lone")] * options.lone
+    cases += [Case("this", BASELINE_RTT_MS, "busy", (THIRD,))] * options.two_servers
     sites = dict.fromkeys(cases, built.packages()[0].parent)
     if options.baseline:
         with tempfile.TemporaryDirectory() as scratch:
@@ -138,10 +145,10 @@ def main() -> int:
         shared = options.cuts, options.pause, manager.Barrier(len(sites)), manager.Lock()
         runs = {case: pool.submit(measure, packages, case, *shared) for case, packages in sites.items()}
         results = {case: run.result() for case, run in runs.items()}
-    print(f"{'site':<18}{'figure':<30}{'median':>8}{'worst':>8}")
+    print(f"{'site':<28}{'figure':<30}{'median':>8}{'worst':>8}")
     for case, figures in results.items():
         for figure, values in figures.items():
-            print(f"{case!s:<18}{figure:<30}{statistics.median(values):8.1f}{max(values):8.1f}")
+            print(f"{case!s:<28}{figure:<30}{statistics.median(values):8.1f}{max(values):8.1f}")
     checks = list(limits(results))
     for name, value, limit in checks:
         print(f"{'ok' if value <= limit else 'FAILED':<8}{name}: {value:.2f}, at most {limit}")

@@ -6,7 +6,7 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -33,14 +33,21 @@ PATIENCE_S = 30.0
 
 
 class EchoSite(SeveralServers):
-    def set_up(self, packages: Path) -> None:
-        self.install_packages(packages)
+    def set_up(self, packages: Path, more_servers: Sequence[str] = ()) -> None:
+        """The clients use only the first server."""
+        if more_servers:
+            self.boot(*more_servers, packages=packages)
+        else:
+            self.install_packages(packages)
         self._start(self.service, "-c", ECHO)
         self._start(self.service, "-c", ECHO_STREAMS, str(TCP_PORT))
         self.init_and_join()
         self.enter(SERVER, f"bgplb expose {TCP_PORT}/tcp --to {SERVICE}")
         self.enter(SERVER, f"bgplb expose {UDP_PORT}/udp --to {SERVICE} --check host")
         self.wait_healthy()
+        for name in more_servers:
+            self.enter(name, f"{self.invitation(name)} --open-firewall")
+            self.wait_healthy()
         for verb in ("drain", "undrain"):
             self.enter(SERVER, f"bgplb gateway {verb} gw-b --reason 'one owner for both pools'")
         self.wait_healthy()
@@ -60,11 +67,11 @@ class EchoSite(SeveralServers):
 
 
 @contextmanager
-def installed(packages: Path, line: Line, log: Path) -> Iterator[EchoSite]:
+def installed(packages: Path, line: Line, log: Path, more_servers: Sequence[str] = ()) -> Iterator[EchoSite]:
     """Yield a healthy site. This process's output goes to `log` from now on."""
     sys.stdout, EchoSite.line = log.open("w", buffering=1), line
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, EchoSite(Path(folder)) as site:
-        site.set_up(packages)
+        site.set_up(packages, more_servers)
         yield site
 
 
