@@ -1,6 +1,6 @@
 """Reads a site's status from the best available source."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import compress
 from pathlib import Path
@@ -22,11 +22,19 @@ if TYPE_CHECKING:
     from orchestrator.store.schema.keys import Keys
 
 POLL_S = 0.05
+_MAX_NAMED = 50
+"""So many names of pools fit into a request."""
 
 
-def fetch_status(env: Environment, pool: str | None, config: Path | None, socket: Path | None) -> Status:
-    """Fetch the site's status from etcd or a daemon, and add its overall health as `verdict`. Raises BgplbError."""
-    document = fetch_document(env, config, socket, {"cmd": "status"}, partial(_read, env), prefer_cache=True)
+def fetch_status(
+    env: Environment, pool: str | None, config: Path | None, socket: Path | None, only: Sequence[str] = ()
+) -> Status:
+    """Fetch the site's status from etcd or a daemon, and add its overall health as `verdict`. Raises BgplbError.
+
+    With `only`, other pools than those of these names may be left out, which is far quicker on a large site.
+    """
+    request = {"cmd": "status", **({"pools": only} if 0 < len(only) <= _MAX_NAMED else {})}
+    document = fetch_document(env, config, socket, request, partial(_read, env), prefer_cache=True)
     if is_outdated_status(document):
         raise BgplbError(ExitCode.CHECK_FAILED, f"this host's daemon is too old for this version; {WAYS_OUT}")
     status = cast(RawStatus, require_readable(document, pool))

@@ -116,7 +116,9 @@ class ReplicaSupervisor:
         return await self._readable().dump(request)
 
     async def status(self, request: Mapping[str, Any]) -> object:
-        return await self._readable().status(self.error, request.get("ask_edge") is True)
+        if not isinstance(only := request.get("pools", []), list):
+            raise CommandRefused("pools is a list of names")
+        return await self._readable().status(self.error, request.get("ask_edge") is True, only)
 
     async def page(self) -> bytes:
         """Return the encoded data for the live status web page: the cluster status and recent history."""

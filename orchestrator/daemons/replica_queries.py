@@ -1,7 +1,7 @@
 """What an orchestrator replica answers from its cache of etcd, and how current that cache is."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -131,11 +131,14 @@ class ReplicaQueries:
         except ApiError as error:
             raise CommandRefused(f"cannot query the API server: {error}") from None
 
-    async def status(self, problem: str, ask_edge: bool = False) -> object:
-        """Return the cluster status for `bgplb status`. `problem` is an extra problem to include, or empty."""
+    async def status(self, problem: str, ask_edge: bool = False, only: Collection[str] = ()) -> object:
+        """Return the cluster status for `bgplb status`. `problem` is an extra problem to include, or empty.
+
+        A client that needs `only` some pools spares the work for the others.
+        """
         await self.freshness.wait_for_due_renewal()
         await self.loop.catch_up_fully()
-        return await asyncio.to_thread(self._status_builder(problem, ask_edge))
+        return await asyncio.to_thread(self._status_builder(problem, ask_edge, only))
 
     async def status_with_verdict(self, problem: str, etcd: EtcdStatus) -> Status:
         """Return the cluster status with its `verdict`. `etcd` is the answer to the admin command of that name."""
@@ -182,7 +185,9 @@ class ReplicaQueries:
 
         return await asyncio.to_thread(encode)
 
-    def _status_builder(self, problem: str, ask_edge: bool = True) -> Callable[[], RawStatus]:
+    def _status_builder(
+        self, problem: str, ask_edge: bool = True, only: Collection[str] = ()
+    ) -> Callable[[], RawStatus]:
         """Snapshot the cached etcd state, and return a thread-safe function that builds the cluster status from it.
 
         With `ask_edge`, the view of the edge on this host replaces stale data.
@@ -198,6 +203,7 @@ class ReplicaQueries:
             age_ms=self.freshness.age_ms(),
             unrenewed=self.freshness.unrenewed(),
             refusal=self.refusal,
+            only=only,
             now_ms=self.wall_ms(),
             problems=(
                 *dict.fromkeys(filter(None, (self.store_identity.refusal, problem, self.store_identity.save_error))),

@@ -234,14 +234,17 @@ def _faults(host: HostStatus, spec: PoolSpec) -> list[FaultStatus]:
     return [x for x in host.get("faults", []) if blocks(PathFault("", "", tuple(x["prefixes"])), spec.addresses)]
 
 
-def poll_status(env: Environment, config: Path | None, wait_s: float) -> Iterator[Status]:
-    """Yield the site's status again and again for `wait_s`. Raises BgplbError if it is unavailable at the end."""
+def poll_status(env: Environment, config: Path | None, wait_s: float, only: Sequence[str] = ()) -> Iterator[Status]:
+    """Yield the site's status again and again for `wait_s`. Raises BgplbError if it is unavailable at the end.
+
+    `only` is as for `fetch_status`.
+    """
     began_s = env.clock.now()
     deadline_s = began_s + wait_s
     while True:
         asked_s = env.clock.now()
         try:
-            yield fetch_status(env, None, config, None)
+            yield fetch_status(env, None, config, None, only)
         except BgplbError as error:
             if error.code != ExitCode.UNREACHABLE or env.clock.now() >= deadline_s:
                 raise BgplbError(error.code, f"{error}\n{SAVED}") from error
@@ -254,9 +257,10 @@ def await_outcomes(
     env: Environment, config: Path | None, latest: Callable[[], Sequence[PoolSpec]], wait_s: float
 ) -> list[Outcome]:
     """Wait until each of the pools, as `latest` returns them, is served or clearly down, or `wait_s` has passed."""
-    results, since_s = [Outcome(State.PENDING)] * len(latest()), env.clock.now()
+    names = [each.name for each in latest()]
+    results, since_s = [Outcome(State.PENDING)] * len(names), env.clock.now()
     is_step_news = True
-    for polls, status in enumerate(poll_status(env, config, wait_s)):
+    for polls, status in enumerate(poll_status(env, config, wait_s, names)):
         previous, results = results, [outcome(status, spec) for spec in latest()]
         if polls == 0:  # a fault from before this command may be about to clear, if the step has just been taken
             is_step_news = not any(each.needs_step for each in results)
@@ -274,7 +278,7 @@ def while_step_is_missing(
     env: Environment, config: Path | None, specs: Sequence[PoolSpec], wait_s: float
 ) -> Iterator[None]:
     """Yield after each poll at which a host of these pools still lacks its step, for at most `wait_s`."""
-    for status in poll_status(env, config, wait_s):
+    for status in poll_status(env, config, wait_s, [each.name for each in specs]):
         if not any(outcome(status, spec).needs_step for spec in specs):
             return
         yield

@@ -4,12 +4,13 @@ The CLI reads the snapshot from etcd; a daemon's admin socket takes it from the 
 skipped and listed under `problems`.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from fsm.health.gateway import HealthSnapshot
-from fsm.records import (
-    PoolRecord,
-)
+from fsm.records import PoolRecord, PoolSpec
+from fsm.records.forwards import to_each_target
+from fsm.records.host_names import is_name
+from fsm.shards import pool_name
 from fsm.text import limit_problems, name_list
 from fsm.types import STALE_AFTER_MS
 from orchestrator.status.availability import Availability
@@ -73,16 +74,19 @@ def status(
     unrenewed: Sequence[str] = (),
     refusal: str = "",
     now_ms: int = 0,
+    only: Collection[str] = (),
 ) -> RawStatus:
     """Return the `bgplb status` JSON for the pools, gateways, edges and daemons in the etcd snapshot `items`.
 
     `cache` is the decoded form of `items`, and `now_s` the time on its clock up to which it is current. `problems` adds
     errors that are not in the store, such as rejected manifests. `unrenewed` is the result of `Renewals.pending`.
-    `now_ms` is the Unix time, by which certificates expire.
+    `now_ms` is the Unix time, by which certificates expire. With `only`, other pools than these may be left out.
     """
     reader, snapshot = Reader(items, keys), cache.health_snapshot(now_s)
     groups, specs = sorted(cache.groups().values(), key=lambda group: group.name), cache.specs_of("pool")
     records, availability = dict(sorted(cache.pools.items())), Availability(cache, snapshot)
+    unreadable = unreadable_pools({key: items[key] for key in cache.problems if key in items}, keys)
+    shown = [x for x in records if not only or unreadable or pool_name(x) in only or _has_host_name(specs.get(x))]
     edges = [
         edge_status(name, group, snapshot, cache.route_mtu(group))
         for group in groups
@@ -94,9 +98,7 @@ def status(
         "leader": _leader(reader),
         "orchestrators": orchestrator_statuses(cache, now_s),
         "agents": [daemon_status(agent, cache, now_s) for _, agent in sorted(cache.agents.items())],
-        "pools": [
-            pool_status(record, specs.get(name), cache.groups(), availability) for name, record in records.items()
-        ],
+        "pools": [pool_status(records[name], specs.get(name), cache.groups(), availability) for name in shown],
         "gateways": [
             each for group in groups for each in gateway_statuses(group, cache, snapshot, records, availability)
         ],
@@ -113,7 +115,7 @@ def status(
         document["store"]["refusal"] = refusal
     add_telemetry(document, reader)
     all_problems = [*problems, *_stored_problems(reader, cache, snapshot)]
-    if unreadable := unreadable_pools({key: items[key] for key in cache.problems if key in items}, keys):
+    if unreadable:
         document["unreadable_pools"] = unreadable
     if waiting := cache.pool_specs().keys() - records.keys() - set(unreadable):
         all_problems.append(f"accepted, waiting for a leader: pool {name_list(waiting)}")
@@ -127,6 +129,11 @@ def status(
     reported = ((name, x.warnings) for (_, name), x in sorted(cache.agents.items()))
     of_ports = (*second_port_warnings(cache, document["pools"]), *hidden_client_warnings(cache))
     return add_host_warnings(document, (*reported, *lan_warnings(cache), *of_ports, *open_pool_warnings(cache)))
+
+
+def _has_host_name(spec: PoolSpec | None) -> bool:
+    """The site's warnings need the addresses of such a pool's names."""
+    return spec is not None and any(is_name(each.to) for each in to_each_target(spec.forwards))
 
 
 def _stored_problems(reader: Reader, cache: StoreCache, snapshot: HealthSnapshot) -> list[str]:

@@ -229,5 +229,5 @@ def test_a_missing_step_ends_the_wait_at_once_unless_it_may_just_have_been_taken
 
     monkeypatch.setattr(progress, "poll_status", poll)
     monkeypatch.setattr(progress, "outcome", lambda status, _: status)
-    assert progress.await_outcomes(Mock(clock=clock), None, lambda: [None], 60) == [result]
+    assert progress.await_outcomes(Mock(clock=clock), None, lambda: [Mock()], 60) == [result]
     assert clock.now() + 1 == polls

@@ -1,17 +1,19 @@
 """The JSON of `fsm dump` and `status`: golden files, and the rules for individual fields."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from fsm.records import AgentRecord, GatewayDrain, HistoryEntry, NodeReport, PoolRecord
+from fsm.records import AgentRecord, GatewayDrain, HistoryEntry, NodeReport, PoolRecord, PoolSpec
+from fsm.records.forwarding import Forward
 from fsm.types import Heartbeat
 from orchestrator.process.clock import iso
 from orchestrator.status import fsm_dump, view
 from orchestrator.store.port import KeyValue
-from orchestrator.store.schema.records import encode
+from orchestrator.store.schema.records import decode, encode
 from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.stored_site import items, put_pool, status
 
@@ -43,6 +45,16 @@ def test_status_and_dump_json_have_the_contract_fields(cli_site: FakeSite) -> No
     assert fields | {"history"} <= set(dumped["machines"][0])
     fields = {"seq", "from", "to", "event", "cause", "evidence", "epoch", "revision", "phases_ms"}
     assert fields <= set(dumped["machines"][0]["history"][0])
+
+
+def test_status_for_some_pools_lacks_only_the_other_pools(cli_site: FakeSite) -> None:
+    whole = status(cli_site)
+    assert status(cli_site, only=[POOL]) == whole
+    assert status(cli_site, only=["other"]) == whole | {"pools": []}
+    spec = decode(items(cli_site)[KEYS.spec("EIPPool", POOL)].value, PoolSpec, POOL)
+    named = Forward("10.79.0.1", "tcp", 443, 443, "nas.example.net", 443)
+    cli_site.put(KEYS.spec("EIPPool", POOL), replace(spec, forwards=(named,)))
+    assert [each["name"] for each in status(cli_site, only=["other"])["pools"]] == [POOL], "warnings need its addresses"
 
 
 def test_status_shows_problems_reported_by_a_gateway_agent(cli_site: FakeSite) -> None:
