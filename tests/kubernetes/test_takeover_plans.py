@@ -44,6 +44,8 @@ def with_pool(**spec):
 
 
 RESERVED = [{"address": "192.0.2.0", "namespace": "default", "name": "shop"}]
+UNRECORDED = Service(BasicMetadata("mail", "default"), addresses=frozenset({"192.0.2.1"}))
+"""As a MetalLB before 0.14.9 leaves it, whose annotations have other names."""
 
 
 @pytest.mark.parametrize(
@@ -52,6 +54,7 @@ RESERVED = [{"address": "192.0.2.0", "namespace": "default", "name": "shop"}]
         (cluster(name="lan"), ExitCode.NOT_FOUND, "no IPAddressPool 'public'; MetalLB has: lan"),
         (cluster("10.0.0.0/8"), ExitCode.BAD_INPUT, "IPAddressPool/public: EIPPool/public: spec.addresses[0]: value"),
         (cluster(edge_gateways=[]), ExitCode.PREREQUISITE, "install bgplb first"),
+        (cluster(services=[UNRECORDED]), ExitCode.PREREQUISITE, "default/mail; upgrade MetalLB to 0.14.9"),
         (cluster(edge_gateways=["a", "b"]), ExitCode.BAD_INPUT, "one of a, b with --edge-gateway"),
         (cluster(pools=named("web", WEB)), ExitCode.REFUSED, "kubectl delete eip web"),
         (with_pool(addresses=["192.0.2.8/29"]), ExitCode.REFUSED, "spec.addresses: the Service default/shop would"),
@@ -64,6 +67,11 @@ def test_a_take_over_is_refused_with_its_cause(found, code, text):
     with pytest.raises(BgplbError) as refusal:
         plan_take_over(found, "public")
     assert refusal.value.code == code and text in str(refusal.value)
+
+
+def test_the_services_of_another_load_balancer_do_not_make_metallb_seem_old():
+    assert plan_take_over(cluster(services=[SHOP, UNRECORDED]), "public").steps
+    assert plan_take_over(cluster("198.51.100.0/28", services=[UNRECORDED]), "public").steps
 
 
 def test_an_eip_pool_that_its_author_wrote_is_kept():

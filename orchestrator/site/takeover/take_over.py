@@ -8,7 +8,7 @@ from functools import partial
 
 import msgspec
 
-from fsm.overlap import intersects
+from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
 from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
@@ -31,6 +31,7 @@ def plan_take_over(cluster: Inventory, name: str, edge_gateway: str = "") -> Pla
     """Return the steps that remain. Raises BgplbError if a Service would lose its address, or for bad input."""
     address_pool, existing = cluster.address_pool(name), cluster.pools.get(name)
     _refuse_overlaps(cluster, address_pool)
+    _refuse_old_metallb(cluster, address_pool)
     steps: list[Step] = []
     if existing is None:
         spec = allocation_fields(address_pool) | {"gatewayRef": _edge_gateway(cluster, edge_gateway)}
@@ -69,6 +70,16 @@ def _refuse_overlaps(cluster: Inventory, address_pool: Annotated) -> None:
             delete = f"kubectl annotate eip {other} {cluster.key('delete-in-use')}=yes; kubectl delete eip {other}"
             text = f"EIPPool {other} has addresses of IPAddressPool {name}, which only an EIPPool of that name can keep"
             raise BgplbError(ExitCode.REFUSED, f"{text}; delete it first: {delete}")
+
+
+def _refuse_old_metallb(cluster: Inventory, address_pool: Annotated) -> None:
+    """Its annotations have other names, so the plan would see none of its Services, and it would ignore our pins."""
+    name, spans = address_pool.metadata.name, spans_of(address_pool)
+    unrecorded = (each for each in cluster.services if not each.allocated_from)
+    holders = [x.key for x in unrecorded if any(intersects(span(one), each) for one in x.addresses for each in spans)]
+    if holders and not cluster.services_of(name):
+        text = f"IPAddressPool {name} is in use, but no metallb.io/ip-allocated-from-pool is on {name_list(holders)}"
+        raise BgplbError(ExitCode.PREREQUISITE, f"{text}; upgrade MetalLB to 0.14.9 or later first")
 
 
 def _check_existing(cluster: Inventory, existing: Annotated, pool: PoolSpec, edge_gateway: str) -> None:
