@@ -11,7 +11,7 @@ from orchestrator.kube.status import patches
 from orchestrator.process.clock import BootClock
 from tests.kubernetes import test_takeover
 from tests.kubernetes.generated_services import manifest
-from tests.kubernetes.kubectl import METALLB, OURS, annotations, query_orchestrator, reason, wait_for_address
+from tests.kubernetes.kubectl import METALLB, OURS, annotations, query_orchestrator, ready, reason, wait_for_address
 from tests.kubernetes.test_takeover import address_changes, create
 
 cluster, operator = test_takeover.cluster, test_takeover.operator
@@ -22,6 +22,7 @@ WEB, FIRST, SECOND = {POOL_ANNOTATION: "web"}, "192.0.2.8", "192.0.2.9"
 async def pool(operator):
     await operator.apply(POOLS, "web", {"addresses": ["192.0.2.8/29"], "gatewayRef": "group"})
     await operator.until(METALLB, "web", bool, "MetalLB has it")
+    await operator.until(POOLS, "web", ready, "it has a status")
 
 
 async def list_address(operator, address, port=80):
