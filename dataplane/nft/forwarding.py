@@ -83,6 +83,7 @@ def forward_rules(
     local: Collection[Forward] = (),
     nat_ports: Mapping[Forward, range] | None = None,
     lan_subnets: Collection[str] = (),
+    unmapped: Collection[str] = (),
 ) -> str | None:
     """Render a gateway's rules that DNAT ports of pool addresses to services, and masquerade where configured.
 
@@ -93,8 +94,8 @@ def forward_rules(
     program's rule then translates it, conntrack joins the pool address directly to the container. Otherwise a last
     chain adds our DNAT, or drops the packet if the gateway has lost the address, which another device may now have.
 
-    The gateway's own connections to a public pool are translated too. Through the edge, they would return to the owner
-    from its own address.
+    The gateway's own connections are translated too, because through the edge they would return to the owner from its
+    own address. That leaves out private addresses that are not in `unmapped`, to which only an edge's DNAT leads.
 
     `nat_ports` limits the source ports after masquerading, for the forwards that it lists. Clients in `lan_subnets` are
     always masqueraded, as are those at home that connect to the server's IPv6 address.
@@ -102,9 +103,9 @@ def forward_rules(
     if not forwards:
         return None
     masqueraded = list(_masquerade_all(forwards, nat_ports or {}))
-    public = [each for each in forwards if not covers(INTERNAL_NETWORKS, each.address)]
+    known = [each for each in forwards if each.address in unmapped or not covers(INTERNAL_NETWORKS, each.address)]
     chains, listed = _dnat_chains("forwards", "prerouting", forwards, local)
-    own_chains, own_rules = _dnat_chains("own_forwards", "output", public, local) if public else ([], [])
+    own_chains, own_rules = _dnat_chains("own_forwards", "output", known, local) if known else ([], [])
     if from_lan := list(_from_lan([x for x in forwards if not x.masquerade and x not in local], lan_subnets)):
         chains.append(chain("lan_clients", "nat", "postrouting", Snat.LAN_CLIENTS))
     return ruleset_of(

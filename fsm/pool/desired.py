@@ -186,6 +186,7 @@ def pool_desired(record: PoolRecord, spec: PoolSpec, group: EdgeGatewaySpec) -> 
             backend_advice=record.backends.advice if record.backends else "",
             public_addresses=public_addresses,
             holds_as_former=gateway in elsewhere,
+            unmapped=bool(spec.forwards) and not spec.port_mappings,
         )
     return desired
 

@@ -204,6 +204,8 @@ class NodePool:
     """If a forward leads to a name: the addresses of the pool's port mappings, to which that must not resolve."""
     holds_as_former: bool = False
     """The pool has moved to another LAN. On this one, the connections that remain here need its session addresses."""
+    unmapped: bool = False
+    """It has forwards and no port mappings, so clients connect to its own addresses, even if those are private."""
 
     @property
     def floating_addresses(self) -> tuple[str, ...]:

@@ -188,7 +188,9 @@ class PortForwards(Controller):
         ]
         ports = nat_ports(ephemeral_ports()) if guarded else range(0)
         self.nat_ports = {each: ports for each, _ in guarded}
-        inputs = (*active, *aliased), local - self._ranges.excluded, self.nat_ports, self._pools.lan.subnets()
+        unmapped = frozenset(each.address for pool in pools.values() if pool.unmapped for each in pool.forwards)
+        subnets = self._pools.lan.subnets()
+        inputs = (*active, *aliased), local - self._ranges.excluded, self.nat_ports, subnets, unmapped
         nft = self._desired.kernel.nft if inputs == self._rendered else forward_rules(*inputs)
         self._checks, self.active, self._rendered = checks, active, inputs
         self._unused = {name: _with_address([check]) for name, check in others.items()}

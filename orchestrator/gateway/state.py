@@ -124,7 +124,7 @@ def host_settings(pool: NodePool | None) -> tuple[object, ...]:
         return ()
     outbound = pool.outbound, pool.outbound_excluded, pool.next_hops
     sessions = pool.session_addresses, pool.holds_as_former
-    forwarding = pool.forwards, pool.public_addresses
+    forwarding = pool.forwards, pool.public_addresses, pool.unmapped
     return pool.prefixes, pool.locator, pool.health_check, *sessions, *forwarding, *outbound
 
 

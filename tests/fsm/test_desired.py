@@ -17,6 +17,7 @@ from fsm.pool.desired import (
 from fsm.pool.finishing import shards_merged
 from fsm.records import EdgePool, Identity, NodePool, Plan, PoolRecord, SyncPeer, Tunnel
 from fsm.records.finishing import DetourTerms
+from fsm.records.forwarding import Forward, PortMapping
 from fsm.types import MAX_EDGES, MAX_GATEWAYS, PoolState
 from orchestrator.agent.tunnel_ends import probe_source, probe_source_ipv6
 from tests.fsm.test_table import record_in
@@ -302,3 +303,14 @@ def test_tunnel_is_configured_only_when_both_public_keys_are_known() -> None:
 def test_profile_sets_bfd_and_probe_intervals(profile: str, bfd_ms: int, probe_ms: int) -> None:
     base = tunnel_configs(replace(GROUP, profile=profile), [SPEC], agents())["edge", "edge-1"]
     assert (base.bfd_interval_ms, base.bfd_multiplier, base.probe_interval_ms) == (bfd_ms, 3, probe_ms)
+
+
+def test_gateways_learn_whether_clients_connect_to_the_addresses_of_the_forwards() -> None:
+    def unmapped(**fields: object) -> set[bool]:
+        wanted = pool_desired(record_in(S.ACTIVE_HEALTHY), replace(SPEC, **fields), GROUP)  # type: ignore[arg-type]
+        return {each.unmapped for each in wanted.values() if isinstance(each, NodePool)}
+
+    forwards = (Forward("192.0.2.1", "tcp", 443, 443, "10.10.0.20", 443),)
+    assert unmapped(forwards=forwards) == {True}
+    assert unmapped(forwards=forwards, port_mappings=(PortMapping("", "tcp", 443, 443, "192.0.2.1"),)) == {False}
+    assert unmapped() == {False}
