@@ -5,21 +5,26 @@ from ipaddress import ip_network
 
 from fsm.overlap import aggregate, span
 from fsm.records import PoolSpec
+from fsm.records.outbound import INTERNAL_NETWORKS
 from fsm.records.services import MAX_IN_USE
+from fsm.records.two_way import covers
 
 _LONGEST_ANNOUNCED = {4: 24, 6: 48}
 """The longest prefixes that the internet accepts."""
+_MAX_SPLIT_BITS = 6
+"""A prefix becomes at most 64 routes, since a failover has to move each of them."""
 
 
 def routed_prefixes(spec: PoolSpec) -> tuple[str, ...]:
-    """Return the pool's prefixes, with two halves in place of each that the operator may announce.
+    """Return the pool's prefixes, with parts in place of each that the operator may announce.
 
     A routing daemon announces such a prefix because it has a route for it, usually one that discards. A second route
-    for the same prefix would either lose against that one, or replace it and so end the announcement.
+    for the same prefix would either lose against that one, or replace it and so end the announcement. If possible,
+    the parts are too long for the internet, so that the filter of a daemon that redistributes kernel routes stops them.
     """
     if spec.source_nat:  # its addresses are private
         return spec.addresses
-    return _with_halves(spec.addresses, aggregates(spec))
+    return _split(spec.addresses, aggregates(spec))
 
 
 def aggregates(spec: PoolSpec) -> tuple[str, ...]:
@@ -27,11 +32,14 @@ def aggregates(spec: PoolSpec) -> tuple[str, ...]:
 
 
 @lru_cache(maxsize=32_768)
-def _with_halves(prefixes: tuple[str, ...], announced: tuple[str, ...]) -> tuple[str, ...]:
+def _split(prefixes: tuple[str, ...], announced: tuple[str, ...]) -> tuple[str, ...]:
     routed: list[str] = []
     for prefix in prefixes:
         network = ip_network(prefix)
-        if network.prefixlen <= _LONGEST_ANNOUNCED[network.version] or span(prefix) in map(span, announced):
+        bits = _LONGEST_ANNOUNCED[network.version] + 1 - network.prefixlen
+        if 0 < bits <= _MAX_SPLIT_BITS and not covers(INTERNAL_NETWORKS, prefix):
+            routed += map(str, network.subnets(bits))
+        elif bits > 0 or span(prefix) in map(span, announced):
             routed += map(str, network.subnets())  # a single address stays as it is
         else:
             routed.append(prefix)
