@@ -15,25 +15,27 @@ from tests.pinned import unavailable
 from tests.waiting import until
 
 SITE, ANNOUNCED, FRR = SITES[0], {AGGREGATE, AGGREGATE_IPV6}, Path("/usr/lib/frr")
+LARGE = "198.18.8.0/22", "2001:db8:40::/46"
+"""Prefixes of which the internet would accept parts too."""
 STATIC_ROUTES = f"ip route {AGGREGATE} blackhole\nipv6 route {AGGREGATE_IPV6} blackhole"
 PARTS = "ip route 192.0.2.254/32 blackhole\nipv6 route 2001:db8:2:ffff::1/128 blackhole"
 
 
 class Way(NamedTuple):
-    """`statement` is FRR's for each prefix. With `kernel_routes`, the prefixes' routes come from `ip route add`."""
+    """`statement` is FRR's for each prefix. The routes of `kernel_routes` come from `ip route add`."""
 
     daemon: str
     statement: str = ""
     routes: str = ""
-    kernel_routes: bool = False
+    kernel_routes: tuple[str, ...] = ()
 
 
 WAYS = {
     "BIRD, static": Way("bird"),
-    "BIRD, learned from the kernel": Way("bird", kernel_routes=True),
+    "BIRD, learned from the kernel": Way("bird", kernel_routes=(*ANNOUNCED,)),
     "FRR, network": Way("frr", "network {}", STATIC_ROUTES),
     "FRR, redistribute static": Way("frr", "redistribute static", STATIC_ROUTES),
-    "FRR, redistribute kernel": Way("frr", "redistribute kernel route-map public", kernel_routes=True),
+    "FRR, redistribute kernel": Way("frr", "redistribute kernel route-map public", kernel_routes=(*ANNOUNCED,)),
     "FRR, aggregate": Way("frr", "redistribute static\naggregate-address {} summary-only", PARTS),
 }
 
@@ -43,8 +45,8 @@ def frr_config(way):
     sessions = ("ipv4", SITE.transit, AGGREGATE), ("ipv6", SITE.transit_ipv6, AGGREGATE_IPV6)
     lines = [
         way.routes,
-        f"ip prefix-list public permit {AGGREGATE} le 24",
-        f"ipv6 prefix-list public permit {AGGREGATE_IPV6} le 48",
+        *(f"ip prefix-list public permit {prefix} le 24" for prefix in (AGGREGATE, LARGE[0])),
+        *(f"ipv6 prefix-list public permit {prefix} le 48" for prefix in (AGGREGATE_IPV6, LARGE[1])),
         "route-map public permit 10\nmatch ip address prefix-list public\nexit",
         "route-map public permit 20\nmatch ipv6 address prefix-list public\nexit",
         f"router bgp {EDGE_ASN}\nbgp router-id {SITE.address}",
@@ -104,14 +106,13 @@ def _frr(lab, way):
 @contextmanager
 def announcing(lab, way):
     """Run the edge's routing daemon, while its usual BIRD is stopped."""
-    routes = sorted(ANNOUNCED) if way.kernel_routes else ()
-    for prefix in routes:
+    for prefix in way.kernel_routes:
         lab.run_on(EDGE, "ip", "route", "add", "blackhole", prefix, "proto", "static")
     try:
         with _bird(lab, way) if way.daemon == "bird" else _frr(lab, way):
             yield
     finally:
-        for prefix in routes:
+        for prefix in way.kernel_routes:
             lab.run_on(EDGE, "ip", "route", "delete", "blackhole", prefix)
 
 
@@ -131,6 +132,12 @@ def transit_routes(lab):
 
 
 def transit_updates(lab):
-    """Return how many updates and withdrawals each session has brought, and when it was established."""
+    """Return how many updates and withdrawals each session has brought, and the ports that a reset would change.
+
+    BIRD's own time of establishment will not do: it varies by a millisecond from one reading to the next.
+    """
     listing = _transit(lab, 'show protocols all "customer*"')
-    return re.findall(r"(?m)^customer.*|Import (?:updates|withdraws): +\d+", listing)
+    sockets = lab.run_on("transit", "ss", "-Htn", "state", "established", "( sport = 179 or dport = 179 )")
+    connections = sorted(line.split()[2:] for line in sockets.splitlines())
+    assert len(connections) == 2, sockets
+    return re.findall(r"Import (?:updates|withdraws): +\d+", listing), connections

@@ -16,7 +16,7 @@ from dataplane.host.namespace import in_namespace
 from tests.lab import routing_daemons
 from tests.lab.lifecycle import lab_options, running_lab
 from tests.lab.local_clients import calico_check, namespace_of, pods_on_gateways, unserved
-from tests.lab.routing_daemons import ANNOUNCED, WAYS, announcing, transit_routes, transit_updates
+from tests.lab.routing_daemons import ANNOUNCED, LARGE, WAYS, announcing, transit_routes, transit_updates
 from tests.lab.status import wait_status, wait_verdict
 from tests.waiting import until
 
@@ -58,6 +58,12 @@ def set_pool(lab, prefixes=addresses.POOL_PREFIXES, **fields):
     wait_status(lab, "the pool's prefixes", lambda status: [x["prefixes"] for x in status["pools"]] == [list(prefixes)])
 
 
+def set_prefixes(lab, prefixes, **fields):
+    """Like `set_pool`, without an aggregate."""
+    write_pool(lab, {"gatewayRef": "edge-gateway", "addresses": list(prefixes), **fields})
+    wait_status(lab, "its prefixes", lambda status: [{*x["prefixes"]} for x in status["pools"]] == [{*prefixes}])
+
+
 def wait_served(lab, services=SERVICES):
     outside = {"outside": namespace_of(lab, "client")}
     until(lambda: not unserved(outside, services, TCP_PORT), "connections from outside", 60)
@@ -95,11 +101,14 @@ def by_local_address(lab):
         yield
 
 
+def forwards_of(pool_addresses):
+    common = {"protocol": "TCP", "port": TCP_PORT, "masquerade": True}
+    return [common | {"address": each, "to": POD_IPV6 if ":" in each else POD} for each in pool_addresses]
+
+
 @contextmanager
 def by_forwards(lab):
-    targets = zip(IN_POOL, (POD, POD_IPV6), strict=True)
-    common = {"protocol": "TCP", "port": TCP_PORT, "masquerade": True}
-    set_pool(lab, forwards=[common | {"address": address, "to": to} for address, to in targets])
+    set_pool(lab, forwards=forwards_of(IN_POOL))
     yield
     set_pool(lab)
 
@@ -122,6 +131,14 @@ class TestLocalClients:
                     if serve is not by_forwards:
                         assert unserved(clients, OUTSIDE_POOL, TCP_PORT) == set(), "the control"
                     assert unserved(clients, IN_POOL, TCP_PORT) == set(), check.__name__
+
+    def test_the_forwards_of_a_private_pool_work_from_everywhere(self, lab, clients):
+        private = "10.80.0.20", "fd80::20"
+        set_prefixes(lab, ("10.80.0.0/26", "fd80::/64"), forwards=forwards_of(private))
+        until(lambda: not unserved({"pod": clients["pod on gw-a"]}, private, TCP_PORT), "the forwards", 60)
+        wait_verdict(lab, "OK")
+        assert unserved(clients, private, TCP_PORT) == set()
+        set_pool(lab)
 
     def test_a_client_behind_the_home_router_reaches_an_address_that_the_gateway_has(self, lab):
         """The router routes the pool to gw-a, which has only its default route back."""
@@ -176,6 +193,19 @@ class TestTransit:
             pool_file(lab).unlink()
             until(lambda: "192.0.2." not in lab.run_on(EDGE, "ip", "route", "show", "proto", "77"), "the deletion", 60)
             assert (transit_routes(lab), transit_updates(lab)) == (ANNOUNCED, before)
+
+    def test_no_part_of_a_large_pool_passes_a_filter_for_what_the_internet_accepts(self, lab):
+        way, announced = WAYS["FRR, redistribute kernel"], {*ANNOUNCED, *LARGE}
+        with announcing(lab, way._replace(kernel_routes=(*announced,))):
+            set_pool(lab)
+            wait_served(lab)
+            until(lambda: transit_routes(lab) == announced, "the announcements", 30)
+            before = transit_updates(lab)
+            set_prefixes(lab, (*ANNOUNCED, *LARGE))
+            wait_served(lab)
+            demo.move_pool(lab, demo.other_gateway(lab, observe.pool(lab)["owner"]), "a test")
+            wait_served(lab)
+            assert (transit_routes(lab), transit_updates(lab)) == (announced, before)
 
 
 @pytest.mark.parametrize("mode", [ProxyMode.IPTABLES, ProxyMode.NFTABLES])
