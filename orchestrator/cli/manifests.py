@@ -19,7 +19,7 @@ lazy from fsm.records.return_routes import return_routes
 lazy from orchestrator.client.manifests import ManifestDiff, address_conflicts, compare, wait_until_applied
 lazy from orchestrator.client.requests import send_request
 lazy from orchestrator.config.yaml_text import escaped
-lazy from orchestrator.expose.folder import locked
+lazy from orchestrator.expose.folder import locate, locked
 lazy from orchestrator.manifests.folder import read_folder
 lazy from orchestrator.manifests.limits import MAX_FILE_BYTES
 lazy from orchestrator.manifests.loader import Intent, read_single
@@ -119,8 +119,7 @@ def apply(
         raise BgplbError(ExitCode.REFUSED, "\n".join(remaining.retained))
     if remaining.new or remaining.changed:
         names = name_list((*remaining.new, *remaining.changed))
-        text = f"not accepted within 10 s: {names}; is a leader running, and is {directory} the folder that it reads?"
-        raise BgplbError(ExitCode.TIMED_OUT, text)
+        raise BgplbError(ExitCode.TIMED_OUT, f"not accepted within 10 s: {names}; {_why_not_accepted(env, directory)}")
     if remaining.missing:
         names = name_list(remaining.missing)
         if prune:
@@ -132,6 +131,14 @@ def apply(
             folder.forget_removals([each for each in intent.removals if not each.port_mappings])
     print("accepted")
     return {"changed": bool(before.new or before.changed or before.missing)}
+
+
+def _why_not_accepted(env: Environment, directory: Path) -> str:
+    with suppress(BgplbError):
+        if (own := locate(env, None)).resolve() != directory.resolve():
+            other = "'bgplb apply -f' takes services from anywhere"
+            return f"the orchestrator reads {own}, so copy the files there; {other}"
+    return f"is a leader running, and is {directory} the folder that it reads?"
 
 
 def _prune(env: Environment, config: Path | None, directory: Path, missing: Collection[str], reason: str) -> None:

@@ -372,6 +372,14 @@ def test_manifests_apply_times_out_and_lists_unaccepted_objects(bgplb: Run, inte
     )
 
 
+def test_manifests_apply_of_a_checkout_names_the_folder_in_use(bgplb: Run, cli_site: FakeSite, intent: Path) -> None:
+    (intent / "gateway.yaml").write_text((intent / "gateway.yaml").read_text() + "  standbys: 2\n")
+    for folder, said in ("/srv/manifests", "the orchestrator reads /srv/manifests"), (intent, "is a leader running"):
+        settings = f"name: orch-1\netcd: {{endpoints: ['http://127.0.0.1:1']}}\nmanifests: {folder}\n"
+        (cli_site.folder / "orchestrator.yaml").write_text(settings)
+        assert said in bgplb("manifests", "apply", str(intent)).stderr
+
+
 def test_manifests_apply_refuses_deletions_without_prune(bgplb: Run, cli_site: FakeSite, intent: Path) -> None:
     (intent / "pool.yaml").unlink()
     result = bgplb("manifests", "apply", str(intent))
