@@ -80,6 +80,17 @@ def test_every_option_of_expose_is_a_field():
         assert {each.name for each in commands[name].params} - of_command == model.model_fields.keys() - {"pool"}
 
 
+def test_the_schema_tells_an_editor_the_fields_and_their_types(folder):
+    schema = json.loads(invoke(folder, "apply", "--schema").stdout)
+    service = schema["definitions"][schema["properties"]["services"]["items"]["$ref"].removeprefix("#/definitions/")]
+    fields = service["properties"]
+    assert fields.keys() == {name.replace("_", "-") for name in Request.model_fields}
+    assert (schema["required"], service["required"]) == (["services"], ["ports", "to"])
+    assert schema["additionalProperties"] is service["additionalProperties"] is False
+    assert (fields["ports"]["type"], fields["optional"]["type"]) == (["string", "integer"], "boolean")
+    assert [each["type"] for each in fields["allow"]["anyOf"]] == ["string", "array"]
+
+
 def test_a_dry_run_shows_the_same_difference_and_changes_nothing(folder):
     apply(folder, services(f"{WEB}, label: web", SSH))
     before = files(folder)

@@ -111,6 +111,12 @@ def test_help_shows_first_steps_exit_codes_and_examples(bgplb: Run) -> None:
     assert bgplb("nonsense").exit_code == 2
 
 
+def test_help_lists_the_daily_commands_first(bgplb: Run) -> None:
+    heading, *rows = bgplb("--help").stdout.partition("\nOptions:")[2].split("\n\n")[1].splitlines()
+    daily = "status expose apply export history problem doctor clients pool gateway verify upgrade"
+    assert (heading, [row.split()[0] for row in rows]) == ("Every day:", daily.split())
+
+
 def test_first_steps_are_the_readmes_five_commands(bgplb: Run) -> None:
     steps = bgplb("--help").stdout.partition("First steps:\n")[2].partition("\n\n")[0]
     assert steps.split() == read_page("README.md").section("Install").blocks("console")[1].split()
