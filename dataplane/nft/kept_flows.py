@@ -255,7 +255,7 @@ def _within(field: str, prefixes: Sequence[str], versions: Iterable[int] = (4, 6
 
 
 @lru_cache(maxsize=32)
-def _operands(prefixes: frozenset[str]) -> dict[int, Json]:
+def _operands(prefixes: frozenset[str]) -> dict[int, object]:
     """By IP version. A detour waits for the rules, and dozens of them name the same prefixes."""
     by_version: dict[int, list[Json]] = {}
     for prefix in aggregate(prefixes):
