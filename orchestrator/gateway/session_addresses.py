@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import ip_address, ip_network
+from itertools import chain
 from logging import INFO, WARNING
 
 from dataplane.diff import DeleteAddress, DeleteRoute
@@ -50,6 +51,8 @@ TICK_S, KEEPALIVE_S, TEST_INTERVAL_S, SURVEY_INTERVAL_S = 0.25, 1.0, 0.5, 5.0
 IDLE_TICK_S, IDLE_KEEPALIVE_S, IDLE_SURVEY_INTERVAL_S = 1.5, 15.0, 30.0
 """Announcements must follow each other within `HOLD_DOWN_S`. A stateful firewall forgets a UDP flow after 30 s."""
 NOTICES_MISSING_S = CONFLICT_AFTER_S = 10.0
+VACANCY_PROBES = 2
+"""The probes in a row that a holder must miss. This process may read the answer to the last one too late."""
 HOLD_PROBLEM, ANNOUNCE_PROBLEM = "session-addresses", "neighbours"
 """Problem keys for holding and announcing."""
 SYSCTLS = {"net.ipv4.conf.all.arp_announce": "2"}
@@ -109,7 +112,7 @@ class SessionAddresses(Controller):
         self._taken: dict[str, str] = {}
         """Session addresses that are not used because another device has them, each with that device."""
         self._faults: tuple[PathFault, ...] = ()
-        self._wake, self._in_use = asyncio.Event(), asyncio.Event()
+        self._wake, self._in_use, self._contested = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._backend_tests = Periodic(self._clock, TEST_INTERVAL_S, runtime.pace)
 
     async def setup(self) -> None:
@@ -231,6 +234,7 @@ class SessionAddresses(Controller):
         surveys = Periodic(self._clock, SURVEY_INTERVAL_S, self._runtime.pace, IDLE_SURVEY_INTERVAL_S, background=True)
         async with asyncio.TaskGroup() as group:
             group.create_task(self._hold_loop(), name="session addresses")
+            group.create_task(self._vacancy_loop(), name="vacant session addresses")
             group.create_task(self._repeat("backend tests", self._test_backends, self._backend_tests))
             group.create_task(self._repeat("connection survey", self._survey, surveys))
 
@@ -359,6 +363,28 @@ class SessionAddresses(Controller):
             self._taken = taken
             self._runtime.wake.set()
 
+    async def _vacancy_loop(self) -> None:
+        """Ask the LAN whether the addresses that only some edges have given to this gateway still have a holder."""
+        while await self._contested.wait():
+            self._contested.clear()
+            if (timeout_s := self._lan_conflicts.holder_timeout_s()) is None:
+                continue
+            asked_s = self._clock.now()
+            vacant = [pool for pool in self._pools.values() if pool.claim.awaits_vacancy(asked_s)]
+            for _ in range(VACANCY_PROBES):
+                if self._announcer is not None:
+                    for address in chain.from_iterable(pool.addresses for pool in vacant):
+                        self._announcer.probe(address)
+                await self._clock.sleep(timeout_s)
+                vacant = [pool for pool in vacant if self._is_vacant(pool, asked_s)]
+            for pool in vacant:
+                pool.claim.on_vacancy(self._clock.now())
+                self._wake.set()
+
+    def _is_vacant(self, pool: _Pool, since_s: float) -> bool:
+        is_listening = self._announcer is not None
+        return is_listening and all(self._lan_conflicts.is_vacant(address, since_s) for address in pool.addresses)
+
     def _on_probe_reply(self, address: str, mac: str) -> None:
         self._lan_conflicts.on_reply(address, mac, self._clock.now())
 
@@ -395,6 +421,8 @@ class SessionAddresses(Controller):
                 pool.claim.on_notice(notice.epoch, notice.owner, now)
             if pool.claim.holds(now) != before:
                 self._wake.set()
+            if pool.claim.awaits_vacancy(now):
+                self._contested.set()
 
     def _on_announcement(self, address: str, mac: str) -> None:
         now = self._clock.now()

@@ -7,7 +7,8 @@ sees another host announce one.
 
 Independent edges may disagree, and a gateway cannot tell a dead edge from one that only it has lost. One edge's word
 therefore counts only while no other host announces the addresses. Taking them from such a host needs the word of all
-edges, or a new assignment by the leader.
+edges, or a new assignment by the leader. A dead holder need not be waited for: right after an edge's word the gateway
+asks the LAN, since an edge without clients finds that holder dead only by its regular probes.
 
 A former owner keeps the addresses while the pool is on another LAN, for the connections that it still has. It yields
 to any host that announces them, and so must not announce them itself.
@@ -51,8 +52,10 @@ class Claim:
     fenced_s: float = -inf
     votes: dict[str, _Vote] = field(default_factory=dict)
     """The last notice of each independent edge."""
+    favoured_s: float = -inf
+    """When one of them last changed in this gateway's favour."""
     confirmed_s: float = -inf
-    """When all of them, or the leader, last gave the pool to this gateway."""
+    """When all of them or the leader last gave the pool to this gateway, or its addresses were found vacant."""
     contested_s: float = -inf
     """Since then, the last time that another host may have had the addresses."""
     as_former: bool = False
@@ -83,14 +86,32 @@ class Claim:
         if not self.votes and not self.owns(now):
             self.contested_s = now  # it has not listened to the LAN yet
         self.votes = {name: vote for name, vote in self.votes.items() if now - vote.at_s < NOTICE_VALID_S}
-        if edge not in self.votes or epoch >= self.votes[edge].epoch:
+        previous = self.votes.get(edge)
+        if previous is None or epoch >= previous.epoch:
             self.votes[edge] = _Vote(epoch, owner, now)
+            if owner and not (previous.owner if previous else self.routed):
+                self.favoured_s = now
         current = [vote for vote in self.votes.values() if vote.epoch >= self.assigned_epoch]
         in_favour = [vote for vote in current if vote.owner]
         if len(in_favour) >= edges:
             self._confirm(now)
         if current:
             self._route(max(vote.epoch for vote in in_favour or current), bool(in_favour), now)
+
+    def awaits_vacancy(self, now: float) -> bool:
+        """Return whether an edge has just named this gateway, and only another holder stands in its way.
+
+        Later it does not ask again: each question that a live holder misses would take the addresses from it.
+        """
+        return self.routed and self._is_contested(now) and now - self.favoured_s < HANDOVER_GRACE_S
+
+    def on_vacancy(self, now: float) -> None:
+        """Record that no host on the LAN answers for the addresses."""
+        if self.awaits_vacancy(now):
+            self._confirm(now)
+
+    def _is_contested(self, now: float) -> bool:
+        return bool(self.votes) and now - self.contested_s < HOLD_DOWN_S
 
     def _confirm(self, now: float) -> None:
         self.confirmed_s, self.contested_s = now, -inf
@@ -126,7 +147,7 @@ class Claim:
         """Return whether this gateway holds them as the pool's owner, and so announces them."""
         if self.fenced_s >= max(self.notice_s, self.granted_s, now - HOLD_DOWN_S):
             return False
-        if self.votes and now - self.contested_s < HOLD_DOWN_S:
+        if self._is_contested(now):
             return False
         by_edge = self._has_fresh_notice(now) or self.routed_epoch >= max(self.assigned_epoch, 0)
         return self.routed if by_edge else self.assigned

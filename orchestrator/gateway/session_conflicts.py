@@ -1,11 +1,13 @@
-"""Finds session addresses that another device on the LAN uses, from its answers to ARP and NDP probes. No I/O.
+"""Finds session addresses that another device on the LAN uses, or none, from the answers to ARP and NDP probes. No I/O.
 
 A gateway that holds one answers too. It is recognised by its announcements, or by the MAC that answers for its LAN
 address: a hung agent does not keep announcing. Times are seconds on one clock.
 """
 
+from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from math import inf
 
 PROBE_INTERVAL_S, SUSPECT_INTERVAL_S = 5.0, 1.0
 REPLY_TIMEOUT_S = 0.2
@@ -16,6 +18,8 @@ FREE_AFTER_S = 10.0
 """How long a device must be silent for its address to count as free."""
 ANNOUNCEMENT_VALID_S = 15.0
 """How long after an announcement its sender counts as a gateway. A dead agent's address expires sooner."""
+TIMED_REPLIES, REPLY_MARGIN_S = 16, 0.002
+"""A holder gets twice as long to answer as the slowest of this many answers took, and the margin."""
 
 
 @dataclass(slots=True)
@@ -25,6 +29,8 @@ class _Address:
     replies: dict[str, tuple[float, float]] = field(default_factory=dict)
     """The first and last answer of each device that is not a gateway, by MAC."""
     announcements: dict[str, float] = field(default_factory=dict)
+    heard_s: float = -inf
+    """When any host last answered for it or announced it."""
 
 
 class AddressConflicts:
@@ -34,6 +40,9 @@ class AddressConflicts:
         self._addresses: dict[str, _Address] = {}
         self._peers: dict[str, str] = {}
         """The MAC that last answered for each other gateway's LAN address."""
+        self._probed_s: dict[str, float] = {}
+        """The addresses of the last round that have not answered."""
+        self._delays: deque[float] = deque(maxlen=TIMED_REPLIES)
 
     def due(self, addresses: Collection[str], peers: Collection[str], now: float) -> list[str]:
         """Return those of `addresses` and of the other gateways' LAN addresses to probe now, and forget all others."""
@@ -48,9 +57,15 @@ class AddressConflicts:
             if now >= state.next_probe_s:
                 state.next_probe_s = now + PROBE_INTERVAL_S
                 due.append(address)
-        return [*self._peers, *due] if due else []
+        if not due:
+            return []
+        self._probed_s = dict.fromkeys([*self._peers, *due], now)
+        return list(self._probed_s)
 
     def on_reply(self, address: str, mac: str, now: float) -> None:
+        if (delay_s := now - self._probed_s.pop(address, -inf)) < REPLY_TIMEOUT_S:
+            self._delays.append(delay_s)
+        self._hear(address, now)
         if address in self._peers and address not in self._addresses:
             self._peers[address] = mac
             for each in self._addresses.values():
@@ -61,9 +76,22 @@ class AddressConflicts:
 
     def on_announcement(self, address: str, mac: str, now: float) -> None:
         """Record a gratuitous ARP or unsolicited NA."""
+        self._hear(address, now)
         if (state := self._addresses.get(address)) and self.foreign_owner(address) != mac:
             state.announcements[mac] = now
             state.replies.pop(mac, None)
+
+    def _hear(self, address: str, now: float) -> None:
+        if address in self._addresses:
+            self._addresses[address].heard_s = now
+
+    def holder_timeout_s(self) -> float | None:
+        """Return how long a live holder may take to answer. None if no probe was answered yet, as behind a filter."""
+        return 2 * max(self._delays) + REPLY_MARGIN_S if self._delays else None
+
+    def is_vacant(self, address: str, since_s: float) -> bool:
+        """Return whether no host has answered for the address, or announced it, since then."""
+        return address in self._addresses and self._addresses[address].heard_s < since_s
 
     def is_free(self, address: str, now: float) -> bool:
         """Return whether the address has been probed, and only gateways have answered."""

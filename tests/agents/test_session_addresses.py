@@ -3,6 +3,7 @@
 import pytest
 
 from orchestrator.gateway.session_claim import HOLD_DOWN_S, Claim
+from orchestrator.gateway.session_conflicts import REPLY_MARGIN_S, AddressConflicts
 
 
 def gateway(owner, notices=True):
@@ -102,6 +103,37 @@ def test_one_edge_moves_session_addresses_on_a_quiet_lan_and_a_stale_one_cannot_
     assert holders(claims, {"b": {2: NEW}}, 105, 3) == [""] * 6 + ["b"] * 6
     claims["a"] = Claim()
     assert set(holders(claims, {"a": {1: OLD}, "b": {1: OLD, 2: NEW}}, 108, 20)) == {"b"}
+
+
+def test_one_edge_moves_vacant_session_addresses_at_once_and_back_after_a_stall(claims):
+    for name, claim in claims.items():
+        claim.on_vote(2, 2, 5, name == "b", 105)
+    assert claims["b"].awaits_vacancy(105) and not claims["b"].holds(105) and not claims["a"].awaits_vacancy(105)
+    claims["b"].on_vacancy(105.01)
+    assert claims["b"].holds(105.01)
+
+    claims["a"].on_conflict(105.8)
+    for name, claim in claims.items():
+        claim.on_vote(2, 2, 5, name == "a", 105.9)
+    assert not claims["a"].holds(105.9) and not claims["b"].holds(105.9)
+    claims["a"].on_vacancy(105.91)
+    assert claims["a"].holds(105.91)
+
+
+def test_a_lasting_disagreement_of_the_edges_asks_for_no_vacancy(claims):
+    holders(claims, {name: {1: OLD, 2: NEW} for name in claims}, 105, 2)
+    claims["b"].on_vacancy(107)
+    assert not claims["b"].awaits_vacancy(107) and not claims["b"].holds(107)
+
+
+def test_a_holder_gets_twice_the_time_of_the_slowest_answer_and_none_without_any():
+    conflicts, address, peer = AddressConflicts(), "10.10.0.200", "10.10.0.12"
+    assert conflicts.due([address], [peer], 0) == [peer, address] and conflicts.holder_timeout_s() is None
+    conflicts.on_reply(peer, "mac", 0.001)
+    conflicts.on_reply(address, "mac", 0.02)
+    conflicts.on_reply(address, "mac", 0.1)  # to a later question
+    assert conflicts.holder_timeout_s() == pytest.approx(0.04 + REPLY_MARGIN_S)
+    assert (conflicts.is_vacant(address, 0.1), conflicts.is_vacant(address, 0.2)) == (False, True)
 
 
 def test_the_leader_overrules_an_edge_that_lags_behind_it(claims):

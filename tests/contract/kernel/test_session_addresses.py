@@ -25,7 +25,7 @@ from fsm.records import NodePool, Tunnel, TunnelConfig
 from fsm.records.forwarding import Forward
 from orchestrator.agent.problems import Problems
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.gateway import session_addresses, session_conflicts
+from orchestrator.gateway import session_addresses, session_claim, session_conflicts
 from orchestrator.gateway.autodetection import ensure_holder
 from orchestrator.gateway.session_audit import SessionAudit
 from orchestrator.gateway.state import NodeState
@@ -67,10 +67,11 @@ async def gateway(hosts):
 
 
 @asynccontextmanager
-async def started(hosts, peers=(), unnumbered=False, epoch=5, **fields):
+async def started(hosts, peers=(), unnumbered=False, epoch=5, edges=1, **fields):
     """The controller, started from disk without etcd."""
     pool = NodePool(("192.0.2.0/26", "2001:db8:2::/64"), False, epoch, session_addresses=ADDRESSES, **fields)
-    base = TunnelConfig((Tunnel("edge-1", 0, "", "", 0, EDGE, GATEWAY, "", 0, 0),), lan_peers=peers)
+    tunnels = tuple(Tunnel(f"edge-{n + 1}", 0, "", "", 0, EDGE, GATEWAY, "", 0, 0, n) for n in range(edges))
+    base = TunnelConfig(tunnels, lan_peers=peers)
     config = NodeAgentConfig.model_validate(
         {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:2379"]}, "lan": {"address": "10.10.0.11"}}
     )
@@ -258,6 +259,30 @@ async def test_session_address_still_announced_by_another_gateway_does_not_delay
             await asyncio.sleep(0.2)
         await eventually(lambda: gateway.notify(6, True) or held() == ADDRESSES, "the takeover", 5)
         assert not address_conflicts(gateway)
+
+
+@pytest.mark.parametrize("is_alive", [True, False], ids=["live holder", "dead holder"])
+async def test_one_of_two_edges_moves_session_addresses_only_if_no_holder_answers(hosts, monkeypatch, is_alive):
+    monkeypatch.setattr(session_claim, "HOLD_DOWN_S", 600)
+    monkeypatch.setattr(session_claim, "HANDOVER_GRACE_S", 600)
+    monkeypatch.setattr(session_conflicts, "REPLY_TIMEOUT_S", 1)
+    for address in ("10.10.0.13", ADDRESSES[0]):
+        give_to_neighbour(hosts, "add", address)
+    async with started(hosts, peers=("10.10.0.13",), edges=2) as gateway:
+        lan = gateway.controller._lan_conflicts
+        await eventually(
+            lambda: all(lan.is_free(each, BootClock().now()) for each in ADDRESSES), "the first probes", 30
+        )
+        if not is_alive:
+            give_to_neighbour(hosts, "del", ADDRESSES[0])
+        asked_s = BootClock().now()
+        gateway.notify(5, True)
+        if is_alive:
+            await eventually(lambda: not lan.is_vacant(ADDRESSES[0], asked_s), "the holder's answer", 3)
+            await asyncio.sleep(2 * lan.holder_timeout_s() + 0.3)
+            assert held() == ()
+        else:
+            await eventually(lambda: held() == ADDRESSES, "the takeover", 10)
 
 
 async def test_session_address_held_silently_by_a_peer_gateway_is_not_an_address_conflict(hosts, quick_probes):
