@@ -70,7 +70,7 @@ def test_a_site_without_ipv4_is_ok_and_serves(site):
 
 def test_clients_at_home_reach_the_exposure_although_the_service_sees_other_clients(site):
     (standby,) = set(GATEWAYS) - {site.owner()}
-    for client in (site.phone, site[standby]):
+    for client in (site.phone, site.service, site[standby]):
         assert connects(f"/proc/{client.pid}/ns/net", PUBLIC_IPV6, 443), client.name
 
 
