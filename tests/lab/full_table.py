@@ -8,6 +8,7 @@ import os
 import sys
 import time
 from ipaddress import IPv4Address
+from itertools import cycle, islice, permutations
 from pathlib import Path
 from statistics import median
 
@@ -22,7 +23,7 @@ from bgplb_lab.topology import Profile
 CONTROL = "worker-1"
 NEXT_HOPS = {CONTROL: GATEWAYS["gw-c"], EDGE: SITES[0].transit}
 SOCKET, FIRST_ROUTE = "/run/feed.ctl", IPv4Address("10.128.0.0")
-OBSERVED_S, TIMEOUT_S = 15, 180
+OBSERVED_S, TIMEOUT_S = 5, 180
 LIMITS = {"outage (ms)": 1.1, "edge agent's CPU (ms)": 2.0}
 
 
@@ -73,7 +74,7 @@ def power_cut(lab: Lab, installing: str) -> tuple[float, float]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--routes", type=int, default=900_000)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=4)
     options = parser.parse_args()
     topology = standard.topology(standard.Options(profile=Profile.WAN, family=standard.Family.IPV4))
     lab = Lab(new_lab_id(), print, minimal.single_replica(topology))
@@ -82,7 +83,8 @@ def main() -> int:
         replace_daemon_by_static_routes(lab)
         for host in NEXT_HOPS:
             start_feed(lab, host, options.routes)
-        rounds = [{host: power_cut(lab, host) for host in NEXT_HOPS} for _ in range(options.rounds)]
+        orders = islice(cycle(permutations(NEXT_HOPS)), options.rounds)  # or each case would always cut one gateway
+        rounds = [{host: power_cut(lab, host) for host in order} for order in orders]
     failed = False
     for index, (name, limit) in enumerate(LIMITS.items()):
         elsewhere, on_edge = (median(each[host][index] for each in rounds) for host in (CONTROL, EDGE))
