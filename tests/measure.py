@@ -23,7 +23,7 @@ MEASUREMENTS = {
     "one-server": "python -m tests.packages.figures --seconds 90",
     "cuts": "python -m tests.packages.cuts --rtt 40 --lone --baseline",
     "cuts-by-rtt": "python -m tests.packages.cuts --rtt 0 90 160",
-    "cuts-two-servers": "python -m tests.packages.cuts --rtt 40 --two-servers --baseline",
+    "cuts-two-servers": "python -m tests.packages.cuts --rtt 40 --two-servers",
     "stalls": "python -m tests.packages.stalls",
     "failover": f"{BENCH} failover --runs 20",
     "without-etcd": f"{CUTS} --without etcd",

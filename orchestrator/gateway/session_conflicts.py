@@ -19,7 +19,7 @@ FREE_AFTER_S = 10.0
 ANNOUNCEMENT_VALID_S = 15.0
 """How long after an announcement its sender counts as a gateway. A dead agent's address expires sooner."""
 TIMED_REPLIES, REPLY_MARGIN_S = 16, 0.002
-"""A holder gets twice as long to answer as the slowest of this many answers took, and the margin."""
+"""A holder gets twice the median time of this many answers, and the margin. The slowest are pauses of this process."""
 
 
 @dataclass(slots=True)
@@ -87,7 +87,8 @@ class AddressConflicts:
 
     def holder_timeout_s(self) -> float | None:
         """Return how long a live holder may take to answer. None if no probe was answered yet, as behind a filter."""
-        return 2 * max(self._delays) + REPLY_MARGIN_S if self._delays else None
+        delays = sorted(self._delays)
+        return 2 * delays[len(delays) // 2] + REPLY_MARGIN_S if delays else None
 
     def is_vacant(self, address: str, since_s: float) -> bool:
         """Return whether no host has answered for the address, or announced it, since then."""

@@ -126,12 +126,14 @@ def test_a_lasting_disagreement_of_the_edges_asks_for_no_vacancy(claims):
     assert not claims["b"].awaits_vacancy(107) and not claims["b"].holds(107)
 
 
-def test_a_holder_gets_twice_the_time_of_the_slowest_answer_and_none_without_any():
+def test_a_holder_gets_twice_the_usual_time_to_answer_once_that_is_known():
     conflicts, address, peer = AddressConflicts(), "10.10.0.200", "10.10.0.12"
     assert conflicts.due([address], [peer], 0) == [peer, address] and conflicts.holder_timeout_s() is None
     conflicts.on_reply(peer, "mac", 0.001)
     conflicts.on_reply(address, "mac", 0.02)
     conflicts.on_reply(address, "mac", 0.1)  # to a later question
+    conflicts.due([address], [peer], 5)
+    conflicts.on_reply(peer, "mac", 5.15)
     assert conflicts.holder_timeout_s() == pytest.approx(0.04 + REPLY_MARGIN_S)
     assert (conflicts.is_vacant(address, 0.1), conflicts.is_vacant(address, 0.2)) == (False, True)
 

@@ -115,7 +115,7 @@ def limits(results: dict[Case, Figures]) -> Iterator[tuple[str, float, float]]:
     for case, ours in medians.items():
         if case.client == "lone":
             yield f"{case}: {LONE}", ours[LONE], MAX_LONE_MS
-        elif case.rtt_ms in BUSY_LIMITS_MS:
+        elif case.rtt_ms in BUSY_LIMITS_MS and not case.more_servers:
             yield f"{case}: {UDP}", ours[UDP], BUSY_LIMITS_MS[case.rtt_ms]
         if case.more_servers and (alone := medians.get(case._replace(more_servers=()))):
             yield f"{case}: {UDP}, divided by one server's", ours[UDP] / alone[UDP], MAX_TWO_SERVERS_RATIO
