@@ -22,8 +22,7 @@ from dataplane.host.namespace import in_namespace
 from dataplane.host.socket_filter import ALL, IS, LOAD_1, LOAD_2, LOAD_4, NOTHING, RETURN, Instruction
 from dataplane.model import Route, Rule
 from dataplane.netlink import diversion
-from dataplane.netlink.forwarding import set_ipv4_forwarding
-from dataplane.netlink.netlink import Netlink
+from dataplane.netlink.netlink import Netlink, set_ipv4_forwarding
 from dataplane.netlink.transport import NetlinkSocket, kernel_error
 from dataplane.nft import inventory, program
 from dataplane.nft.owned import OwnedTable

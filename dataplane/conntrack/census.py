@@ -9,8 +9,7 @@ from heapq import nlargest
 from ipaddress import IPv4Address, IPv6Network, ip_address
 
 from dataplane.conntrack import query, wire
-from dataplane.conntrack.status import CTA_STATUS, CTA_STATUS_MASK
-from dataplane.conntrack.wire import Connection
+from dataplane.conntrack.wire import CTA_STATUS, CTA_STATUS_MASK, Connection
 from dataplane.host.sysctl import Sysctls
 from dataplane.netlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.netlink.wire import attribute, attributes

@@ -6,8 +6,7 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from dataplane.conntrack import wire
-from dataplane.conntrack.status import CTA_STATUS, CTA_STATUS_MASK
-from dataplane.conntrack.wire import Connection
+from dataplane.conntrack.wire import CTA_STATUS, CTA_STATUS_MASK, Connection
 from dataplane.host.namespace import in_namespace
 from dataplane.netlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.netlink.wire import attribute

@@ -4,7 +4,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from dataplane.host.boot_sysctls import boot_settings
+from dataplane.host.sysctl import boot_settings
 from dataplane.host.usage import NETFILTER
 from fsm.budgets import table_size
 

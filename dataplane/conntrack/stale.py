@@ -1,14 +1,18 @@
-"""Deletes conntrack entries that contradict the current DNAT rules. The functions block, and raise OSError.
+"""Deletes conntrack entries that contradict the current NAT rules. The functions block, and raise OSError.
 
 NAT is decided by a flow's first packet. A UDP client that keeps sending would keep that decision forever.
 """
 
 from collections.abc import Collection, Iterable, Sequence
-from ipaddress import ip_address
+from contextlib import closing
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 
 from dataplane.conntrack import query, wire
 from dataplane.conntrack.wire import Connection
+from dataplane.netlink.transport import NETLINK_NETFILTER, NetlinkSocket
+from dataplane.netlink.wire import ACK, attribute, attributes
 from fsm.records.forwarding import Forward, PortRule
+from fsm.records.outbound import SourceNat
 
 PROTOCOL_NUMBERS = {"tcp": wire.TCP, "udp": wire.UDP}
 
@@ -68,3 +72,39 @@ def matching_rule[R: PortRule](rules: Iterable[R], flow: Connection, own_address
             if address.version == rule.version and str(address) in ((rule.address,) if rule.address else own_addresses):
                 return rule
     return None
+
+
+_ORIGINAL, _REPLY, _STATUS, _ZONE, _STATUS_MASK, _NESTED = 1, 2, 3, 18, 26, 0x8000
+_TUPLE_IP, _NFGENMSG_BYTES = 1, 4
+
+
+def delete_mistranslated(rules: Sequence[SourceNat]) -> None:
+    """Delete the default zone's unanswered flows from the sources of `rules` that lack their address.
+
+    Blocks, and raises OSError.
+
+    These outbound flows, of any protocol, began while an edge's source NAT was missing. They have no source NAT or
+    another program's, and a sender that retries would keep them alive.
+    """
+    public = {ip_network(each.source): ip_address(each.to) for each in rules if each.to}
+    if not public:
+        return
+    unanswered = attribute(_STATUS, bytes(4)) + attribute(_STATUS_MASK, wire.SEEN_REPLY.to_bytes(4))
+    requests = []
+    with closing(NetlinkSocket(NETLINK_NETFILTER)) as sock:
+        for body in sock.stream(wire.dumping(unanswered)):
+            fields = dict(attributes(body, _NFGENMSG_BYTES))
+            if _ZONE in fields or int.from_bytes(fields[_STATUS]) & wire.SEEN_REPLY:  # older kernels ignore the filter
+                continue
+            source, translated = _ends(fields[_ORIGINAL])[0], _ends(fields[_REPLY])[1]
+            if any(source in prefix and translated != to for prefix, to in public.items()):
+                by_reply = attribute(_NESTED | _REPLY, fields[_REPLY])
+                requests.append(wire.message(wire.DELETE, ACK, source.version, by_reply))
+        for request in requests:
+            sock.batch([request], wire.with_sequence)
+
+
+def _ends(conntrack_tuple: bytes) -> list[IPv4Address | IPv6Address]:
+    """Return a tuple's source and destination address."""
+    addresses = dict(attributes(conntrack_tuple, 0))[_TUPLE_IP]
+    return [ip_address(packed) for _, packed in sorted(attributes(addresses, 0))]

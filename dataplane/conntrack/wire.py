@@ -60,6 +60,9 @@ _RECORD_IPV4 = struct.Struct("!BBBBIII" + "4s12x2s" * 4)
 AGE_LIVE, AGE_REPLICA = 0xFFFFFFFE, 0xFFFFFFFF
 """Special ages: a packet has just changed the entry; the sender has only a replica that no packet has used."""
 
+CTA_STATUS, CTA_STATUS_MASK = 3, 26
+"""The attributes that select entries by their status bits."""
+
 
 class Connection(NamedTuple):
     """A conntrack entry, with addresses and ports in network byte order.

@@ -5,10 +5,10 @@ from itertools import groupby
 from shlex import join, quote
 
 from dataplane.firewall import ufw
-from dataplane.firewall.commands import typed_command
 from dataplane.firewall.evaluation import Drop, Firewall
 from dataplane.firewall.host_rules import (
     RELOAD,
+    UFW_FOLDER,
     Rule,
     forwarding_rules,
     input_rules,
@@ -20,7 +20,7 @@ from dataplane.firewall.host_rules import (
     with_reload,
 )
 from dataplane.firewall.openings import TUNNEL_PREFIX, Flow, Opening, Transit, versions
-from dataplane.host.distribution import shell_name
+from dataplane.host.distribution import is_installed, shell_name
 from dataplane.nft.listing import STRICT_RPF
 
 _UFW_DELETION = (
@@ -93,3 +93,14 @@ def _remove(drop: Drop) -> str:
     chain = f"{drop.chain.family} {drop.chain.table} {drop.chain.name}"
     change = f"delete rule {chain} handle {drop.rule.handle}" if drop.rule else f"chain {chain} {{ policy accept; }}"
     return f"{shell_name('nft')} {quote(change)}"
+
+
+def typed_command(rule: Rule) -> str:
+    """Return the rule as an operator types it on this host. All rules for ufw's after.rules share one command."""
+    if rule.file:
+        tunnels = next(word for word in rule.add if word.endswith("+"))
+        added = "".join(rf"\n-A \1 -{side} {tunnels} -j ACCEPT" for side in "io")
+        return f"sed -Ei 's/^:(ufw6?-after-forward) .*/&{added}/' {UFW_FOLDER}/after*.rules; ufw reload"
+    if rule.add == RELOAD.add and is_installed(RELOAD.program):  # a container has none, and its host has no bgplb
+        return "bgplb firewall reload"
+    return shell_name(rule.program) + str(rule).removeprefix(rule.program)

@@ -9,8 +9,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from dataplane.nft.foreign import ForeignRule
-from dataplane.nft.marks import CT_MARK, META_MARK, Json, constant_bits, copied_bits
+from dataplane.nft.foreign import CT_MARK, META_MARK, ForeignRule, Json, constant_bits, copied_bits
 from fsm.numbers import NFT_TABLES, Priority
 
 _FAMILIES = {4: ("inet", "ip"), 6: ("inet", "ip6")}

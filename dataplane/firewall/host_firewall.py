@@ -17,8 +17,8 @@ from dataplane.firewall.ufw import without_tunnel_rules
 from dataplane.host import atomic_file
 from dataplane.host.programs import run
 from dataplane.nft import program as nft
-from dataplane.nft.handshakes import Handshakes
 from dataplane.nft.listing import Chain, base_chains
+from dataplane.nft.path_table import Handshakes
 
 ADDED_FILE = "firewall.json"
 """The file in the configuration directory that lists the added rules."""

@@ -30,11 +30,12 @@ from dataplane.errors import Conflict, KernelError, KernelRefused, KernelTimeout
 from dataplane.host.loop_thread import in_side_thread
 from dataplane.host.namespace import in_namespace, open_namespace
 from dataplane.model import ROUTE_PROTOCOL, TABLE_MAIN, Address, KernelState, Link, Route
-from dataplane.netlink import link_requests
+from dataplane.netlink import link_requests, wire
 from dataplane.netlink.nexthops import Nexthops
 from dataplane.netlink.reader import RtnetlinkReader
 from dataplane.netlink.route_writer import Attempt, Change, RouteWriter
 from dataplane.netlink.transport import NetlinkSocket
+from dataplane.netlink.wire import IFINFOMSG, attribute, number
 
 DEADLINE_S = 2.0
 
@@ -245,3 +246,13 @@ def _change(op: RouteOp) -> Change:
             return "replace", route
         case DeleteRoute(what) | DeleteRule(what):
             return "del", what
+
+
+_IFLA_AF_SPEC, _IFLA_INET_CONF, _DEVCONF_FORWARDING = 26, 1, 1
+
+
+def set_ipv4_forwarding(index: int, enabled: bool) -> bytes:
+    """Set an interface's IPv4 forwarding."""
+    setting = attribute(socket.AF_INET, attribute(_IFLA_INET_CONF, number(_DEVCONF_FORWARDING, enabled)))
+    body = IFINFOMSG.pack(socket.AF_UNSPEC, 0, index, 0, 0) + attribute(_IFLA_AF_SPEC, setting)
+    return wire.message(wire.RTM_NEWLINK, wire.ACK, body)

@@ -9,13 +9,13 @@ Each distinct filter has a chain for either direction, which returns or drops. E
 
 from collections.abc import Collection, Iterator, Sequence
 
-from dataplane.nft.allow_sets import set_name
 from dataplane.nft.matches import address, arrives_at, ct_state, from_tunnel, not_hairpin, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, regular_chains, rules
 from fsm.numbers import Priority
 from fsm.records.address_lists import ListRef, Lists
 from fsm.records.forwarding import PortMapping, merged
 from fsm.records.outbound import SourceNat
+from fsm.records.two_way import PublicPorts
 
 
 def allow_list_rules(
@@ -121,3 +121,15 @@ def _drops(mapping: PortMapping, field: str, sets: Collection[str]) -> Iterator[
         yield [is_(client, denied), {"drop": None}]
     if mapping.sources or mapping.allow_lists:
         yield [*(is_(client, each, "!=") for each in operands(mapping.sources, mapping.allow_lists)), {"drop": None}]
+
+
+def set_name(digest: str, version: int) -> str:
+    return f"v{version}_{digest}"
+
+
+def hairpin_sources(
+    source_nat: Sequence[SourceNat], egress: Collection[str], two_way: Sequence[PublicPorts]
+) -> tuple[SourceNat, ...]:
+    """Return who may reach the mappings through a tunnel. Tenants have their public address already."""
+    services = dict.fromkeys(SourceNat(each.pool, each.public) for each in two_way)
+    return *source_nat, *services, *(SourceNat(prefix, prefix.partition("/")[0]) for prefix in sorted(egress))

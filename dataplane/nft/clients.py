@@ -1,6 +1,6 @@
 """Records when each service behind a gateway was last asked by a client, and when it last answered one.
 
-The records are expiring set elements in the table of `dataplane.nft.handshakes`. Only packets that cross a tunnel
+The records are expiring set elements in the table of `dataplane.nft.path_table`. Only packets that cross a tunnel
 count, which leaves out the gateway's own checks. Resets and ICMP errors are no answers. Answers are always recorded,
 and requests only while a chain with `request_rule` is attached.
 """

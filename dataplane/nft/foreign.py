@@ -11,10 +11,40 @@ suspect; the probes show whether it does harm.
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import reduce
+from operator import and_, or_
+from typing import Any
 
 from dataplane.host.distribution import shell_name
-from dataplane.nft.marks import ALL_BITS, CT_MARK, META_MARK, Json, constant_bits, copied_bits
 from dataplane.nft.rules import FAMILY, TABLE
+
+ALL_BITS = 0xFFFFFFFF
+CT_MARK, META_MARK = {"ct": {"key": "mark"}}, {"meta": {"key": "mark"}}
+Json = dict[str, Any]
+
+
+def copied_bits(value: object, mark: Json = CT_MARK) -> int:
+    """Return the mask of the bits of `mark` that propagate into an nft expression."""
+    if value == mark:
+        return ALL_BITS
+    if isinstance(value, dict):
+        for operator in ("&", "|", "^"):
+            if operator in value:
+                operands = value[operator]  # nft 1.1 lists a chain of one operator as one list
+                masks = [each for each in operands if operator == "&" and isinstance(each, int)]
+                return reduce(and_, masks, reduce(or_, (copied_bits(each, mark) for each in operands)))
+        return ALL_BITS if json.dumps(mark) in json.dumps(value) else 0
+    return 0
+
+
+def constant_bits(value: object) -> int:
+    """Return the mark bits that an nft expression always sets: its integer constants, combined by bitwise OR."""
+    if isinstance(value, int):
+        return value
+    if isinstance(value, dict) and "|" in value:
+        return reduce(or_, map(constant_bits, value["|"]))
+    return 0
+
 
 _CONNMARK = "is an iptables -j CONNMARK rule that applies to requests as well as replies"
 

@@ -1,13 +1,16 @@
-"""Builds the nftables port forwarding rules: to pool addresses on an edge, and to services on a gateway. No I/O."""
+"""Builds the nftables NAT rules of port forwarding on edges and gateways, and an edge's source NAT. No I/O.
+
+An edge forwards to pool addresses, and a gateway to services. The source NAT gives a pool's outbound connections a
+public address.
+"""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
+from itertools import pairwise
 
-from dataplane.nft.allow_lists import allow_list_rules
-from dataplane.nft.allow_sets import hairpin_sources
-from dataplane.nft.matches import address, arrives_at, family, not_hairpin, one_of, port, span, syn
+from dataplane.nft.allow_lists import allow_list_rules, hairpin_sources
+from dataplane.nft.matches import address, arrives_at, family, from_tunnel, not_hairpin, one_of, port, span, syn
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
-from dataplane.nft.source_nat import source_nat_rules
 from dataplane.nft.two_way import edge_rules
 from fsm import overlap
 from fsm.numbers import Dnat, Mark, Priority, Snat
@@ -243,3 +246,74 @@ def _destination(rule: PortRule) -> Json:
 
 def _port(rule: PortRule) -> Json:
     return port(rule.protocol, "dport")
+
+
+_FIRST_UNPRIVILEGED = 1024
+
+
+def source_nat_rules(
+    source_nat: Sequence[SourceNat], mappings: Sequence[PortMapping], own: Collection[str], interface_prefix: str
+) -> tuple[list[Json], list[Json]]:
+    """Return (chains, rules) that translate `source_nat`, and drop what would leave untranslated.
+
+    An entry without `to` only drops. `own` lists the edge's addresses.
+    """
+    if not source_nat:
+        return [], []
+    translations = []
+    # A client that connects to the pool address itself gets its replies from that address.
+    guards: list[list[Json]] = [
+        [is_(meta("oifname"), f"{interface_prefix}*"), {"accept": None}],
+        [is_({"ct": {"key": "direction"}}, "reply"), {"accept": None}],
+    ]
+    for each in source_nat:
+        source = address(each.version, "saddr")
+        untranslated = [is_(source, prefix_of(each.source))]
+        if each.to:
+            here = {each.to, ""} if each.to in own else {each.to}
+            exposed = [mapping for mapping in mappings if mapping.version == each.version and mapping.address in here]
+            translations += [[from_tunnel(interface_prefix), *untranslated, *x] for x in _translations(each, exposed)]
+            untranslated.append(is_(source, each.to, "!="))
+        guards.append([*untranslated, {"drop": None}])
+    chains = [
+        chain("source_nat", "nat", "postrouting", Snat.EDGE),
+        chain("source_nat_guard", "filter", "postrouting", Priority.AFTER_SNAT),
+    ]
+    return chains, [*rules("source_nat", translations), *rules("source_nat_guard", guards)]
+
+
+def _translations(rule: SourceNat, exposed: Sequence[PortMapping]) -> Iterator[list[Json]]:
+    """Keep the source port unless it is `exposed`: the peer's packets to that port would then count as replies.
+
+    A service keeps its own exposed port, as SIP needs, and as a TCP connection does whose conntrack entry was lost.
+    """
+    target = {"family": family(rule.version), "addr": rule.to}
+    for each in exposed:
+        if ip_address(each.to) in ip_network(rule.source):
+            ports = is_(port(each.protocol, "sport"), span(each.port, each.end_port))
+            resumed = [syn("!=")] if each.protocol == "tcp" else []
+            yield [is_(address(rule.version, "saddr"), each.to), ports, *resumed, {"snat": target}]
+    for protocol in ("tcp", "udp"):
+        taken = [each.ports for each in exposed if each.protocol == protocol]
+        if taken and (free := _longest_gap(taken)):
+            # The kernel keeps a port that lies in the range, and stays in the range if it must choose another.
+            moved = one_of([span(run[0], run[-1]) for run in _runs([*taken, free])])
+            yield [is_(port(protocol, "sport"), moved), {"snat": target | {"port": span(free[0], free[-1])}}]
+    yield [{"snat": target}]
+
+
+def _longest_gap(taken: Sequence[range]) -> range:
+    """Return the longest run of unprivileged ports outside `taken`, which may be empty."""
+    runs = _runs([range(_FIRST_UNPRIVILEGED), *taken, range(65536, 65537)])
+    return max((range(below.stop, above.start) for below, above in pairwise(runs)), key=len, default=range(0))
+
+
+def _runs(ranges: Sequence[range]) -> list[range]:
+    """Merge overlapping and adjacent ranges."""
+    runs: list[range] = []
+    for each in sorted(ranges, key=lambda each: each.start):
+        if runs and each.start <= runs[-1].stop:
+            runs[-1] = range(runs[-1].start, max(runs[-1].stop, each.stop))
+        else:
+            runs.append(each)
+    return runs

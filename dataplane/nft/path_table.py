@@ -1,4 +1,4 @@
-"""The rules of ``inet bgplb_path``, which count TCP handshakes before and after the host's firewall, and drop nothing.
+"""The table ``inet bgplb_path``, which counts TCP handshakes before and after the host's firewall, and drops nothing.
 
 Every packet of the host pays for each base chain on its hook. So only the chains that count what *leaves* are always
 attached, with a NAT chain that counts new connections and sees no later packet. The chains of a `Side` count what
@@ -8,16 +8,24 @@ The rules name no pool, and need no conntrack on an edge. The table also holds t
 `dataplane.nft.too_big`.
 """
 
+import errno
+import json
+import socket
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from enum import Enum, auto
-from typing import NamedTuple
+from pathlib import Path
+from typing import Any, NamedTuple
 
-from dataplane.nft import clients, closed_ports, program, too_big
+from dataplane.errors import suppress_errno
+from dataplane.host.namespace import in_namespace
+from dataplane.netlink.transport import NETLINK_NETFILTER, NetlinkSocket
+from dataplane.nft import clients, closed_ports, netlink, program, too_big
 from dataplane.nft.owned import OwnedTable
 from dataplane.nft.tunnel_match import tunnel_match
 from fsm.numbers import Dnat, NftTable, Priority
 
-TABLE = f"inet {NftTable.PATH}"
+_QUALIFIED_TABLE = f"inet {NftTable.PATH}"
 KNOWN_S = 3600
 HANDSHAKES = ("requests_in", "known_in", "requests_out", "replies_in", "replies_out")
 COUNTED = (*HANDSHAKES, "arrived", "probed", "unmarked")
@@ -47,11 +55,11 @@ class PathTable(NamedTuple):
 
     def attaching(self, sides: Collection[Side]) -> str:
         chains = [chain for side in Side if side in sides for chain in self.optional[side].values()]
-        return "\n".join([f"table {TABLE} {{", *chains, "}\n"]) if chains else ""
+        return "\n".join([f"table {_QUALIFIED_TABLE} {{", *chains, "}\n"]) if chains else ""
 
     def detaching(self, sides: Collection[Side]) -> str:
         names = (name for side in Side if side in sides for name in self.optional[side])
-        return "".join(f"{verb} chain {TABLE} {name}\n" for name in names for verb in ("flush", "delete"))
+        return "".join(f"{verb} chain {_QUALIFIED_TABLE} {name}\n" for name in names for verb in ("flush", "delete"))
 
     def script(self, sides: Collection[Side] = tuple(Side)) -> str:
         return self.resting + self.attaching(sides)
@@ -170,14 +178,14 @@ def _table(declarations: Iterable[str]) -> str:
         sets += [(f"known{version}", service, 4096, f"{KNOWN_S}s"), (f"asked{version}", service, 16, "15s")]
     lines += [f"set {n} {{ {key}; size {size}; flags dynamic,timeout; timeout {t}; }}" for n, key, size, t in sets]
     lines += [_chain("request_in", _request_in()), *declarations]
-    return "\n".join([f"{program.removal(TABLE)}table {TABLE} {{", *lines, "}\n"])
+    return "\n".join([f"{program.removal(_QUALIFIED_TABLE)}table {_QUALIFIED_TABLE} {{", *lines, "}\n"])
 
 
 class PathCounters:
     """Keeps the table in one network namespace. Methods raise DataplaneError."""
 
     def __init__(self, namespace: str | None) -> None:
-        self._owned = OwnedTable(TABLE, namespace)
+        self._owned = OwnedTable(_QUALIFIED_TABLE, namespace)
         self._loaded: tuple[PathTable, object] | None = None
         self.attached: frozenset[Side] = frozenset()
 
@@ -199,3 +207,79 @@ class PathCounters:
         elif wanted != self.attached:
             await self._owned.change(table.detaching(self.attached - wanted) + table.attaching(wanted - self.attached))
         self._loaded, self.attached = table and (table, epoch), wanted
+
+
+TABLE = NftTable.PATH
+
+
+def answered_addresses(namespace: str | None = None) -> dict[str, float]:
+    """Return how many seconds ago each address behind the tunnels last answered a forwarded SYN.
+
+    Blocks, and raises KernelRefused if the table is missing.
+    """
+    ages: dict[str, float] = {}
+    for (address, _), age_s in answered_ports(namespace).items():
+        ages[address] = min(ages.get(address, KNOWN_S), age_s)
+    return ages
+
+
+def answered_ports(namespace: str | None = None) -> dict[tuple[str, int], float]:
+    """Like `answered_addresses`, by (address, port)."""
+    ages: dict[tuple[str, int], float] = {}
+    with netlink.connect(namespace) as sock:
+        for name, family in (("known4", socket.AF_INET), ("known6", socket.AF_INET6)):
+            for key, left_s in clients.expiring_elements(sock, TABLE, name):
+                ages[socket.inet_ntop(family, key[:-4]), int.from_bytes(key[-4:-2])] = KNOWN_S - left_s
+    return ages
+
+
+class Handshakes:
+    """Reads the nft table that counts TCP handshakes, and lists the host's whole rule set.
+
+    Methods raise DataplaneError. Only the async ones run the nft program.
+    """
+
+    def __init__(self, namespace: str | None = None) -> None:
+        self._namespace, self._socket = namespace, NetlinkSocket(NETLINK_NETFILTER, namespace)
+
+    async def listing(self) -> str:
+        """The host's whole rule set, in the form that `dataplane.nft.listing` parses."""
+        return await program.list_ruleset(self._namespace)
+
+    async def services(self, version: int) -> list[tuple[str, int]]:
+        """Return (address, port) of services that got a SYN in the last 15 s and had replied in the hour before."""
+        return sorted(tuple(element["concat"]) for element in await self._elements(f"asked{version}"))
+
+    async def devices(self) -> list[str]:
+        """Return the interfaces on which SYNs recently entered an edge, or SYN-ACKs bypassed a gateway's tunnels."""
+        return sorted(await self._elements("links"))
+
+    async def _elements(self, name: str) -> list[Any]:
+        listing = await program.list_object("set", f"inet {TABLE}", name, namespace=self._namespace)
+        return [element["elem"]["val"] for element in json.loads(listing)["nftables"][-1]["set"].get("elem", ())]
+
+    def generation(self) -> bytes:
+        """Return the nftables generation ID, which changes with every transaction."""
+        return netlink.generation(self._socket)
+
+    def counters(self) -> dict[str, int]:
+        """Return the SYN and SYN-ACK packet counts by nft counter name; empty if the counter table is not installed."""
+        return netlink.counters(self._socket, f"inet {TABLE}")
+
+    def too_big(self) -> list[str]:
+        """Return the addresses whose UDP datagrams were repeatedly dropped for their size."""
+        found: list[str] = []
+        with suppress_errno(errno.ENOENT):
+            found = too_big.addresses(self._socket, TABLE)
+        return found
+
+    def has_legacy_filter(self, version: int) -> bool:
+        """Whether iptables-legacy has a filter table, which nft can't list."""
+        name = "ip_tables_names" if version == 4 else "ip6_tables_names"
+        with suppress(OSError), in_namespace(self._namespace):
+            return "filter" in Path("/proc/thread-self/net", name).read_text().split()
+        return False
+
+    def close(self) -> None:
+        """Close the netlink socket, leaving the nft counter table installed."""
+        self._socket.close()

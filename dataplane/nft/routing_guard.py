@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from dataplane.host.interfaces import GUEST_KINDS, GUEST_PREFIXES
+from dataplane.host.networks import GUEST_KINDS, GUEST_PREFIXES
 from dataplane.nft import netlink, program
 from dataplane.nft.owned import OwnedTable, RulesRefused
 from dataplane.nft.tunnel_match import tunnel_match

@@ -5,10 +5,10 @@ Owner and standbys have the same rules. Each rule asks the kernel whether the se
 effect together with the address, also when it expires under a dead agent.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
+from dataplane.nft.rules import Json, chain, is_, meta, parts_of, prefix_of, rules, ruleset_of
 from fsm.numbers import Priority, Snat, Zone
 
 _ACCEPT: Json = {"accept": None}
@@ -124,3 +124,20 @@ def _is_local(name: str, operator: str = "==") -> Json:
 
 def _assign(key: Json, value: object) -> Json:
     return {"mangle": {"key": key, "value": value}}
+
+
+def with_checks(ruleset: str | None, iif: str, addresses: Iterable[str]) -> str | None:
+    """Return `ruleset` with added rules that masquerade health checks arriving on `iif` for `addresses`.
+
+    Some pools source-NAT their clients to a floating LAN address that only the owner holds. Their health checks use the
+    gateway's own address instead, so that standbys get replies too. Checks of other pools get the same NAT as clients.
+    """
+    bodies: list[list[Json]] = []
+    for address in sorted(addresses):
+        destination = {"ct": {"key": f"{'ip6' if ':' in address else 'ip'} daddr", "dir": "original"}}
+        bodies.append([is_(meta("iifname"), iif), is_(destination, address), {"masquerade": None}])
+    if not bodies:
+        return ruleset
+    chains, present = parts_of(ruleset) if ruleset else ({}, [])
+    own = chain("checks", "nat", "postrouting", Snat.CHECKS)
+    return ruleset_of([*chains.values(), own], [*present, *rules("checks", bodies)])

@@ -7,10 +7,10 @@ Shard n takes one in n + 1 of the clients that no higher shard has taken. All sh
 removing the last shard moves only that shard's clients.
 """
 
+import struct
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 
-from dataplane.nft.jhash import jhash
 from dataplane.nft.matches import address, one_of, port
 from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, regular_chains, rules, ruleset_of
 from fsm.numbers import Priority
@@ -115,3 +115,29 @@ def _mark(shard: int, mask: int) -> Json:
 
 def _goto(target: str) -> Json:
     return {"goto": {"target": target}}
+
+
+_WORD = 0xFFFFFFFF
+_MIX, _FINAL = (4, 6, 8, 16, 19, 4), (14, 11, 25, 16, 4, 14, 24)
+"""The rotations of each round."""
+
+
+def jhash(address: bytes, seed: int) -> int:
+    """Hash 4 or 16 bytes to 32 bits, as a little-endian kernel does.
+
+    nftables' `jhash` is Bob Jenkins's public-domain lookup3.
+    """
+    words = struct.unpack(f"<{len(address) // 4}I", address)
+    a = b = c = 0xDEADBEEF + len(address) + seed & _WORD
+    if len(words) > 1:
+        a, b, c = a + words[0] & _WORD, b + words[1] & _WORD, c + words[2] & _WORD
+        for bits in _MIX:
+            a, b, c = b, c + b & _WORD, (a - c & _WORD) ^ _rotated(c, bits)
+    a = a + words[-1] & _WORD
+    for bits in _FINAL:
+        a, b, c = b, (c ^ b) - _rotated(b, bits) & _WORD, a
+    return b
+
+
+def _rotated(word: int, bits: int) -> int:
+    return (word << bits | word >> 32 - bits) & _WORD

@@ -11,12 +11,13 @@ from typing import NamedTuple
 
 from dataplane.conntrack import query, wire
 from dataplane.errors import KernelRefused
-from dataplane.host.accept_queue import AcceptQueue
 from dataplane.host.namespace import call_in_namespace
 from dataplane.host.readable import Readable
+from dataplane.host.socket_diag import AcceptQueue
+from dataplane.netlink.lookup import RouteLookup
 from dataplane.probe.application import Conversation
 from dataplane.probe.connect import Rejected, connect, handshake
-from dataplane.probe.host import is_up
+from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.service import CheckResult, Reach, path_error, reach_of
 from fsm.records.forwarding import CONNECT, EVERY_PORT, HOST, NO_CHECK, Forward, format_ports
 
@@ -241,3 +242,34 @@ def _udp_flows(address: str, port: int) -> dict[_Endpoint, list[wire.Connection]
         if (flow.protocol, flow.target, flow.target_port) == target:
             found.setdefault((str(ip_address(flow.answering)), int.from_bytes(flow.answering_port)), []).append(flow)
     return found
+
+
+async def answers_ping(address: str, timeout_s: float, namespace: str | None = None) -> bool:
+    answered = asyncio.Event()
+    with suppress(TimeoutError, KernelRefused), closing(EchoSocket(None, address, namespace=namespace)) as echo:
+        echo.listen(lambda: echo.receive(lambda _number, _sender: answered.set()))
+        echo.send(address, 0)
+        async with asyncio.timeout(timeout_s):
+            await answered.wait()
+    return answered.is_set()
+
+
+async def is_up(address: str, timeout_s: float) -> bool | None:
+    """Return whether a host answers ping or, since firewalls leave those alone, ARP or NDP.
+
+    Returns None for a silent host behind a router. Takes up to twice `timeout_s`.
+
+    It sends nothing to the host's ports.
+    """
+    with suppress(OSError, KernelRefused):
+        if await answers_ping(address, timeout_s):
+            return True
+        with closing(RouteLookup()) as lookup:
+            hop = lookup.own_route(address)
+            if hop is None or hop.local:
+                return hop is not None
+            solicited = not hop.via and lookup.solicit(hop.index, address)
+            if await answers_ping(address, timeout_s):
+                return True
+            return lookup.is_confirmed(hop.index, address) if solicited else None
+    return False

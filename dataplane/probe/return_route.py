@@ -5,8 +5,7 @@ from dataclasses import replace
 from enum import Enum, auto
 
 from dataplane.errors import KernelRefused
-from dataplane.probe.forwards import ForwardProbe
-from dataplane.probe.host import answers_ping
+from dataplane.probe.forwards import ForwardProbe, answers_ping
 from dataplane.probe.service import path_error
 from fsm.records.forwarding import FIRST_PORT
 from fsm.records.return_routes import ReturnRoute

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import in_namespace
-from dataplane.host.trust import DEBIAN_BUNDLE, ca_bundle
+from dataplane.host.tls import DEBIAN_BUNDLE, ca_bundle
 from dataplane.probe.connect import Rejected, connect, handshake
 from fsm.records import HealthCheck
 

@@ -11,13 +11,12 @@ import msgspec
 
 from dataplane.conntrack.table import Table
 from dataplane.host import atomic_file
-from dataplane.sync.channel import PollEntry
 from dataplane.sync.control import STATUS_FILE, SyncConfig, SyncStatus, read
 from dataplane.sync.fence import AddressFence
 from dataplane.sync.log_recorder import OVERRUN, STALLED, Recorder
 from dataplane.sync.mesh import Mesh
 from dataplane.sync.replication import FULL_RESYNC_INTERVAL_S, SCAN_INTERVAL_S, Replicator
-from dataplane.sync.session import LAGGING_S, Frame
+from dataplane.sync.session import LAGGING_S, Frame, PollEntry
 from fsm.ports import Clock
 from fsm.types import SyncState
 

@@ -2,26 +2,33 @@
 
 The agent starts wireguard-go as a daemon that outlives it, so an agent restart loses no packet. The interface exists
 for as long as that process runs, or until one in another container has taken its place.
+
+The socket's text protocol is that of https://www.wireguard.com/xplatform/: "set=1" and "get=1", keys in hexadecimal,
+and "errno=0" ends an answer.
 """
 
 import asyncio
 import errno
+import fcntl
+import os
+import re
 import socket
 import struct
-from collections.abc import Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
+from operator import itemgetter
 from pathlib import Path
 
 from dataplane.diff import SetLink
 from dataplane.errors import KernelError, KernelRefused, KernelTimeout
+from dataplane.host.namespace import in_namespace
 from dataplane.host.programs import start_detached
-from dataplane.model import Link
+from dataplane.model import Link, canonical
 from dataplane.netlink.netlink import Netlink
-from dataplane.wireguard import uapi_text
-from dataplane.wireguard.keys import PrivateKey, read_private_key
-from dataplane.wireguard.port import DeviceState, PeerUpdate, port_taken, refuse_foreign
+from dataplane.wireguard.keys import PrivateKey, public_key_bytes, public_key_text, read_private_key
+from dataplane.wireguard.port import DeviceState, PeerState, PeerUpdate, port_taken, refuse_foreign
 from dataplane.wireguard.resolver import resolved
-from dataplane.wireguard.tun import tun_queue
 
 SOCKET_DIR = Path("/var/run/wireguard")
 """Shared by all network namespaces in a mount namespace, so interface names must be unique across them."""
@@ -63,7 +70,7 @@ class _Control:
             raise KernelRefused(errno.ENODEV, op, detail) from error
         self._timeout_s = self._deadline_s
         try:
-            code = uapi_text.reply_errno(reply)
+            code = reply_errno(reply)
         except ValueError as error:
             raise KernelError(f"{op}: {error}") from error
         if code:
@@ -176,9 +183,9 @@ class UserspaceWireGuard:
         return True
 
     async def read(self, name: str) -> DeviceState:
-        reply = await self._control(name).exchange(uapi_text.GET, "get")
+        reply = await self._control(name).exchange(GET_TEXT, "get")
         try:
-            return uapi_text.parse_device(reply)
+            return parse_device(reply)
         except ValueError as error:
             raise KernelError(f"{name}: invalid reply from wireguard-go: {error}") from error
 
@@ -186,7 +193,7 @@ class UserspaceWireGuard:
         if not peers:
             return
         numeric = [await resolved(update, self._deadline_s) for update in peers]
-        await self._control(name).exchange(uapi_text.set_peers(numeric), "set peers")
+        await self._control(name).exchange(set_peers_text(numeric), "set peers")
 
     async def close(self) -> None:
         for name in list(self._controls):
@@ -196,11 +203,11 @@ class UserspaceWireGuard:
         # The link must be up first: only then is the port bound and a conflict detected.
         device = await self.read(name)
         if device.public_key != key.public:
-            await self._control(name).exchange(uapi_text.set_device(private_key=key), "set private key")
+            await self._control(name).exchange(set_device_text(private_key=key), "set private key")
         if listen_port is None or device.listen_port == listen_port:
             return
         try:
-            await self._control(name).exchange(uapi_text.set_device(listen_port=listen_port), "set listen port")
+            await self._control(name).exchange(set_device_text(listen_port=listen_port), "set listen port")
         except KernelRefused as error:
             if error.errno != errno.EADDRINUSE:
                 raise
@@ -214,3 +221,127 @@ class UserspaceWireGuard:
     def _forget(self, name: str) -> None:
         if (control := self._controls.pop(name, None)) is not None:
             control.close()
+
+
+_TUNSETIFF = 0x400454CA
+_IFF_TUN, _IFF_MULTI_QUEUE, _IFF_NO_PI, _IFF_VNET_HDR = 0x1, 0x100, 0x1000, 0x4000
+
+
+@contextmanager
+def tun_queue(name: str, namespace: str | None) -> Iterator[int]:
+    """Yield a descriptor of a new queue of the interface, which is created if necessary. Raises KernelRefused.
+
+    The interface, with its addresses and routes, lasts as long as any queue. Its packets have the framing of the
+    wireguard-go that bgplb ships.
+
+    It is opened in a way that lets another wireguard-go take it over.
+    """
+    flags = _IFF_TUN | _IFF_MULTI_QUEUE | _IFF_NO_PI | _IFF_VNET_HDR
+    with ExitStack() as stack:
+        try:
+            with in_namespace(namespace):
+                descriptor = os.open("/dev/net/tun", os.O_RDWR)
+            stack.callback(os.close, descriptor)
+            fcntl.ioctl(descriptor, _TUNSETIFF, struct.pack("16sH22x", name.encode(), flags))
+        except OSError as error:
+            raise KernelRefused(error.errno or 0, f"open the tun interface {name}") from error
+        yield descriptor
+
+
+GET_TEXT = "get=1\n\n"
+_LINES = re.compile(r"allowed_ip=.*(?:\nallowed_ip=.*)*+|.+")
+"""Matches a line, or a whole run of the thousands of `allowed_ip` lines."""
+_MAX_SORTED = 100
+"""The order of prefixes does not matter to WireGuard, and sorting thousands would delay a failover."""
+
+
+def set_device_text(private_key: PrivateKey | None = None, listen_port: int | None = None) -> str:
+    """Build a wireguard-go request that sets the private key and listen port, omitting either if it is None."""
+    lines = ["set=1"]
+    if private_key is not None:
+        lines.append(f"private_key={private_key.secret_hex()}")
+    if listen_port is not None:
+        lines.append(f"listen_port={listen_port}")
+    return "\n".join(lines) + "\n\n"
+
+
+def set_peers_text(updates: Sequence[PeerUpdate]) -> str:
+    """Build one wireguard-go `set` request that applies these peer updates in order.
+
+    Endpoints must be numeric. Raises ValueError for an invalid public key.
+    """
+    return "\n".join(["set=1", *(line for update in updates for line in _peer_lines(update))]) + "\n\n"
+
+
+def _peer_lines(update: PeerUpdate) -> Iterator[str]:
+    yield f"public_key={public_key_bytes(update.public_key).hex()}"
+    if update.remove:
+        if update != PeerUpdate(update.public_key, remove=True):
+            raise ValueError(f"peer {update.public_key}: removed and changed in one update")
+        yield "remove=true"
+        return
+    if update.endpoint is not None:
+        yield f"endpoint={update.endpoint}"
+    if update.keepalive_s is not None:
+        yield f"persistent_keepalive_interval={update.keepalive_s}"
+    if update.replace_allowed_ips is not None:
+        yield "replace_allowed_ips=true"
+    prefixes = [*update.add_allowed_ips, *(update.replace_allowed_ips or ())]
+    if len(prefixes) <= _MAX_SORTED:
+        prefixes.sort()
+    if prefixes:
+        yield "allowed_ip=" + "\nallowed_ip=".join(map(itemgetter(0), map(canonical, prefixes)))
+
+
+def reply_errno(reply: str) -> int:
+    """Return the positive errno in a wireguard-go reply, or 0 for success. Raises ValueError if it has none."""
+    for line in reversed(reply[reply.rfind("\nerrno=") + 1 :].splitlines()):
+        name, _, value = line.partition("=")
+        if name == "errno":
+            return abs(int(value))
+    raise ValueError("a reply from the WireGuard socket has no errno line")
+
+
+@dataclass
+class _PeerDraft:
+    allowed_ips: set[str] = field(default_factory=set)
+    numbers: dict[str, int] = field(default_factory=dict)
+    endpoint: str | None = None
+
+    def state(self) -> PeerState:
+        seconds = self.numbers.get("last_handshake_time_sec", 0)
+        nanoseconds = self.numbers.get("last_handshake_time_nsec", 0)
+        return PeerState(
+            allowed_ips=frozenset(self.allowed_ips),
+            endpoint=self.endpoint,
+            last_handshake_s=seconds + nanoseconds / 1e9 if seconds or nanoseconds else None,
+            rx_bytes=self.numbers.get("rx_bytes", 0),
+            tx_bytes=self.numbers.get("tx_bytes", 0),
+            keepalive_s=self.numbers.get("persistent_keepalive_interval") or None,
+        )
+
+
+def parse_device(answer: str) -> DeviceState:
+    """Parse wireguard-go's reply to a `get` request into the device's state, ignoring unknown lines."""
+    peers: dict[str, _PeerDraft] = {}
+    current: _PeerDraft | None = None
+    public_key: str | None = None
+    listen_port = 0
+    for line in _LINES.findall(answer):
+        name, _, value = line.partition("=")
+        if name == "private_key":
+            raw = bytes.fromhex(value)
+            public_key = PrivateKey(raw).public if any(raw) else None
+        elif name == "listen_port":
+            listen_port = int(value)
+        elif name == "public_key":
+            current = peers.setdefault(public_key_text(bytes.fromhex(value)), _PeerDraft())
+        elif current is None:
+            continue
+        elif name == "allowed_ip":
+            current.allowed_ips.update(map(itemgetter(0), map(canonical, value.split("\nallowed_ip="))))
+        elif name == "endpoint":
+            current.endpoint = value
+        elif name.startswith(("last_handshake", "rx_", "tx_", "persistent_")):
+            current.numbers[name] = int(value)
+    return DeviceState(listen_port, {key: draft.state() for key, draft in peers.items()}, public_key)

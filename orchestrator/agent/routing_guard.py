@@ -7,9 +7,8 @@ from functools import partial
 from ipaddress import ip_interface
 from pathlib import Path
 
-from dataplane.host import interfaces, usage
-from dataplane.host.boot_sysctls import boot_sources
-from dataplane.host.sysctl import FORWARDING, forwarding_at_boot
+from dataplane.host import networks, usage
+from dataplane.host.sysctl import FORWARDING, boot_sources, forwarding_at_boot
 from dataplane.model import KernelState
 from dataplane.nft.routing_guard import GuardRules, GuardTable, OwnTraffic
 from fsm.problems import WarningKind
@@ -76,9 +75,9 @@ class RoutingGuard(Controller):
         self._host = await kernel.netlink.read(())
         # After a later boot, the guests may only be waiting for the program that turns forwarding on.
         if self._is_new and not self._saved.state.versions and not self._forwarding():
-            await self._save(RoutingState(unrouted=tuple(sorted(interfaces.guests(self._host.links)))))
+            await self._save(RoutingState(unrouted=tuple(sorted(networks.guests(self._host.links)))))
         # Docker, too, forwards only its own traffic. It may start after the agent at the next boot, and then would not.
-        if not interfaces.docker_bridges(self._host.links):
+        if not networks.docker_bridges(self._host.links):
             await self._set(self._undecided(self._forwarding()) - self._configured, Routing.ON)
         await self._apply()
 
@@ -163,9 +162,9 @@ class RoutingGuard(Controller):
 
     def _plan(self, enforced: set[int], counted: set[int]) -> tuple[GuardRules, KernelState]:
         links, own = self._host.links, self._own_traffic()
-        not_guests = interfaces.wired_bridges(links).union(self._saved.state.unrouted)
-        guests = interfaces.guests(links)
-        hotspots = interfaces.hotspots(self._host.addresses) - {*guests, own.lan}
+        not_guests = networks.wired_bridges(links).union(self._saved.state.unrouted)
+        guests = networks.guests(links)
+        hotspots = networks.hotspots(self._host.addresses) - {*guests, own.lan}
         subnets = _subnets(self._host, (guests - not_guests) | hotspots)
         rules = GuardRules(
             enforced=tuple(sorted(enforced)),
@@ -175,12 +174,12 @@ class RoutingGuard(Controller):
             not_guests=tuple(sorted(not_guests)),
             bridges=tuple(sorted((x.name, x.mac) for x in links if x.kind == "bridge" and x.name in not_guests)),
             hotspots=tuple(sorted(hotspots)),
-            docker=tuple(sorted({"docker0", *interfaces.docker_bridges(links)})),
+            docker=tuple(sorted({"docker0", *networks.docker_bridges(links)})),
             subnets=tuple(sorted(str(x) for each in subnets.values() for x in each)) if counted else (),
             tracked=self._is_tracking,
         )
         # kube-proxy forwards translated packets between a node's subnets.
-        return rules, KernelState() if interfaces.is_cluster_node(links) else backstop(subnets, enforced)
+        return rules, KernelState() if networks.is_cluster_node(links) else backstop(subnets, enforced)
 
     def warnings(self) -> list[HostWarning]:
         return [WarningKind.OPEN_ROUTER.report()] if self._having(Routing.IN_USE) else []

@@ -13,8 +13,7 @@ from dataplane.host.sysctl import Sysctls
 from dataplane.kernel import LinuxKernel
 from dataplane.model import POD_RULES, ROUTE_PROTOCOL, KernelState
 from dataplane.netlink.netlink import Netlink
-from dataplane.nft.pod_hold import Hold, hold_rules
-from dataplane.nft.pod_outbound import PodGroup, pod_rules
+from dataplane.nft.pod_outbound import Hold, PodGroup, hold_rules, pod_rules
 from dataplane.nft.rules import joined
 from dataplane.nft.table import Nft
 from fsm.numbers import Mark, NftTable, RouteTable, RulePriority, table_overlap

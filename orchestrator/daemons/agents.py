@@ -19,7 +19,7 @@ from dataplane.host.sysctl import NET, Sysctls, SysctlStore
 from dataplane.kernel import LinuxKernel
 from dataplane.netlink.netlink import Netlink
 from dataplane.netlink.removals import RemovalMonitor
-from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.path_table import Handshakes
 from dataplane.nft.table import Nft
 from dataplane.wireguard.kernel import KernelWireGuard, has_userspace_tunnels, kernel_has_wireguard
 from dataplane.wireguard.keys import ensure_private_key

@@ -7,7 +7,7 @@ import structlog
 
 from dataplane.diff import diff
 from dataplane.errors import DataplaneError
-from dataplane.host.interfaces import guests
+from dataplane.host.networks import guests
 from dataplane.host.sysctl import forwarding_at_boot
 from dataplane.kernel import LinuxKernel
 from dataplane.model import TABLE_MAIN, KernelState

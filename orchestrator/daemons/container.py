@@ -13,7 +13,7 @@ from dataplane.host import capabilities
 from dataplane.host.capabilities import Capability
 from dataplane.host.namespace import process_namespace
 from dataplane.host.sockets import unix_listeners
-from dataplane.kernel_trials import has_wireguard
+from dataplane.kernel_needs import has_wireguard
 from dataplane.probe.responder import ProbeNamespace
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.files import load

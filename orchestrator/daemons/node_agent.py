@@ -28,7 +28,7 @@ from dataplane.probe.lan import LanProbe
 from dataplane.probe.pods import PodProbe
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.probe.tenant import StandInTenant
-from dataplane.sync.identity import TlsIdentity
+from dataplane.sync.mesh import TlsIdentity
 from dataplane.wireguard.keys import read_private_key
 from fsm.numbers import DeviceGroup
 from fsm.records import AgentRecord, GatewayEgress

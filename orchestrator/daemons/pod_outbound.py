@@ -13,8 +13,7 @@ import structlog
 from prometheus_client import CollectorRegistry
 
 from dataplane.errors import DataplaneError
-from dataplane.nft.pod_hold import Hold
-from dataplane.nft.pod_outbound import PodGroup
+from dataplane.nft.pod_outbound import Hold, PodGroup
 from fsm.ports import Clock
 from orchestrator.agent.pod_routes import by_next_hop, refusing
 from orchestrator.agent.worker import WorkerPods

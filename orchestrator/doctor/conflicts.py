@@ -8,8 +8,8 @@ from dataplane.errors import DataplaneError
 from dataplane.firewall.advice import one_line
 from dataplane.firewall.host_rules import DOCKER_USER, missing_rules
 from dataplane.host.networks import host_networks, overlapping
-from dataplane.nft.handshakes import Handshakes
 from dataplane.nft.listing import base_chains
+from dataplane.nft.path_table import Handshakes
 from fsm.ports import Clock
 from fsm.records import Tunnel
 from orchestrator.agent import host_conflicts

@@ -6,7 +6,7 @@ from dataplane.errors import DataplaneError
 from dataplane.firewall.advice import one_line
 from dataplane.firewall.host_rules import missing_rules
 from dataplane.firewall.openings import fabric_traffic
-from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.path_table import Handshakes
 from orchestrator.config.egress import Egress
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import DaemonConfig

@@ -10,7 +10,7 @@ from dataplane.errors import ProgramMissing
 from dataplane.host import programs
 from dataplane.host.distribution import install_advice
 from dataplane.host.programs import Program, path_of
-from dataplane.kernel_trials import has_wireguard
+from dataplane.kernel_needs import has_wireguard
 from dataplane.netlink.netlink import Netlink
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig, DaemonConfig

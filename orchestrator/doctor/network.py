@@ -15,7 +15,7 @@ from dataplane.netlink.netlink import Netlink
 from dataplane.netlink.reader import RtnetlinkReader
 from dataplane.nft import inventory, program
 from dataplane.nft.foreign import MarkUsage
-from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.path_table import Handshakes
 from dataplane.nft.table import Nft
 from dataplane.wireguard.kernel import KernelWireGuard
 from dataplane.wireguard.userspace import UserspaceWireGuard

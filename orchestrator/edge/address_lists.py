@@ -9,8 +9,7 @@ from dataclasses import replace
 from functools import partial
 
 from dataplane.errors import DataplaneError
-from dataplane.nft.allow_lists import allow_list_rules
-from dataplane.nft.allow_sets import set_name
+from dataplane.nft.allow_lists import allow_list_rules, set_name
 from dataplane.nft.list_table import ListTable
 from dataplane.nft.owned import RulesRefused
 from dataplane.nft.rules import Json

@@ -13,13 +13,12 @@ from ipaddress import ip_address, ip_interface, ip_network
 from itertools import pairwise
 
 from dataplane.conntrack.edge_flows import FlowPolicy
-from dataplane.conntrack.stale import delete_outdated
+from dataplane.conntrack.stale import delete_mistranslated, delete_outdated
 from dataplane.conntrack.two_way import sweep_edge
-from dataplane.conntrack.unanswered import delete_mistranslated
 from dataplane.diff import AddRule, DeleteRule
 from dataplane.errors import DataplaneError
-from dataplane.host.listeners import listeners
 from dataplane.host.networks import foreign_networks, overlapping
+from dataplane.host.socket_diag import listeners
 from dataplane.host.sockets import (
     REMOTE,
     Listener,
@@ -31,7 +30,7 @@ from dataplane.host.sockets import (
 from dataplane.model import LAST_RULES, KernelState, Route, Rule
 from dataplane.netlink.lookup import Hop, RouteLookup
 from dataplane.netlink.proxies import Proxy, ensure_proxies
-from dataplane.nft.allow_sets import hairpin_sources
+from dataplane.nft.allow_lists import hairpin_sources
 from dataplane.nft.rules import joined
 from dataplane.wireguard.resolver import Resolver, host_name
 from fsm.fence import spread_pools

@@ -13,7 +13,7 @@ from math import inf
 from operator import attrgetter
 
 from dataplane.errors import DataplaneError
-from dataplane.nft.handshakes import answered_addresses, answered_ports
+from dataplane.nft.path_table import answered_addresses, answered_ports
 from dataplane.probe.connect import Rejected, handshake
 from fsm.overlap import PrefixIndex
 from fsm.records import EdgePool

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 from dataplane.errors import DataplaneError
 from dataplane.firewall.evaluation import Firewall
-from dataplane.host.listeners import listeners
 from dataplane.host.networks import HostNetwork, host_networks
-from dataplane.nft.handshakes import Handshakes
+from dataplane.host.socket_diag import listeners
+from dataplane.nft.path_table import Handshakes
 from fsm.ports import Clock
 from fsm.records.usage import PortUse, UsageReport
 

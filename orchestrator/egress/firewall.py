@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from dataplane.firewall.evaluation import Firewall, Packets
-from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.path_table import Handshakes
 from dataplane.nft.set_members import SetMembers
 from fsm.overlap import span
 from fsm.records import EgressRoute

@@ -9,8 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from dataplane.wireguard.lookup_errors import is_not_found
-from dataplane.wireguard.resolver import addresses_of
+from dataplane.wireguard.resolver import addresses_of, is_not_found
 from fsm.problems import WarningKind
 from fsm.records import NodePool
 from fsm.records.forwarding import Forward

@@ -10,7 +10,7 @@ from dataplane.conntrack import query, wire
 from dataplane.errors import DataplaneError
 from dataplane.nft import clients
 from dataplane.nft.clients import Activities, Activity
-from dataplane.nft.handshakes import TABLE
+from dataplane.nft.path_table import TABLE
 from dataplane.probe.responder import ProbeNamespace
 from fsm.ports import Clock
 

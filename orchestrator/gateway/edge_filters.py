@@ -8,8 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from dataplane.errors import DataplaneError
-from dataplane.nft.allow_lists import gateway_list_rules
-from dataplane.nft.allow_sets import set_name
+from dataplane.nft.allow_lists import gateway_list_rules, set_name
 from dataplane.nft.list_table import ListTable
 from dataplane.nft.rules import Json
 from fsm.keys import DesiredKey

@@ -11,7 +11,7 @@ from ipaddress import ip_network
 
 from dataplane.errors import DataplaneError
 from dataplane.firewall.evaluation import Firewall, Packets
-from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.path_table import Handshakes
 from fsm.overlap import span
 from fsm.problems import FaultKind
 from fsm.records import PathFault

@@ -20,8 +20,7 @@ from dataplane.diff import DeleteAddress, DeleteRoute
 from dataplane.errors import DataplaneError
 from dataplane.model import ADDRESS_HOLDER, TABLE_LOCAL, Address, KernelState, Route
 from dataplane.neighbours import Announcer
-from dataplane.nft.service_check import with_checks
-from dataplane.nft.sessions import SessionNat, SessionRules
+from dataplane.nft.sessions import SessionNat, SessionRules, with_checks
 from dataplane.owner_notices import PORT, Channel, Notice, pool_id
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.sync.fence import HUNG_AFTER_S, LIFETIME_S

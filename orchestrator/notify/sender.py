@@ -18,8 +18,7 @@ import msgspec
 import requests
 import urllib3.connection
 
-from dataplane.host.tls import without_strict_x509
-from dataplane.host.trust import DEBIAN_BUNDLE, ca_bundle
+from dataplane.host.tls import DEBIAN_BUNDLE, ca_bundle, without_strict_x509
 from orchestrator.notify.failures import Failure, apprise_log, describe_error, http_failure
 from orchestrator.notify.jobs import HTTP_TIMEOUT_S, Job, Result, describe_errors
 from orchestrator.notify.sender_protocol import SAY_READY, STAY

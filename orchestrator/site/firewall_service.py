@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dataplane.errors import DataplaneError
 from dataplane.firewall import host_firewall
-from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.path_table import Handshakes
 from fsm.ports import Clock
 from orchestrator.tasks.main_loops import main_loop
 from orchestrator.tasks.periodic import Periodic

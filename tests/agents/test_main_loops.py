@@ -7,8 +7,8 @@ from math import inf
 import pytest
 from structlog.testing import capture_logs
 
-from dataplane.watchdog.probes import DAEMON_LIMIT_S
 from dataplane.watchdog.waits import may_wait
+from dataplane.watchdog.watchdog import DAEMON_LIMIT_S
 from orchestrator.process.progress import show_progress
 from orchestrator.tasks.main_loops import main_loop
 from orchestrator.tasks.periodic import Periodic

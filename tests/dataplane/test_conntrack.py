@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from dataplane.conntrack import wire
 from dataplane.conntrack.wire import AGE_LIVE, AGE_REPLICA, TCP, UDP, Connection
 from dataplane.sync.control import FlowFilter, SyncConfig
-from dataplane.sync.identity import TlsIdentity
+from dataplane.sync.mesh import TlsIdentity
 from dataplane.sync.session import Frame, Session
 from dataplane.wireguard.keys import PrivateKey
 from tests.dataplane.connections import connection

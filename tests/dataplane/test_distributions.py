@@ -8,7 +8,7 @@ from dataplane.errors import ProgramMissing
 from dataplane.firewall.advice import one_line
 from dataplane.firewall.host_rules import Rule, missing_rules
 from dataplane.firewall.openings import Opening
-from dataplane.host import distribution, trust
+from dataplane.host import distribution, tls
 
 ZONES = {
     "drop": ("ip saddr @bans ", "drop"),
@@ -69,5 +69,5 @@ def test_advice_names_the_bundled_nft_only_if_the_host_has_none(monkeypatch, tmp
 def test_another_distributions_cas_precede_certifis(monkeypatch, tmp_path):
     (bundle := tmp_path / "tls-ca-bundle.pem").touch()
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "missing"))
-    monkeypatch.setattr(trust, "_OTHER_BUNDLES", (bundle,))
-    assert trust.ca_bundle(tmp_path / "missing") == str(bundle)
+    monkeypatch.setattr(tls, "_OTHER_BUNDLES", (bundle,))
+    assert tls.ca_bundle(tmp_path / "missing") == str(bundle)

@@ -6,7 +6,7 @@ import pytest
 
 from dataplane.conntrack.edge_flows import FlowPolicy
 from dataplane.conntrack.wire import UDP
-from dataplane.nft.allow_sets import hairpin_sources
+from dataplane.nft.allow_lists import hairpin_sources
 from fsm.records.address_lists import ListRef
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat

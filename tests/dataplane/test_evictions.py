@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dataplane.conntrack import census, unanswered, wire
+from dataplane.conntrack import census, stale, wire
 from dataplane.conntrack.wire import TCP, UDP, PrefixSet
 from dataplane.netlink.transport import NETLINK_NETFILTER
 from dataplane.netlink.wire import ACK, attribute
@@ -102,8 +102,8 @@ FOREIGN = message("172.17.0.2", "192.0.2.2"), message(HOST, HOST, more=attribute
 
 def test_a_new_source_nat_ends_only_its_sources_unanswered_flows_that_lack_it(monkeypatch):
     others = message(HOST, EDGE), message(HOST, HOST, status=wire.SEEN_REPLY), message(POOL, POOL)
-    sent = kernel(monkeypatch, unanswered, [*FOREIGN, *others, message(HOST, "192.0.2.2")], lacking=wire.SEEN_REPLY)
-    unanswered.delete_mistranslated([SourceNat(f"{HOST}/32", EDGE), SourceNat(f"{POOL}/32", "")])
+    sent = kernel(monkeypatch, stale, [*FOREIGN, *others, message(HOST, "192.0.2.2")], lacking=wire.SEEN_REPLY)
+    stale.delete_mistranslated([SourceNat(f"{HOST}/32", EDGE), SourceNat(f"{POOL}/32", "")])
     assert sent == [wire.message(wire.DELETE, ACK, 4, tuple_of(REPLY, FRIEND, "192.0.2.2"))]
 
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from dataplane.nft.edits import MAX_REWRITTEN, edit
 from dataplane.nft.forwarding import forward_rules
 from dataplane.nft.rules import (
     EdgeRules,
@@ -22,6 +21,7 @@ from dataplane.nft.rules import (
     rules,
     transaction,
 )
+from dataplane.nft.table import MAX_REWRITTEN, edit
 from fsm.records.forwarding import Forward
 
 GOLDEN = Path(__file__).parent / "golden"

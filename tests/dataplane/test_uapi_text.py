@@ -4,7 +4,7 @@ import pytest
 
 from dataplane.wireguard.keys import PrivateKey, public_key_bytes
 from dataplane.wireguard.port import DeviceState, PeerState, PeerUpdate
-from dataplane.wireguard.uapi_text import parse_device, reply_errno, set_device, set_peers
+from dataplane.wireguard.userspace import parse_device, reply_errno, set_device_text, set_peers_text
 
 KEY = PrivateKey(bytes(range(32))).public
 OTHER = PrivateKey(bytes(range(1, 33))).public
@@ -35,12 +35,12 @@ errno=0
 
 
 def test_uapi_request_to_move_a_prefix_only_adds_it() -> None:
-    request = set_peers([PeerUpdate(KEY, frozenset({"192.0.2.0/26"}))])
+    request = set_peers_text([PeerUpdate(KEY, frozenset({"192.0.2.0/26"}))])
     assert request == f"set=1\npublic_key={HEX}\nallowed_ip=192.0.2.0/26\n\n"
 
 
 def test_uapi_request_holds_all_peer_updates() -> None:
-    request = set_peers(
+    request = set_peers_text(
         [
             PeerUpdate(KEY, replace_allowed_ips=frozenset({"10.77.0.1/32"}), endpoint="203.0.113.1:1", keepalive_s=0),
             PeerUpdate(OTHER, remove=True),
@@ -63,17 +63,17 @@ def test_uapi_request_holds_all_peer_updates() -> None:
 @pytest.mark.parametrize("text", ["x\nprivate_key=0", "192.0.2.1/26"])
 def test_uapi_request_rejects_an_invalid_prefix(text: str) -> None:
     with pytest.raises(ValueError):
-        set_peers([PeerUpdate(KEY, frozenset({text}))])
+        set_peers_text([PeerUpdate(KEY, frozenset({text}))])
 
 
 def test_uapi_request_rejects_removing_and_changing_one_peer() -> None:
     with pytest.raises(ValueError, match="removed and changed"):
-        set_peers([PeerUpdate(KEY, frozenset({"10.0.0.0/8"}), remove=True)])
+        set_peers_text([PeerUpdate(KEY, frozenset({"10.0.0.0/8"}), remove=True)])
 
 
 def test_uapi_device_request_holds_only_the_given_fields() -> None:
-    assert set_device(listen_port=5) == "set=1\nlisten_port=5\n\n"
-    assert set_device(PrivateKey(bytes(range(32)))) == f"set=1\nprivate_key={bytes(range(32)).hex()}\n\n"
+    assert set_device_text(listen_port=5) == "set=1\nlisten_port=5\n\n"
+    assert set_device_text(PrivateKey(bytes(range(32)))) == f"set=1\nprivate_key={bytes(range(32)).hex()}\n\n"
 
 
 def test_uapi_device_reply_is_parsed_completely() -> None:

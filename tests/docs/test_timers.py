@@ -2,7 +2,7 @@
 
 import pytest
 
-from dataplane.probe import congestion, delay, prober, window
+from dataplane.probe import congestion, prober, window
 from dataplane.wireguard import resolver
 from fsm import types
 from fsm.pool import finishing, table, view
@@ -28,9 +28,9 @@ STATEMENTS = [
     f"lossy path | {window.LOSSY_FAILING_AFTER} probes",
     f"| ready | {types.PROBE_SETTLED_AFTER} probes",
     f"lost {prober.FULL_SIZE_MISSES} times in a row, or {prober.FULL_SIZE_MISSES_CONGESTED} times",
-    f"delayed by {delay.QUEUE_MINIMUM_S * 1000:g} ms",
-    f"for {delay.STANDING_QUEUE_S * 1000:g} ms on end",
-    f"last {delay.BASE_PERIOD_S / 60:g} to {delay.BASE_PERIOD_S / 30:g} minutes",
+    f"delayed by {window.QUEUE_MINIMUM_S * 1000:g} ms",
+    f"for {window.STANDING_QUEUE_S * 1000:g} ms on end",
+    f"last {window.BASE_PERIOD_S / 60:g} to {window.BASE_PERIOD_S / 30:g} minutes",
     f"congested for {congestion.HOLD_S:g} s",
     f"any packet within {congestion.QUIET_S * 1000:g} ms",
     f"stream of {congestion.STREAM_PACKETS_PER_S:,} packets",

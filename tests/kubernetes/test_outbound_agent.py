@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, call
 
 import pytest
 
-from dataplane.nft.pod_hold import Hold
+from dataplane.nft.pod_outbound import Hold
 from orchestrator.daemons.pod_outbound import OutboundAgent
 from orchestrator.kube.api.client import Api
 from orchestrator.kube.services.service import OUTBOUND_ANNOTATION

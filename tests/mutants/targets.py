@@ -52,7 +52,6 @@ GROUPS = {
     "allow-lists": Group(
         {
             "dataplane/nft/allow_lists.py": (),
-            "dataplane/nft/allow_sets.py": (),
             "dataplane/conntrack/edge_flows.py": (),
         },
         (
@@ -537,7 +536,7 @@ GROUPS = {
         {
             "dataplane/conntrack/census.py": ("PoolFlows.evict", "PoolFlows.delete_unanswered"),
             "dataplane/sync/translations.py": ("delete_translations", "_deletion"),
-            "dataplane/conntrack/unanswered.py": ("delete_mistranslated",),
+            "dataplane/conntrack/stale.py": ("delete_mistranslated",),
         },
         ("tests/dataplane/test_evictions.py",),
     ),

@@ -7,7 +7,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from dataplane.watchdog import probes
+from dataplane.watchdog import watchdog
 from tests.contract.store.cluster import free_ports
 from tests.pinned import bundled_etcd
 from tests.waiting import until
@@ -18,11 +18,11 @@ pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(300)]
 @pytest.mark.parametrize("way", ["flag", "variable", "file", "unusable socket"])
 def test_etcd_answers_the_watchdog_beside_a_users_metrics_url(way, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(probes, "ETCD_SOCKET", "missing/s" if way == "unusable socket" else "s")
+    monkeypatch.setattr(watchdog, "ETCD_SOCKET", "missing/s" if way == "unusable socket" else "s")
     client, peer, metrics = (f"http://127.0.0.1:{port}" for port in free_ports(3))
     urls = {"listen-client": client, "advertise-client": client, "listen-peer": peer, "listen-metrics": metrics}
     settings = {f"{name}-urls": url for name, url in urls.items()}
-    environment = {"BGPLB_HEALTH_SOCKET": probes.ETCD_SOCKET}
+    environment = {"BGPLB_HEALTH_SOCKET": watchdog.ETCD_SOCKET}
     if way == "variable":
         environment["ETCD_LISTEN_METRICS_URLS"] = settings.pop("listen-metrics-urls")
     elif way == "file":
@@ -35,7 +35,7 @@ def test_etcd_answers_the_watchdog_beside_a_users_metrics_url(way, tmp_path, mon
             with urlopen(f"{metrics}/metrics", timeout=20) as reply:
                 assert b"etcd_server_has_leader" in reply.read()
             if way != "unusable socket":
-                with closing(probes.subject_of(etcd.pid, command).probe) as probe:
+                with closing(watchdog.subject_of(etcd.pid, command).probe) as probe:
                     until(probe.has_progressed, "a reply", 20)
         finally:
             etcd.kill()

@@ -10,8 +10,8 @@ from operator import and_, or_
 from socket import IPPROTO_TCP
 
 from dataplane.model import TABLE_MAIN
-from dataplane.nft.jhash import jhash
 from dataplane.nft.rules import parts_of
+from dataplane.nft.spread import jhash
 from fsm.overlap import span
 
 CHAINS = ("kept", "spread")

@@ -13,12 +13,12 @@ import pytest
 
 from dataplane.host import programs
 from dataplane.host.folder_lock import locked_folder
-from dataplane.watchdog import host, probes, procfs, restarts
+from dataplane.watchdog import host, procfs, restarts
 from dataplane.watchdog import watchdog as module
 from dataplane.watchdog.watchdog import CHECK_INTERVAL_S, Watchdog
 from orchestrator.tasks.main_loops import main_loop, stuck_loops
 
-LIMIT = int(probes.DAEMON_LIMIT_S / CHECK_INTERVAL_S)
+LIMIT = int(module.DAEMON_LIMIT_S / CHECK_INTERVAL_S)
 PRELUDE = """
 import fcntl, os, signal, socket, sys
 from dataplane.watchdog.beacon import Beacon
@@ -151,9 +151,9 @@ def test_a_program_is_killed_once_it_stops_answering(start, tmp_path):
 
 
 def test_a_silent_etcd_is_not_killed_while_it_works_as_in_a_defragmentation(start, tmp_path, monkeypatch):
-    monkeypatch.setattr(probes, "ETCD_SOCKET", str(tmp_path / "s"))
+    monkeypatch.setattr(module, "ETCD_SOCKET", str(tmp_path / "s"))
     monkeypatch.setattr(procfs, "_TICKS_PER_S", 1 / module.CHECK_INTERVAL_S)
-    child = start(probes.ETCD_SOCKET, program=f"{sys.prefix}/bin/bgplb-etcd")
+    child = start(module.ETCD_SOCKET, program=f"{sys.prefix}/bin/bgplb-etcd")
     child.do("server = socket.create_server(sys.argv[1], family=socket.AF_UNIX)")
     child.begin("while os.path.exists(sys.argv[1]): sum(range(10**5))")
     for _ in range(3 * LIMIT):
@@ -178,8 +178,8 @@ async def test_a_program_may_take_until_its_deadline(monkeypatch):
 def test_a_silent_tunnel_makes_progress_while_it_delivers_packets(monkeypatch):
     counts = iter("1223")
     monkeypatch.setattr(procfs, "read", lambda _: next(counts))
-    monkeypatch.setattr(probes.SocketProbe, "has_progressed", lambda _: False)
-    probe = probes.TunnelProbe("wg0")
+    monkeypatch.setattr(module.SocketProbe, "has_progressed", lambda _: False)
+    probe = module.TunnelProbe("wg0")
     assert [probe.has_progressed() for _ in range(4)] == [True, True, False, True]
 
 

@@ -31,7 +31,7 @@ from bgplb_lab.topology import FABRIC, LAN, Host, Port, Role, Topology
 from rich.table import Table
 
 from dataplane.sync.control import CONFIG_FILE, SYSCTLS, SyncConfig
-from dataplane.sync.identity import TlsIdentity
+from dataplane.sync.mesh import TlsIdentity
 from dataplane.wireguard.keys import ensure_private_key
 from fsm.records import SyncPeer
 from orchestrator.cli.verify.reports import JsonOption, KeepOption, NewIdOption, print_progress

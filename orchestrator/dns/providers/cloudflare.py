@@ -13,8 +13,7 @@ import aiohttp
 import msgspec
 
 from dataplane import nesting
-from dataplane.host.tls import without_strict_x509
-from dataplane.host.trust import DEBIAN_BUNDLE, ca_bundle
+from dataplane.host.tls import DEBIAN_BUNDLE, ca_bundle, without_strict_x509
 from fsm.ports import Clock
 from orchestrator.dns.domain_names import canonical_name
 from orchestrator.dns.providers import CLOUDFLARE_MIN_TTL_S, DnsError

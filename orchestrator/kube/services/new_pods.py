@@ -8,7 +8,7 @@ or cut off from the API server fails closed.
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from dataplane.nft.pod_hold import Hold
+from dataplane.nft.pod_outbound import Hold
 from fsm.overlap import span
 from orchestrator.kube.inputs.pods import Pod
 from orchestrator.kube.services.service import OUTBOUND_VALUES, Service

@@ -11,11 +11,11 @@ from dataplane.firewall.erasers import Eraser, find_erasers
 from dataplane.firewall.evaluation import Firewall, Outcome, Packets
 from dataplane.firewall.zones import bindings
 from dataplane.host.distribution import shell_name
+from dataplane.host.networks import default_devices
 from dataplane.host.sysctl import Sysctls
-from dataplane.host.uplinks import default_devices
 from dataplane.model import Link
-from dataplane.netlink.cached_lookup import CachedLookup
-from dataplane.nft import handshakes, path_table, program
+from dataplane.netlink.lookup import CachedLookup
+from dataplane.nft import path_table, program
 from dataplane.nft.path_table import PathCounters, PathTable, Side
 from dataplane.nft.set_members import SetMembers
 from fsm.health.availability import blocks
@@ -73,7 +73,7 @@ class Inspector:
         needs_requests: Callable[[], bool] = lambda: True,
     ) -> None:
         self._clock, self._edge, self._namespace = clock, edge, namespace
-        self._nft, self._lookup = handshakes.Handshakes(namespace), CachedLookup(clock, namespace)
+        self._nft, self._lookup = path_table.Handshakes(namespace), CachedLookup(clock, namespace)
         self._sysctls, self._families = Sysctls(namespace), dict[int, _FamilyState]()
         self._group, self._needs_requests = group, needs_requests
         self._counters, self._attention = PathCounters(namespace), Attention()

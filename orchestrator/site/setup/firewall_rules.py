@@ -7,12 +7,11 @@ from pathlib import Path
 
 from dataplane.errors import DataplaneError
 from dataplane.firewall import firewalld, host_firewall
-from dataplane.firewall.commands import typed_command
+from dataplane.firewall.advice import typed_command
 from dataplane.firewall.evaluation import Firewall
 from dataplane.firewall.host_rules import Rule, missing_rules, unmarked
 from dataplane.firewall.openings import Flow, Opening
-from dataplane.host.networks import host_networks
-from dataplane.host.uplinks import default_devices
+from dataplane.host.networks import default_devices, host_networks
 from dataplane.sync.control import PORT as SYNC_PORT
 from orchestrator.monitor.path.filters import closed_ports
 from orchestrator.monitor.path.layout import Port

@@ -12,8 +12,7 @@ from typing import Any
 from dataplane.conntrack import query
 from dataplane.errors import DataplaneError
 from dataplane.firewall import host_firewall
-from dataplane.host.interfaces import GUEST_PREFIXES
-from dataplane.host.networks import routers
+from dataplane.host.networks import GUEST_PREFIXES, routers
 from dataplane.host.programs import run
 from dataplane.host.sysctl import Sysctls
 from dataplane.model import ALIAS_PREFIX

@@ -13,7 +13,6 @@ from dataplane.nft import (
     counters,
     egress,
     forwarding,
-    handshakes,
     hosted,
     lost,
     open_flows,
@@ -26,8 +25,8 @@ from dataplane.nft import (
     two_way,
 )
 from dataplane.nft import limits as nft_limits
-from dataplane.nft.allow_lists import allow_list_rules, gateway_list_rules
-from dataplane.nft.allow_sets import set_name
+from dataplane.nft import path_table as nft_path_table
+from dataplane.nft.allow_lists import allow_list_rules, gateway_list_rules, set_name
 from dataplane.nft.bfd import source_port_rules
 from dataplane.nft.client_limits import ClientLimits, budget_rules, limit_rules
 from dataplane.nft.generation import generation_rules, tunnel_group
@@ -37,14 +36,12 @@ from dataplane.nft.list_table import ListTable
 from dataplane.nft.outbound import OutboundPool, outbound_rules
 from dataplane.nft.owned import OwnedTable
 from dataplane.nft.path_table import for_edge, for_gateway
-from dataplane.nft.pod_hold import Hold, hold_rules
-from dataplane.nft.pod_outbound import PodGroup, pod_rules
+from dataplane.nft.pod_outbound import Hold, PodGroup, hold_rules, pod_rules
 from dataplane.nft.reply_guard import reply_guard_rules
 from dataplane.nft.return_routes import hiding_rules, return_route_rules, waiting_rules
 from dataplane.nft.routing_guard import GuardRules, OwnTraffic
 from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, ruleset_of
-from dataplane.nft.service_check import with_checks
-from dataplane.nft.sessions import SessionNat, SessionRules
+from dataplane.nft.sessions import SessionNat, SessionRules, with_checks
 from dataplane.nft.spread import spread_rules
 from dataplane.nft.table import Nft
 from dataplane.nft.tunnel_clients import Element, TunnelClients
@@ -185,8 +182,8 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
         for_edge(PREFIX, tracked=True, group=0),
         for_gateway(PREFIX, PROBE, MASK, (0x10, 0x20), group=0),
     ):
-        await OwnedTable(f"inet {handshakes.TABLE}", namespace).load(path_table.script())
-        yield handshakes.TABLE
+        await OwnedTable(f"inet {nft_path_table.TABLE}", namespace).load(path_table.script())
+        yield nft_path_table.TABLE
     for counts in (counters.edge_counts(PREFIX), counters.gateway_counts(PREFIX)):
         meter = counters.PrefixCounters(counts, namespace)
         elements = dict(map(counters.element_of, ("192.0.2.1", "198.51.100.0/24", "2001:db8::/64")))

@@ -22,7 +22,7 @@ from dataplane.conntrack.table import Table
 from dataplane.host import atomic_file
 from dataplane.host.namespace import in_namespace
 from dataplane.sync.control import CONFIG_FILE, STATUS_FILE, SyncConfig
-from dataplane.sync.identity import TlsIdentity
+from dataplane.sync.mesh import TlsIdentity
 from dataplane.wireguard.keys import ensure_private_key
 from fsm.records import SyncPeer
 from tests.contract.kernel.conftest import inside, ip, need

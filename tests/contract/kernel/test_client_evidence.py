@@ -8,7 +8,7 @@ from math import inf
 import pytest
 
 from dataplane.host.namespace import in_namespace
-from dataplane.nft.handshakes import answered_addresses
+from dataplane.nft.path_table import answered_addresses
 from dataplane.probe.connect import handshake
 from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.service import Reach, run_check

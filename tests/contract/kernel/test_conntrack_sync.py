@@ -16,11 +16,10 @@ from dataplane.conntrack import wire
 from dataplane.conntrack.table import Table
 from dataplane.conntrack.wire import AGE_LIVE, pack
 from dataplane.host.namespace import in_namespace
-from dataplane.sync.channel import FRAME
 from dataplane.sync.control import CONFIG_FILE, STATUS_FILE
 from dataplane.sync.control import PORT as SYNC_PORT
-from dataplane.sync.identity import TlsIdentity
-from dataplane.sync.session import Frame
+from dataplane.sync.mesh import TlsIdentity
+from dataplane.sync.session import FRAME, Frame
 from dataplane.wireguard.keys import PrivateKey
 from fsm.records import SyncPeer
 from tests.compat import releases

@@ -10,11 +10,11 @@ import pytest
 
 from dataplane.conntrack import query
 from dataplane.errors import KernelRefused
-from dataplane.host import listeners, sockets
+from dataplane.host import socket_diag, sockets
 from dataplane.host.namespace import in_namespace
-from dataplane.netlink import cached_lookup
+from dataplane.netlink import lookup as netlink_lookup
 from dataplane.netlink.lookup import RouteLookup
-from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.path_table import Handshakes
 from dataplane.nft.table import Nft
 from fsm.records.forwarding import PortMapping
 from orchestrator.edge import port_mappings
@@ -43,7 +43,7 @@ def read(lookup):
 
 @pytest.fixture
 def cached(namespace):
-    with closing(cached_lookup.CachedLookup(InstantClock(), namespace)) as lookup:
+    with closing(netlink_lookup.CachedLookup(InstantClock(), namespace)) as lookup:
         yield lookup
 
 
@@ -71,12 +71,12 @@ def test_audit_finds_a_change_without_an_event(namespace, cached):
     ip("-n", namespace, "rule", "add", "priority", "5", "lookup", "9")
     cached._events.recv(1)
     assert cached.read_rules() == before
-    cached._clock.seconds += cached_lookup.AUDIT_S
+    cached._clock.seconds += netlink_lookup.AUDIT_S
     assert cached.read_rules() > before
 
 
 def test_nothing_is_cached_without_a_subscription(namespace, cached, monkeypatch):
-    monkeypatch.setattr(cached_lookup, "open_socket", Mock(side_effect=PermissionError))
+    monkeypatch.setattr(netlink_lookup, "open_socket", Mock(side_effect=PermissionError))
     before = cached.read_rules()
     ip("-n", namespace, "rule", "add", "priority", "5", "lookup", "9")
     assert cached.read_rules() > before
@@ -92,9 +92,9 @@ def test_sock_diag_lists_the_same_listeners_as_proc(namespace, monkeypatch):
         stack.enter_context(socket.create_connection(("192.0.2.1", 3)))
         expected = set(sockets.listeners(["tcp"]))
         assert {each.port for each in expected} == {1, 2, 3, 4}
-        assert set(listeners._ask_kernel()) == expected
-        monkeypatch.setattr(listeners, "_ask_kernel", Mock(side_effect=KernelRefused(2, "dump")))
-        assert set(listeners.listeners(["tcp"])) == expected
+        assert set(socket_diag._ask_kernel()) == expected
+        monkeypatch.setattr(socket_diag, "_ask_kernel", Mock(side_effect=KernelRefused(2, "dump")))
+        assert set(socket_diag.listeners(["tcp"])) == expected
 
 
 async def test_idle_edge_deletes_untranslated_flows_after_any_nft_transaction(namespace, tmp_path, monkeypatch):

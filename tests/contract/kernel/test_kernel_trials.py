@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dataplane import kernel_needs, kernel_trials
+from dataplane import kernel_needs
 from dataplane.host.namespace import in_namespace
 from dataplane.kernel_needs import EDGE, EGRESS, GATEWAY, TENANTS, remedy
 from dataplane.nft import egress, tunnel_filter
@@ -136,11 +136,11 @@ async def test_a_gateway_is_refused_egress_only_when_that_is_new(env, messages, 
 
 
 async def test_a_host_needs_wireguard_or_tun(env, monkeypatch, tmp_path):
-    monkeypatch.setattr(kernel_trials, "TUN_DEVICE", tmp_path / "absent")
+    monkeypatch.setattr(kernel_needs, "TUN_DEVICE", tmp_path / "absent")
     (finding,) = await check_kernel(configure(env, "edge-agent", wireguard={"backend": "userspace"}))
     assert finding.word is Severity.FAIL and "tun (CONFIG_TUN)" in finding.text
     (finding,) = await check_kernel(configure(env, "edge-agent"))
-    assert (finding.word is Severity.OK) == kernel_trials.has_wireguard()
+    assert (finding.word is Severity.OK) == kernel_needs.has_wireguard()
 
 
 async def test_a_broken_nft_is_not_taken_for_a_missing_module(env, messages, monkeypatch, tmp_path):

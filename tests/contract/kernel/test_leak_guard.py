@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from dataplane.conntrack.unanswered import delete_mistranslated
+from dataplane.conntrack.stale import delete_mistranslated
 from dataplane.diff import diff
 from dataplane.host.namespace import in_namespace
 from dataplane.kernel import LinuxKernel

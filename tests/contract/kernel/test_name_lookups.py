@@ -12,8 +12,7 @@ import dns.rcode
 import dns.rrset
 import pytest
 
-from dataplane.wireguard.lookup_errors import is_not_found
-from dataplane.wireguard.resolver import addresses_of
+from dataplane.wireguard.resolver import addresses_of, is_not_found
 
 pytestmark = pytest.mark.root
 

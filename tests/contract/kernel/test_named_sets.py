@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from dataplane.firewall.evaluation import Firewall, Packets
-from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.path_table import Handshakes
 from dataplane.nft.set_members import SetMembers
 from fsm.overlap import span
 from tests.contract.kernel.conftest import inside, need

@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 from msgspec.structs import replace
 
-from dataplane.nft.pod_hold import Hold
+from dataplane.nft.pod_outbound import Hold
 from orchestrator.agent.worker import WorkerPods
 from orchestrator.kube.services.new_pods import node_pods
 from orchestrator.kube.services.service import Served

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 from dataplane.host.namespace import in_namespace
 from dataplane.nft import owned, program
 from dataplane.nft.foreign import MarkUsage
-from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.path_table import Handshakes
 from dataplane.nft.rules import chain, joined, regular_chains, rules, ruleset_of
 from dataplane.nft.table import Nft
 from tests.contract.kernel.conftest import inside, need

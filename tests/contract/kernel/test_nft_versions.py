@@ -12,16 +12,15 @@ from dataplane import fragmenter
 from dataplane.firewall import host_firewall
 from dataplane.firewall.host_rules import missing_rules
 from dataplane.host import programs
-from dataplane.nft import counters, device_pins, handshakes, inventory, program, silence
+from dataplane.nft import counters, device_pins, inventory, path_table, program, silence
 from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.forwarding import forward_rules
 from dataplane.nft.kept_flows import KeptMarks, KeptPool, Stay, kept_flow_rules
-from dataplane.nft.named_maps import has_maps
 from dataplane.nft.owned import OwnedTable
 from dataplane.nft.path_table import for_edge
 from dataplane.nft.rules import joined, transaction
 from dataplane.nft.spread import spread_rules
-from dataplane.nft.table import Nft
+from dataplane.nft.table import Nft, has_maps
 from dataplane.probe.responder import ProbeNamespace
 from fsm.records.finishing import PoolPorts
 from fsm.records.forwarding import Forward
@@ -163,7 +162,7 @@ async def test_the_old_nft_writes_the_same_tables_beside_a_set_that_crashes_it(m
         await anext(expected)
         listing = "--stateless", f"list table inet {table}"
         assert nft(OLD, mixed, *listing) == nft(OLD, plain, *listing)
-    assert await handshakes.Handshakes(mixed).devices() == []
+    assert await path_table.Handshakes(mixed).devices() == []
     for table in inventory.tables(plain) * 2:
         await program.load(table, program.removal(table), mixed)
     assert inventory.tables(mixed) == ["inet other"]
@@ -198,11 +197,11 @@ async def test_the_old_nft_still_checks_and_opens_the_firewall_and_doctor_names_
 async def test_tables_that_a_release_wrote_with_the_new_nft_are_replaced(namespace, use, version):
     use(version)
     nft(NEW, namespace, "-j", transaction(SHIFTED))
-    for module in (handshakes, counters, silence):
+    for module in (path_table, counters, silence):
         nft(NEW, namespace, NEWER_SET.format(module.TABLE))
     assert len(inventory.incompatible_tables(namespace)) == 4
     assert await Nft(namespace).ensure(SHIFTED)
-    await OwnedTable(f"inet {handshakes.TABLE}", namespace).load(for_edge("bgplb-", tracked=False, group=0).script())
+    await OwnedTable(f"inet {path_table.TABLE}", namespace).load(for_edge("bgplb-", tracked=False, group=0).script())
     await counters.PrefixCounters((), namespace).remove()
     await drill_table.remove_incompatible(namespace)
     assert "5009 : 6009" in nft(OLD, namespace, "list ruleset")

@@ -16,8 +16,7 @@ from dataplane.fragmenter import TunnelLimit, host_table
 from dataplane.host.programs import path_of
 from dataplane.netlink.removals import RemovalMonitor
 from dataplane.nft import arrivals, device_pins, hosted, open_flows, program, silence, syn_log
-from dataplane.nft.allow_lists import allow_list_rules
-from dataplane.nft.allow_sets import set_name
+from dataplane.nft.allow_lists import allow_list_rules, set_name
 from dataplane.nft.arrivals import Arrivals
 from dataplane.nft.client_limits import ClientLimits, limit_rules
 from dataplane.nft.counters import CountersDamaged, PrefixCounters, edge_counts

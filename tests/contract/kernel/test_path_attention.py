@@ -11,7 +11,7 @@ import pytest
 from dataplane.errors import KernelRefused
 from dataplane.host.namespace import in_namespace
 from dataplane.nft import path_table
-from dataplane.nft.handshakes import answered_addresses
+from dataplane.nft.path_table import answered_addresses
 from fsm.numbers import DeviceGroup
 from fsm.records.forwarding import PortMapping
 from orchestrator.gateway.client_evidence import ClientEvidence, read_activity

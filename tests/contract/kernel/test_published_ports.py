@@ -14,7 +14,7 @@ from dataplane.firewall.evaluation import Firewall
 from dataplane.host import programs
 from dataplane.host.namespace import in_namespace
 from dataplane.nft.forwarding import forward_rules
-from dataplane.nft.handshakes import Handshakes
+from dataplane.nft.path_table import Handshakes
 from dataplane.nft.table import Nft
 from fsm.records.forwarding import Forward
 from orchestrator.gateway.published_ports import PublishedRanges

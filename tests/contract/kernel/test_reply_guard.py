@@ -9,7 +9,7 @@ import pytest
 
 from dataplane.kernel import LinuxKernel
 from dataplane.nft.table import Nft
-from dataplane.probe.host import answers_ping
+from dataplane.probe.forwards import answers_ping
 from fsm.numbers import NftTable, RouteTable
 from orchestrator.gateway.reply_guard import CLOSED_FOR_S, end_flows
 from tests.contract.kernel.conftest import need

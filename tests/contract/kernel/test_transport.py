@@ -8,9 +8,8 @@ from contextlib import closing
 import pytest
 
 from dataplane.errors import KernelRefused, KernelTimeout
-from dataplane.host.accept_queue import AcceptQueue
 from dataplane.host.namespace import in_namespace
-from dataplane.host.socket_diag import LISTENING
+from dataplane.host.socket_diag import LISTENING, AcceptQueue
 from dataplane.model import ROUTE_PROTOCOL, Address, KernelState
 from dataplane.netlink import transport, wire
 from dataplane.netlink.events import RouteEvents
@@ -18,7 +17,7 @@ from dataplane.netlink.lookup import RouteLookup
 from dataplane.netlink.netlink import Netlink
 from dataplane.netlink.nexthops import Nexthops
 from dataplane.netlink.transport import DUMP_ATTEMPTS, NetlinkSocket
-from dataplane.nft import counters, handshakes, program
+from dataplane.nft import counters, path_table, program
 from dataplane.nft.owned import OwnedTable
 from dataplane.nft.path_table import for_edge
 from dataplane.probe.kube_proxy import IPVS_DEVICE, KubeProxy
@@ -191,8 +190,8 @@ async def listening_sockets(namespace):
 
 async def nft_counters(namespace):
     need("nft")
-    with closing(handshakes.Handshakes(namespace)) as table:
-        await OwnedTable(f"inet {handshakes.TABLE}", namespace).load(
+    with closing(path_table.Handshakes(namespace)) as table:
+        await OwnedTable(f"inet {path_table.TABLE}", namespace).load(
             for_edge("bgplb-", tracked=False, group=0).script()
         )
         return table.counters()
